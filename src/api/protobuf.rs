@@ -83,19 +83,29 @@ pub fn wrap(api_version: &str, kind: &str, raw: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A list in its envelope, in pieces: `items` are the messages of its objects. `None` if one of them is missing.
-pub fn wrap_list(
+/// What stands before and after the items of a list whose messages have these lengths; see [`put_item`].
+pub fn around_list(
     api_version: &str,
     kind: &str,
     metadata: &Value,
-    items: impl IntoIterator<Item = Option<Vec<u8>>>,
-) -> Option<Vec<Vec<u8>>> {
-    let mut pieces = encode::encode_list(metadata, items)?;
-    let length = pieces.iter().map(Vec::len).sum();
-    pieces.insert(0, open(api_version, kind, length));
-    pieces.push(CLOSE.to_vec());
-    Some(pieces)
+    lengths: impl Iterator<Item = usize>,
+) -> (Vec<u8>, &'static [u8]) {
+    let head = encode::list_head(metadata);
+    let items: usize = lengths
+        .map(|length| wire::size_of_bytes(ITEMS, length))
+        .sum();
+    let mut out = open(api_version, kind, head.len() + items);
+    out.extend_from_slice(&head);
+    (out, CLOSE)
 }
+
+/// Writes the message of an object as the next item of a list.
+pub fn put_item(out: &mut Vec<u8>, message: &[u8]) {
+    wire::put_bytes(out, ITEMS, message);
+}
+
+/// The field of every list's message that holds its items.
+const ITEMS: u32 = 2;
 
 /// An envelope up to its message, which has this length.
 fn open(api_version: &str, kind: &str, length: usize) -> Vec<u8> {
@@ -229,22 +239,22 @@ mod tests {
 
     #[test]
     fn a_list_in_pieces_is_one_document() {
-        let message = vec![7; 10_000];
-        let items = std::iter::repeat_n(Some(message.clone()), 60);
+        let lengths = [0, 1, 127, 128, 16_383, 16_384, 100_000];
         let metadata = json!({"resourceVersion": "5"});
-        let pieces = wrap_list("v1", "PodList", &metadata, items).unwrap();
-        assert!(pieces.len() > 3, "it is not in one piece");
-        let document = pieces.concat();
+        let (mut document, end) = around_list("v1", "PodList", &metadata, lengths.into_iter());
+        for length in lengths {
+            put_item(&mut document, &vec![7; length]);
+        }
+        document.extend_from_slice(end);
         let envelope = Envelope::parse(&document).unwrap();
         assert_eq!(envelope.kind, "PodList");
         let mut reader = wire::Reader::new(envelope.raw);
         assert_eq!(reader.field().unwrap().unwrap().0, 1);
-        for _ in 0..60 {
+        for length in lengths {
             let (tag, value) = reader.field().unwrap().unwrap();
-            assert_eq!((tag, value.bytes(tag).unwrap()), (2, &*message));
+            assert_eq!((tag, value.bytes(tag).unwrap()), (2, &*vec![7; length]));
         }
         assert!(reader.field().unwrap().is_none());
-        assert!(wrap_list("v1", "PodList", &metadata, [None]).is_none());
     }
 
     #[test]

@@ -42,6 +42,7 @@ pub(crate) mod elsewhere;
 pub mod fixed;
 pub mod json;
 pub mod labels;
+mod listed;
 pub(crate) mod messages;
 pub mod negotiate;
 pub mod path;
@@ -96,6 +97,7 @@ pub(crate) struct Front {
     pub(crate) config: FrontConfig,
     pub(crate) documents: fixed::Documents,
     recent: Arc<wire::Recent>,
+    listed: Arc<listed::Listed>,
 }
 
 /// What a request says before anybody has looked into it.
@@ -167,6 +169,7 @@ impl ApiFront {
         Self(Arc::new(Front {
             documents: fixed::Documents::default(),
             recent: Arc::default(),
+            listed: Arc::default(),
             config,
         }))
     }

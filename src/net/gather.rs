@@ -12,10 +12,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::io::{BoxError, BoxedIo};
 
-/// What is this large goes out by itself: copying it would cost more than it saves.
-const LARGE: usize = 8 * 1024;
-/// So much is gathered at most.
-const ENOUGH: usize = 32 * 1024;
+/// What is this large goes out by itself: copying it would cost more than it saves. Frames of HTTP/2 are smaller as a rule,
+/// and with their heads just too large for one TLS record.
+const LARGE: usize = 32 * 1024;
+/// So much is gathered at most: four full TLS records, which is what the TLS library takes at a time.
+const ENOUGH: usize = 64 * 1024;
 
 /// A stream whose small writes are gathered while [`Turns`] runs its connection, and go out at once otherwise.
 pub(crate) struct Gathering(Arc<Mutex<State>>);
@@ -73,15 +74,20 @@ impl State {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let length = parts.iter().map(|part| part.len()).sum();
+        let length: usize = parts.iter().map(|part| part.len()).sum();
         if self.in_turn && length < LARGE {
-            if self.gathered.len() + length > ENOUGH {
+            if self.gathered.len() == ENOUGH {
                 ready!(self.poll_drain(context))?;
+                self.gathered.reserve_exact(ENOUGH);
             }
+            let taken = length.min(ENOUGH - self.gathered.len());
+            self.gathered.reserve(taken);
             for part in parts {
-                self.gathered.extend_from_slice(part);
+                let room = ENOUGH - self.gathered.len();
+                self.gathered
+                    .extend_from_slice(&part[..part.len().min(room)]);
             }
-            return Poll::Ready(Ok(length));
+            return Poll::Ready(Ok(taken));
         }
         ready!(self.poll_drain(context))?;
         Pin::new(&mut self.stream).poll_write_vectored(context, parts)
@@ -253,7 +259,7 @@ mod tests {
         let (stream, turns) = gathering(Box::new(Noted(Arc::clone(&writes), near)));
         let said: &[&[usize]] = &[&[10, 20, 30], &[5], &[1, 2, LARGE, 3], &[LARGE - 1; 5]];
         turns.run(Box::pin(speak(stream, said))).await.unwrap();
-        let expected = [60, 5, 3, LARGE, 3, 4 * (LARGE - 1), LARGE - 1];
+        let expected = [60, 5, 3, LARGE, 3, ENOUGH, ENOUGH, LARGE - 5];
         assert_eq!(*writes.lock().unwrap(), expected);
         let mut all = Vec::new();
         drop(turns);

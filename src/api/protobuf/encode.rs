@@ -18,9 +18,6 @@ use super::wire::{put_bytes, put_double, put_message, put_varint};
 use crate::schema::{Field, Or, Schema, Shape, Struct, by_name};
 use crate::time;
 
-/// So much of a list is written in one piece.
-const PIECE: usize = 256 * 1024;
-
 /// The message of an object, which fits the schema.
 pub fn encode(schema: &Schema, object: &Value) -> Vec<u8> {
     content_of(schema, object).unwrap_or_default()
@@ -28,7 +25,9 @@ pub fn encode(schema: &Schema, object: &Value) -> Vec<u8> {
 
 /// The message of an object as it lies in the cache.
 pub fn encode_json(schema: &Schema, object: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
-    content_of(schema, &mut serde_json::Deserializer::from_slice(object))
+    // Checked at once, not string by string.
+    let object = str::from_utf8(object).map_err(serde_json::Error::custom)?;
+    content_of(schema, &mut serde_json::Deserializer::from_str(object))
 }
 
 fn content_of<'de, D: Deserializer<'de>>(schema: &Schema, object: D) -> Result<Vec<u8>, D::Error> {
@@ -50,12 +49,8 @@ pub fn encode_partial(metadata: &Value) -> Vec<u8> {
     out
 }
 
-/// The message of a list in pieces, so that a large one is in memory once: its metadata, and the messages of its items.
-/// `None` if one of them is missing.
-pub(super) fn encode_list(
-    metadata: &Value,
-    items: impl IntoIterator<Item = Option<Vec<u8>>>,
-) -> Option<Vec<Vec<u8>>> {
+/// What stands in the message of a list before its items.
+pub(super) fn list_head(metadata: &Value) -> Vec<u8> {
     let mut meta = Vec::new();
     let text = |key: &str| metadata[key].as_str().unwrap_or_default();
     put_bytes(&mut meta, 1, b"");
@@ -64,17 +59,9 @@ pub(super) fn encode_list(
     if let Some(count) = metadata["remainingItemCount"].as_i64() {
         put_varint(&mut meta, 4, count as u64);
     }
-    let mut pieces = Vec::new();
-    let mut piece = Vec::new();
-    put_bytes(&mut piece, 1, &meta);
-    for item in items {
-        put_bytes(&mut piece, 2, &item?);
-        if piece.len() >= PIECE {
-            pieces.push(std::mem::take(&mut piece));
-        }
-    }
-    pieces.push(piece);
-    Some(pieces)
+    let mut head = Vec::new();
+    put_bytes(&mut head, 1, &meta);
+    head
 }
 
 /// What stands in the message of a value that is one.
@@ -120,8 +107,8 @@ impl<'de> DeserializeSeed<'de> for Single<'_> {
     fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<(), D::Error> {
         let Self { out, tag, schema } = self;
         match &schema.shape {
-            Shape::String | Shape::Bytes | Shape::Boolean => {}
-            Shape::Int32 | Shape::Int64 | Shape::Double => {}
+            Shape::String => return Text { out, tag }.deserialize(value),
+            Shape::Bytes | Shape::Boolean | Shape::Int32 | Shape::Int64 | Shape::Double => {}
             _ => {
                 return put_message(out, tag, |out| Content { out, schema }.deserialize(value));
             }
@@ -133,10 +120,40 @@ impl<'de> DeserializeSeed<'de> for Single<'_> {
                 put_bytes(out, tag, &STANDARD.decode(text).unwrap_or_default());
             }
             Shape::Boolean => put_varint(out, tag, u64::from(value.as_bool().unwrap_or_default())),
-            Shape::Int32 | Shape::Int64 => put_varint(out, tag, integer(&value) as u64),
             Shape::Double => put_double(out, tag, value.as_f64().unwrap_or_default()),
-            _ => put_bytes(out, tag, value.as_str().unwrap_or_default().as_bytes()),
+            _ => put_varint(out, tag, integer(&value) as u64),
         }
+        Ok(())
+    }
+}
+
+/// A string under a tag, written from where it stands.
+struct Text<'a> {
+    out: &'a mut Vec<u8>,
+    tag: u32,
+}
+
+impl<'de> DeserializeSeed<'de> for Text<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<(), D::Error> {
+        value.deserialize_any(self)
+    }
+}
+
+impl Visitor<'_> for Text<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_unit<E: serde::de::Error>(self) -> Result<(), E> {
+        self.visit_str("")
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<(), E> {
+        put_bytes(self.out, self.tag, text.as_bytes());
         Ok(())
     }
 }
@@ -192,6 +209,10 @@ fn absent<E: serde::de::Error>(out: &mut Vec<u8>, field: &Field) -> Result<(), E
     match &schema.shape {
         Shape::Bytes | Shape::List(_) | Shape::Map(_) => Ok(()),
         _ if field.pointer => Ok(()),
+        Shape::Boolean | Shape::Int32 | Shape::Int64 => {
+            put_varint(out, tag, 0);
+            Ok(())
+        }
         _ => Single { out, tag, schema }.deserialize(UnitDeserializer::new()),
     }
 }

@@ -133,6 +133,12 @@ pub(super) fn put_length(out: &mut Vec<u8>, tag: u32, length: usize) {
     put_number(out, length as u64);
 }
 
+/// How much [`put_bytes`] writes for so many bytes.
+pub(super) fn size_of_bytes(tag: u32, length: usize) -> usize {
+    let digits = |number: u64| (number | 1).ilog2() as usize / 7 + 1;
+    digits(u64::from(tag << 3)) + digits(length as u64) + length
+}
+
 /// A message under a tag: its length, which is known only when it is written, comes before it.
 pub(super) fn put_message<E>(
     out: &mut Vec<u8>,
@@ -140,11 +146,17 @@ pub(super) fn put_message<E>(
     write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
 ) -> Result<(), E> {
     put_key(out, tag, 2);
+    // Most messages are so short that one byte says it, and stay where they are written.
+    out.push(0);
     let start = out.len();
     write(out)?;
-    let end = out.len();
-    put_number(out, (end - start) as u64);
-    let digits = out.len() - end;
-    out[start..].rotate_right(digits);
+    let (end, length) = (out.len(), out.len() - start);
+    out[start - 1] = (length & 0x7f) as u8;
+    if length >= 0x80 {
+        out[start - 1] |= 0x80;
+        put_number(out, (length >> 7) as u64);
+        let digits = out.len() - end;
+        out[start..].rotate_right(digits);
+    }
     Ok(())
 }

@@ -12,6 +12,11 @@ pub struct Member {
 /// The members of the object that `text` is; `None` if it is no (complete) object.
 /// The text is trusted to be valid JSON otherwise.
 pub fn members(text: &[u8]) -> Option<Vec<Member>> {
+    members_up_to(text, |_| false)
+}
+
+/// The same, but what follows the member that `is_last` is not looked at.
+fn members_up_to(text: &[u8], is_last: impl Fn(&Member) -> bool) -> Option<Vec<Member>> {
     let mut at = skip_space(text, 0);
     if text.get(at) != Some(&b'{') {
         return None;
@@ -34,6 +39,9 @@ pub fn members(text: &[u8]) -> Option<Vec<Member>> {
             key,
             value: at..end,
         });
+        if all.last().is_some_and(&is_last) {
+            return Some(all);
+        }
         at = skip_space(text, end);
         match text.get(at)? {
             b',' => at = skip_space(text, at + 1),
@@ -45,10 +53,9 @@ pub fn members(text: &[u8]) -> Option<Vec<Member>> {
 
 /// The value of one member of the object that `text` is.
 pub fn member<'a>(text: &'a [u8], name: &str) -> Option<&'a [u8]> {
-    members(text)?
-        .into_iter()
-        .find(|member| is_key(text, &member.key, name))
-        .map(|member| &text[member.value])
+    let is_meant = |member: &Member| is_key(text, &member.key, name);
+    let found = members_up_to(text, is_meant)?.pop().filter(is_meant)?;
+    Some(&text[found.value])
 }
 
 fn is_key(text: &[u8], key: &Range<usize>, name: &str) -> bool {

@@ -465,7 +465,8 @@ fn render(
             list,
             warnings,
         } => {
-            let mut response = respond::list_response(&kind, &api_version, &list, form, &source)?;
+            let mut response =
+                respond::list_response(&kind, &api_version, list, form, &source, &front.listed)?;
             warning::add(response.headers_mut(), &warnings);
             Ok(response)
         }

@@ -9,11 +9,12 @@ use flate2::write::GzEncoder;
 use futures_util::stream;
 use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, HeaderName, RETRY_AFTER, VARY};
 use http::{HeaderValue, Response, StatusCode};
-use sampan_api::Status;
+use sampan_api::{Status, protobuf};
 use sampan_client::List;
 use sampan_net::{Body, full, stream_body};
 
 use super::json;
+use super::listed::Listed;
 use super::negotiate::{MediaType, Negotiated, Transform};
 use super::table::{self, IncludeObject, TableSource};
 use super::{warning, wire};
@@ -152,10 +153,10 @@ pub fn partial(object: &Bytes, api_version: &str) -> Bytes {
 }
 
 fn without_internal(metadata: &[u8]) -> Option<Vec<u8>> {
-    let found = metadata
-        .windows(INTERNAL.len())
-        .any(|part| part == INTERNAL.as_bytes());
-    let mut value: serde_json::Value = serde_json::from_slice(metadata).ok().filter(|_| found)?;
+    let text = str::from_utf8(metadata)
+        .ok()
+        .filter(|text| text.contains(INTERNAL))?;
+    let mut value: serde_json::Value = serde_json::from_str(text).ok()?;
     let annotations = value.get_mut("annotations")?.as_object_mut()?;
     annotations.remove(INTERNAL)?;
     if annotations.is_empty() {
@@ -164,17 +165,18 @@ fn without_internal(metadata: &[u8]) -> Option<Vec<u8>> {
     serde_json::to_vec(&value).ok()
 }
 
-/// A list: JSON goes out in pieces as it is assembled, everything else at once.
+/// A list: JSON and protobuf go out in pieces as they are assembled, everything else at once.
 pub fn list_response(
     kind: &str,
     api_version: &str,
-    list: &List,
+    mut list: List,
     form: &Form,
     source: &TableSource,
+    listed: &Arc<Listed>,
 ) -> Result<Response<Body>, Status> {
     let (kind, api_version, items) = match form.negotiated.transform {
         Some(Transform::Table) => {
-            let document = table::render(&list.items, source, form, Some(list), true);
+            let document = table::render(&list.items, source, form, Some(&list), true);
             return Ok(render(200, document.into(), form));
         }
         Some(asked @ Transform::PartialObjectMetadata) => {
@@ -186,145 +188,136 @@ pub fn list_response(
             let items = list.items.iter().map(|item| partial(item, version));
             ("PartialObjectMetadataList", version, items.collect())
         }
-        None => (kind, api_version, list.items.clone()),
+        None => (kind, api_version, std::mem::take(&mut list.items)),
     };
     let item_kind = kind.strip_suffix("List").unwrap_or(kind);
     if form.negotiated.media == MediaType::Protobuf {
-        let pieces = wire::list(kind, api_version, item_kind, list, &items)
+        let messages = wire::messages(api_version, item_kind, &items, listed)
             .ok_or_else(super::negotiate::not_acceptable)?;
-        let length: usize = pieces.iter().map(Vec::len).sum();
-        let body = match length < CHUNK_BYTES {
-            true => full(pieces.concat()),
-            false => {
-                let pieces = pieces.into_iter().map(Bytes::from);
-                stream_body(stream::iter(pieces.map(Ok::<_, std::convert::Infallible>)))
-            }
-        };
-        let mut response = Response::new(body);
-        set(&mut response, CONTENT_TYPE, MediaType::Protobuf.as_str());
-        return Ok(response);
+        let lengths = messages.iter().map(Bytes::len);
+        let around = protobuf::around_list(api_version, kind, &list_metadata(&list), lengths);
+        return Ok(Chunks::new(around, messages, Item::Message).into_response(form));
     }
-    let bare = form.bare_items && form.negotiated.transform.is_none();
-    let items = Items {
-        all: items,
-        bare: bare.then(|| json::Bare::new(item_kind, api_version)),
-    };
-    Ok(assemble(kind, api_version, list, items, form))
-}
-
-/// A list's items, and how they are written.
-struct Items {
-    all: Vec<Bytes>,
-    /// Without their types.
-    bare: Option<json::Bare>,
-}
-
-impl Items {
-    fn append(bare: Option<&json::Bare>, out: &mut Vec<u8>, item: &Bytes) {
-        match bare {
-            Some(bare) => bare.append(out, item),
-            None => out.extend_from_slice(item),
-        }
-    }
-}
-
-fn assemble(
-    kind: &str,
-    api_version: &str,
-    list: &List,
-    items: Items,
-    form: &Form,
-) -> Response<Body> {
-    let mut head = format!(
+    let head = format!(
         "{{\"kind\":{},\"apiVersion\":{},\"metadata\":{},\"items\":[",
         serde_json::Value::from(kind),
         serde_json::Value::from(api_version),
-        assembled_metadata(list, form)
+        assembled_metadata(&list, form)
+    );
+    let item = match form.bare_items && form.negotiated.transform.is_none() {
+        true => Item::Bare(json::Bare::new(item_kind, api_version)),
+        false => Item::Whole,
+    };
+    let chunks = Chunks::new((head.into_bytes(), b"]}\n"), items, item);
+    Ok(
+        match form.negotiated.media == MediaType::Json && !form.negotiated.pretty {
+            true => chunks.into_response(form),
+            false => render(200, chunks.whole(), form),
+        },
     )
-    .into_bytes();
-    let size: usize = items.all.iter().map(|item| item.len() + 1).sum();
-    let plain = form.negotiated.media == MediaType::Json && !form.negotiated.pretty;
-    if !plain || size < CHUNK_BYTES {
-        head.reserve(size + 4);
-        for (index, item) in items.all.iter().enumerate() {
-            if index > 0 {
-                head.push(b',');
-            }
-            Items::append(items.bare.as_ref(), &mut head, item);
-        }
-        head.extend_from_slice(b"]}\n");
-        return render(200, head.into(), form);
-    }
-    let chunks = Chunks {
-        head: Some(head),
-        items: items.all.into_iter(),
-        bare: items.bare,
-        first: true,
-        done: false,
-    };
-    let compress = form.gzip && size >= GZIP_FROM_BYTES;
-    let body = if compress {
-        let mut encoder = GzEncoder::new(Vec::with_capacity(CHUNK_BYTES), Compression::fast());
-        let mut chunks = chunks;
-        let mut finished = false;
-        stream_body(stream::iter(std::iter::from_fn(move || {
-            if finished {
-                return None;
-            }
-            match chunks.next() {
-                Some(chunk) => Some(encoder.write_all(&chunk).map(|()| take(&mut encoder))),
-                None => {
-                    finished = true;
-                    Some(encoder.try_finish().map(|()| take(&mut encoder)))
-                }
-            }
-        })))
-    } else {
-        stream_body(stream::iter(chunks.map(Ok::<_, std::convert::Infallible>)))
-    };
-    let mut response = Response::new(body);
-    set(&mut response, CONTENT_TYPE, MediaType::Json.as_str());
-    if compress {
-        set(&mut response, CONTENT_ENCODING, "gzip");
-    }
-    response
 }
 
-/// What the encoder has made so far.
-fn take(encoder: &mut GzEncoder<Vec<u8>>) -> Bytes {
-    Bytes::from(std::mem::take(encoder.get_mut()))
+/// How the items of a list are written.
+enum Item {
+    Whole,
+    /// Without their types.
+    Bare(json::Bare),
+    /// They are protobuf messages.
+    Message,
 }
 
-/// The text of a list in pieces of about [`CHUNK_BYTES`].
+/// A list in pieces of about [`CHUNK_BYTES`].
 struct Chunks {
-    head: Option<Vec<u8>>,
+    head: Vec<u8>,
     items: std::vec::IntoIter<Bytes>,
-    bare: Option<json::Bare>,
-    first: bool,
-    done: bool,
+    item: Item,
+    /// Until it is written.
+    end: Option<&'static [u8]>,
+}
+
+impl Chunks {
+    /// What is written with an item or after the last one, at most.
+    const MARGIN: usize = 8;
+
+    fn new((head, end): (Vec<u8>, &'static [u8]), items: Vec<Bytes>, item: Item) -> Self {
+        Self {
+            head,
+            items: items.into_iter(),
+            item,
+            end: Some(end),
+        }
+    }
+
+    /// How many of the next items it takes to reach `enough` bytes, and the room that they need.
+    fn measure(&self, enough: usize) -> (usize, usize) {
+        let mut size = Self::MARGIN;
+        let fitting = self.items.as_slice().iter().take_while(|item| {
+            let fits = size < enough;
+            size += if fits { item.len() + Self::MARGIN } else { 0 };
+            fits
+        });
+        (fitting.count(), size)
+    }
+
+    fn piece(&mut self, enough: usize) -> Bytes {
+        let (count, size) = self.measure(enough);
+        let mut out = std::mem::take(&mut self.head);
+        out.reserve_exact(size);
+        for _ in 0..count {
+            let item = self.items.next().unwrap_or_default();
+            match &self.item {
+                Item::Whole => out.extend_from_slice(&item),
+                Item::Bare(bare) => bare.append(&mut out, &item),
+                Item::Message => protobuf::put_item(&mut out, &item),
+            }
+            if self.items.len() > 0 && !matches!(self.item, Item::Message) {
+                out.push(b',');
+            }
+        }
+        if self.items.len() == 0 {
+            out.extend_from_slice(self.end.take().unwrap_or_default());
+        }
+        out.into()
+    }
+
+    fn whole(mut self) -> Bytes {
+        self.piece(usize::MAX)
+    }
+
+    fn into_response(self, form: &Form) -> Response<Body> {
+        let (_, size) = self.measure(GZIP_FROM_BYTES);
+        let compress = form.gzip && size >= GZIP_FROM_BYTES;
+        let mut response = Response::new(if compress {
+            stream_body(stream::iter(self.compressed()))
+        } else if size < CHUNK_BYTES {
+            full(self.whole())
+        } else {
+            stream_body(stream::iter(self.map(Ok::<_, std::convert::Infallible>)))
+        });
+        set(&mut response, CONTENT_TYPE, form.negotiated.media.as_str());
+        if compress {
+            set(&mut response, CONTENT_ENCODING, "gzip");
+        }
+        response
+    }
+
+    fn compressed(self) -> impl Iterator<Item = std::io::Result<Bytes>> {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        self.map(Some).chain([None]).map(move |chunk| {
+            match chunk {
+                Some(chunk) => encoder.write_all(&chunk)?,
+                None => encoder.try_finish()?,
+            }
+            Ok(Bytes::from(std::mem::take(encoder.get_mut())))
+        })
+    }
 }
 
 impl Iterator for Chunks {
     type Item = Bytes;
 
     fn next(&mut self) -> Option<Bytes> {
-        if self.done {
-            return None;
-        }
-        let mut chunk = self.head.take().unwrap_or_default();
-        chunk.reserve(CHUNK_BYTES);
-        while chunk.len() < CHUNK_BYTES {
-            let Some(item) = self.items.next() else {
-                chunk.extend_from_slice(b"]}\n");
-                self.done = true;
-                break;
-            };
-            if !std::mem::take(&mut self.first) {
-                chunk.push(b',');
-            }
-            Items::append(self.bare.as_ref(), &mut chunk, &item);
-        }
-        Some(chunk.into())
+        self.end.is_some().then(|| self.piece(CHUNK_BYTES))
     }
 }
 
@@ -488,13 +481,36 @@ mod tests {
         }
     }
 
+    fn answer_of(list: &List, form: &Form) -> Response<Body> {
+        let (source, listed) = (TableSource::plain(), Arc::default());
+        list_response("ConfigMapList", "v1", list.clone(), form, &source, &listed).unwrap()
+    }
+
+    #[tokio::test]
+    async fn protobuf_lists_are_whole_at_any_length() {
+        let schema = sampan_api::schema::of_kind("", "v1", "ConfigMapList").unwrap();
+        for (count, gzip) in [(0, true), (1, false), (1000, false), (1000, true)] {
+            let mut form = form(None, gzip);
+            form.negotiated.media = MediaType::Protobuf;
+            let mut document = body(answer_of(&list(count), &form)).await;
+            if gzip && count > 0 {
+                let packed = std::mem::take(&mut document);
+                flate2::read::GzDecoder::new(&packed[..])
+                    .read_to_end(&mut document)
+                    .unwrap();
+            }
+            let raw = protobuf::Envelope::parse(&document).unwrap().raw;
+            let read = protobuf::decode(schema, raw).unwrap();
+            assert_eq!(sampan_api::meta::items(&read, &["items"]).len(), count);
+        }
+    }
+
     #[tokio::test]
     async fn lists_in_pieces_and_compressed_are_the_same() {
         let list = list(1000);
-        let source = TableSource::plain();
         let make = |gzip| {
             let form = form(None, gzip);
-            list_response("ConfigMapList", "v1", &list, &form, &source).unwrap()
+            answer_of(&list, &form)
         };
         let plain = body(make(false)).await;
         let response = make(true);
@@ -515,16 +531,14 @@ mod tests {
     #[tokio::test]
     async fn partial_lists_and_yaml() {
         let list = list(2);
-        let source = TableSource::plain();
         let shape = Some(Transform::PartialObjectMetadataList);
-        let answer =
-            list_response("ConfigMapList", "v1", &list, &form(shape, false), &source).unwrap();
+        let answer = answer_of(&list, &form(shape, false));
         let value: serde_json::Value = serde_json::from_slice(&body(answer).await).unwrap();
         assert_eq!(value["kind"], "PartialObjectMetadataList");
         assert_eq!(value["items"][1]["metadata"]["name"], "c1");
         let mut yaml = form(None, false);
         yaml.negotiated.media = MediaType::Yaml;
-        let answer = list_response("ConfigMapList", "v1", &list, &yaml, &source).unwrap();
+        let answer = answer_of(&list, &yaml);
         assert_eq!(answer.headers()[CONTENT_TYPE], "application/yaml");
         let text = String::from_utf8(body(answer).await).unwrap();
         assert!(text.contains("kind: ConfigMapList"));

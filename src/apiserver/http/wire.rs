@@ -1,20 +1,21 @@
 //! Answers as protobuf documents, made from the JSON that the cache holds.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use sampan_api::{meta, protobuf, schema};
-use sampan_client::List;
 use serde_json::Value;
 
-use super::{json, respond};
+use super::json;
+use super::listed::Listed;
 
 /// An object (or status) in its envelope; `None` if its kind has no protobuf form.
 pub(super) fn document(object: &[u8]) -> Option<Vec<u8>> {
-    let (api_version, kind) = meta::type_of(object).ok()?;
-    let raw = message(&api_version, &kind, object)?;
-    Some(protobuf::wrap(&api_version, &kind, &raw))
+    let text = |name| serde_json::from_slice::<&str>(json::member(object, name)?).ok();
+    let (api_version, kind) = (text("apiVersion").unwrap_or_default(), text("kind")?);
+    let raw = message(api_version, kind, object)?;
+    Some(protobuf::wrap(api_version, kind, &raw))
 }
 
 /// The documents that were made last: what many watch at the same time is encoded once.
@@ -68,18 +69,19 @@ fn message(api_version: &str, kind: &str, object: &[u8]) -> Option<Vec<u8>> {
     protobuf::encode_json(schema, object).ok()
 }
 
-/// A list in its envelope, in pieces.
-pub(super) fn list(
-    kind: &str,
+/// The messages of a list's items; `None` if their kind has no protobuf form.
+pub(super) fn messages(
     api_version: &str,
-    item_kind: &str,
-    list: &List,
+    kind: &str,
     items: &[Bytes],
-) -> Option<Vec<Vec<u8>>> {
-    let messages = items
+    listed: &Arc<Listed>,
+) -> Option<Vec<Bytes>> {
+    // Copied, for a message is written into more room than it needs.
+    let encode = |item: &Bytes| Some(Bytes::copy_from_slice(&message(api_version, kind, item)?));
+    items
         .iter()
-        .map(|item| message(api_version, item_kind, item));
-    protobuf::wrap_list(api_version, kind, &respond::list_metadata(list), messages)
+        .map(|item| listed.message(item, || encode(item)))
+        .collect()
 }
 
 /// Whether the document is a status, whatever was asked for.

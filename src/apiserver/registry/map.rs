@@ -94,6 +94,25 @@ impl Map {
             .skip(skip)
     }
 
+    /// How many keys begin with `prefix` and come after `key`, which begins so too; few of them are looked at.
+    pub fn count_after(&self, prefix: &str, key: &str) -> usize {
+        self.rank(|one| one <= key || one.starts_with(prefix)) - self.rank(|one| one <= key)
+    }
+
+    /// How many keys stand before the first one that is not `early`.
+    fn rank(&self, early: impl Fn(&str) -> bool) -> usize {
+        let early = |object: &Arc<Object>| early(&object.key);
+        let whole = self
+            .chunks
+            .partition_point(|chunk| chunk.last().is_some_and(early));
+        let before: usize = self.chunks[..whole].iter().map(|chunk| chunk.len()).sum();
+        before
+            + self
+                .chunks
+                .get(whole)
+                .map_or(0, |chunk| chunk.partition_point(early))
+    }
+
     /// Objects whose keys begin with `prefix`, in order.
     pub fn under<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<Object>> {
         self.iter_from(prefix)
@@ -149,6 +168,21 @@ mod tests {
             assert_eq!(some, expected);
             for (key, revision) in &model {
                 assert_eq!(map.get(key).map(|o| o.revision), Some(*revision));
+            }
+        }
+    }
+
+    #[test]
+    fn what_follows_a_key_under_its_prefix_is_counted() {
+        let mut map = Map::default();
+        for number in 0..600 {
+            let key = format!("/{}/{:03}", number % 3, number / 3);
+            map.insert(Arc::new(Object::for_test(&key, 1)));
+        }
+        for prefix in ["/", "/0/", "/1/", "/2/"] {
+            let count = map.under(prefix).count();
+            for (index, object) in map.under(prefix).enumerate() {
+                assert_eq!(map.count_after(prefix, &object.key), count - index - 1);
             }
         }
     }

@@ -72,8 +72,8 @@ pub async fn select(call: &Call, filter: &Filter) -> Result<Page, Status> {
         .map
         .iter_from(start)
         .take_while(|object| object.key.starts_with(&filter.prefix));
-    let mut more = 0_i64;
-    while more == 0 {
+    let mut more = false;
+    while !more {
         let part: Vec<&Arc<Object>> = rest.by_ref().take(PART).collect();
         if part.is_empty() {
             break;
@@ -82,9 +82,9 @@ pub async fn select(call: &Call, filter: &Filter) -> Result<Page, Status> {
             true => vec![true; part.len()],
             false => filter.matching(call, &part).await?,
         };
-        for (index, (object, is_meant)) in part.iter().zip(meant).enumerate() {
+        for (object, is_meant) in part.iter().zip(meant) {
             if page.objects.len() == limit {
-                more = i64::try_from(part.len() - index).unwrap_or(i64::MAX);
+                more = true;
                 break;
             }
             if is_meant {
@@ -92,7 +92,7 @@ pub async fn select(call: &Call, filter: &Filter) -> Result<Page, Status> {
             }
         }
     }
-    if more > 0 {
+    if more {
         let last = page.objects.last().map_or("", |object| &object.key);
         let after = last.strip_prefix(&*filter.prefix).unwrap_or_default();
         page.next = Some(Token {
@@ -100,7 +100,7 @@ pub async fn select(call: &Call, filter: &Filter) -> Result<Page, Status> {
             start: format!("{after}\0"),
         });
         if everything {
-            page.remaining = Some(more + i64::try_from(rest.count()).unwrap_or(0));
+            page.remaining = i64::try_from(snapshot.map.count_after(&filter.prefix, last)).ok();
         }
         if from.is_none() {
             call.server.core().cache.is_over(snapshot.revision);

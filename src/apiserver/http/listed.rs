@@ -1,0 +1,142 @@
+//! The protobuf messages of objects that were listed a moment ago.
+//!
+//! A list says its length first, so all its messages are in memory while it is sent. They are kept a little longer: when many
+//! clients list the same (nodes and operators after a restart), it is encoded once and is in memory once.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+/// What nobody has listed for one to two times this is forgotten.
+const HOT: Duration = Duration::from_secs(5);
+/// Objects and their messages together.
+const MOST_BYTES: usize = 128 << 20;
+
+#[derive(Default)]
+pub struct Listed(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// By where the object's text lies, and its length.
+    messages: HashMap<(usize, usize), Kept>,
+    bytes: usize,
+}
+
+struct Kept {
+    /// Held, so that no other object can come to lie where this one does.
+    object: Bytes,
+    message: Bytes,
+    /// Since the last sweep.
+    used: bool,
+}
+
+impl Kept {
+    fn size(&self) -> usize {
+        self.object.len() + self.message.len()
+    }
+}
+
+fn place(object: &Bytes) -> (usize, usize) {
+    (object.as_ptr().addr(), object.len())
+}
+
+impl Listed {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What `encode` makes of the object, or has made of it a moment ago.
+    pub(super) fn message(
+        self: &Arc<Self>,
+        object: &Bytes,
+        encode: impl FnOnce() -> Option<Bytes>,
+    ) -> Option<Bytes> {
+        if let Some(kept) = self.state().messages.get_mut(&place(object)) {
+            kept.used = true;
+            return Some(kept.message.clone());
+        }
+        let message = encode()?;
+        // What was converted for this list alone never comes again.
+        if !object.is_unique() {
+            self.keep(Kept {
+                object: object.clone(),
+                message: message.clone(),
+                used: true,
+            });
+        }
+        Some(message)
+    }
+
+    fn keep(self: &Arc<Self>, kept: Kept) {
+        let mut state = self.state();
+        let size = kept.size();
+        if state.bytes + size > MOST_BYTES {
+            return;
+        }
+        if state.messages.is_empty() {
+            tokio::spawn(Arc::clone(self).cool());
+        }
+        if state.messages.insert(place(&kept.object), kept).is_none() {
+            state.bytes += size;
+        }
+    }
+
+    /// Runs for as long as something is kept.
+    async fn cool(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(HOT).await;
+            let mut state = self.state();
+            state
+                .messages
+                .retain(|_, kept| std::mem::take(&mut kept.used));
+            state.messages.shrink_to_fit();
+            state.bytes = state.messages.values().map(Kept::size).sum();
+            if state.messages.is_empty() {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the message was there already.
+    fn is_known(listed: &Arc<Listed>, object: &Bytes) -> bool {
+        let mut known = true;
+        let message = listed.message(object, || {
+            known = false;
+            Some(Bytes::from(vec![object[0]]))
+        });
+        assert_eq!(message.as_deref(), Some(&object[..1]));
+        known
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn messages_are_kept_while_they_are_asked_for() {
+        let listed = Arc::default();
+        let cached = [vec![1; 8], vec![2; 8]].map(Bytes::from);
+        let [often, once] = cached.clone();
+        assert!(!is_known(&listed, &often) && !is_known(&listed, &once));
+        for _ in 0..6 {
+            tokio::time::sleep(HOT / 2).await;
+            assert!(is_known(&listed, &often));
+        }
+        assert!(!is_known(&listed, &once));
+        tokio::time::sleep(3 * HOT).await;
+        assert_eq!(listed.state().bytes, 0);
+        assert_eq!(Arc::strong_count(&listed), 1, "no timer is left");
+    }
+
+    #[tokio::test]
+    async fn what_nobody_else_holds_or_is_too_much_is_not_kept() {
+        let listed = Arc::default();
+        let large = Bytes::from(vec![0; MOST_BYTES]);
+        for object in [Bytes::from(vec![1; 8]), large.clone()] {
+            assert!(!is_known(&listed, &object) && !is_known(&listed, &object));
+        }
+    }
+}

@@ -5,6 +5,8 @@
 //! ([`set`]), typed by schemas ([`typed`]). Upstream counterpart: structured-merge-diff and
 //! `apimachinery/pkg/util/managedfields`.
 
+use std::sync::LazyLock;
+
 use serde_json::Value;
 
 use crate::meta::{self, items, text};
@@ -105,6 +107,8 @@ fn blank(schema: Option<&Schema>) -> Value {
     schema.map_or_else(|| serde_json::json!({}), Schema::zero)
 }
 
+static NOBODYS: LazyLock<Set> = LazyLock::new(unowned);
+
 fn unowned() -> Set {
     let mut set = Set::default();
     for key in ["apiVersion", "kind", "metadata"] {
@@ -132,10 +136,10 @@ fn record(managers: &mut Managers, old: &Value, new: &Value, write: &Write<'_>, 
     comparison.changed = comparison.changed.recursive_difference(&reset);
     comparison.removed = comparison.removed.recursive_difference(&reset);
     for entry in &mut managers.0 {
-        entry.set = entry.set.difference(&comparison.changed);
-        entry.set = entry.set.difference(&comparison.removed);
+        entry.set.subtract(&comparison.changed);
+        entry.set.subtract(&comparison.removed);
     }
-    let own = comparison.changed.difference(&unowned());
+    let own = comparison.changed.difference(&NOBODYS);
     if !own.is_empty() {
         let identity = Identity::update(manager, write.api_version, write.subresource);
         managers.extend(identity, own, write.time);
@@ -300,7 +304,7 @@ fn merge(
         Some(last) if !last.is_empty() => prune(schema, merged, &managers, &last),
         _ => merged,
     };
-    managers.replace(&identity, own.difference(&unowned()), write.api_version);
+    managers.replace(&identity, own.difference(&NOBODYS), write.api_version);
     let mut comparison = typed::compare(schema, live, &object);
     let reset = reset_fields(write.reset);
     comparison.changed = comparison.changed.recursive_difference(&reset);
@@ -317,8 +321,8 @@ fn merge(
             let paths = contested.paths().into_iter();
             conflicts.extend(paths.map(|path| (manager.clone(), path)));
         }
-        entry.set = entry.set.difference(&contested);
-        entry.set = entry.set.difference(&comparison.removed);
+        entry.set.subtract(&contested);
+        entry.set.subtract(&comparison.removed);
     }
     if !conflicts.is_empty() {
         conflicts.sort();
@@ -344,7 +348,7 @@ fn prune(schema: Option<&Schema>, merged: Value, managers: &Managers, last: &Set
         .fold(Set::default(), |all, entry| all.union(&entry.set));
     let merged_set = full(&typed::to_set(schema, &merged));
     let kept = full(&typed::to_set(schema, &pruned)).union(&full(&owned));
-    let pruned = typed::remove(schema, &merged, &merged_set.difference(&kept));
+    let pruned = typed::remove(schema, &merged, &merged_set.clone().difference(&kept));
     // What nobody, or only an updater, owned stays.
     let pruned_set = full(&typed::to_set(schema, &pruned));
     let gone = merged_set.difference(&pruned_set).intersection(&full(last));

@@ -199,7 +199,6 @@ pub fn at<'a>(object: &'a Value, path: &[&str]) -> &'a Value {
     path.iter().fold(object, |value, key| get(value, key))
 }
 
-/// One member, `null` if it is not there.
 /// How many lists and objects stand inside each other; 0 for a scalar.
 pub fn depth(value: &Value) -> usize {
     let below = match value {
@@ -210,6 +209,7 @@ pub fn depth(value: &Value) -> usize {
     1 + below.unwrap_or_default()
 }
 
+/// One member, `null` if it is not there.
 pub fn get<'a>(object: &'a Value, key: &str) -> &'a Value {
     object.get(key).unwrap_or(&NULL)
 }

@@ -230,6 +230,15 @@ impl Struct {
 
     /// Where the field stands among the others.
     pub fn position(&self, name: &str) -> Option<usize> {
+        // Few names share length and first letter, and comparing those needs no call.
+        if self.fields.len() <= 64 {
+            let first = name.bytes().next();
+            return self.fields.iter().position(|field| {
+                field.name.len() == name.len()
+                    && field.name.bytes().next() == first
+                    && field.name == name
+            });
+        }
         let order = |field: &Field| field.name.as_ref().cmp(name);
         self.fields.binary_search_by(order).ok()
     }

@@ -1,7 +1,6 @@
 //! Times as the API writes them.
 
 use jiff::Timestamp;
-use jiff::tz::TimeZone;
 
 /// Reads RFC 3339, with or without a fraction and in any offset.
 pub fn parse(text: &str) -> Option<Timestamp> {
@@ -28,16 +27,12 @@ pub fn parse_micro(text: &str) -> Option<Timestamp> {
 
 /// `metav1.Time`: whole seconds, UTC.
 pub fn format(at: Timestamp) -> String {
-    at.to_zoned(TimeZone::UTC)
-        .strftime("%Y-%m-%dT%H:%M:%SZ")
-        .to_string()
+    format!("{at:.0}")
 }
 
 /// `metav1.MicroTime`: microseconds, UTC.
 pub fn format_micro(at: Timestamp) -> String {
-    at.to_zoned(TimeZone::UTC)
-        .strftime("%Y-%m-%dT%H:%M:%S.%6fZ")
-        .to_string()
+    format!("{at:.6}")
 }
 
 #[cfg(test)]

@@ -210,16 +210,20 @@ impl Plain {
                 .bucket()
                 .get(&key)
                 .ok_or_else(|| self.call.not_found(name))?;
-            let mut object: Value =
-                serde_json::from_slice(&current.bytes).map_err(Status::internal)?;
+            let mut object = crate::registry::codec::parse(&current.bytes)?;
             change(&mut object)?;
             if self.call.options.is_dry_run() {
                 return Ok(object);
             }
             let expect = Expect::At(current.revision);
             match self.call.put(&key, expect, &object, Class::Durable).await? {
-                Ok((bytes, _)) => {
-                    return serde_json::from_slice(&bytes).map_err(Status::internal);
+                Ok((_, revision)) => {
+                    meta::set(
+                        &mut object,
+                        &["metadata", "resourceVersion"],
+                        revision.to_string(),
+                    );
+                    return Ok(object);
                 }
                 Err(StoreError::RevisionMismatch { .. }) => {}
                 Err(error) => return Err(store_failed(error)),

@@ -98,8 +98,9 @@ impl Entry {
             "operation": operation,
             "apiVersion": self.api_version,
             "fieldsType": "FieldsV1",
-            "fieldsV1": self.set.to_fields(),
         });
+        // The macro would copy it.
+        entry["fieldsV1"] = self.set.to_fields();
         if !self.time.is_empty() {
             entry["time"] = Value::from(self.time.as_str());
         }
@@ -153,7 +154,7 @@ impl Managers {
     pub(super) fn extend(&mut self, identity: Identity, set: Set, time: &str) {
         match self.0.iter_mut().find(|entry| entry.identity == identity) {
             Some(entry) => {
-                entry.set = entry.set.union(&set);
+                entry.set.add(set);
                 time.clone_into(&mut entry.time);
             }
             None => self.0.push(Entry {
@@ -214,7 +215,7 @@ impl Managers {
             let version = entry.api_version.clone();
             match merged.iter_mut().find(|one| one.api_version == version) {
                 Some(ancient) => {
-                    ancient.set = ancient.set.union(&entry.set);
+                    ancient.set.add(entry.set);
                     ancient.time = entry.time;
                 }
                 None => merged.push(Entry {

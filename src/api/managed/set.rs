@@ -24,9 +24,9 @@ impl Element {
 
     fn to_text(&self) -> String {
         match self {
-            Self::Field(name) => format!("f:{name}"),
-            Self::Key(key) => format!("k:{key}"),
-            Self::Value(value) => format!("v:{value}"),
+            Self::Field(name) => ["f:", name].concat(),
+            Self::Key(key) => ["k:", key].concat(),
+            Self::Value(value) => ["v:", value].concat(),
             Self::Index(index) => format!("i:{index}"),
         }
     }
@@ -109,11 +109,7 @@ impl Set {
         }
         let node = self.nodes.entry(element).or_default();
         node.member |= member;
-        node.below = if node.below.is_empty() {
-            below
-        } else {
-            node.below.union(&below)
-        };
+        node.below.add(below);
     }
 
     pub(super) fn has(&self, element: &Element) -> bool {
@@ -134,12 +130,19 @@ impl Set {
             .map(|(element, node)| (element, node.member, &node.below))
     }
 
-    pub fn union(&self, other: &Set) -> Set {
-        let mut result = self.clone();
-        for (element, node) in &other.nodes {
-            result.put(element.clone(), node.member, node.below.clone());
+    pub fn union(mut self, other: &Set) -> Set {
+        self.add(other.clone());
+        self
+    }
+
+    pub(super) fn add(&mut self, other: Set) {
+        if self.is_empty() {
+            *self = other;
+            return;
         }
-        result
+        for (element, node) in other.nodes {
+            self.put(element, node.member, node.below);
+        }
     }
 
     pub fn intersection(&self, other: &Set) -> Set {
@@ -162,43 +165,36 @@ impl Set {
     }
 
     /// Without the members of `other`; what is below them stays.
-    pub fn difference(&self, other: &Set) -> Set {
-        self.without(other, |mine, theirs| Node {
-            member: mine.member && !theirs.member,
-            below: mine.below.difference(&theirs.below),
-        })
+    pub fn difference(mut self, other: &Set) -> Set {
+        self.subtract(other);
+        self
+    }
+
+    /// [`Set::difference`] in place.
+    pub(super) fn subtract(&mut self, other: &Set) {
+        self.prune(other, &|node| node.member = false);
     }
 
     /// Without the members of `other` and all that is below them.
-    pub fn recursive_difference(&self, other: &Set) -> Set {
-        self.without(other, |mine, theirs| {
-            if theirs.member {
-                Node::default()
-            } else {
-                Node {
-                    member: mine.member,
-                    below: mine.below.recursive_difference(&theirs.below),
-                }
-            }
-        })
+    pub fn recursive_difference(mut self, other: &Set) -> Set {
+        self.prune(other, &|node| *node = Node::default());
+        self
     }
 
-    fn without(&self, other: &Set, both: impl Fn(&Node, &Node) -> Node) -> Set {
-        if other.is_empty() {
-            return self.clone();
+    /// Calls `cut` where `other` has a member; what leads nowhere then goes.
+    fn prune(&mut self, other: &Set, cut: &impl Fn(&mut Node)) {
+        for (element, theirs) in &other.nodes {
+            let Some(mine) = self.nodes.get_mut(element) else {
+                continue;
+            };
+            if theirs.member {
+                cut(mine);
+            }
+            mine.below.prune(&theirs.below, cut);
+            if mine.is_empty() {
+                self.nodes.remove(element);
+            }
         }
-        let nodes = self
-            .nodes
-            .iter()
-            .filter_map(|(element, mine)| {
-                let node = match other.nodes.get(element) {
-                    Some(theirs) => both(mine, theirs),
-                    None => mine.clone(),
-                };
-                (!node.is_empty()).then(|| (element.clone(), node))
-            })
-            .collect();
-        Set { nodes }
     }
 
     /// All members as text, `.spec.containers[name="a"].image`.
@@ -272,12 +268,15 @@ mod tests {
         let a = set(json!({"f:a": {}, "f:b": {".": {}, "f:c": {}}}));
         let b = set(json!({"f:b": {}}));
         assert_eq!(
-            a.difference(&b).to_fields(),
+            a.clone().difference(&b).to_fields(),
             json!({"f:a": {}, "f:b": {"f:c": {}}})
         );
-        assert_eq!(a.recursive_difference(&b).to_fields(), json!({"f:a": {}}));
+        assert_eq!(
+            a.clone().recursive_difference(&b).to_fields(),
+            json!({"f:a": {}})
+        );
         assert_eq!(a.intersection(&b).to_fields(), json!({"f:b": {}}));
         assert_eq!(b.union(&a), a);
-        assert!(a.difference(&a).is_empty());
+        assert!(a.clone().difference(&a).is_empty());
     }
 }

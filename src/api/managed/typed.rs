@@ -177,106 +177,84 @@ pub(super) struct Comparison {
 
 /// What is different in `new`.
 pub(super) fn compare(schema: Option<&Schema>, old: &Value, new: &Value) -> Comparison {
-    let mut comparison = Comparison::default();
-    walk(
-        schema,
-        Some(old),
-        Some(new),
-        &mut Vec::new(),
-        &mut comparison,
-    );
-    comparison
+    compare_inside(schema, Some(old), Some(new)).unwrap_or_default()
 }
 
-fn walk(
+impl Comparison {
+    /// Adds what is different at one step from here.
+    fn step(
+        &mut self,
+        element: impl Fn() -> Element,
+        schema: Option<&Schema>,
+        old: Option<&Value>,
+        new: Option<&Value>,
+    ) {
+        if old == new {
+            return;
+        }
+        let inside = compare_inside(schema, old, new);
+        let is_changed = new.is_some() && (old.is_none() || inside.is_none());
+        let Self { changed, removed } = inside.unwrap_or_default();
+        if is_changed || !changed.is_empty() {
+            self.changed.put(element(), is_changed, changed);
+        }
+        if new.is_none() || !removed.is_empty() {
+            self.removed.put(element(), new.is_none(), removed);
+        }
+    }
+}
+
+/// `None` for values that are compared as a whole.
+fn compare_inside(
     schema: Option<&Schema>,
     old: Option<&Value>,
     new: Option<&Value>,
-    path: &mut Vec<Element>,
-    comparison: &mut Comparison,
-) {
-    let Some(shown) = new.filter(|new| !new.is_null()).or(old).or(new) else {
-        return;
-    };
-    let leaf = |comparison: &mut Comparison, path: &[Element]| match (old, new) {
-        (_, None) => comparison.removed.insert(path),
-        (Some(old), Some(new)) if old == new => {}
-        _ => comparison.changed.insert(path),
-    };
-    if is_empty(old) && is_empty(new) {
-        return leaf(comparison, path);
-    }
-    // A value that changed its kind is compared as a whole.
-    let different = matches!((old, new), (Some(old), Some(new))
+) -> Option<Comparison> {
+    let shown = new.filter(|new| !new.is_null()).or(old).or(new)?;
+    let changed_kind = matches!((old, new), (Some(old), Some(new))
         if !old.is_null() && !new.is_null()
             && (old.is_object() != new.is_object() || old.is_array() != new.is_array()));
-    if different {
-        return leaf(comparison, path);
+    if changed_kind || is_empty(old) && is_empty(new) {
+        return None;
     }
     match form(schema, shown) {
-        Form::Leaf => return leaf(comparison, path),
-        Form::Members(schema) => {
-            if old == new && old.is_some() {
-                return;
-            }
-            walk_members(schema, members(old), members(new), path, comparison);
-        }
-        Form::Elements(list) => {
-            if old == new && old.is_some() {
-                return;
-            }
-            walk_elements(list, elements(old), elements(new), path, comparison);
-        }
-    }
-    if old.is_none() {
-        comparison.changed.insert(path);
-    } else if new.is_none() {
-        comparison.removed.insert(path);
+        Form::Leaf => None,
+        Form::Members(schema) => Some(compare_members(schema, members(old), members(new))),
+        Form::Elements(list) => Some(compare_elements(list, elements(old), elements(new))),
     }
 }
 
-fn walk_members(
+fn compare_members(
     schema: Option<&Schema>,
     old: Option<&Map<String, Value>>,
     new: Option<&Map<String, Value>>,
-    path: &mut Vec<Element>,
-    comparison: &mut Comparison,
-) {
+) -> Comparison {
     let none = Map::new();
     let (old, new) = (old.unwrap_or(&none), new.unwrap_or(&none));
-    for key in new
-        .keys()
-        .chain(old.keys().filter(|key| !new.contains_key(*key)))
-    {
+    let present = new.iter().map(|(key, value)| (key, Some(value)));
+    let gone = old.keys().filter(|key| !new.contains_key(*key));
+    let mut comparison = Comparison::default();
+    for (key, value) in present.chain(gone.map(|key| (key, None))) {
         let (inner, _) = member(schema, key);
-        path.push(Element::field(key));
-        walk(inner, old.get(key), new.get(key), path, comparison);
-        path.pop();
+        comparison.step(|| Element::field(key), inner, old.get(key), value);
     }
+    comparison
 }
 
-fn walk_elements(
-    list: &List,
-    old: &[Value],
-    new: &[Value],
-    path: &mut Vec<Element>,
-    comparison: &mut Comparison,
-) {
+fn compare_elements(list: &List, old: &[Value], new: &[Value]) -> Comparison {
     let (old, new) = (named(list, old), named(list, new));
     let (in_old, in_new) = (places(&old), places(&new));
+    let mut comparison = Comparison::default();
     for (element, item) in &new {
         let before = in_old.get(element).map(|place| old[*place].1);
-        path.push(element.clone());
-        walk(Some(&list.item), before, Some(item), path, comparison);
-        path.pop();
+        comparison.step(|| element.clone(), Some(&list.item), before, Some(item));
     }
     for (element, item) in &old {
         if !in_new.contains_key(element) {
-            path.push(element.clone());
-            walk(Some(&list.item), Some(item), None, path, comparison);
-            path.pop();
+            comparison.step(|| element.clone(), Some(&list.item), Some(item), None);
         }
     }
+    comparison
 }
 
 /// The fields a configuration names.

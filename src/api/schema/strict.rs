@@ -4,7 +4,7 @@
 //! only for what it reports.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -45,6 +45,10 @@ impl State {
             .push(format!("{what} field \"{}{dot}{key}\"", self.path));
     }
 }
+
+/// A `Cow` by itself is always copied.
+#[derive(serde::Deserialize)]
+struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
 
 struct Seed<'s, 't> {
     schema: Option<&'s Schema>,
@@ -100,9 +104,9 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let mut seen: HashSet<Cow<'de, str>> = HashSet::new();
+        let mut seen: BTreeSet<Cow<'de, str>> = BTreeSet::new();
         let length = self.state.path.len();
-        while let Some(key) = map.next_key::<Cow<'de, str>>()? {
+        while let Some(Key(key)) = map.next_key()? {
             if seen.contains(&key) {
                 self.state.report("duplicate", &key);
             }

@@ -258,7 +258,9 @@ pub fn renewed(custom: &CustomSchema, bytes: &[u8]) -> Option<Bytes> {
 }
 
 pub fn parse(bytes: &[u8]) -> Result<Value, Status> {
-    serde_json::from_slice(bytes).map_err(Status::internal)
+    // Checked at once, not string by string.
+    let text = str::from_utf8(bytes).map_err(Status::internal)?;
+    serde_json::from_str(text).map_err(Status::internal)
 }
 
 /// The same bytes under another revision.

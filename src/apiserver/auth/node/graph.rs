@@ -4,7 +4,9 @@ use std::collections::HashMap;
 use std::sync::{PoisonError, RwLock};
 
 use sampan_api::meta::{self, fields};
-use serde_json::Value;
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
 
 use super::references::{self, Reference};
 use crate::auth::ObjectChange;
@@ -80,16 +82,12 @@ impl Graph {
     }
 
     pub fn pod_changed(&self, change: &ObjectChange) {
-        if is_unimportant(change) {
+        let new = change.new.as_deref().and_then(Placed::of);
+        if new.is_some() && new == change.old.as_deref().and_then(Placed::of) {
             return;
         }
         let key = (change.namespace.clone(), change.name.clone());
-        // Most pods that are new have no node yet, and are not read whole.
-        let placed = change.new.as_deref().filter(|pod| node_in(pod).is_some());
-        let entry = placed.and_then(|pod| {
-            let pod: Value = serde_json::from_slice(pod).ok()?;
-            pod_entry(&key, &pod)
-        });
+        let entry = new.and_then(|pod| pod_entry(&key, &pod));
         let mut inner = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(old) = inner.pods.remove(&key) {
             for object in old.objects {
@@ -176,33 +174,59 @@ impl Inner {
     }
 }
 
-/// References stand in parts of a pod that do not change: most updates are of its status.
-fn is_unimportant(change: &ObjectChange) -> bool {
-    const PATHS: &[&str] = &["metadata.uid", "spec.nodeName", "metadata.generation"];
-    let (Some(old), Some(new)) = (&change.old, &change.new) else {
-        return false;
-    };
-    let (Ok(before), Ok(after)) = (fields(old, PATHS), fields(new, PATHS)) else {
-        return false;
-    };
-    before == after && !contains(new, b"resourceClaimStatuses")
+/// The parts of a pod in which references stand. This is read while the store commits, and most updates change none of it.
+#[derive(Deserialize, PartialEq)]
+struct Placed<'a> {
+    #[serde(default)]
+    metadata: Annotated,
+    #[serde(borrow, deserialize_with = "unread")]
+    spec: &'a str,
+    #[serde(default)]
+    status: Claims,
 }
 
-fn contains(text: &[u8], needle: &[u8]) -> bool {
-    text.windows(needle.len()).any(|window| window == needle)
+#[derive(Default, Deserialize, PartialEq)]
+struct Annotated {
+    annotations: Option<Mirror>,
 }
 
-fn pod_entry(key: &(String, String), pod: &Value) -> Option<PodEntry> {
+#[derive(Deserialize, PartialEq)]
+struct Mirror {
+    #[serde(rename = "kubernetes.io/config.mirror")]
+    hash: Option<String>,
+}
+
+#[derive(Default, Deserialize, PartialEq)]
+struct Claims {
+    #[serde(default, rename = "resourceClaimStatuses")]
+    claims: Value,
+}
+
+fn unread<'de, D: Deserializer<'de>>(value: D) -> Result<&'de str, D::Error> {
+    <&RawValue>::deserialize(value).map(RawValue::get)
+}
+
+impl<'a> Placed<'a> {
+    /// `None` for most pods that have no node.
+    fn of(pod: &'a [u8]) -> Option<Self> {
+        let text = str::from_utf8(pod)
+            .ok()
+            .filter(|text| text.contains("\"nodeName\""))?;
+        serde_json::from_str(text).ok()
+    }
+}
+
+fn pod_entry(key: &(String, String), placed: &Placed<'_>) -> Option<PodEntry> {
+    let pod = &mut json!({"status": {"resourceClaimStatuses": placed.status.claims}});
+    pod["spec"] = serde_json::from_str(placed.spec).ok()?;
     let node = meta::text(pod, &["spec", "nodeName"]);
     if node.is_empty() {
         return None;
     }
     let mut objects = vec![(ObjectKind::Pod, key.0.clone(), key.1.clone())];
     // A node must not gain rights through mirror pods that it makes itself.
-    let mirror = meta::at(pod, &["metadata", "annotations"])
-        .get("kubernetes.io/config.mirror")
-        .is_some();
-    if !mirror {
+    let annotations = placed.metadata.annotations.as_ref();
+    if annotations.is_none_or(|mirror| mirror.hash.is_none()) {
         for Reference { kind, name } in references::of_pod(&key.1, pod) {
             let object = (kind, key.0.clone(), name);
             if !objects.contains(&object) {

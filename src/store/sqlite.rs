@@ -36,7 +36,7 @@ pub struct SqliteOptions {
     pub volatile_bytes: usize,
     /// How far ahead revisions are reserved.
     pub reserve: u64,
-    /// After this long without writes the log file is written back and emptied.
+    /// After this long without writes the log file is written back.
     pub idle: Duration,
     /// The age at which the last good copy is made anew.
     pub copy_age: Duration,

@@ -198,7 +198,7 @@ pub(super) fn connect(
         connection.execute_batch(
             "PRAGMA page_size=4096; PRAGMA auto_vacuum=INCREMENTAL; PRAGMA journal_mode=WAL;
              PRAGMA synchronous=FULL; PRAGMA wal_autocheckpoint=0;
-             PRAGMA journal_size_limit=4194304;",
+             PRAGMA journal_size_limit=6291456;",
         )?;
     }
     Ok(connection)

@@ -1,7 +1,7 @@
 //! Whether the files that are written still are those that the next start would find.
 //!
 //! A file that was removed or replaced can be written on, and whatever goes there is lost when it is closed; one that was
-//! cut has lost what stood there. A look costs two questions to the kernel a file (about a microsecond) beside a sync
+//! cut has lost what stood there. A look costs a question to the kernel a file (about a microsecond) beside a sync
 //! that takes a hundred times that, so that there is one before each transaction.
 
 use std::fs::{self, Metadata};
@@ -82,6 +82,9 @@ impl Place {
 fn seen(path: &Path) -> Option<(Identity, Metadata)> {
     let identity = |meta: &Metadata| (meta.dev(), meta.ino());
     let entry = fs::symlink_metadata(path).ok()?;
-    let file = fs::metadata(path).ok()?;
+    let file = match entry.is_symlink() {
+        true => fs::metadata(path).ok()?,
+        false => entry.clone(),
+    };
     Some(([identity(&entry), identity(&file)], file))
 }

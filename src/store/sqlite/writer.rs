@@ -46,8 +46,8 @@ const VACUUM: i64 = 4_096;
 /// them for long.
 const VOLATILE_LIMIT: usize = 4;
 
-/// The log file is written back when idle only if it has grown beyond this.
-const WAL_WORTH_IT: u64 = 256 << 10;
+/// The log file is written back when idle only if it holds so many pages.
+const WAL_WORTH_IT: i32 = 64;
 
 /// Pages in the log above which it is written back: not left to SQLite, which tells nobody of a sync that fails then.
 const LOG_PAGES: i32 = 1_000;
@@ -139,7 +139,7 @@ impl Writer {
         shared.compacted.store(meta.compacted, Ordering::Release);
         let mut ledger = Ledger::default();
         ledger.continue_at(meta.ceiling);
-        Self {
+        let mut writer = Self {
             connection,
             queue,
             place,
@@ -160,11 +160,12 @@ impl Writer {
             busy_again: None,
             logged: Arc::default(),
             options,
-        }
+        };
+        writer.count_log();
+        writer
     }
 
     pub(super) fn run(mut self) {
-        self.count_log();
         loop {
             match self.next() {
                 Ok(Command::Stop) | Err(RecvTimeoutError::Disconnected) => break,
@@ -187,7 +188,7 @@ impl Writer {
             Ok(())
         };
         if let Err(error) = self.connection.wal_hook(Some(hook)) {
-            tracing::warn!(%error, "the log of the database is written back only when nobody writes");
+            tracing::warn!(%error, "the log of the database is written back only when the server stops");
         }
     }
 
@@ -666,7 +667,7 @@ impl Writer {
 
     /// Brings everything from the log into the database and empties the log.
     fn checkpoint(&mut self) -> Result<(), Error> {
-        match self.try_checkpoint()? {
+        match self.try_checkpoint("TRUNCATE")? {
             true => Ok(()),
             false => Err(Error::Io {
                 what: "the log cannot be written back while it is read".to_owned(),
@@ -675,8 +676,8 @@ impl Writer {
     }
 
     /// False if a reader held on to the log for longer than the connection waits.
-    fn try_checkpoint(&mut self) -> Result<bool, Error> {
-        let pragma = "PRAGMA wal_checkpoint(TRUNCATE)";
+    fn try_checkpoint(&mut self, mode: &str) -> Result<bool, Error> {
+        let pragma = &format!("PRAGMA wal_checkpoint({mode})");
         self.guarded(|this| {
             let busy: bool = this.connection.query_row(pragma, [], |row| row.get(0))?;
             Ok(!busy)
@@ -792,12 +793,12 @@ impl Writer {
         Ok(())
     }
 
-    /// Gives pages back and empties the log file, if that is worth the writing.
+    /// Gives pages back and lets the log begin anew, if that is worth the writing. Its file keeps its length: a sync of what
+    /// is written over takes half the time of one that makes the file longer.
     fn settle(&mut self) -> Result<(), Error> {
         self.unsettled_since = None;
         self.look()?;
-        let wal = format!("{}-wal", self.options.database().display());
-        if std::fs::metadata(wal).map_or(0, |meta| meta.len()) < WAL_WORTH_IT {
+        if self.logged.load(Ordering::Relaxed) < WAL_WORTH_IT {
             return Ok(());
         }
         let count = |pragma: &str| -> Result<i64, rusqlite::Error> {
@@ -809,7 +810,7 @@ impl Writer {
         }
         // Writers must not wait for readers: what these keep in the log goes next time.
         self.connection.busy_timeout(Duration::ZERO)?;
-        let emptied = self.try_checkpoint();
+        let emptied = self.try_checkpoint("RESTART");
         self.connection.busy_timeout(file::BUSY_TIMEOUT)?;
         if !emptied? {
             self.unsettled_since = Some(Instant::now());

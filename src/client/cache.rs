@@ -1,12 +1,15 @@
 //! What an informer holds: the served bytes of every object, decoded only when somebody looks.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Weak};
 
 use bytes::Bytes;
 use sampan_util::Shutdown;
 use serde::Deserialize;
+use serde::de::Error as _;
+use serde_json::value::RawValue;
 use tokio::sync::watch;
 
 use crate::client::{Resource, parse_revision};
@@ -27,16 +30,19 @@ pub(crate) struct Meta {
     pub(crate) owners: Vec<String>,
     /// Whether one of the owners controls it.
     pub(crate) controlled: bool,
+    /// Where the value of `managedFields` stands in the text.
+    managed: Option<Range<usize>>,
 }
 
 #[derive(Deserialize)]
-struct PartialObject {
-    metadata: PartialMeta,
+struct PartialObject<'a> {
+    #[serde(borrow)]
+    metadata: PartialMeta<'a>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct PartialMeta {
+struct PartialMeta<'a> {
     #[serde(default)]
     namespace: String,
     #[serde(default)]
@@ -49,6 +55,8 @@ struct PartialMeta {
     labels: Option<Labels>,
     #[serde(default)]
     owner_references: Option<Vec<PartialOwner>>,
+    #[serde(borrow, default)]
+    managed_fields: Option<&'a RawValue>,
 }
 
 #[derive(Deserialize)]
@@ -69,23 +77,81 @@ impl Meta {
             labels: metadata.labels.unwrap_or_default(),
             controlled: owners.iter().any(|owner| owner.controller == Some(true)),
             owners: owners.into_iter().map(|owner| owner.uid).collect(),
+            managed: metadata.managed_fields.map(|raw| {
+                let start = raw.get().as_ptr().addr() - object.as_ptr().addr();
+                start..start + raw.get().len()
+            }),
         })
+    }
+
+    fn by_label(&self, label: &str) -> Option<(String, ObjectKey)> {
+        Some((self.labels.get(label)?.clone(), self.key.clone()))
+    }
+
+    /// The object that this was read from, without `managedFields`: they are half of the work, no actor reads them, and a
+    /// write that does not name them leaves them as they are.
+    fn decode<K: Resource>(&self, object: &[u8]) -> Result<K, serde_json::Error> {
+        let text = str::from_utf8(object).map_err(serde_json::Error::custom)?;
+        match &self.managed {
+            Some(at) => {
+                serde_json::from_str(&[&text[..at.start], "null", &text[at.end..]].concat())
+            }
+            None => serde_json::from_str(text),
+        }
     }
 }
 
 pub(crate) struct Entry<K> {
     object: Bytes,
     meta: Meta,
-    /// Shared by everybody who looks at the same time, gone when the last one lets go.
-    decoded: Mutex<Weak<K>>,
+    /// Tells it from all other entries of its cache.
+    number: u64,
+    decoded: Arc<Decoded<K>>,
+}
+
+/// Decoded objects, shared by everybody who looks at the same time and gone when the last one lets go. A weak pointer keeps
+/// the room of the whole struct (kilobytes for a pod), so the entries of a cache share a limited number of them.
+struct Decoded<K> {
+    entries: AtomicU64,
+    slots: Mutex<HashMap<u64, (u64, Weak<K>)>>,
+}
+
+impl<K> Decoded<K> {
+    const SLOTS: u64 = 1_024;
+
+    fn get(&self, number: u64) -> Option<Arc<K>> {
+        let slots = lock(&self.slots);
+        let (_, object) = slots
+            .get(&(number % Self::SLOTS))
+            .filter(|(of, _)| *of == number)?;
+        object.upgrade()
+    }
+
+    fn put(&self, number: u64, object: &Arc<K>) {
+        lock(&self.slots).insert(number % Self::SLOTS, (number, Arc::downgrade(object)));
+    }
+
+    fn forget(&self, number: u64) {
+        let (mut slots, slot) = (lock(&self.slots), number % Self::SLOTS);
+        if slots.get(&slot).is_some_and(|(of, _)| *of == number) {
+            slots.remove(&slot);
+        }
+    }
+}
+
+impl<K> Drop for Entry<K> {
+    fn drop(&mut self) {
+        self.decoded.forget(self.number);
+    }
 }
 
 impl<K: Resource> Entry<K> {
-    fn new(object: Bytes, meta: Meta) -> Arc<Self> {
+    fn new(object: Bytes, meta: Meta, decoded: &Arc<Decoded<K>>) -> Arc<Self> {
         Arc::new(Self {
             object,
             meta,
-            decoded: Mutex::new(Weak::new()),
+            number: decoded.entries.fetch_add(1, Ordering::Relaxed),
+            decoded: Arc::clone(decoded),
         })
     }
 
@@ -99,14 +165,13 @@ impl<K: Resource> Entry<K> {
 
     /// `None` for an object that does not fit the type, which is logged.
     pub(crate) fn decode(&self) -> Option<Arc<K>> {
-        let mut decoded = lock(&self.decoded);
-        if let Some(object) = decoded.upgrade() {
+        if let Some(object) = self.decoded.get(self.number) {
             return Some(object);
         }
-        match serde_json::from_slice::<K>(&self.object) {
+        match self.meta.decode::<K>(&self.object) {
             Ok(object) => {
                 let object = Arc::new(object);
-                *decoded = Arc::downgrade(&object);
+                self.decoded.put(self.number, &object);
                 Some(object)
             }
             Err(error) => {
@@ -140,14 +205,20 @@ pub(crate) struct Cache<K> {
     /// and sees nothing twice.
     handlers: Mutex<Vec<Handler<K>>>,
     progress: watch::Sender<Progress>,
+    decoded: Arc<Decoded<K>>,
 }
 
 struct Contents<K> {
     objects: BTreeMap<ObjectKey, Arc<Entry<K>>>,
-    by_owner: HashMap<String, BTreeSet<ObjectKey>>,
+    by_owner: Index,
+    /// By the values of those labels that somebody has asked for.
+    by_label: HashMap<&'static str, Index>,
     /// Those that nobody controls: few, where most objects are made by controllers.
     free: BTreeSet<ObjectKey>,
 }
+
+/// Keys in the order of a text that their objects have.
+type Index = BTreeSet<(String, ObjectKey)>;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -159,10 +230,10 @@ impl<K> Contents<K> {
             self.free.insert(meta.key.clone());
         }
         for owner in &meta.owners {
-            self.by_owner
-                .entry(owner.clone())
-                .or_default()
-                .insert(meta.key.clone());
+            self.by_owner.insert((owner.clone(), meta.key.clone()));
+        }
+        for (label, index) in &mut self.by_label {
+            index.extend(meta.by_label(label));
         }
     }
 
@@ -171,13 +242,25 @@ impl<K> Contents<K> {
             self.free.remove(&meta.key);
         }
         for owner in &meta.owners {
-            if let Some(keys) = self.by_owner.get_mut(owner) {
-                keys.remove(&meta.key);
-                if keys.is_empty() {
-                    self.by_owner.remove(owner);
-                }
+            self.by_owner.remove(&(owner.clone(), meta.key.clone()));
+        }
+        for (label, index) in &mut self.by_label {
+            if let Some(row) = meta.by_label(label) {
+                index.remove(&row);
             }
         }
+    }
+
+    /// Those that an index has under `text`.
+    fn under(&self, index: &Index, text: &str, namespace: Option<&str>) -> Vec<Arc<Entry<K>>> {
+        let first = ObjectKey::new(namespace.unwrap_or_default(), "");
+        index
+            .range((text.to_owned(), first)..)
+            .take_while(|(own, key)| {
+                own == text && namespace.is_none_or(|namespace| key.namespace == namespace)
+            })
+            .filter_map(|(_, key)| self.objects.get(key).cloned())
+            .collect()
     }
 }
 
@@ -186,11 +269,16 @@ impl<K: Resource> Cache<K> {
         Self {
             contents: RwLock::new(Contents {
                 objects: BTreeMap::new(),
-                by_owner: HashMap::new(),
+                by_owner: Index::new(),
+                by_label: HashMap::new(),
                 free: BTreeSet::new(),
             }),
             handlers: Mutex::new(Vec::new()),
             progress: watch::Sender::new(Progress::default()),
+            decoded: Arc::new(Decoded {
+                entries: AtomicU64::new(0),
+                slots: Mutex::default(),
+            }),
         }
     }
 
@@ -246,12 +334,28 @@ impl<K: Resource> Cache<K> {
 
     pub(crate) fn by_owner(&self, uid: &str) -> Vec<Arc<Entry<K>>> {
         let contents = self.contents();
-        let Some(keys) = contents.by_owner.get(uid) else {
-            return Vec::new();
-        };
-        keys.iter()
-            .filter_map(|key| contents.objects.get(key).cloned())
-            .collect()
+        contents.under(&contents.by_owner, uid, None)
+    }
+
+    /// The index of a label is made when it is first asked for.
+    pub(crate) fn labelled(
+        &self,
+        namespace: &str,
+        label: &'static str,
+        value: &str,
+    ) -> Vec<Arc<Entry<K>>> {
+        let mut contents = self
+            .contents
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        let Contents {
+            objects, by_label, ..
+        } = &mut *contents;
+        let rows = objects
+            .values()
+            .filter_map(|entry| entry.meta.by_label(label));
+        by_label.entry(label).or_insert_with(|| rows.collect());
+        contents.under(&contents.by_label[label], value, Some(namespace))
     }
 
     /// Those that still want to be told.
@@ -285,7 +389,7 @@ impl<K: Resource> Cache<K> {
         // Decoded before it is replaced, so that both states can be told.
         let before = old.as_ref().filter(|_| !handlers.is_empty());
         let before = before.and_then(|old| old.decode());
-        let entry = Entry::new(object, meta);
+        let entry = Entry::new(object, meta, &self.decoded);
         {
             let mut contents = self
                 .contents
@@ -307,7 +411,7 @@ impl<K: Resource> Cache<K> {
         }
     }
 
-    fn remove(&self, key: &ObjectKey, last: Option<Bytes>, handlers: &[Handler<K>]) {
+    fn remove(&self, key: &ObjectKey, last: Option<(&Meta, &[u8])>, handlers: &[Handler<K>]) {
         let removed = {
             let mut contents = self
                 .contents
@@ -323,7 +427,7 @@ impl<K: Resource> Cache<K> {
         if handlers.is_empty() {
             return;
         }
-        let last = last.and_then(|object| serde_json::from_slice(&object).ok());
+        let last = last.and_then(|(meta, object)| meta.decode(object).ok());
         if let Some(object) = last.map(Arc::new).or_else(|| entry.decode()) {
             tell(handlers, &Change::Deleted(object));
         }
@@ -354,7 +458,7 @@ impl<K: Resource> Sink for Cache<K> {
         match Meta::parse(&object) {
             Ok(meta) => {
                 let revision = parse_revision(&meta.resource_version);
-                self.remove(&meta.key, Some(object), &self.handlers());
+                self.remove(&meta.key, Some((&meta, &object)), &self.handlers());
                 self.advance(revision, None);
             }
             Err(error) => tracing::error!(kind = K::KIND, %error, "cannot read a deleted object"),

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use sampan_util::{Shutdown, task};
 
-use crate::cache::{Cache, Labels, Progress};
+use crate::cache::{Cache, Entry, Labels, Progress};
 use crate::client::{Client, ListParams, Resource, target_of};
 use crate::key::ObjectKey;
 use crate::reflector::Reflector;
@@ -179,7 +179,7 @@ impl Informers {
     }
 }
 
-/// A view on an informer's cache. Objects are shared: never expect to change one.
+/// A view on an informer's cache. Objects are shared: never expect to change one. They have no `managedFields`.
 pub struct Lister<K> {
     cache: Arc<Cache<K>>,
     scope: Shutdown,
@@ -220,12 +220,7 @@ impl<K: Resource> Lister<K> {
         namespace: Option<&str>,
         matches: impl Fn(&Labels) -> bool,
     ) -> Vec<Arc<K>> {
-        let entries = self.cache.entries(namespace);
-        entries
-            .iter()
-            .filter(|entry| matches(entry.labels()))
-            .filter_map(|entry| entry.decode())
-            .collect()
+        decode_matching(&self.cache.entries(namespace), matches)
     }
 
     /// Like [`Lister::select`], but only objects that nobody controls; the others cost nothing.
@@ -234,12 +229,17 @@ impl<K: Resource> Lister<K> {
         namespace: Option<&str>,
         matches: impl Fn(&Labels) -> bool,
     ) -> Vec<Arc<K>> {
-        let entries = self.cache.free(namespace);
-        entries
-            .iter()
-            .filter(|entry| matches(entry.labels()))
-            .filter_map(|entry| entry.decode())
-            .collect()
+        decode_matching(&self.cache.free(namespace), matches)
+    }
+
+    /// Like [`Lister::select`], but only objects whose label has this value; the others cost nothing.
+    pub fn labelled(
+        &self,
+        namespace: &str,
+        (label, value): (&'static str, &str),
+        matches: impl Fn(&Labels) -> bool,
+    ) -> Vec<Arc<K>> {
+        decode_matching(&self.cache.labelled(namespace, label, value), matches)
     }
 
     /// Those of a namespace whose names begin like this, in order; the others cost nothing.
@@ -301,6 +301,14 @@ impl<K: Resource> Lister<K> {
             }
         });
     }
+}
+
+fn decode_matching<K: Resource>(
+    entries: &[Arc<Entry<K>>],
+    matches: impl Fn(&Labels) -> bool,
+) -> Vec<Arc<K>> {
+    let matching = entries.iter().filter(|entry| matches(entry.labels()));
+    matching.filter_map(|entry| entry.decode()).collect()
 }
 
 #[cfg(test)]

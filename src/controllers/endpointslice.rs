@@ -77,12 +77,13 @@ impl Controller for EndpointSliceController {
                 zones.insert(name.to_owned(), zone_of(&node).map(str::to_owned));
             }
         }
-        let slices = self.slices.select(key.namespace(), |labels| {
-            labels.get(SERVICE_NAME) == Some(&key.name)
-                && labels
+        let slices = self
+            .slices
+            .labelled(&key.namespace, (SERVICE_NAME, &key.name), |labels| {
+                labels
                     .get(MANAGED_BY)
                     .is_some_and(|manager| manager == MANAGER)
-        });
+            });
         Some(Observed {
             service,
             pods,

@@ -60,12 +60,13 @@ impl Controller for MirroringController {
     }
 
     fn observe(&self, key: &ObjectKey) -> Option<Observed> {
-        let slices = self.slices.select(key.namespace(), |labels| {
-            labels.get(SERVICE_NAME) == Some(&key.name)
-                && labels
+        let slices = self
+            .slices
+            .labelled(&key.namespace, (SERVICE_NAME, &key.name), |labels| {
+                labels
                     .get(MANAGED_BY)
                     .is_some_and(|manager| manager == MANAGER)
-        });
+            });
         let service = self.services.get_key(key);
         let wanted = service.is_some_and(|service| {
             service

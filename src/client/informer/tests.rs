@@ -200,3 +200,29 @@ async fn objects_are_found_by_the_beginning_of_their_name_and_by_having_no_contr
     let free = names(lister.select_free(Some("a"), |_| true));
     assert_eq!(free, ["web-1", "web-3"]);
 }
+
+#[test]
+fn labels_are_indexed_and_no_object_is_taken_for_another() {
+    use crate::reflector::Sink as _;
+    let cache = Arc::new(Cache::<ConfigMap>::new());
+    let object = |namespace: &str, number: usize, value: &str| {
+        let metadata = json!({"namespace": namespace, "name": format!("{number:04}"), "resourceVersion": value,
+            "labels": {"of": value}, "managedFields": [{"manager": "ü"}]});
+        Bytes::from(json!({"metadata": metadata}).to_string())
+    };
+    let lister = Lister {
+        cache: Arc::clone(&cache),
+        scope: Shutdown::new(),
+    };
+    let count = |value| lister.labelled("a", ("of", value), |_| true).len();
+    (0..3000).for_each(|number| cache.apply(object("a", number, "1")));
+    let held = lister.list(None);
+    assert_eq!(held, lister.list(None));
+    assert_eq!(held[2999].metadata.name.as_deref(), Some("2999"));
+    assert_eq!(held[0].metadata.managed_fields, None);
+    assert_eq!(count("1"), 3000);
+    cache.apply(object("b", 0, "1"));
+    cache.apply(object("a", 0, "2"));
+    cache.delete(object("a", 1, "1"));
+    assert_eq!((count("1"), count("2")), (2998, 1));
+}

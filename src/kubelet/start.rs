@@ -180,7 +180,11 @@ impl Sequence {
         if !pod::is_static(&self.pod) {
             context.services.synced().await;
         }
-        let services = context.services.list(None);
+        let namespace = pod::namespace(&self.pod);
+        let mut services = context.services.list(Some(namespace));
+        if namespace != "default" {
+            services.extend(context.services.get(Some("default"), "kubernetes"));
+        }
         let around = context.around(self.pod_ips());
         let environment = environment(&Sources {
             pod: &self.pod,

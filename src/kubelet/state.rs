@@ -72,10 +72,12 @@ pub struct PodRuntime {
 }
 
 impl PodRuntime {
-    /// The newest first.
+    /// The newest first: by their counts, for the clock may have been set back in between.
     pub fn sort(&mut self) {
-        self.sandboxes.sort_by_key(|s| Reverse(s.created_at));
-        self.instances.sort_by_key(|i| Reverse(i.created_at));
+        self.sandboxes
+            .sort_by_key(|s| Reverse((s.attempt, s.created_at)));
+        self.instances
+            .sort_by_key(|i| Reverse((i.restart_count, i.created_at)));
     }
 
     /// Adds a sandbox, or what is new about it.
@@ -124,5 +126,34 @@ impl PodRuntime {
             self.latest(name)
                 .is_some_and(|i| i.state != RunState::Unknown)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{at, instance};
+
+    #[test]
+    fn what_was_made_after_the_clock_went_back_is_the_newest() {
+        let mut runtime = PodRuntime::default();
+        for (count, created_at) in [(0, at(1000)), (1, at(5))] {
+            runtime.put_sandbox(Sandbox {
+                id: count.to_string(),
+                attempt: count,
+                ready: count == 1,
+                created_at,
+                ips: Vec::new(),
+                host_network: true,
+            });
+            runtime.put_instance(Instance {
+                id: count.to_string(),
+                restart_count: count,
+                created_at,
+                ..instance("a", RunState::Exited)
+            });
+        }
+        assert_eq!(runtime.sandbox().map(|one| one.attempt), Some(1));
+        assert_eq!(runtime.latest("a").map(|one| one.restart_count), Some(1));
     }
 }

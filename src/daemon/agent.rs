@@ -322,9 +322,17 @@ impl Node<'_> {
         if let Place::Elsewhere(joined) = &self.membership.place {
             let slices = self.informers.lister::<EndpointSlice>();
             let (known, joined) = (slices.clone(), joined.clone());
-            slices.on_change(move |_| {
+            slices.on_change(move |change| {
+                const SERVICE_NAME: &str = "kubernetes.io/service-name";
+                let labels = change.object().metadata.labels.as_ref();
+                if labels
+                    .and_then(|labels| labels.get(SERVICE_NAME))
+                    .is_none_or(|name| name != "kubernetes")
+                {
+                    return;
+                }
                 let transports = [joined.kubelet.clone(), joined.proxy.clone()];
-                let all = known.list(None);
+                let all = known.labelled("default", (SERVICE_NAME, "kubernetes"), |_| true);
                 joined
                     .servers
                     .learn(all.iter().map(Arc::as_ref), &transports);
@@ -388,6 +396,17 @@ impl Node<'_> {
                 _ = ready.ready() => nudge.notify_one(),
                 () = shutdown.wait() => {}
             }
+            Ok(())
+        });
+        let condition = sampan_network::condition::publish(
+            self.membership.kubelet.clone(),
+            self.informers.lister(),
+            self.name().to_owned(),
+            health.clone(),
+            self.shutdown.clone(),
+        );
+        running.spawn(async move {
+            condition.await;
             Ok(())
         });
         let (own, told, informers) = (network.clone(), health.clone(), self.informers.clone());

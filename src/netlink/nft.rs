@@ -13,7 +13,7 @@ pub mod ruleset;
 pub mod set;
 
 pub use batch::{Batch, Command};
-pub use connection::{ChainInfo, Connection, Fingerprint, mentions};
+pub use connection::{ChainInfo, Connection, Fingerprint, mentions, table_of_rules};
 pub use expr::{Expr, SetRef, Verdict};
 pub use inspect::{Condition, RuleInfo};
 pub use ruleset::{Change, Ruleset};

@@ -14,6 +14,7 @@ pub mod apply;
 pub mod attach;
 mod claim;
 pub mod cni;
+pub mod condition;
 pub mod forwarding;
 pub mod install;
 pub mod ipam;

@@ -177,6 +177,7 @@ pub(crate) enum Wake {
     Retry,
     /// Somebody has changed links, addresses or routes that we rely on.
     Links,
+    /// Ours, or others' that our packets have to pass.
     Tables,
 }
 
@@ -262,6 +263,9 @@ impl Follower<'_> {
                     self.again_unless(intact)
                 }
                 Wake::Tables => {
+                    if let Some(plan) = &self.applied {
+                        complain(self.health, complaints(plan, &self.refused));
+                    }
                     let intact = self.server.tables_are_intact();
                     self.again_unless(intact)
                 }
@@ -403,21 +407,13 @@ async fn execute(
 fn report(health: &Health, plan: &NodePlan, result: &Result<Outcome, Error>) {
     match result {
         Ok(outcome) => {
-            let refused = outcome.refused.iter().map(|refused| &refused.reason);
-            let mut texts: Vec<_> = refused.chain(&outcome.unconnected).cloned().collect();
-            for text in &texts {
-                tracing::warn!("{text}");
-            }
-            let obstacles = forwarding::obstacles(&plan.cluster_cidrs).unwrap_or_default();
-            for obstacle in obstacles {
-                tracing::warn!("{obstacle}");
-                texts.push(obstacle.to_string());
-            }
+            let mut texts = complaints(plan, &outcome.refused);
+            texts.extend(outcome.unconnected.clone());
+            complain(health, texts);
             tracing::info!(ranges = ?plan.pod_cidrs, peers = plan.peers.len(), "pod network in place");
             health.0.send_modify(|state| {
                 state.ready = true;
                 state.gateways = plan.gateways.clone();
-                state.complaints = texts;
             });
         }
         Err(error) => {
@@ -427,6 +423,25 @@ fn report(health: &Health, plan: &NodePlan, result: &Result<Outcome, Error>) {
                 .send_modify(|state| state.complaints = vec![error.to_string()]);
         }
     }
+}
+
+/// What stands in the way of a network that is in place.
+fn complaints(plan: &NodePlan, refused: &[Refused]) -> Vec<String> {
+    let obstacles = forwarding::obstacles(&plan.cluster_cidrs).unwrap_or_default();
+    let refused = refused.iter().map(|refused| refused.reason.clone());
+    refused
+        .chain(obstacles.iter().map(ToString::to_string))
+        .collect()
+}
+
+/// Only what is new goes into the log.
+fn complain(health: &Health, texts: Vec<String>) {
+    health.0.send_if_modified(|state| {
+        for text in texts.iter().filter(|text| !state.complaints.contains(text)) {
+            tracing::warn!("{text}");
+        }
+        std::mem::replace(&mut state.complaints, texts) != state.complaints
+    });
 }
 
 /// What the cluster looked like when the API was last seen.

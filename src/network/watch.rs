@@ -3,6 +3,7 @@
 use sampan_netlink::route::Event;
 use sampan_netlink::{Group, Monitor, Protocol, nft};
 
+use crate::forwarding::is_ours;
 use crate::names::is_host_link;
 use crate::plan::NodePlan;
 use crate::run::Wake;
@@ -64,7 +65,10 @@ async fn changed(monitor: &mut Option<Monitor>, plan: Option<&NodePlan>, links: 
         let Some(plan) = plan else { return false };
         match links {
             true => Event::of(message).is_some_and(|event| matters(&event, plan)),
-            false => nft::mentions(message, TABLE_NAME),
+            false => {
+                nft::mentions(message, TABLE_NAME)
+                    || nft::table_of_rules(message).is_some_and(|table| !is_ours(&table))
+            }
         }
     };
     open.changed(interesting).await.is_err()

@@ -140,7 +140,7 @@ fn components_tell_their_health_on_loopback() {
     let scratch = Scratch::new("ports");
     let nodes = netns::pair();
     let other = take_port(&nodes[0], 10259);
-    let server = start_server(scratch.path(), &nodes[0], &[]);
+    let mut server = start_server(scratch.path(), &nodes[0], &[]);
     let agent = start_agent(scratch.path(), &nodes, &[]);
     wait_ready(&server, "a");
     wait_ready(&server, "b");
@@ -161,15 +161,14 @@ fn components_tell_their_health_on_loopback() {
             answers += 1;
         }
         for port in [10255, 10248, 10249, 10256, 10257, 10259] {
-            let outside = ask(
-                node,
-                &format!("http://{}:{port}/healthz", node.address),
-                &[],
-            );
-            assert!(
-                outside.is_err(),
-                "port {port} is open to the network: {outside:?}"
-            );
+            for scheme in ["http", "https"] {
+                let url = format!("{scheme}://{}:{port}/healthz", node.address);
+                let outside = ask(node, &url, &[]);
+                assert!(
+                    outside.is_err(),
+                    "{url} is open to the network: {outside:?}"
+                );
+            }
         }
         assert!(ask(node, "http://127.0.0.1:10255/healthz", &[]).is_err());
     }
@@ -206,11 +205,47 @@ fn components_tell_their_health_on_loopback() {
         "{log}"
     );
     drop(other);
+    server.terminate();
+    let _server = start_server(scratch.path(), &nodes[0], &[]);
+    for (path, credentials) in [("healthz", &[][..]), ("metrics", &admin)] {
+        let url = format!("https://127.0.0.1:10259/{path}");
+        eventually(&url, || match ask(&nodes[0], &url, credentials)? {
+            (code, _) if code == "200" => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+        answers += 1;
+    }
     println!(
         "health: {answers} answers of 4 components on 2 nodes; 10 ports closed to the network; 10255 never; \
          a taken 10259 was logged and both nodes are Ready"
     );
     drop(agent);
+}
+
+#[test]
+fn a_firewall_that_comes_later_is_a_condition_of_the_node() {
+    let scratch = Scratch::new("obstacle");
+    let nodes = netns::pair();
+    let server = start_server(scratch.path(), &nodes[0], &[]);
+    wait_ready(&server, "a");
+    let shown = |wanted: &str| {
+        eventually(wanted, || {
+            let path = r#"jsonpath={.status.conditions[?(@.type=="PodNetworkObstructed")]['status','message']}"#;
+            let text = attempt(&mut server.kubectl(&format!("get node a -o {path}")))?;
+            match text.strip_prefix(wanted) {
+                Some(message) => Ok(message.to_owned()),
+                None => Err(text),
+            }
+        })
+    };
+    let nft = |text: &str| attempt(nodes[0].command("nft").arg(text)).unwrap();
+    nft(
+        "add table inet fw; add chain inet fw through { type filter hook forward priority 0; policy drop; }",
+    );
+    let message = shown("True");
+    assert!(message.contains("rule inet fw through"), "{message}");
+    nft("delete table inet fw");
+    shown("False");
 }
 
 #[test]

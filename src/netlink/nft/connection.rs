@@ -287,6 +287,16 @@ pub fn mentions(message: &Message<'_>, table: &str) -> bool {
     named.as_deref() == Some(table)
 }
 
+/// The table that news of nf_tables are about, if they are of it, a chain or a rule; not of sets.
+pub fn table_of_rules(message: &Message<'_>) -> Option<String> {
+    // Messages are numbered by what they are about: tables, chains, rules, then all else.
+    const LAST_OF_RULES: u16 = 8;
+    let named = message.attributes(FAMILY_HEADER).find(1);
+    named
+        .filter(|_| message.kind & 0xff <= LAST_OF_RULES)
+        .map(string_of)
+}
+
 const KEY: u16 = 1;
 const DATA: u16 = 2;
 const TIMEOUT: u16 = 4;

@@ -1,6 +1,7 @@
 //! Creates per second with several clients.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
@@ -10,6 +11,7 @@ use sampan_client::{Client, DeleteOptions};
 
 use crate::arguments::Arguments;
 use crate::process;
+use crate::raw::{JSON, Raw};
 use crate::stats::Durations;
 
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
@@ -20,14 +22,18 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Arguments::runtime()?.block_on(async {
         let admin = arguments.client()?;
         let namespace = make_namespace(&admin, "bench-create").await?;
+        let mut writers = Vec::new();
+        for number in 0..clients {
+            writers.push(Writer::new(arguments, &namespace, number, count / clients, size).await?);
+        }
         let before = process::usage(&pids)?;
         let started = Instant::now();
-        let workers = (0..clients).map(|worker| {
-            let client = arguments.client();
-            let namespace = namespace.clone();
-            async move { one_client(&client?, &namespace, worker, count / clients, size).await }
-        });
-        let all: Vec<Duration> = try_join_all(workers).await?.into_iter().flatten().collect();
+        let written = try_join_all(writers.into_iter().map(Writer::run)).await?;
+        let all: Vec<Duration> = written
+            .iter()
+            .flatten()
+            .map(|time| time.end - time.start)
+            .collect();
         let wall = started.elapsed().as_secs_f64();
         println!(
             "create: {:.0}/s, {clients} clients, {size} bytes, {}",
@@ -44,21 +50,43 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     })
 }
 
-async fn one_client(
-    client: &Client,
-    namespace: &str,
-    worker: usize,
-    count: usize,
-    size: usize,
-) -> anyhow::Result<Vec<Duration>> {
-    let mut all = Vec::with_capacity(count);
-    for number in 0..count {
-        let object = config_map(namespace, &format!("c{worker}-{number}"), size);
-        let started = Instant::now();
-        client.create(&object).await?;
-        all.push(started.elapsed());
+/// Creates ConfigMaps one after another; its connection and its objects are made before the clock runs.
+pub(crate) struct Writer {
+    way: Raw,
+    path: String,
+    objects: Vec<Vec<u8>>,
+}
+
+impl Writer {
+    pub(crate) async fn new(
+        arguments: &Arguments,
+        namespace: &str,
+        writer: usize,
+        count: usize,
+        size: usize,
+    ) -> anyhow::Result<Self> {
+        let way = arguments.raw()?;
+        way.get("/version", JSON).await?;
+        let object = |number| {
+            serde_json::to_vec(&config_map(namespace, &format!("c{writer}-{number}"), size))
+        };
+        Ok(Self {
+            way,
+            path: format!("/api/v1/namespaces/{namespace}/configmaps"),
+            objects: (0..count).map(object).collect::<Result<_, _>>()?,
+        })
     }
-    Ok(all)
+
+    /// When each was sent and answered.
+    pub(crate) async fn run(self) -> anyhow::Result<Vec<Range<Instant>>> {
+        let mut all = Vec::with_capacity(self.objects.len());
+        for object in self.objects {
+            let sent = Instant::now();
+            self.way.post(&self.path, object.into()).await?;
+            all.push(sent..Instant::now());
+        }
+        Ok(all)
+    }
 }
 
 pub(crate) fn config_map(namespace: &str, name: &str, size: usize) -> ConfigMap {

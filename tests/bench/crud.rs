@@ -38,7 +38,8 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
 const STEPS: [&str; 6] = ["create", "get", "update", "patch", "apply", "delete"];
 
 async fn one(client: &Client, namespace: &str, name: &str, step: &str) -> anyhow::Result<Duration> {
-    let object = config_map(namespace, name, 1024);
+    // An update that changes nothing is not written.
+    let object = config_map(namespace, name, 1024 + usize::from(step == "update"));
     let place = Some(namespace);
     let started = Instant::now();
     match step {

@@ -3,9 +3,9 @@
 use std::time::Instant;
 
 use futures_util::future::try_join_all;
-use k8s_openapi::api::core::v1::{Container, Namespace, Pod, PodSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use sampan_client::{Client, DeleteOptions};
+use k8s_openapi::api::core::v1::Namespace;
+use sampan_client::DeleteOptions;
+use serde_json::{Value, json};
 
 use crate::arguments::Arguments;
 use crate::create::make_namespace;
@@ -13,7 +13,7 @@ use crate::podstart::wait_for_account;
 use crate::process;
 use crate::raw::{JSON, PROTOBUF, Raw};
 
-const REPEAT: usize = 3;
+const REPEAT: usize = 5;
 
 /// What is asked for: name, media type, query.
 const LISTS: [(&str, &str, &str); 4] = [
@@ -34,15 +34,20 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let client = arguments.client()?;
         let namespace = make_namespace(&client, "bench-list").await?;
         wait_for_account(&client, &namespace).await?;
-        let workers = (0..8).map(|worker| fill(&client, &namespace, worker, count / 8));
-        try_join_all(workers).await?;
-        println!(
-            "list: {count} Pods, server memory {:.1} MiB",
-            process::usage(&pids)?.rss_mib
-        );
         let way = arguments.raw()?;
         let path = format!("/api/v1/namespaces/{namespace}/pods");
+        let started = Instant::now();
+        try_join_all((0..8).map(|worker| fill(&way, &path, worker, count / 8))).await?;
+        println!(
+            "list: {count} Pods made at {:.0}/s, server memory {:.1} MiB",
+            count as f64 / started.elapsed().as_secs_f64(),
+            process::usage(&pids)?.rss_mib
+        );
         for (what, accept, query) in LISTS {
+            // Told apart: a server may keep what it has encoded.
+            let started = Instant::now();
+            whole(&way, &format!("{path}?{query}"), accept).await?;
+            let first = started.elapsed();
             let before = process::usage(&pids)?;
             let mut times = Vec::new();
             let mut bytes = 0;
@@ -53,7 +58,8 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             }
             times.sort_unstable();
             println!(
-                "{what}: {:.0} ms (median of {REPEAT}), {:.1} MB",
+                "{what}: {:.0} ms the first time, then {:.0} ms (median of {REPEAT}), {:.1} MB",
+                first.as_secs_f64() * 1e3,
                 times[REPEAT / 2].as_secs_f64() * 1e3,
                 bytes as f64 / 1e6
             );
@@ -72,9 +78,9 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
 async fn whole(way: &Raw, path: &str, accept: &str) -> anyhow::Result<usize> {
     let (mut bytes, mut rest) = (0, String::new());
     loop {
-        let page = way.get(&format!("{path}{rest}"), accept).await?;
-        bytes += page.len();
-        match token(&page) {
+        let (head, length) = way.drain(&format!("{path}{rest}"), accept).await?;
+        bytes += length;
+        match token(&head) {
             Some(token) => rest = format!("continue={token}"),
             None => return Ok(bytes),
         }
@@ -82,8 +88,7 @@ async fn whole(way: &Raw, path: &str, accept: &str) -> anyhow::Result<usize> {
 }
 
 /// The token of the next page, which stands before the items.
-fn token(page: &[u8]) -> Option<&str> {
-    let head = page.get(..1024.min(page.len()))?;
+fn token(head: &[u8]) -> Option<&str> {
     let head = &head[..head.windows(7).position(|part| part == b"\"items\"")?];
     let mark = b"\"continue\":\"";
     let start = head.windows(mark.len()).position(|part| part == mark)? + mark.len();
@@ -93,40 +98,36 @@ fn token(page: &[u8]) -> Option<&str> {
         .filter(|token| !token.is_empty())
 }
 
-async fn fill(client: &Client, namespace: &str, worker: usize, count: usize) -> anyhow::Result<()> {
+async fn fill(way: &Raw, path: &str, worker: usize, count: usize) -> anyhow::Result<()> {
     for number in 0..count {
-        client
-            .create(&pod(
-                namespace,
-                &format!("p{worker}-{number}"),
-                number % 100,
-            ))
-            .await?;
+        let pod = pod(&format!("p{worker}-{number}"), number % 100);
+        way.post(path, pod.to_string().into()).await?;
     }
     Ok(())
 }
 
-/// A Pod that no node takes, with the usual amount of text.
-fn pod(namespace: &str, name: &str, part: usize) -> Pod {
-    let labels = [("app", "bench"), ("part", &*part.to_string())]
-        .map(|(key, value)| (key.to_owned(), value.to_owned()));
-    Pod {
-        metadata: ObjectMeta {
-            namespace: Some(namespace.to_owned()),
-            name: Some(name.to_owned()),
-            labels: Some(labels.into()),
-            annotations: Some([("bench.example/note".to_owned(), "n".repeat(1024))].into()),
-            ..ObjectMeta::default()
+/// A Pod that no scheduler takes, of about 5 kB as it is served.
+fn pod(name: &str, part: usize) -> Value {
+    let container = |name: &str| {
+        let variable = |number| json!({"name": format!("E{number}"), "value": "some value"});
+        json!({
+            "name": name, "image": "registry.example/bench:1.2.3", "args": ["--port=8080", "--verbose"],
+            "env": (0..6).map(variable).collect::<Value>(),
+            "ports": [{"containerPort": 8080}],
+            "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"memory": "64Mi"}},
+            "livenessProbe": {"httpGet": {"path": "/healthz", "port": 8080}},
+        })
+    };
+    json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {
+            "name": name, "labels": {"app": "bench", "part": part.to_string()},
+            "annotations": {"bench.example/note": "n".repeat(400)},
         },
-        spec: Some(PodSpec {
-            node_selector: Some([("bench.example/none".to_owned(), "true".to_owned())].into()),
-            containers: vec![Container {
-                name: "main".to_owned(),
-                image: Some("registry.example/bench:1".to_owned()),
-                ..Container::default()
-            }],
-            ..PodSpec::default()
-        }),
-        status: None,
-    }
+        "spec": {
+            "schedulerName": "nobody", "automountServiceAccountToken": false,
+            "containers": [container("main"), container("side")],
+            "volumes": [{"name": "scratch", "emptyDir": {}}],
+        },
+    })
 }

@@ -30,6 +30,10 @@ use anyhow::bail;
 
 use arguments::Arguments;
 
+/// What the generator spends is missing for the server, on a small machine.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 type Run = fn(&Arguments) -> anyhow::Result<()>;
 
 const MEASUREMENTS: &[(&str, &str, Run)] = &[

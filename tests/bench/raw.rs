@@ -91,6 +91,18 @@ impl Raw {
         Ok(())
     }
 
+    /// The beginning of an answer, and how long all of it is.
+    pub(crate) async fn drain(&self, path: &str, accept: &str) -> anyhow::Result<(Vec<u8>, usize)> {
+        let mut body = self.open(path, accept).await?;
+        let (mut head, mut length) = (Vec::new(), 0);
+        while let Some(frame) = body.frame().await {
+            let data = frame?.into_data().unwrap_or_default();
+            head.extend(data.iter().take(1024 - head.len()));
+            length += data.len();
+        }
+        Ok((head, length))
+    }
+
     pub(crate) async fn get(&self, path: &str, accept: &str) -> anyhow::Result<Bytes> {
         Ok(self.open(path, accept).await?.collect().await?.to_bytes())
     }
@@ -111,7 +123,7 @@ impl Events {
         loop {
             let frame = self.body.frame().await;
             let frame = frame.ok_or_else(|| anyhow::anyhow!("a watch ended"))??;
-            let lines = |data: &Bytes| data.iter().filter(|byte| **byte == b'\n').count();
+            let lines = |data: &Bytes| memchr::memchr_iter(b'\n', data).count();
             let count = frame.data_ref().map_or(0, lines);
             if count > 0 {
                 return Ok(count);

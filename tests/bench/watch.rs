@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use k8s_openapi::api::core::v1::Namespace;
-use sampan_client::{Client, DeleteOptions};
+use sampan_client::DeleteOptions;
 
 use crate::arguments::Arguments;
 use crate::beside::Beside;
-use crate::create::{config_map, make_namespace};
+use crate::create::{Writer, config_map, make_namespace};
 use crate::process;
 use crate::raw::{Events, JSON};
 use crate::stats::Durations;
@@ -42,15 +42,14 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             .await?;
         let path = format!("/api/v1/namespaces/{beside}/configmaps/beside");
         let gets = Beside::start(arguments, path)?;
+        let mut all = Vec::new();
+        for number in 0..writers {
+            all.push(Writer::new(arguments, &namespace, number, events / writers, 1024).await?);
+        }
         let before = process::usage(&pids)?;
         let started = Instant::now();
-        let ways = (0..writers).map(|_| arguments.client());
-        let ways: Vec<Client> = ways.collect::<anyhow::Result<_>>()?;
-        let work = ways
-            .iter()
-            .enumerate()
-            .map(|(writer, client)| write(client, &namespace, writer, events / writers));
-        let mut written: Vec<Instant> = try_join_all(work).await?.into_iter().flatten().collect();
+        let written = try_join_all(all.into_iter().map(Writer::run)).await?;
+        let mut written: Vec<Instant> = written.iter().flatten().map(|time| time.end).collect();
         written.sort_unstable();
         let mut lags: Vec<Duration> = Vec::with_capacity(watchers * events);
         for task in tasks {
@@ -72,21 +71,4 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         }
         Ok(())
     })
-}
-
-/// When each write was answered.
-async fn write(
-    client: &Client,
-    namespace: &str,
-    writer: usize,
-    count: usize,
-) -> anyhow::Result<Vec<Instant>> {
-    let mut answered = Vec::with_capacity(count);
-    for number in 0..count {
-        client
-            .create(&config_map(namespace, &format!("c{writer}-{number}"), 1024))
-            .await?;
-        answered.push(Instant::now());
-    }
-    Ok(answered)
 }

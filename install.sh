@@ -463,6 +463,9 @@ keep_options() {
         for option in "$@"; do printf '%s\n' "$option"; done
     } | put "$arguments" 600
 }
+# The environment has to be in place for the start, so the one that has worked is put back if that fails.
+had_environment=1
+old_environment=$(as_root cat "$etc/sampan.env" 2>/dev/null) || had_environment=0
 environment_lines | put "$etc/sampan.env" 600
 note_installed
 earlier=$(holder)
@@ -500,6 +503,7 @@ say_why() {
     [ -z "$why" ] || say "still waiting: $why"
 }
 gave_up() {
+    [ "$had_environment" = 0 ] || printf '%s\n' "$old_environment" | put "$etc/sampan.env" 600
     say "the last lines of its log:" >&2
     new_log | tail -n 15 | sed 's/^/  /' >&2
     reason=$(new_log | sed -n 's/^sampan: //p' | tail -n 1)

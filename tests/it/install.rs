@@ -214,7 +214,7 @@ fn installs_upgrades_and_leaves_without_an_init_system() {
         !processes.contains("not-for-others"),
         "the token is in the process list"
     );
-    assert!(run(&mut machine.kubectl(kubeconfig, "get nodes")).contains("Ready"));
+    assert!(run(&mut machine.kubectl(kubeconfig, "get nodes")).contains(" Ready"));
     machine.shell(&format!("echo \"{POD}\" >/var/log/pod.yaml"));
     run(&mut machine.kubectl(kubeconfig, "apply -f /var/log/pod.yaml"));
     run(&mut machine.kubectl(
@@ -250,6 +250,12 @@ fn installs_upgrades_and_leaves_without_an_init_system() {
         told.contains("it has ended: cannot listen on 10.97.0.99:6443"),
         "{told}"
     );
+    let told = fails(
+        machine
+            .install(&[])
+            .env("SAMPAN_BIND_ADDRESS", "10.97.0.98"),
+    );
+    assert!(told.contains("cannot listen on 10.97.0.98:6443"), "{told}");
     run(&mut machine.install(&[]));
     // The one that runs is not known any more, and answers.
     machine.shell("cp /run/sampan.pid /run/kept.pid; rm /run/sampan.pid");

@@ -32,6 +32,7 @@ pub(super) fn preview(found: &Found, steps: &[Step], say: &mut dyn FnMut(String)
         let what = text(found, step);
         match step {
             Step::Keep { .. } | Step::Tell(_) => say(what),
+            Step::RemoveDirectory(_) => say(format!("would {what}, if all in it is ours")),
             Step::Undo(change) => match sampan_host::preview(change, &HostNetwork) {
                 Outcome::Skipped(why) => say(format!("would leave: {what}: {why}")),
                 _ => say(format!("would {what}")),

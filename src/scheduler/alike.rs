@@ -1,7 +1,7 @@
 //! The pods on nodes by what other pods see of them. Most come from a few templates, and what one of those means to a pod
 //! that looks for a node, all of them mean.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
@@ -34,27 +34,27 @@ impl Hash for Sample {
     }
 }
 
-/// How many pods of a group sit on each node that has any.
-pub type Seats = HashMap<Arc<str>, usize>;
+/// How many pods of a group sit on each node that has any, by its place in the snapshot.
+pub type Seats = BTreeMap<usize, i64>;
 
 #[derive(Debug, Clone, Default)]
 pub struct Groups(HashMap<Sample, Seats>);
 
 impl Groups {
-    pub fn add(&mut self, pod: &Arc<PodInfo>, node: &Arc<str>) {
+    pub fn add(&mut self, pod: &Arc<PodInfo>, place: usize) {
         let seats = self.0.entry(Sample(pod.clone())).or_default();
-        *seats.entry(node.clone()).or_default() += 1;
+        *seats.entry(place).or_default() += 1;
     }
 
-    pub fn remove(&mut self, pod: &Arc<PodInfo>, node: &str) {
+    pub fn remove(&mut self, pod: &Arc<PodInfo>, place: usize) {
         let sample = Sample(pod.clone());
         let Some(seats) = self.0.get_mut(&sample) else {
             return;
         };
-        if let Some(count) = seats.get_mut(node) {
+        if let Some(count) = seats.get_mut(&place) {
             *count -= 1;
             if *count == 0 {
-                seats.remove(node);
+                seats.remove(&place);
             }
         }
         if seats.is_empty() {

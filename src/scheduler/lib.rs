@@ -25,6 +25,7 @@ pub mod resources;
 pub mod scheduler;
 pub mod selector;
 pub mod snapshot;
+pub mod topology;
 pub mod volumes;
 
 pub use profile::Configuration;

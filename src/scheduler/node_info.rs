@@ -12,6 +12,8 @@ use crate::selector::Labels;
 #[derive(Debug, Clone, Default)]
 pub struct NodeInfo {
     pub name: Arc<str>,
+    /// Where it stands among the nodes of the snapshot.
+    pub place: usize,
     pub labels: Labels,
     pub taints: Vec<Taint>,
     pub unschedulable: bool,
@@ -74,6 +76,7 @@ impl NodeInfo {
     pub fn bare(&self) -> Self {
         Self {
             name: self.name.clone(),
+            place: self.place,
             labels: self.labels.clone(),
             taints: self.taints.clone(),
             unschedulable: self.unschedulable,

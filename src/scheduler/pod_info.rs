@@ -62,10 +62,14 @@ impl AffinityTerm {
     }
 
     /// `namespace_labels` are those of the pod's namespace.
-    pub fn matches(&self, pod: &PodInfo, namespace_labels: &Labels) -> bool {
-        (self.namespaces.contains(&pod.namespace)
-            || self.namespace_selector.matches(namespace_labels))
-            && self.selector.matches(&pod.labels)
+    pub fn matches<'a>(
+        &self,
+        pod: &PodInfo,
+        namespace_labels: impl FnOnce() -> &'a Labels,
+    ) -> bool {
+        self.selector.matches(&pod.labels)
+            && (self.namespaces.contains(&pod.namespace)
+                || self.namespace_selector.matches(namespace_labels()))
     }
 }
 

@@ -123,7 +123,6 @@ fn victims_on(
     node: &NodeInfo,
 ) -> Result<Candidate, Reasons> {
     let pod = request.pod;
-    let mut node = node.sketch();
     let mut lesser: Vec<Arc<PodInfo>> = node
         .pods
         .iter()
@@ -135,6 +134,7 @@ fn victims_on(
             "No preemption victims found for incoming pod",
         ));
     }
+    let mut node = node.sketch();
     for each in &lesser {
         node.remove_pod(&each.uid);
     }

@@ -254,15 +254,17 @@ impl Queue {
         concerns: impl Fn(&PodInfo) -> bool,
         now: Instant,
     ) {
-        let is_woken = |(at, uid): &&(Instant, Arc<str>)| {
-            self.pods.get(uid).is_some_and(|each| {
-                each.is_refused_since(*at)
-                    && concerns(&each.pod)
-                    && each.refused_by.woken_by(&each.pod, event, snapshot)
-            })
-        };
-        let woken = self.refused.iter().filter(is_woken);
-        let woken: Vec<Arc<str>> = woken.map(|(_, uid)| uid.clone()).collect();
+        let mut woken = Vec::new();
+        // Stale entries go on the way: else each of many pods that were woken together would be placed past all of them.
+        self.refused.retain(|(at, uid)| {
+            let Some(each) = self.pods.get(uid).filter(|each| each.is_refused_since(*at)) else {
+                return false;
+            };
+            if concerns(&each.pod) && each.refused_by.woken_by(&each.pod, event, snapshot) {
+                woken.push(uid.clone());
+            }
+            true
+        });
         for uid in woken {
             self.wake(&uid, now);
         }

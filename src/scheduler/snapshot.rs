@@ -8,11 +8,12 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 
-use crate::alike::Groups;
+use crate::alike::{Groups, Seats};
 use crate::devices::Devices;
 use crate::node_info::NodeInfo;
 use crate::pod_info::{NO_LABELS, PodInfo};
 use crate::selector::Labels;
+use crate::topology::{Topologies, Topology};
 use crate::volumes::Volumes;
 
 #[derive(Debug, Clone)]
@@ -39,6 +40,7 @@ pub struct Snapshot {
     nominations: HashMap<Arc<str>, Arc<str>>,
     /// The pods that sit on nodes which are there.
     groups: Groups,
+    topologies: Topologies,
     pods_with_affinity: usize,
     pods_with_required_anti_affinity: usize,
 }
@@ -88,24 +90,15 @@ impl Snapshot {
         self.pods_with_required_anti_affinity > 0
     }
 
-    /// Goes over the pods on nodes. `means` says what one of them means to whoever asks, if anything; it is asked once for
-    /// all that are alike in namespace, labels, affinities and whether they are on their way out. `count` hears on which
-    /// nodes they are, and how many on each.
-    pub fn seats<'a, T>(
-        &'a self,
-        means: impl Fn(&'a PodInfo) -> Option<T>,
-        mut count: impl FnMut(&T, &'a NodeInfo, i64),
-    ) {
-        for (sample, seats) in self.groups.iter() {
-            let Some(meaning) = means(sample) else {
-                continue;
-            };
-            for (node, number) in seats {
-                if let Some(node) = self.node(node) {
-                    count(&meaning, node, i64::try_from(*number).unwrap_or(i64::MAX));
-                }
-            }
-        }
+    /// The pods on nodes: one of all that are alike in namespace, labels, affinities and whether they are on their way out,
+    /// and where they sit.
+    pub fn groups(&self) -> impl Iterator<Item = (&PodInfo, &Seats)> {
+        self.groups.iter()
+    }
+
+    /// How the label with this key divides the nodes.
+    pub fn topology(&self, key: &str) -> &Topology {
+        self.topologies.get(key, &self.nodes)
     }
 
     /// Where a pod sits, and whether only the scheduler knows so far.
@@ -129,35 +122,56 @@ impl Snapshot {
         let name: Arc<str> = Arc::from(node.metadata.name.as_deref().unwrap_or_default());
         if let Some(at) = self.index_of(&name) {
             self.count_images(at, false);
+            let before = std::mem::take(&mut self.nodes[at].labels);
             self.nodes[at].set_node(node);
+            self.topologies.relabel(&before, &self.nodes[at].labels);
             self.count_images(at, true);
             return;
         }
         let mut info = NodeInfo::new(node);
         for pod in self.homeless.remove(&name).unwrap_or_default() {
-            self.count_pod(&pod, &name, true);
             info.add_pod(pod);
         }
-        self.index.insert(name, self.nodes.len());
         self.nodes.push(info);
-        self.count_images(self.nodes.len() - 1, true);
+        self.enter(self.nodes.len() - 1);
     }
 
     pub fn remove_node(&mut self, name: &str) -> Option<NodeInfo> {
         let at = self.index_of(name)?;
-        self.count_images(at, false);
-        self.index.remove(name);
-        let info = self.nodes.swap_remove(at);
-        if let Some(moved) = self.nodes.get(at) {
-            self.index.insert(moved.name.clone(), at);
+        let last = self.nodes.len() - 1;
+        self.leave(at);
+        // The last one moves into the gap.
+        if at != last {
+            self.leave(last);
+            self.nodes.swap(at, last);
+            self.enter(at);
         }
-        for pod in &info.pods {
-            self.count_pod(pod, &info.name, false);
-        }
+        let info = self.nodes.pop()?;
         if !info.pods.is_empty() {
             self.homeless.insert(info.name.clone(), info.pods.clone());
         }
         Some(info)
+    }
+
+    /// Counts the node that has come to this place, with all that is on it.
+    fn enter(&mut self, at: usize) {
+        self.nodes[at].place = at;
+        self.index.insert(self.nodes[at].name.clone(), at);
+        self.topologies.relabel(&NO_LABELS, &self.nodes[at].labels);
+        self.count_contents(at, true);
+    }
+
+    fn leave(&mut self, at: usize) {
+        self.index.remove(&self.nodes[at].name);
+        self.topologies.relabel(&self.nodes[at].labels, &NO_LABELS);
+        self.count_contents(at, false);
+    }
+
+    fn count_contents(&mut self, at: usize, present: bool) {
+        self.count_images(at, present);
+        for pod in self.nodes[at].pods.clone() {
+            self.count_pod(&pod, at, present);
+        }
     }
 
     fn count_images(&mut self, at: usize, present: bool) {
@@ -173,10 +187,10 @@ impl Snapshot {
         }
     }
 
-    fn count_pod(&mut self, pod: &Arc<PodInfo>, node: &Arc<str>, present: bool) {
+    fn count_pod(&mut self, pod: &Arc<PodInfo>, at: usize, present: bool) {
         match present {
-            true => self.groups.add(pod, node),
-            false => self.groups.remove(pod, node),
+            true => self.groups.add(pod, at),
+            false => self.groups.remove(pod, at),
         }
         let step = |count: &mut usize, concerned: bool| match (concerned, present) {
             (false, _) => {}
@@ -209,7 +223,7 @@ impl Snapshot {
         self.remove_pod(&info.uid);
         self.clear_nomination(&info.uid);
         if let Some(at) = self.index_of(&node) {
-            self.count_pod(&info, &node, true);
+            self.count_pod(&info, at, true);
             self.nodes[at].add_pod(info.clone());
         } else {
             self.homeless
@@ -231,7 +245,7 @@ impl Snapshot {
         let placed = self.placed.remove(uid)?;
         if let Some(at) = self.index_of(&placed.node) {
             self.nodes[at].remove_pod(uid);
-            self.count_pod(&placed.info, &placed.node, false);
+            self.count_pod(&placed.info, at, false);
         } else if let Some(waiting) = self.homeless.get_mut(&placed.node) {
             waiting.retain(|pod| &*pod.uid != uid);
             if waiting.is_empty() {

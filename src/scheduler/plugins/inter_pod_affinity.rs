@@ -1,11 +1,11 @@
 //! Pods that want to be near other pods, or far from them.
 
-use std::collections::HashMap;
-
 use super::{Cycle, Event, MAX_SCORE, Normalize, Plugin, Prepared, Reasons, Scorer, Verdict};
+use crate::alike::Seats;
 use crate::node_info::NodeInfo;
 use crate::pod_info::{AffinityTerm, PodInfo};
 use crate::snapshot::Snapshot;
+use crate::topology::Tally;
 
 pub const PLUGIN: Plugin = Plugin {
     name: "InterPodAffinity",
@@ -19,180 +19,161 @@ const NO_AFFINITY: &str = "node(s) didn't match pod affinity rules";
 const ANTI_AFFINITY: &str = "node(s) didn't match pod anti-affinity rules";
 const EXISTING_ANTI_AFFINITY: &str = "node(s) didn't satisfy existing pods anti-affinity rules";
 
-/// Numbers by topology: by the key of a label, then by its value.
-type ByDomain<'a> = HashMap<&'a str, HashMap<&'a str, i64>>;
+/// Numbers by the key of a topology, of which there are few, then by domain.
+#[derive(Default)]
+struct ByDomain<'a>(Vec<(&'a str, Tally<'a>)>);
 
-fn count<'a>(counts: &mut ByDomain<'a>, node: &'a NodeInfo, key: &'a str, by: i64) {
-    if let Some(value) = node.labels.get(key) {
-        *counts.entry(key).or_default().entry(value).or_default() += by;
+impl<'a> ByDomain<'a> {
+    fn tally(&mut self, snapshot: &'a Snapshot, key: &'a str) -> &mut Tally<'a> {
+        let known = self.0.iter().position(|(known, _)| *known == key);
+        let at = known.unwrap_or_else(|| {
+            self.0.push((key, Tally::new(snapshot.topology(key))));
+            self.0.len() - 1
+        });
+        &mut self.0[at].1
+    }
+
+    fn count(&mut self, snapshot: &'a Snapshot, key: &'a str, seats: &Seats, weight: i64) {
+        let tally = self.tally(snapshot, key);
+        for (place, number) in seats {
+            tally.add(*place, number * weight);
+        }
+    }
+
+    /// The sum over all domains that the node is in.
+    fn around(&self, node: &NodeInfo) -> i64 {
+        self.0
+            .iter()
+            .filter_map(|(_, tally)| tally.at(node.place))
+            .sum()
     }
 }
 
-fn at_node(counts: &ByDomain<'_>, node: &NodeInfo, key: &str) -> i64 {
-    let here = |values: &HashMap<&str, i64>| values.get(node.labels.get(key)?.as_str()).copied();
-    counts.get(key).and_then(here).unwrap_or(0)
-}
-
-fn sum(counts: &ByDomain<'_>) -> i64 {
-    counts.values().flat_map(HashMap::values).sum()
-}
-
+/// The pods that matter to the one that looks for a node.
 #[derive(Default)]
 struct Counts<'a> {
-    /// Placed pods whose anti-affinity refuses this pod.
-    existing_anti: ByDomain<'a>,
-    /// Placed pods that match every affinity term of this pod.
-    affinity: ByDomain<'a>,
-    /// Placed pods that match an anti-affinity term of this pod.
-    anti: ByDomain<'a>,
+    /// Those whose anti-affinity refuses it.
+    shunning: ByDomain<'a>,
+    /// Those that match one of its anti-affinity terms.
+    shunned: ByDomain<'a>,
+    /// Those that match all its affinity terms, within the topology of each.
+    wanted: Vec<Tally<'a>>,
+    wanted_anywhere: i64,
+    wants_itself: bool,
+}
+
+/// The same on one node.
+#[derive(Default)]
+struct Neighbours {
+    shunning: i64,
+    shunned: i64,
+    wanted: i64,
 }
 
 fn filter(cycle: Cycle<'_>) -> Prepared<'_> {
-    let pod = cycle.pod;
-    let snapshot = cycle.snapshot;
-    let required = &pod.affinity.required;
-    let has_own_terms = !required.is_empty() || !pod.anti_affinity.required.is_empty();
+    let (pod, snapshot) = (cycle.pod, cycle.snapshot);
+    let has_own_terms = !pod.affinity.required.is_empty() || !pod.anti_affinity.required.is_empty();
     // Pods that wait for a node may refuse this one, too.
-    let may_refuse = snapshot.has_required_anti_affinity() || snapshot.has_nominations();
-    if !has_own_terms && !may_refuse {
+    let is_needed = has_own_terms || snapshot.has_nominations();
+    if !is_needed && !snapshot.has_required_anti_affinity() {
         return Prepared::Skip;
     }
-    let mut counts = Counts::default();
-    snapshot.seats(
-        |other| Meaning::of(cycle, other),
-        |meaning, node, number| meaning.count(node, number, &mut counts),
-    );
-    if !has_own_terms && counts.existing_anti.is_empty() && !snapshot.has_nominations() {
+    let counts = Counts::new(cycle);
+    if !is_needed && counts.shunning.0.is_empty() {
         return Prepared::Skip;
     }
-    let matches_itself = matches_all(required, pod, snapshot);
     Prepared::Filter(Box::new(move |node| {
-        let mut change = Change::default();
+        let mut more = Neighbours::default();
         if let Some(original) = cycle.original(node) {
-            count_node(cycle, node, &mut change.now);
-            count_node(cycle, original, &mut change.before);
+            more.count(cycle, node, 1);
+            more.count(cycle, original, -1);
         }
-        judge(pod, node, &counts, &change, matches_itself)
+        counts.judge(node, &more)
     }))
 }
 
-/// What the pods of a node that is tried out add to the counts, and what those that are there really do.
-#[derive(Default)]
-struct Change<'n> {
-    now: Counts<'n>,
-    before: Counts<'n>,
-}
-
-/// What a pod on a node means to the one that looks for a node: the topologies within which it matters.
-struct Meaning<'n> {
-    existing_anti: Vec<&'n str>,
-    affinity: Vec<&'n str>,
-    anti: Vec<&'n str>,
-}
-
-impl<'n> Meaning<'n> {
-    fn of<'a: 'n>(cycle: Cycle<'a>, other: &'n PodInfo) -> Option<Self> {
+impl<'a> Counts<'a> {
+    fn new(cycle: Cycle<'a>) -> Self {
         let (pod, snapshot) = (cycle.pod, cycle.snapshot);
-        let keys = |terms: &'n [AffinityTerm], target: &PodInfo| -> Vec<&'n str> {
-            if terms.is_empty() {
-                return Vec::new();
+        let required = &pod.affinity.required;
+        let tally = |term: &AffinityTerm| Tally::new(snapshot.topology(&term.topology_key));
+        let mut counts = Self {
+            wanted: required.iter().map(tally).collect(),
+            wants_itself: matches_all(required, pod, snapshot),
+            ..Self::default()
+        };
+        for (other, seats) in snapshot.groups() {
+            for key in shuns(other, pod, snapshot) {
+                counts.shunning.count(snapshot, key, seats, 1);
             }
-            let labels = snapshot.namespace_labels(&target.namespace);
-            let matching = terms.iter().filter(|term| term.matches(target, labels));
-            matching.map(|term| &*term.topology_key).collect()
-        };
-        let wanted = &pod.affinity.required;
-        let meaning = Self {
-            existing_anti: keys(&other.anti_affinity.required, pod),
-            // It counts only if all terms match.
-            affinity: Some(keys(wanted, other))
-                .filter(|keys| keys.len() == wanted.len())
-                .unwrap_or_default(),
-            anti: keys(&pod.anti_affinity.required, other),
-        };
-        let all = [&meaning.existing_anti, &meaning.affinity, &meaning.anti];
-        let means_something = all.iter().any(|keys| !keys.is_empty());
-        means_something.then_some(meaning)
+            for key in shuns(pod, other, snapshot) {
+                counts.shunned.count(snapshot, key, seats, 1);
+            }
+            if matches_all(required, other, snapshot) {
+                for tally in &mut counts.wanted {
+                    seats
+                        .iter()
+                        .for_each(|(place, number)| tally.add(*place, *number));
+                }
+            }
+        }
+        counts.wanted_anywhere = counts.wanted.iter().map(Tally::sum).sum();
+        counts
     }
 
-    /// Counts so many such pods on the node.
-    fn count(&self, node: &'n NodeInfo, number: i64, counts: &mut Counts<'n>) {
-        let all = [
-            (&self.existing_anti, &mut counts.existing_anti),
-            (&self.affinity, &mut counts.affinity),
-            (&self.anti, &mut counts.anti),
-        ];
-        for (keys, counts) in all {
-            keys.iter().for_each(|key| count(counts, node, key, number));
+    /// `more` is what a node that is tried out has beyond what is really on it.
+    fn judge(&self, node: &NodeInfo, more: &Neighbours) -> Verdict {
+        if !self.is_near(node, more.wanted) {
+            return Verdict::Unresolvable(Reasons::from(NO_AFFINITY));
+        }
+        if self.shunned.around(node) + more.shunned > 0 {
+            return Verdict::Rejected(Reasons::from(ANTI_AFFINITY));
+        }
+        Verdict::rejected_unless(
+            self.shunning.around(node) + more.shunning == 0,
+            EXISTING_ANTI_AFFINITY,
+        )
+    }
+
+    fn is_near(&self, node: &NodeInfo, more: i64) -> bool {
+        // The first pod of a group that wants to be near itself must go somewhere.
+        let is_first =
+            self.wants_itself && self.wanted_anywhere + more * self.wanted.len() as i64 == 0;
+        let mut near = self.wanted.iter().map(|tally| tally.at(node.place));
+        near.all(|count| count.is_some_and(|count| is_first || count + more > 0))
+    }
+}
+
+impl Neighbours {
+    fn count(&mut self, cycle: Cycle<'_>, node: &NodeInfo, sign: i64) {
+        let (pod, snapshot) = (cycle.pod, cycle.snapshot);
+        let here = |key: &str| sign * i64::from(node.labels.contains_key(key));
+        for other in &node.pods {
+            self.shunning += shuns(other, pod, snapshot).map(here).sum::<i64>();
+            self.shunned += shuns(pod, other, snapshot).map(here).sum::<i64>();
+            self.wanted += sign * i64::from(matches_all(&pod.affinity.required, other, snapshot));
         }
     }
 }
 
-/// Adds what the pods of one node mean to the pod.
-fn count_node<'n, 'a: 'n>(cycle: Cycle<'a>, node: &'n NodeInfo, counts: &mut Counts<'n>) {
-    for meaning in node
-        .pods
-        .iter()
-        .filter_map(|other| Meaning::of(cycle, other))
-    {
-        meaning.count(node, 1, counts);
-    }
+/// Keys of the topologies within which one pod does not bear the other.
+fn shuns<'a>(
+    pod: &'a PodInfo,
+    other: &'a PodInfo,
+    snapshot: &'a Snapshot,
+) -> impl Iterator<Item = &'a str> {
+    let terms = pod.anti_affinity.required.iter();
+    terms
+        .filter(|term| matches(term, other, snapshot))
+        .map(|term| &*term.topology_key)
+}
+
+fn matches(term: &AffinityTerm, pod: &PodInfo, snapshot: &Snapshot) -> bool {
+    term.matches(pod, || snapshot.namespace_labels(&pod.namespace))
 }
 
 fn matches_all(terms: &[AffinityTerm], pod: &PodInfo, snapshot: &Snapshot) -> bool {
-    let labels = snapshot.namespace_labels(&pod.namespace);
-    !terms.is_empty() && terms.iter().all(|term| term.matches(pod, labels))
-}
-
-fn judge(
-    pod: &PodInfo,
-    node: &NodeInfo,
-    counts: &Counts<'_>,
-    change: &Change<'_>,
-    matches_itself: bool,
-) -> Verdict {
-    let required = &pod.affinity.required;
-    if required
-        .iter()
-        .any(|term| !node.labels.contains_key(&term.topology_key))
-    {
-        return Verdict::Unresolvable(Reasons::from(NO_AFFINITY));
-    }
-    let (now, before) = (&change.now, &change.before);
-    let there = |[known, now, before]: [&ByDomain<'_>; 3], key: &str| {
-        at_node(known, node, key) + at_node(now, node, key) - at_node(before, node, key)
-    };
-    let affinity = [&counts.affinity, &now.affinity, &before.affinity];
-    let is_near = required
-        .iter()
-        .all(|term| there(affinity, &term.topology_key) > 0);
-    // The first pod of a group that wants to be near itself must go somewhere.
-    let is_first = || {
-        let [known, more, less] = affinity.map(sum);
-        matches_itself && known + more - less == 0
-    };
-    if !is_near && !is_first() {
-        return Verdict::Unresolvable(Reasons::from(NO_AFFINITY));
-    }
-    let anti = [&counts.anti, &now.anti, &before.anti];
-    if pod
-        .anti_affinity
-        .required
-        .iter()
-        .any(|term| there(anti, &term.topology_key) > 0)
-    {
-        return Verdict::Rejected(Reasons::from(ANTI_AFFINITY));
-    }
-    let existing = [
-        &counts.existing_anti,
-        &now.existing_anti,
-        &before.existing_anti,
-    ];
-    let mut shunned = counts.existing_anti.keys().chain(now.existing_anti.keys());
-    if shunned.any(|key| there(existing, key) > 0) {
-        return Verdict::Rejected(Reasons::from(EXISTING_ANTI_AFFINITY));
-    }
-    Verdict::Fits
+    !terms.is_empty() && terms.iter().all(|term| matches(term, pod, snapshot))
 }
 
 fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
@@ -201,26 +182,17 @@ fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
     if !wishes && !cycle.snapshot.has_affinity() {
         return None;
     }
-    let mut scores = ByDomain::new();
-    cycle.snapshot.seats(
-        |other| Some(wishes_between(cycle, other)).filter(|wishes| !wishes.is_empty()),
-        |wishes, node, number| {
-            for (key, weight) in wishes {
-                count(&mut scores, node, key, weight * number);
-            }
-        },
-    );
-    if scores.is_empty() {
+    let mut scores = ByDomain::default();
+    for (other, seats) in cycle.snapshot.groups() {
+        for (key, weight) in wishes_between(cycle, other) {
+            scores.count(cycle.snapshot, key, seats, weight);
+        }
+    }
+    if scores.0.is_empty() {
         return None;
     }
-    let raw = move |node: &NodeInfo| {
-        let here = |(key, values): (&&str, &HashMap<&str, i64>)| {
-            values.get(node.labels.get(*key)?.as_str()).copied()
-        };
-        scores.iter().filter_map(here).sum()
-    };
     Some(Scorer {
-        raw: Box::new(raw),
+        raw: Box::new(move |node| scores.around(node)),
         normalize: Normalize::With(normalize),
     })
 }
@@ -237,13 +209,13 @@ fn wishes_between<'a>(cycle: Cycle<'a>, other: &'a PodInfo) -> Vec<(&'a str, i64
     ];
     for (terms, target, sign) in wishes {
         for (weight, term) in terms {
-            if term.matches(target, snapshot.namespace_labels(&target.namespace)) {
+            if matches(term, target, snapshot) {
                 all.push((&*term.topology_key, sign * weight));
             }
         }
     }
     for term in &other.affinity.required {
-        if term.matches(pod, snapshot.namespace_labels(&pod.namespace)) {
+        if matches(term, pod, snapshot) {
             all.push((&*term.topology_key, cycle.profile.hard_pod_affinity_weight));
         }
     }
@@ -265,13 +237,15 @@ fn normalize(scores: &mut [i64]) {
 }
 
 fn wakes(pod: &PodInfo, event: &Event<'_>, snapshot: &Snapshot) -> bool {
-    let matches = |terms: &[AffinityTerm], other: &PodInfo| {
-        let labels = snapshot.namespace_labels(&other.namespace);
-        terms.iter().any(|term| term.matches(other, labels))
+    let wanted = |other: &PodInfo| {
+        pod.affinity
+            .required
+            .iter()
+            .any(|term| matches(term, other, snapshot))
     };
-    let wanted = |other: &PodInfo| matches(&pod.affinity.required, other);
     let shunned = |other: &PodInfo| {
-        matches(&pod.anti_affinity.required, other) || matches(&other.anti_affinity.required, pod)
+        let mut keys = shuns(pod, other, snapshot).chain(shuns(other, pod, snapshot));
+        keys.next().is_some()
     };
     match event {
         Event::NodeAdded(_) | Event::NodeRemoved | Event::NamespaceChanged => true,

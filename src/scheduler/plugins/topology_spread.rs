@@ -1,16 +1,14 @@
 //! Pods of one kind spread over zones and nodes.
 
-use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use super::taint_toleration::has_untolerated;
-use super::{
-    Cycle, Event, MAX_SCORE, NodeFilter, Normalize, Plugin, Prepared, Reasons, Scorer, Verdict,
-};
+use super::{Cycle, Event, MAX_SCORE, Normalize, Plugin, Prepared, Reasons, Scorer, Verdict};
 use crate::node_info::NodeInfo;
 use crate::pod_info::{PodInfo, SpreadConstraint};
 use crate::selector::Selector;
 use crate::snapshot::Snapshot;
+use crate::topology::{Tally, Topology};
 
 pub const PLUGIN: Plugin = Plugin {
     name: "PodTopologySpread",
@@ -28,10 +26,87 @@ const NO_LABEL: &str =
 /// The raw score of a node that lacks a topology label; it ends as 0.
 const IGNORED: i64 = -1;
 
-/// How many matching pods sit in each domain of a constraint.
-struct Domains<'a> {
+/// The hard or the soft constraints of a pod, each with what it selects and how it divides the nodes.
+struct Rules<'a> {
+    cycle: Cycle<'a>,
+    all: Vec<Rule<'a>>,
+    /// Nodes that lack one of the labels are left out for all constraints.
+    strict: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Rule<'a> {
     constraint: &'a SpreadConstraint,
-    counts: HashMap<&'a str, i64>,
+    selector: &'a Selector,
+    topology: &'a Topology,
+}
+
+/// The wishes that everybody has.
+static USUAL: LazyLock<[SpreadConstraint; 2]> = LazyLock::new(|| {
+    [(HOSTNAME, 3), (ZONE, 5)].map(|(key, max_skew)| SpreadConstraint {
+        max_skew,
+        topology_key: key.to_owned(),
+        selector: Selector::nothing(),
+        min_domains: 1,
+        honor_affinity: true,
+        honor_taints: false,
+        hard: false,
+    })
+});
+
+impl<'a> Rules<'a> {
+    /// `None` if there are none.
+    fn new(cycle: Cycle<'a>, hard: bool) -> Option<Self> {
+        let own = &cycle.pod.spread;
+        let (given, relatives) = match own.is_empty() {
+            true => (
+                None,
+                Some(cycle.default_spread.filter(|it| !it.is_empty())?),
+            ),
+            false => (Some(own.as_slice()), None),
+        };
+        let rule = |constraint: &'a SpreadConstraint| Rule {
+            constraint,
+            selector: relatives.unwrap_or(&constraint.selector),
+            topology: cycle.snapshot.topology(&constraint.topology_key),
+        };
+        let constraints = given.unwrap_or(&*USUAL).iter();
+        let all: Vec<Rule<'a>> = constraints
+            .filter(|each| each.hard == hard)
+            .map(rule)
+            .collect();
+        let strict = given.is_some();
+        (!all.is_empty()).then_some(Self { cycle, all, strict })
+    }
+
+    fn cover(&self, place: usize) -> bool {
+        !self.strict
+            || self
+                .all
+                .iter()
+                .all(|rule| rule.topology.domain(place).is_some())
+    }
+
+    /// Whether the pods of the node at this place count for the rule.
+    fn count(&self, rule: Rule<'_>, place: usize) -> bool {
+        let node = &self.cycle.snapshot.nodes()[place];
+        self.cover(place) && counts_node(self.cycle.pod, node, rule.constraint)
+    }
+
+    /// Places of the nodes with pods that the rule selects, and how many; a place may come several times.
+    fn seats(&self, rule: Rule<'a>) -> impl Iterator<Item = (usize, i64)> {
+        let groups = self.cycle.snapshot.groups();
+        groups
+            .filter(move |(other, _)| is_counted(self.cycle.pod, rule.selector, other))
+            .flat_map(|(_, seats)| seats.iter().map(|(place, number)| (*place, *number)))
+    }
+}
+
+/// How many matching pods sit in each domain of a hard constraint.
+struct Domains<'a> {
+    rule: Rule<'a>,
+    /// `None` where no node counts.
+    counts: Vec<Option<i64>>,
     /// The fewest in any of them.
     least: i64,
     /// Whether the pod itself would count.
@@ -39,102 +114,79 @@ struct Domains<'a> {
 }
 
 impl<'a> Domains<'a> {
-    fn new(constraint: &'a SpreadConstraint, pod: &PodInfo) -> Self {
-        Self {
-            constraint,
-            counts: HashMap::new(),
-            least: 0,
-            own: i64::from(constraint.selector.matches(&pod.labels)),
+    fn new(rules: &Rules<'a>, rule: Rule<'a>) -> Self {
+        let mut counts: Vec<Option<i64>> = vec![None; rule.topology.domains()];
+        for (place, number) in rules.seats(rule) {
+            if let Some(domain) = rule.topology.domain(place)
+                && rules.count(rule, place)
+            {
+                *counts[domain].get_or_insert(0) += number;
+            }
         }
-    }
-
-    fn least_of(&self, counts: impl Iterator<Item = i64>) -> i64 {
-        let domains = i64::try_from(self.counts.len()).unwrap_or(i64::MAX);
-        match domains < self.constraint.min_domains {
-            true => 0,
-            false => counts.min().unwrap_or(i64::from(i32::MAX)),
+        // A domain without such pods is one, too.
+        for place in 0..rules.cycle.snapshot.nodes().len() {
+            if let Some(domain) = rule.topology.domain(place)
+                && counts[domain].is_none()
+                && rules.count(rule, place)
+            {
+                counts[domain] = Some(0);
+            }
+        }
+        Self {
+            rule,
+            least: least(&counts, rule.constraint),
+            counts,
+            own: i64::from(rule.selector.matches(&rules.cycle.pod.labels)),
         }
     }
 
     /// How uneven it gets with the pod in this domain, after `more` others came there.
-    fn skew(&self, domain: &str, more: i64) -> i64 {
-        let count = self.counts.get(domain).copied().unwrap_or(0) + more;
-        let least = match more {
-            0 => self.least,
-            _ => self.least_of(
-                self.counts
-                    .iter()
-                    .map(|(each, known)| match *each == domain {
-                        true => count,
-                        false => *known,
-                    }),
-            ),
-        };
-        count + self.own - least
+    fn skew(&self, domain: usize, more: i64) -> i64 {
+        let count = self.counts[domain].unwrap_or(0) + more;
+        if more == 0 {
+            return count + self.own - self.least;
+        }
+        let mut counts = self.counts.clone();
+        counts[domain] = Some(count);
+        count + self.own - least(&counts, self.rule.constraint)
+    }
+}
+
+fn least(counts: &[Option<i64>], constraint: &SpreadConstraint) -> i64 {
+    let counts = || counts.iter().flatten().copied();
+    match (counts().count() as i64) < constraint.min_domains {
+        true => 0,
+        false => counts().min().unwrap_or(i64::from(i32::MAX)),
     }
 }
 
 fn filter(cycle: Cycle<'_>) -> Prepared<'_> {
-    let pod = cycle.pod;
-    let constraints: Vec<&SpreadConstraint> = pod.spread.iter().filter(|each| each.hard).collect();
-    if constraints.is_empty() {
+    let Some(rules) = Rules::new(cycle, true) else {
         return Prepared::Skip;
-    }
-    let all = count_domains(cycle, &constraints);
-    let filter: NodeFilter<'_> = Box::new(move |node| {
-        let original = cycle
-            .original(node)
-            .filter(|original| has_all_keys(original, &constraints));
+    };
+    let all: Vec<Domains<'_>> = rules
+        .all
+        .iter()
+        .map(|rule| Domains::new(&rules, *rule))
+        .collect();
+    Prepared::Filter(Box::new(move |node| {
+        let original = cycle.original(node);
         for domains in &all {
-            let constraint = domains.constraint;
-            let Some(value) = node.labels.get(&constraint.topology_key) else {
+            let rule = domains.rule;
+            let Some(domain) = rule.topology.domain(node.place) else {
                 return Verdict::Unresolvable(Reasons::from(NO_LABEL));
             };
-            let counted = original.filter(|original| counts_node(pod, original, constraint));
+            let counted = original.filter(|_| rules.count(rule, node.place));
             let more = counted.map_or(0, |original| {
-                matching(node, &constraint.selector, pod)
-                    - matching(original, &constraint.selector, pod)
+                matching(node, rule.selector, cycle.pod)
+                    - matching(original, rule.selector, cycle.pod)
             });
-            if domains.skew(value, more) > constraint.max_skew {
+            if domains.skew(domain, more) > rule.constraint.max_skew {
                 return Verdict::Rejected(Reasons::from(NO_MATCH));
             }
         }
         Verdict::Fits
-    });
-    Prepared::Filter(filter)
-}
-
-fn count_domains<'a>(cycle: Cycle<'a>, constraints: &[&'a SpreadConstraint]) -> Vec<Domains<'a>> {
-    let mut all: Vec<Domains<'a>> = constraints
-        .iter()
-        .map(|constraint| Domains::new(constraint, cycle.pod))
-        .collect();
-    for domains in &mut all {
-        let constraint = domains.constraint;
-        let domain = |node: &'a NodeInfo| {
-            let counts =
-                has_all_keys(node, constraints) && counts_node(cycle.pod, node, constraint);
-            counts.then(|| node.labels.get(&constraint.topology_key))?
-        };
-        // A domain without such pods is one, too.
-        let empty = cycle.nodes().filter_map(domain);
-        domains.counts = empty.map(|value| (value.as_str(), 0)).collect();
-        count_pods(cycle, &constraint.selector, |node, number| {
-            if let Some(value) = domain(node) {
-                *domains.counts.entry(value).or_default() += number;
-            }
-        });
-    }
-    for domains in &mut all {
-        domains.least = domains.least_of(domains.counts.values().copied());
-    }
-    all
-}
-
-fn has_all_keys(node: &NodeInfo, constraints: &[&SpreadConstraint]) -> bool {
-    constraints
-        .iter()
-        .all(|each| node.labels.contains_key(&each.topology_key))
+    }))
 }
 
 /// Whether the node's pods count at all, by the constraint's inclusion policies.
@@ -156,151 +208,79 @@ fn matching(node: &NodeInfo, selector: &Selector, pod: &PodInfo) -> i64 {
     i64::try_from(node.pods.iter().filter(counted).count()).unwrap_or(i64::MAX)
 }
 
-/// Hears of every node with counted pods how many there are.
-fn count_pods<'a>(cycle: Cycle<'a>, selector: &Selector, mut count: impl FnMut(&'a NodeInfo, i64)) {
-    cycle.snapshot.seats(
-        |other| is_counted(cycle.pod, selector, other).then_some(()),
-        |(), node, number| count(node, number),
-    );
-}
-
-/// The wishes of the pod, or the ones everybody has: over zones, then over nodes.
-fn soft_constraints(cycle: Cycle<'_>) -> Vec<SpreadConstraint> {
-    if !cycle.pod.spread.is_empty() {
-        return cycle
-            .pod
-            .spread
-            .iter()
-            .filter(|each| !each.hard)
-            .cloned()
-            .collect();
-    }
-    let Some(selector) = cycle.default_spread.filter(|selector| !selector.is_empty()) else {
-        return Vec::new();
-    };
-    [(HOSTNAME, 3), (ZONE, 5)]
-        .map(|(key, max_skew)| SpreadConstraint {
-            max_skew,
-            topology_key: key.to_owned(),
-            selector: selector.clone(),
-            min_domains: 1,
-            honor_affinity: true,
-            honor_taints: false,
-            hard: false,
-        })
-        .to_vec()
-}
-
 /// A soft constraint with the numbers that scoring a node needs.
 struct Wish<'a> {
-    constraint: SpreadConstraint,
-    /// Matching pods by domain; for the hostname by the name of the node, whatever its label says.
-    counts: HashMap<&'a str, i64>,
+    rule: Rule<'a>,
+    /// Matching pods in the domain of each node, by its place.
+    counts: Vec<i64>,
     weight: f64,
 }
 
-fn score<'a>(cycle: Cycle<'a>, feasible: &[usize]) -> Option<Scorer<'a>> {
-    let constraints = soft_constraints(cycle);
-    if constraints.is_empty() {
-        return None;
-    }
-    let strict = !cycle.pod.spread.is_empty();
-    let by_ref: Vec<&SpreadConstraint> = constraints.iter().collect();
-    let nodes = cycle.snapshot.nodes();
-    let scored: Vec<&NodeInfo> = feasible
-        .iter()
-        .map(|at| &nodes[*at])
-        .filter(|node| !strict || has_all_keys(node, &by_ref))
-        .collect();
-    let domains: Vec<HashSet<&str>> = constraints
-        .iter()
-        .map(|each| domains_of(&scored, each))
-        .collect();
-    let counts = count_wishes(cycle, &constraints, &domains, strict);
-    let wishes: Vec<Wish<'_>> = constraints
-        .iter()
-        .zip(domains)
-        .zip(counts)
-        .map(|((constraint, domains), counts)| {
-            let size = if constraint.topology_key == HOSTNAME {
-                scored.len()
-            } else {
-                domains.len()
-            };
-            Wish {
-                constraint: constraint.clone(),
-                counts,
-                weight: ((size + 2) as f64).ln(),
+impl<'a> Wish<'a> {
+    fn new(rules: &Rules<'a>, rule: Rule<'a>, scored: &[usize]) -> Self {
+        let mut counts = vec![0; rules.cycle.snapshot.nodes().len()];
+        // Each node is a host of its own, whatever its label says.
+        let domains = if rule.constraint.topology_key == HOSTNAME {
+            rules
+                .seats(rule)
+                .for_each(|(place, number)| counts[place] += number);
+            scored.len()
+        } else {
+            let mut tally = Tally::new(rule.topology);
+            let counted = rules
+                .seats(rule)
+                .filter(|(place, _)| rules.count(rule, *place));
+            counted.for_each(|(place, number)| tally.add(place, number));
+            for place in scored {
+                counts[*place] = tally.at(*place).unwrap_or(0);
             }
-        })
+            domains_among(rule.topology, scored)
+        };
+        Self {
+            rule,
+            counts,
+            weight: ((domains + 2) as f64).ln(),
+        }
+    }
+
+    fn score(&self, place: usize) -> f64 {
+        match self.rule.topology.domain(place) {
+            Some(_) => {
+                self.counts[place] as f64 * self.weight + (self.rule.constraint.max_skew - 1) as f64
+            }
+            None => 0.0,
+        }
+    }
+}
+
+fn domains_among(topology: &Topology, places: &[usize]) -> usize {
+    let mut seen = vec![false; topology.domains()];
+    let domains = places.iter().filter_map(|place| topology.domain(*place));
+    domains
+        .filter(|domain| !std::mem::replace(&mut seen[*domain], true))
+        .count()
+}
+
+fn score<'a>(cycle: Cycle<'a>, feasible: &[usize]) -> Option<Scorer<'a>> {
+    let rules = Rules::new(cycle, false)?;
+    let mut scored = feasible.to_vec();
+    scored.retain(|place| rules.cover(*place));
+    let wishes: Vec<Wish<'_>> = rules
+        .all
+        .iter()
+        .map(|rule| Wish::new(&rules, *rule, &scored))
         .collect();
     let raw = move |node: &NodeInfo| {
-        if strict
-            && !wishes
-                .iter()
-                .all(|wish| node.labels.contains_key(&wish.constraint.topology_key))
-        {
+        if !rules.cover(node.place) {
             return IGNORED;
         }
-        wishes
-            .iter()
-            .map(|wish| wish_score(wish, node))
-            .sum::<f64>()
-            .round() as i64
+        let scores = wishes.iter().map(|wish| wish.score(node.place));
+        scores.sum::<f64>().round() as i64
     };
     Some(Scorer {
         raw: Box::new(raw),
         normalize: Normalize::With(normalize),
     })
-}
-
-fn domains_of<'a>(nodes: &[&'a NodeInfo], constraint: &SpreadConstraint) -> HashSet<&'a str> {
-    nodes
-        .iter()
-        .filter_map(|node| node.labels.get(&constraint.topology_key))
-        .map(String::as_str)
-        .collect()
-}
-
-fn count_wishes<'a>(
-    cycle: Cycle<'a>,
-    constraints: &[SpreadConstraint],
-    domains: &[HashSet<&str>],
-    strict: bool,
-) -> Vec<HashMap<&'a str, i64>> {
-    let by_ref: Vec<&SpreadConstraint> = constraints.iter().collect();
-    let count = |(constraint, domains): (&SpreadConstraint, &HashSet<&str>)| {
-        let mut counts = HashMap::new();
-        count_pods(cycle, &constraint.selector, |node, number| {
-            if constraint.topology_key == HOSTNAME {
-                *counts.entry(&*node.name).or_default() += number;
-                return;
-            }
-            let counts_here = (!strict || has_all_keys(node, &by_ref))
-                && counts_node(cycle.pod, node, constraint);
-            let value = node.labels.get(&constraint.topology_key);
-            if let Some(value) = value.filter(|value| domains.contains(value.as_str()))
-                && counts_here
-            {
-                *counts.entry(value.as_str()).or_default() += number;
-            }
-        });
-        counts
-    };
-    constraints.iter().zip(domains).map(count).collect()
-}
-
-fn wish_score(wish: &Wish<'_>, node: &NodeInfo) -> f64 {
-    let key = &wish.constraint.topology_key;
-    let Some(value) = node.labels.get(key) else {
-        return 0.0;
-    };
-    let domain = match key == HOSTNAME {
-        true => &*node.name,
-        false => value,
-    };
-    let count = wish.counts.get(domain).copied().unwrap_or(0);
-    count as f64 * wish.weight + (wish.constraint.max_skew - 1) as f64
 }
 
 /// Few matching pods make a high score.

@@ -10,7 +10,7 @@ use super::*;
 fn node(name: &str, version: u64) -> Node {
     let cpu = format!("{}", 4 + version);
     serde_json::from_value(json!({
-        "metadata": {"name": name, "labels": {"version": version.to_string()}},
+        "metadata": {"name": name, "labels": {"version": version.to_string(), format!("only-{version}"): "", "host": name}},
         "status": {
             "allocatable": {"cpu": cpu, "pods": "110"},
             "images": [{"names": [format!("image-{}:latest", version % 3)], "sizeBytes": 100}],
@@ -91,7 +91,9 @@ fn essence(snapshot: &Snapshot) -> impl PartialEq + std::fmt::Debug {
         .groups
         .iter()
         .map(|(pod, seats)| {
-            let seats = seats.iter().map(|(node, number)| (node.clone(), *number));
+            let seats = seats
+                .iter()
+                .map(|(at, number)| (snapshot.nodes[*at].name.clone(), *number));
             (pod.has_affinity(), seats.collect())
         })
         .collect();
@@ -100,9 +102,30 @@ fn essence(snapshot: &Snapshot) -> impl PartialEq + std::fmt::Debug {
         images,
         homeless,
         seats,
+        snapshot.topologies.keys(),
         snapshot.pods_with_affinity,
         snapshot.pods_with_required_anti_affinity,
     )
+}
+
+/// Nodes share a domain exactly if they share the value of the label.
+fn check_topologies(snapshot: &Snapshot) {
+    for key in ["version", "host", "only-0", "only-1", "unknown"] {
+        let topology = snapshot.topology(key);
+        let mut values = BTreeMap::new();
+        for (place, node) in snapshot.nodes.iter().enumerate() {
+            assert_eq!(
+                (node.place, snapshot.index_of(&node.name)),
+                (place, Some(place))
+            );
+            let (domain, value) = (topology.domain(place), node.labels.get(key));
+            assert_eq!(domain.is_some(), value.is_some(), "{key}");
+            assert_eq!(*values.entry(value).or_insert(domain), domain, "{key}");
+        }
+        let mut domains: Vec<usize> = values.into_values().flatten().collect();
+        domains.sort_unstable();
+        assert_eq!(domains, Vec::from_iter(0..topology.domains()), "{key}");
+    }
 }
 
 #[test]
@@ -140,11 +163,12 @@ fn changes_one_by_one_give_what_building_at_once_gives() {
                     pods.insert(uid, pod);
                 }
             }
+            check_topologies(&snapshot);
+            let mut rebuilt = Snapshot::default();
+            nodes.values().for_each(|node| rebuilt.set_node(node));
+            pods.values().for_each(|pod| rebuilt.set_pod(pod.clone()));
+            assert_eq!(essence(&snapshot), essence(&rebuilt), "seed {seed}");
         }
-        let mut rebuilt = Snapshot::default();
-        nodes.values().for_each(|node| rebuilt.set_node(node));
-        pods.values().for_each(|pod| rebuilt.set_pod(pod.clone()));
-        assert_eq!(essence(&snapshot), essence(&rebuilt), "seed {seed}");
     }
 }
 

@@ -70,7 +70,7 @@ const MEASUREMENTS: &[(&str, &str, Run)] = &[
     ),
     (
         "schedule",
-        "[pods=1000] [nodes=20] [clients=8] [with=room|apart] [pid=PID]: Pods bound to nodes that exist in the API alone",
+        "[pods=1000] [nodes=20] [clients=8] [with=room|apart] [start=each|together] [pid=PID]: Pods bound to nodes that exist in the API alone",
         schedule::run,
     ),
     (

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    Pod, PodAffinityTerm, PodSpec, PodStatus, Toleration, TopologySpreadConstraint,
+    NodeAffinity, Pod, PodAffinityTerm, PodSpec, PodStatus, Toleration, TopologySpreadConstraint,
     WeightedPodAffinityTerm,
 };
 
@@ -123,7 +123,7 @@ pub struct SpreadConstraint {
 }
 
 impl SpreadConstraint {
-    fn new(constraint: &TopologySpreadConstraint, pod_labels: &Labels) -> Self {
+    pub(crate) fn new(constraint: &TopologySpreadConstraint, pod_labels: &Labels) -> Self {
         let mut selector = Selector::new(constraint.label_selector.as_ref());
         for key in constraint.match_label_keys.iter().flatten() {
             if let Some(value) = pod_labels.get(key) {
@@ -191,6 +191,8 @@ pub struct PodInfo {
     pub owner: Option<Owner>,
     pub tolerations: Vec<Toleration>,
     pub required_nodes: RequiredNodes,
+    /// What its scheduler requires of nodes beyond that.
+    pub enforced_nodes: Option<Arc<[NodeTerm]>>,
     pub preferred_nodes: Vec<(i64, NodeTerm)>,
     pub spread: Vec<SpreadConstraint>,
     /// Normalised names of the images that its containers and volumes use.
@@ -252,6 +254,7 @@ impl PodInfo {
             owner: None,
             tolerations: Vec::new(),
             required_nodes: RequiredNodes::default(),
+            enforced_nodes: None,
             preferred_nodes: Vec::new(),
             spread: Vec::new(),
             images: Vec::new(),
@@ -274,7 +277,7 @@ impl PodInfo {
         self.owner = controller_of(pod);
         self.tolerations = spec.tolerations.clone().unwrap_or_default();
         self.required_nodes = required_nodes(spec);
-        self.preferred_nodes = preferred_nodes(spec);
+        self.preferred_nodes = node_affinity(spec).map(preferred_terms).unwrap_or_default();
         let constraints = spec.topology_spread_constraints.iter().flatten();
         self.spread = constraints
             .map(|each| SpreadConstraint::new(each, &self.labels))
@@ -381,42 +384,31 @@ fn pod_affinities(spec: &PodSpec, namespace: &str) -> (Affinity, Affinity) {
     (pods.unwrap_or_default(), anti.unwrap_or_default())
 }
 
+fn node_affinity(spec: &PodSpec) -> Option<&NodeAffinity> {
+    spec.affinity.as_ref()?.node_affinity.as_ref()
+}
+
 fn required_nodes(spec: &PodSpec) -> RequiredNodes {
-    let affinity = spec
-        .affinity
-        .as_ref()
-        .and_then(|affinity| affinity.node_affinity.as_ref());
-    let required = affinity.and_then(|each| {
-        each.required_during_scheduling_ignored_during_execution
-            .as_ref()
-    });
     RequiredNodes {
         labels: spec
             .node_selector
             .as_ref()
             .map(Selector::from_labels)
             .unwrap_or_default(),
-        terms: required.map(|selector| {
-            selector
-                .node_selector_terms
-                .iter()
-                .map(NodeTerm::new)
-                .collect()
-        }),
+        terms: node_affinity(spec).and_then(required_terms),
     }
 }
 
-fn preferred_nodes(spec: &PodSpec) -> Vec<(i64, NodeTerm)> {
-    let affinity = spec
-        .affinity
-        .as_ref()
-        .and_then(|affinity| affinity.node_affinity.as_ref());
-    let preferred = affinity.and_then(|each| {
-        each.preferred_during_scheduling_ignored_during_execution
-            .as_ref()
-    });
-    preferred
-        .into_iter()
+pub(crate) fn required_terms(affinity: &NodeAffinity) -> Option<Vec<NodeTerm>> {
+    let required = &affinity.required_during_scheduling_ignored_during_execution;
+    let terms = &required.as_ref()?.node_selector_terms;
+    Some(terms.iter().map(NodeTerm::new).collect())
+}
+
+pub(crate) fn preferred_terms(affinity: &NodeAffinity) -> Vec<(i64, NodeTerm)> {
+    affinity
+        .preferred_during_scheduling_ignored_during_execution
+        .iter()
         .flatten()
         .filter(|each| each.weight != 0)
         .map(|each| (i64::from(each.weight), NodeTerm::new(&each.preference)))

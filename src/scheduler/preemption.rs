@@ -13,10 +13,6 @@ use crate::plugins::{Reason, Reasons};
 use crate::pod_info::PodInfo;
 use crate::selector::Selector;
 
-/// At least so many candidates are looked for, and at least this share of the nodes.
-const CANDIDATES: usize = 100;
-const CANDIDATES_PERCENT: usize = 10;
-
 /// A disruption budget.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Budget {
@@ -56,7 +52,8 @@ pub fn candidates(request: &Request<'_>, diagnosis: &Diagnosis) -> Result<Vec<Ca
     let resolvable: Vec<&NodeInfo> = refused
         .filter_map(|node| request.snapshot.node(&node.node))
         .collect();
-    let enough = (resolvable.len() * CANDIDATES_PERCENT / 100).max(CANDIDATES);
+    let enough = (resolvable.len() * request.profile.candidates_percent / 100)
+        .max(request.profile.candidates);
     let mut candidates: Vec<Candidate> = Vec::new();
     let mut failures: Vec<Reasons> = Vec::new();
     let filters = match resolvable.is_empty() {

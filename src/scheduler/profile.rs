@@ -3,8 +3,10 @@
 //! Read from a `KubeSchedulerConfiguration` of `kubescheduler.config.k8s.io/v1`. What it says that has no effect here is
 //! refused, so that nobody relies on it; how to reach the API server and whom to tell is not the file's matter.
 
+mod arguments;
+
 use std::path::Path;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use sampan_api::is_extended_resource;
@@ -13,7 +15,8 @@ use serde_json::Value;
 
 use crate::extender;
 use crate::plugins::{MAX_SCORE, PLUGINS, PluginSet};
-use crate::pod_info::DEFAULT_SCHEDULER;
+use crate::pod_info::{DEFAULT_SCHEDULER, PodInfo, SpreadConstraint};
+use crate::selector::NodeTerm;
 
 const API_VERSION: &str = "kubescheduler.config.k8s.io/v1";
 const KIND: &str = "KubeSchedulerConfiguration";
@@ -75,7 +78,19 @@ pub struct Profile {
     /// By row of [`PLUGINS`]; zero does not score.
     weights: Vec<i64>,
     pub preempts: bool,
+    /// Preemption looks for at least so many nodes, and at least for this share of them.
+    pub candidates: usize,
+    pub candidates_percent: usize,
     pub fit: Fit,
+    /// Resources that should run out together.
+    pub balanced: Vec<String>,
+    /// Node affinity that every pod has beside its own.
+    enforced_nodes: Option<Arc<[NodeTerm]>>,
+    preferred_nodes: Vec<(i64, NodeTerm)>,
+    /// For pods without constraints of their own, in place of the usual ones.
+    pub default_spread: Option<Vec<SpreadConstraint>>,
+    /// Pods without wishes about neighbours are placed without regard to those of others.
+    pub ignores_wishes_of_others: bool,
     /// What a required affinity of a pod that is there counts when another one is placed.
     pub hard_pod_affinity_weight: i64,
     /// How many of the nodes are looked at in large clusters, in percent; zero goes by their number.
@@ -99,6 +114,13 @@ impl Default for Profile {
             filters,
             weights: PLUGINS.iter().map(|plugin| plugin.weight).collect(),
             preempts: true,
+            candidates: 100,
+            candidates_percent: 10,
+            balanced: vec!["cpu".to_owned(), "memory".to_owned()],
+            enforced_nodes: None,
+            preferred_nodes: Vec::new(),
+            default_spread: None,
+            ignores_wishes_of_others: false,
             fit: Fit {
                 strategy: Strategy::LeastAllocated,
                 resources: vec![("cpu".to_owned(), 1), ("memory".to_owned(), 1)],
@@ -119,6 +141,15 @@ impl Profile {
 
     pub fn weight(&self, row: usize) -> i64 {
         self.weights.get(row).copied().unwrap_or_default()
+    }
+
+    /// Makes of a pod what it is to this scheduler.
+    pub fn adapt(&self, pod: &mut PodInfo) {
+        pod.requests.ignore(|resource| self.ignores(resource));
+        if pod.node_name.is_none() {
+            pod.enforced_nodes.clone_from(&self.enforced_nodes);
+            pod.preferred_nodes.extend_from_slice(&self.preferred_nodes);
+        }
     }
 
     pub fn ignores(&self, resource: &str) -> bool {
@@ -206,47 +237,6 @@ impl Profile {
                 };
                 self.weights[row] = if on { weight.unwrap_or(usual) } else { 0 };
             }
-        }
-        Ok(())
-    }
-
-    fn configure(&mut self, plugin: &str, args: &Value, path: &str) -> Result<(), String> {
-        let known: &[&str] = match plugin {
-            "NodeResourcesFit" => &[
-                "scoringStrategy",
-                "ignoredResources",
-                "ignoredResourceGroups",
-            ],
-            "InterPodAffinity" => &["hardPodAffinityWeight"],
-            "VolumeBinding" => &["bindTimeoutSeconds"],
-            _ => &[],
-        };
-        let unknown = entries(args).find(|(name, value)| {
-            !["kind", "apiVersion"].contains(name) && !known.contains(name) && !value.is_null()
-        });
-        if let Some((name, _)) = unknown {
-            return Err(format!(
-                "{path}.args.{name}: has no effect on {plugin} here"
-            ));
-        }
-        if let Some(weight) = integer(args, &["hardPodAffinityWeight"]) {
-            self.hard_pod_affinity_weight = weight.clamp(0, 100);
-        }
-        if let Some(seconds) = integer(args, &["bindTimeoutSeconds"]) {
-            self.bind_timeout = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-        }
-        let names = |key: &str| {
-            let names = items(args, &[key]).iter().filter_map(Value::as_str);
-            names.map(str::to_owned).collect::<Vec<String>>()
-        };
-        if plugin == "NodeResourcesFit" {
-            self.ignored = names("ignoredResources");
-            self.ignored_groups = names("ignoredResourceGroups");
-        }
-        let strategy = get(args, "scoringStrategy");
-        if strategy.is_object() {
-            self.fit =
-                fit(strategy).map_err(|why| format!("{path}.args.scoringStrategy: {why}"))?;
         }
         Ok(())
     }
@@ -475,7 +465,23 @@ mod tests {
         let binder = json!({"urlPrefix": "http://a", "bindVerb": "b"});
         assert!(refused(json!({"extenders": [binder, binder]})).ends_with("can implement bind"));
         assert!(refused(json!({"profiles": [{}, {}]})).ends_with("is there twice"));
-        let args = json!({"profiles": [{"pluginConfig": [{"name": "NodeAffinity", "args": {"addedAffinity": {}}}]}]});
-        assert!(refused(args).starts_with("profiles[0].pluginConfig[0].args.addedAffinity: "));
+        let args = |name: &str, args: Value| {
+            refused(json!({"profiles": [{"pluginConfig": [{"name": name, "args": args}]}]}))
+        };
+        assert!(
+            args("VolumeBinding", json!({"shape": []}))
+                .starts_with("profiles[0].pluginConfig[0].args.shape: ")
+        );
+        assert!(
+            args("PodTopologySpread", json!({"defaultConstraints": [{}]}))
+                .ends_with("needs defaultingType: List")
+        );
+        assert!(
+            args(
+                "DefaultPreemption",
+                json!({"minCandidateNodesPercentage": 101})
+            )
+            .ends_with("[0, 100]")
+        );
     }
 }

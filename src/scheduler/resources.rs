@@ -22,6 +22,15 @@ pub struct Resources {
     pub scalars: Vec<(Arc<str>, i64)>,
 }
 
+/// The name of a resource, read once for all nodes.
+#[derive(Debug, Clone, Copy)]
+pub enum Name<'a> {
+    Cpu,
+    Memory,
+    EphemeralStorage,
+    Scalar(&'a str),
+}
+
 impl Resources {
     pub fn from_quantities(quantities: &QuantityMap) -> Self {
         let mut resources = Self::default();
@@ -50,14 +59,26 @@ impl Resources {
             && self.scalars.is_empty()
     }
 
-    /// Of any resource, by its name.
-    pub fn amount(&self, name: &str) -> i64 {
+    #[inline]
+    pub fn amount(&self, name: Name<'_>) -> i64 {
         match name {
-            "cpu" => self.milli_cpu,
-            "memory" => self.memory,
-            "ephemeral-storage" => self.ephemeral_storage,
-            name => self.scalar(name),
+            Name::Cpu => self.milli_cpu,
+            Name::Memory => self.memory,
+            Name::EphemeralStorage => self.ephemeral_storage,
+            Name::Scalar(name) => self.scalar(name),
         }
+    }
+
+    /// The resource and how much of it this asks for, unless it is a rare one: those only count for pods that want them.
+    pub fn scored<'a>(&self, name: &'a str) -> Option<(Name<'a>, i64)> {
+        let name = match name {
+            "cpu" => Name::Cpu,
+            "memory" => Name::Memory,
+            "ephemeral-storage" => Name::EphemeralStorage,
+            rare if self.scalar(rare) > 0 => Name::Scalar(rare),
+            _ => return None,
+        };
+        Some((name, self.amount(name)))
     }
 
     pub fn scalar(&self, name: &str) -> i64 {

@@ -161,6 +161,13 @@ impl NodeTerm {
         }
     }
 
+    pub fn makes_sense(&self) -> bool {
+        self.labels
+            .iter()
+            .chain(&self.fields)
+            .all(|each| each.test != Test::Never)
+    }
+
     /// A term without requirements matches no node.
     pub fn matches(&self, node_name: &str, labels: &Labels) -> bool {
         let field = |key: &str| (key == "metadata.name").then_some(node_name);

@@ -1,4 +1,4 @@
-//! CPU and memory should run out together.
+//! Resources, by default CPU and memory, should run out together.
 
 use super::{Cycle, MAX_SCORE, Normalize, Plugin, Scorer, never_wakes};
 use crate::node_info::NodeInfo;
@@ -13,19 +13,26 @@ pub const PLUGIN: Plugin = Plugin {
 
 fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
     let wanted = &cycle.pod.requests.exact;
-    if wanted.milli_cpu == 0 && wanted.memory == 0 {
+    let resources: Vec<_> = cycle
+        .profile
+        .balanced
+        .iter()
+        .filter_map(|name| wanted.scored(name))
+        .collect();
+    if resources.iter().all(|(_, asked)| *asked == 0) {
         return None;
     }
     let raw = move |node: &NodeInfo| {
-        let (has, used) = (&node.allocatable, &node.requested);
-        let with_pod = balance(
-            [
-                used.milli_cpu + wanted.milli_cpu,
-                used.memory + wanted.memory,
-            ],
-            [has.milli_cpu, has.memory],
-        );
-        let without_pod = balance([used.milli_cpu, used.memory], [has.milli_cpu, has.memory]);
+        let with = |pods: i64| {
+            balance(resources.iter().filter_map(|&(name, asked)| {
+                let (used, has) = (
+                    node.requested.amount(name) + pods * asked,
+                    node.allocatable.amount(name),
+                );
+                (has != 0).then(|| (used as f64 / has as f64).min(1.0))
+            }))
+        };
+        let (with_pod, without_pod) = (with(1), with(0));
         MAX_SCORE / 2 + (MAX_SCORE / 2 + with_pod - without_pod) / 2
     };
     Some(Scorer {
@@ -34,12 +41,19 @@ fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
     })
 }
 
-/// 100 when both resources are used to the same degree, 50 when one is full and the other empty.
-fn balance(used: [i64; 2], has: [i64; 2]) -> i64 {
-    if has[0] == 0 || has[1] == 0 {
-        return MAX_SCORE;
-    }
-    let fraction = |at: usize| (used[at] as f64 / has[at] as f64).min(1.0);
-    let deviation = ((fraction(0) - fraction(1)) / 2.0).abs();
+/// 100 when all resources are used to the same degree, 50 when one of two is full and the other empty.
+fn balance(degrees: impl Iterator<Item = f64> + Clone) -> i64 {
+    let mut first = degrees.clone();
+    let deviation = match (first.next(), first.next(), first.next()) {
+        (Some(one), Some(other), None) => ((one - other) / 2.0).abs(),
+        (_, _, Some(_)) => standard_deviation(degrees),
+        _ => 0.0,
+    };
     ((1.0 - deviation) * MAX_SCORE as f64) as i64
+}
+
+fn standard_deviation(values: impl Iterator<Item = f64> + Clone) -> f64 {
+    let count = values.clone().count() as f64;
+    let mean = values.clone().sum::<f64>() / count;
+    (values.map(|value| (value - mean).powi(2)).sum::<f64>() / count).sqrt()
 }

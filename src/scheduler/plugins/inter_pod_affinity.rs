@@ -179,7 +179,7 @@ fn matches_all(terms: &[AffinityTerm], pod: &PodInfo, snapshot: &Snapshot) -> bo
 fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
     let pod = cycle.pod;
     let wishes = !pod.affinity.preferred.is_empty() || !pod.anti_affinity.preferred.is_empty();
-    if !wishes && !cycle.snapshot.has_affinity() {
+    if !wishes && (cycle.profile.ignores_wishes_of_others || !cycle.snapshot.has_affinity()) {
         return None;
     }
     let mut scores = ByDomain::default();

@@ -16,10 +16,15 @@ pub const PLUGIN: Plugin = Plugin {
 
 fn filter(cycle: Cycle<'_>) -> Prepared<'_> {
     let required = &cycle.pod.required_nodes;
-    if required.is_empty() {
+    if required.is_empty() && cycle.pod.enforced_nodes.is_none() {
         return Prepared::Skip;
     }
     let filter: NodeFilter<'_> = Box::new(move |node| {
+        if !is_allowed(cycle.pod, node) {
+            return Verdict::Unresolvable(
+                "node(s) didn't match scheduler-enforced node affinity".into(),
+            );
+        }
         let fits = required.matches(&node.name, &node.labels);
         Verdict::unresolvable_unless(fits, "node(s) didn't match Pod's node affinity/selector")
     });
@@ -30,6 +35,13 @@ fn filter(cycle: Cycle<'_>) -> Prepared<'_> {
         }
         Some(names) => Prepared::Only(names, filter),
     }
+}
+
+fn is_allowed(pod: &PodInfo, node: &NodeInfo) -> bool {
+    let matches = |term: &NodeTerm| term.matches(&node.name, &node.labels);
+    pod.enforced_nodes
+        .as_ref()
+        .is_none_or(|terms| terms.iter().any(matches))
 }
 
 /// The nodes named by the terms, if every term names some: then no other node needs a look.
@@ -64,5 +76,7 @@ fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
 }
 
 fn wakes(pod: &PodInfo, event: &Event<'_>, _: &Snapshot) -> bool {
-    event.node_newly(|node| pod.required_nodes.matches(&node.name, &node.labels))
+    event.node_newly(|node| {
+        is_allowed(pod, node) && pod.required_nodes.matches(&node.name, &node.labels)
+    })
 }

@@ -101,15 +101,16 @@ fn explain(pod: &PodInfo, node: &NodeInfo) -> Verdict {
 fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
     let wanted = &cycle.pod.requests.for_scoring;
     let fit = &cycle.profile.fit;
+    let resources: Vec<_> = fit
+        .resources
+        .iter()
+        .filter_map(|(name, weight)| Some((wanted.scored(name)?, *weight)))
+        .collect();
     let raw = move |node: &NodeInfo| {
         let (mut sum, mut weights) = (0, 0);
-        for (name, weight) in &fit.resources {
+        for &((name, asked), weight) in &resources {
             let capacity = node.allocatable.amount(name);
-            let asked = wanted.amount(name);
-            // What is rare counts only for pods that want it.
-            let concerns =
-                asked > 0 || matches!(name.as_str(), "cpu" | "memory" | "ephemeral-storage");
-            if capacity == 0 || !concerns {
+            if capacity == 0 {
                 continue;
             }
             let used = node.requested_for_scoring.amount(name) + asked;

@@ -60,7 +60,7 @@ impl<'a> Rules<'a> {
         let own = &cycle.pod.spread;
         let (given, relatives) = match own.is_empty() {
             true => (
-                None,
+                cycle.profile.default_spread.as_deref(),
                 Some(cycle.default_spread.filter(|it| !it.is_empty())?),
             ),
             false => (Some(own.as_slice()), None),
@@ -298,11 +298,10 @@ fn normalize(scores: &mut [i64]) {
 
 fn wakes(pod: &PodInfo, event: &Event<'_>, _: &Snapshot) -> bool {
     let concerned = |other: &PodInfo| {
+        let selects = |each: &SpreadConstraint| each.hard && each.selector.matches(&other.labels);
+        // Without any of its own it was refused by those of its scheduler, whose selector is not known here.
         other.namespace == pod.namespace
-            && pod
-                .spread
-                .iter()
-                .any(|each| each.hard && each.selector.matches(&other.labels))
+            && (pod.spread.is_empty() || pod.spread.iter().any(selects))
     };
     let has_keys = |node: &NodeInfo| {
         pod.spread

@@ -133,7 +133,7 @@ impl Scheduler {
     pub(super) fn read(&self, pod: &Pod) -> PodInfo {
         let mut info = PodInfo::new(pod);
         if let Some(profile) = self.profile(&info) {
-            info.requests.ignore(|resource| profile.ignores(resource));
+            profile.adapt(&mut info);
         }
         info
     }

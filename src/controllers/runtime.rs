@@ -189,9 +189,12 @@ pub(crate) async fn work<T, H, F>(
             while let Some(key) = queue.next().await {
                 let span = tracing::info_span!("reconcile", controller = name, key = %key);
                 let attempt = handle(key.clone());
-                work_on(name, &key, attempt, &queue, &context)
-                    .instrument(span)
-                    .await;
+                // A plan must not go on beside the next run of the controllers, which would do the rest of it, too.
+                tokio::select! {
+                    biased;
+                    () = context.shutdown.wait() => return,
+                    () = work_on(name, &key, attempt, &queue, &context).instrument(span) => {}
+                }
                 queue.done(&key);
             }
         })

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sampan_api::{GroupVersionResource, Meta, ResourceDef, Target, Verb};
 use sampan_client::reflector::{Reflector, Sink};
-use sampan_client::{ListParams, Queue};
+use sampan_client::{ListParams, Queue, Recorder};
 use sampan_util::{Shutdown, task};
 use tokio::sync::{Notify, watch};
 
@@ -97,6 +97,7 @@ pub async fn run(context: Arc<Context>) {
         follow_rows(Arc::clone(&context), Arc::clone(&shared)),
     );
     let collector = Arc::new(Collector {
+        recorder: Recorder::new(client.clone(), "garbage-collector-controller", ""),
         client,
         registry: Arc::clone(&context.settings.registry),
         shared: Arc::clone(&shared),
@@ -151,9 +152,10 @@ async fn follow_rows(context: Arc<Context>, shared: Arc<Shared>) {
                 }
             }
             shared.started.send_replace(true);
-            let doubtful = shared.graph().doubtful();
-            shared.enqueue(doubtful);
         }
+        // Not only at the start: owners of a kind that was unknown can be asked for now.
+        let doubtful = shared.graph().doubtful();
+        shared.enqueue(doubtful);
         tokio::select! {
             () = shared.rows_changed.notified() => {}
             () = context.shutdown.wait() => return,

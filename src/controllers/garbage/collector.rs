@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use k8s_openapi::api::core::v1::ObjectReference;
 use sampan_api::meta::OwnerReference;
 use sampan_api::{Meta, Registry, Target};
-use sampan_client::{Client, DeleteOptions, Error, ListParams, Patch, Propagation};
+use sampan_client::{Client, DeleteOptions, Error, ListParams, Patch, Propagation, Recorder};
 use serde_json::{Value, json};
 
 use super::Shared;
@@ -17,6 +18,7 @@ const CONFLICTS: usize = 10;
 
 pub(super) struct Collector {
     pub(super) client: Client,
+    pub(super) recorder: Recorder,
     pub(super) registry: Arc<Registry>,
     pub(super) shared: Arc<Shared>,
 }
@@ -28,6 +30,8 @@ enum Owner {
     /// Exists, but only until its blocking dependents are gone.
     Waiting,
     Absent,
+    /// Its kind is not served. It may be there all the same, in a version that is switched off or on an API server that is away.
+    Unknown,
 }
 
 impl Collector {
@@ -134,6 +138,14 @@ impl Collector {
         let mut useless = Vec::new();
         for reference in &meta.owner_references {
             let owner = self.state_of(reference, node).await?;
+            if let Some((reason, message)) = self.complaint(reference, node, owner) {
+                self.recorder
+                    .record(reference_to(uid, node), true, reason, message);
+            }
+            if owner == Owner::Unknown {
+                // Looked at again when resources come.
+                return Ok(None);
+            }
             solid |= owner == Owner::Solid;
             waiting |= owner == Owner::Waiting;
             if owner != Owner::Solid {
@@ -159,6 +171,39 @@ impl Collector {
         };
         self.delete(node, &meta, propagation).await?;
         Ok(None)
+    }
+
+    /// Reason and message of an event, if the reference cannot lead to its owner.
+    fn complaint(
+        &self,
+        reference: &OwnerReference,
+        dependent: &Node,
+        owner: Owner,
+    ) -> Option<(&'static str, String)> {
+        let OwnerReference {
+            api_version,
+            kind,
+            name,
+            uid,
+            ..
+        } = reference;
+        let namespace = &dependent.key.namespace;
+        let named = || {
+            format!(
+                "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}]"
+            )
+        };
+        if owner == Owner::Unknown {
+            let what = "is of a kind that is not served: the object stays until it is, or the reference is removed";
+            return Some(("OwnerRefUnknownKind", format!("{} {what}", named())));
+        }
+        let is_elsewhere = self.shared.graph().get(uid)?.key.namespace()? != namespace;
+        is_elsewhere.then(|| {
+            (
+                "OwnerRefInvalidNamespace",
+                format!("{} does not exist in namespace {namespace:?}", named()),
+            )
+        })
     }
 
     async fn delete(&self, node: &Node, meta: &Meta, how: Propagation) -> Result<(), Error> {
@@ -217,10 +262,7 @@ impl Collector {
             .unwrap_or(("", &reference.api_version));
         let rows = self.registry.snapshot();
         let Some(row) = rows.by_kind(group, version, &reference.kind) else {
-            let kind = format!("{} {}", reference.api_version, reference.kind);
-            return Err(Error::Malformed(format!(
-                "an owner's kind is not known: {kind}"
-            )));
+            return Ok(Owner::Unknown);
         };
         let namespace = dependent.key.namespace();
         if row.is_namespaced() && namespace.is_none() {
@@ -330,6 +372,19 @@ fn target_of(node: &Node) -> Target {
         namespace: node.key.namespace().map(str::to_owned),
         name: Some(node.key.name.clone()),
         subresource: None,
+    }
+}
+
+fn reference_to(uid: &str, node: &Node) -> ObjectReference {
+    let resource = &node.row.resource;
+    let api_version = format!("{}/{}", resource.group, resource.version);
+    ObjectReference {
+        api_version: Some(api_version.trim_start_matches('/').to_owned()),
+        kind: Some(node.row.kind.clone()),
+        namespace: node.key.namespace().map(str::to_owned),
+        name: Some(node.key.name.clone()),
+        uid: Some(uid.to_owned()),
+        ..ObjectReference::default()
     }
 }
 

@@ -174,6 +174,7 @@ async fn orphans_that_were_not_seen_yet_stay() {
     let known = Meta::from_bytes(&known).unwrap();
     shared.graph().apply(&Arc::new(Row::of(&row)), &known);
     let collector = Collector {
+        recorder: Recorder::new(cluster.client.clone(), NAME, ""),
         client: cluster.client.clone(),
         registry,
         shared,

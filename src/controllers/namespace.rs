@@ -29,7 +29,6 @@ const FINALIZER: &str = "kubernetes";
 struct Deleter {
     client: Client,
     registry: Arc<Registry>,
-    namespaces: Lister<Namespace>,
 }
 
 /// What of a namespace's content is left.
@@ -88,7 +87,6 @@ pub async fn run(context: Arc<Context>) {
     let deleter = Arc::new(Deleter {
         client: (context.client_of)(NAME),
         registry: Arc::clone(&context.settings.registry),
-        namespaces,
     });
     runtime::work(NAME, 4, &context, queue, move |key: ObjectKey| {
         let deleter = Arc::clone(&deleter);
@@ -118,8 +116,10 @@ fn wake_on_departures(context: &Context, namespaces: &Lister<Namespace>, queue: 
 
 impl Deleter {
     async fn delete(&self, key: &ObjectKey) -> Result<Option<Duration>, Error> {
-        let Some(namespace) = self.namespaces.get_key(key) else {
-            return Ok(None);
+        // A cache may still show the one that has gone when there is a new one of its name, with content that is to stay.
+        let namespace: Namespace = match self.client.get(None, &key.name).await {
+            Err(error) if error.is_not_found() => return Ok(None),
+            found => found?,
         };
         if !owner::is_deleting(&namespace.metadata) || !has_finalizer(&namespace) {
             return Ok(None);
@@ -146,7 +146,7 @@ impl Deleter {
         let unknown = unknown.map(|(group, version)| format!("{group}/{version}"));
         let (pods, others): (Vec<_>, Vec<_>) = rows
             .with_objects()
-            .filter(|row| row.is_namespaced() && row.allows(Verb::Delete))
+            .filter(|row| row.is_namespaced() && row.allows(Verb::Delete) && row.allows(Verb::List))
             .partition(|row| row.group().is_empty() && row.plural == "pods");
         for row in pods {
             self.delete_row(row, namespace, &mut remains).await;
@@ -220,16 +220,14 @@ impl Deleter {
         let Some(status) = conditions::updated(namespace, remains, now) else {
             return Ok(());
         };
-        let name = owner::name(&namespace.metadata);
-        self.put(name, "status", |object| {
+        self.put(namespace, "status", |object| {
             object["status"] = json::to_value(&status)
         })
         .await
     }
 
     async fn finalize(&self, namespace: &Namespace) -> Result<(), Error> {
-        let name = owner::name(&namespace.metadata);
-        self.put(name, "finalize", |object| {
+        self.put(namespace, "finalize", |object| {
             if let Some(finalizers) = object["spec"]["finalizers"].as_array_mut() {
                 finalizers.retain(|finalizer| finalizer != FINALIZER);
             } else {
@@ -242,17 +240,20 @@ impl Deleter {
     /// Writes a subresource from the present object; a namespace that is gone is fine.
     async fn put(
         &self,
-        name: &str,
+        namespace: &Namespace,
         subresource: &'static str,
         change: impl FnOnce(&mut Value),
     ) -> Result<(), Error> {
-        let mut target = target_of::<Namespace>(None, Some(name));
+        let mut target = target_of::<Namespace>(None, namespace.metadata.name.as_deref());
         let current = match self.client.get_raw(&target).await {
             Err(error) if error.is_not_found() => return Ok(()),
             other => other?,
         };
         let mut object: Value = serde_json::from_slice(&current)
             .map_err(|error| Error::Malformed(error.to_string()))?;
+        if object["metadata"]["uid"] != owner::uid(&namespace.metadata) {
+            return Ok(());
+        }
         change(&mut object);
         target.subresource = Some(subresource.into());
         match self.client.update_raw(&target, object).await {

@@ -2,7 +2,6 @@
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use sampan_client::testing::FakeServer;
-use sampan_util::Shutdown;
 
 use super::*;
 use crate::fixtures::{at, meta, object};
@@ -55,13 +54,10 @@ async fn content_goes_before_the_finalizer() {
     };
     held.metadata.finalizers = Some(vec!["example.com/x".to_owned()]);
     client.create(&held).await.unwrap();
-    let informers = sampan_client::Informers::new(client.clone(), Shutdown::new());
     let deleter = Deleter {
         client: client.clone(),
         registry: Arc::new(Registry::builtin()),
-        namespaces: informers.lister::<Namespace>(),
     };
-    informers.synced().await;
     let key = ObjectKey::cluster("ns");
     // Nobody looks again by time: what goes wakes it.
     assert_eq!(deleter.delete(&key).await.unwrap(), None);

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, Service};
 use sampan_api::quota::Subject;
 use sampan_client::client::target_of;
@@ -13,13 +14,21 @@ use sampan_client::{Change, Client, Error, Lister, ObjectKey, Queue, Resource};
 use serde_json::{Value, json};
 
 use crate::json;
-use crate::owner;
+use crate::pods;
 use crate::runtime::{self, Context};
 
 pub const NAME: &str = "resourcequota-controller";
 const WORKERS: usize = 4;
 /// What becomes free together is counted once: a count takes as long as there are objects.
 const GATHERING: Duration = Duration::from_millis(100);
+/// Fields that decide for which quotas an object counts, and until when.
+const DECIDING: [&str; 5] = [
+    "/metadata/deletionTimestamp",
+    "/spec/activeDeadlineSeconds",
+    "/spec/volumeAttributesClassName",
+    "/status/currentVolumeAttributesClassName",
+    "/status/modifyVolumeStatus",
+];
 
 /// Runs until shutdown. Departures of any kind matter, hence no
 /// [`Controller`](crate::runtime::Controller), but the same queue.
@@ -47,9 +56,19 @@ pub async fn run(context: Arc<Context>) {
     waker.follow::<PersistentVolumeClaim>(&context);
     quotas.synced().await;
     let client = (context.client_of)(NAME);
+    let pods = context.informers.lister::<Pod>();
+    pods.synced().await;
+    let clock = Arc::clone(&context);
     runtime::work(NAME, WORKERS, &context, queue, move |key: ObjectKey| {
-        let (client, quotas) = (client.clone(), quotas.clone());
-        async move { count(&client, &quotas, &key).await }
+        let (client, quota, pods) = (client.clone(), quotas.get_key(&key), pods.clone());
+        let now = clock.now();
+        async move {
+            let Some(quota) = quota else {
+                return Ok(None);
+            };
+            count(&client, &quota).await?;
+            Ok(next_overdue(&pods.list(key.namespace()), now))
+        }
     })
     .await;
 }
@@ -99,9 +118,11 @@ impl Waker {
 /// Whether an object costs something else than before.
 fn costs_other(old: &Value, new: &Value, group: &str, plural: &str) -> bool {
     let subject = Subject { group, plural };
-    let now = jiff::Timestamp::UNIX_EPOCH;
+    let now = Timestamp::UNIX_EPOCH;
     subject.usage(old, now) != subject.usage(new, now)
-        || old["spec"]["activeDeadlineSeconds"] != new["spec"]["activeDeadlineSeconds"]
+        || DECIDING
+            .iter()
+            .any(|field| old.pointer(field) != new.pointer(field))
 }
 
 /// What is asked for is not what the status is about, or a figure is missing.
@@ -114,33 +135,67 @@ fn is_uncounted(quota: &ResourceQuota) -> bool {
     hard != counted || !hard.is_none_or(|hard| hard.keys().all(complete))
 }
 
-async fn count(
-    client: &Client,
-    quotas: &Lister<ResourceQuota>,
-    key: &ObjectKey,
-) -> Result<Option<Duration>, Error> {
-    let Some(quota) = quotas.get_key(key) else {
-        return Ok(None);
+/// A pod that outlasts its grace period, as on a node that is lost, ceases to count without any change that could tell so.
+fn next_overdue(all: &[Arc<Pod>], now: Timestamp) -> Option<Duration> {
+    let overdue = |pod: &Arc<Pod>| {
+        let grace = pod
+            .metadata
+            .deletion_grace_period_seconds?
+            .saturating_add(1);
+        pod.metadata
+            .deletion_timestamp
+            .as_ref()?
+            .0
+            .checked_add(SignedDuration::from_secs(grace))
+            .ok()
     };
-    if owner::is_deleting(&quota.metadata) {
-        return Ok(None);
-    }
+    let next = all
+        .iter()
+        .filter_map(overdue)
+        .filter(|at| *at > now)
+        .min()?;
+    Some(pods::until(now, next))
+}
+
+async fn count(client: &Client, quota: &ResourceQuota) -> Result<(), Error> {
+    let key = ObjectKey::of(&quota.metadata);
     let mut target = target_of::<ResourceQuota>(key.namespace(), Some(&key.name));
     target.subresource = Some("status".into());
-    let mut object = json::to_value(&*quota);
+    let mut object = json::to_value(quota);
     let hard = object["spec"]["hard"].clone();
     object["status"] = json!({"hard": if hard.is_null() { json!({}) } else { hard }});
     // Whatever version is there: writes charge the quota all the time.
     object["metadata"]["resourceVersion"] = json!("");
     match client.update_raw(&target, object).await {
-        Err(error) if error.is_not_found() => Ok(None),
-        result => result.map(|_| None),
+        Err(error) if error.is_not_found() => Ok(()),
+        result => result.map(drop),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::{at, object};
+
+    #[test]
+    fn a_pod_that_does_not_go_is_counted_out_after_its_grace() {
+        let going = json!({"metadata": {"deletionTimestamp": "1970-01-01T00:01:40Z", "deletionGracePeriodSeconds": 30}});
+        assert!(costs_other(&json!({}), &going, "", "pods"));
+        let all = [Arc::new(object(going)), Arc::default()];
+        assert_eq!(next_overdue(&all, at(100)), Some(Duration::from_secs(31)));
+        assert_eq!(next_overdue(&all, at(131)), None);
+    }
+
+    #[test]
+    fn a_claim_of_another_class_leaves_the_quota_of_the_old_one() {
+        let claim = |class: &str| json!({"status": {"currentVolumeAttributesClassName": class}});
+        assert!(costs_other(
+            &claim("gold"),
+            &claim("tin"),
+            "",
+            "persistentvolumeclaims"
+        ));
+    }
 
     #[test]
     fn what_is_to_be_counted() {

@@ -11,7 +11,7 @@ use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, ServiceAccount};
-use sampan_client::{Change, ListParams, Lister, ObjectKey};
+use sampan_client::{Change, DeleteOptions, ListParams, Lister, ObjectKey};
 use serde_json::{Value, json};
 
 use crate::runtime::{Action, Controller, Form, Plan, Watches};
@@ -108,7 +108,14 @@ impl Controller for LegacyTokenCleaner {
         }
         match day(INVALID_SINCE) {
             Some(Ok(since)) if since >= limit => {}
-            Some(Ok(_)) => plan.push(Action::delete(&**secret)),
+            Some(Ok(_)) => {
+                // Somebody may just have taken the mark away to keep it.
+                let seen = secret.metadata.resource_version.clone().unwrap_or_default();
+                plan.push(Action::delete_with(
+                    &**secret,
+                    DeleteOptions::default().resource_version(&seen),
+                ));
+            }
             _ => {
                 let change = json!({"metadata": {
                     "uid": secret.metadata.uid,

@@ -80,7 +80,7 @@ impl Controller for RootCaPublisher {
         let described = current.metadata.annotations.as_ref();
         let described = described.and_then(|map| map.get(DESCRIPTION));
         let is_current = current.data == Some(data());
-        if !is_current || described.map(String::as_str) != Some(DESCRIPTION_TEXT) {
+        if !is_current || described.is_none_or(String::is_empty) {
             let mut change = json!({
                 "metadata": {"annotations": {DESCRIPTION: DESCRIPTION_TEXT}},
                 "data": {KEY: wanted},

@@ -6,6 +6,7 @@
 
 mod affinity;
 pub mod aggregation;
+pub mod attachment;
 pub mod autoscaler;
 mod backends;
 pub mod binder;
@@ -14,6 +15,7 @@ pub mod cronjob;
 pub mod csr;
 pub mod daemonset;
 pub mod deployment;
+pub mod devicetaint;
 pub mod disruption;
 pub mod endpoints;
 pub mod endpointslice;
@@ -35,6 +37,7 @@ pub mod nodeipam;
 pub mod nodelifecycle;
 pub mod nodename;
 pub mod noderole;
+mod nodes;
 pub mod owner;
 pub mod podgc;
 pub mod pods;
@@ -66,11 +69,13 @@ use sampan_pki::TokenSigner;
 use sampan_util::{Clock, Shutdown, task};
 
 use aggregation::AggregationController;
+use attachment::AttachmentController;
 use binder::{ClaimBinder, VolumeBinder};
 use bootstraptoken::{BootstrapSigner, TokenCleaner};
 use cronjob::CronJobController;
 use daemonset::DaemonSetController;
 use deployment::DeploymentController;
+use devicetaint::DeviceTaintController;
 use disruption::DisruptionController;
 use disruption::stale::StaleDisruptionController;
 use endpoints::EndpointsController;
@@ -145,6 +150,7 @@ pub const CONTROLLERS: &[Entry] = &[
     entry::<StaleDisruptionController>(),
     entry::<EphemeralVolumeController>(),
     entry::<ExpansionController>(),
+    entry::<AttachmentController>(),
     entry::<ClaimBinder>(),
     entry::<VolumeBinder>(),
     entry::<ClaimProtection>(),
@@ -157,6 +163,7 @@ pub const CONTROLLERS: &[Entry] = &[
     entry::<ServiceCidrController>(),
     entry::<ResourceClaimController>(),
     entry::<ClaimReservations>(),
+    entry::<DeviceTaintController>(),
 ];
 
 /// What controllers need to know about the cluster.

@@ -15,11 +15,8 @@ use sampan_util::Clock;
 use serde_json::{Value, json};
 
 use crate::runtime::{Action, Controller, Form, Plan, Search, Step, Watches};
-use crate::{Settings, owner, pods};
+use crate::{Settings, nodes, owner, pods};
 use ended::Ended;
-
-/// The taint by which somebody says that a node has been switched off.
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// A node must be missing for so long before its pods are given up.
 const QUARANTINE: Duration = Duration::from_secs(40);
@@ -126,11 +123,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn is_out_of_service(node: &Node) -> bool {
-    let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref());
-    let conditions = node.status.as_ref().and_then(|it| it.conditions.as_ref());
-    let mut conditions = conditions.into_iter().flatten();
-    taints.is_some_and(|taints| taints.iter().any(|taint| taint.key == OUT_OF_SERVICE))
-        && !conditions.any(|one| one.type_ == "Ready" && one.status == "True")
+    nodes::is_out_of_service(node) && !nodes::is_ready(node)
 }
 
 /// The pods of a node that is gone or has just been given up.
@@ -228,8 +221,8 @@ mod tests {
                 "status": {"conditions": [{"type": "Ready", "status": ready}]},
             }))
         };
-        assert!(is_out_of_service(&node("Unknown", OUT_OF_SERVICE)));
-        assert!(!is_out_of_service(&node("True", OUT_OF_SERVICE)));
+        assert!(is_out_of_service(&node("Unknown", nodes::OUT_OF_SERVICE)));
+        assert!(!is_out_of_service(&node("True", nodes::OUT_OF_SERVICE)));
         assert!(!is_out_of_service(&node("Unknown", "other")));
     }
 

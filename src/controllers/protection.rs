@@ -66,7 +66,7 @@ pub(crate) fn claims_of(pod: &Pod) -> Vec<String> {
 
 /// Whether the claim has to stay for the pod. One without a node does not get any while a claim of its own is being
 /// deleted: they would wait for each other.
-fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+pub(crate) fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     let name = owner::name(&claim.metadata);
     let is_own = owner::is_controlled_by(&claim.metadata, owner::uid(&pod.metadata));
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref());

@@ -234,13 +234,20 @@ fn plan_eviction(pod: &Pod, now: Timestamp, plan: &mut Plan) {
     let message = format!("Marking for deletion Pod {key}");
     plan.events
         .push(EventNote::normal(pod, "TaintManagerEviction", message));
+    let message = "Taint manager: deleting due to NoExecute taint";
+    evict(pod, "DeletionByTaintManager", message, now, plan);
+}
+
+/// The condition comes first: by it a Job tells that the pod is not to blame.
+pub(crate) fn evict(pod: &Pod, reason: &str, message: &str, now: Timestamp, plan: &mut Plan) {
+    let key = ObjectKey::of(&pod.metadata);
     let change = json!({
         "metadata": {"uid": pod.metadata.uid},
         "status": {"conditions": [{
             "type": "DisruptionTarget",
             "status": "True",
-            "reason": "DeletionByTaintManager",
-            "message": "Taint manager: deleting due to NoExecute taint",
+            "reason": reason,
+            "message": message,
             "lastTransitionTime": Time(now),
         }]},
     });

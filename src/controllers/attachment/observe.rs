@@ -1,0 +1,219 @@
+//! Which volumes a node's pods want, which it has, and which nodes a change concerns.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
+use sampan_client::{Change, Lister, ObjectKey};
+use sampan_util::Clock;
+
+use super::{Observed, Volume, in_use, reported};
+use crate::protection::{claims_of, uses};
+use crate::runtime::Watches;
+use crate::{nodes, owner, pods};
+
+const MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+
+pub(super) struct Sources {
+    nodes: Lister<Node>,
+    pods: Lister<Pod>,
+    claims: Lister<PersistentVolumeClaim>,
+    volumes: Lister<PersistentVolume>,
+    drivers: Lister<CSIDriver>,
+    attachments: Lister<VolumeAttachment>,
+    users: Users,
+    clock: Clock,
+    /// Since when volumes have no users, by node and name of the attachment.
+    idle: Mutex<BTreeMap<String, BTreeMap<String, Timestamp>>>,
+}
+
+/// The few pods that have claims, by node, so that the many others are never gone through.
+#[derive(Clone, Default)]
+struct Users(Arc<Mutex<BTreeMap<String, BTreeSet<ObjectKey>>>>);
+
+impl Users {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, BTreeSet<ObjectKey>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn nodes(&self) -> Vec<ObjectKey> {
+        self.lock()
+            .keys()
+            .cloned()
+            .map(ObjectKey::cluster)
+            .collect()
+    }
+
+    /// Returns the nodes that are concerned.
+    fn see(&self, change: &Change<Pod>) -> Vec<ObjectKey> {
+        let counts =
+            |pod: &&Arc<Pod>| !pods::node_name(pod).is_empty() && !claims_of(pod).is_empty();
+        let mut concerned = Vec::new();
+        for pod in change.states().filter(counts) {
+            let (node, key) = (pods::node_name(pod), ObjectKey::of(&pod.metadata));
+            let mut all = self.lock();
+            let here = all.entry(node.to_owned()).or_default();
+            match change {
+                Change::Applied { new, .. } if counts(&new) && pods::node_name(new) == node => {
+                    here.insert(key)
+                }
+                _ => here.remove(&key),
+            };
+            if here.is_empty() {
+                all.remove(node);
+            }
+            concerned.push(ObjectKey::cluster(node));
+        }
+        concerned
+    }
+}
+
+impl Sources {
+    pub(super) fn new(watches: &mut Watches<'_>, clock: Clock) -> Self {
+        let users = Users::default();
+        let [of_pods, of_claims, of_volumes, of_drivers, waiting] =
+            std::array::from_fn(|_| users.clone());
+        Self {
+            nodes: watches.mapped(keys_of_node),
+            pods: watches.mapped(move |change| of_pods.see(change)),
+            claims: watches.mapped(move |_| of_claims.nodes()),
+            volumes: watches.mapped(move |_| of_volumes.nodes()),
+            drivers: watches.mapped(move |_| of_drivers.nodes()),
+            attachments: watches.mapped::<VolumeAttachment>(move |change| {
+                let mut keys = vec![ObjectKey::cluster(change.object().spec.node_name.clone())];
+                if let Change::Deleted(_) = change {
+                    keys.extend(waiting.nodes());
+                }
+                keys
+            }),
+            users,
+            clock,
+            idle: Mutex::default(),
+        }
+    }
+
+    pub(super) fn observe(&self, name: &str) -> Option<Observed> {
+        let node = self.nodes.get(None, name);
+        let mut volumes = match &node {
+            Some(node) if is_managed(node) => self.wanted(name),
+            Some(_) => return None,
+            None => BTreeMap::new(),
+        };
+        for attachment in self.attachments.list(None) {
+            let Some((volume, is_shared)) = self.attached_by(&attachment) else {
+                continue;
+            };
+            let key = volume.attachment_name(name);
+            if attachment.spec.node_name == name {
+                volumes.entry(key).or_insert(volume).attachment = Some(attachment);
+            } else if let Some(wanted) = volumes.get_mut(&key) {
+                wanted.taken |= !is_shared;
+            }
+        }
+        self.note_idle(name, &mut volumes);
+        Some(Observed {
+            name: name.to_owned(),
+            node,
+            volumes: volumes.into_values().collect(),
+        })
+    }
+
+    /// By the name that their attachment has or will have.
+    fn wanted(&self, node: &str) -> BTreeMap<String, Volume> {
+        let keys = self.users.lock().get(node).cloned().unwrap_or_default();
+        let here = keys.iter().filter_map(|key| self.pods.get_key(key));
+        let mut wanted = BTreeMap::new();
+        for pod in here.filter(|pod| pods::node_name(pod) == node && !pods::is_finished(pod)) {
+            for volume in claims_of(&pod)
+                .iter()
+                .filter_map(|claim| self.claimed(&pod, claim))
+            {
+                let volume = wanted.entry(volume.attachment_name(node)).or_insert(volume);
+                volume.users.push(pod.clone());
+            }
+        }
+        wanted
+    }
+
+    /// The volume behind a claim of the pod, if it has to be attached.
+    fn claimed(&self, pod: &Pod, claim: &str) -> Option<Volume> {
+        let claim = self.claims.get(pod.metadata.namespace.as_deref(), claim)?;
+        let found = self
+            .volumes
+            .get(None, claim.spec.as_ref()?.volume_name.as_ref()?)?;
+        // Anybody can name a volume in a claim: the volume has to name the claim, too.
+        let is_bound = found.spec.as_ref()?.claim_ref.as_ref()?.uid == claim.metadata.uid;
+        let volume = volume_of(&found)?;
+        let driver = self.drivers.get(None, &volume.driver);
+        let is_needed = driver.is_none_or(|driver| driver.spec.attach_required != Some(false));
+        (is_bound && is_needed && uses(pod, &claim)).then_some(volume)
+    }
+
+    /// The volume, and whether several nodes can have it. Attachments under other names are somebody else's.
+    fn attached_by(&self, attachment: &VolumeAttachment) -> Option<(Volume, bool)> {
+        let found = self.volumes.get(
+            None,
+            attachment.spec.source.persistent_volume_name.as_ref()?,
+        )?;
+        let volume = volume_of(&found)?;
+        let is_shared = found
+            .spec
+            .as_ref()?
+            .access_modes
+            .iter()
+            .flatten()
+            .any(|mode| mode.ends_with("Many"));
+        let is_ours =
+            volume.attachment_name(&attachment.spec.node_name) == owner::name(&attachment.metadata);
+        is_ours.then_some((volume, is_shared))
+    }
+
+    fn note_idle(&self, node: &str, volumes: &mut BTreeMap<String, Volume>) {
+        let now = Timestamp::try_from(self.clock.now()).unwrap_or(Timestamp::UNIX_EPOCH);
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = idle.remove(node).unwrap_or_default();
+        for (name, volume) in volumes
+            .iter_mut()
+            .filter(|(_, volume)| volume.users.is_empty())
+        {
+            let since = before.get(name).copied().unwrap_or(now);
+            volume.idle_since = Some(since);
+            idle.entry(node.to_owned())
+                .or_default()
+                .insert(name.clone(), since);
+        }
+    }
+}
+
+fn volume_of(volume: &PersistentVolume) -> Option<Volume> {
+    let csi = volume.spec.as_ref()?.csi.as_ref()?;
+    Some(Volume {
+        name: owner::name(&volume.metadata).to_owned(),
+        driver: csi.driver.clone(),
+        handle: csi.volume_handle.clone(),
+        ..Volume::default()
+    })
+}
+
+fn is_managed(node: &Node) -> bool {
+    node.metadata
+        .annotations
+        .as_ref()
+        .is_some_and(|all| all.contains_key(MANAGED))
+}
+
+fn keys_of_node(change: &Change<Node>) -> Vec<ObjectKey> {
+    fn facts(node: &Node) -> impl PartialEq {
+        let state = [is_managed, nodes::is_ready, nodes::is_out_of_service].map(|is| is(node));
+        (state, in_use(node), reported(node))
+    }
+    match change {
+        Change::Applied {
+            old: Some(old),
+            new,
+        } if facts(old) == facts(new) => Vec::new(),
+        _ => vec![ObjectKey::of(&change.object().metadata)],
+    }
+}

@@ -4,6 +4,7 @@
 //! `managed-by` label. [`packing`] decides which endpoint stands in which slice.
 
 pub(crate) mod packing;
+mod zones;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use sampan_client::{Change, Lister, ObjectKey};
 use serde_json::{Value, json};
 
 use crate::backends::{self, Family};
-use crate::runtime::{Action, Controller, Form, Plan, Watches};
+use crate::runtime::{Action, Controller, EventNote, Form, Plan, Watches};
 use crate::{Settings, json, owner, pods};
 
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
@@ -39,6 +40,8 @@ pub struct Observed {
     pods: Vec<Arc<Pod>>,
     /// Zone of each node that is there.
     zones: HashMap<String, Option<String>>,
+    /// Of all zones, if the Service wants its endpoints shared out among them.
+    weights: Option<zones::Weights>,
     slices: Vec<Arc<EndpointSlice>>,
 }
 
@@ -84,6 +87,7 @@ impl Controller for EndpointSliceController {
                     .is_some_and(|manager| manager == MANAGER)
         });
         Some(Observed {
+            weights: zones::is_wanted(&service).then(|| zones::weights(&self.nodes.list(None))),
             service,
             pods,
             zones,
@@ -134,20 +138,26 @@ fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
     Some(ObjectKey::new(namespace, labels.get(SERVICE_NAME)?.clone()))
 }
 
-/// A node that comes, goes or moves to another zone may matter to every Service.
+/// A node that comes, goes or moves to another zone may matter to every Service; its weight to those that go by it.
 fn services_of_node(change: &Change<Node>, services: &Lister<Service>) -> Vec<ObjectKey> {
-    if let Change::Applied {
-        old: Some(old),
-        new,
-    } = change
-        && zone_of(old) == zone_of(new)
-    {
+    let (moved, reweighed) = match change {
+        Change::Applied {
+            old: Some(old),
+            new,
+        } => (
+            zone_of(old) != zone_of(new),
+            zones::weight(old) != zones::weight(new),
+        ),
+        _ => (true, true),
+    };
+    if !moved && !reweighed {
         return Vec::new();
     }
     services
         .list(None)
         .iter()
         .filter(|service| backends::selecting_spec(service).is_some())
+        .filter(|service| moved || zones::is_wanted(service))
         .map(|service| ObjectKey::of(&service.metadata))
         .collect()
 }
@@ -165,6 +175,8 @@ fn plan_family(observed: &Observed, family: Family, plan: &mut Plan) {
         owners.into_iter().any(|owner| owner.uid == uid)
     });
     let mut groups = desired(observed, family);
+    plan.events
+        .extend(share_out(observed, family, &mut groups, &owned));
     if groups.iter().all(|group| group.endpoints.is_empty()) {
         // A Service without endpoints keeps one empty slice.
         groups = vec![packing::Group::default()];
@@ -184,6 +196,38 @@ fn plan_family(observed: &Observed, family: Family, plan: &mut Plan) {
     for slice in packed.deleted.iter().chain(&foreign) {
         plan.push(Action::delete(&**slice));
     }
+}
+
+/// Gives hints by the weights of zones, if the Service wants that; the event tells that they begin, or why there are none.
+fn share_out(
+    observed: &Observed,
+    family: Family,
+    groups: &mut [packing::Group],
+    before: &[Arc<EndpointSlice>],
+) -> Option<EventNote> {
+    let (service, weights) = (&*observed.service, observed.weights.as_ref()?);
+    let all = groups.iter_mut().flat_map(|group| &mut group.endpoints);
+    let ready = all.filter(|one| {
+        one.conditions
+            .as_ref()
+            .is_some_and(|it| it.ready == Some(true))
+    });
+    let kind = type_of(family);
+    if let Err(obstacle) = zones::hint(ready.collect(), weights) {
+        let message = format!("{obstacle}, addressType: {kind}");
+        return Some(EventNote::warning(
+            service,
+            "TopologyAwareHintsDisabled",
+            message,
+        ));
+    }
+    let mut before = before
+        .iter()
+        .flat_map(|slice| slice.endpoints.iter().flatten());
+    let message = format!("Topology Aware Hints has been enabled, addressType: {kind}");
+    before
+        .all(|one| one.hints.is_none())
+        .then(|| EventNote::normal(service, "TopologyAwareHintsEnabled", message))
 }
 
 /// The Service's endpoints, in groups of those with the same ports.
@@ -238,7 +282,8 @@ fn endpoint_of(pod: &Pod, observed: &Observed, family: Family) -> Option<Endpoin
             serving: Some(serving),
             terminating: Some(terminating),
         }),
-        hints: hints(service, node, zone.as_deref()).filter(|_| ready),
+        hints: hints(service, node, zone.as_deref())
+            .filter(|_| ready && observed.weights.is_none()),
         hostname: backends::host_name(pod, service),
         node_name: (!node.is_empty()).then(|| node.to_owned()),
         target_ref: Some(backends::pod_reference(pod)),

@@ -26,6 +26,7 @@ fn observed(pods: Vec<Pod>, slices: Vec<EndpointSlice>) -> Observed {
     Observed {
         service: Arc::new(service()),
         pods: pods.into_iter().map(Arc::new).collect(),
+        weights: None,
         zones: [("n1".to_owned(), Some("z".to_owned()))].into(),
         slices: slices.into_iter().map(Arc::new).collect(),
     }
@@ -93,4 +94,31 @@ fn without_pods_there_is_one_empty_slice() {
     stranded.spec.as_mut().unwrap().node_name = Some("gone".to_owned());
     let slice = created(&plan(&observed(vec![stranded], Vec::new())));
     assert!(slice.endpoints.unwrap().is_empty());
+}
+
+#[test]
+fn endpoints_are_shared_out_among_the_zones_of_ready_nodes() {
+    let node = |(zone, ready): (&str, &str)| {
+        Arc::new(object(json!({"metadata": {"labels": {ZONE: zone}},
+            "status": {"allocatable": {"cpu": "2"}, "conditions": [{"type": "Ready", "status": ready}]}})))
+    };
+    let nodes = [("x", "False"), ("y", "True"), ("z", "True")].map(node);
+    let mut seen = observed(
+        vec![backend("a", "10.42.0.2"), backend("b", "10.42.0.3")],
+        Vec::new(),
+    );
+    seen.weights = Some(zones::weights(&nodes));
+    assert_eq!(plan(&seen).events[0].reason, "TopologyAwareHintsEnabled");
+    let slice = created(&plan(&seen));
+    let hints =
+        |at: usize| json::to_value(&slice)["endpoints"][at]["hints"]["forZones"][0]["name"].clone();
+    assert_eq!([hints(0), hints(1)], ["z", "y"]);
+    seen.slices = vec![Arc::new(slice)];
+    assert!(plan(&seen).is_nothing());
+    seen.pods.pop();
+    assert_eq!(
+        plan(&seen).events[0].message,
+        "Insufficient number of endpoints (1 endpoints, 2 zones), addressType: IPv4"
+    );
+    assert!(!plan(&seen).lines()[0].contains("hints"));
 }

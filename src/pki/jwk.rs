@@ -1,6 +1,6 @@
 //! Public keys of others, as they publish them (JSON Web Key Sets), and the tokens they have signed.
 //!
-//! Which algorithms there are is a row of [`ALGORITHMS`]; ES512 is not among them, for want of its curve.
+//! Which algorithms there are is a row of [`ALGORITHMS`].
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -15,6 +15,7 @@ enum Algorithm {
     Rsa(&'static RsaParameters),
     /// With the name of its curve.
     Ec(&'static EcdsaVerificationAlgorithm, &'static str),
+    P521,
 }
 
 /// Algorithms of signatures that can be checked.
@@ -51,6 +52,7 @@ const ALGORITHMS: &[(&str, Algorithm)] = &[
         "ES384",
         Algorithm::Ec(&signature::ECDSA_P384_SHA384_FIXED, "P-384"),
     ),
+    ("ES512", Algorithm::P521),
 ];
 
 /// Names of all algorithms.
@@ -171,6 +173,9 @@ impl Key {
             {
                 UnparsedPublicKey::new(*algorithm, point).verify(message, &token.signature)
             }
+            (Some(Algorithm::P521), Material::Ec { curve, point }) if curve == "P-521" => {
+                return crate::p521::verifies(point, message, &token.signature);
+            }
             _ => return false,
         };
         result.is_ok()
@@ -203,6 +208,30 @@ mod tests {
         let (head, _) = token.rsplit_once('.').unwrap();
         let forged = format!("{head}.{}", URL_SAFE_NO_PAD.encode([7; 64]));
         assert!(!keys.has_signed(&Unverified::parse(&forged).unwrap()));
+    }
+
+    #[test]
+    fn a_token_that_openssl_signed_on_the_largest_curve() {
+        const X: &str = "AX-hUpxgAfUBIYO7V5EdQ3yIc5j4FIXCbV25ebAKUCyYCjTXb0FNO3pCAXJ009yNIKMcGEyuKQ4IlgneBxHgjIPU";
+        const Y: &str = "AEDKBZLQUUV3N_wi2MtMUufZR_DgTs2Q--Cop_sXWyuGHBAGRGwFiILq7LyyLozTfiHpYNEuaWmvUQPoisnU0UY0";
+        const TOKEN: &str = "eyJhbGciOiJFUzUxMiJ9.eyJhIjoxfQ.ACLwLK0wFNVmrJ7EJwNDYfLFueuLaVScbeNABjIUjfq_yCPM8B3ZOGJHmMJGUQAJ591kDIfC8O2jrMH-Pousc9SsAHJuUIMidPhchs3jdjNtRXfSsjGBkd6_ZY_hPd6-3bd7lecriwdfJQ79pHOzn_Ni9EYVa_YcD17A_Xlfmuds-78y";
+        let keys = |y| {
+            KeySet::parse(&json!({"keys": [{"kty": "EC", "crv": "P-521", "x": X, "y": y}]}))
+                .unwrap()
+        };
+        let token = Unverified::parse(TOKEN).unwrap();
+        assert!(keys(Y).has_signed(&token));
+        assert!(!keys(X).has_signed(&token), "not on the curve");
+        assert!(!keys(Y).has_signed(&Unverified {
+            signed: "other",
+            ..token.clone()
+        }));
+        for signature in [vec![], vec![0; 132], vec![1; 132], vec![255; 132]] {
+            assert!(!keys(Y).has_signed(&Unverified {
+                signature,
+                ..token.clone()
+            }));
+        }
     }
 
     const MODULUS: &str = "qp-EceQCU3CTjouJf77Nv-BEBQEBZD1nudWLESqLfi3x-vdCQ20DvWfUPlzpJeKaw03INNLk2dski0Ra2ibuDsUmJVjGnPHzCp8MH12i7dLLvIHxuAxDYtaCBiJfUs4x0yO7nomE7EMPmuip0nK98qqvCarNbyVkjuemenn-Q5SySbiCCc_ZjxjGYGeXTwsygIsC7Y-qQoVoG7cWcENLQJdzxFIp_NNeD0sLh-MJE3Z2iDyUdS4mYUN6dNrq-SRSH0bvoBc5iPWK8ntYkMGjlmUz6gOaKosMIf-Vfc7h7DMAa-XKBd0Eo7C2wPrBATMblWWkrPrvu4bDhfa-2LPyqQ";

@@ -16,6 +16,7 @@ pub mod jws;
 pub mod key;
 pub mod kubeconfig;
 pub mod node_name;
+mod p521;
 pub mod request;
 pub mod server;
 pub mod usage;

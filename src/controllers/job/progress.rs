@@ -91,6 +91,9 @@ fn count_ended(
         if is_succeeded(pod) && !known(&failed) {
             if case.is_indexed() {
                 let index = super::indexes::index_of(pod).filter(|_| has_valid_index(case, pod));
+                // Of two pods with one index the first to end decides: the API takes no index that is both.
+                let lost = tally.failed_indexes.as_ref();
+                let index = index.filter(|index| lost.is_none_or(|lost| !lost.has(*index)));
                 index.into_iter().for_each(|index| indexes.insert(index));
             } else if !known(&succeeded) {
                 succeeded.push(uid.to_owned());

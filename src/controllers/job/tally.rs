@@ -175,7 +175,10 @@ fn failed_indexes(case: &Case<'_>) -> Option<Indexes> {
             }
     };
     let pods = case.pods.iter().filter(exhausted);
+    let text = case.status.completed_indexes.as_deref().unwrap_or_default();
+    let completed = Indexes::parse(text, completions(case));
     pods.filter_map(|pod| index_of(pod))
+        .filter(|index| !completed.has(*index))
         .for_each(|index| failed.insert(index));
     Some(failed)
 }

@@ -36,7 +36,7 @@ use crate::request::{self, Attributes, Authorizer, Pipeline, ResourceAttributes}
 use crate::streams::Relay;
 
 mod audited;
-pub(crate) mod deadline;
+pub mod deadline;
 pub mod decode;
 pub(crate) mod elsewhere;
 pub mod fixed;

@@ -38,6 +38,7 @@ impl<P: Pipeline> InProcess<P> {
             request,
             strict_errors: Vec::new(),
             record: record.clone(),
+            authorized: false,
         });
         if record.level() == Level::None {
             return answer;

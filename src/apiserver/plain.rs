@@ -32,6 +32,8 @@ mod metrics;
 mod scale;
 mod token;
 
+pub use metrics::text::parse as parse_node_metrics;
+
 /// Races lost before a write gives up.
 const RACES: usize = 64;
 

@@ -22,6 +22,8 @@ pub struct ApiRequest {
     pub strict_errors: Vec<String>,
     /// What the audit log notes down.
     pub record: Record,
+    /// The front has asked whether the user may do just this; a webhook is not to be asked again.
+    pub(crate) authorized: bool,
 }
 
 impl ApiRequest {
@@ -33,6 +35,7 @@ impl ApiRequest {
             user_agent: "kube-apiserver".to_owned(),
             strict_errors: Vec::new(),
             record: Record::default(),
+            authorized: false,
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::request::{Attributes, ResourceAttributes};
 
 mod connect;
 pub(crate) mod forward;
-pub(crate) mod links;
+pub mod links;
 mod location;
 mod log;
 mod proxy;

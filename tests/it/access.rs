@@ -108,6 +108,23 @@ fn webhooks_say_whose_a_token_is_and_what_he_may() {
     refused("shut", "it is shut");
     assert_eq!(before, webhook.total(), "answers are kept");
 
+    let forgetful = authorizers(&file("may"), "Deny").replace(
+        r#""authorizedTTL":"5m""#,
+        r#""cacheAuthorizedRequests":false"#,
+    );
+    std::fs::write(file("forgetful"), forgetful).unwrap();
+    let other = ControlPlane::start(&[
+        "--disable-scheduler",
+        "--disable-controller-manager",
+        &argument("authentication-token-webhook-config-file", &file("whose")),
+        &argument("authorization-config", &file("forgetful")),
+    ]);
+    for _ in 0..2 {
+        let asked = webhook.count("/may");
+        run(&mut other.kubectl_as("moored", "get --raw /api/v1/namespaces/open/configmaps"));
+        assert_eq!(webhook.count("/may"), asked + 1, "once a request");
+    }
+
     drop(webhook);
     refused("open", "NotFound");
     refused("new", "Forbidden");

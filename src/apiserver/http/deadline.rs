@@ -40,7 +40,7 @@ fn unit_of(name: &str) -> Option<f64> {
 }
 
 /// Nanoseconds of a duration as Go writes it: `1h2m3.5s`, `-2s`, `0`.
-pub(crate) fn parse(text: &str) -> Result<i64, String> {
+pub fn parse(text: &str) -> Result<i64, String> {
     let invalid = || format!("time: invalid duration {}", quoted(text));
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     if unsigned == "0" {

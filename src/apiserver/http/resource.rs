@@ -179,6 +179,10 @@ async fn call(
         },
         body,
     };
+    // Should a request be read in two ways, both have to be allowed.
+    let selected =
+        request.options.field_selector.as_deref() == context.query.first("fieldSelector");
+    let authorized = context.info.verb == verb.as_str() && selected;
     let watching = Watching {
         timeout: watch::watch_timeout(request.options.timeout_seconds),
         apart: upgrade.is_some(),
@@ -192,6 +196,7 @@ async fn call(
             user_agent: user_agent(headers),
             strict_errors,
             record: context.record.clone(),
+            authorized,
         })
         .await;
     let response = match reply {

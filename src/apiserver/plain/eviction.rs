@@ -191,6 +191,7 @@ async fn take(plain: &Plain, budget: &Value, dry_run: bool) -> Result<(), Status
         user_agent: plain.call.user_agent.clone(),
         strict_errors: Vec::new(),
         record: Record::default(),
+        authorized: false,
         request: Request {
             verb: Verb::Update,
             target: Target {
@@ -295,6 +296,7 @@ async fn delete(
         user_agent: plain.call.user_agent.clone(),
         strict_errors: Vec::new(),
         record: Record::default(),
+        authorized: false,
         request: Request {
             verb: Verb::Delete,
             target,

@@ -4,7 +4,7 @@
 //! names another server for this version goes first. See decision record 120.
 
 mod looks;
-mod text;
+pub(super) mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

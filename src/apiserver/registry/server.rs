@@ -316,9 +316,11 @@ impl ApiServer {
         let target = &request.request.target;
         let verb = request.request.verb;
         let options = &request.request.options;
-        let decision = call::decide(&self, &request.user, verb.as_str(), target, options).await;
-        request.record.decided(&decision);
-        call::result(&request.user, verb.as_str(), target, options, decision)?;
+        if !request.authorized {
+            let decision = call::decide(&self, &request.user, verb.as_str(), target, options).await;
+            request.record.decided(&decision);
+            call::result(&request.user, verb.as_str(), target, options, decision)?;
+        }
         let resource = &target.resource;
         // What is stored here is ours. Of the rest some servers have more than they tell of, such as external metrics.
         if self.row_of(resource).is_none_or(|row| !row.is_stored())

@@ -14,6 +14,7 @@ use crate::status::{Cause, Details, Reason, Status};
 mod entries;
 pub mod set;
 mod typed;
+pub mod versions;
 
 use entries::{Identity, Managers};
 pub use set::{Element, Set};
@@ -206,6 +207,17 @@ pub fn apply(
     write: &Write<'_>,
     force: bool,
 ) -> Result<Value, ApplyError> {
+    apply_foreseen(live, config, None, write, force)
+}
+
+/// The same where `outcome` may say what becomes of the object (see [`versions::Release`]).
+pub fn apply_foreseen(
+    live: &Value,
+    config: &Value,
+    outcome: Option<&Value>,
+    write: &Write<'_>,
+    force: bool,
+) -> Result<Value, ApplyError> {
     let version = text(config, &["apiVersion"]);
     if version != write.api_version {
         return Err(ApplyError::BadRequest(format!(
@@ -235,7 +247,7 @@ pub fn apply(
     }
     let mut base = base.clone();
     meta::remove(&mut base, &["metadata", "managedFields"]);
-    match merge(&base, config, &managers, write, force) {
+    match merge(&base, (config, outcome), &managers, write, force) {
         Err(ApplyError::Conflicts(conflicts)) if write.manager == "kubectl" => {
             let allowed = last_applied_set(&base, write);
             let left: Vec<(String, String)> = conflicts
@@ -243,7 +255,7 @@ pub fn apply(
                 .filter(|(_, path)| !allowed.contains(path))
                 .collect();
             if left.is_empty() {
-                merge(&base, config, &managers, write, true)
+                merge(&base, (config, outcome), &managers, write, true)
             } else {
                 Err(ApplyError::Conflicts(left))
             }
@@ -283,7 +295,7 @@ fn described(config: &Value, api_version: &str) -> String {
 
 fn merge(
     live: &Value,
-    config: &Value,
+    (config, outcome): (&Value, Option<&Value>),
     managers: &Managers,
     write: &Write<'_>,
     force: bool,
@@ -291,8 +303,9 @@ fn merge(
     let schema = write.schema;
     let identity = Identity::apply(write.manager, write.subresource);
     let mut managers = managers.clone();
-    let merged = typed::merge(schema, live, config);
-    let before = managers.find(&identity).map(|entry| entry.set.clone());
+    let merged = outcome.map_or_else(|| typed::merge(schema, live, config), Value::clone);
+    let before = managers.find(&identity).filter(|_| outcome.is_none());
+    let before = before.map(|entry| entry.set.clone());
     let own = typed::to_set(schema, config).recursive_difference(&reset_fields(write.reset));
     // While fields are taken away, name and namespace are among those that are owned: metadata stays.
     managers.replace(&identity, own.clone(), write.api_version);
@@ -321,7 +334,7 @@ fn merge(
         entry.set = entry.set.difference(&comparison.removed);
     }
     if !conflicts.is_empty() {
-        conflicts.sort();
+        conflicts.sort_by(|one, other| one.0.cmp(&other.0));
         return Err(ApplyError::Conflicts(conflicts));
     }
     // An apply that leaves the object as it is only says who owns it; that has no time.

@@ -19,6 +19,7 @@ pub mod hooks;
 pub mod map;
 pub mod metadata;
 pub mod object;
+mod owners;
 pub mod patching;
 pub mod server;
 pub mod storage;

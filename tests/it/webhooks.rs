@@ -332,6 +332,34 @@ fn ship(name: &str, version: &str, spec: &Value) -> String {
         .to_string()
 }
 
+/// A field has its owner under whichever name it is written.
+fn owners_of_both_versions(world: &World) {
+    let sampan = &world.plane.sampan;
+    let file = sampan.data_dir.with_file_name("shared.json");
+    let apply = |manager: &str, version: &str, spec: Value| {
+        std::fs::write(&file, ship("shared", version, &spec)).unwrap();
+        let line = format!(
+            "apply --server-side --field-manager={manager} -o jsonpath={{.spec}}{{.metadata.managedFields[*].manager}} -f"
+        );
+        crate::support::attempt(sampan.kubectl(&line).arg(&file))
+    };
+    apply("a", "v1", json!({"hostPort": "sea:80"})).unwrap();
+    let said = apply("b", "v2", json!({"port": "81"})).unwrap_err();
+    assert!(
+        said.contains(r#"conflict with "a": .spec.hostPort"#),
+        "{said}"
+    );
+    apply("b", "v2", json!({"host": "sea", "port": "80"})).unwrap();
+    let kept = apply("a", "v1", json!({"oars": 2})).unwrap();
+    assert!(
+        kept.contains("sea:80"),
+        "the other one still wants it: {kept}"
+    );
+    let taken = apply("a --force-conflicts", "v1", json!({"hostPort": "lake:81"})).unwrap();
+    assert_eq!(taken, r#"{"hostPort":"lake:81"}a"#);
+    world.get("delete ships.v1.example.test shared");
+}
+
 fn converts(world: &World) -> usize {
     let sampan = &world.plane.sampan;
     sampan.apply(&definition(world, "v1"));
@@ -377,6 +405,8 @@ fn converts(world: &World) -> usize {
     let shown =
         "get ships.v1.example.test new -o jsonpath={.spec.hostPort}/{.spec.oars}/{.status.oars}";
     assert_eq!(world.get(shown), "lake:81/6/6");
+
+    owners_of_both_versions(world);
 
     // Another version becomes the stored one: what is written again goes there.
     sampan.apply(&definition(world, "v2"));

@@ -38,7 +38,7 @@ impl Identity {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) identity: Identity,
-    api_version: String,
+    pub(super) api_version: String,
     time: String,
     pub(super) set: Set,
 }

@@ -209,12 +209,11 @@ impl Set {
     }
 
     fn collect(&self, prefix: &str, found: &mut Vec<String>) {
+        // Conflicts are told in this order: what ends here, then what goes deeper.
+        let members = self.nodes.iter().filter(|(_, node)| node.member);
+        found.extend(members.map(|(element, _)| format!("{prefix}{element}")));
         for (element, node) in &self.nodes {
-            let path = format!("{prefix}{element}");
-            if node.member {
-                found.push(path.clone());
-            }
-            node.below.collect(&path, found);
+            node.below.collect(&format!("{prefix}{element}"), found);
         }
     }
 

@@ -1,6 +1,7 @@
 //! What the kinds of patches make of an object.
 
 use sampan_api::patch::{self, PatchError};
+use sampan_api::registry::ServedVersion;
 use sampan_api::resource::PatchType;
 use sampan_api::schema::{DecodeError, Origin};
 use sampan_api::{Reason, Status, managed, meta};
@@ -101,11 +102,31 @@ pub fn strictness(call: &mut Call, shown: &Value, unknown: Vec<String>) -> Resul
 /// Server-side apply.
 pub struct Apply {
     patch: Value,
+    /// What becomes of the object, where it takes a webhook to tell.
+    outcome: Option<Value>,
 }
 
 impl Apply {
     pub fn new(patch: Value) -> Self {
-        Self { patch }
+        Self {
+            patch,
+            outcome: None,
+        }
+    }
+
+    /// Before each try at an object that has managers in these `others` of its versions.
+    pub(super) async fn foresee(
+        &mut self,
+        call: &Call,
+        old: &Value,
+        others: &[ServedVersion],
+    ) -> Result<(), Status> {
+        self.outcome = None;
+        if call.def.is_custom() && !others.is_empty() {
+            check_type(call, &self.patch)?;
+            self.outcome = Box::pin(call.release(old, &self.patch, others)).await?;
+        }
+        Ok(())
     }
 }
 
@@ -171,11 +192,16 @@ impl Source for Apply {
         let write = call.field_write(&api_version, &time);
         let force = call.options.force.unwrap_or_default();
         let mut object =
-            managed::apply(&live, &self.patch, &write, force).map_err(|error| error.to_status())?;
+            managed::apply_foreseen(&live, &self.patch, self.outcome.as_ref(), &write, force)
+                .map_err(|error| error.to_status())?;
         repetitions(call)?;
         codec::to_storage(call, Origin::Merge, &mut object)
             .map_err(|error| unfitting(call, &object, &error))?;
         Ok(object)
+    }
+
+    fn as_apply(&mut self) -> Option<&mut Apply> {
+        Some(self)
     }
 
     fn creates(&self) -> bool {

@@ -42,6 +42,11 @@ pub struct Written {
 
 /// What an update makes of the current object.
 pub trait Source: Send {
+    /// Itself, if it is a server-side apply.
+    fn as_apply(&mut self) -> Option<&mut super::patching::Apply> {
+        None
+    }
+
     /// The new object in the storage version; `None` as argument where there is none yet.
     fn make(&mut self, call: &mut Call, old: Option<&Value>) -> Result<Value, Status>;
 
@@ -125,6 +130,7 @@ impl Call {
             timestamp(self.now),
         );
         let mut reservation = self.reserve(object, None)?;
+        self.warnings.extend(def.strategy.warnings_as_sent(object));
         def.strategy.prepare_for_create(&self.context(), object);
         codec::fill(&def, object);
         self.check_new(object)?;
@@ -267,6 +273,10 @@ impl Call {
     ) -> Result<Option<Written>, Status> {
         let name = self.name().to_owned();
         let old = self.read(&current.bytes).await?;
+        let others = self.other_versions(&old);
+        if let Some(apply) = source.as_apply() {
+            apply.foresee(self, &old, &others).await?;
+        }
         let mut object = source.make(self, Some(&old))?;
         metadata::match_namespace(&mut object, self.object_namespace())?;
         metadata::match_name(&object, &name)?;
@@ -276,6 +286,10 @@ impl Call {
             self.record_fields(&mut object, &old);
         }
         self.def.forget_empty(&mut object);
+        if !others.is_empty() {
+            let insists = source.as_apply().is_none() || self.options.force == Some(true);
+            Box::pin(self.take_over(&mut object, &old, &others, insists)).await?;
+        }
         let shown_old = source.shown(&old)?;
         let mut object = match (source.shown(&object)?, &shown_old) {
             (Some(shown), Some(old)) => {

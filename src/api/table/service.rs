@@ -140,25 +140,16 @@ static SLICE: Printer = printer_of(
 );
 
 fn slice_ports(item: &Item<'_>) -> String {
-    let ports = item.items(&["ports"]);
-    if ports.is_empty() {
-        return "<unset>".to_owned();
+    let shown = |port| match meta::get(port, "port") {
+        number if !number.is_null() => plain(number),
+        _ => meta::get(port, "name").as_str().unwrap_or("*").to_owned(),
+    };
+    let all = shortened(item.items(&["ports"]).iter().map(shown).collect(), 3, ",");
+    if all.is_empty() {
+        "<unset>".to_owned()
+    } else {
+        all
     }
-    let all = ports
-        .iter()
-        .map(|port| {
-            let number = meta::get(port, "port");
-            if number.is_null() {
-                match meta::text(port, &["name"]) {
-                    "" => "*".to_owned(),
-                    name => name.to_owned(),
-                }
-            } else {
-                plain(number)
-            }
-        })
-        .collect();
-    shortened(all, 3, ",")
 }
 
 fn slice_endpoints(item: &Item<'_>) -> String {

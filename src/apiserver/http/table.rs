@@ -105,10 +105,12 @@ pub fn render(
     };
     let metadata = match list {
         Some(list) => respond::list_metadata(list),
-        None => items.first().map_or_else(
-            || json!({}),
-            |item| json!({"resourceVersion": resource_version(item)}),
-        ),
+        // What a dry run creates has no version.
+        None => items
+            .first()
+            .map(resource_version)
+            .filter(|version| !version.is_empty())
+            .map_or_else(|| json!({}), |version| json!({"resourceVersion": version})),
     };
     let columns = if with_columns {
         columns(source)

@@ -11,6 +11,7 @@ use crate::field::ErrorList;
 use crate::meta;
 use crate::registry::ResourceDef;
 use crate::strategy::{self, Context, Grace, MetadataChecks, NameRule, Strategy};
+use crate::validate::allocation::is_allocated;
 use crate::validate::rules::{self, Rules};
 
 mod certificates;
@@ -88,6 +89,14 @@ impl Kind {
         ..Self::SHOWS_DELETED
     };
 
+    const DEVICE_CLAIM: Self = Self {
+        prepare_status: |_, claim, old| {
+            strategy::only_status(claim, old);
+            forget_released_devices(claim, old);
+        },
+        ..Self::SHOWS_DELETED
+    };
+
     /// Counts changes, but not from the first.
     const DRIVER: Self = Self {
         prepare_create: strategy::drop_status,
@@ -159,6 +168,18 @@ fn date_taints(context: &Context<'_>, slice: &mut Value) {
     for device in meta::items_mut(slice, &["spec", "devices"]) {
         for taint in meta::items_mut(device, &["taints"]) {
             meta::default(taint, "timeAdded", crate::time::format(context.now));
+        }
+    }
+}
+
+/// Whoever takes a device from a claim need not know what its driver has said about it.
+fn forget_released_devices(claim: &mut Value, old: &Value) {
+    if let Some(Value::Array(mut told)) = meta::remove(claim, &["status", "devices"]) {
+        told.retain(|device| {
+            is_allocated(&claim["status"], device) || !is_allocated(&old["status"], device)
+        });
+        if !told.is_empty() {
+            meta::set(claim, &["status", "devices"], told);
         }
     }
 }
@@ -248,6 +269,7 @@ impl Strategy for Row {
     }
 
     fn prepare_for_status_update(&self, context: &Context<'_>, object: &mut Value, old: &Value) {
+        gated::drop_fields(context.def.group(), &context.def.kind, object, old);
         (self.0.prepare_status)(context, object, old);
         if self.1.status_keeps_metadata && context.subresource == "status" {
             strategy::reset_metadata(object, old);
@@ -299,6 +321,10 @@ impl Strategy for Row {
 
     fn warnings(&self, object: &Value, old: &Value) -> Vec<String> {
         (self.2.warnings)(object, old)
+    }
+
+    fn warnings_as_sent(&self, object: &Value) -> Vec<String> {
+        (self.2.warnings_as_sent)(object)
     }
 
     fn canonicalize(&self, object: &mut Value) {
@@ -486,7 +512,7 @@ const KINDS: &[(&str, &str, &Kind)] = &[
             ..Kind::SHOWS_DELETED
         },
     ),
-    ("resource.k8s.io", "ResourceClaim", &Kind::SHOWS_DELETED),
+    ("resource.k8s.io", "ResourceClaim", &Kind::DEVICE_CLAIM),
     (
         "resource.k8s.io",
         "ResourceClaimTemplate",

@@ -108,6 +108,11 @@ pub trait Strategy: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Warnings about a new object whose reason is no more to be seen once it is prepared.
+    fn warnings_as_sent(&self, _object: &Value) -> Vec<String> {
+        Vec::new()
+    }
+
     /// After validation, right before storing.
     fn canonicalize(&self, _object: &mut Value) {}
 

@@ -10,6 +10,8 @@ use crate::names;
 pub(crate) mod access;
 pub(crate) mod admission;
 pub(crate) mod allocation;
+pub(crate) mod annotations;
+mod capacity;
 pub(crate) mod certificate;
 pub(crate) mod condition;
 pub(crate) mod container;
@@ -20,9 +22,12 @@ pub(crate) mod drivers;
 pub(crate) mod flow;
 mod internal;
 pub(crate) mod job;
+mod job_status;
 pub(crate) mod network;
+mod node;
 pub(crate) mod pod;
 mod pod_resources;
+mod pod_status;
 pub(crate) mod pod_update;
 pub(crate) mod resources;
 pub(crate) mod rules;
@@ -43,6 +48,8 @@ pub(crate) mod workload;
 
 pub(crate) const NON_NEGATIVE: &str = "must be greater than or equal to 0";
 pub(crate) const IMMUTABLE: &str = "field is immutable";
+/// Where a fault is told that belongs to no field.
+const NO_FIELD: Path<'static> = Path::new("[]");
 
 /// A qualified name, as keys of labels and the like.
 pub(crate) fn label_name(name: &str, path: &Path<'_>, errors: &mut ErrorList) {
@@ -167,6 +174,27 @@ pub(crate) fn required_text(object: &Value, key: &str, path: &Path<'_>, errors: 
     if text(object, &[key]).is_empty() {
         errors.required(&path.child(key), "");
     }
+}
+
+/// The member is there, and passes.
+fn required_name(
+    object: &Value,
+    key: &str,
+    rule: fn(&str) -> Vec<String>,
+    path: &Path<'_>,
+    errors: &mut ErrorList,
+) {
+    match text(object, &[key]) {
+        "" => errors.required(&path.child(key), ""),
+        name => errors.invalid_each(&path.child(key), name, rule(name)),
+    }
+}
+
+/// Bytes in the keys and values of a map of texts.
+fn size_of_map(map: &Value) -> usize {
+    let all = map.as_object().into_iter().flatten();
+    all.map(|(key, value)| key.len() + value.as_str().map_or(0, str::len))
+        .sum()
 }
 
 pub(crate) fn dns_label(name: &str, path: &Path<'_>, errors: &mut ErrorList) {

@@ -85,6 +85,7 @@ pub fn chain(parts: &Parts<'_>) -> Chain {
         Arc::new(storage::InUseProtection),
         Arc::new(storage::ClaimResize(core.clone())),
         Arc::new(runtime_class::RuntimeClass(core.clone())),
+        Arc::new(certificate::CertificateContent),
         Arc::new(certificate::CertificateApproval(authorizer.clone())),
         Arc::new(certificate::CertificateSigning(authorizer.clone())),
         Arc::new(certificate::CertificateSubjectRestriction),

@@ -36,6 +36,29 @@ impl CertificateRequest {
         Self::from_der(&document)
     }
 
+    /// Why no signer would take a request. One whose kind of key cannot be checked here is left to its signer.
+    pub fn fault(pem: &[u8]) -> Option<&'static str> {
+        use x509_parser::error::X509Error;
+        use x509_parser::public_key::PublicKey;
+        let Ok(document) = CertificateSigningRequestDer::from_pem_slice(pem) else {
+            return Some("PEM block type must be CERTIFICATE REQUEST");
+        };
+        let Ok((_, parsed)) = X509CertificationRequest::from_der(&document) else {
+            return Some("asn1: syntax error: data truncated");
+        };
+        let why = match parsed
+            .certification_request_info
+            .subject_pki
+            .parsed()
+            .ok()?
+        {
+            PublicKey::RSA(key) if key.modulus.len() >= 256 => "crypto/rsa: verification error",
+            PublicKey::EC(_) => "x509: ECDSA verification failure",
+            _ => return None,
+        };
+        (parsed.verify_signature() == Err(X509Error::SignatureVerificationError)).then_some(why)
+    }
+
     pub fn from_der(document: &[u8]) -> Result<Self, Error> {
         let (_, parsed) =
             X509CertificationRequest::from_der(document).map_err(|error| Error::Request {

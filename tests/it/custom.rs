@@ -177,7 +177,7 @@ fn refuses_what_does_not_fit(plane: &ControlPlane) -> usize {
     all.len()
 }
 
-/// A rule that compares with what was before, and a definition whose rule makes no sense.
+/// A rule that compares with what was before, a definition that changes its kind, and one whose rule makes no sense.
 fn keeps_to_rules(plane: &ControlPlane) {
     let patch = [
         "patch",
@@ -192,6 +192,11 @@ fn keeps_to_rules(plane: &ControlPlane) {
     assert!(
         !found.status.success()
             && words.contains("spec.name: Invalid value: a boat keeps its name"),
+        "{words}"
+    );
+    let words = refusal(plane, &DEFINITION.replace("kind: Boat", "kind: Ship"), &[]);
+    assert!(
+        words.contains("spec.names.kind: Invalid value: \"Ship\": field is immutable"),
         "{words}"
     );
     let wrong = DEFINITION.replace("self.oars % 2", "self.sails % 2");

@@ -28,5 +28,6 @@ mod rows;
 mod support;
 mod symptoms;
 mod two_nodes;
+mod verdicts;
 mod webhooks;
 mod workloads;

@@ -133,7 +133,7 @@ pub fn sample(objects: &Map<String, Value>, row: &ResourceDef) -> Value {
     let fields = objects
         .get(&*kind.kind)
         .unwrap_or_else(|| panic!("tests/it/data/objects.json has no {}", kind.kind));
-    let csr = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0KTUlIWk1JR0FBZ0VBTUI0eEREQUtCZ05WQkFvTUEyUmxkakVPTUF3R0ExVUVBd3dGWTJGeWIyd3dXVEFUQmdjcQo=";
+    let csr = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0KTUlIWU1JR0FBZ0VBTUI0eEREQUtCZ05WQkFvTUEyUmxkakVPTUF3R0ExVUVBd3dGWTJGeWIyd3dXVEFUQmdjcQpoa2pPUFFJQkJnZ3Foa2pPUFFNQkJ3TkNBQVQyY2hNcTZmMitDOWU0VHZDa1F0clR4cFR1VHZGRXN5UXhoUWdNCm9jbzR1cjU1RUpINEp0VGx0ZVVNM3AyMFIyS2E5ay9BK3oxUEkvM0Y2cCsvK2U0Rm9BQXdDZ1lJS29aSXpqMEUKQXdJRFJ3QXdSQUlnQTd6R21BQSt5V0dBeGtUcWFhOUZFalQ2T0l4eFNUbWlMWWVjVHpVaE5ja0NJR0ZVOCtadApzbEdKN2dwNkJ1d2JzNTNwa2JaYTk4elQxY2lzc28zMHBxOFEKLS0tLS1FTkQgQ0VSVElGSUNBVEUgUkVRVUVTVC0tLS0tCg==";
     let text = fields
         .to_string()
         .replace("{ns}", NAMESPACE)

@@ -13,32 +13,49 @@ use crate::names;
 use crate::validate::admission::client_config;
 use crate::validate::own_names;
 
+const NAMES: [&str; 4] = ["plural", "singular", "kind", "listKind"];
 const SCOPES: &[&str] = &["Cluster", "Namespaced"];
 
 pub(crate) fn create(definition: &Value, errors: &mut ErrorList) {
+    let spec = get(definition, "spec");
+    let (group, plural) = (text(spec, &["group"]), text(spec, &["names", "plural"]));
+    let needed = format!("{plural}.{group}");
+    own_names(definition, errors, |name, path, errors| {
+        if name != needed {
+            let why = "must be spec.names.plural+\".\"+spec.group";
+            errors.invalid(path, name, why);
+        }
+    });
     check(definition, None, errors);
 }
 
 pub(crate) fn update(definition: &Value, old: &Value, errors: &mut ErrorList) {
     check(definition, Some(old), errors);
-    let spec = Path::new("spec");
-    if super::names::is_established(old) {
-        for key in ["scope", "group"] {
-            crate::validate::immutable(
-                at(definition, &["spec", key]),
-                at(old, &["spec", key]),
-                &spec.child(key),
-                errors,
-            );
-        }
-        let path = spec.child("names.plural");
+    // Stored objects depend on the first two, the definition's name on the others.
+    let fixed: [&[&str]; 4] = [
+        &["spec", "scope"],
+        &["spec", "names", "kind"],
+        &["spec", "group"],
+        &["spec", "names", "plural"],
+    ];
+    let free = if super::names::is_established(old) {
+        0
+    } else {
+        2
+    };
+    for path in &fixed[free..] {
         crate::validate::immutable(
-            at(definition, &["spec", "names", "plural"]),
-            at(old, &["spec", "names", "plural"]),
-            &path,
+            at(definition, path),
+            at(old, path),
+            &Path::new(&path.join(".")),
             errors,
         );
     }
+}
+
+pub(crate) fn status(definition: &Value, errors: &mut ErrorList) {
+    let accepted = at(definition, &["status", "acceptedNames"]);
+    all_names(accepted, &Path::new("status.acceptedNames"), errors);
 }
 
 /// Formats that are not known are ignored, which is worth a word: once, not at every change.
@@ -76,14 +93,7 @@ fn unknown_formats(schema: &Value, found: &mut BTreeSet<String>) {
 fn check(definition: &Value, old: Option<&Value>, errors: &mut ErrorList) {
     let spec = get(definition, "spec");
     let path = Path::new("spec");
-    let (group, plural) = (text(spec, &["group"]), text(spec, &["names", "plural"]));
-    let needed = format!("{plural}.{group}");
-    own_names(definition, errors, |name, path, errors| {
-        if name != needed {
-            let why = "must be spec.names.plural+\".\"+spec.group";
-            errors.invalid(path, name, why);
-        }
-    });
+    let group = text(spec, &["group"]);
     group_name(group, &path, errors);
     scope(text(spec, &["scope"]), &path, errors);
     let unknown = ["spec", "preserveUnknownFields"];
@@ -92,10 +102,19 @@ fn check(definition: &Value, old: Option<&Value>, errors: &mut ErrorList) {
         errors.invalid(&path.child("preserveUnknownFields"), true, why);
     }
     versions(spec, old, &path, errors);
-    all_names(spec, &path, errors);
+    let (given, place) = (get(spec, "names"), path.child("names"));
+    for key in NAMES {
+        crate::validate::required_text(given, key, &place, errors);
+    }
+    all_names(given, &place, errors);
+    let strategy = text(spec, &["conversion", "strategy"]);
+    if boolean(definition, &unknown) && strategy != "None" {
+        let why = "must be None if spec.preserveUnknownFields is true";
+        errors.invalid(&path.child("conversion.strategy"), strategy, why);
+    }
     conversion(get(spec, "conversion"), &path.child("conversion"), errors);
     stored_versions(definition, errors);
-    if is_protected(group) && old.is_none_or(|old| text(old, &["spec", "group"]) != group) {
+    if is_protected(group) {
         approved(definition, &Path::new("metadata"), errors);
     }
 }
@@ -145,7 +164,7 @@ fn versions(spec: &Value, old: Option<&Value>, path: &Path<'_>, errors: &mut Err
         let place = at_list.index(index);
         let name = text(version, &["name"]);
         errors.invalid_each(&place.child("name"), name, names::dns1035_label(name));
-        if index == 0 {
+        if index == 0 && !name.is_empty() {
             errors.invalid_each(&path.child("version"), name, names::dns1035_label(name));
         }
         deprecation(version, &place, errors);
@@ -428,15 +447,12 @@ fn field_at<'v>(path: &str, schema: &'v Value) -> Result<&'v Value, String> {
     Ok(found)
 }
 
-fn all_names(spec: &Value, path: &Path<'_>, errors: &mut ErrorList) {
-    let path = path.child("names");
-    let given = get(spec, "names");
+fn all_names(given: &Value, path: &Path<'_>, errors: &mut ErrorList) {
     let get_text = |key: &str| text(given, &[key]);
-    for key in ["plural", "singular", "kind", "listKind"] {
+    for key in NAMES {
         let value = get_text(key);
         let place = path.child(key);
         if value.is_empty() {
-            errors.required(&place, "");
             continue;
         }
         let mixed = matches!(key, "kind" | "listKind");
@@ -499,7 +515,6 @@ fn conversion(conversion: &Value, path: &Path<'_>, errors: &mut ErrorList) {
     let config = at(conversion, &["webhook", "clientConfig"]);
     let reviews = items(conversion, &["webhook", "conversionReviewVersions"]);
     match strategy {
-        "" => errors.required(&path.child("strategy"), ""),
         "Webhook" => {
             let place = path.child("webhookClientConfig");
             if config.is_null() {
@@ -510,9 +525,12 @@ fn conversion(conversion: &Value, path: &Path<'_>, errors: &mut ErrorList) {
             review_versions(reviews, &path.child("conversionReviewVersions"), errors);
         }
         other => {
-            if other != "None" {
-                errors.not_supported(&path.child("strategy"), other, &["None", "Webhook"]);
-            }
+            crate::validate::required_one_of(
+                other,
+                &["None", "Webhook"],
+                &path.child("strategy"),
+                errors,
+            );
             let detail = "should not be set when strategy is not set to Webhook";
             if !config.is_null() {
                 errors.forbidden(&path.child("webhookClientConfig"), detail);
@@ -570,7 +588,11 @@ fn approved(definition: &Value, metadata: &Path<'_>, errors: &mut ErrorList) {
             &path,
             format!("protected groups must have approval annotation {APPROVED:?}, see {PULL}"),
         );
-    } else if !value.starts_with("unapproved") && !value.starts_with("http") {
+    } else if !value.starts_with("unapproved")
+        && value
+            .split_once("://")
+            .is_none_or(|(scheme, rest)| scheme.is_empty() || rest.is_empty())
+    {
         errors.invalid(
             &path,
             value,

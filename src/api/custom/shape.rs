@@ -212,10 +212,36 @@ fn valuations(schema: &Value, any: bool, first: bool, path: &Path<'_>, errors: &
     let pattern = text(schema, &["pattern"]);
     if !pattern.is_empty() && super::pattern::matches(pattern, "").is_none() {
         let detail = format!(
-            "must be a valid regular expression, but isn't: error parsing regexp: {pattern:?}"
+            "must be a valid regular expression, but isn't: error parsing regexp: {}",
+            pattern_fault(pattern)
         );
         errors.invalid(&path.child("pattern"), pattern, detail);
     }
+}
+
+/// The usual slips in the words of Go, whose expressions these are.
+fn pattern_fault(pattern: &str) -> String {
+    let mended =
+        |before, after| super::pattern::matches(&format!("{before}{pattern}{after}"), "").is_some();
+    let look_ahead = ["(?=", "(?!"]
+        .into_iter()
+        .find(|part| pattern.contains(part));
+    let unclosed = pattern
+        .rfind('[')
+        .map(|at| &pattern[at..])
+        .filter(|rest| !rest.contains(']'));
+    let (why, part) = match (look_ahead, unclosed) {
+        _ if pattern.starts_with(['*', '+', '?']) => {
+            ("missing argument to repetition operator", &pattern[..1])
+        }
+        (Some(part), _) => ("invalid or unsupported Perl syntax", part),
+        (_, Some(part)) => ("missing closing ]", part),
+        _ if pattern.ends_with('\\') => ("trailing backslash at end of expression", ""),
+        _ if mended("", ")") || mended("", "))") => ("missing closing )", pattern),
+        _ if mended("(", "") => ("unexpected )", pattern),
+        _ => ("invalid syntax", pattern),
+    };
+    format!("{why}: `{part}`")
 }
 
 /// What a part may not say, and why.

@@ -1,10 +1,14 @@
 //! Pods, their templates and containers.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::Rule;
-use crate::meta::{at_mut, boolean, default, default_text, get, integer, items_mut, text};
+use crate::meta::{
+    at, at_mut, boolean, default, default_text, entries, get, integer, items_mut, set, text,
+};
 use crate::quantity::Quantity;
+use crate::quota;
+use crate::validate::resources::is_hugepages;
 
 pub(super) const RULES: &[(&str, Rule)] = &[
     ("core.v1.Pod", pod),
@@ -39,7 +43,7 @@ fn pod(pod: &mut Value) {
             requests_from_limits(container);
         }
     }
-    pod_level_requests(spec);
+    pod_level_resources(spec);
     default(spec, "enableServiceLinks", true);
     if boolean(spec, &["hostNetwork"]) {
         for list in ["containers", "initContainers"] {
@@ -80,38 +84,37 @@ fn requests_from_limits(container: &mut Value) {
     }
 }
 
-/// Requests of the whole pod follow those of its containers, else the pod's limits.
-fn pod_level_requests(spec: &mut Value) {
-    let limits = match get(get(spec, "resources"), "limits") {
-        Value::Object(limits) if !limits.is_empty() => limits.clone(),
-        _ => return,
+/// What the whole pod leaves unsaid follows from its containers, else from its limits.
+fn pod_level_resources(spec: &mut Value) {
+    let says = |own: &Value, list| entries(own, &[list]).next().is_some();
+    let own = get(spec, "resources");
+    if !says(own, "limits") && !says(own, "requests") {
+        return;
+    }
+    let parts = json!({"spec": {"containers": spec["containers"], "initContainers": spec["initContainers"]}});
+    let own = &mut spec["resources"];
+    let fill = |own: &mut Value, path: [&str; 2], amount: Value| {
+        if at(own, &path).is_null() {
+            set(own, &path, amount);
+        }
     };
-    let supported = |key: &str| key == "cpu" || key == "memory" || key.starts_with("hugepages-");
-    let mut sums: Map<String, Value> = Map::new();
-    for container in crate::meta::items(spec, &["containers"]) {
-        for (key, value) in crate::meta::entries(container, &["resources", "requests"]) {
-            let parse = |value: &Value| {
-                value
-                    .as_str()
-                    .and_then(|text| text.parse::<Quantity>().ok())
-                    .unwrap_or(Quantity::ZERO)
-            };
-            let sum = sums.get(key).map_or(Quantity::ZERO, parse) + parse(value);
-            sums.insert(key.clone(), Value::String(sum.to_string()));
+    let is_basic = |name: &str| matches!(name, "cpu" | "memory");
+    for (name, sum) in quota::limits(&parts) {
+        if is_hugepages(&name) && at(own, &["requests", &name]).is_null() {
+            fill(own, ["limits", &name], sum.to_string().into());
         }
     }
-    let requests = crate::meta::entry(spec, &["resources", "requests"]);
-    if requests.is_null() {
-        *requests = json!({});
+    if !says(own, "limits") {
+        return;
     }
-    for (key, value) in sums {
-        if key == "cpu" || key == "memory" {
-            default(requests, &key, value);
+    for (name, sum) in quota::requests(&parts) {
+        if is_basic(&name) {
+            fill(own, ["requests", &name], sum.to_string().into());
         }
     }
-    for (key, value) in limits {
-        if supported(&key) {
-            default(requests, &key, value);
+    for (name, limit) in entries(&own.clone(), &["limits"]) {
+        if is_basic(name) || is_hugepages(name) {
+            fill(own, ["requests", name], limit.clone());
         }
     }
 }

@@ -62,33 +62,16 @@ fn decides(condition: &Value) -> bool {
     matches!(text(condition, &["type"]), "Approved" | "Denied")
 }
 
-/// Approval and denial cannot be taken back or given through `status`.
+/// A decision keeps its words through `status`; giving or taking one there is left for validation to refuse.
 fn keep_decision(request: &mut Value, old: &Value) {
-    let kept: Vec<Value> = items(old, &["status", "conditions"])
-        .iter()
-        .filter(|one| decides(one))
-        .cloned()
-        .collect();
-    let mut conditions: Vec<Value> = items(request, &["status", "conditions"])
-        .iter()
-        .filter(|one| {
-            !decides(one)
-                || kept
-                    .iter()
-                    .any(|k| text(k, &["type"]) == text(one, &["type"]))
-        })
-        .cloned()
-        .collect();
-    for condition in kept {
-        if !conditions
+    let before = items(old, &["status", "conditions"]);
+    for condition in items_mut(request, &["status", "conditions"]) {
+        if let Some(kept) = before
             .iter()
-            .any(|one| text(one, &["type"]) == text(&condition, &["type"]))
+            .find(|one| decides(one) && one["type"] == condition["type"])
         {
-            conditions.push(condition);
+            condition.clone_from(kept);
         }
-    }
-    if !conditions.is_empty() {
-        meta::set(request, &["status", "conditions"], conditions);
     }
 }
 

@@ -57,6 +57,16 @@ const TEMPLATE: &[&str] = &["spec", "template", "spec"];
 /// Fields of other kinds.
 const OTHERS: &[(&str, &str, Group)] = &[
     (
+        "",
+        "Pod",
+        &[&["status", "nodeAllocatableResourceClaimStatuses"]],
+    ),
+    (
+        "",
+        "Pod",
+        &[&["status", "*", "*", "volumeMounts", "*", "volumeStatus"]],
+    ),
+    (
         "apps",
         "StatefulSet",
         &[&["spec", "updateStrategy", "rollingUpdate", "maxUnavailable"]],

@@ -7,6 +7,7 @@ use crate::meta::{self, at, get, integer, items, items_mut, text};
 use crate::quantity::Quantity;
 use crate::strategy::{self, Context, Grace, copy_member};
 use crate::time;
+use crate::validate::annotations::annotated_app_armor;
 
 pub(super) const POD: Kind = Kind {
     shows_deleted: true,
@@ -28,6 +29,22 @@ fn prepare_create(context: &Context<'_>, pod: &mut Value) {
         }]);
     }
     merge_match_label_keys(pod);
+    if text(pod, &["spec", "os", "name"]) != "windows" {
+        adopt_app_armor(pod);
+    }
+}
+
+/// Nodes look at the field only.
+fn adopt_app_armor(pod: &mut Value) {
+    for list in ["containers", "initContainers"] {
+        for index in 0..items(pod, &["spec", list]).len() {
+            let profile = annotated_app_armor(pod, &pod["spec"][list][index]);
+            if let Some(profile) = profile.filter(Value::is_object) {
+                let container = &mut pod["spec"][list][index];
+                meta::set(container, &["securityContext", "appArmorProfile"], profile);
+            }
+        }
+    }
 }
 
 fn prepare_update(context: &Context<'_>, pod: &mut Value, old: &Value) {
@@ -95,27 +112,21 @@ fn only_spec_member(pod: &mut Value, old: &Value, key: &str) {
     }
 }
 
-/// Only `resources` and `resizePolicy` of containers that exist, and the pod's own resources.
+/// Only `resources` and `resizePolicy` of containers, and the pod's own resources. Other containers than before are left
+/// for validation to refuse.
 fn only_resources(pod: &mut Value, old: &Value) {
-    let asked = pod["spec"].clone();
-    pod["spec"] = old["spec"].clone();
-    strategy::reset_metadata(pod, old);
-    let pod_level = get(&asked, "resources");
-    if !pod_level.is_null() {
-        pod["spec"]["resources"] = pod_level.clone();
+    const LISTS: [&str; 2] = ["containers", "initContainers"];
+    let count = |pod: &Value| LISTS.map(|list| items(pod, &["spec", list]).len());
+    if count(pod) != count(old) {
+        return;
     }
-    for list in ["containers", "initContainers"] {
+    let asked = std::mem::replace(&mut pod["spec"], old["spec"].clone());
+    strategy::reset_metadata(pod, old);
+    copy_member(&mut pod["spec"], &asked, "resources");
+    for list in LISTS {
         let wanted = items(&asked, &[list]);
-        if wanted.len() != items(old, &["spec", list]).len() {
-            pod["spec"][list] = get(&asked, list).clone();
-            continue;
-        }
-        for container in items_mut(pod, &["spec", list]) {
-            let name = text(container, &["name"]).to_owned();
-            let Some(wanted) = wanted.iter().find(|one| text(one, &["name"]) == name) else {
-                continue;
-            };
-            for key in ["resources", "resizePolicy"] {
+        for (container, wanted) in items_mut(pod, &["spec", list]).iter_mut().zip(wanted) {
+            for key in ["name", "resources", "resizePolicy"] {
                 copy_member(container, wanted, key);
             }
         }
@@ -206,7 +217,9 @@ fn rate(resources: &Value, any: &mut bool, guaranteed: &mut bool) {
     for name in ["cpu", "memory"] {
         let (request, limit) = (amount("requests", name), amount("limits", name));
         *any |= request.is_some() || limit.is_some();
-        *guaranteed &= limit.is_some() && (request.is_none() || request == limit);
+        // A request of zero is one; only a missing one is the limit.
+        let missing = at(resources, &["requests", name]).is_null();
+        *guaranteed &= limit.is_some() && (missing || request == limit);
     }
 }
 

@@ -15,7 +15,10 @@ fn drop_config_source(node: &mut Value) {
 
 pub(super) const NODE: Kind = Kind {
     // A node is created together with its status.
-    prepare_create: |_, node| drop_config_source(node),
+    prepare_create: |_, node| {
+        drop_config_source(node);
+        meta::remove(node, &["status", "config"]);
+    },
     prepare_update: |context, node, old| {
         if meta::at(old, CONFIG_SOURCE).is_null() {
             drop_config_source(node);

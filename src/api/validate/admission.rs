@@ -111,13 +111,11 @@ fn webhook_url(url: &str, path: &Path<'_>, errors: &mut ErrorList) {
     }
     let Some((scheme, rest)) = url.split_once("://") else {
         let why = format!("'https' is the only allowed URL scheme{FORM}");
-        errors.invalid(path, "", why);
-        if url.is_empty() || !url.starts_with('/') {
-            errors.invalid(path, "", format!("host must be specified{FORM}"));
-        }
+        errors.invalid(path, first.split_once(':').unwrap_or_default().0, why);
+        errors.invalid(path, "", format!("host must be specified{FORM}"));
         return;
     };
-    if scheme != "https" {
+    if !scheme.eq_ignore_ascii_case("https") {
         let why = format!("'https' is the only allowed URL scheme{FORM}");
         errors.invalid(path, scheme, why);
     }
@@ -132,11 +130,13 @@ fn webhook_url(url: &str, path: &Path<'_>, errors: &mut ErrorList) {
     if let Some(user) = user {
         errors.invalid(path, user, "user information is not permitted in the URL");
     }
-    if let Some((_, fragment)) = rest.split_once('#') {
+    let (rest, fragment) = rest.split_once('#').unwrap_or((rest, ""));
+    if !fragment.is_empty() {
         errors.invalid(path, fragment, "fragments are not permitted in the URL");
     }
-    if let Some((_, query)) = rest.split_once('?') {
-        let query = query.split('#').next().unwrap_or_default();
+    if let Some((_, query)) = rest.split_once('?')
+        && !query.is_empty()
+    {
         errors.invalid(path, query, "query parameters are not permitted in the URL");
     }
 }
@@ -167,8 +167,14 @@ fn webhook_service(service: &Value, path: &Path<'_>, errors: &mut ErrorList) {
     if !target.starts_with('/') {
         errors.invalid(&at, target, "must start with a '/'");
     }
-    let body = target.trim_start_matches('/');
-    for (index, step) in body.trim_end_matches('/').split('/').enumerate() {
+    // The first character is taken for the slash.
+    let body = target.get(1..).unwrap_or_default();
+    for (index, step) in body
+        .strip_suffix('/')
+        .unwrap_or(body)
+        .split('/')
+        .enumerate()
+    {
         if step.is_empty() {
             errors.invalid(&at, target, format!("segment[{index}] may not be empty"));
             continue;
@@ -279,33 +285,38 @@ fn names_of(rule: &Value, path: &Path<'_>, errors: &mut ErrorList) {
     }
 }
 
+/// An entry is held against the wildcards before it, not against later ones.
 fn rule_resources(resources: &[Value], path: &Path<'_>, errors: &mut ErrorList) {
-    let all: Vec<&str> = resources.iter().filter_map(Value::as_str).collect();
-    for (index, resource) in all.iter().enumerate() {
+    let mut before = HashSet::new();
+    let mut last_plain = "*";
+    for (index, resource) in resources.iter().filter_map(Value::as_str).enumerate() {
         let at = path.index(index);
-        if resource.is_empty() {
-            errors.required(&at, "");
-        }
-        if resource.matches('/').count() > 1 {
-            errors.invalid(&at, *resource, "must have at most one slash");
-        }
-        if let Some((_, sub)) = resource.split_once('/') {
-            let whole = format!("*/{sub}");
-            if *resource != whole && all.contains(&whole.as_str()) {
-                let why = format!("if '{whole}' is present, must not specify {resource}");
-                errors.invalid(&at, *resource, why);
+        match resource.split_once('/') {
+            None if resource.is_empty() => errors.required(&at, ""),
+            None => last_plain = resource,
+            Some((kind, sub)) => {
+                for wide in [format!("{kind}/*"), format!("*/{sub}")] {
+                    if before.contains(wide.as_str()) {
+                        errors.invalid(
+                            &at,
+                            resource,
+                            format!("if '{wide}' is present, must not specify {resource}"),
+                        );
+                    }
+                }
             }
         }
-        if let Some((kind, sub)) = resource.split_once('/')
-            && sub != "*"
-            && all.contains(&format!("{kind}/*").as_str())
-        {
-            let why = format!("if '{kind}/*' is present, must not specify {resource}");
-            errors.invalid(&at, *resource, why);
-        }
+        before.insert(resource);
     }
-    if all.len() > 1 && all.contains(&"*/*") {
-        let why = "if '*/*' is present, must not specify other resources";
+    if resources.len() > 1 && before.contains("*/*") {
+        errors.invalid(
+            path,
+            resources,
+            "if '*/*' is present, must not specify other resources",
+        );
+    }
+    if before.contains("*") && last_plain != "*" {
+        let why = "if '*' is present, must not specify other resources without subresources";
         errors.invalid(path, resources, why);
     }
 }

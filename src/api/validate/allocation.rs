@@ -4,7 +4,8 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::devices::{configuration, each, request_reference};
+use super::devices::{configuration, each, named_requests, raw_object, request_reference, unique};
+use super::network::interface_address;
 use super::scheduling::node_selector;
 use super::slices::{binding, pool_name};
 use super::volume::csi_driver_name;
@@ -26,6 +27,15 @@ pub(crate) fn status(claim: &Value, old: &Value, errors: &mut ErrorList) {
     let path = STATUS.child("allocation");
     if allocation.is_null() {
         return;
+    }
+    let had = items(old, &["status", "reservedFor"]);
+    if !at(claim, &["metadata", "deletionTimestamp"]).is_null()
+        && items(status, &["reservedFor"])
+            .iter()
+            .any(|one| !had.contains(one))
+    {
+        let why = "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set";
+        errors.forbidden(&STATUS.child("reservedFor"), why);
     }
     if !before.is_null() {
         return immutable(allocation, before, &path, errors);
@@ -63,22 +73,51 @@ fn identity(device: &Value) -> Vec<&str> {
         .to_vec()
 }
 
+pub(crate) fn is_allocated(status: &Value, device: &Value) -> bool {
+    let results = items(status, &["allocation", "devices", "results"]);
+    results.iter().any(|one| identity(one) == identity(device))
+}
+
 /// What drivers tell of the devices.
 fn devices(status: &Value, errors: &mut ErrorList) {
     let path = STATUS.child("devices");
     let list = items(status, &["devices"]);
-    let results = items(status, &["allocation", "devices", "results"]);
     for (index, device) in list.iter().enumerate() {
         let path = path.index(index);
         device_place(device, &path, errors);
-        if !results.iter().any(|one| identity(one) == identity(device)) {
+        if !is_allocated(status, device) {
             let why = "must be an allocated device in the claim";
             errors.invalid(&path, device.clone(), why);
         }
         let conditions = items(device, &["conditions"]);
+        if conditions.len() > 8 {
+            errors.too_many(&path.child("conditions"), conditions.len(), 8);
+        }
         condition::all(conditions, &path.child("conditions"), errors);
+        let data = get(device, "data");
+        if !data.is_null() {
+            raw_object(data, &path.child("data"), errors);
+        }
+        network(
+            get(device, "networkData"),
+            &path.child("networkData"),
+            errors,
+        );
     }
     repeated(list, &path, errors, identity);
+}
+
+fn network(data: &Value, path: &Path<'_>, errors: &mut ErrorList) {
+    for (key, most) in [("interfaceName", 256), ("hardwareAddress", 128)] {
+        if text(data, &[key]).len() > most {
+            errors.too_long(&path.child(key), most);
+        }
+    }
+    let (path, addresses) = (path.child("ips"), items(data, &["ips"]));
+    each(addresses, 16, &path, errors, &|one, path, errors| {
+        interface_address(one.as_str().unwrap_or_default(), path, errors);
+    });
+    unique(addresses.iter().filter_map(Value::as_str), &path, errors);
 }
 
 /// Elements with a key that an earlier one has.
@@ -111,11 +150,16 @@ fn device_place(device: &Value, path: &Path<'_>, errors: &mut ErrorList) {
 }
 
 fn share_id(id: &str, path: &Path<'_>, errors: &mut ErrorList) {
-    const LENGTH: usize = 36;
-    if id.len() != LENGTH {
-        let why = format!("error validating uid: invalid UUID length: {}", id.len());
-        errors.invalid(path, id, why);
-    }
+    let grouped = id.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
+    let digits = id.bytes().filter(u8::is_ascii_hexdigit).count();
+    let normal = "uid must be in RFC 4122 normalized form, `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal characters";
+    let why = match (id.len(), digits, grouped) {
+        (36, 32, true) if !id.contains(char::is_uppercase) => return,
+        (36, 32, true) | (32, 32, _) => normal.to_owned(),
+        (32 | 36, ..) => "error validating uid: invalid UUID format".to_owned(),
+        (length, ..) => format!("error validating uid: invalid UUID length: {length}"),
+    };
+    errors.invalid(path, id, why);
 }
 
 fn allocated(devices: &Value, requests: &[Value], path: &Path<'_>, errors: &mut ErrorList) {
@@ -139,11 +183,7 @@ fn allocated(devices: &Value, requests: &[Value], path: &Path<'_>, errors: &mut 
             let valid = ["FromClaim", "FromClass"];
             let source = text(one, &["source"]);
             required_one_of(source, &valid, &path.child("source"), errors);
-            let list = path.child("requests");
-            for (index, name) in items(one, &["requests"]).iter().enumerate() {
-                let name = name.as_str().unwrap_or_default();
-                request_reference(name, requests, &list.index(index), errors);
-            }
+            named_requests(one, requests, path, errors);
             configuration(one, path, errors);
         },
     );

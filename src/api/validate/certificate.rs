@@ -96,22 +96,30 @@ fn signer_name(name: &str, path: &Path<'_>, errors: &mut ErrorList) {
         errors.invalid(path, name, FORM);
         return;
     };
-    for message in names::dns1123_subdomain(domain) {
-        errors.invalid(
-            path,
-            domain,
-            format!("validating label {domain:?}: {message}"),
-        );
+    if domain.len() > 253 {
+        errors.too_long(path, 253);
     }
+    first_bad_label(domain, names::dns1123_label, path, errors);
     if domain.split('.').count() < 2 {
         let why = "should be a domain with at least two segments separated by dots";
         errors.invalid(path, domain, why);
     }
-    for message in names::dns1123_subdomain(rest) {
-        errors.invalid(path, rest, format!("validating label {rest:?}: {message}"));
-    }
+    first_bad_label(rest, names::dns1123_subdomain, path, errors);
     if name.len() > 571 {
         errors.too_long(path, 571);
+    }
+}
+
+fn first_bad_label(
+    name: &str,
+    rule: fn(&str) -> Vec<String>,
+    path: &Path<'_>,
+    errors: &mut ErrorList,
+) {
+    if let Some(label) = name.split('.').find(|label| !rule(label).is_empty()) {
+        for message in rule(label) {
+            errors.invalid(path, name, format!("validating label {label:?}: {message}"));
+        }
     }
 }
 
@@ -194,13 +202,31 @@ pub(crate) fn update(
         errors.forbidden(&path, "updates may not set certificate content");
     } else if !text(old, &certificate).is_empty() {
         errors.forbidden(&path, "updates may not modify existing certificate content");
-    } else {
-        let bytes = base64::engine::general_purpose::STANDARD
-            .decode(text(new, &certificate))
-            .unwrap_or_default();
-        if !String::from_utf8_lossy(&bytes).contains("-----BEGIN CERTIFICATE-----") {
-            let why = "must contain at least one CERTIFICATE PEM block";
-            errors.invalid(&path, "<certificate data>", why);
-        }
     }
+    let bytes = base64::engine::general_purpose::STANDARD
+        .decode(text(new, &certificate))
+        .unwrap_or_default();
+    if !bytes.is_empty()
+        && let Some(why) = chain_fault(&String::from_utf8_lossy(&bytes))
+    {
+        errors.invalid(&path, "<certificate data>", why);
+    }
+}
+
+fn chain_fault(pem: &str) -> Option<String> {
+    let mut kinds = pem
+        .lines()
+        .filter_map(|line| {
+            line.trim_end()
+                .strip_prefix("-----BEGIN ")?
+                .strip_suffix("-----")
+        })
+        .peekable();
+    if kinds.peek().is_none() {
+        return Some("must contain at least one CERTIFICATE PEM block".to_owned());
+    }
+    let other = kinds.find(|kind| *kind != "CERTIFICATE")?;
+    Some(format!(
+        "only CERTIFICATE PEM blocks are allowed, found {other:?}"
+    ))
 }

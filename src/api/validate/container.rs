@@ -225,6 +225,12 @@ pub(super) fn field_reference(
     if version != "v1" {
         return convert(format!("unsupported pod version: {version}"), errors);
     }
+    // The name that the field had in the first release.
+    let field = if field == "spec.host" {
+        "spec.nodeName"
+    } else {
+        field
+    };
     let subscript = field
         .strip_suffix("']")
         .and_then(|field| field.split_once("['"));
@@ -345,8 +351,12 @@ fn env_from(container: &Value, path: &Path<'_>, errors: &mut ErrorList) {
             if name.is_empty() {
                 errors.required(&inner.child("name"), "");
             } else {
-                let messages =
-                    names::dns1123_subdomain(&format!("{}a", name.trim_end_matches('-')));
+                // It is checked like the beginning of a name.
+                let whole = name
+                    .strip_suffix('-')
+                    .filter(|rest| !rest.is_empty())
+                    .map(|rest| format!("{rest}a"));
+                let messages = names::dns1123_subdomain(whole.as_deref().unwrap_or(name));
                 errors.invalid_each(&inner.child("name"), name, messages);
             }
         }

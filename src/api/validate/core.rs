@@ -1,16 +1,14 @@
 //! Kinds of the core group beside pods, services and volumes.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use serde_json::Value;
 
-use super::network::{cidr, endpoint_ip};
+use super::network::endpoint_ip;
 use super::resources::{container_resource_name, parse, resource_name, resource_value};
-use super::{
-    dns_label, dns_subdomain, immutable, label_name, legacy_ip, required_one_of, scheduling,
-};
-use crate::field::{ErrorKind, ErrorList, Path};
+use super::{dns_label, dns_subdomain, immutable, label_name, legacy_ip, required_one_of};
+use crate::field::{ErrorList, Path};
 use crate::meta::{at, boolean, entries, get, integer, items, text};
 use crate::names;
 use crate::quantity::Quantity;
@@ -20,7 +18,7 @@ const MAX_SIZE: usize = 1 << 20;
 const IMMUTABLE_SET: &str = "field is immutable when `immutable` is set";
 
 /// Bytes that a base64 text stands for.
-fn decoded_len(text: &str) -> usize {
+pub(super) fn decoded_len(text: &str) -> usize {
     let padding = text.bytes().rev().take_while(|byte| *byte == b'=').count();
     (text.len() / 4 * 3).saturating_sub(padding)
 }
@@ -41,7 +39,7 @@ pub(crate) fn config_map(map: &Value, errors: &mut ErrorList) {
         size += decoded_len(value.as_str().unwrap_or_default());
     }
     if size > MAX_SIZE {
-        errors.too_long(&Path::new(""), MAX_SIZE);
+        errors.too_long(&super::NO_FIELD, MAX_SIZE);
     }
 }
 
@@ -174,93 +172,12 @@ pub(crate) fn namespace_status(namespace: &Value, errors: &mut ErrorList) {
 }
 
 fn finalizer(name: &str, path: &Path<'_>, errors: &mut ErrorList) {
-    let before = errors.len();
     label_name(name, path, errors);
     let standard = ["kubernetes", "orphan", "foregroundDeletion"];
-    if errors.len() == before && !name.contains('/') && !standard.contains(&name) {
+    if !name.contains('/') && !standard.contains(&name) {
         let why = "name is neither a standard finalizer name nor is it fully qualified";
         errors.invalid(path, name, why);
     }
-}
-
-fn node_resources(node: &Value, errors: &mut ErrorList) {
-    let status = Path::new("status");
-    for list in ["capacity", "allocatable"] {
-        let path = status.child(list);
-        for (name, value) in entries(node, &["status", list]) {
-            resource_value(name, value, &path.child(name), errors);
-        }
-    }
-}
-
-pub(crate) fn node(node: &Value, errors: &mut ErrorList) {
-    let taints = items(node, &["spec", "taints"]);
-    scheduling::taints(taints, &Path::new("metadata.taints"), errors);
-    node_resources(node, errors);
-    let path = SPEC.child("podCIDRs");
-    let ranges = items(node, &["spec", "podCIDRs"]);
-    for (index, range) in ranges.iter().enumerate() {
-        cidr(
-            range.as_str().unwrap_or_default(),
-            &path.index(index),
-            errors,
-        );
-    }
-    if ranges.len() < 2 {
-        return;
-    }
-    // One that cannot be read has no family, and that is told once more.
-    let unread = ranges.iter().enumerate().find_map(|(index, range)| {
-        let range = range.as_str().unwrap_or_default();
-        let mut faults = ErrorList::new();
-        cidr(range, &path, &mut faults);
-        (!faults.is_empty()).then_some((index, range))
-    });
-    if let Some((index, range)) = &unread {
-        let why = format!(
-            "invalid PodCIDRs. failed to check with dual stack with error:invalid CIDR[{index}]: <nil> (invalid CIDR address: {range})"
-        );
-        errors.add(ErrorKind::Internal, &path, None, why);
-    }
-    let is_v6 = |range: &Value| range.as_str().is_some_and(|range| range.contains(':'));
-    let dual = ranges.len() == 2 && is_v6(&ranges[0]) != is_v6(&ranges[1]);
-    if unread.is_some() || !dual {
-        let why = "may specify no more than one CIDR for each IP family";
-        errors.invalid(&path, ranges, why);
-    }
-}
-
-pub(crate) fn node_update(new: &Value, old: &Value, errors: &mut ErrorList) {
-    node_resources(new, errors);
-    let addresses = items(new, &["status", "addresses"]);
-    let path = Path::new("status.addresses");
-    let mut known = HashSet::new();
-    for (index, address) in addresses.iter().enumerate() {
-        if !known.insert(address) {
-            errors.duplicate(&path.index(index), address.clone());
-        }
-    }
-    let before = items(old, &["spec", "podCIDRs"]);
-    let now = items(new, &["spec", "podCIDRs"]);
-    let why = "node updates may not change podCIDR except from \"\" to valid";
-    if !before.is_empty() && before.len() != now.len() {
-        errors.forbidden(&SPEC.child("podCIDRs"), why);
-    } else {
-        for _ in before.iter().zip(now).filter(|(before, now)| before != now) {
-            errors.forbidden(&SPEC.child("podCIDRs"), why);
-        }
-    }
-    let id = ["spec", "providerID"];
-    if !text(old, &id).is_empty() && text(old, &id) != text(new, &id) {
-        let why = "node updates may not change providerID except from \"\" to valid";
-        errors.forbidden(&SPEC.child("providerID"), why);
-    }
-    let external = ["spec", "externalID"];
-    if text(old, &external) != text(new, &external) {
-        errors.forbidden(&SPEC.child("externalID"), "may not be updated");
-    }
-    let taints = items(new, &["spec", "taints"]);
-    scheduling::taints(taints, &Path::new("metadata.taints"), errors);
 }
 
 const SCOPES: &[&str] = &[
@@ -275,25 +192,7 @@ const SCOPES: &[&str] = &[
 
 /// Resources without a slash that a quota may bound.
 fn is_quota_resource(name: &str) -> bool {
-    let base = name
-        .strip_prefix("requests.")
-        .or_else(|| name.strip_prefix("limits."))
-        .unwrap_or(name);
-    matches!(base, "cpu" | "memory" | "ephemeral-storage")
-        || super::resources::is_hugepages(base)
-        || matches!(
-            name,
-            "pods"
-                | "services"
-                | "replicationcontrollers"
-                | "resourcequotas"
-                | "secrets"
-                | "configmaps"
-                | "persistentvolumeclaims"
-                | "requests.storage"
-                | "services.nodeports"
-                | "services.loadbalancers"
-        )
+    name != "storage" && super::resources::is_standard(name)
 }
 
 fn scope_fits(scope: &str, resource: &str) -> bool {
@@ -307,8 +206,7 @@ fn scope_fits(scope: &str, resource: &str) -> bool {
                 .strip_prefix("requests.")
                 .or_else(|| resource.strip_prefix("limits."))
                 .unwrap_or(resource);
-            matches!(base, "pods" | "cpu" | "memory" | "ephemeral-storage")
-                || super::resources::is_hugepages(base)
+            matches!(base, "pods" | "cpu" | "memory")
         }
         "BestEffort" => resource == "pods",
         "VolumeAttributesClass" => {
@@ -361,7 +259,11 @@ fn conflicting(named: &[&str], shown: &[Value], path: &Path<'_>, errors: &mut Er
         ["Terminating", "NotTerminating"],
     ] {
         if pair.iter().all(|scope| named.contains(scope)) {
-            errors.invalid(path, shown, "conflicting scopes");
+            errors.invalid(
+                path,
+                Some(shown).filter(|list| !list.is_empty()),
+                "conflicting scopes",
+            );
         }
     }
 }

@@ -219,7 +219,12 @@ pub(super) fn request_reference(
 }
 
 /// Names of requests, in constraints and configurations.
-fn named_requests(holder: &Value, requests: &[Value], path: &Path<'_>, errors: &mut ErrorList) {
+pub(super) fn named_requests(
+    holder: &Value,
+    requests: &[Value],
+    path: &Path<'_>,
+    errors: &mut ErrorList,
+) {
     let list = path.child("requests");
     let named = items(holder, &["requests"]);
     each(named, REQUESTS_MAX, &list, errors, &|one, path, errors| {
@@ -281,14 +286,18 @@ pub(super) fn configuration(one: &Value, path: &Path<'_>, errors: &mut ErrorList
         return;
     }
     csi_driver_name(text(opaque, &["driver"]), &path.child("driver"), errors);
-    let (parameters, path) = (get(opaque, "parameters"), path.child("parameters"));
+    raw_object(get(opaque, "parameters"), &path.child("parameters"), errors);
+}
+
+/// What only a driver understands.
+pub(super) fn raw_object(parameters: &Value, path: &Path<'_>, errors: &mut ErrorList) {
     match parameters {
-        Value::Null => errors.required(&path, ""),
+        Value::Null => errors.required(path, ""),
         Value::Object(_) if parameters.to_string().len() > PARAMETERS_MAX => {
-            errors.too_long(&path, PARAMETERS_MAX);
+            errors.too_long(path, PARAMETERS_MAX);
         }
         Value::Object(_) => {}
-        _ => errors.invalid(&path, "<value omitted>", "must be a valid JSON object"),
+        _ => errors.invalid(path, "<value omitted>", "must be a valid JSON object"),
     }
 }
 

@@ -100,7 +100,7 @@ pub(crate) fn csi_node(node: &Value, errors: &mut ErrorList) {
             &at.child("allocatable"),
             errors,
         );
-        if !name.is_empty() && !seen.insert(name) {
+        if !seen.insert(name) {
             errors.duplicate(&at.child("name"), name);
         }
         let mut keys = BTreeSet::new();
@@ -124,7 +124,7 @@ pub(crate) fn csi_node_update(new: &Value, old: &Value, errors: &mut ErrorList) 
     for before in items(old, &["spec", "drivers"]) {
         let strip = |driver: &Value| {
             let mut driver = driver.clone();
-            meta::remove(&mut driver, &["allocatable", "count"]);
+            meta::remove(&mut driver, &["allocatable"]);
             driver
         };
         for now in drivers {

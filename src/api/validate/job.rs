@@ -33,7 +33,7 @@ pub(crate) fn job(job: &Value, errors: &mut ErrorList) {
     }
 }
 
-fn is_indexed(spec: &Value) -> bool {
+pub(super) fn is_indexed(spec: &Value) -> bool {
     text(spec, &["completionMode"]) == "Indexed"
 }
 
@@ -164,7 +164,7 @@ pub(crate) fn domain_prefixed(value: &str, path: &Path<'_>, errors: &mut ErrorLi
     errors.invalid_each(path, host, names::dns1123_subdomain(host));
     let good = rest
         .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"/._~!$&'()*+,;=:%@-".contains(&byte));
+        .all(|byte| byte.is_ascii_alphanumeric() || b"/._~!$&'()*+,;=:%-".contains(&byte));
     if !good {
         let why = names::pattern_error("Invalid path", r"^[A-Za-z0-9/\-._~%!$&'()*+,;=:]+$", &[]);
         errors.invalid(path, rest, why);
@@ -407,7 +407,7 @@ fn success_rule(rule: &Value, completions: i64, path: &Path<'_>, errors: &mut Er
 }
 
 /// How many indexes a list like `1,3-5` names.
-fn count_indexes(list: &str, completions: i64) -> Result<i64, String> {
+pub(super) fn count_indexes(list: &str, completions: i64) -> Result<i64, String> {
     if list.is_empty() {
         return Ok(0);
     }
@@ -428,7 +428,7 @@ fn count_indexes(list: &str, completions: i64) -> Result<i64, String> {
     Ok(total)
 }
 
-fn index_interval(interval: &str, completions: i64) -> Result<(i64, i64), String> {
+pub(super) fn index_interval(interval: &str, completions: i64) -> Result<(i64, i64), String> {
     let parts: Vec<&str> = interval.split('-').collect();
     if parts.len() > 2 {
         return Err(format!(
@@ -507,7 +507,7 @@ fn completions(spec: &Value, before: &Value, errors: &mut ErrorList) {
 }
 
 /// Whether a job's condition of this type has this status.
-fn holds(job: &Value, kind: &str, value: &str) -> bool {
+pub(super) fn holds(job: &Value, kind: &str, value: &str) -> bool {
     items(job, &["status", "conditions"])
         .iter()
         .any(|one| text(one, &["type"]) == kind && text(one, &["status"]) == value)
@@ -552,111 +552,6 @@ fn template_update(new: &Value, old: &Value, errors: &mut ErrorList) {
     }
     let path = SPEC.child("template.spec");
     immutable(get(template, "spec"), get(&before, "spec"), &path, errors);
-}
-
-pub(crate) fn job_status(new: &Value, old: &Value, errors: &mut ErrorList) {
-    let path = Path::new("status");
-    let status = get(new, "status");
-    for key in ["active", "succeeded", "failed", "ready", "terminating"] {
-        non_negative_member(status, key, &path, errors);
-    }
-    let conditions = path.child("conditions");
-    let mut against = |bad: bool, why: &str| {
-        if bad {
-            errors.add(crate::field::ErrorKind::Invalid, &conditions, None, why);
-        }
-    };
-    let is = |kind: &str| holds(new, kind, "True");
-    let was = |kind: &str| holds(old, kind, "True");
-    let (complete, failed) = (is("Complete"), is("Failed"));
-    let (target, criteria) = (is("FailureTarget"), is("SuccessCriteriaMet"));
-    against(
-        complete && failed,
-        "cannot set Complete=True and Failed=true conditions",
-    );
-    against(
-        complete && target,
-        "cannot set Complete=True and FailureTarget=true conditions",
-    );
-    let newly = |kind: &str| is(kind) && !was(kind);
-    against(
-        newly("Failed") && !target,
-        "cannot set Failed=True condition without the FailureTarget=true condition",
-    );
-    against(
-        newly("Complete") && !criteria,
-        "cannot set Complete=True condition without the SuccessCriteriaMet=true condition",
-    );
-    against(
-        criteria && failed,
-        "cannot set SuccessCriteriaMet=True and Failed=true conditions",
-    );
-    against(
-        criteria && target,
-        "cannot set SuccessCriteriaMet=True and FailureTarget=true conditions",
-    );
-    for kind in ["Failed", "Complete", "FailureTarget"] {
-        against(
-            was(kind) && !is(kind),
-            &format!("cannot disable the terminal {kind}=True condition"),
-        );
-    }
-    against(
-        was("SuccessCriteriaMet") && !criteria,
-        "cannot disable the SuccessCriteriaMet=True condition",
-    );
-    super::statuses::job_indexes(new, old, errors);
-    job_times(new, old, errors);
-}
-
-fn job_times(new: &Value, old: &Value, errors: &mut ErrorList) {
-    let path = Path::new("status");
-    let (status, before) = (get(new, "status"), get(old, "status"));
-    let complete = holds(new, "Complete", "True");
-    let finished = complete || holds(new, "Failed", "True");
-    let suspended = boolean(new, &["spec", "suspend"]);
-    let completion = path.child("completionTime");
-    let (start, end) = (get(status, "startTime"), get(status, "completionTime"));
-    if !end.is_null() && !complete {
-        let why = "cannot set completionTime when there is no Complete=True condition";
-        errors.invalid(&completion, end.clone(), why);
-    }
-    if end.is_null() && complete {
-        errors.required(&completion, "completionTime is required for Complete jobs");
-    }
-    if let (Some(start), Some(end)) = (start.as_str(), end.as_str())
-        && end < start
-    {
-        errors.invalid(&completion, end, "must be equal to or after `startTime`");
-    }
-    let active = integer(status, &["active"]).unwrap_or(0);
-    if active > 0 && finished {
-        errors.invalid(
-            &path.child("active"),
-            active,
-            "active>0 is invalid for finished job",
-        );
-    }
-    // With nothing to do a job ends without having begun.
-    let has_work = integer(new, &["spec", "completions"]) != Some(0);
-    if start.is_null() && finished && (has_work || !suspended) {
-        errors.required(
-            &path.child("startTime"),
-            "startTime is required for finished job",
-        );
-    }
-    let ready = integer(status, &["ready"]).unwrap_or(0);
-    if ready > active {
-        let why = "cannot set more ready pods than active";
-        errors.invalid(&path.child("ready"), ready, why);
-    }
-    let started = get(before, "startTime");
-    // A job that is resumed begins anew.
-    let resumes = holds(old, "Suspended", "True") && holds(new, "Suspended", "False");
-    if !started.is_null() && started != start && !suspended && !resumes {
-        let why = "field is immutable for unsuspended job once set";
-        errors.invalid(&path.child("startTime"), start.clone(), why);
-    }
 }
 
 pub(crate) fn cron_job(job: &Value, errors: &mut ErrorList) {

@@ -106,6 +106,20 @@ fn strict_cidr(text: &str, path: &Path<'_>, errors: &mut ErrorList) {
     }
 }
 
+/// An address with the length of its network's prefix, in canonical form.
+pub(super) fn interface_address(text: &str, path: &Path<'_>, errors: &mut ErrorList) {
+    let why = match parse_cidr(text).map(|(address, length)| format!("{address}/{length}")) {
+        Some(canonical) if canonical == text => return,
+        Some(canonical) if text.contains(':') => {
+            format!("must be in canonical form ({canonical:?})")
+        }
+        _ => {
+            "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)".to_owned()
+        }
+    };
+    errors.invalid(path, text, why);
+}
+
 /// An address in canonical form.
 pub(crate) fn strict_ip(text: &str, path: &Path<'_>, errors: &mut ErrorList) {
     let before = errors.len();
@@ -595,7 +609,7 @@ fn slice_ports(slice: &Value, errors: &mut ErrorList) {
             errors.duplicate(&at.child("name"), name);
         }
         let protocol = text(port, &["protocol"]);
-        super::required_one_of(
+        one_of(
             protocol,
             &["SCTP", "TCP", "UDP"],
             &at.child("protocol"),
@@ -681,11 +695,28 @@ fn slice_address(
             endpoint_ip(address, path, errors);
         }
         "FQDN" => {
-            for message in names::fully_qualified(address) {
-                errors.invalid(path, address, message);
-            }
+            domain(address, path, errors);
         }
         _ => {}
+    }
+}
+
+fn domain(name: &str, path: &Path<'_>, errors: &mut ErrorList) {
+    if name.is_empty() {
+        return errors.required(path, "");
+    }
+    let name = name.strip_suffix('.').unwrap_or(name);
+    let faults = names::dns1123_subdomain(name);
+    if !faults.is_empty() {
+        errors.invalid(path, name, faults.join(","));
+    } else if !name.contains('.') {
+        errors.invalid(
+            path,
+            name,
+            "should be a domain with at least two segments separated by dots",
+        );
+    } else if let Some(label) = name.split('.').find(|label| label.len() > 63) {
+        dns_label(label, path, errors);
     }
 }
 

@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::container::{self, PodContext};
+use super::{annotations, scheduling, security, volume};
 use super::{dns_label, dns_subdomain, label_name, legacy_ip, one_of, required_one_of};
-use super::{scheduling, security, volume};
 use crate::field::{ErrorList, Path};
 use crate::meta::{at, boolean, entries, get, integer, items, text};
 use crate::names;
 
 pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
-const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
+const ANNOTATIONS_MAX: usize = 256 << 10;
 
 /// What holds for a pod at any time.
 pub(crate) fn pod(pod: &Value, errors: &mut ErrorList) {
-    annotations(pod, errors);
+    annotations::values(pod, &annotations::PATH, errors);
     let path = Path::new("spec");
     let spec = get(pod, "spec");
     pod_spec(spec, Some(get(pod, "metadata")), true, &path, errors);
@@ -54,25 +54,6 @@ fn image_whitespace(container: &Value, path: &Path<'_>, errors: &mut ErrorList) 
     }
 }
 
-fn annotations(pod: &Value, errors: &mut ErrorList) {
-    let all = at(pod, &["metadata", "annotations"]);
-    let path = Path::new("metadata.annotations");
-    if let Some(value) = get(all, MIRROR).as_str()
-        && text(pod, &["spec", "nodeName"]).is_empty()
-    {
-        let why = "must set spec.nodeName if mirror pod annotation is set";
-        errors.invalid(&path.key(MIRROR), value, why);
-    }
-    if let Some(cost) = get(all, DELETION_COST).as_str() {
-        let canonical = cost.parse::<i32>().is_ok()
-            && !cost.starts_with('+')
-            && (cost == "0" || !cost.starts_with('0'));
-        if !canonical {
-            errors.invalid(&path.key(DELETION_COST), cost, "must be a 32bit integer");
-        }
-    }
-}
-
 pub(crate) fn create(object: &Value, errors: &mut ErrorList) {
     pod(object, errors);
     let path = Path::new("spec");
@@ -87,33 +68,37 @@ pub(crate) fn create(object: &Value, errors: &mut ErrorList) {
         let why = "cannot be set until all schedulingGates have been cleared";
         errors.forbidden(&path.child("nodeName"), why);
     }
+    annotations::agree_with_fields(object, &path, errors);
 }
 
 /// A template in a workload.
 pub(crate) fn template(template: &Value, path: &Path<'_>, errors: &mut ErrorList) {
-    super::labels(
-        at(template, &["metadata", "labels"]),
-        &path.child("labels"),
-        errors,
-    );
-    annotation_keys(
-        at(template, &["metadata", "annotations"]),
-        &path.child("annotations"),
-        errors,
-    );
+    template_metadata(template, path, errors);
     let spec_path = path.child("spec");
     let spec = get(template, "spec");
     pod_spec(spec, None, false, &spec_path, errors);
+    annotations::agree_with_fields(template, &spec_path, errors);
     if !items(spec, &["ephemeralContainers"]).is_empty() {
         let why = "ephemeral containers not allowed in pod template";
         errors.forbidden(&spec_path.child("ephemeralContainers"), why);
     }
 }
 
+pub(super) fn template_metadata(template: &Value, path: &Path<'_>, errors: &mut ErrorList) {
+    let metadata = get(template, "metadata");
+    super::labels(get(metadata, "labels"), &path.child("labels"), errors);
+    let path = path.child("annotations");
+    annotation_keys(get(metadata, "annotations"), &path, errors);
+    annotations::values(template, &path, errors);
+}
+
 /// Names of annotations are compared in lower case.
 pub(crate) fn annotation_keys(annotations: &Value, path: &Path<'_>, errors: &mut ErrorList) {
     for (key, _) in annotations.as_object().into_iter().flatten() {
         errors.invalid_each(path, key, names::label_key(&key.to_lowercase()));
+    }
+    if super::size_of_map(annotations) > ANNOTATIONS_MAX {
+        errors.too_long(path, ANNOTATIONS_MAX);
     }
 }
 
@@ -137,8 +122,14 @@ pub(crate) fn pod_spec(
         &path.child("resourceClaims"),
         errors,
     );
-    super::pod_resources::pod_level(spec, &claims, path, errors);
-    super::windows::host_processes(spec, path, errors);
+    if metadata.is_some_and(|all| !at(all, &["annotations", MIRROR]).is_null()) {
+        for _ in &claims {
+            errors.forbidden(
+                &super::NO_FIELD,
+                "static pods do not support resource claims",
+            );
+        }
+    }
     let context = PodContext {
         spec,
         volumes,
@@ -147,8 +138,8 @@ pub(crate) fn pod_spec(
     containers(&context, path, errors);
     init_containers(&context, path, errors);
     ephemeral_containers(&context, path, errors);
+    super::pod_resources::pod_level(spec, &context.claims, path, errors);
     host_network_ports(spec, is_pod, path, errors);
-    environment_files(spec, path, errors);
     policies(spec, path, errors);
     super::labels(
         get(spec, "nodeSelector"),
@@ -169,10 +160,12 @@ pub(crate) fn pod_spec(
         &path.child("topologySpreadConstraints"),
         errors,
     );
+    super::windows::host_processes(spec, path, errors);
     host_users(spec, path, errors);
     spec_names(spec, path, errors);
     host_aliases(spec, &path.child("hostAliases"), errors);
     rest(spec, path, errors);
+    environment_files(spec, path, errors);
 }
 
 fn policies(spec: &Value, path: &Path<'_>, errors: &mut ErrorList) {
@@ -501,6 +494,11 @@ fn host_users(spec: &Value, path: &Path<'_>, errors: &mut ErrorList) {
             errors.forbidden(&path.child(shown), "when `hostUsers` is false");
         }
     }
+    each_container(spec, path, &mut |container, path| {
+        if !items(container, &["volumeDevices"]).is_empty() {
+            errors.forbidden(&path.child("volumeDevices"), "when `hostUsers` is false");
+        }
+    });
 }
 
 /// Names of other things, each a subdomain or label.
@@ -595,18 +593,25 @@ fn operating_system(spec: &Value, path: &Path<'_>, errors: &mut ErrorList) {
     }
 }
 
-/// Security contexts of all containers with their paths.
-fn container_contexts(spec: &Value, path: &Path<'_>, each: &mut dyn FnMut(&Value, &Path<'_>)) {
+/// Containers of all sorts with their paths.
+pub(super) fn each_container(
+    spec: &Value,
+    path: &Path<'_>,
+    each: &mut dyn FnMut(&Value, &Path<'_>),
+) {
     for list in ["initContainers", "containers", "ephemeralContainers"] {
-        let list_path = path.child(list);
         for (index, container) in items(spec, &[list]).iter().enumerate() {
-            let at = list_path.index(index);
-            each(
-                get(container, "securityContext"),
-                &at.child("securityContext"),
-            );
+            each(container, &path.child(list).index(index));
         }
     }
+}
+
+/// Security contexts of all containers with their paths.
+fn container_contexts(spec: &Value, path: &Path<'_>, each: &mut dyn FnMut(&Value, &Path<'_>)) {
+    const KEY: &str = "securityContext";
+    each_container(spec, path, &mut |container, path| {
+        each(get(container, KEY), &path.child(KEY));
+    });
 }
 
 fn only_linux(spec: &Value, path: &Path<'_>, errors: &mut ErrorList) {
@@ -647,7 +652,7 @@ fn only_windows(spec: &Value, path: &Path<'_>, errors: &mut ErrorList) {
         "supplementalGroupsPolicy",
         "seLinuxChangePolicy",
     ] {
-        if is_set(at(spec, &["securityContext", key])) {
+        if !at(spec, &["securityContext", key]).is_null() {
             errors.forbidden(&context_path.child(key), NOT_ON_WINDOWS);
         }
     }

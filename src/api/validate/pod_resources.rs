@@ -40,6 +40,7 @@ pub(super) fn pod_level(
             if !supported && unknown.is_empty() {
                 errors.not_supported(&at, name.as_str(), &["cpu", "hugepages-", "memory"]);
             }
+            errors.extend(unknown);
         }
     }
     pod_amounts(own, &own_path, errors);
@@ -147,6 +148,9 @@ fn of_pod(new: &Value, old: &Value, errors: &mut ErrorList) {
             errors.forbidden(&path.child(list), why);
         }
     }
+    if bare(&json!({"resources": now})) != bare(&json!({"resources": then})) {
+        errors.forbidden(&SPEC, format!("{MUTABLE} at pod-level"));
+    }
 }
 
 /// Everything but processor and memory.
@@ -161,7 +165,7 @@ fn bare(holder: &Value) -> Value {
             meta::remove(&mut bare, &["resources", list]);
         }
     }
-    if is_empty(get(&bare, "resources")) {
+    if entries(&bare, &["resources"]).next().is_none() {
         meta::remove(&mut bare, &["resources"]);
     }
     bare

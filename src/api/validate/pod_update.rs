@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::internal::difference;
 use super::pod::{self, MIRROR};
-use super::scheduling;
+use super::{NO_FIELD, annotations, scheduling};
 use crate::field::{ErrorList, Path};
 use crate::kinds::pod::qos_class;
 use crate::meta::{self, at, get, integer, items, items_mut, text};
@@ -17,7 +17,7 @@ const SPEC: Path<'static> = Path::new("spec");
 /// The plain door.
 pub(crate) fn update(new: &Value, old: &Value, errors: &mut ErrorList) {
     pod::pod(new, errors);
-    annotations(new, old, errors);
+    annotations::update(new, old, errors);
     let (spec, before) = (get(new, "spec"), get(old, "spec"));
     for list in ["containers", "initContainers"] {
         if !same_containers(spec, before, list, errors) {
@@ -32,21 +32,6 @@ pub(crate) fn update(new: &Value, old: &Value, errors: &mut ErrorList) {
     if spec != before {
         rest_is_same(spec, before, errors);
     }
-}
-
-fn annotations(new: &Value, old: &Value, errors: &mut ErrorList) {
-    let path = Path::new("metadata.annotations");
-    let value = |pod: &Value| at(pod, &["metadata", "annotations", MIRROR]).clone();
-    let (now, before) = (value(new), value(old));
-    if now == before {
-        return;
-    }
-    let why = if before.is_null() {
-        "may not add mirror pod annotation"
-    } else {
-        "may not remove or update mirror pod annotation"
-    };
-    errors.forbidden(&path.key(MIRROR), why);
 }
 
 fn same_containers(spec: &Value, old: &Value, list: &str, errors: &mut ErrorList) -> bool {
@@ -138,7 +123,7 @@ fn rest_is_same(spec: &Value, old: &Value, errors: &mut ErrorList) {
     for list in ["containers", "initContainers"] {
         let before = items(old, &[list]);
         for (container, before) in items_mut(&mut munged, &[list]).iter_mut().zip(before) {
-            container["image"] = get(before, "image").clone();
+            put_back(container, before, "image");
         }
     }
     for key in ["activeDeadlineSeconds", "schedulingGates", "tolerations"] {
@@ -224,14 +209,11 @@ fn only_additions(now: &Value, before: &Value) -> bool {
 
 pub(crate) fn ephemeral_containers(new: &Value, old: &Value, errors: &mut ErrorList) {
     pod::pod(new, errors);
-    annotations(new, old, errors);
+    annotations::update(new, old, errors);
     let path = SPEC.child("ephemeralContainers");
     if !at(old, &["metadata", "annotations", MIRROR]).is_null() {
         *errors = ErrorList::new();
-        errors.forbidden(
-            &Path::new(""),
-            "static pods do not support ephemeral containers",
-        );
+        errors.forbidden(&NO_FIELD, "static pods do not support ephemeral containers");
         return;
     }
     let now = items(new, &["spec", "ephemeralContainers"]);
@@ -258,12 +240,12 @@ pub(crate) fn resize(new: &Value, old: &Value, errors: &mut ErrorList) {
     pod::pod(new, errors);
     if !at(old, &["metadata", "annotations", MIRROR]).is_null() {
         *errors = ErrorList::new();
-        errors.forbidden(&Path::new(""), "static pods cannot be resized");
+        errors.forbidden(&NO_FIELD, "static pods cannot be resized");
         return;
     }
     if text(old, &["spec", "os", "name"]) == "windows" {
         *errors = ErrorList::new();
-        errors.forbidden(&Path::new(""), "windows pods cannot be resized");
+        errors.forbidden(&NO_FIELD, "windows pods cannot be resized");
         return;
     }
     let class = text(old, &["status", "qosClass"]);
@@ -272,94 +254,4 @@ pub(crate) fn resize(new: &Value, old: &Value, errors: &mut ErrorList) {
         errors.invalid(&SPEC, text(new, &["status", "qosClass"]), why);
     }
     super::pod_resources::resize(new, old, errors);
-}
-
-/// The `status` door.
-pub(crate) fn status(new: &Value, old: &Value, errors: &mut ErrorList) {
-    annotations(new, old, errors);
-    let path = Path::new("status");
-    pod::conditions(get(new, "status"), &path, errors);
-    let nominated = text(new, &["status", "nominatedNodeName"]);
-    if !nominated.is_empty() && nominated != text(old, &["status", "nominatedNodeName"]) {
-        let at = path.child("nominatedNodeName");
-        super::dns_subdomain(nominated, &at, errors);
-        if !text(old, &["spec", "nodeName"]).is_empty() {
-            let why = "may not be set on pods that are already bound to a node";
-            errors.forbidden(&at, why);
-        }
-    }
-    super::immutable(
-        at(new, &["status", "qosClass"]),
-        at(old, &["status", "qosClass"]),
-        &path.child("qosClass"),
-        errors,
-    );
-    for list in ["containerStatuses", "initContainerStatuses"] {
-        restarts(new, old, list, &path.child(list), errors);
-    }
-    addresses(new, &path, errors);
-    super::statuses::pod_claims(new, errors);
-}
-
-/// A container that has ended for good stays so.
-fn restarts(new: &Value, old: &Value, list: &str, path: &Path<'_>, errors: &mut ErrorList) {
-    let spec = get(old, "spec");
-    let policy = text(spec, &["restartPolicy"]);
-    let now = items(new, &["status", list]);
-    for (index, before) in items(old, &["status", list]).iter().enumerate() {
-        let ended = at(before, &["state", "terminated"]);
-        if ended.is_null() {
-            continue;
-        }
-        let name = text(before, &["name"]);
-        let container = ["containers", "initContainers"]
-            .iter()
-            .flat_map(|list| items(spec, &[list]))
-            .find(|one| text(one, &["name"]) == name);
-        let own = container.map_or("", |one| text(one, &["restartPolicy"]));
-        let rules = container.is_some_and(|one| !items(one, &["restartPolicyRules"]).is_empty());
-        let failed = integer(ended, &["exitCode"]).unwrap_or(0) != 0;
-        let may = match if own.is_empty() { policy } else { own } {
-            "Always" => true,
-            "OnFailure" => failed,
-            _ => false,
-        };
-        let init = list == "initContainerStatuses" && policy != "Never" && failed;
-        let goes_on = now
-            .iter()
-            .any(|one| text(one, &["name"]) == name && at(one, &["state", "terminated"]).is_null());
-        if goes_on && !may && !rules && !init {
-            let why = "may not be transitioned to non-terminated state";
-            errors.forbidden(&path.index(index).child("state"), why);
-        }
-    }
-}
-
-fn addresses(new: &Value, path: &Path<'_>, errors: &mut ErrorList) {
-    for list in ["podIPs", "hostIPs"] {
-        let list_path = path.child(list);
-        let all = items(new, &["status", list]);
-        let mut families = Vec::new();
-        for (index, entry) in all.iter().enumerate() {
-            let address = text(entry, &["ip"]);
-            super::legacy_ip(address, &list_path.index(index), errors);
-            families.push(address.contains(':'));
-        }
-        let dual = families.len() == 2 && families[0] != families[1];
-        if families.len() > 1 && !dual {
-            let why = "may specify no more than one IP for each IP family";
-            errors.invalid(&list_path, all, why);
-        }
-    }
-    if let Some(first) = items(new, &["status", "hostIPs"]).first() {
-        let address = text(first, &["ip"]);
-        if address != text(new, &["status", "hostIP"]) {
-            let list = path.child("hostIPs");
-            errors.invalid(
-                &list.index(0).child("ip"),
-                address,
-                "must be equal to `hostIP`",
-            );
-        }
-    }
 }

@@ -55,8 +55,8 @@ pub(crate) fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-fn is_standard(name: &str) -> bool {
-    STANDARD.contains(&name) || is_hugepages(name)
+pub(super) fn is_standard(name: &str) -> bool {
+    STANDARD.contains(&name) || is_hugepages(name) || name.starts_with("requests.hugepages-")
 }
 
 /// Names of devices and the like, which belong to neither Kubernetes nor a quota.
@@ -109,6 +109,14 @@ pub(crate) fn parse(value: &Value) -> Quantity {
 pub(crate) fn non_negative_quantity(value: &Value, path: &Path<'_>, errors: &mut ErrorList) {
     if parse(value).is_negative() {
         errors.invalid(path, value.clone(), NON_NEGATIVE);
+    }
+}
+
+/// The size of a volume.
+pub(super) fn size(value: &Value, path: &Path<'_>, errors: &mut ErrorList) {
+    let bytes = parse(value).value();
+    if bytes < 0 {
+        errors.invalid(path, bytes, "must be a valid resource quantity");
     }
 }
 
@@ -170,12 +178,11 @@ fn hugepages(name: &str, value: &Value, path: &Path<'_>, errors: &mut ErrorList)
     let Some(size) = name.strip_prefix("hugepages-") else {
         return;
     };
-    let Ok(page) = size.parse::<Quantity>() else {
-        return;
-    };
+    let page = size.parse::<Quantity>().ok();
+    let page = page.filter(|page| page.is_integer() && page.value() > 0);
     let amount = parse(value);
-    if !page.is_zero() && amount.nano_value() % page.nano_value() != 0 {
-        let why = format!("{amount} is not positive integer multiple of {page}");
+    if page.is_none_or(|page| amount.value() % page.value() != 0) {
+        let why = format!("{amount} is not positive integer multiple of {name}");
         errors.invalid(path, value.clone(), why);
     }
 }

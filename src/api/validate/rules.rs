@@ -3,8 +3,9 @@
 use serde_json::Value;
 
 use super::{
-    access, admission, allocation, certificate, core, devices, drivers, flow, job, network, pod,
-    pod_update, scaling, service, slices, statuses, storage, various, warning, workload,
+    access, admission, allocation, certificate, core, devices, drivers, flow, job, job_status,
+    network, node, pod, pod_status, pod_update, scaling, service, slices, statuses, storage,
+    various, warning, workload,
 };
 use crate::custom::definition;
 use crate::field::ErrorList;
@@ -26,6 +27,8 @@ pub(crate) struct Rules {
     elsewhere: Option<&'static Rules>,
     /// Texts for the client about things that are allowed but unwise; the old object may be null.
     pub(crate) warnings: fn(&Value, &Value) -> Vec<String>,
+    /// The same of a new object before it is prepared.
+    pub(crate) warnings_as_sent: fn(&Value) -> Vec<String>,
 }
 
 impl Rules {
@@ -36,6 +39,7 @@ impl Rules {
         doors: &[],
         elsewhere: None,
         warnings: |_, _| Vec::new(),
+        warnings_as_sent: |_| Vec::new(),
     };
 
     const fn of(create: Check) -> Self {
@@ -130,7 +134,8 @@ const POD: Rules = Rules {
         ("resize", pod_update::resize),
     ],
     warnings: warning::pod,
-    ..Rules::all(pod::create, pod_update::update, pod_update::status)
+    warnings_as_sent: warning::pod_as_sent,
+    ..Rules::all(pod::create, pod_update::update, pod_status::status)
 };
 
 const EVENT: Rules = Rules {
@@ -192,7 +197,7 @@ const STATEFUL_SET: Rules = Rules {
 
 const JOB: Rules = Rules {
     warnings: warning::job,
-    ..Rules::all(job::job, job::job_update, job::job_status)
+    ..Rules::all(job::job, job::job_update, job_status::status)
 };
 
 const CRON_JOB: Rules = Rules {
@@ -241,11 +246,11 @@ const NAMESPACE: Rules = Rules {
 };
 
 const NODE: Rules = Rules {
-    status: core::node_update,
+    status: node::node_update,
     warnings: warning::node,
-    ..Rules::with(core::node, |new, old, errors| {
-        core::node(new, errors);
-        core::node_update(new, old, errors);
+    ..Rules::with(node::node, |new, old, errors| {
+        node::node(new, errors);
+        node::node_update(new, old, errors);
     })
 };
 
@@ -266,6 +271,7 @@ const BUDGET: Rules = Rules {
 
 const DEFINITION: Rules = Rules {
     warnings: definition::warnings,
+    status: |new, _, errors| definition::status(new, errors),
     ..Rules::with(definition::create, |new, old, errors| {
         definition::update(new, old, errors);
     })
@@ -378,7 +384,10 @@ const RULES: &[(&str, &str, &Rules)] = &[
     (
         "apiregistration.k8s.io",
         "APIService",
-        &Rules::of(various::api_service),
+        &Rules {
+            status: |new, _, errors| statuses::api_service(new, errors),
+            ..Rules::of(various::api_service)
+        },
     ),
     ("apps", "ControllerRevision", &REVISION),
     ("apps", "DaemonSet", &DAEMON_SET),
@@ -495,7 +504,11 @@ const RULES: &[(&str, &str, &Rules)] = &[
     (
         STORAGE,
         "VolumeAttachment",
-        &Rules::with(storage::attachment, storage::attachment_update),
+        &Rules::all(
+            storage::attachment,
+            storage::attachment_update,
+            |new, _, errors| statuses::attachment(new, errors),
+        ),
     ),
     (
         STORAGE,

@@ -80,13 +80,18 @@ pub(crate) fn autoscaler(autoscaler: &Value, errors: &mut ErrorList) {
     }
     target_reference(
         get(spec, "scaleTargetRef"),
-        false,
+        text(spec, &["scaleTargetRef", "kind"]) == "ReplicationController",
         &SPEC.child("scaleTargetRef"),
         errors,
     );
     let path = SPEC.child("metrics");
     for (index, metric) in items(spec, &["metrics"]).iter().enumerate() {
         self::metric(metric, &path.index(index), errors);
+    }
+    let needs_no_pod = |metric| matches!(text(metric, &["type"]), "Object" | "External");
+    if least == Some(0) && !items(spec, &["metrics"]).iter().any(needs_no_pod) {
+        let why = "must specify at least one Object or External metric to support scaling to zero replicas";
+        errors.forbidden(&path, why);
     }
     let path = SPEC.child("behavior");
     for key in ["scaleUp", "scaleDown"] {
@@ -103,7 +108,9 @@ fn target_reference(reference: &Value, core: bool, path: &Path<'_>, errors: &mut
     }
     let version = text(reference, &["apiVersion"]);
     let why = match version.matches('/').count() {
-        0 if !core => "apiVersion must specify API group".to_owned(),
+        count @ (0 | 1) if !core && (count == 0 || version.starts_with('/')) => {
+            "apiVersion must specify API group".to_owned()
+        }
         0 | 1 => return,
         _ => format!("unexpected GroupVersion string: {version}"),
     };

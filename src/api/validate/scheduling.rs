@@ -277,7 +277,7 @@ pub(crate) fn taints(taints: &[Value], path: &Path<'_>, errors: &mut ErrorList) 
             errors.invalid(&at.child("value"), value, messages.join(";"));
         }
         required_one_of(effect, EFFECTS, &at.child("effect"), errors);
-        if !effect.is_empty() && !seen.insert((key, effect)) {
+        if !seen.insert((key, effect)) {
             errors.add(
                 crate::field::ErrorKind::Duplicate,
                 &at,

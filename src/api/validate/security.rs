@@ -9,13 +9,13 @@ use crate::field::{ErrorList, Path};
 use crate::meta::{boolean, get, items, text};
 use crate::names;
 
-fn id_member(context: &Value, key: &str, path: &Path<'_>, errors: &mut ErrorList) {
+pub(super) fn id_member(context: &Value, key: &str, path: &Path<'_>, errors: &mut ErrorList) {
     if let Some(id) = get(context, key).as_i64() {
         identity(id, &path.child(key), errors);
     }
 }
 
-fn identity(id: i64, path: &Path<'_>, errors: &mut ErrorList) {
+pub(super) fn identity(id: i64, path: &Path<'_>, errors: &mut ErrorList) {
     if !(0..=i64::from(i32::MAX)).contains(&id) {
         errors.invalid(path, id, names::inclusive_range(0, i32::MAX.into()));
     }
@@ -120,61 +120,67 @@ fn sysctls(context: &Value, spec: &Value, path: &Path<'_>, errors: &mut ErrorLis
 fn profiles(context: &Value, path: &Path<'_>, errors: &mut ErrorList) {
     let seccomp = get(context, "seccompProfile");
     if seccomp.is_object() {
-        profile(seccomp, &path.child("seccompProfile"), true, errors);
+        seccomp_profile(seccomp, &path.child("seccompProfile"), errors);
     }
     let apparmor = get(context, "appArmorProfile");
     if apparmor.is_object() {
-        profile(apparmor, &path.child("appArmorProfile"), false, errors);
+        app_armor_profile(apparmor, &path.child("appArmorProfile"), errors);
     }
 }
 
-fn profile(profile: &Value, path: &Path<'_>, seccomp: bool, errors: &mut ErrorList) {
-    let kind = text(profile, &["type"]);
-    let local = get(profile, "localhostProfile");
-    let local_path = path.child("localhostProfile");
+fn profile_type<'v>(
+    profile: &'v Value,
+    field: &str,
+    path: &Path<'_>,
+    errors: &mut ErrorList,
+) -> &'v str {
+    let (kind, path) = (text(profile, &["type"]), path.child("type"));
     match kind {
-        "" => errors.required(
-            &path.child("type"),
-            if seccomp {
-                "type is required when seccompProfile is set"
-            } else {
-                "type is required when appArmorProfile is set"
-            },
-        ),
-        "Localhost" => match local.as_str() {
-            None | Some("") => errors.required(
-                &local_path,
-                if seccomp {
-                    "must be set when seccomp type is Localhost"
-                } else {
-                    "must be set when AppArmor type is Localhost"
-                },
-            ),
-            Some(file) if seccomp => super::volume::descending_path(file, &local_path, errors),
-            Some(_) => {}
-        },
-        "RuntimeDefault" | "Unconfined" => {
-            if !local.is_null() {
-                if seccomp {
-                    errors.invalid(
-                        &local_path,
-                        profile.clone(),
-                        "can only be set when seccomp type is Localhost",
-                    );
-                } else {
-                    errors.invalid(
-                        &local_path,
-                        local.clone(),
-                        "can only be set when AppArmor type is Localhost",
-                    );
-                }
-            }
-        }
-        other => errors.not_supported(
-            &path.child("type"),
-            other,
+        "" => errors.required(&path, format!("type is required when {field} is set")),
+        _ => one_of(
+            kind,
             &["Localhost", "RuntimeDefault", "Unconfined"],
+            &path,
+            errors,
         ),
+    }
+    kind
+}
+
+fn seccomp_profile(profile: &Value, path: &Path<'_>, errors: &mut ErrorList) {
+    let kind = profile_type(profile, "seccompProfile", path, errors);
+    let path = path.child("localhostProfile");
+    match (kind, get(profile, "localhostProfile").as_str()) {
+        ("Localhost", None) => errors.required(&path, "must be set when seccomp type is Localhost"),
+        ("Localhost", Some(file)) => super::volume::descending_path(file, &path, errors),
+        (_, Some(_)) => errors.invalid(
+            &path,
+            profile.clone(),
+            "can only be set when seccomp type is Localhost",
+        ),
+        (_, None) => {}
+    }
+}
+
+fn app_armor_profile(profile: &Value, path: &Path<'_>, errors: &mut ErrorList) {
+    let kind = profile_type(profile, "appArmorProfile", path, errors);
+    let path = path.child("localhostProfile");
+    match (kind, get(profile, "localhostProfile").as_str()) {
+        ("Localhost", None | Some("")) => {
+            errors.required(&path, "must be set when AppArmor type is Localhost");
+        }
+        ("Localhost", Some(name)) if name.trim() != name => {
+            errors.invalid(&path, name, "must not be padded with whitespace");
+        }
+        ("Localhost", Some(name)) if name.len() > 4095 => errors.too_long(&path, 4095),
+        ("RuntimeDefault" | "Unconfined", Some(name)) => {
+            errors.invalid(
+                &path,
+                name,
+                "can only be set when AppArmor type is Localhost",
+            );
+        }
+        _ => {}
     }
 }
 

@@ -149,8 +149,11 @@ fn device(device: &Value, per_device: bool, path: &Path<'_>, errors: &mut ErrorL
         qualified_name(name, &attributes, errors);
         attribute(value, &attributes.key(name), errors);
     }
-    for (name, _) in entries(device, &["capacity"]) {
-        qualified_name(name, &path.child("capacity"), errors);
+    let shared = boolean(device, &["allowMultipleAllocations"]);
+    for (name, capacity) in entries(device, &["capacity"]) {
+        let path = path.child("capacity");
+        qualified_name(name, &path, errors);
+        super::capacity::request_policy(capacity, shared, &path.key(name), errors);
     }
     each(
         items(device, &["taints"]),
@@ -225,8 +228,10 @@ fn counter_set(set: &Value, key: &str, path: &Path<'_>, errors: &mut ErrorList) 
         name => dns_label(name, &path.child(key), errors),
     }
     let list = path.child("counters");
-    if entries(set, &["counters"]).count() == 0 {
-        errors.required(&list, "");
+    match entries(set, &["counters"]).count() {
+        0 => errors.required(&list, ""),
+        count @ 33.. => return errors.too_many(&list, count, 32),
+        _ => {}
     }
     for (name, _) in entries(set, &["counters"]) {
         dns_label(name, &list, errors);

@@ -10,7 +10,7 @@ use crate::names;
 fn lun(source: &Value, path: &Path<'_>, errors: &mut ErrorList) {
     let lun = integer(source, &["lun"]).unwrap_or(0);
     if !(0..=255).contains(&lun) {
-        errors.invalid(&path.child("lun"), lun, names::inclusive_range(1, 255));
+        errors.invalid(&path.child("lun"), lun, names::inclusive_range(0, 255));
     }
 }
 
@@ -56,6 +56,13 @@ fn initiator(name: &str, unknown: &str, path: &Path<'_>, errors: &mut ErrorList)
     if !good {
         errors.invalid(path, name, "must be valid format");
     }
+}
+
+/// What is wrong with the name of the interface that an initiator of its own gets.
+pub(super) fn iscsi_interface(volume: &str, source: &Value) -> Option<&'static str> {
+    let why = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 characters if iscsi.initiatorName is specified.";
+    let length = volume.len() + text(source, &["targetPortal"]).len();
+    (length >= 64 && !get(source, "initiatorName").is_null()).then_some(why)
 }
 
 pub(super) fn iscsi(source: &Value, path: &Path<'_>, errors: &mut ErrorList) {
@@ -115,7 +122,7 @@ pub(super) fn cloud_disk(source: &Value, name: &str, path: &Path<'_>, errors: &m
     required_text(source, name, path, errors);
     let partition = integer(source, &["partition"]).unwrap_or(0);
     if !(0..=255).contains(&partition) {
-        let why = names::inclusive_range(0, 255);
+        let why = names::inclusive_range(1, 255);
         errors.invalid(&path.child("partition"), partition, why);
     }
 }
@@ -190,7 +197,7 @@ pub(super) fn azure_disk(source: &Value, path: &Path<'_>, errors: &mut ErrorList
         Some("Managed") if !disk.starts_with("/subscriptions/") => {
             "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/microsoft.compute/disks/{disk-id}"
         }
-        Some("Dedicated" | "Shared") if !disk.starts_with("https://") => {
+        Some(kind) if kind != "Managed" && !disk.starts_with("https://") => {
             "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd"
         }
         _ => return,

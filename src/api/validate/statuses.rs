@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::resources::resource_value;
 use super::{core, dns_subdomain, label_name, resources};
 use crate::field::{ErrorList, Path};
-use crate::meta::{at, entries, get, integer, items, text};
+use crate::meta::{entries, get, integer, items, text};
 
 const STATUS: Path<'static> = Path::new("status");
 
@@ -45,6 +44,9 @@ const RESIZES: &[&str] = &[
 
 pub(crate) fn claim(claim: &Value, errors: &mut ErrorList) {
     let status = get(claim, "status");
+    for (name, amount) in entries(status, &["capacity"]) {
+        resources::size(amount, &STATUS.child("capacity").key(name), errors);
+    }
     let path = STATUS.child("allocatedResourceStatuses");
     for (name, state) in entries(status, &["allocatedResourceStatuses"]) {
         claimed(name, &path, errors);
@@ -54,8 +56,11 @@ pub(crate) fn claim(claim: &Value, errors: &mut ErrorList) {
     }
     let path = STATUS.child("allocatedResources");
     for (name, amount) in entries(status, &["allocatedResources"]) {
+        let before = errors.len();
         claimed(name, &path, errors);
-        resource_value(name, amount, &path.key(name), errors);
+        if errors.len() == before {
+            resources::size(amount, &path.key(name), errors);
+        }
     }
 }
 
@@ -89,68 +94,39 @@ pub(super) fn pod_claims(pod: &Value, errors: &mut ErrorList) {
     }
 }
 
-/// The indexes that an indexed job counts, where they change.
-pub(super) fn job_indexes(new: &Value, old: &Value, errors: &mut ErrorList) {
-    let completions = integer(new, &["spec", "completions"]);
-    for member in ["completedIndexes", "failedIndexes"] {
-        let given = text(new, &["status", member]);
-        if given == text(old, &["status", member]) {
-            continue;
-        }
-        if let Some(completions) = completions
-            && let Err(why) = intervals(given, completions)
-        {
-            let why = format!("error parsing {member}: {why}");
-            errors.invalid(&STATUS.child(member), given, why);
-        }
+pub(super) fn attachment(attachment: &Value, errors: &mut ErrorList) {
+    const MOST: usize = 256 << 10;
+    let status = get(attachment, "status");
+    if super::size_of_map(get(status, "attachmentMetadata")) > MOST {
+        errors.too_long(&STATUS.child("attachmentMetadata"), MOST);
     }
-    let uncounted = STATUS.child("uncountedTerminatedPods");
-    let mut seen = BTreeSet::new();
-    for list in ["succeeded", "failed"] {
-        let path = uncounted.child(list);
-        let pods = items(at(new, &["status", "uncountedTerminatedPods"]), &[list]);
-        for (index, pod) in pods.iter().filter_map(Value::as_str).enumerate() {
-            if pod.is_empty() {
-                errors.invalid(&path.index(index), pod, "must not be empty");
-            } else if !seen.insert(pod) {
-                errors.duplicate(&path.index(index), pod);
-            }
+    for key in ["attachError", "detachError"] {
+        let path = STATUS.child(key);
+        // Upstream names another limit than it has.
+        if text(status, &[key, "message"]).len() > 1024 {
+            errors.too_long(&path.child("message"), MOST);
+        }
+        if let Some(code @ ..0) = integer(status, &[key, "errorCode"]) {
+            errors.invalid(
+                &path.child("errorCode"),
+                code,
+                crate::names::inclusive_range(0, i32::MAX.into()),
+            );
         }
     }
 }
 
-/// `1,3-5,7`: in order, each below the number of completions.
-fn intervals(given: &str, completions: i64) -> Result<(), String> {
-    let index = |text: &str| {
-        let index: i64 = text
-            .parse()
-            .map_err(|_| format!("cannot convert string to integer for index: {text:?}"))?;
-        if index >= completions {
-            return Err(format!("too large index: {text:?}"));
-        }
-        Ok(index)
-    };
-    let mut last = None;
-    for interval in given.split(',').filter(|_| !given.is_empty()) {
-        let limits: Vec<&str> = interval.split('-').collect();
-        if limits.len() > 2 {
-            return Err(format!(
-                "the fragment {interval:?} violates the requirement that an index interval can have at most two parts separated by '-'"
-            ));
-        }
-        for limit in limits {
-            let current = index(limit)?;
-            if let Some(previous) = last
-                && previous >= current
-            {
-                return Err(format!(
-                    "non-increasing order, previous: {previous}, current: {current}"
-                ));
-            }
-            last = Some(current);
-        }
+pub(super) fn api_service(service: &Value, errors: &mut ErrorList) {
+    let path = STATUS.child("conditions");
+    for (index, one) in items(service, &["status", "conditions"]).iter().enumerate() {
+        let valid = ["True", "False", "Unknown"];
+        super::one_of(
+            text(one, &["status"]),
+            &valid,
+            &path.index(index).child("status"),
+            errors,
+        );
     }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -162,27 +138,6 @@ mod tests {
         let mut errors = ErrorList::new();
         check(&mut errors);
         errors.into_iter().map(|error| error.to_string()).collect()
-    }
-
-    #[test]
-    fn indexes_of_jobs() {
-        for (given, right) in [
-            ("", true),
-            ("0,2-3", true),
-            ("2,1", false),
-            ("1-2-3", false),
-        ] {
-            assert_eq!(intervals(given, 5).is_ok(), right, "{given}");
-        }
-        let job = json!({"spec": {"completions": 2}, "status": {"completedIndexes": "a",
-            "uncountedTerminatedPods": {"failed": ["x", "x"]}}});
-        assert_eq!(
-            told(|errors| job_indexes(&job, &json!({}), errors)),
-            [
-                "status.completedIndexes: Invalid value: \"a\": error parsing completedIndexes: cannot convert string to integer for index: \"a\"",
-                "status.uncountedTerminatedPods.failed[1]: Duplicate value: \"x\"",
-            ]
-        );
     }
 
     #[test]

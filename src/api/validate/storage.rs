@@ -88,7 +88,7 @@ pub(crate) fn claim_spec(spec: &Value, path: &Path<'_>, errors: &mut ErrorList) 
     }
     let (source, reference) = (get(spec, "dataSource"), get(spec, "dataSourceRef"));
     let both = !source.is_null() && !reference.is_null();
-    let same = |key: &str| text(source, &[key]) == text(reference, &[key]);
+    let same = |key: &str| get(source, key) == get(reference, key);
     // The reference shows the field's name here, as something that has no visible parts.
     let shown = || serde_json::json!({});
     if both && !text(reference, &["namespace"]).is_empty() {
@@ -120,8 +120,23 @@ pub(crate) fn claim(claim: &Value, errors: &mut ErrorList) {
     claim_spec(get(claim, "spec"), &SPEC, errors);
 }
 
+/// The class that an annotation names may only move into the field; gives whether that may be set as it is.
+fn class_annotation(new: &Value, old: &Value, errors: &mut ErrorList) -> bool {
+    const KEY: &str = "volume.beta.kubernetes.io/storage-class";
+    let [now, before] = [new, old].map(|one| at(one, &["metadata", "annotations", KEY]).as_str());
+    let [field, had] = [new, old].map(|one| at(one, &["spec", "storageClassName"]).as_str());
+    let may = had.is_none() && (before.is_none() || before == field);
+    let moved = may && now.is_none();
+    if !moved && now.unwrap_or_default() != before.unwrap_or_default() {
+        let path = super::annotations::PATH;
+        errors.invalid(&path.child(KEY), now.unwrap_or_default(), super::IMMUTABLE);
+    }
+    may
+}
+
 pub(crate) fn claim_update(new: &Value, old: &Value, errors: &mut ErrorList) {
     claim(new, errors);
+    let may_name_class = class_annotation(new, old, errors);
     let spec = get(new, "spec");
     let mut before = get(old, "spec").clone();
     if text(&before, &["volumeName"]).is_empty() && !get(spec, "volumeName").is_null() {
@@ -140,7 +155,7 @@ pub(crate) fn claim_update(new: &Value, old: &Value, errors: &mut ErrorList) {
         }
         value => meta::set(&mut munged, path, value.clone()),
     };
-    if get(before, "storageClassName").is_null() {
+    if may_name_class {
         put_back(&["storageClassName"]);
     }
     let size = ["resources", "requests", "storage"];
@@ -150,6 +165,7 @@ pub(crate) fn claim_update(new: &Value, old: &Value, errors: &mut ErrorList) {
     }
     if munged != *before {
         let why = "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
+        errors.empties().put_back("spec", &mut munged);
         let difference = difference("PersistentVolumeClaimSpec", before, &munged);
         errors.forbidden(&SPEC, format!("{why}\n{difference}"));
     }
@@ -202,7 +218,35 @@ const SOURCES: &[&str] = &[
 ];
 
 pub(crate) fn volume(volume: &Value, errors: &mut ErrorList) {
-    volume_spec(get(volume, "spec"), false, &SPEC, errors);
+    const OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
+    const WITHOUT_OPTIONS: &[&str] = &[
+        "hostPath",
+        "flocker",
+        "fc",
+        "flexVolume",
+        "portworxVolume",
+        "scaleIO",
+        "local",
+        "storageos",
+        "csi",
+    ];
+    let spec = get(volume, "spec");
+    volume_spec(spec, false, &SPEC, errors);
+    let iscsi = get(spec, "iscsi");
+    if let Some(why) = super::sources::iscsi_interface(text(volume, &["metadata", "name"]), iscsi) {
+        errors.invalid(
+            &SPEC.child("iscsi.targetportal"),
+            text(iscsi, &["targetPortal"]),
+            why,
+        );
+    }
+    let takes_options = |key| !WITHOUT_OPTIONS.contains(key) && !get(spec, key).is_null();
+    if !at(volume, &["metadata", "annotations", OPTIONS]).is_null()
+        && !SOURCES.iter().any(takes_options)
+    {
+        let why = "may not specify mount options for this volume type";
+        errors.forbidden(&super::annotations::PATH.child(OPTIONS), why);
+    }
 }
 
 /// `inline`: as a volume attachment carries it, without what a claim needs.
@@ -226,9 +270,9 @@ fn volume_spec(spec: &Value, inline: bool, path: &Path<'_>, errors: &mut ErrorLi
         node_affinity(affinity, &path.child("nodeAffinity"), errors);
     }
     sources(spec, path, errors);
-    if text(spec, &["hostPath", "path"]) == "/"
-        && text(spec, &["persistentVolumeReclaimPolicy"]) == "Recycle"
-    {
+    let host = text(spec, &["hostPath", "path"]);
+    let is_root = host.starts_with('/') && host.split('/').all(|part| matches!(part, "" | "."));
+    if is_root && text(spec, &["persistentVolumeReclaimPolicy"]) == "Recycle" {
         let why = "may not be 'recycle' for a hostPath mount of '/'";
         errors.forbidden(&path.child("persistentVolumeReclaimPolicy"), why);
     }
@@ -238,8 +282,8 @@ fn volume_spec(spec: &Value, inline: bool, path: &Path<'_>, errors: &mut ErrorLi
     }
     if !inline {
         volume_mode(spec, path, errors);
+        attributes_class(spec, path, errors);
     }
-    attributes_class(spec, path, errors);
 }
 
 /// What a volume in an attachment has and has not.
@@ -307,6 +351,7 @@ fn capacity(spec: &Value, path: &Path<'_>, errors: &mut ErrorList) {
         errors.not_supported(&at, shown, &["storage"]);
     }
     for (name, value) in entries(spec, &["capacity"]) {
+        super::resources::size(value, &at.key(name), errors);
         positive(value, &at.key(name), errors);
     }
 }
@@ -328,7 +373,7 @@ fn sources(spec: &Value, path: &Path<'_>, errors: &mut ErrorList) {
             continue;
         }
         count += 1;
-        let at = path.child(key);
+        let at = path.child(super::volume::shown(key));
         if count > 1 && *key != "flexVolume" {
             let at = path.child(super::volume::shown_twice(key));
             errors.forbidden(&at, "may not specify more than 1 volume type");
@@ -337,7 +382,7 @@ fn sources(spec: &Value, path: &Path<'_>, errors: &mut ErrorList) {
         match *key {
             "local" => {
                 local(source, &at, errors);
-                if meta::at(spec, &["nodeAffinity", "required"]).is_null() {
+                if get(spec, "nodeAffinity").is_null() {
                     let why = "Local volume requires node affinity";
                     errors.required(&path.child("nodeAffinity"), why);
                 }
@@ -356,7 +401,13 @@ fn sources(spec: &Value, path: &Path<'_>, errors: &mut ErrorList) {
                 super::volume::named_source(key, source, &at, errors);
                 endpoints_namespace(source, &at, errors);
             }
-            "storageos" => {
+            "azureFile" => {
+                super::volume::named_source(key, source, &at, errors);
+                if get(source, "secretNamespace") == "" {
+                    errors.required(&at.child("secretNamespace"), "");
+                }
+            }
+            "storageos" | "cinder" => {
                 super::volume::named_source(key, source, &at, errors);
                 let secret = get(source, "secretRef");
                 if !secret.is_null() {
@@ -448,7 +499,7 @@ fn without_beta_labels(affinity: &Value) -> Value {
 pub(crate) fn volume_update(new: &Value, old: &Value, errors: &mut ErrorList) {
     // The rules for new volumes are applied twice, and clients may count causes.
     volume(new, errors);
-    volume(new, errors);
+    volume_spec(get(new, "spec"), false, &SPEC, errors);
     let (spec, before) = (get(new, "spec"), get(old, "spec"));
     let (now, was) = (get(spec, "nodeAffinity"), get(before, "nodeAffinity"));
     if !was.is_null() && now != was && *now != without_beta_labels(was) {
@@ -518,7 +569,7 @@ fn parameters(class: &Value, may_be_empty: bool, errors: &mut ErrorList) {
     let path = Path::new("parameters");
     let count = entries(class, &["parameters"]).count();
     if count > 512 {
-        errors.too_long(&path, 512);
+        return errors.too_long(&path, 512);
     }
     let mut size = 0;
     for (key, value) in entries(class, &["parameters"]) {
@@ -627,10 +678,13 @@ pub(crate) fn attachment(attachment: &Value, errors: &mut ErrorList) {
                 "must specify non empty persistentVolumeName",
             );
         }
-        (true, Some(name)) => dns_subdomain(name, &path.child("persistentVolumeName"), errors),
+        (true, Some(_)) => {}
         (false, None) => volume_spec(inline, true, &path.child("inlineVolumeSpec"), errors),
     }
     dns_subdomain(text(spec, &["nodeName"]), &SPEC.child("nodeName"), errors);
+    if let Some(name) = name.as_str() {
+        dns_subdomain(name, &path.child("persistentVolumeName"), errors);
+    }
 }
 
 pub(crate) fn attachment_update(new: &Value, old: &Value, errors: &mut ErrorList) {

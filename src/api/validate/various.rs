@@ -271,7 +271,7 @@ pub(crate) fn api_service(service: &Value, errors: &mut ErrorList) {
     let insecure_path = SPEC.child("insecureSkipTLSVerify");
     if target.is_null() {
         if !bundle.is_empty() {
-            let shown = format!("{} bytes", bundle.len() / 4 * 3);
+            let shown = format!("{} bytes", super::core::decoded_len(bundle));
             let why = "local APIServices may not have a caBundle";
             errors.invalid(&SPEC.child("caBundle"), shown, why);
         }

@@ -163,7 +163,6 @@ const SOURCES: &[(&str, SourceRule)] = &[
     ("csi", csi),
     ("ephemeral", ephemeral),
     ("image", |source, path, errors| {
-        required_text(source, "reference", path, errors);
         if let Some(policy) = get(source, "pullPolicy").as_str() {
             let valid = ["Always", "IfNotPresent", "Never"];
             super::required_one_of(policy, &valid, &path.child("pullPolicy"), errors);
@@ -183,6 +182,10 @@ fn source(volume: &Value, pod_name: &str, path: &Path<'_>, errors: &mut ErrorLis
             let at = path.child(shown_twice(key));
             errors.forbidden(&at, "may not specify more than 1 volume type");
         } else {
+            // Templates may leave it to whoever makes their pods.
+            if *key == "image" && !pod_name.is_empty() {
+                required_text(source, "reference", &path.child(key), errors);
+            }
             rule(source, &path.child(shown(key)), errors);
         }
     }
@@ -190,6 +193,9 @@ fn source(volume: &Value, pod_name: &str, path: &Path<'_>, errors: &mut ErrorLis
         errors.required(path, "must specify a volume type");
     }
     let name = text(volume, &["name"]);
+    if let Some(why) = sources::iscsi_interface(name, get(volume, "iscsi")) {
+        errors.invalid(&path.child("name"), name, why);
+    }
     if !get(volume, "ephemeral").is_null() && !pod_name.is_empty() && !name.is_empty() {
         let claim = format!("{pod_name}-{name}");
         for message in names::dns1123_subdomain(&claim) {
@@ -203,7 +209,7 @@ fn source(volume: &Value, pod_name: &str, path: &Path<'_>, errors: &mut ErrorLis
 }
 
 /// Upstream's name of a source in its own faults.
-fn shown(key: &'static str) -> &'static str {
+pub(super) fn shown(key: &'static str) -> &'static str {
     match key {
         "gcePersistentDisk" => "persistentDisk",
         other => other,
@@ -465,6 +471,10 @@ fn csi(source: &Value, path: &Path<'_>, errors: &mut ErrorList) {
     let secret = get(source, "nodePublishSecretRef");
     if !secret.is_null() {
         required_text(secret, "name", &path.child("nodePublishSecretRef"), errors);
+    }
+    let name = text(secret, &["name"]);
+    if !name.is_empty() {
+        super::dns_subdomain(name, &path.child("name"), errors);
     }
 }
 

@@ -14,7 +14,8 @@ mod pod;
 mod workload;
 
 pub(crate) use workload::{
-    cron_job, daemon_set, deployment, job, pod, pod_template, replication_controller, stateful_set,
+    cron_job, daemon_set, deployment, job, pod, pod_as_sent, pod_template, replication_controller,
+    stateful_set,
 };
 
 const SPEC: Path<'static> = Path::new("spec");

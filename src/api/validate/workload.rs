@@ -116,6 +116,7 @@ pub(crate) fn deployment(deployment: &Value, errors: &mut ErrorList) {
 fn amount(value: &Value) -> i64 {
     super::percent_of(value)
         .or_else(|| value.as_i64())
+        .or_else(|| value.as_str()?.parse().ok())
         .unwrap_or(0)
 }
 
@@ -263,6 +264,8 @@ fn stateful_spec(spec: &Value, errors: &mut ErrorList) {
         template_matches(spec, errors);
         let template = stateful_template(spec);
         pod::template(&template, &SPEC.child("template"), errors);
+        // Looked at twice, and clients may count causes.
+        pod::template_metadata(&template, &SPEC.child("template"), errors);
     }
     always_runs(spec, "StatefulSet", errors);
 }
@@ -272,7 +275,7 @@ fn stateful_template(spec: &Value) -> Value {
     let mut template = get(spec, "template").clone();
     crate::meta::remove(&mut template, &["spec", "hostname"]);
     crate::meta::remove(&mut template, &["spec", "subdomain"]);
-    let claims: Vec<&str> = items(spec, &["volumeClaimTemplates"])
+    let claims: std::collections::BTreeSet<&str> = items(spec, &["volumeClaimTemplates"])
         .iter()
         .map(|claim| text(claim, &["metadata", "name"]))
         .collect();

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use sampan_api::Status;
+use base64::Engine as _;
 use sampan_api::meta::{at, text};
-use sampan_pki::CertificateRequest;
+use sampan_api::{ErrorList, Path, Status};
+use sampan_pki::{CertificateInfo, CertificateRequest};
 
 use super::{forbidden, permitted};
 use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
@@ -38,6 +39,50 @@ fn may(
     };
     let domain = signer.split('/').next().unwrap_or(signer);
     allowed(signer) || allowed(&format!("{domain}/*"))
+}
+
+/// The part of validation that has to know X.509, which the rules of kinds do not.
+pub(super) struct CertificateContent;
+
+impl Admission for CertificateContent {
+    fn name(&self) -> &'static str {
+        "CertificateContent"
+    }
+
+    fn handles(&self, operation: Operation) -> bool {
+        matches!(operation, Operation::Create | Operation::Update)
+    }
+
+    fn validate(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+        if !is_request(request, request.subresource) {
+            return Ok(());
+        }
+        let written = |path: &[&str]| {
+            let now = text(&request.object, path);
+            let bytes = base64::engine::general_purpose::STANDARD.decode(now).ok()?;
+            (now != request.old.map_or("", |old| text(old, path))).then_some((now, bytes))
+        };
+        let mut errors = ErrorList::new();
+        if let Some((shown, pem)) = written(&["spec", "request"])
+            && let Some(why) = CertificateRequest::fault(&pem)
+        {
+            errors.invalid(&Path::new("spec.request"), shown, why);
+        }
+        if let Some((_, pem)) = written(&["status", "certificate"])
+            && CertificateInfo::from_pem(&String::from_utf8_lossy(&pem)).is_err()
+        {
+            errors.invalid(
+                &Path::new("status.certificate"),
+                "<certificate data>",
+                "x509: malformed certificate",
+            );
+        }
+        errors.into_result(
+            GROUP,
+            &request.def.kind,
+            text(&request.object, &["metadata", "name"]),
+        )
+    }
 }
 
 pub(super) struct CertificateApproval(pub(super) Arc<dyn Authorizer>);
@@ -111,7 +156,6 @@ impl Admission for CertificateSubjectRestriction {
     }
 
     fn validate(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-        use base64::Engine as _;
         if !is_request(request, "")
             || text(&request.object, &["spec", "signerName"])
                 != "kubernetes.io/kube-apiserver-client"

@@ -121,7 +121,11 @@ fn variables(spec: &Value, errors: &mut ErrorList) -> Vec<(String, Type)> {
         let environment = environment.clone().with_variables(&found);
         match environment.compile(expression, Gives::Anything) {
             Ok(program) => found.push((name.to_owned(), program.result().clone())),
-            Err(why) => errors.invalid(&place, expression, why),
+            Err(why) => {
+                // Those who use it are not at fault.
+                found.push((name.to_owned(), Type::Dyn));
+                errors.invalid(&place, expression, why);
+            }
         }
     }
     found
@@ -145,6 +149,7 @@ fn is_identifier(name: &str) -> bool {
 pub(crate) fn validating_policy(policy: &Value, errors: &mut ErrorList) {
     let spec = get(policy, "spec");
     policy_common(spec, errors);
+    let own = variables(spec, errors);
     let checks = items(spec, &["validations"]);
     let notes = items(spec, &["auditAnnotations"]);
     if checks.is_empty() && notes.is_empty() {
@@ -152,7 +157,6 @@ pub(crate) fn validating_policy(policy: &Value, errors: &mut ErrorList) {
         errors.required(&SPEC.child("validations"), why);
         errors.required(&SPEC.child("auditAnnotations"), why);
     }
-    let own = variables(spec, errors);
     let with = |environment: Environment| match own.is_empty() {
         true => environment,
         false => environment.with_variables(&own),

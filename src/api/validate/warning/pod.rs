@@ -8,6 +8,8 @@ use super::address::ip;
 use super::{fraction, node_term, old_label, old_volumes, paths};
 use crate::field::{Path, go_quote};
 use crate::meta::{at, entries, get, integer, items, text};
+use crate::validate::annotations::{APP_ARMOR, annotated_app_armor};
+use crate::validate::pod::each_container;
 
 /// A pod, or the template of one at `path`.
 pub(super) fn pod_spec(holder: &Value, path: &Path<'_>, said: &mut Vec<String>) {
@@ -33,6 +35,7 @@ pub(super) fn pod_spec(holder: &Value, path: &Path<'_>, said: &mut Vec<String>) 
     let overhead = spec_path.child("overhead");
     fractions(get(spec, "overhead"), &overhead, said);
     security_annotations(holder, &annotations_path, said);
+    app_armor(holder, &annotations_path, said);
     containers(
         spec,
         &spec_path,
@@ -181,15 +184,21 @@ fn security_annotations(holder: &Value, path: &Path<'_>, said: &mut Vec<String>)
             if get(context, "seccompProfile").is_null() && annotation(&key) {
                 said.push(format!("{}: {SECCOMP}", path.key(&key)));
             }
-            let key = format!("container.apparmor.security.beta.kubernetes.io/{name}");
-            let field = !get(context, "appArmorProfile").is_null()
-                || !get(pod_context, "appArmorProfile").is_null();
-            if !field && annotation(&key) {
-                let why = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
-                said.push(format!("{}: {why}", path.key(&key)));
-            }
         }
     }
+}
+
+/// Annotations that say more about AppArmor than the fields.
+pub(super) fn app_armor(holder: &Value, path: &Path<'_>, said: &mut Vec<String>) {
+    each_container(get(holder, "spec"), path, &mut |container, _| {
+        if annotated_app_armor(holder, container).is_some() {
+            let why = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
+            said.push(format!(
+                "{path}[{APP_ARMOR}{}]: {why}",
+                text(container, &["name"])
+            ));
+        }
+    });
 }
 
 fn repeated(spec: &Value, path: &Path<'_>, said: &mut Vec<String>) {

@@ -18,6 +18,12 @@ pub(crate) fn pod(pod: &Value, old: &Value) -> Vec<String> {
     said
 }
 
+pub(crate) fn pod_as_sent(pod: &Value) -> Vec<String> {
+    let mut said = Vec::new();
+    super::pod::app_armor(pod, &Path::new("metadata.annotations"), &mut said);
+    said
+}
+
 /// Pods get names and host names from it.
 fn unusual_name(object: &Value, used_in: &str, said: &mut Vec<String>) {
     let faults = names::dns1123_label(text(object, &["metadata", "name"]));

@@ -1,14 +1,19 @@
 //! Every parser that reads what others wrote, as a function over bytes. None may panic or take long.
 //! Used by the fuzzer (`fuzz.rs` beside this file) and by the integration tests over the corpus.
 
+#[path = "laws.rs"]
+mod laws;
+
 use bytes::Bytes;
 use sampan_api::cel::{self, Program, Scope, Type};
 use sampan_api::custom::rules::Rules;
 use sampan_api::custom::structural;
 use sampan_api::policy::{Environment, Gives};
 use sampan_api::protobuf::{self, Envelope};
+use sampan_api::strategy::Context;
 use sampan_api::{FieldSelector, Quantity, Registry, Selector, managed, patch, schema};
-use sampan_apiserver::auth::StaticTokens;
+use sampan_api::{ResourceDef, meta};
+use sampan_apiserver::auth::{self, StaticTokens};
 use sampan_apiserver::http::decode::{self, Expected};
 use sampan_apiserver::http::negotiate::MediaType;
 use sampan_apiserver::http::{json, negotiate, path, query};
@@ -44,6 +49,16 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("config-file", config_file),
     ("cni", cni),
     ("image-archive", image_archive),
+    ("kinds", kinds),
+    ("definition", definition),
+    ("server-files", server_files),
+    ("key-set", key_set),
+    ("spdy", spdy),
+    ("page", page),
+    ("lines", lines),
+    ("patch-laws", laws::patches),
+    ("strategic-laws", laws::strategic),
+    ("apply-laws", laws::apply),
 ];
 
 const KINDS: &[(&str, &str, &str)] = &[
@@ -340,6 +355,7 @@ fn certificates(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let _ = sampan_pki::CertificateRequest::from_pem(&text);
     let _ = sampan_pki::CertificateRequest::from_der(data);
+    let _ = sampan_pki::CertificateRequest::fault(data);
     let _ = sampan_pki::CertificateInfo::from_der(data);
     let _ = sampan_pki::CertificateInfo::from_pem(&text);
     let _ = sampan_pki::PrivateKey::from_pem(&text);
@@ -389,4 +405,126 @@ fn image_archive(data: &[u8]) {
         let _ = sampan_cri::import::layout::read(&path, &folder);
         let _ = std::fs::remove_file(&path);
     }
+}
+
+/// An object of any kind through all that reads its texts: schedules, addresses, patterns, expressions, annotations.
+fn kinds(data: &[u8]) {
+    let Ok(object) = serde_json::from_slice::<Value>(data) else {
+        return;
+    };
+    let version = meta::text(&object, &["apiVersion"]);
+    let (group, version) = version.split_once('/').unwrap_or(("", version));
+    let rows = REGISTRY.with(Registry::snapshot);
+    if let Some(def) = rows.by_kind(group, version, meta::text(&object, &["kind"])) {
+        is_taken(&def, object);
+    }
+}
+
+/// A definition and one of its objects, as a list.
+fn definition(data: &[u8]) {
+    let Ok([mut definition, object]) = serde_json::from_slice::<[Value; 2]>(data) else {
+        return;
+    };
+    let rows = REGISTRY.with(Registry::snapshot);
+    let def = rows.by_kind("apiextensions.k8s.io", "v1", "CustomResourceDefinition");
+    if def.is_some_and(|def| is_taken(&def, definition.clone())) {
+        definition["status"] = serde_json::json!({"acceptedNames": definition["spec"]["names"], "conditions": [{"type": "Established", "status": "True"}]});
+        if let Some(def) = sampan_api::custom::row(&definition) {
+            is_taken(&def, object);
+        }
+    }
+}
+
+fn is_taken(def: &ResourceDef, mut sent: Value) -> bool {
+    let version = def
+        .versions
+        .iter()
+        .find(|one| sent["apiVersion"] == one.api_version());
+    if version.is_none_or(|version| def.decode(version, &mut sent).is_err()) {
+        return false;
+    }
+    let context = Context {
+        def,
+        group: def.group(),
+        subresource: "",
+        user: None,
+        now: Default::default(),
+        empties: &Default::default(),
+    };
+    let (strategy, mut object) = (&def.strategy, sent.clone());
+    strategy.prepare_for_create(&context, &mut object);
+    if !strategy.validate(&context, &object).is_empty() {
+        return false;
+    }
+    let _ = strategy.warnings(&object, &Value::Null);
+    let _ = strategy.validate_update(&context, &sent, &object);
+    let _ = strategy.validate_status_update(&context, &sent, &object);
+    let _ = sampan_api::table::printer(def.group(), &def.kind, def.is_custom())
+        .cells(&sent, context.now);
+    for version in &def.versions {
+        def.encode(version, &mut object.clone());
+    }
+    true
+}
+
+/// The first byte chooses which of the API server's files it is.
+fn server_files(data: &[u8]) {
+    let Some((which, text)) = data.split_first() else {
+        return;
+    };
+    let (text, folder) = (&*String::from_utf8_lossy(text), std::path::Path::new("/"));
+    match which % 6 {
+        0 => drop(auth::authentication::Configuration::parse(text, &[])),
+        1 => drop(auth::authorization::parse(text)),
+        2 => drop(auth::webhook::Remote::parse(text, folder, &|_| {
+            Ok(String::new())
+        })),
+        3 => drop(sampan_apiserver::audit::policy::Policy::parse(text)),
+        4 => drop(sampan_apiserver::encryption::Rules::parse(text)),
+        _ => drop(sampan_apiserver::admission::Configuration::parse(
+            text,
+            folder,
+            |_| Ok(String::new()),
+        )),
+    }
+}
+
+/// Keys and a token, one line each.
+fn key_set(data: &[u8]) {
+    use sampan_pki::jwk::{KeySet, Unverified};
+    if let Some((keys, token)) = two(data)
+        && let Some(keys) = KeySet::parse(&keys)
+        && let Ok(token) = Unverified::parse(&String::from_utf8_lossy(token))
+    {
+        assert!(!keys.has_signed(&token), "nobody has these keys");
+    }
+}
+
+fn spdy(data: &[u8]) {
+    use futures_util::FutureExt as _;
+    let mut reader = sampan_net::spdy::Reader::new(data);
+    while let Some(Ok(Some(_))) = reader.next().now_or_never() {}
+    let mut tally = sampan_net::spdy::Tally::default();
+    data.chunks(7).for_each(|piece| tally.pass(piece));
+}
+
+/// HTML whose links the proxy rewrites.
+fn page(data: &[u8]) {
+    use sampan_apiserver::streams::links::{Origin, Page};
+    let mut page = Page::new(Origin {
+        backend: "pod:80".into(),
+        asked: "api".into(),
+        prefix: "/proxy".into(),
+    });
+    for piece in data.chunks(23) {
+        let _ = page.feed(piece);
+    }
+    let _ = page.finish();
+}
+
+fn lines(data: &[u8]) {
+    let text = String::from_utf8_lossy(data);
+    let _ = sampan_apiserver::http::deadline::parse(&text);
+    let _ = sampan_apiserver::plain::parse_node_metrics(&text);
+    let _ = sampan_dns::forward::parse_resolv_conf(&text);
 }

@@ -11,6 +11,7 @@ use base64::Engine as _;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use sampan_api::{protobuf, schema};
+use serde_json::Value;
 
 use crate::abuse::mutate;
 use crate::rows;
@@ -21,6 +22,9 @@ use targets::{TARGETS, Target};
 const PATIENCE: Duration = Duration::from_secs(3);
 /// The stack of the server's threads.
 const STACK: usize = 2 << 20;
+
+/// Inputs of the long form, of all targets together.
+const LONG: usize = 10_000_000;
 
 fn corpus(name: &str) -> Vec<Vec<u8>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -50,7 +54,7 @@ fn samples(name: &str) -> Vec<Vec<u8>> {
         let gvk = row.storage_gvk();
         match name {
             "json" | "yaml" => seeds.push(format!("\0{text}").into_bytes()),
-            "json-text" => seeds.push(text.into_bytes()),
+            "json-text" | "kinds" => seeds.push(text.into_bytes()),
             "protobuf" => {
                 if let Some(schema) = schema::of_kind(&gvk.group, &gvk.version, &gvk.kind) {
                     let raw = protobuf::encode(schema, &object);
@@ -70,6 +74,7 @@ fn samples(name: &str) -> Vec<Vec<u8>> {
 struct Outcome {
     name: &'static str,
     inputs: usize,
+    took: Duration,
     faults: Vec<String>,
 }
 
@@ -77,6 +82,7 @@ fn run(name: &'static str, target: Target, inputs: usize, seed: u64) -> Outcome 
     let seeds = corpus(name);
     let mut random = SmallRng::seed_from_u64(seed);
     let mut faults = Vec::new();
+    let begun = Instant::now();
     for number in 0..inputs {
         let first = &seeds[number % seeds.len()];
         let input = match number / seeds.len() {
@@ -99,12 +105,39 @@ fn run(name: &'static str, target: Target, inputs: usize, seed: u64) -> Outcome 
     Outcome {
         name,
         inputs,
+        took: begun.elapsed(),
         faults,
     }
 }
 
 fn mutated(first: &[u8], seeds: &[Vec<u8>], random: &mut SmallRng) -> Vec<u8> {
+    if random.random_bool(0.5)
+        && let Some(input) = with_other_value(first, random)
+    {
+        return input;
+    }
     let mut input = first.to_vec();
+    if random.random_bool(0.002) {
+        // Deep nesting, or a huge number.
+        let piece = ["[", "{\"a\":", "(", "- ", "!", "9"][random.random_range(0..6)];
+        let at = random.random_range(0..=input.len());
+        input.splice(at..at, piece.repeat(5_000).into_bytes());
+    }
+
+    /// JSON that stays JSON, and so gets to what reads the texts in it.
+    fn with_other_value(input: &[u8], random: &mut SmallRng) -> Option<Vec<u8>> {
+        let mut tree: Value = serde_json::from_slice(input).ok()?;
+        let places = mutate::places(&tree);
+        let value = tree.pointer_mut(&places[random.random_range(0..places.len())])?;
+        *value = match &*value {
+            Value::String(text) => {
+                String::from_utf8_lossy(&mutate::scrambled(text.as_bytes(), random)).into()
+            }
+            Value::Number(_) => (random.random::<i64>() >> random.random_range(0..64)).into(),
+            _ => Value::Null,
+        };
+        serde_json::to_vec(&tree).ok()
+    }
     if random.random_bool(0.1) {
         // The beginning of one, the end of another.
         let second = &seeds[random.random_range(0..seeds.len())];
@@ -117,7 +150,11 @@ fn mutated(first: &[u8], seeds: &[Vec<u8>], random: &mut SmallRng) -> Vec<u8> {
 #[test]
 fn no_parser_panics() {
     let seed = 20_260_601;
-    let inputs = if long() { 100_000 } else { 2_500 };
+    let inputs = if long() {
+        LONG.div_ceil(TARGETS.len())
+    } else {
+        2_500
+    };
     // Two at a time, each on a stack like the server's.
     let mut outcomes = Vec::new();
     for pair in TARGETS.chunks(2) {
@@ -136,9 +173,12 @@ fn no_parser_panics() {
         .iter()
         .flat_map(|outcome| &outcome.faults)
         .collect();
-    let names: Vec<_> = outcomes.iter().map(|outcome| outcome.name).collect();
+    let names: Vec<_> = outcomes
+        .iter()
+        .map(|one| format!("{} {:.1?}", one.name, one.took))
+        .collect();
     println!(
-        "fuzz: {} parsers ({}), {total} inputs, panics and hangs {} (seed {seed})",
+        "fuzz: {} parsers and laws ({}), {total} inputs, panics and hangs {} (seed {seed})",
         names.len(),
         names.join(", "),
         faults.len()

@@ -1,12 +1,13 @@
 //! The pods on nodes by what other pods see of them. Most come from a few templates, and what one of those means to a pod
-//! that looks for a node, all of them mean.
+//! that looks for a node, all of them mean. Groups are filed by their labels and by those that their affinities ask for, so
+//! that a decision only meets those that may concern it.
 
-use std::collections::{BTreeMap, HashMap};
-use std::hash::{Hash, Hasher};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use crate::pod_info::{Affinity, PodInfo};
-use crate::selector::Labels;
+use crate::selector::{Labels, Selector};
 
 /// Stands for all pods that differ from it in nothing that matters to other pods but their node.
 #[derive(Debug, Clone)]
@@ -37,18 +38,44 @@ impl Hash for Sample {
 /// How many pods of a group sit on each node that has any, by its place in the snapshot.
 pub type Seats = BTreeMap<usize, i64>;
 
+/// The hash of a label; `None` is what every pod has. Labels that collide only bring more groups to look at.
+type Mark = Option<u64>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Heading {
+    Has(Mark),
+    Seeks(Mark),
+}
+
 #[derive(Debug, Clone, Default)]
-pub struct Groups(HashMap<Sample, Seats>);
+pub struct Groups {
+    numbers: HashMap<Sample, u64>,
+    groups: BTreeMap<u64, (Arc<PodInfo>, Seats)>,
+    index: BTreeSet<(Heading, u64)>,
+    last_number: u64,
+}
 
 impl Groups {
     pub fn add(&mut self, pod: &Arc<PodInfo>, place: usize) {
-        let seats = self.0.entry(Sample(pod.clone())).or_default();
+        let number = *self.numbers.entry(Sample(pod.clone())).or_insert_with(|| {
+            self.last_number += 1;
+            self.index
+                .extend(headings(pod).map(|heading| (heading, self.last_number)));
+            self.last_number
+        });
+        let (_, seats) = self
+            .groups
+            .entry(number)
+            .or_insert_with(|| (pod.clone(), Seats::new()));
         *seats.entry(place).or_default() += 1;
     }
 
     pub fn remove(&mut self, pod: &Arc<PodInfo>, place: usize) {
         let sample = Sample(pod.clone());
-        let Some(seats) = self.0.get_mut(&sample) else {
+        let Some(&number) = self.numbers.get(&sample) else {
+            return;
+        };
+        let Some((_, seats)) = self.groups.get_mut(&number) else {
             return;
         };
         if let Some(count) = seats.get_mut(&place) {
@@ -58,12 +85,62 @@ impl Groups {
             }
         }
         if seats.is_empty() {
-            self.0.remove(&sample);
+            self.numbers.remove(&sample);
+            self.groups.remove(&number);
+            for heading in headings(pod) {
+                self.index.remove(&(heading, number));
+            }
         }
     }
 
-    /// One pod of each group, and where all of them are.
-    pub fn iter(&self) -> impl Iterator<Item = (&PodInfo, &Seats)> {
-        self.0.iter().map(|(sample, seats)| (&*sample.0, seats))
+    /// At least the groups that the selector matches: one pod of each, and where all of them are.
+    pub fn maybe_selected(&self, selector: &Selector) -> Vec<(&PodInfo, &Seats)> {
+        self.under(sought_by(selector).into_iter().map(Heading::Has))
     }
+
+    /// At least those that a term of the pod's affinities matches, and those that have a term which matches the pod.
+    pub fn maybe_related(&self, pod: &PodInfo) -> Vec<(&PodInfo, &Seats)> {
+        self.under(headings(pod).map(|heading| match heading {
+            Heading::Has(mark) => Heading::Seeks(mark),
+            Heading::Seeks(mark) => Heading::Has(mark),
+        }))
+    }
+
+    fn under(&self, headings: impl Iterator<Item = Heading>) -> Vec<(&PodInfo, &Seats)> {
+        let filed =
+            headings.flat_map(|heading| self.index.range((heading, 0)..=(heading, u64::MAX)));
+        let numbers: BTreeSet<u64> = filed.map(|(_, number)| *number).collect();
+        let groups = numbers.iter().filter_map(|number| self.groups.get(number));
+        groups.map(|(pod, seats)| (&**pod, seats)).collect()
+    }
+
+    #[cfg(test)]
+    pub fn sizes(&self) -> [usize; 3] {
+        [self.numbers.len(), self.groups.len(), self.index.len()]
+    }
+}
+
+fn headings(pod: &PodInfo) -> impl Iterator<Item = Heading> {
+    let has = pod
+        .labels
+        .iter()
+        .map(|(key, value)| mark(key, value))
+        .chain([None]);
+    let terms = pod.affinity.terms().chain(pod.anti_affinity.terms());
+    let seeks = terms.flat_map(|term| sought_by(&term.selector));
+    has.map(Heading::Has).chain(seeks.map(Heading::Seeks))
+}
+
+/// Whatever the selector matches has one of these.
+fn sought_by(selector: &Selector) -> Vec<Mark> {
+    match selector.needed_label() {
+        Some((key, values)) => values.iter().map(|value| mark(key, value)).collect(),
+        None => vec![None],
+    }
+}
+
+fn mark(key: &str, value: &str) -> Mark {
+    let mut hasher = DefaultHasher::new();
+    (key, value).hash(&mut hasher);
+    Some(hasher.finish())
 }

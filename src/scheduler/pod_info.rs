@@ -42,7 +42,7 @@ impl HostPort {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AffinityTerm {
     pub topology_key: String,
-    selector: Selector,
+    pub selector: Selector,
     namespaces: Vec<String>,
     namespace_selector: Selector,
 }
@@ -102,6 +102,12 @@ impl Affinity {
                 })
                 .collect(),
         }
+    }
+
+    pub fn terms(&self) -> impl Iterator<Item = &AffinityTerm> {
+        self.required
+            .iter()
+            .chain(self.preferred.iter().map(|(_, term)| term))
     }
 
     pub fn is_empty(&self) -> bool {

@@ -33,6 +33,9 @@ use crate::volumes::Choice;
 
 mod changes;
 
+/// Decisions before other tasks get their turn: the nodes stay in the processor's cache, and bindings share a commit.
+const IN_A_ROW: u64 = 16;
+
 enum Message {
     Pod(Change<Pod>),
     Node(Change<Node>),
@@ -103,7 +106,9 @@ pub async fn run(
             () = shutdown.wait() => return,
         };
         if decided {
-            tokio::task::yield_now().await;
+            if scheduler.decisions.is_multiple_of(IN_A_ROW) {
+                tokio::task::yield_now().await;
+            }
             continue;
         }
         let deadline = scheduler.queue.next_deadline();

@@ -114,6 +114,14 @@ impl Selector {
         });
     }
 
+    /// A label without which nothing matches, and the values that it may have.
+    pub fn needed_label(&self) -> Option<(&str, &[String])> {
+        self.requirements.iter().find_map(|each| match &each.test {
+            Test::In(values) => Some((each.key.as_str(), values.as_slice())),
+            _ => None,
+        })
+    }
+
     /// Both selectors must match.
     pub fn and(&mut self, other: Self) {
         self.requirements.extend(other.requirements);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 
-use crate::alike::{Groups, Seats};
+use crate::alike::Groups;
 use crate::devices::Devices;
 use crate::node_info::NodeInfo;
 use crate::pod_info::{NO_LABELS, PodInfo};
@@ -90,10 +90,9 @@ impl Snapshot {
         self.pods_with_required_anti_affinity > 0
     }
 
-    /// The pods on nodes: one of all that are alike in namespace, labels, affinities and whether they are on their way out,
-    /// and where they sit.
-    pub fn groups(&self) -> impl Iterator<Item = (&PodInfo, &Seats)> {
-        self.groups.iter()
+    /// The pods on nodes, by namespace, labels, affinities and whether they are on their way out.
+    pub fn groups(&self) -> &Groups {
+        &self.groups
     }
 
     /// How the label with this key divides the nodes.

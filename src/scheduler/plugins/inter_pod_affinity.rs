@@ -102,7 +102,7 @@ impl<'a> Counts<'a> {
             wants_itself: matches_all(required, pod, snapshot),
             ..Self::default()
         };
-        for (other, seats) in snapshot.groups() {
+        for (other, seats) in snapshot.groups().maybe_related(pod) {
             for key in shuns(other, pod, snapshot) {
                 counts.shunning.count(snapshot, key, seats, 1);
             }
@@ -183,7 +183,7 @@ fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
         return None;
     }
     let mut scores = ByDomain::default();
-    for (other, seats) in cycle.snapshot.groups() {
+    for (other, seats) in cycle.snapshot.groups().maybe_related(pod) {
         for (key, weight) in wishes_between(cycle, other) {
             scores.count(cycle.snapshot, key, seats, weight);
         }

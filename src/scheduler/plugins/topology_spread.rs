@@ -95,8 +95,9 @@ impl<'a> Rules<'a> {
 
     /// Places of the nodes with pods that the rule selects, and how many; a place may come several times.
     fn seats(&self, rule: Rule<'a>) -> impl Iterator<Item = (usize, i64)> {
-        let groups = self.cycle.snapshot.groups();
+        let groups = self.cycle.snapshot.groups().maybe_selected(rule.selector);
         groups
+            .into_iter()
             .filter(move |(other, _)| is_counted(self.cycle.pod, rule.selector, other))
             .flat_map(|(_, seats)| seats.iter().map(|(place, number)| (*place, *number)))
     }

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 use super::*;
+use crate::selector::Selector;
 
 fn node(name: &str, version: u64) -> Node {
     let cpu = format!("{}", 4 + version);
@@ -20,15 +21,18 @@ fn node(name: &str, version: u64) -> Node {
 }
 
 fn pod(uid: u64, node: &str, cpu: u64) -> Arc<PodInfo> {
+    let operator = if uid.is_multiple_of(2) { "In" } else { "NotIn" };
+    let expression =
+        json!({"key": "a", "operator": operator, "values": ["0", (cpu % 3).to_string()]});
     let anti = if uid.is_multiple_of(3) {
         json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
-            {"topologyKey": "zone", "labelSelector": {"matchLabels": {"a": "b"}}},
+            {"topologyKey": "zone", "labelSelector": {"matchExpressions": [expression]}},
         ]}})
     } else {
         json!(null)
     };
     let pod: Pod = serde_json::from_value(json!({
-        "metadata": {"name": format!("pod-{uid}"), "namespace": "ns", "uid": uid.to_string()},
+        "metadata": {"name": format!("pod-{uid}"), "namespace": "ns", "uid": uid.to_string(), "labels": {"a": (cpu % 4).to_string()}},
         "spec": {
             "nodeName": node,
             "affinity": anti,
@@ -89,12 +93,16 @@ fn essence(snapshot: &Snapshot) -> impl PartialEq + std::fmt::Debug {
         .collect();
     let seats: BTreeMap<_, BTreeMap<_, _>> = snapshot
         .groups
-        .iter()
+        .maybe_selected(&Selector::default())
+        .into_iter()
         .map(|(pod, seats)| {
             let seats = seats
                 .iter()
                 .map(|(at, number)| (snapshot.nodes[*at].name.clone(), *number));
-            (pod.has_affinity(), seats.collect())
+            (
+                format!("{:?}", (&pod.labels, &pod.anti_affinity)),
+                seats.collect(),
+            )
         })
         .collect();
     (
@@ -102,6 +110,7 @@ fn essence(snapshot: &Snapshot) -> impl PartialEq + std::fmt::Debug {
         images,
         homeless,
         seats,
+        snapshot.groups.sizes(),
         snapshot.topologies.keys(),
         snapshot.pods_with_affinity,
         snapshot.pods_with_required_anti_affinity,
@@ -125,6 +134,28 @@ fn check_topologies(snapshot: &Snapshot) {
         let mut domains: Vec<usize> = values.into_values().flatten().collect();
         domains.sort_unstable();
         assert_eq!(domains, Vec::from_iter(0..topology.domains()), "{key}");
+    }
+}
+
+/// The index finds as many pods on each node as going through all of them does.
+fn check_related(snapshot: &Snapshot, pod: &PodInfo) {
+    let shuns = |one: &PodInfo, other: &PodInfo| {
+        one.anti_affinity
+            .terms()
+            .any(|term| term.selector.matches(&other.labels))
+    };
+    let is_related = |other: &PodInfo| shuns(pod, other) || shuns(other, pod);
+    let mut groups = snapshot.groups.maybe_related(pod);
+    groups.retain(|(other, _)| is_related(other));
+    for node in &snapshot.nodes {
+        let found: i64 = groups
+            .iter()
+            .filter_map(|(_, seats)| seats.get(&node.place))
+            .sum();
+        assert_eq!(
+            found,
+            node.pods.iter().filter(|other| is_related(other)).count() as i64
+        );
     }
 }
 
@@ -164,6 +195,7 @@ fn changes_one_by_one_give_what_building_at_once_gives() {
                 }
             }
             check_topologies(&snapshot);
+            check_related(&snapshot, &pod(random.below(20), "", random.below(500)));
             let mut rebuilt = Snapshot::default();
             nodes.values().for_each(|node| rebuilt.set_node(node));
             pods.values().for_each(|pod| rebuilt.set_pod(pod.clone()));

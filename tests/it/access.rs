@@ -125,6 +125,15 @@ fn webhooks_say_whose_a_token_is_and_what_he_may() {
         assert_eq!(webhook.count("/may"), asked + 1, "once a request");
     }
 
+    for path in ["namespaces", "namespaces/default"] {
+        let told = ask(
+            "moored",
+            &format!("get --raw /api/v1/namespaces/open/{path}"),
+        );
+        let told = told.expect_err("rights in one namespace reach no other");
+        assert!(told.contains("NotFound"), "{told}");
+    }
+
     drop(webhook);
     refused("open", "NotFound");
     refused("new", "Forbidden");

@@ -96,11 +96,15 @@ fn find(front: &Front, context: &Context) -> Option<Place> {
         .version(&info.group, &info.version)
         .filter(|version| version.served)?
         .clone();
-    let is_namespaces = info.group.is_empty() && info.resource == "namespaces";
-    if !def.is_namespaced() && !info.namespace.is_empty() && !is_namespaces {
+    let named = !info.name.is_empty() && !info.name_from_selector;
+    // A namespace lies in itself, and in no other.
+    let is_itself = info.group.is_empty()
+        && info.resource == "namespaces"
+        && named
+        && info.name == info.namespace;
+    if !def.is_namespaced() && !info.namespace.is_empty() && !is_itself {
         return None;
     }
-    let named = !info.name.is_empty() && !info.name_from_selector;
     if def.is_namespaced() && named && info.namespace.is_empty() {
         return None;
     }
@@ -182,7 +186,9 @@ async fn call(
     // Should a request be read in two ways, both have to be allowed.
     let selected =
         request.options.field_selector.as_deref() == context.query.first("fieldSelector");
-    let authorized = context.info.verb == verb.as_str() && selected;
+    let authorized = context.info.verb == verb.as_str()
+        && context.info.namespace == request.target.scope()
+        && selected;
     let watching = Watching {
         timeout: watch::watch_timeout(request.options.timeout_seconds),
         apart: upgrade.is_some(),

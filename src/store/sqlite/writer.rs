@@ -690,7 +690,11 @@ impl Writer {
         if !self.unsynced {
             return Ok(());
         }
-        // SQLite syncs with a change only, so something has to change.
+        self.sync_log()
+    }
+
+    /// SQLite writes and syncs with a change only, so something has to change.
+    fn sync_log(&mut self) -> Result<(), Error> {
         let meta = Meta {
             ceiling: self.meta.ceiling + 1,
             ..self.meta.clone()
@@ -814,7 +818,11 @@ impl Writer {
         self.connection.busy_timeout(file::BUSY_TIMEOUT)?;
         if !emptied? {
             self.unsettled_since = Some(Instant::now());
+            return Ok(());
         }
+        // The old log counts until its head is written anew; damaged, its first part would hide what the database has.
+        self.sync_log()?;
+        self.unsettled_since = None;
         Ok(())
     }
 

@@ -127,7 +127,6 @@ fn free_pages_are_given_back_and_a_reader_does_not_stop_the_writer() {
     reader.execute_batch("COMMIT").unwrap();
     bed.writer.settle().unwrap();
     assert!(bed.writer.unsettled_since.is_none());
-    bed.put("/anew", 10, Class::Durable).unwrap();
     assert!(
         bed.writer.logged.load(Ordering::Relaxed) < 10,
         "the log begins anew"

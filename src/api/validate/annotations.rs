@@ -185,5 +185,8 @@ pub(super) fn update(new: &Value, old: &Value, errors: &mut ErrorList) {
         };
         errors.forbidden(&PATH.key(key), format!("may not {deed} {what}"));
     }
-    values(new, &PATH, errors);
+    // What an earlier version has stored must not keep a node from reporting the pod.
+    if at(new, ALL) != at(old, ALL) {
+        values(new, &PATH, errors);
+    }
 }

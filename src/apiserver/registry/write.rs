@@ -444,6 +444,20 @@ impl Call {
     }
 
     fn check_changed(&self, object: &Value, old: &Value) -> Result<(), Status> {
+        let errors = self.faults_of_change(object, old);
+        // An earlier version may have stored what this one refuses. That must not keep it from losing its finalizers.
+        if !errors.is_empty()
+            && !self.def.is_custom()
+            && metadata::finalizers(object).len() < metadata::finalizers(old).len()
+            && same_beside(object, old, "metadata")
+            && errors.aggregate() == self.faults_of_change(old, old).aggregate()
+        {
+            return Ok(());
+        }
+        self.refuse(errors, object)
+    }
+
+    fn faults_of_change(&self, object: &Value, old: &Value) -> ErrorList {
         let strategy = &self.def.strategy;
         let mut checks = strategy.metadata_checks(&self.context());
         checks.update_as_new &= self.writes_whole_object();
@@ -454,7 +468,7 @@ impl Call {
         } else {
             strategy.validate_status_update(&self.context(), object, old)
         });
-        self.refuse(errors, object)
+        errors
     }
 
     fn reserve(

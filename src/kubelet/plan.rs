@@ -22,7 +22,8 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 
 pub use containers::{
-    Changes, SandboxNeed, changes, crash_key, in_crash_backoff, needs_start, sandbox_need,
+    Changes, SandboxNeed, changes, crash_key, ephemeral_needs_start, in_crash_backoff, needs_start,
+    sandbox_need,
 };
 pub use resize::{Resize, ResizePending, is_resizing, resize_of};
 pub use stop::{MINIMUM_GRACE, Stop, termination_grace};

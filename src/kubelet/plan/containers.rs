@@ -47,6 +47,19 @@ pub fn sandbox_need(observed: &Observed<'_>) -> Option<SandboxNeed> {
     })
 }
 
+/// An ephemeral container runs once, even if the runtime has forgotten it since.
+pub fn ephemeral_needs_start(observed: &Observed<'_>, name: &str) -> bool {
+    let told = observed
+        .previous
+        .ephemeral_container_statuses
+        .iter()
+        .flatten();
+    let mut states = told
+        .filter(|row| row.name == name)
+        .flat_map(|row| &row.state);
+    observed.runtime.latest(name).is_none() && states.all(|state| state.terminated.is_none())
+}
+
 /// When a container that should restart may do so; `None` if it may now.
 pub fn in_crash_backoff(observed: &Observed<'_>, name: &str) -> Option<Timestamp> {
     let exited = observed
@@ -75,7 +88,7 @@ pub fn changes(observed: &Observed<'_>) -> Changes {
         .iter()
         .flatten()
     {
-        if observed.runtime.latest(&container.name).is_none() {
+        if ephemeral_needs_start(observed, &container.name) {
             changes.start_ephemeral.push(container.name.clone());
         }
     }

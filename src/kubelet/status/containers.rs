@@ -3,7 +3,7 @@
 
 use super::{ERR_IMAGE_PULL, PULL_ERROR_SHOWN, wire_time};
 use crate::backoff::go_duration;
-use crate::plan::{Observed, crash_key, in_crash_backoff, needs_start};
+use crate::plan::{Observed, crash_key, ephemeral_needs_start, in_crash_backoff, needs_start};
 use crate::pod::{self, ContainerKind};
 use crate::state::{Instance, RunState};
 use jiff::{SignedDuration, Timestamp};
@@ -239,10 +239,7 @@ impl Row<'_, '_> {
 
     fn will_start(&self) -> bool {
         match self.kind {
-            ContainerKind::Ephemeral => {
-                let name = self.container.name.as_str();
-                self.observed.runtime.latest(name).is_none()
-            }
+            ContainerKind::Ephemeral => ephemeral_needs_start(self.observed, &self.container.name),
             _ => needs_start(self.observed, self.container),
         }
     }

@@ -89,7 +89,7 @@ const MEASUREMENTS: &[(&str, &str, Run)] = &[
     ),
     (
         "podstart",
-        "[single=5] [batch=30] [image=IMAGE]: create to Ready",
+        "[single=5] [batch=30] [image=IMAGE] [pid=PID]: create to Ready",
         podstart::run,
     ),
     (

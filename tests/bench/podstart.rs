@@ -14,6 +14,7 @@ use sampan_client::{Body, Client, DeleteOptions, EventKind, Request, Transport, 
 
 use crate::arguments::Arguments;
 use crate::create::make_namespace;
+use crate::process;
 use crate::stats::Durations;
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -27,6 +28,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         .text("image")
         .unwrap_or("sampan.io/pause:1")
         .to_owned();
+    let pids = arguments.pids()?;
     Arguments::runtime()?.block_on(async {
         let client = arguments.client()?;
         let namespace = make_namespace(&client, "bench-pods").await?;
@@ -43,11 +45,20 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             "Pod create to Ready, single: {}",
             Durations::new(all).line()
         );
+        let before = process::usage(&pids)?;
         let time = pods.start(&client, &image, "batch", batch).await?;
         println!(
             "Pod create to Ready, batch of {batch}: {:.2} s",
             time.as_secs_f64()
         );
+        if !pids.is_empty() {
+            process::print_per_operation(
+                before,
+                process::usage(&pids)?,
+                batch,
+                "Pod, its end included",
+            );
+        }
         client
             .delete::<Namespace>(None, &namespace, &DeleteOptions::default())
             .await?;

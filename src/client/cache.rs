@@ -30,6 +30,7 @@ pub(crate) struct Meta {
     pub(crate) owners: Vec<String>,
     /// Whether one of the owners controls it.
     pub(crate) controlled: bool,
+    deleting: bool,
     /// Where the value of `managedFields` stands in the text.
     managed: Option<Range<usize>>,
 }
@@ -53,6 +54,7 @@ struct PartialMeta<'a> {
     resource_version: String,
     #[serde(default)]
     labels: Option<Labels>,
+    deletion_timestamp: Option<String>,
     #[serde(default)]
     owner_references: Option<Vec<PartialOwner>>,
     #[serde(borrow, default)]
@@ -73,6 +75,7 @@ impl Meta {
         Ok(Self {
             key: ObjectKey::new(metadata.namespace, metadata.name),
             uid: metadata.uid,
+            deleting: metadata.deletion_timestamp.is_some(),
             resource_version: metadata.resource_version,
             labels: metadata.labels.unwrap_or_default(),
             controlled: owners.iter().any(|owner| owner.controller == Some(true)),
@@ -157,6 +160,10 @@ impl<K: Resource> Entry<K> {
 
     pub(crate) fn object(&self) -> &Bytes {
         &self.object
+    }
+
+    pub(crate) fn is_deleting(&self) -> bool {
+        self.meta.deleting
     }
 
     pub(crate) fn labels(&self) -> &Labels {

@@ -242,6 +242,13 @@ impl<K: Resource> Lister<K> {
         decode_matching(&self.cache.labelled(namespace, label, value), matches)
     }
 
+    /// Those whose deletion was asked for; the others are not decoded.
+    pub fn deleting(&self, namespace: Option<&str>) -> Vec<Arc<K>> {
+        let entries = self.cache.entries(namespace);
+        let deleting = entries.iter().filter(|entry| entry.is_deleting());
+        deleting.filter_map(|entry| entry.decode()).collect()
+    }
+
     /// Those of a namespace whose names begin like this, in order; the others cost nothing.
     pub fn named(&self, namespace: Option<&str>, prefix: &str) -> Vec<Arc<K>> {
         let entries = self.cache.named(namespace.unwrap_or_default(), prefix);

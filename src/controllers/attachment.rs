@@ -200,12 +200,12 @@ fn report(node: &Node, attached: &[&Volume], plan: &mut Plan) {
         }
     }
     if list != reported(node) {
-        let change = json!({"status": {"volumesAttached": list}});
-        let write = Action::write_status::<Node>(
-            &ObjectKey::of(&node.metadata),
-            Form::MergeCurrent,
-            change,
-        );
+        let mut change = json!({"status": {"volumesAttached": list}});
+        if let Some(version) = &node.metadata.resource_version {
+            change["metadata"] = json!({"resourceVersion": version});
+        }
+        let write =
+            Action::write_status::<Node>(&ObjectKey::of(&node.metadata), Form::Merge, change);
         plan.actions.insert(0, write.into());
     }
 }

@@ -67,7 +67,7 @@ pub async fn run(context: Arc<Context>) {
                 return Ok(None);
             };
             count(&client, &quota).await?;
-            Ok(next_overdue(&pods.list(key.namespace()), now))
+            Ok(next_overdue(&pods.deleting(key.namespace()), now))
         }
     })
     .await;

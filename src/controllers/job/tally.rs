@@ -154,8 +154,10 @@ fn succeeded_indexes(case: &Case<'_>) -> (Indexes, Indexes) {
         .pods
         .iter()
         .filter(|pod| has_finalizer(pod) && has_valid_index(case, pod) && is_succeeded(pod));
+    let failed = failed_indexes(case).unwrap_or_default();
     succeeded
         .filter_map(|pod| index_of(pod))
+        .filter(|index| !failed.has(*index))
         .for_each(|index| all.insert(index));
     (recorded, all)
 }

@@ -34,7 +34,9 @@ fn request(kind: &str, name: &str, line: &Value) -> Request {
         resource: row.storage_gvr(),
         namespace: row.is_namespaced().then(|| "default".to_owned()),
         name: door.map(|_| name.to_owned()),
-        subresource: door.filter(|door| !door.is_empty()).map(str::to_owned),
+        subresource: door
+            .filter(|door| !door.is_empty())
+            .map(|door| door.to_owned().into()),
     };
     Request {
         verb,

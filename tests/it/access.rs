@@ -110,12 +110,13 @@ fn webhooks_say_whose_a_token_is_and_what_he_may() {
 
     let forgetful = authorizers(&file("may"), "Deny").replace(
         r#""authorizedTTL":"5m""#,
-        r#""cacheAuthorizedRequests":false"#,
+        r#""authorizedTTL":"5m","cacheAuthorizedRequests":false"#,
     );
     std::fs::write(file("forgetful"), forgetful).unwrap();
     let other = ControlPlane::start(&[
         "--disable-scheduler",
         "--disable-controller-manager",
+        "--kube-apiserver-arg=authentication-token-webhook-version=v1",
         &argument("authentication-token-webhook-config-file", &file("whose")),
         &argument("authorization-config", &file("forgetful")),
     ]);

@@ -68,6 +68,7 @@ fn converted(review: &Value) -> Value {
                 let (host, port) = joined.split_once(':').unwrap_or_default();
                 json!({"host": host, "port": port, "oars": spec["oars"]})
             };
+object["spec"].as_object_mut().unwrap().retain(|_, value| !value.is_null());
             object
         })
         .collect();

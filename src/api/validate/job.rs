@@ -655,6 +655,7 @@ fn time_zone(zone: &Value, errors: &mut ErrorList) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::validate::job_status::status as job_status;
 
     fn problems(check: fn(&Value, &Value, &mut ErrorList), new: &Value, old: &Value) -> String {
         let mut errors = ErrorList::default();

@@ -110,7 +110,7 @@ fn webhooks_say_whose_a_token_is_and_what_he_may() {
 
     let forgetful = authorizers(&file("may"), "Deny").replace(
         r#""authorizedTTL":"5m""#,
-        r#""authorizedTTL":"5m","cacheAuthorizedRequests":false"#,
+        r#""cacheAuthorizedRequests":false"#,
     );
     std::fs::write(file("forgetful"), forgetful).unwrap();
     let other = ControlPlane::start(&[

@@ -157,12 +157,12 @@ impl Webhook {
             let why = "must be > 0s and <= 30s";
             errors.invalid(&path.child("timeout"), self.timeout.as_str(), why);
         }
-        let allowed = time(&self.authorized_ttl, &path.child("authorizedTTL"), errors);
-        let others = time(
-            &self.unauthorized_ttl,
-            &path.child("unauthorizedTTL"),
-            errors,
-        );
+        let mut kept = |given: &str, key, usual| match given {
+            "" => Duration::from_secs(usual),
+            given => time(given, &path.child(key), errors),
+        };
+        let allowed = kept(&self.authorized_ttl, "authorizedTTL", 300);
+        let others = kept(&self.unauthorized_ttl, "unauthorizedTTL", 30);
         let version = path.child("subjectAccessReviewVersion");
         one_of(
             &self.subject_access_review_version,

@@ -222,6 +222,24 @@ fn wildcard(values: &[Value]) -> bool {
 /// Operations and what they are done to.
 fn rule(rule: &Value, path: &Path<'_>, errors: &mut ErrorList) {
     names_of(rule, path, errors);
+    let operations = items(rule, &["operations"]);
+    let at = path.child("operations");
+    if operations.is_empty() {
+        errors.required(&at, "");
+    }
+    if operations.len() > 1 && wildcard(operations) {
+        let why = "if '*' is present, must not specify other operations";
+        errors.invalid(&at, operations, why);
+    }
+    for (index, operation) in operations.iter().enumerate() {
+        let valid = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
+        one_of(
+            operation.as_str().unwrap_or_default(),
+            &valid,
+            &at.index(index),
+            errors,
+        );
+    }
     for (key, what) in [("apiGroups", "API groups"), ("apiVersions", "API versions")] {
         let at = path.child(key);
         let values = items(rule, &[key]);
@@ -249,24 +267,6 @@ fn rule(rule: &Value, path: &Path<'_>, errors: &mut ErrorList) {
             scope,
             &["*", "Cluster", "Namespaced"],
             &path.child("scope"),
-            errors,
-        );
-    }
-    let operations = items(rule, &["operations"]);
-    let at = path.child("operations");
-    if operations.is_empty() {
-        errors.required(&at, "");
-    }
-    if operations.len() > 1 && wildcard(operations) {
-        let why = "if '*' is present, must not specify other operations";
-        errors.invalid(&at, operations, why);
-    }
-    for (index, operation) in operations.iter().enumerate() {
-        let valid = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
-        one_of(
-            operation.as_str().unwrap_or_default(),
-            &valid,
-            &at.index(index),
             errors,
         );
     }

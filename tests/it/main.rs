@@ -9,6 +9,8 @@ mod churn;
 mod clients;
 mod crash;
 mod custom;
+mod disturbed;
+mod drivers;
 mod encryption;
 mod fairness;
 mod faults;

@@ -123,21 +123,6 @@ fn mutated(first: &[u8], seeds: &[Vec<u8>], random: &mut SmallRng) -> Vec<u8> {
         let at = random.random_range(0..=input.len());
         input.splice(at..at, piece.repeat(5_000).into_bytes());
     }
-
-    /// JSON that stays JSON, and so gets to what reads the texts in it.
-    fn with_other_value(input: &[u8], random: &mut SmallRng) -> Option<Vec<u8>> {
-        let mut tree: Value = serde_json::from_slice(input).ok()?;
-        let places = mutate::places(&tree);
-        let value = tree.pointer_mut(&places[random.random_range(0..places.len())])?;
-        *value = match &*value {
-            Value::String(text) => {
-                String::from_utf8_lossy(&mutate::scrambled(text.as_bytes(), random)).into()
-            }
-            Value::Number(_) => (random.random::<i64>() >> random.random_range(0..64)).into(),
-            _ => Value::Null,
-        };
-        serde_json::to_vec(&tree).ok()
-    }
     if random.random_bool(0.1) {
         // The beginning of one, the end of another.
         let second = &seeds[random.random_range(0..seeds.len())];
@@ -145,6 +130,21 @@ fn mutated(first: &[u8], seeds: &[Vec<u8>], random: &mut SmallRng) -> Vec<u8> {
         input.extend_from_slice(&second[random.random_range(0..=second.len())..]);
     }
     mutate::scrambled(&input, random)
+}
+
+/// JSON that stays JSON, and so gets to what reads the texts in it.
+fn with_other_value(input: &[u8], random: &mut SmallRng) -> Option<Vec<u8>> {
+    let mut tree: Value = serde_json::from_slice(input).ok()?;
+    let places = mutate::places(&tree);
+    let value = tree.pointer_mut(&places[random.random_range(0..places.len())])?;
+    *value = match &*value {
+        Value::String(text) => {
+            String::from_utf8_lossy(&mutate::scrambled(text.as_bytes(), random)).into()
+        }
+        Value::Number(_) => (random.random::<i64>() >> random.random_range(0..64)).into(),
+        _ => Value::Null,
+    };
+    serde_json::to_vec(&tree).ok()
 }
 
 #[test]

@@ -68,7 +68,8 @@ fn converted(review: &Value) -> Value {
                 let (host, port) = joined.split_once(':').unwrap_or_default();
                 json!({"host": host, "port": port, "oars": spec["oars"]})
             };
-object["spec"].as_object_mut().unwrap().retain(|_, value| !value.is_null());
+            let members = object["spec"].as_object_mut().unwrap();
+            members.retain(|_, value| !value.is_null());
             object
         })
         .collect();
@@ -130,6 +131,24 @@ fn hook(name: &str, client: &Value, rule: (&str, &[&str]), more: &Value) -> Valu
         hook[key] = value.clone();
     }
     hook
+}
+
+#[test]
+fn nothing_is_stored_in_a_namespace_that_went_while_a_webhook_was_asked() {
+    let plane = ControlPlane::start(&["--disable-scheduler"]);
+    let delete = std::sync::Mutex::new(plane.sampan.kubectl("delete namespace brief --wait=false"));
+    let webhook = Webhook::start(&[], move |_, review| {
+        run(&mut delete.lock().unwrap());
+        Some(admission(review, json!({"allowed": true})))
+    });
+    let world = World { plane, webhook };
+    world.get("create namespace brief");
+    let more = json!({"timeoutSeconds": 30, "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "brief"}}});
+    let late = hook("late", &world.at("/"), ("secrets", &["CREATE"]), &more);
+    world.configure("Validating", "late", &[late]);
+    world.refused("create secret generic late -n brief", "brief");
+    assert_eq!(world.webhook.total(), 1);
+    assert_eq!(world.get("get secrets -n brief -o name"), "");
 }
 
 #[test]

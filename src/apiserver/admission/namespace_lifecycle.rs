@@ -61,6 +61,14 @@ impl Admission for NamespaceLifecycle {
         }
         Ok(())
     }
+
+    /// A namespace is emptied faster than a webhook may answer, and nobody would remove what is stored in it afterwards.
+    fn confirm(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+        match request.operation {
+            Operation::Create => self.mutate(request),
+            _ => Ok(()),
+        }
+    }
 }
 
 fn terminating(request: &AdmissionRequest<'_>) -> Status {

@@ -151,6 +151,11 @@ pub trait Admission: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Refuses what has become wrong while others were waited for; asked last of all.
+    fn confirm(&self, _request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+        Ok(())
+    }
+
     /// Lines for the metrics, in Prometheus' text form.
     fn measure(&self, _out: &mut String) {}
 
@@ -202,7 +207,8 @@ impl Chain {
                 later.await?;
             }
         }
-        Ok(())
+        self.handling(request.operation)
+            .try_for_each(|plugin| plugin.confirm(request))
     }
 
     /// What all plugins have measured.

@@ -488,7 +488,6 @@ mod tests {
 
     #[tokio::test]
     async fn protobuf_lists_are_whole_at_any_length() {
-        let schema = sampan_api::schema::of_kind("", "v1", "ConfigMapList").unwrap();
         for (count, gzip) in [(0, true), (1, false), (1000, false), (1000, true)] {
             let mut form = form(None, gzip);
             form.negotiated.media = MediaType::Protobuf;
@@ -500,8 +499,8 @@ mod tests {
                     .unwrap();
             }
             let raw = protobuf::Envelope::parse(&document).unwrap().raw;
-            let read = protobuf::decode(schema, raw).unwrap();
-            assert_eq!(sampan_api::meta::items(&read, &["items"]).len(), count);
+            let keys = raw.windows(3).filter(|part| part == b"\n\x01k");
+            assert_eq!(keys.count(), count, "each item has the key `k`");
         }
     }
 

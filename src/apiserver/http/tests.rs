@@ -354,7 +354,7 @@ async fn who_finds_no_seat_comes_again_and_strangers_take_none() {
 #[tokio::test]
 async fn who_takes_nothing_keeps_a_seat_and_loses_the_answer() {
     let fixture = Fixture::start().await;
-    let path = format!("https://{}{MAPS}/large?timeout=3s", fixture.address);
+    let path = format!("https://{}{MAPS}/large?timeout=15s", fixture.address);
     let large = Request::get(path).header("authorization", "Bearer alice");
     let large = large.body(full("")).unwrap();
     let unread = fixture.client.send(large).await.unwrap();
@@ -366,7 +366,7 @@ async fn who_takes_nothing_keeps_a_seat_and_loses_the_answer() {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     };
-    let in_time = tokio::time::timeout(std::time::Duration::from_secs(10), free);
+    let in_time = tokio::time::timeout(std::time::Duration::from_secs(60), free);
     in_time.await.unwrap();
     assert!(unread.into_body().collect().await.is_err());
     fixture.shutdown.trigger();

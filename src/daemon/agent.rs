@@ -694,6 +694,8 @@ impl Node<'_> {
         settings.taints = self.settings.node_taints.iter().map(taint).collect();
         settings.resolv_conf = Some(self.resolv_conf());
         settings.pause_image = self.settings.pause_image.clone();
+        settings.pause_confines_itself =
+            settings.pause_image.is_none() && self.settings.container_runtime_endpoint.is_none();
         sampan_kubelet::arguments::apply(&mut settings, &self.settings.kubelet_args)?;
         Ok(settings)
     }

@@ -77,6 +77,8 @@ pub struct Settings {
     pub image_gc: ImageGc,
     /// The sandbox image, if it is not the built-in one.
     pub pause_image: Option<String>,
+    /// Sandboxes run the built-in program, which needs no seccomp profile.
+    pub pause_confines_itself: bool,
     pub floors: Floors,
     /// Where the kubelet's server listens.
     pub port: u16,
@@ -119,6 +121,7 @@ impl Settings {
                 minimum_age: Duration::from_secs(120),
             },
             pause_image: None,
+            pause_confines_itself: false,
             floors: Floors {
                 memory: Floor::Bytes(100 << 20),
                 disk: Floor::Percent(10.0),

@@ -386,6 +386,7 @@ pub fn sandbox_config(
         attempt,
         resolv,
         hostname,
+        confines_itself: context.settings.pause_confines_itself,
         log_directory: dirs.logs.to_string_lossy().into_owned(),
         cgroup_parent: cgroups
             .map(|c| c.pod_path(class, pod::uid(pod)))

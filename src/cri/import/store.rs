@@ -71,6 +71,16 @@ impl Importer {
         Ok(true)
     }
 
+    /// Whether the bundle's names stand for its images, and not for others.
+    pub async fn has_exactly(&self, bundle: &Bundle) -> Result<bool, Error> {
+        for image in &bundle.images {
+            if self.id_of(&image.name).await?.as_ref() != Some(&image.manifest.config.digest) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     async fn lease(&self) -> Result<String, Error> {
         let expires = rfc3339(SystemTime::now() + LEASE_LIFE);
         let request = leases::CreateRequest {
@@ -252,6 +262,10 @@ impl Importer {
     }
 
     async fn is_visible(&self, name: &str) -> Result<bool, Error> {
+        Ok(self.id_of(name).await?.is_some())
+    }
+
+    async fn id_of(&self, name: &str) -> Result<Option<String>, Error> {
         let request = ImageStatusRequest {
             image: Some(ImageSpec {
                 image: name.to_owned(),
@@ -259,7 +273,8 @@ impl Importer {
             }),
             verbose: false,
         };
-        Ok(self.cri.image_status(request).await?.image.is_some())
+        let found = self.cri.image_status(request).await?.image;
+        Ok(found.map(|image| image.id))
     }
 
     /// CRI learns of names through containerd's events, a moment later; there is nothing to subscribe to that says

@@ -4,9 +4,10 @@ use super::{labels, namespaces, security};
 use crate::pod;
 use crate::resolv::Resolv;
 use k8s_openapi::api::core::v1::Pod;
+use sampan_cri::runtime::v1::security_profile::ProfileType;
 use sampan_cri::runtime::v1::{
-    DnsConfig, Int64Value, LinuxPodSandboxConfig, LinuxSandboxSecurityContext, PodSandboxConfig,
-    PodSandboxMetadata, PortMapping, Protocol, SecurityProfile,
+    DnsConfig, Int64Value, LinuxPodSandboxConfig, LinuxSandboxSecurityContext, NamespaceMode,
+    PodSandboxConfig, PodSandboxMetadata, PortMapping, Protocol, SecurityProfile,
 };
 
 pub struct Inputs<'a> {
@@ -17,6 +18,8 @@ pub struct Inputs<'a> {
     pub hostname: String,
     pub log_directory: String,
     pub cgroup_parent: String,
+    /// The sandbox's program gives up its system calls by itself.
+    pub confines_itself: bool,
 }
 
 pub fn render(inputs: Inputs<'_>) -> PodSandboxConfig {
@@ -39,7 +42,7 @@ pub fn render(inputs: Inputs<'_>) -> PodSandboxConfig {
         port_mappings: port_mappings(pod),
         labels: labels::pod_labels(pod),
         annotations: annotations.into_iter().collect(),
-        linux: Some(linux(pod, inputs.cgroup_parent)),
+        linux: Some(linux(pod, inputs.cgroup_parent, inputs.confines_itself)),
         windows: None,
     }
 }
@@ -64,7 +67,20 @@ fn port_mappings(pod: &Pod) -> Vec<PortMapping> {
         .collect()
 }
 
-fn linux(pod: &Pod, cgroup_parent: String) -> LinuxPodSandboxConfig {
+/// The runtime's profile is compiled anew for every sandbox. It stays where the pod's containers see the sandbox's process.
+fn seccomp(pod: &Pod, confines_itself: bool) -> SecurityProfile {
+    let is_hidden = namespaces(pod).pid == NamespaceMode::Container as i32;
+    let profile = match confines_itself && is_hidden {
+        true => ProfileType::Unconfined,
+        false => ProfileType::RuntimeDefault,
+    };
+    SecurityProfile {
+        profile_type: profile as i32,
+        ..SecurityProfile::default()
+    }
+}
+
+fn linux(pod: &Pod, cgroup_parent: String, confines_itself: bool) -> LinuxPodSandboxConfig {
     let context = pod::spec(pod).security_context.clone().unwrap_or_default();
     let sysctls = context.sysctls.iter().flatten();
     let value = |value: i64| Int64Value { value };
@@ -81,7 +97,7 @@ fn linux(pod: &Pod, cgroup_parent: String) -> LinuxPodSandboxConfig {
             supplemental_groups: security::pod_groups(&context),
             supplemental_groups_policy: security::groups_policy(&context),
             privileged: has_privileged_container(pod),
-            seccomp: Some(SecurityProfile::default()),
+            seccomp: Some(seccomp(pod, confines_itself)),
             ..LinuxSandboxSecurityContext::default()
         }),
         ..LinuxPodSandboxConfig::default()
@@ -101,7 +117,6 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::fixture::pod_of;
-    use sampan_cri::runtime::v1::NamespaceMode;
     use serde_json::json;
 
     #[test]
@@ -116,6 +131,7 @@ mod tests {
             hostname: "web".into(),
             log_directory: "/logs".into(),
             cgroup_parent: "/x".into(),
+            confines_itself: true,
         });
         let linux = config.linux.unwrap();
         assert_eq!(linux.sysctls["kernel.shm_rmid_forced"], "1");
@@ -126,5 +142,18 @@ mod tests {
         assert_eq!(namespaces.network, NamespaceMode::Pod as i32);
         assert_eq!(config.port_mappings[0].protocol, Protocol::Udp as i32);
         assert_eq!(config.labels[labels::POD_UID], "u-1");
+    }
+
+    #[test]
+    fn only_a_hidden_sandbox_that_confines_itself_goes_without_a_profile() {
+        for (shares, confines_itself, expected) in [
+            ("hostIPC", true, ProfileType::Unconfined),
+            ("hostIPC", false, ProfileType::RuntimeDefault),
+            ("hostPID", true, ProfileType::RuntimeDefault),
+            ("shareProcessNamespace", true, ProfileType::RuntimeDefault),
+        ] {
+            let pod = pod_of(json!({shares: true, "containers": []}));
+            assert_eq!(seccomp(&pod, confines_itself).profile_type, expected as i32);
+        }
     }
 }

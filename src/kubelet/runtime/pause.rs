@@ -2,12 +2,13 @@
 //!
 //! Its one program holds a pod's namespaces: it sleeps, ends on SIGTERM and SIGINT, and as process 1 of a shared
 //! process namespace lets the kernel reap orphans (SIGCHLD ignored). That is so little that it is written as machine
-//! code: a static ELF file of some 300 bytes.
+//! code: a static ELF file of some 400 bytes. Before it sleeps it gives up all other system calls
+//! (`src/docs/0130-a-sandbox-that-confines-itself.md`).
 
 use bytes::Bytes;
 use sampan_cri::import::{Bundle, oci};
 
-/// The image's name unless `--pause-image` says otherwise; a changed program takes a new tag.
+/// The image's name unless `--pause-image` says otherwise; workloads name it too, so it stays when the program changes.
 pub const NAME: &str = "sampan.io/pause:1";
 
 /// The image for this machine; `None` on an architecture that has no program here.
@@ -33,11 +34,15 @@ const HEADERS: u64 = 64 + 56;
 const SIGINT: u32 = 2;
 const SIGTERM: u32 = 15;
 const SIGCHLD: u32 = 17;
+const SET_SECCOMP: u32 = 22;
+const SET_NO_NEW_PRIVS: u32 = 38;
+const MODE_FILTER: u32 = 2;
 
-/// The two `sigaction` structures behind the code, and the code that a signal ends in.
+/// The two `sigaction` structures and the `sock_fprog` behind the code, and the code that a signal ends in.
 struct Addresses {
     ignore: u64,
     end: u64,
+    filter: u64,
     exit: u64,
 }
 
@@ -45,6 +50,8 @@ struct Architecture {
     machine: u16,
     /// Flags and restorer as the kernel insists on them; our handler never returns.
     action_flags: u64,
+    /// The system calls that sleep and that end the process.
+    calls: [u32; 2],
     code: fn(&Addresses) -> Vec<u8>,
     /// Of the code, and where in it the exit begins.
     length: u64,
@@ -54,17 +61,19 @@ struct Architecture {
 const X86_64: Architecture = Architecture {
     machine: 62,
     action_flags: 0x0400_0000,
+    calls: [34, 231],
     code: x86_64,
-    length: 3 * 25 + 9 + 9,
-    exit_at: 3 * 25 + 9,
+    length: 3 * 25 + 2 * 28 + 9 + 9,
+    exit_at: 3 * 25 + 2 * 28 + 9,
 };
 
 const AARCH64: Architecture = Architecture {
     machine: 183,
     action_flags: 0,
+    calls: [73, 94],
     code: aarch64,
-    length: (3 * 6 + 8 + 3) * 4,
-    exit_at: (3 * 6 + 8) * 4,
+    length: (3 * 6 + 2 * 7 + 8 + 3) * 4,
+    exit_at: (3 * 6 + 2 * 7 + 8) * 4,
 };
 
 fn program(architecture: &str) -> Option<Vec<u8>> {
@@ -77,9 +86,11 @@ fn program(architecture: &str) -> Option<Vec<u8>> {
     let addresses = Addresses {
         ignore: BASE + data,
         end: BASE + data + 32,
+        filter: BASE + data + 64,
         exit: BASE + HEADERS + target.exit_at,
     };
-    let mut file = headers(&target, data + 64);
+    let filter = filter(&target, addresses.filter);
+    let mut file = headers(&target, data + 64 + filter.len() as u64);
     file.extend((target.code)(&addresses));
     file.resize(data as usize, 0);
     // handler, flags, restorer, mask; handler 1 is SIG_IGN.
@@ -89,7 +100,34 @@ fn program(architecture: &str) -> Option<Vec<u8>> {
     for word in [addresses.exit, target.action_flags, addresses.exit, 0] {
         file.extend(u64::to_le_bytes(word));
     }
+    file.extend(filter);
     Some(file)
+}
+
+/// A `sock_fprog` that lies at `at`, and its program: every call but the target's two fails with EPERM.
+fn filter(target: &Architecture, at: u64) -> Vec<u8> {
+    const LOAD: u16 = 0x20;
+    const EQUALS: u16 = 0x15;
+    const RETURN: u16 = 0x06;
+    // As the audit subsystem names a machine of 64 bits, little-endian.
+    let architecture = 0xc000_0000 | u32::from(target.machine);
+    // Operation, how many to skip if it holds and if not, operand.
+    let steps: [(u16, [u8; 2], u32); 7] = [
+        (LOAD, [0, 0], 4),
+        (EQUALS, [0, 3], architecture),
+        (LOAD, [0, 0], 0),
+        (EQUALS, [2, 0], target.calls[0]),
+        (EQUALS, [1, 0], target.calls[1]),
+        (RETURN, [0, 0], 0x0005_0001),
+        (RETURN, [0, 0], 0x7fff_0000),
+    ];
+    let mut out = [steps.len() as u64, at + 16].map(u64::to_le_bytes).concat();
+    for (operation, skips, operand) in steps {
+        out.extend(operation.to_le_bytes());
+        out.extend(skips);
+        out.extend(operand.to_le_bytes());
+    }
+    out
 }
 
 /// ELF header and one segment, readable and executable, that holds the whole file.
@@ -128,6 +166,18 @@ fn x86_64(at: &Addresses) -> Vec<u8> {
         code.extend([0xb8, 13, 0, 0, 0]); // mov eax, rt_sigaction
         code.extend([0x0f, 0x05]); // syscall
     }
+    for arguments in [
+        [SET_NO_NEW_PRIVS, 1, 0],
+        [SET_SECCOMP, MODE_FILTER, at.filter as u32],
+    ] {
+        // mov edi, esi, edx
+        for (operation, value) in [0xbf, 0xbe, 0xba].into_iter().zip(arguments) {
+            code.push(operation);
+            code.extend(value.to_le_bytes());
+        }
+        code.extend([0x45, 0x31, 0xd2, 0x45, 0x31, 0xc0]); // xor r10d, r10d; xor r8d, r8d
+        code.extend([0xb8, 157, 0, 0, 0, 0x0f, 0x05]); // prctl
+    }
     code.extend([0xb8, 34, 0, 0, 0, 0x0f, 0x05]); // pause
     code.extend([0xeb, 0xf7]); // and again
     code.extend([0x31, 0xff, 0xb8, 231, 0, 0, 0, 0x0f, 0x05]); // exit_group(0)
@@ -137,15 +187,23 @@ fn x86_64(at: &Addresses) -> Vec<u8> {
 fn aarch64(at: &Addresses) -> Vec<u8> {
     const SVC: u32 = 0xd400_0001;
     let set = |register: u32, value: u32| 0xd280_0000 | (value << 5) | register;
+    // adr, as the instruction after `code`
+    let address = |code: &[u32], register: u32, of: u64| {
+        let distance = (of - (BASE + HEADERS + code.len() as u64 * 4)) as u32;
+        0x1000_0000 | register | ((distance & 3) << 29) | ((distance >> 2) << 5)
+    };
     let mut code: Vec<u32> = Vec::new();
     for (signal, action) in [(SIGCHLD, at.ignore), (SIGTERM, at.end), (SIGINT, at.end)] {
         code.push(set(0, signal));
-        let here = BASE + HEADERS + code.len() as u64 * 4;
-        let distance = (action - here) as u32;
-        // adr x1, action
-        code.push(0x1000_0001 | ((distance & 3) << 29) | ((distance >> 2) << 5));
+        code.push(address(&code, 1, action));
         code.extend([set(2, 0), set(3, 8), set(8, 134), SVC]); // rt_sigaction
     }
+    let prctl = [set(3, 0), set(4, 0), set(8, 167), SVC];
+    code.extend([set(0, SET_NO_NEW_PRIVS), set(1, 1), set(2, 0)]);
+    code.extend(prctl);
+    code.extend([set(0, SET_SECCOMP), set(1, MODE_FILTER)]);
+    code.push(address(&code, 2, at.filter));
+    code.extend(prctl);
     for register in 0..5 {
         code.push(set(register, 0));
     }
@@ -190,6 +248,7 @@ mod tests {
             let at = Addresses {
                 ignore: BASE + 0x200,
                 end: BASE + 0x220,
+                filter: BASE + 0x240,
                 exit: BASE + 0x100,
             };
             assert_eq!((target.code)(&at).len() as u64, target.length, "{name}");
@@ -197,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn sleeps_until_it_is_asked_to_end() {
+    fn sleeps_confined_until_it_is_asked_to_end() {
         let path = std::env::temp_dir().join(format!("sampan-pause-{}", std::process::id()));
         std::fs::write(&path, program(std::env::consts::ARCH).unwrap()).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -205,11 +264,21 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         let status_file = format!("/proc/{}/status", child.0.id());
         let status = || std::fs::read_to_string(&status_file).unwrap();
-        // It has set up its signals once it catches SIGINT, the last of them.
-        while mask(&status(), "SigCgt") != 1 << (SIGTERM - 1) | 1 << (SIGINT - 1) {
+        let limit = std::time::Instant::now() + std::time::Duration::from_secs(60);
+        while mask(&status(), "NoNewPrivs") == 0 || !status().contains("S (sleeping)") {
             assert!(child.0.try_wait().unwrap().is_none(), "ended by itself");
+            assert!(std::time::Instant::now() < limit, "it does not sleep");
             std::thread::yield_now();
         }
+        let own = std::fs::read_to_string("/proc/self/status").unwrap();
+        assert_eq!(
+            mask(&status(), "Seccomp_filters"),
+            mask(&own, "Seccomp_filters") + 1
+        );
+        assert_eq!(
+            mask(&status(), "SigCgt"),
+            1 << (SIGTERM - 1) | 1 << (SIGINT - 1)
+        );
         assert_ne!(mask(&status(), "SigIgn") & 1 << (SIGCHLD - 1), 0);
         let pid = rustix::process::Pid::from_child(&child.0);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();

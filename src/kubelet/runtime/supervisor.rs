@@ -235,14 +235,13 @@ async fn import_pause(settings: &RuntimeSettings, handle: &RuntimeHandle) -> Res
     if settings.pause_image.is_some() {
         return Ok(());
     }
-    let importer = handle.importer();
-    if importer.has_all(&[pause::NAME.to_owned()]).await? {
-        return Ok(());
-    }
-    if let Some(bundle) = pause::bundle() {
-        importer.import(&bundle).await?;
-    } else {
+    let Some(bundle) = pause::bundle() else {
         tracing::warn!("no sandbox image for this architecture: give one with --pause-image");
+        return Ok(());
+    };
+    let importer = handle.importer();
+    if !importer.has_exactly(&bundle).await? {
+        importer.import(&bundle).await?;
     }
     Ok(())
 }

@@ -4,11 +4,11 @@
 //! cut has lost what stood there. A look costs a question to the kernel a file (about a microsecond) beside a sync
 //! that takes a hundred times that, so that there is one before each transaction.
 
-use std::fs::{self, Metadata};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags, makedev, statx};
 
 use crate::Error;
 
@@ -32,8 +32,8 @@ impl Place {
     pub(super) fn of(database: &Path) -> Self {
         let log = PathBuf::from(format!("{}-wal", database.display()));
         let known = [database.to_owned(), log].into_iter().filter_map(|path| {
-            let (identity, meta) = seen(&path)?;
-            let length = AtomicU64::new(meta.len());
+            let (identity, length) = seen(&path)?;
+            let length = AtomicU64::new(length);
             Some(Known {
                 path,
                 identity,
@@ -50,9 +50,9 @@ impl Place {
             // A transaction may end between two looks: what held before it is as good as what holds after it.
             let before = known.length.load(Ordering::Acquire);
             match seen(&known.path) {
-                Some((identity, meta)) if identity == known.identity => {
+                Some((identity, length)) if identity == known.identity => {
                     let after = known.length.load(Ordering::Acquire);
-                    match meta.len() < before.min(after) {
+                    match length < before.min(after) {
                         true => Err(Error::Cut { path: path() }),
                         false => Ok(()),
                     }
@@ -65,8 +65,8 @@ impl Place {
     /// After a change of our own: the lengths are what they are now.
     pub(super) fn note(&self) {
         for known in self.0.iter() {
-            if let Some((_, meta)) = seen(&known.path) {
-                known.length.store(meta.len(), Ordering::Release);
+            if let Some((_, length)) = seen(&known.path) {
+                known.length.store(length, Ordering::Release);
             }
         }
     }
@@ -79,12 +79,19 @@ impl Place {
     }
 }
 
-fn seen(path: &Path) -> Option<(Identity, Metadata)> {
-    let identity = |meta: &Metadata| (meta.dev(), meta.ino());
-    let entry = fs::symlink_metadata(path).ok()?;
-    let file = match entry.is_symlink() {
-        true => fs::metadata(path).ok()?,
-        false => entry.clone(),
+/// What lies at a path, and its length.
+fn seen(path: &Path) -> Option<(Identity, u64)> {
+    let entry = ask(path, AtFlags::SYMLINK_NOFOLLOW)?;
+    let file = match FileType::from_raw_mode(entry.stx_mode.into()) {
+        FileType::Symlink => ask(path, AtFlags::empty())?,
+        _ => entry,
     };
-    Some(([identity(&entry), identity(&file)], file))
+    let identity = |of: &Statx| (makedev(of.stx_dev_major, of.stx_dev_minor), of.stx_ino);
+    Some(([identity(&entry), identity(&file)], file.stx_size))
+}
+
+/// Not for times: once they were asked for, Linux (since 6.13) stamps the next write finely, and its sync takes a third longer.
+fn ask(path: &Path, flags: AtFlags) -> Option<Statx> {
+    let wanted = StatxFlags::TYPE | StatxFlags::INO | StatxFlags::SIZE;
+    statx(CWD, path, flags, wanted).ok()
 }

@@ -88,6 +88,8 @@ pub(super) struct Writer {
     busy_again: Option<Instant>,
     /// Pages in the log after the last transaction.
     logged: Arc<AtomicI32>,
+    /// … which succeeded, and nobody has looked at that number since.
+    log_grew: bool,
 }
 
 /// Whether what is in a database that is lost has been saved.
@@ -159,6 +161,7 @@ impl Writer {
             unsynced: false,
             busy_again: None,
             logged: Arc::default(),
+            log_grew: false,
             options,
         };
         writer.count_log();
@@ -177,6 +180,7 @@ impl Writer {
                 Err(RecvTimeoutError::Timeout) => {}
             }
             self.put_off_work();
+            self.write_back();
         }
         self.finish();
     }
@@ -461,9 +465,7 @@ impl Writer {
         }
         let result = self.guarded(|this| this.transact(work));
         self.tell_busy(&result);
-        if result.is_ok() {
-            self.write_back();
-        }
+        self.log_grew = result.is_ok();
         result
     }
 
@@ -507,9 +509,9 @@ impl Writer {
         }
     }
 
-    /// Keeps the log short. The transaction before it holds even if this fails; it is tried again after the next one.
+    /// Keeps the log short, after the writers have their answers. If it fails it is tried again after the next transaction.
     fn write_back(&mut self) {
-        if self.logged.load(Ordering::Relaxed) < LOG_PAGES {
+        if !std::mem::take(&mut self.log_grew) || self.logged.load(Ordering::Relaxed) < LOG_PAGES {
             return;
         }
         let pragma = "PRAGMA wal_checkpoint(PASSIVE)";

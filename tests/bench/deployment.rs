@@ -15,7 +15,7 @@ use crate::create::make_namespace;
 use crate::hollow::Nodes;
 use crate::podstart::wait_for_account;
 use crate::process;
-use crate::raw::{Events, JSON};
+use crate::raw::{Events, JSON, Raw};
 
 const NAME: &str = "many";
 
@@ -28,18 +28,14 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let nodes = Nodes::make(arguments, nodes).await?;
         let namespace = make_namespace(&client, "bench-deployment").await?;
         wait_for_account(&client, &namespace).await?;
-        let path = format!("/api/v1/namespaces/{namespace}/pods?watch=true&fieldSelector=spec.nodeName%21%3D");
-        let mut bound = Events::new(arguments.raw()?.open(&path, JSON).await?);
+        let way = arguments.raw()?;
         let mut status = watch(&client, &namespace).await?;
 
         let before = process::usage(&pids)?;
         let started = Instant::now();
         client.create(&deployment(&namespace, replicas)?).await?;
         let bindings = async {
-            let mut seen = 0;
-            while seen < replicas {
-                seen += bound.next().await?;
-            }
+            until_bound(&way, &namespace, replicas).await?;
             anyhow::Ok(started.elapsed())
         };
         let (placed, counted) =
@@ -66,6 +62,22 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         client.delete::<Namespace>(None, &namespace, &DeleteOptions::default()).await?;
         Ok(())
     })
+}
+
+/// A server may end a watch that falls behind; the next one begins with all that there are.
+async fn until_bound(way: &Raw, namespace: &str, count: usize) -> anyhow::Result<()> {
+    let path = format!(
+        "/api/v1/namespaces/{namespace}/pods?watch=true&resourceVersion=0&fieldSelector=spec.nodeName%21%3D"
+    );
+    loop {
+        let (mut bound, mut seen) = (Events::new(way.open(&path, JSON).await?), 0);
+        while let Ok(more) = bound.next().await {
+            seen += more;
+            if seen >= count {
+                return Ok(());
+            }
+        }
+    }
 }
 
 async fn watch(client: &Client, namespace: &str) -> anyhow::Result<WatchStream> {

@@ -1,9 +1,7 @@
 //! What the runtime itself needs for a Pod: the three bare CRI calls, one Pod after another and many at once.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
 use futures_util::future::try_join_all;
 use sampan_cri::Runtime;
 use sampan_cri::runtime::v1::{
@@ -12,34 +10,8 @@ use sampan_cri::runtime::v1::{
     StopPodSandboxRequest,
 };
 
-use crate::arguments::Arguments;
-use crate::stats::Durations;
-
-pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let single: usize = arguments.value("single", 5)?;
-    let batch: usize = arguments.value("batch", 30)?;
-    let image = arguments.text("image").unwrap_or("sampan.io/pause:1");
-    let socket = arguments
-        .text("runtime")
-        .context("runtime=SOCKET of the node's containerd is missing")?;
-    Arguments::runtime()?.block_on(async {
-        let runtime = Runtime::new(sampan_cri::connect(Path::new(socket)).await?);
-        let mut all = Vec::new();
-        for number in 0..single {
-            all.push(start(&runtime, image, &format!("single-{number}"), 1).await?);
-        }
-        println!("bare CRI calls, single: {}", Durations::new(all).line());
-        let time = start(&runtime, image, "batch", batch).await?;
-        println!(
-            "bare CRI calls, batch of {batch}: {:.2} s",
-            time.as_secs_f64()
-        );
-        Ok(())
-    })
-}
-
 /// The time until all containers run; they are removed afterwards.
-async fn start(
+pub(crate) async fn start(
     runtime: &Runtime,
     image: &str,
     name: &str,

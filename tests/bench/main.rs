@@ -89,13 +89,8 @@ const MEASUREMENTS: &[(&str, &str, Run)] = &[
     ),
     (
         "podstart",
-        "[single=5] [batch=30] [image=IMAGE] [pid=PID]: create to Ready",
+        "[single=15] [batch=30] [rounds=3] [image=IMAGE] [runtime=SOCKET] [pid=PID]: create to Ready, in turn with bare calls of the runtime",
         podstart::run,
-    ),
-    (
-        "floor",
-        "runtime=SOCKET [single=5] [batch=30] [image=IMAGE]: what the runtime itself needs for the same Pods",
-        floor::run,
     ),
 ];
 

@@ -1,6 +1,7 @@
 //! From the creation of a Pod to its readiness, one by one and many at once.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -11,18 +12,20 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_api::{Options, Verb};
 use sampan_client::client::target_of;
 use sampan_client::{Body, Client, DeleteOptions, EventKind, Request, Transport, WatchStream};
+use sampan_cri::Runtime;
 
 use crate::arguments::Arguments;
 use crate::create::make_namespace;
-use crate::process;
 use crate::stats::Durations;
+use crate::{floor, process};
 
 const LIMIT: Duration = Duration::from_secs(120);
 /// An object is gone before the node has taken down all that was made for it; the bare calls await that too.
 const SETTLE: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let single: usize = arguments.value("single", 5)?;
+    let single: usize = arguments.value("single", 15)?;
+    let rounds: usize = arguments.value("rounds", 3)?;
     let batch: usize = arguments.value("batch", 30)?;
     let image = arguments
         .text("image")
@@ -34,30 +37,32 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let namespace = make_namespace(&client, "bench-pods").await?;
         wait_for_account(&client, &namespace).await?;
         let mut pods = Pods::watch(arguments, &namespace).await?;
-        let mut all = Vec::new();
-        for number in 0..single {
-            all.push(
-                pods.start(&client, &image, &format!("single-{number}"), 1)
-                    .await?,
+        let runtime = match arguments.text("runtime") {
+            Some(socket) => Some(Runtime::new(sampan_cri::connect(Path::new(socket)).await?)),
+            None => None,
+        };
+        for (count, rounds) in [(1, single), (batch, rounds)] {
+            let (mut whole, mut bare) = (Vec::new(), Vec::new());
+            let before = process::usage(&pids)?;
+            for round in 0..rounds {
+                let name = format!("of{count}-{round}");
+                whole.push(pods.start(&client, &image, &name, count).await?);
+                if let Some(runtime) = &runtime {
+                    bare.push(floor::start(runtime, &image, &name, count).await?);
+                    tokio::time::sleep(SETTLE).await;
+                }
+            }
+            println!(
+                "create to Ready, {count} at once: {}",
+                Durations::new(whole).line()
             );
-        }
-        println!(
-            "Pod create to Ready, single: {}",
-            Durations::new(all).line()
-        );
-        let before = process::usage(&pids)?;
-        let time = pods.start(&client, &image, "batch", batch).await?;
-        println!(
-            "Pod create to Ready, batch of {batch}: {:.2} s",
-            time.as_secs_f64()
-        );
-        if !pids.is_empty() {
-            process::print_per_operation(
-                before,
-                process::usage(&pids)?,
-                batch,
-                "Pod, its end included",
-            );
+            if runtime.is_some() {
+                println!("  bare CRI calls: {}", Durations::new(bare).line());
+            }
+            if !pids.is_empty() {
+                let what = "Pod, its end included";
+                process::print_per_operation(before, process::usage(&pids)?, count * rounds, what);
+            }
         }
         client
             .delete::<Namespace>(None, &namespace, &DeleteOptions::default())

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use serde_json::Value;
 
@@ -22,6 +23,34 @@ impl Labels for BTreeMap<String, String> {
 impl Labels for serde_json::Map<String, Value> {
     fn label(&self, key: &str) -> Option<&str> {
         self.get(key).and_then(Value::as_str)
+    }
+}
+
+/// Labels as caches keep them: in order of their keys, without the 600 bytes of a map's first node. Copies share them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LabelSet(Arc<[[Box<str>; 2]]>);
+
+impl From<BTreeMap<String, String>> for LabelSet {
+    fn from(labels: BTreeMap<String, String>) -> Self {
+        let pairs = labels.into_iter();
+        Self(
+            pairs
+                .map(|(key, value)| [key.into(), value.into()])
+                .collect(),
+        )
+    }
+}
+
+impl LabelSet {
+    pub fn get(&self, key: &str) -> Option<&str> {
+        let at = self.0.binary_search_by(|[own, _]| (**own).cmp(key)).ok()?;
+        Some(&self.0[at][1])
+    }
+}
+
+impl Labels for LabelSet {
+    fn label(&self, key: &str) -> Option<&str> {
+        self.get(key)
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Weak};
 
 use bytes::Bytes;
+use sampan_api::selector::LabelSet;
 use sampan_util::Shutdown;
 use serde::Deserialize;
 use serde::de::Error as _;
@@ -17,16 +18,13 @@ use crate::informer::Change;
 use crate::key::ObjectKey;
 use crate::reflector::Sink;
 
-/// Labels as they lie in the cache: sorted by key.
-pub type Labels = BTreeMap<String, String>;
-
 /// The part of an object's metadata that is worth keeping decoded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Meta {
     pub(crate) key: ObjectKey,
     pub(crate) uid: String,
     pub(crate) resource_version: String,
-    pub(crate) labels: Labels,
+    pub(crate) labels: LabelSet,
     pub(crate) owners: Vec<String>,
     /// Whether one of the owners controls it.
     pub(crate) controlled: bool,
@@ -53,7 +51,7 @@ struct PartialMeta<'a> {
     #[serde(default)]
     resource_version: String,
     #[serde(default)]
-    labels: Option<Labels>,
+    labels: Option<BTreeMap<String, String>>,
     deletion_timestamp: Option<String>,
     #[serde(default)]
     owner_references: Option<Vec<PartialOwner>>,
@@ -77,7 +75,7 @@ impl Meta {
             uid: metadata.uid,
             deleting: metadata.deletion_timestamp.is_some(),
             resource_version: metadata.resource_version,
-            labels: metadata.labels.unwrap_or_default(),
+            labels: metadata.labels.map(LabelSet::from).unwrap_or_default(),
             controlled: owners.iter().any(|owner| owner.controller == Some(true)),
             owners: owners.into_iter().map(|owner| owner.uid).collect(),
             managed: metadata.managed_fields.map(|raw| {
@@ -88,7 +86,7 @@ impl Meta {
     }
 
     fn by_label(&self, label: &str) -> Option<(String, ObjectKey)> {
-        Some((self.labels.get(label)?.clone(), self.key.clone()))
+        Some((self.labels.get(label)?.to_owned(), self.key.clone()))
     }
 
     /// The object that this was read from, without `managedFields`: they are half of the work, no actor reads them, and a
@@ -166,7 +164,7 @@ impl<K: Resource> Entry<K> {
         self.meta.deleting
     }
 
-    pub(crate) fn labels(&self) -> &Labels {
+    pub(crate) fn labels(&self) -> &LabelSet {
         &self.meta.labels
     }
 

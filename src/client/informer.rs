@@ -7,9 +7,10 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use sampan_api::selector::LabelSet;
 use sampan_util::{Shutdown, task};
 
-use crate::cache::{Cache, Entry, Labels, Progress};
+use crate::cache::{Cache, Entry, Progress};
 use crate::client::{Client, ListParams, Resource, target_of};
 use crate::key::ObjectKey;
 use crate::reflector::Reflector;
@@ -218,7 +219,7 @@ impl<K: Resource> Lister<K> {
     pub fn select(
         &self,
         namespace: Option<&str>,
-        matches: impl Fn(&Labels) -> bool,
+        matches: impl Fn(&LabelSet) -> bool,
     ) -> Vec<Arc<K>> {
         decode_matching(&self.cache.entries(namespace), matches)
     }
@@ -227,7 +228,7 @@ impl<K: Resource> Lister<K> {
     pub fn select_free(
         &self,
         namespace: Option<&str>,
-        matches: impl Fn(&Labels) -> bool,
+        matches: impl Fn(&LabelSet) -> bool,
     ) -> Vec<Arc<K>> {
         decode_matching(&self.cache.free(namespace), matches)
     }
@@ -237,7 +238,7 @@ impl<K: Resource> Lister<K> {
         &self,
         namespace: &str,
         (label, value): (&'static str, &str),
-        matches: impl Fn(&Labels) -> bool,
+        matches: impl Fn(&LabelSet) -> bool,
     ) -> Vec<Arc<K>> {
         decode_matching(&self.cache.labelled(namespace, label, value), matches)
     }
@@ -312,7 +313,7 @@ impl<K: Resource> Lister<K> {
 
 fn decode_matching<K: Resource>(
     entries: &[Arc<Entry<K>>],
-    matches: impl Fn(&Labels) -> bool,
+    matches: impl Fn(&LabelSet) -> bool,
 ) -> Vec<Arc<K>> {
     let matching = entries.iter().filter(|entry| matches(entry.labels()));
     matching.filter_map(|entry| entry.decode()).collect()

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
 
 use bytes::Bytes;
 use sampan_api::{meta, protobuf, schema};
@@ -9,6 +10,9 @@ use serde_json::Value;
 
 use super::json;
 use super::listed::Listed;
+
+/// So many items of a list are worth a thread.
+const SHARE: usize = 1_000;
 
 /// An object (or status) in its envelope; `None` if its kind has no protobuf form.
 pub(super) fn document(object: &[u8]) -> Option<Vec<u8>> {
@@ -78,13 +82,55 @@ pub(super) fn messages(
 ) -> Option<Vec<Bytes>> {
     // Copied, for a message is written into more room than it needs.
     let encode = |item: &Bytes| Some(Bytes::copy_from_slice(&message(api_version, kind, item)?));
-    items
-        .iter()
-        .map(|item| listed.message(item, || encode(item)))
-        .collect()
+    let runtime = tokio::runtime::Handle::current();
+    let of_share = |share: &[Bytes]| -> Option<Vec<Bytes>> {
+        let _entered = runtime.enter();
+        let each = share.iter();
+        each.map(|item| listed.message(item, || encode(item)))
+            .collect()
+    };
+    // Nothing can be sent before the last is encoded, so a long list is shared out.
+    let threads = (items.len() / SHARE).clamp(1, runtime.metrics().num_workers());
+    let mut shares = items.chunks(items.len().div_ceil(threads).max(1));
+    let own = shares.next().unwrap_or_default();
+    thread::scope(|scope| {
+        let start = |share| {
+            (
+                share,
+                thread::Builder::new().spawn_scoped(scope, move || of_share(share)),
+            )
+        };
+        let others: Vec<_> = shares.map(start).collect();
+        let mut all = of_share(own)?;
+        for (share, started) in others {
+            all.extend(match started {
+                Ok(thread) => thread.join().ok()??,
+                Err(_) => of_share(share)?,
+            });
+        }
+        Some(all)
+    })
 }
 
 /// Whether the document is a status, whatever was asked for.
 pub(super) fn is_status(object: &[u8]) -> bool {
     json::member(object, "kind") == Some(b"\"Status\"")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+    async fn a_list_that_is_shared_out_keeps_its_order() {
+        for count in [0, 1, 3 * SHARE + 1] {
+            let item = |at| Bytes::from(format!(r#"{{"metadata":{{"name":"n{at}"}}}}"#));
+            let items: Vec<Bytes> = (0..count).map(item).collect();
+            let singly = items
+                .iter()
+                .map(|item| message("v1", "Secret", item).map(Bytes::from));
+            let together = messages("v1", "Secret", &items, &Arc::default());
+            assert!(together.is_some() && together == singly.collect());
+        }
+    }
 }

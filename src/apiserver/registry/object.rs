@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sampan_api::resource::Name;
 use sampan_api::schema::{SchemaRef, Shape};
+use sampan_api::selector::LabelSet;
 use sampan_api::{ResourceDef, meta};
 use sampan_store::{Key, Revision};
 use serde_json::Value;
@@ -13,7 +14,7 @@ use serde_json::Value;
 /// What selectors look at. Labels and field values are short, so they are kept decoded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Selectable {
-    pub labels: BTreeMap<String, String>,
+    pub labels: LabelSet,
     /// Values of the row's selectable fields, in the row's order; empty where absent.
     pub fields: Box<[Box<str>]>,
 }
@@ -122,7 +123,8 @@ impl Selectable {
     pub fn of_value(object: &Value, fields: &[Field]) -> Self {
         let labels = meta::entries(object, &["metadata", "labels"])
             .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
-            .collect();
+            .collect::<BTreeMap<_, _>>()
+            .into();
         let texts = fields.iter().map(|field| field_text(object, &field.path));
         Self {
             labels,
@@ -131,7 +133,7 @@ impl Selectable {
     }
 
     pub fn of_bytes(object: &[u8], fields: &[Field]) -> Result<Self, serde_json::Error> {
-        let labels = labels(object)?;
+        let labels = labels(object)?.into();
         let paths: Vec<&str> = fields.iter().map(|field| &*field.path).collect();
         let fields = if paths.is_empty() {
             Box::default()

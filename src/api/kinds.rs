@@ -259,17 +259,17 @@ const ALL_DOORS: &[(&str, &str, &Doors)] = &[
 
 impl Strategy for Row {
     fn prepare_for_create(&self, context: &Context<'_>, object: &mut Value) {
-        gated::drop_fields(context.def.group(), &context.def.kind, object, &Value::Null);
+        gated::apply(context, object, &Value::Null);
         (self.0.prepare_create)(context, object);
     }
 
     fn prepare_for_update(&self, context: &Context<'_>, object: &mut Value, old: &Value) {
-        gated::drop_fields(context.def.group(), &context.def.kind, object, old);
+        gated::apply(context, object, old);
         (self.0.prepare_update)(context, object, old);
     }
 
     fn prepare_for_status_update(&self, context: &Context<'_>, object: &mut Value, old: &Value) {
-        gated::drop_fields(context.def.group(), &context.def.kind, object, old);
+        gated::apply(context, object, old);
         (self.0.prepare_status)(context, object, old);
         if self.1.status_keeps_metadata && context.subresource == "status" {
             strategy::reset_metadata(object, old);

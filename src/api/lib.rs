@@ -27,6 +27,7 @@ pub mod selector;
 pub mod status;
 pub mod strategy;
 pub mod table;
+pub mod text;
 pub mod time;
 pub mod user;
 pub(crate) mod validate;

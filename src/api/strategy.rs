@@ -33,6 +33,8 @@ pub struct Context<'a> {
     pub now: jiff::Timestamp,
     /// Lists and maps that the client wrote with nothing in them.
     pub empties: &'a Empties,
+    /// Feature gates that are switched on against their default.
+    pub features: &'a [&'static str],
 }
 
 /// Kinds for which a list that was written with nothing in it is another one than a list that was not written:

@@ -29,6 +29,7 @@ mod namespace_lifecycle;
 mod node_names;
 mod node_restriction;
 mod node_taint;
+mod pod_resize;
 mod pod_security;
 mod pod_topology;
 mod policy;
@@ -70,7 +71,10 @@ pub fn chain(parts: &Parts<'_>) -> Chain {
         Arc::new(namespace_lifecycle::NamespaceLifecycle(core.clone())),
         Arc::new(limit_ranger::LimitRanger(core.clone())),
         Arc::new(service_account::ServiceAccount(core.clone())),
-        Arc::new(node_restriction::NodeRestriction(core.clone())),
+        Arc::new(node_restriction::NodeRestriction {
+            core: core.clone(),
+            authorizer: authorizer.clone(),
+        }),
         // Ours.
         Arc::new(node_names::NodeNames),
         Arc::new(node_taint::TaintNodesByCondition),
@@ -90,6 +94,7 @@ pub fn chain(parts: &Parts<'_>) -> Chain {
         Arc::new(certificate::CertificateSigning(authorizer.clone())),
         Arc::new(certificate::CertificateSubjectRestriction),
         Arc::new(default_class::DefaultIngressClass(core.clone())),
+        Arc::new(pod_resize::PodResizeValidator(core.clone())),
         Arc::new(mutating_policy::MutatingAdmissionPolicy::new(parts)),
         Arc::new(mutating_webhook::MutatingAdmissionWebhook::new(
             parts, &measures,

@@ -40,7 +40,6 @@ pub mod deadline;
 pub mod decode;
 pub(crate) mod elsewhere;
 pub mod fixed;
-pub mod json;
 pub mod labels;
 mod listed;
 pub(crate) mod messages;

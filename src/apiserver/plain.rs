@@ -180,9 +180,11 @@ impl Plain {
         let AdmissionRequest {
             object: admitted,
             warnings,
+            annotations,
             ..
         } = request;
         *object = admitted;
+        self.call.record.annotate_all(&annotations);
         self.call.warnings.extend(warnings);
         result
     }

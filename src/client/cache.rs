@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, We
 
 use bytes::Bytes;
 use sampan_api::selector::LabelSet;
+use sampan_api::text::member;
 use sampan_util::Shutdown;
 use serde::Deserialize;
 use serde::de::Error as _;
-use serde_json::value::RawValue;
 use tokio::sync::watch;
 
 use crate::client::{Resource, parse_revision};
@@ -34,14 +34,8 @@ pub(crate) struct Meta {
 }
 
 #[derive(Deserialize)]
-struct PartialObject<'a> {
-    #[serde(borrow)]
-    metadata: PartialMeta<'a>,
-}
-
-#[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct PartialMeta<'a> {
+struct PartialMeta {
     #[serde(default)]
     namespace: String,
     #[serde(default)]
@@ -55,8 +49,6 @@ struct PartialMeta<'a> {
     deletion_timestamp: Option<String>,
     #[serde(default)]
     owner_references: Option<Vec<PartialOwner>>,
-    #[serde(borrow, default)]
-    managed_fields: Option<&'a RawValue>,
 }
 
 #[derive(Deserialize)]
@@ -68,7 +60,9 @@ struct PartialOwner {
 
 impl Meta {
     pub(crate) fn parse(object: &[u8]) -> Result<Self, serde_json::Error> {
-        let PartialObject { metadata } = serde_json::from_slice(object)?;
+        let text = member(object, "metadata")
+            .ok_or_else(|| serde_json::Error::missing_field("metadata"))?;
+        let metadata: PartialMeta = serde_json::from_slice(text)?;
         let owners = metadata.owner_references.unwrap_or_default();
         Ok(Self {
             key: ObjectKey::new(metadata.namespace, metadata.name),
@@ -78,9 +72,9 @@ impl Meta {
             labels: metadata.labels.map(LabelSet::from).unwrap_or_default(),
             controlled: owners.iter().any(|owner| owner.controller == Some(true)),
             owners: owners.into_iter().map(|owner| owner.uid).collect(),
-            managed: metadata.managed_fields.map(|raw| {
-                let start = raw.get().as_ptr().addr() - object.as_ptr().addr();
-                start..start + raw.get().len()
+            managed: member(text, "managedFields").map(|raw| {
+                let start = raw.as_ptr().addr() - object.as_ptr().addr();
+                start..start + raw.len()
             }),
         })
     }
@@ -220,6 +214,8 @@ struct Contents<K> {
     by_label: HashMap<&'static str, Index>,
     /// Those that nobody controls: few, where most objects are made by controllers.
     free: BTreeSet<ObjectKey>,
+    /// Entries that come later have at least this number.
+    mark: u64,
 }
 
 /// Keys in the order of a text that their objects have.
@@ -277,6 +273,7 @@ impl<K: Resource> Cache<K> {
                 by_owner: Index::new(),
                 by_label: HashMap::new(),
                 free: BTreeSet::new(),
+                mark: 0,
             }),
             handlers: Mutex::new(Vec::new()),
             progress: watch::Sender::new(Progress::default()),
@@ -297,6 +294,14 @@ impl<K: Resource> Cache<K> {
 
     pub(crate) fn get(&self, key: &ObjectKey) -> Option<Arc<Entry<K>>> {
         self.contents().objects.get(key).cloned()
+    }
+
+    pub(crate) fn mark(&self) -> u64 {
+        self.contents().mark
+    }
+
+    pub(crate) fn has_changed(&self, key: &ObjectKey, mark: u64) -> bool {
+        self.get(key).is_some_and(|entry| entry.number >= mark)
     }
 
     pub(crate) fn entries(&self, namespace: Option<&str>) -> Vec<Arc<Entry<K>>> {
@@ -404,6 +409,7 @@ impl<K: Resource> Cache<K> {
                 contents.unindex(&old.meta);
             }
             contents.index(&entry.meta);
+            contents.mark = entry.number + 1;
             contents
                 .objects
                 .insert(entry.meta.key.clone(), Arc::clone(&entry));

@@ -15,12 +15,11 @@ use futures_util::future::{BoxFuture, FutureExt};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use sampan_api::{Reason, Status};
+use sampan_api::{Reason, Status, text};
 use sampan_net::client::ClientError;
 use sampan_net::{ClientConfig, ClientTls, Dialer, HttpClient, TcpDialer, Trust, full};
 use sampan_pki::Identity;
 use serde::Deserialize;
-use serde_json::value::RawValue;
 
 use crate::transport::{Error, List, Request, Transport, WatchStream};
 
@@ -388,15 +387,13 @@ fn status_of(code: StatusCode, body: &[u8]) -> Status {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct WireList<'a> {
+struct WireList {
     #[serde(default)]
     kind: String,
     #[serde(default)]
     api_version: String,
     #[serde(default)]
     metadata: WireListMeta,
-    #[serde(borrow)]
-    items: Option<Vec<&'a RawValue>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -411,29 +408,28 @@ struct WireListMeta {
 
 /// Splits a list into its items without reading them.
 fn parse_list(body: &[u8]) -> Result<List, Error> {
-    let list: WireList<'_> =
+    let list: WireList =
         serde_json::from_slice(body).map_err(|error| Error::Malformed(error.to_string()))?;
     let kind = list.kind.strip_suffix("List").unwrap_or(&list.kind);
-    let items = list.items.unwrap_or_default().into_iter();
+    let items = match text::member(body, "items") {
+        None | Some(b"null") => Vec::new(),
+        Some(items) => text::elements(items)
+            .ok_or_else(|| Error::Malformed("the items are no list".to_owned()))?,
+    };
     Ok(List {
         resource_version: list.metadata.resource_version,
         continue_token: list.metadata.continue_token,
         remaining_item_count: list.metadata.remaining_item_count,
         items: items
-            .map(|item| with_type(item.get(), kind, &list.api_version))
+            .iter()
+            .map(|item| with_type(&String::from_utf8_lossy(item), kind, &list.api_version))
             .collect(),
     })
 }
 
-#[derive(Deserialize)]
-struct Typed<'a> {
-    #[serde(borrow)]
-    kind: Option<&'a RawValue>,
-}
-
 /// Servers leave kind and version out of the items of a list; everybody else wants them.
 fn with_type(item: &str, kind: &str, api_version: &str) -> Bytes {
-    let typed = serde_json::from_str::<Typed<'_>>(item).is_ok_and(|typed| typed.kind.is_some());
+    let typed = text::member(item.as_bytes(), "kind").is_some();
     let Some(rest) = item.strip_prefix('{').filter(|_| !typed) else {
         return Bytes::copy_from_slice(item.as_bytes());
     };

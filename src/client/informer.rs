@@ -209,6 +209,16 @@ impl<K: Resource> Lister<K> {
         Some(self.cache.get(key)?.object().clone())
     }
 
+    /// Stands for what the cache shows now.
+    pub fn mark(&self) -> u64 {
+        self.cache.mark()
+    }
+
+    /// Whether the object has come or changed since [`Lister::mark`] said this.
+    pub fn has_changed(&self, key: &ObjectKey, mark: u64) -> bool {
+        self.cache.has_changed(key, mark)
+    }
+
     /// In order of namespace and name.
     pub fn list(&self, namespace: Option<&str>) -> Vec<Arc<K>> {
         let entries = self.cache.entries(namespace);

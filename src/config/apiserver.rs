@@ -13,6 +13,7 @@ pub mod access;
 pub mod admission;
 pub mod audit;
 pub mod encryption;
+mod features;
 pub mod identity;
 pub mod limits;
 
@@ -30,6 +31,8 @@ pub struct Arguments {
     pub admission: Admission,
     pub audit: Audit,
     pub encryption: Encryption,
+    /// Feature gates that are switched on.
+    pub features: Vec<&'static str>,
     pub identity: Identity,
     pub limits: Limits,
 }
@@ -46,6 +49,7 @@ pub struct Row {
 
 /// The rows of all areas.
 const TABLES: &[&[Row]] = &[
+    features::ROWS,
     identity::ROWS,
     access::ROWS,
     admission::ROWS,

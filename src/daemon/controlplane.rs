@@ -309,6 +309,7 @@ impl Front {
         let converter = Arc::new(Converter::new(Some(webhooks.clone())));
         let auditor = audit::auditor(settings)?;
         let hooks = Hooks {
+            features: settings.apiserver.features.clone(),
             admission: admission::chain(&admission::Parts {
                 core: &core,
                 authorizer: &authorizer,

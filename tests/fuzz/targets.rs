@@ -16,7 +16,7 @@ use sampan_api::{ResourceDef, meta};
 use sampan_apiserver::auth::{self, StaticTokens};
 use sampan_apiserver::http::decode::{self, Expected};
 use sampan_apiserver::http::negotiate::MediaType;
-use sampan_apiserver::http::{json, negotiate, path, query};
+use sampan_apiserver::http::{negotiate, path, query};
 use sampan_apiserver::registry::token::Token;
 use serde_json::Value;
 
@@ -304,11 +304,12 @@ fn accept(data: &[u8]) {
 }
 
 fn json_text(data: &[u8]) {
-    let _ = json::members(data);
-    let _ = json::member(data, "metadata");
-    let _ = json::indent(data);
+    let _ = sampan_api::text::members(data);
+    let _ = sampan_api::text::member(data, "metadata");
+    let _ = sampan_api::text::elements(data);
+    let _ = sampan_api::text::indent(data);
     let mut out = Vec::new();
-    json::Bare::new("Pod", "v1").append(&mut out, data);
+    sampan_api::text::Bare::new("Pod", "v1").append(&mut out, data);
     let _ = schema::strict_errors(data, Some(pod()));
 }
 
@@ -450,6 +451,7 @@ fn is_taken(def: &ResourceDef, mut sent: Value) -> bool {
         user: None,
         now: Default::default(),
         empties: &Default::default(),
+        features: &[],
     };
     let (strategy, mut object) = (&def.strategy, sent.clone());
     strategy.prepare_for_create(&context, &mut object);

@@ -3,6 +3,7 @@
 
 mod abuse;
 mod access;
+mod admission;
 mod aggregation;
 mod audit;
 mod churn;

@@ -4,6 +4,7 @@
 use serde_json::Value;
 
 use crate::meta::get;
+use crate::strategy::Context;
 
 /// Fields that come and go together: they stay if the stored object has any of them. `*` stands for all elements of a
 /// list or values of a map.
@@ -54,6 +55,14 @@ const PODS: &[(&str, &str, &[&str])] = &[
 ];
 const TEMPLATE: &[&str] = &["spec", "template", "spec"];
 
+/// Fields whose gate can be opened: its name, group, kind.
+const SWITCHED: &[(&str, &str, &str, Group)] = &[(
+    "MaxUnavailableStatefulSet",
+    "apps",
+    "StatefulSet",
+    &[&["spec", "updateStrategy", "rollingUpdate", "maxUnavailable"]],
+)];
+
 /// Fields of other kinds.
 const OTHERS: &[(&str, &str, Group)] = &[
     (
@@ -65,11 +74,6 @@ const OTHERS: &[(&str, &str, Group)] = &[
         "",
         "Pod",
         &[&["status", "*", "*", "volumeMounts", "*", "volumeStatus"]],
-    ),
-    (
-        "apps",
-        "StatefulSet",
-        &[&["spec", "updateStrategy", "rollingUpdate", "maxUnavailable"]],
     ),
     (
         "discovery.k8s.io",
@@ -181,7 +185,20 @@ fn drop_empty_lifecycles(spec: &mut Value) {
 }
 
 /// Drops the fields from an object that a client has sent; `old` is null for a new one.
-pub(super) fn drop_fields(group: &str, kind: &str, object: &mut Value, old: &Value) {
+pub(super) fn apply(context: &Context<'_>, object: &mut Value, old: &Value) {
+    let (group, kind) = (context.def.group(), &*context.def.kind);
+    drop_fields(group, kind, object, old);
+    for (gate, _, _, fields) in SWITCHED
+        .iter()
+        .filter(|row| (row.1, row.2) == (group, kind))
+    {
+        if !context.features.contains(gate) {
+            drop_group(object, old, fields);
+        }
+    }
+}
+
+fn drop_fields(group: &str, kind: &str, object: &mut Value, old: &Value) {
     for (_, _, path) in PODS.iter().filter(|row| row.0 == group && row.1 == kind) {
         let before = path.iter().fold(old, |value, step| get(value, step));
         let spec = path

@@ -12,7 +12,6 @@ use serde::de::value::UnitDeserializer;
 use serde::de::{DeserializeSeed, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::wire::{put_bytes, put_double, put_message, put_varint};
 use crate::schema::{Field, Or, Schema, Shape, Struct, by_name};
@@ -82,10 +81,13 @@ impl<'de> DeserializeSeed<'de> for Content<'_> {
                 tag: 1,
                 item: &list.item,
             }),
-            // Whatever it is, it is sent as the text that is there.
+            // Whatever it is, it is sent as text.
             Shape::Raw | Shape::Fields | Shape::Json | Shape::Any => {
-                if let Some(text) = Option::<Box<RawValue>>::deserialize(value)? {
-                    put_bytes(out, 1, text.get().as_bytes());
+                let mut text = serde_json::Serializer::new(Vec::with_capacity(1024));
+                serde_transcode::transcode(value, &mut text).map_err(D::Error::custom)?;
+                let text = text.into_inner();
+                if text != b"null" {
+                    put_bytes(out, 1, &text);
                 }
                 Ok(())
             }

@@ -166,10 +166,10 @@ impl Admission for CertificateSubjectRestriction {
         let parsed = base64::engine::general_purpose::STANDARD
             .decode(encoded)
             .ok()
-            .and_then(|bytes| String::from_utf8(bytes).ok())
-            .and_then(|pem| CertificateRequest::from_pem(&pem).ok());
+            // As the signer reads it.
+            .and_then(|pem| CertificateRequest::from_pem(&String::from_utf8_lossy(&pem)).ok());
         let Some(parsed) = parsed else {
-            return Ok(());
+            return Err(forbidden(request, "failed to parse CSR"));
         };
         if parsed
             .organizations

@@ -10,9 +10,10 @@ use serde_json::Value;
 
 use references::Reference;
 
-use super::{cached, forbidden};
+use super::{cached, forbidden, permitted};
 use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
 use crate::registry::server::Core;
+use crate::request::{Authorizer, ResourceAttributes};
 
 mod references;
 
@@ -22,7 +23,10 @@ const KUBELET_SIGNERS: &[&str] = &[
     "kubernetes.io/kube-apiserver-client-kubelet",
 ];
 
-pub(super) struct NodeRestriction(pub(super) Arc<Core>);
+pub(super) struct NodeRestriction {
+    pub(super) core: Arc<Core>,
+    pub(super) authorizer: Arc<dyn Authorizer>,
+}
 
 impl Admission for NodeRestriction {
     fn name(&self) -> &'static str {
@@ -92,7 +96,7 @@ impl NodeRestriction {
     }
 
     fn existing_pod(&self, namespace: &str, name: &str) -> Result<Value, Refusal> {
-        cached(&self.0, "", "pods", Some(namespace), name)
+        cached(&self.core, "", "pods", Some(namespace), name)
             .ok_or_else(|| Refusal::Status(Box::new(Status::not_found("", "pods", name))))
     }
 
@@ -151,7 +155,7 @@ impl NodeRestriction {
                 "node {node:?} must not set blockOwnerDeletion on an owner reference"
             ));
         }
-        let Some(object) = cached(&self.0, "", "nodes", None, node) else {
+        let Some(object) = cached(&self.core, "", "nodes", None, node) else {
             return Err(Refusal::Status(Box::new(Status::not_found(
                 "", "nodes", node,
             ))));
@@ -209,34 +213,71 @@ impl NodeRestriction {
                 "node requested token bound to a pod scheduled on a different node".to_owned(),
             );
         }
-        audience(&request.object, &pod, &request.user.username)
+        self.audience(request, &pod)
     }
-}
 
-fn audience(token: &Value, pod: &Value, user: &str) -> Verdict {
-    let wanted = match items(token, &["spec", "audiences"]) {
-        [] => "",
-        [one] => one.as_str().unwrap_or_default(),
-        _ => return refuse("node may only request 0 or 1 audiences".to_owned()),
-    };
-    let mut inline_driver = false;
-    for volume in items(pod, &["spec", "volumes"]) {
-        inline_driver |= ["csi", "persistentVolumeClaim", "ephemeral"]
-            .iter()
-            .any(|source| !get(volume, source).is_null());
-        for source in items(volume, &["projected", "sources"]) {
-            let token = get(source, "serviceAccountToken");
-            if !token.is_null() && text(token, &["audience"]) == wanted {
-                return Ok(());
-            }
+    /// One that a volume of the pod or its driver asks for, or that a role allows.
+    fn audience(&self, request: &AdmissionRequest<'_>, pod: &Value) -> Verdict {
+        let wanted = match items(&request.object, &["spec", "audiences"]) {
+            [] => "",
+            [one] => one.as_str().unwrap_or_default(),
+            _ => return refuse("node may only request 0 or 1 audiences".to_owned()),
+        };
+        let asks = |volume: &Value| {
+            let driver = self.driver_of(pod, volume).unwrap_or_default();
+            let sources = items(volume, &["projected", "sources"]).iter();
+            sources
+                .map(|source| get(source, "serviceAccountToken"))
+                .chain(items(&driver, &["spec", "tokenRequests"]))
+                .any(|token| !token.is_null() && text(token, &["audience"]) == wanted)
+        };
+        let audience = ResourceAttributes {
+            version: "v1",
+            resource: wanted,
+            namespace: request.namespace,
+            name: request.name,
+            ..ResourceAttributes::default()
+        };
+        let verb = "request-serviceaccounts-token-audience";
+        if items(pod, &["spec", "volumes"]).iter().any(asks)
+            || permitted(&*self.authorizer, request.user, verb, audience).is_ok()
+        {
+            return Ok(());
         }
+        let user = &request.user.username;
+        refuse(format!(
+            "audience {wanted:?} not found in pod spec volume, {user} is not authorized to request tokens for this audience"
+        ))
     }
-    if inline_driver {
-        return Ok(());
+
+    /// The CSIDriver behind a volume.
+    fn driver_of(&self, pod: &Value, volume: &Value) -> Option<Value> {
+        let named_in = |source: &Value| {
+            cached(
+                &self.core,
+                "storage.k8s.io",
+                "csidrivers",
+                None,
+                text(source, &["csi", "driver"]),
+            )
+        };
+        let claim = match text(volume, &["persistentVolumeClaim", "claimName"]) {
+            "" if get(volume, "ephemeral").is_null() => return named_in(volume),
+            "" => format!(
+                "{}-{}",
+                text(pod, &["metadata", "name"]),
+                text(volume, &["name"])
+            ),
+            name => name.to_owned(),
+        };
+        let namespace = Some(text(pod, &["metadata", "namespace"]));
+        let claim = cached(&self.core, "", "persistentvolumeclaims", namespace, &claim)?;
+        let bound = text(&claim, &["spec", "volumeName"]);
+        named_in(get(
+            &cached(&self.core, "", "persistentvolumes", None, bound)?,
+            "spec",
+        ))
     }
-    refuse(format!(
-        "audience {wanted:?} not found in pod spec volume, {user} is not authorized to request tokens for this audience"
-    ))
 }
 
 fn pod_status(node: &str, request: &AdmissionRequest<'_>) -> Verdict {

@@ -54,10 +54,19 @@ pub(crate) async fn answer(
     } else {
         work.await
     };
-    answer.unwrap_or_else(|status| {
+    answer.map(without_redirect).unwrap_or_else(|status| {
         all.doubt(&one.name);
         refuse(StatusCode::SERVICE_UNAVAILABLE, &status.message)
     })
+}
+
+/// Clients would follow it with their credentials.
+fn without_redirect(answer: Response<Body>) -> Response<Body> {
+    if answer.status().is_redirection() && answer.headers().contains_key(http::header::LOCATION) {
+        let why = "the backend attempted to redirect this request, which is not permitted";
+        return refuse(StatusCode::BAD_GATEWAY, why);
+    }
+    answer
 }
 
 async fn pass_on(
@@ -89,4 +98,18 @@ async fn pass_on(
         return upgrade::relay_upgrade(&client, request, from, to).await;
     }
     forward::forward(&client, request, from, to).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nobody_is_sent_elsewhere() {
+        for (code, shown) in [(StatusCode::FOUND, 502), (StatusCode::CREATED, 201)] {
+            let mut answer = refuse(code, "");
+            respond::set(&mut answer, http::header::LOCATION, "https://elsewhere");
+            assert_eq!(without_redirect(answer).status(), shown);
+        }
+    }
 }

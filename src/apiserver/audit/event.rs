@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sampan_api::{Meta, Status, UserInfo};
+use serde::de::IgnoredAny;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
-use serde_json::value::{RawValue, to_raw_value};
 
 use super::policy::{Level, Stage};
 
@@ -44,10 +44,11 @@ pub struct Event {
     pub object_ref: Option<ObjectRef>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub response_status: Option<ResponseStatus>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub request_object: Option<Box<RawValue>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub response_object: Option<Box<RawValue>>,
+    /// These two are JSON already, and put into the line as they are.
+    #[serde(skip)]
+    pub request_object: Option<Bytes>,
+    #[serde(skip)]
+    pub response_object: Option<Bytes>,
     pub request_received_timestamp: String,
     pub stage_timestamp: String,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -191,7 +192,17 @@ impl Event {
     /// The event as a line.
     pub fn line(&self) -> Option<Bytes> {
         let mut line = serde_json::to_vec(self).ok()?;
-        line.push(b'\n');
+        line.pop();
+        for (name, object) in [
+            ("requestObject", &self.request_object),
+            ("responseObject", &self.response_object),
+        ] {
+            if let Some(object) = object {
+                line.extend_from_slice(format!(",\"{name}\":").as_bytes());
+                line.extend_from_slice(object.trim_ascii());
+            }
+        }
+        line.extend_from_slice(b"}\n");
         Some(line.into())
     }
 
@@ -240,19 +251,20 @@ pub fn list(lines: &[Bytes]) -> Bytes {
 }
 
 /// An object as an event holds it.
-pub fn noted(mut object: Value, omit_managed_fields: bool) -> Option<Box<RawValue>> {
+pub fn noted(mut object: Value, omit_managed_fields: bool) -> Option<Bytes> {
     if omit_managed_fields {
         forget_managers(&mut object);
     }
-    to_raw_value(&object).ok()
+    serde_json::to_vec(&object).ok().map(Bytes::from)
 }
 
 /// The same of an object that nobody has parsed.
-pub fn noted_text(object: &Bytes, omit_managed_fields: bool) -> Option<Box<RawValue>> {
+pub fn noted_text(object: &Bytes, omit_managed_fields: bool) -> Option<Bytes> {
     if omit_managed_fields {
         return noted(serde_json::from_slice(object).ok()?, true);
     }
-    serde_json::from_slice(object).ok()
+    serde_json::from_slice::<IgnoredAny>(object).ok()?;
+    Some(object.clone())
 }
 
 /// Of an object, of a list's items, of a table's rows.
@@ -360,13 +372,13 @@ mod tests {
             "items": [managed.clone()],
             "rows": [{"cells": [], "object": managed}],
         });
-        let text = noted(object, true).unwrap().to_string();
+        let text = String::from_utf8(noted(object, true).unwrap().into()).unwrap();
         assert!(!text.contains("managedFields"), "{text}");
         let text = Bytes::from_static(br#"{"metadata":{"managedFields":[1]},"b":2}"#);
         let kept = noted_text(&text, false).unwrap();
-        assert_eq!(kept.get().as_bytes(), &text[..]);
+        assert_eq!(kept, text);
         let without = noted_text(&text, true).unwrap();
-        assert_eq!(without.get(), r#"{"b":2,"metadata":{}}"#);
+        assert_eq!(without, r#"{"b":2,"metadata":{}}"#);
     }
 
     #[test]

@@ -395,14 +395,14 @@ fn protocol_token(headers: &HeaderMap) -> Result<Option<String>, Refused> {
 }
 
 pub(super) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    headers.get(name)?.to_str().ok()
+    str::from_utf8(headers.get(name)?.as_bytes()).ok()
 }
 
 pub(super) fn all<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str> {
     headers
         .get_all(name)
         .iter()
-        .filter_map(|value| value.to_str().ok())
+        .filter_map(|value| str::from_utf8(value.as_bytes()).ok())
 }
 
 /// Values of headers `PREFIX<key>`, with the key decoded.
@@ -414,7 +414,7 @@ pub(super) fn with_prefix(headers: &HeaderMap, prefix: &str) -> Vec<(String, Str
             let same = start.eq_ignore_ascii_case(prefix);
             let key = name.as_str().get(prefix.len()..).filter(|_| same)?;
             let key = crate::http::path::percent_decode(key).into_owned();
-            Some((key, value.to_str().ok()?.to_owned()))
+            Some((key, str::from_utf8(value.as_bytes()).ok()?.to_owned()))
         })
         .collect()
 }

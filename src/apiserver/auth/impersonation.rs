@@ -105,6 +105,16 @@ pub fn impersonate(
 
 impl Wanted {
     fn of(headers: &HeaderMap) -> Result<Option<Self>, Status> {
+        // Left out, it would leave the request with the rights of who sent it.
+        for (name, value) in headers {
+            if name.as_str().starts_with("impersonate-")
+                && str::from_utf8(value.as_bytes()).is_err()
+            {
+                return Err(Status::bad_request(format!(
+                    "the header {name} is not UTF-8"
+                )));
+            }
+        }
         let mut wanted = Self {
             name: text(headers, "impersonate-user")
                 .unwrap_or_default()

@@ -9,11 +9,10 @@ use flate2::write::GzEncoder;
 use futures_util::stream;
 use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, HeaderName, RETRY_AFTER, VARY};
 use http::{HeaderValue, Response, StatusCode};
-use sampan_api::{Status, protobuf};
+use sampan_api::{Status, protobuf, text};
 use sampan_client::List;
 use sampan_net::{Body, full, stream_body};
 
-use super::json;
 use super::listed::Listed;
 use super::negotiate::{MediaType, Negotiated, Transform};
 use super::table::{self, IncludeObject, TableSource};
@@ -140,7 +139,7 @@ const INTERNAL: &str = "deprecated.daemonset.template.generation";
 
 /// The object reduced to its metadata.
 pub fn partial(object: &Bytes, api_version: &str) -> Bytes {
-    let metadata = json::member(object, "metadata").unwrap_or(b"{}");
+    let metadata = text::member(object, "metadata").unwrap_or(b"{}");
     let cleaned = without_internal(metadata);
     let metadata = cleaned.as_deref().unwrap_or(metadata);
     let mut out = BytesMut::with_capacity(metadata.len() + 80);
@@ -205,7 +204,7 @@ pub fn list_response(
         assembled_metadata(&list, form)
     );
     let item = match form.bare_items && form.negotiated.transform.is_none() {
-        true => Item::Bare(json::Bare::new(item_kind, api_version)),
+        true => Item::Bare(text::Bare::new(item_kind, api_version)),
         false => Item::Whole,
     };
     let chunks = Chunks::new((head.into_bytes(), b"]}\n"), items, item);
@@ -221,7 +220,7 @@ pub fn list_response(
 enum Item {
     Whole,
     /// Without their types.
-    Bare(json::Bare),
+    Bare(text::Bare),
     /// They are protobuf messages.
     Message,
 }
@@ -381,7 +380,7 @@ fn encode(document: Bytes, negotiated: Negotiated, line_feed: bool) -> (Bytes, &
             None => (document, MediaType::Json.as_str()),
         },
         MediaType::Json if negotiated.pretty => {
-            (json::indent(&document).into(), MediaType::Json.as_str())
+            (text::indent(&document).into(), MediaType::Json.as_str())
         }
         MediaType::Json => {
             if !line_feed || document.ends_with(b"\n") {

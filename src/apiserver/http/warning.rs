@@ -15,7 +15,7 @@ pub fn add(headers: &mut HeaderMap, warnings: &[String]) {
     }
     let mut all: Vec<String> = Vec::new();
     let told = headers.get_all(WARNING).iter().filter_map(read);
-    for text in told.chain(warnings.iter().cloned()) {
+    for text in told.chain(warnings.iter().cloned()).take(MOST) {
         if !text.is_empty() && !text.contains(char::is_control) && !all.contains(&text) {
             all.push(text);
         }

@@ -5,10 +5,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
 use bytes::Bytes;
-use sampan_api::{meta, protobuf, schema};
+use sampan_api::{meta, protobuf, schema, text};
 use serde_json::Value;
 
-use super::json;
 use super::listed::Listed;
 
 /// So many items of a list are worth a thread.
@@ -16,7 +15,7 @@ const SHARE: usize = 1_000;
 
 /// An object (or status) in its envelope; `None` if its kind has no protobuf form.
 pub(super) fn document(object: &[u8]) -> Option<Vec<u8>> {
-    let text = |name| serde_json::from_slice::<&str>(json::member(object, name)?).ok();
+    let text = |name| serde_json::from_slice::<&str>(text::member(object, name)?).ok();
     let (api_version, kind) = (text("apiVersion").unwrap_or_default(), text("kind")?);
     let raw = message(api_version, kind, object)?;
     Some(protobuf::wrap(api_version, kind, &raw))
@@ -114,7 +113,7 @@ pub(super) fn messages(
 
 /// Whether the document is a status, whatever was asked for.
 pub(super) fn is_status(object: &[u8]) -> bool {
-    json::member(object, "kind") == Some(b"\"Status\"")
+    text::member(object, "kind") == Some(b"\"Status\"")
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ async fn issue(tokens: &ServiceAccountTokens, mut plain: Plain) -> Result<Reply,
     let for_server = spec
         .audiences
         .iter()
-        .any(|one| tokens.audiences().contains(one));
+        .all(|one| tokens.audiences().contains(one));
     if seconds == EXTENDED_SECONDS && spec.pod.is_some() && for_server {
         spec.lifetime = Duration::from_secs(YEAR);
         spec.warn_after = Some(asked);

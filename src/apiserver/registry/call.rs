@@ -48,6 +48,9 @@ pub struct Call {
 pub struct Warnings(Arc<Mutex<Vec<String>>>);
 
 impl Warnings {
+    /// More than the headers have room for.
+    const MOST: usize = 512;
+
     fn list(&self) -> MutexGuard<'_, Vec<String>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -56,7 +59,7 @@ impl Warnings {
     pub fn extend(&self, texts: impl IntoIterator<Item = String>) {
         let mut list = self.list();
         for text in texts {
-            if !list.contains(&text) {
+            if list.len() < Self::MOST && !list.contains(&text) {
                 list.push(text);
             }
         }
@@ -156,6 +159,7 @@ impl Call {
             user: Some(&self.user),
             now: self.now,
             empties: &self.empties,
+            features: self.server.features(),
         }
     }
 

@@ -287,6 +287,8 @@ pub trait Reservation: Send {
 #[derive(Default)]
 pub struct Hooks {
     pub admission: Chain,
+    /// Feature gates that are switched on against their default.
+    pub features: Vec<&'static str>,
     pub subresources: Vec<Arc<dyn Subresource>>,
     pub virtuals: Vec<Arc<dyn Virtual>>,
     pub reserves: Vec<Arc<dyn Reserve>>,

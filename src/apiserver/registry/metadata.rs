@@ -321,7 +321,7 @@ fn owners(object: &Value, path: &Path<'_>, errors: &mut ErrorList) {
         if controller.is_empty() {
             controller = this;
         } else {
-            errors.invalid(path, owners.to_vec(), format!(
+            errors.invalid(path, owners, format!(
                 "Only one reference can have Controller set to true. Found \"true\" in references for {controller} and {this}"
             ));
         }

@@ -195,6 +195,7 @@ struct Inner {
     core: Arc<Core>,
     authorizer: Arc<dyn Authorizer>,
     admission: Chain,
+    features: Vec<&'static str>,
     subresources: HashMap<SubresourceKey, Arc<dyn Subresource>>,
     virtuals: HashMap<(String, String), Arc<dyn Virtual>>,
     reserves: HashMap<(String, String), Arc<dyn Reserve>>,
@@ -241,6 +242,7 @@ impl ApiServer {
                 core,
                 authorizer,
                 admission: hooks.admission,
+                features: hooks.features,
                 subresources,
                 virtuals,
                 reserves,
@@ -260,6 +262,10 @@ impl ApiServer {
 
     pub fn admission(&self) -> &Chain {
         &self.inner.admission
+    }
+
+    pub fn features(&self) -> &[&'static str] {
+        &self.inner.features
     }
 
     /// What brings custom resources into other versions.

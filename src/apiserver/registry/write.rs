@@ -72,9 +72,9 @@ pub trait Source: Send {
 impl Call {
     /// Stores a new object; the tree is decoded and defaulted.
     pub async fn create(&mut self, object: Value) -> Result<Written, Status> {
-        let generated = meta::text(&object, &["metadata", "name"]).is_empty()
-            && !meta::text(&object, &["metadata", "generateName"]).is_empty();
         let mut admitted = self.admit_new(object).await?;
+        let generated = meta::text(&admitted, &["metadata", "name"]).is_empty()
+            && !meta::text(&admitted, &["metadata", "generateName"]).is_empty();
         if !generated {
             return self.store_new(&mut admitted).await;
         }
@@ -221,7 +221,8 @@ impl Call {
         let key: Key = self.key(&name).into();
         for _ in 0..RACES {
             let Some(current) = self.bucket().get(&key) else {
-                if !source.creates() {
+                // Admission knows nothing of objects that come through a subresource.
+                if !source.creates() || !self.subresource().is_empty() {
                     return Err(self.not_found(&name));
                 }
                 match self.create_named(source, &name).await {

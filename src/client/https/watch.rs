@@ -4,9 +4,8 @@ use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, Stream};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use sampan_api::Status;
+use sampan_api::{Status, text};
 use serde::Deserialize;
-use serde_json::value::RawValue;
 
 use crate::transport::{Error, EventKind, WatchEvent};
 
@@ -76,20 +75,20 @@ fn take_line(buffer: &mut BytesMut, scanned: &mut usize) -> Option<Bytes> {
 struct WireEvent<'a> {
     #[serde(rename = "type")]
     kind: &'a str,
-    #[serde(borrow)]
-    object: &'a RawValue,
 }
 
 fn parse_event(line: &[u8]) -> Result<WatchEvent, Error> {
     let event: WireEvent<'_> =
         serde_json::from_slice(line).map_err(|error| Error::Malformed(error.to_string()))?;
+    let object = text::member(line, "object")
+        .ok_or_else(|| Error::Malformed("a watch event without an object".to_owned()))?;
     let kind = match event.kind {
         "ADDED" => EventKind::Added,
         "MODIFIED" => EventKind::Modified,
         "DELETED" => EventKind::Deleted,
         "BOOKMARK" => EventKind::Bookmark,
         "ERROR" => {
-            let status: Status = serde_json::from_str(event.object.get())
+            let status: Status = serde_json::from_slice(object)
                 .map_err(|error| Error::Malformed(error.to_string()))?;
             return Err(Error::Api(status));
         }
@@ -97,7 +96,7 @@ fn parse_event(line: &[u8]) -> Result<WatchEvent, Error> {
     };
     Ok(WatchEvent {
         kind,
-        object: Bytes::copy_from_slice(event.object.get().as_bytes()),
+        object: Bytes::copy_from_slice(object),
     })
 }
 

@@ -65,6 +65,7 @@ fn complete(value: &mut Value, now: Timestamp) -> Result<(), String> {
         return Err(format!("metadata.name: Invalid value: {name:?}: {problem}"));
     }
     let context = Context {
+        features: &[],
         def: &def,
         group: "",
         subresource: "",

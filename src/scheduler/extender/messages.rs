@@ -8,13 +8,12 @@ use bytes::Bytes;
 use sampan_api::meta::{get, text};
 use serde::Serialize;
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use crate::pod_info::PodInfo;
 use crate::preemption::Candidate;
 
 /// An object as the API server sent it.
-fn raw(object: &Bytes) -> Result<&RawValue, serde_json::Error> {
+fn tree(object: &Bytes) -> Result<Value, serde_json::Error> {
     serde_json::from_slice(object)
 }
 
@@ -22,17 +21,17 @@ fn raw(object: &Bytes) -> Result<&RawValue, serde_json::Error> {
 struct NoMetadata {}
 
 #[derive(Serialize)]
-struct List<'a> {
+struct List {
     metadata: NoMetadata,
-    items: Vec<&'a RawValue>,
+    items: Vec<Value>,
 }
 
 /// A pod and the nodes that are left for it.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Question<'a> {
-    pod: &'a RawValue,
-    nodes: Option<List<'a>>,
+    pod: Value,
+    nodes: Option<List>,
     node_names: Option<&'a [&'a str]>,
 }
 
@@ -42,9 +41,9 @@ pub fn question(
     names: &[&str],
     nodes: Option<&[Bytes]>,
 ) -> Result<Vec<u8>, serde_json::Error> {
-    let items: Option<Result<Vec<_>, _>> = nodes.map(|nodes| nodes.iter().map(raw).collect());
+    let items: Option<Result<Vec<_>, _>> = nodes.map(|nodes| nodes.iter().map(tree).collect());
     serde_json::to_vec(&Question {
-        pod: raw(pod)?,
+        pod: tree(pod)?,
         node_names: nodes.is_none().then_some(names),
         nodes: items.transpose()?.map(|items| List {
             metadata: NoMetadata {},
@@ -61,7 +60,7 @@ enum Victim<'a> {
         #[serde(rename = "UID")]
         uid: &'a str,
     },
-    Whole(&'a RawValue),
+    Whole(Value),
 }
 
 #[derive(Serialize)]
@@ -75,7 +74,7 @@ struct Victims<'a> {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Preempting<'a> {
-    pod: &'a RawValue,
+    pod: Value,
     node_name_to_victims: Option<BTreeMap<&'a str, Victims<'a>>>,
     node_name_to_meta_victims: Option<BTreeMap<&'a str, Victims<'a>>>,
 }
@@ -91,7 +90,7 @@ pub fn preempting(
         let pods = candidate.victims.iter();
         let pods = pods.filter_map(|pod| match objects {
             None => Some(Ok(Victim::Known { uid: &pod.uid })),
-            Some(objects) => Some(raw(objects.get(&*pod.uid)?).map(Victim::Whole)),
+            Some(objects) => Some(tree(objects.get(&*pod.uid)?).map(Victim::Whole)),
         });
         let of_node = Victims {
             pods: pods.collect::<Result<_, _>>()?,
@@ -104,7 +103,7 @@ pub fn preempting(
         false => (None, Some(victims)),
     };
     serde_json::to_vec(&Preempting {
-        pod: raw(pod)?,
+        pod: tree(pod)?,
         node_name_to_victims: whole,
         node_name_to_meta_victims: known,
     })

@@ -130,14 +130,17 @@ pub(super) fn resize(scene: &Scene<'_>) {
     );
     scene.ready("pod/restart");
     scene.is("memory", &scene.exec("restart", files().memory), "50331648");
+    // All that the node has, of which the other pod holds a part.
+    let node = format!("node/{}", scene.field("pod/grow", "{.spec.nodeName}"));
+    let all = serde_json::json!({"cpu": scene.field(&node, "{.status.allocatable.cpu}")});
     patch(
         "grow",
-        r#"{"requests": {"cpu": "1000"}, "limits": {"cpu": "1000"}}"#,
+        &format!(r#"{{"requests": {all}, "limits": {all}}}"#),
     );
     scene.until_is(
         "pod/grow",
         "{.status.conditions[?(@.type==\"PodResizePending\")].reason}",
-        "Infeasible",
+        "Deferred",
     );
 }
 

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::{PoisonError, RwLock};
 
 use sampan_api::meta::{self, fields};
-use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
+use sampan_api::text::member;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::references::{self, Reference};
@@ -179,8 +179,8 @@ impl Inner {
 struct Placed<'a> {
     #[serde(default)]
     metadata: Annotated,
-    #[serde(borrow, deserialize_with = "unread")]
-    spec: &'a str,
+    #[serde(skip)]
+    spec: &'a [u8],
     #[serde(default)]
     status: Claims,
 }
@@ -202,23 +202,22 @@ struct Claims {
     claims: Value,
 }
 
-fn unread<'de, D: Deserializer<'de>>(value: D) -> Result<&'de str, D::Error> {
-    <&RawValue>::deserialize(value).map(RawValue::get)
-}
-
 impl<'a> Placed<'a> {
     /// `None` for most pods that have no node.
     fn of(pod: &'a [u8]) -> Option<Self> {
         let text = str::from_utf8(pod)
             .ok()
             .filter(|text| text.contains("\"nodeName\""))?;
-        serde_json::from_str(text).ok()
+        Some(Self {
+            spec: member(pod, "spec")?,
+            ..serde_json::from_str(text).ok()?
+        })
     }
 }
 
 fn pod_entry(key: &(String, String), placed: &Placed<'_>) -> Option<PodEntry> {
     let pod = &mut json!({"status": {"resourceClaimStatuses": placed.status.claims}});
-    pod["spec"] = serde_json::from_str(placed.spec).ok()?;
+    pod["spec"] = serde_json::from_slice(placed.spec).ok()?;
     let node = meta::text(pod, &["spec", "nodeName"]);
     if node.is_empty() {
         return None;

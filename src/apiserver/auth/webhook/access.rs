@@ -217,7 +217,8 @@ impl Authorizer for AccessWebhook {
             Err(question) => question,
         };
         let Ok(_place) = self.waiting.try_acquire() else {
-            return self.failed("too many wait for its answers");
+            // Whatever the policy for failures: anybody can bring this one about.
+            return Decision::Deny("too many wait for the answers of an authorizer".to_owned());
         };
         let asking = self.find(question);
         tokio::task::block_in_place(|| self.runtime.block_on(asking))

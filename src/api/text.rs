@@ -58,6 +58,25 @@ pub fn member<'a>(text: &'a [u8], name: &str) -> Option<&'a [u8]> {
     Some(&text[found.value])
 }
 
+/// The elements of the list that `text` is; `None` if it is no (complete) list.
+pub fn elements(text: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut rest = text
+        .trim_ascii()
+        .strip_prefix(b"[")?
+        .strip_suffix(b"]")?
+        .trim_ascii();
+    let mut all = Vec::new();
+    while !rest.is_empty() {
+        let (element, after) = rest.split_at(skip_value(rest, 0)?);
+        all.push(element);
+        rest = match after.trim_ascii_start() {
+            [] => &[],
+            more => more.strip_prefix(b",")?.trim_ascii_start(),
+        };
+    }
+    Some(all)
+}
+
 fn is_key(text: &[u8], key: &Range<usize>, name: &str) -> bool {
     text[key.start + 1..key.end - 1] == *name.as_bytes()
 }
@@ -235,5 +254,25 @@ mod tests {
         let text = br#"{"a":"x:,{","b":[],"c":[1,{"d":null}]}"#;
         let expected = "{\n  \"a\": \"x:,{\",\n  \"b\": [],\n  \"c\": [\n    1,\n    {\n      \"d\": null\n    }\n  ]\n}\n";
         assert_eq!(String::from_utf8(indent(text)).unwrap(), expected);
+    }
+
+    #[test]
+    fn lists_are_split() {
+        let found = elements(br#" [ {"a":"],"} , 1,[2] ] "#).unwrap();
+        assert_eq!(found, [&br#"{"a":"],"}"#[..], b"1", b"[2]"]);
+        assert_eq!(elements(b"[ ]"), Some(Vec::new()));
+        for broken in [&b"null"[..], b"[", b"[1 2]", b"[{]", b"[,]"] {
+            assert_eq!(elements(broken), None);
+        }
+    }
+
+    /// Any dependency could switch on the features that give these keys a meaning.
+    #[test]
+    fn no_key_is_special_to_the_parser() {
+        for name in ["RawValue", "Number"] {
+            let text = format!(r#"{{"$serde_json::private::{name}":"1"}}"#);
+            let tree: serde_json::Value = serde_json::from_str(&text).unwrap();
+            assert_eq!(tree.to_string(), text);
+        }
     }
 }

@@ -1,0 +1,65 @@
+//! PodResizeValidator: no pod grows beyond what its whole node has.
+
+use std::sync::Arc;
+
+use sampan_api::meta::{at, get, text};
+use sampan_api::quantity::Quantity;
+use sampan_api::status::Cause;
+use sampan_api::{Status, quota};
+use serde_json::Value;
+
+use super::{cached, forbidden};
+use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
+use crate::registry::server::Core;
+
+pub(super) struct PodResizeValidator(pub(super) Arc<Core>);
+
+impl Admission for PodResizeValidator {
+    fn name(&self) -> &'static str {
+        "PodResizeValidator"
+    }
+
+    fn handles(&self, operation: Operation) -> bool {
+        operation == Operation::Update
+    }
+
+    fn validate(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+        let pod = &request.object;
+        let name = text(pod, &["spec", "nodeName"]);
+        let is_same = |old: &Value| get(old, "spec") == get(pod, "spec");
+        if request.subresource != "resize" || name.is_empty() || request.old.is_none_or(is_same) {
+            return Ok(());
+        }
+        let node = cached(&self.0, "", "nodes", None, name)
+            .ok_or_else(|| forbidden(request, &format!("node {name:?} not found")))?;
+        let lacks = lacks(pod, &node).join("; ");
+        if lacks.is_empty() {
+            return Ok(());
+        }
+        let why = format!("node didn't have enough allocatable resources: {lacks}");
+        let mut status = forbidden(request, &why);
+        status.details.get_or_insert_default().causes.push(Cause {
+            reason: "NodeCapacity".to_owned(),
+            ..Cause::default()
+        });
+        Err(status)
+    }
+}
+
+fn lacks(pod: &Value, node: &Value) -> Vec<String> {
+    let amounts = [
+        quota::requests(pod),
+        quota::amounts(at(node, &["status", "allocatable"])),
+    ];
+    let lack = |name: &str, count: fn(Quantity) -> i64| {
+        let [asked, there] = amounts
+            .each_ref()
+            .map(|of| of.get(name).copied().map_or(0, count));
+        (asked > there).then(|| format!("{name}, requested: {asked}, allocatable: {there}"))
+    };
+    let found = [
+        lack("cpu", Quantity::milli_value),
+        lack("memory", Quantity::value),
+    ];
+    found.into_iter().flatten().collect()
+}

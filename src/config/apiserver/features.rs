@@ -1,0 +1,30 @@
+//! Features that upstream has switched off by default, and that work here.
+
+use super::{Arguments, Row};
+
+const KNOWN: &[&str] = &["MaxUnavailableStatefulSet"];
+
+pub(super) const ROWS: &[Row] = &[Row {
+    name: "feature-gates",
+    value: "NAME=true,…",
+    default: None,
+    meaning: "Switches on MaxUnavailableStatefulSet, also for the controller; all other gates are as upstream's defaults",
+    apply: |arguments, value| {
+        value
+            .split(',')
+            .try_for_each(|gate| switch(arguments, gate.trim()))
+    },
+}];
+
+fn switch(arguments: &mut Arguments, gate: &str) -> Result<(), String> {
+    let expected = || format!("expected NAME=true or NAME=false for {}", KNOWN.join(", "));
+    let (name, on) = gate.split_once('=').ok_or_else(expected)?;
+    let name = KNOWN
+        .iter()
+        .find(|known| **known == name)
+        .ok_or_else(expected)?;
+    let on: bool = on.parse().map_err(|_| expected())?;
+    arguments.features.retain(|other| other != name);
+    arguments.features.extend(on.then_some(*name));
+    Ok(())
+}

@@ -125,8 +125,9 @@ impl Autoscaler {
         };
         let plan = decision.settle(&observed.autoscaler, outcome, now);
         self.memories().entry(key.clone()).or_default().history = decision.history;
+        // The status tells what was done, whatever has changed meanwhile.
         self.executor
-            .execute(plan, |_| runtime::Outcome::AsPlanned)
+            .execute(plan, self.executor.marks(), |_| runtime::Outcome::AsPlanned)
             .await?;
         Ok(Some(PERIOD))
     }

@@ -116,8 +116,8 @@ impl Controller for ClaimBinder {
             volumes: watches.mapped::<PersistentVolume>(move |change| {
                 let references = change.states().filter_map(|volume| claim_of(volume));
                 let mut keys: Vec<ObjectKey> = references.map(key_of).collect();
-                if keys.is_empty() {
-                    keys = waiting(&for_volumes);
+                if claim_of(change.object()).is_none() {
+                    keys.extend(waiting(&for_volumes));
                 }
                 keys
             }),

@@ -273,8 +273,15 @@ fn start(
             .push(EventNote::warning(cron, "InvalidSchedule", message));
         return;
     };
-    plan.requeue_within(pods::until(now, next) + std::time::Duration::from_millis(100));
     let due = last_due(observed, &schedule, &zone, now, plan);
+    // An interval counts from the last run, not from when somebody looked.
+    let last = due
+        .or(seen_to(observed))
+        .filter(|_| matches!(schedule, Schedule::Every(_)));
+    let next = last
+        .and_then(|last| schedule.next(last, &zone))
+        .unwrap_or(next);
+    plan.requeue_within(pods::until(now, next) + std::time::Duration::from_millis(100));
     let Some(due) = due else { return };
     let name = job_name(cron, due);
     let last = status.last_schedule_time.as_ref();
@@ -357,6 +364,17 @@ fn zone_of(spec: &CronJobSpec) -> Result<TimeZone, String> {
     }
 }
 
+/// Up to when nothing is to be started any more.
+fn seen_to(observed: &Observed) -> Option<Timestamp> {
+    let cron = &*observed.cron;
+    let last = cron
+        .status
+        .as_ref()
+        .and_then(|status| status.last_schedule_time.clone());
+    let since = last.or(cron.metadata.creation_timestamp.clone())?.0;
+    Some(observed.edited.map_or(since, |edited| since.max(edited)))
+}
+
 /// The newest scheduled time that has come since the last one that was seen to.
 fn last_due(
     observed: &Observed,
@@ -366,12 +384,7 @@ fn last_due(
     plan: &mut Plan,
 ) -> Option<Timestamp> {
     let cron = &*observed.cron;
-    let last = cron
-        .status
-        .as_ref()
-        .and_then(|status| status.last_schedule_time.clone());
-    let since = last.or(cron.metadata.creation_timestamp.clone())?.0;
-    let since = observed.edited.map_or(since, |edited| since.max(edited));
+    let since = seen_to(observed)?;
     let deadline = cron
         .spec
         .starting_deadline_seconds

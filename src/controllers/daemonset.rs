@@ -233,7 +233,7 @@ fn plan_revision(
             Some(hash_of(&revision))
         }
         history::Current::New(revision) => {
-            plan.push(Action::create(&*revision));
+            plan.push(Step::from(Action::create(&*revision)).only_while(set));
             Some(hash_of(&revision))
         }
         history::Current::Collision => {
@@ -433,6 +433,25 @@ impl<'a> Situation<'a> {
             let held = &self.observed.held;
             held.contains_key(owner::name(&pod.metadata))
         };
+        // These first: they may free the quota that refuses the others.
+        let mut gone = HashSet::new();
+        for pod in &self.delete {
+            if gone.len() < BURST && gone.insert(owner::uid(&pod.metadata)) {
+                plan.push(
+                    Step::from(Action::delete(&**pod))
+                        .on_success(EventNote::normal(
+                            set,
+                            "SuccessfulDelete",
+                            "Deleted pod: {}",
+                        ))
+                        .on_failure(EventNote::warning(
+                            set,
+                            "FailedDelete",
+                            "Error deleting: {}",
+                        )),
+                );
+            }
+        }
         let mut seen = HashSet::new();
         // While a failed pod is held back, another one would only fail too.
         let nodes = self
@@ -455,24 +474,6 @@ impl<'a> Situation<'a> {
                         "Error creating: {}",
                     )),
             );
-        }
-        let mut gone = HashSet::new();
-        for pod in &self.delete {
-            if gone.len() < BURST && gone.insert(owner::uid(&pod.metadata)) {
-                plan.push(
-                    Step::from(Action::delete(&**pod))
-                        .on_success(EventNote::normal(
-                            set,
-                            "SuccessfulDelete",
-                            "Deleted pod: {}",
-                        ))
-                        .on_failure(EventNote::warning(
-                            set,
-                            "FailedDelete",
-                            "Error deleting: {}",
-                        )),
-                );
-            }
         }
         let ready = self.by_node.values().flatten().map(|pod| &**pod);
         let seconds = self.spec.min_ready_seconds.unwrap_or(0);

@@ -64,7 +64,8 @@ impl Controller for DisruptionController {
 
     fn observe(&self, key: &ObjectKey) -> Option<Observed> {
         let budget = self.budgets.get_key(key)?;
-        let selector = selector_of(budget.spec.as_ref()?.selector.as_ref()?);
+        let selector = budget.spec.as_ref()?.selector.as_ref();
+        let selector = selector.map_or_else(sampan_api::Selector::nothing, selector_of);
         let pods = self
             .pods
             .select(key.namespace(), |labels| selector.matches(labels));

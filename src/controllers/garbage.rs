@@ -117,6 +117,7 @@ struct Followed {
     shutdown: Shutdown,
     synced: watch::Receiver<bool>,
     delegated: bool,
+    custom: bool,
 }
 
 /// Follows every resource of the registry, as it is now and as it becomes.
@@ -145,8 +146,10 @@ async fn follow_rows(context: Arc<Context>, shared: Arc<Shared>) {
         }
         if !*shared.started.borrow() {
             // Another API server may be away for long; its objects come in when it answers.
+            let limit = tokio::time::Instant::now() + FIRST_LISTS;
             for one in followed.values_mut().filter(|one| !one.delegated) {
                 tokio::select! {
+                    () = tokio::time::sleep_until(limit), if one.custom => {}
                     _ = one.synced.wait_for(|synced| *synced) => {}
                     () = context.shutdown.wait() => return,
                 }
@@ -162,6 +165,9 @@ async fn follow_rows(context: Arc<Context>, shared: Arc<Shared>) {
         }
     }
 }
+
+/// How long custom kinds may keep the collector from starting: their definition may go, or their conversion be down.
+const FIRST_LISTS: Duration = Duration::from_secs(30);
 
 /// How long the last changes of a resource may take that is not served any more.
 const LAST_CHANGES: Duration = Duration::from_secs(30);
@@ -226,6 +232,7 @@ fn follow(row: &Arc<ResourceDef>, context: &Context, shared: &Arc<Shared>) -> Fo
         shutdown,
         synced: receiver,
         delegated: row.delegated,
+        custom: row.is_custom(),
     }
 }
 

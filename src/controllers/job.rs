@@ -16,7 +16,8 @@ mod tally;
 mod verdict;
 mod workers;
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
@@ -35,6 +36,8 @@ const MANAGER: &str = "kubernetes.io/job-controller";
 pub struct JobController {
     jobs: Lister<Job>,
     pods: Lister<Pod>,
+    /// With the uid of their Job.
+    losses: Mutex<HashMap<ObjectKey, (String, tally::Losses)>>,
 }
 
 pub struct Observed {
@@ -42,6 +45,7 @@ pub struct Observed {
     selector: Selector,
     /// The Job's pods and those it may adopt.
     pods: Vec<Arc<Pod>>,
+    losses: tally::Losses,
 }
 
 impl Controller for JobController {
@@ -55,17 +59,27 @@ impl Controller for JobController {
         Self {
             pods: watches.mapped::<Pod>(move |change| keys_of_pod(change, &known)),
             jobs,
+            losses: Mutex::default(),
         }
     }
 
     fn observe(&self, key: &ObjectKey) -> Option<Observed> {
+        let all_losses = || self.losses.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = all_losses().remove(key);
         let job = self.jobs.get_key(key)?;
         let selector = job.spec.as_ref()?.selector.as_ref();
         let selector = selector.map_or_else(Selector::nothing, selector_of);
         let mut pods = self.pods.by_owner(owner::uid(&job.metadata));
         let mine = |labels: &_| selector.matches(labels);
         pods.extend(self.pods.select_free(key.namespace(), mine));
+        let uid = owner::uid(&job.metadata);
+        let (_, mut losses) = before.filter(|(of, _)| of == uid).unwrap_or_default();
+        tally::note_losses(&mut losses, &pods);
+        if !losses.is_empty() {
+            all_losses().insert(key.clone(), (uid.to_owned(), losses.clone()));
+        }
         Some(Observed {
+            losses,
             job,
             selector,
             pods,
@@ -98,6 +112,7 @@ impl Controller for JobController {
             spec,
             status,
             pods: claims.owned.into_iter().map(with_finalizer).collect(),
+            losses: &observed.losses,
             now,
         };
         progress::advance(&case, &mut plan);
@@ -111,6 +126,7 @@ pub(crate) struct Case<'a> {
     pub(crate) spec: &'a JobSpec,
     pub(crate) status: JobStatus,
     pub(crate) pods: Vec<Arc<Pod>>,
+    pub(crate) losses: &'a tally::Losses,
     pub(crate) now: Timestamp,
 }
 

@@ -16,6 +16,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
 use sampan_client::{Change, Lister, ObjectKey};
 use sampan_util::Clock;
+use tokio::time::Instant;
 
 use crate::runtime::{Controller, Plan, Watches};
 use crate::{Settings, owner, pods};
@@ -24,14 +25,14 @@ const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// A node that has never reported anything may take so long.
 const STARTUP_GRACE: Duration = Duration::from_secs(60);
 
-/// When each node gave its last sign of life, by our clock.
+/// When each node gave its last sign of life, by a clock that nobody can set.
 #[derive(Clone, Default)]
-struct Heartbeats(Arc<Mutex<HashMap<String, Timestamp>>>);
+struct Heartbeats(Arc<Mutex<HashMap<String, Instant>>>);
 
 impl Heartbeats {
-    fn beat(&self, node: &str, at: Timestamp) {
+    fn beat(&self, node: &str) {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        table.insert(node.to_owned(), at);
+        table.insert(node.to_owned(), Instant::now());
     }
 
     fn forget(&self, node: &str) {
@@ -42,7 +43,8 @@ impl Heartbeats {
     /// A node seen for the first time counts from now.
     fn last(&self, node: &str, now: Timestamp) -> Timestamp {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *table.entry(node.to_owned()).or_insert(now)
+        let last = table.entry(node.to_owned()).or_insert_with(Instant::now);
+        pods::dated(*last, now)
     }
 }
 
@@ -193,18 +195,18 @@ impl Controller for NodeLifecycleController {
         let clock = settings.clock.clone();
         let nodes = watches.reads::<Node>();
         let fleet = Fleet::default();
-        let (all, beats, time) = (nodes.clone(), heartbeats.clone(), clock.clone());
+        let (all, beats) = (nodes.clone(), heartbeats.clone());
         let noted = fleet.clone();
         watches.mapped::<Node>(move |change| {
-            note_beat(change, &beats, now(&time));
+            note_beat(change, &beats);
             // Who may be evicted is a matter of all nodes.
             match noted.note(change) {
                 true => keys_of_all(&all),
                 false => vec![ObjectKey::of(&change.object().metadata)],
             }
         });
-        let (all, beats, time) = (nodes.clone(), heartbeats.clone(), clock.clone());
-        watches.mapped::<Lease>(move |change| keys_of_lease(change, &all, &beats, now(&time)));
+        let (all, beats) = (nodes.clone(), heartbeats.clone());
+        watches.mapped::<Lease>(move |change| keys_of_lease(change, &all, &beats));
         Self {
             pods: watches.reads::<Pod>(),
             nodes,
@@ -285,19 +287,19 @@ fn is_ready(node: &Node) -> bool {
 }
 
 /// A node that is new, or has renewed its Ready condition itself, is alive.
-fn note_beat(change: &Change<Node>, heartbeats: &Heartbeats, now: Timestamp) {
+fn note_beat(change: &Change<Node>, heartbeats: &Heartbeats) {
     let name = owner::name(&change.object().metadata);
     let beat = |node: &Node| ready(node).and_then(|ready| ready.last_heartbeat_time.clone());
     match change {
         Change::Deleted(_) => heartbeats.forget(name),
-        Change::Applied { old: None, .. } => heartbeats.beat(name, now),
+        Change::Applied { old: None, .. } => heartbeats.beat(name),
         Change::Applied {
             old: Some(old),
             new,
         } => {
             let vouches = ready(new).is_some_and(|ready| ready.status != "Unknown");
             if vouches && beat(old) != beat(new) {
-                heartbeats.beat(name, now);
+                heartbeats.beat(name);
             }
         }
     }
@@ -314,7 +316,6 @@ fn keys_of_lease(
     change: &Change<Lease>,
     nodes: &Lister<Node>,
     heartbeats: &Heartbeats,
-    now: Timestamp,
 ) -> Vec<ObjectKey> {
     let Change::Applied { new, .. } = change else {
         return Vec::new();
@@ -323,7 +324,7 @@ fn keys_of_lease(
         return Vec::new();
     }
     let name = new.metadata.name.clone().unwrap_or_default();
-    heartbeats.beat(&name, now);
+    heartbeats.beat(&name);
     match nodes.get(None, &name) {
         Some(node) if !is_ready(&node) => vec![ObjectKey::cluster(name)],
         _ => Vec::new(),

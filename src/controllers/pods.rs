@@ -97,6 +97,17 @@ pub fn until(now: Timestamp, at: Timestamp) -> Duration {
     Duration::try_from(at.duration_since(now)).unwrap_or_default()
 }
 
+/// When that was by the wall clock as it goes `now`, however it was set in between.
+pub(crate) fn dated(then: tokio::time::Instant, now: Timestamp) -> Timestamp {
+    now.checked_sub(then.elapsed()).unwrap_or(now)
+}
+
+/// `None` if the clock was set back since it was made.
+pub(crate) fn age(pod: &Pod, now: Timestamp) -> Option<Duration> {
+    let created = pod.metadata.creation_timestamp.as_ref()?;
+    Duration::try_from(now.duration_since(created.0)).ok()
+}
+
 const LONGEST_NAME: usize = 253;
 
 /// The pod that a template makes for its controlling owner; its name comes from the server.

@@ -8,6 +8,7 @@ mod kinds;
 use std::collections::HashMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ReplicaSetCondition, ReplicaSetStatus};
@@ -15,6 +16,7 @@ use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_api::Selector;
 use sampan_client::{Change, Lister, ObjectKey, Resource};
+use sampan_util::Backoff;
 
 use crate::json::nonzero;
 use crate::runtime::{Action, Controller, EventNote, Failure, Outcome, Plan, Step, Watches};
@@ -99,7 +101,9 @@ impl<S: PodSet> Controller for PodSetController<S> {
         let ready = status.ready_replicas;
         if ready != status.available_replicas {
             let active = active.iter().map(|pod| &**pod);
-            plan.requeue_after = pods::next_availability(active, set.min_ready_seconds(), now);
+            if let Some(wait) = pods::next_availability(active, set.min_ready_seconds(), now) {
+                plan.requeue_within(wait);
+            }
         }
         plan.status = set.replace_status(status).map(Step::from);
         plan
@@ -168,6 +172,25 @@ impl<S: PodSet> Observed<S> {
     }
 }
 
+/// Pods that their node refuses fail at once, and so would their successors: `src/docs/0140-what-controllers-wait-for.md`.
+fn wait_after_failures(all: &[Arc<Pod>], missing: usize, now: Timestamp) -> Option<Duration> {
+    const DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+    const RECENT: Duration = Duration::from_secs(900);
+    const FREE_ROUNDS: usize = 3;
+    let failed = all
+        .iter()
+        .filter(|pod| pods::phase(pod) == "Failed" && !owner::is_deleting(&pod.metadata));
+    let ages: Vec<Duration> = failed
+        .filter_map(|pod| pods::age(pod, now))
+        .filter(|age| *age < RECENT)
+        .collect();
+    let rounds = (ages.len() / missing).checked_sub(FREE_ROUNDS)?;
+    let delay = DELAYS.base(u32::try_from(rounds).unwrap_or(u32::MAX));
+    delay
+        .checked_sub(*ages.iter().min()?)
+        .filter(|left| !left.is_zero())
+}
+
 /// Plans creations or deletions so that the number of active pods becomes the wanted one.
 fn manage<S: PodSet>(observed: &Observed<S>, active: &[Arc<Pod>], now: Timestamp, plan: &mut Plan) {
     let set = &*observed.set;
@@ -176,6 +199,14 @@ fn manage<S: PodSet>(observed: &Observed<S>, active: &[Arc<Pod>], now: Timestamp
         let Some(template) = set.template() else {
             return;
         };
+        if let Some(wait) = wait_after_failures(&observed.pods, wanted - active.len(), now) {
+            let message =
+                "Back-off creating pods: the last ones failed soon after they were created";
+            plan.events
+                .push(EventNote::warning(set, "BackOff", message));
+            plan.requeue_within(wait);
+            return;
+        }
         let count = (wanted - active.len()).min(BURST);
         let pod = pods::from_template(template, set);
         let step = Step::from(Action::create(&pod))

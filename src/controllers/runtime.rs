@@ -141,6 +141,7 @@ const LONG: Duration = Duration::from_millis(2);
 impl<C: Controller> Running<C> {
     async fn reconcile(&self, key: &ObjectKey) -> Result<Option<Duration>, Error> {
         let started = tokio::time::Instant::now();
+        let marks = self.executor.marks();
         let Some(mut observed) = self.controller.observe(key) else {
             return Ok(None);
         };
@@ -160,7 +161,7 @@ impl<C: Controller> Running<C> {
         tracing::debug!(%plan, "planned");
         let requeue_after = plan.requeue_after;
         let on_failure = |failures: &[&Failure]| C::on_failure(&observed, failures, now);
-        self.executor.execute(plan, on_failure).await?;
+        self.executor.execute(plan, marks, on_failure).await?;
         Ok(requeue_after)
     }
 }

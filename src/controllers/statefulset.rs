@@ -205,7 +205,7 @@ fn plan_revisions(
             revision
         }
         history::Current::New(revision) => {
-            plan.push(Action::create(&*revision));
+            plan.push(Step::from(Action::create(&*revision)).only_while(set));
             Arc::new(*revision)
         }
         history::Current::Collision => {

@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_client::{Change, Lister, ObjectKey};
 use sampan_util::Clock;
 use serde_json::json;
+use tokio::time::Instant;
 
 use crate::runtime::{Action, Controller, EventNote, Form, Plan, Watches};
 use crate::{Settings, owner, pods};
@@ -17,14 +18,15 @@ pub struct TaintEvictionController {
     pods: Lister<Pod>,
     nodes: Lister<Node>,
     clock: Clock,
-    /// Taints carry no time when a person adds them, so it is remembered since when a pod has to bear which.
+    /// Since when a pod has to bear which taint. The time written in a taint does not count: after a night in which all was
+    /// switched off, its node has to get the time to come back.
     borne: Mutex<BTreeMap<ObjectKey, Borne>>,
 }
 
 /// What one pod (by uid) has to bear since when.
 struct Borne {
     uid: Option<String>,
-    taints: Vec<(Taint, Timestamp)>,
+    taints: Vec<(Taint, Instant)>,
 }
 
 pub struct Observed {
@@ -65,10 +67,15 @@ impl Controller for TaintEvictionController {
         let before = borne.remove(key);
         let pod = pod?;
         let now = Timestamp::try_from(self.clock.now()).unwrap_or(Timestamp::UNIX_EPOCH);
-        let taints = since_when(&pod, taints, before.as_ref(), now);
         let before = before.filter(|before| before.uid == pod.metadata.uid);
-        let was_due =
-            before.is_some_and(|before| deadline(&pod, &before.taints) != Deadline::Never);
+        let before = before.map(|before| before.taints).unwrap_or_default();
+        let taints = since_when(taints, &before, Instant::now());
+        let dated = |taints: &[(Taint, Instant)]| -> Vec<(Taint, Timestamp)> {
+            let each = taints.iter().cloned();
+            each.map(|(taint, since)| (taint, pods::dated(since, now)))
+                .collect()
+        };
+        let was_due = deadline(&pod, &dated(&before)) != Deadline::Never;
         if !taints.is_empty() {
             let uid = pod.metadata.uid.clone();
             let taints = taints.clone();
@@ -76,7 +83,7 @@ impl Controller for TaintEvictionController {
         }
         Some(Observed {
             pod,
-            taints,
+            taints: dated(&taints),
             was_due,
         })
     }
@@ -110,38 +117,28 @@ fn evicting_taints(node: &Node) -> Vec<Taint> {
     evicting.cloned().collect()
 }
 
-/// What is known from `before` stays. Else the time written in the taint counts, from when the pod came to the node; what
-/// has none is borne from `now`.
+/// What is known from `before` stays, also when a node that was not ready becomes unreachable or the other way round.
 fn since_when(
-    pod: &Pod,
     taints: Vec<Taint>,
-    before: Option<&Borne>,
-    now: Timestamp,
-) -> Vec<(Taint, Timestamp)> {
-    let before = before.filter(|before| before.uid == pod.metadata.uid);
-    let known = before
-        .map(|before| before.taints.as_slice())
-        .unwrap_or_default();
-    let came = pods::condition(pod, "PodScheduled")
-        .and_then(|scheduled| scheduled.last_transition_time.as_ref())
-        .map(|Time(at)| *at);
-    let since = |taint: &Taint| {
-        if let Some((_, since)) = known.iter().find(|(one, _)| one == taint) {
-            return *since;
-        }
-        match (&taint.time_added, came) {
-            (Some(Time(added)), Some(came)) => came.max(*added),
-            (Some(Time(added)), None) => *added,
-            (None, _) => now,
-        }
+    before: &[(Taint, Instant)],
+    now: Instant,
+) -> Vec<(Taint, Instant)> {
+    let is_of_health = |taint: &Taint| {
+        matches!(
+            &*taint.key,
+            "node.kubernetes.io/not-ready" | "node.kubernetes.io/unreachable"
+        )
     };
-    taints
-        .into_iter()
-        .map(|taint| {
-            let since = since(&taint);
-            (taint, since)
-        })
-        .collect()
+    let with_start = |taint: Taint| {
+        let is_same = |old: &Taint| {
+            (&old.key, &old.value) == (&taint.key, &taint.value)
+                || is_of_health(old) && is_of_health(&taint)
+        };
+        let known = before.iter().find(|(old, _)| is_same(old));
+        let since = known.map_or(now, |(_, since)| *since);
+        (taint, since)
+    };
+    taints.into_iter().map(with_start).collect()
 }
 
 /// All pods of a node whose evicting taints changed.
@@ -269,7 +266,7 @@ mod tests {
             "timeAdded": "1970-01-01T00:01:40Z",
         }));
         let observed = Observed {
-            taints: since_when(&pod, vec![taint], None, at(now)),
+            taints: vec![(taint, at(100))],
             pod: Arc::new(pod),
             was_due: false,
         };
@@ -277,34 +274,22 @@ mod tests {
     }
 
     #[test]
-    fn a_taint_without_a_time_is_borne_from_when_it_was_seen() {
-        let pod = pod("ns", "web");
-        let taint: Taint = object(json!({"key": "maintenance", "effect": "NoExecute"}));
-        let first = since_when(&pod, vec![taint.clone()], None, at(10));
-        assert_eq!(first, [(taint.clone(), at(10))]);
-        let borne = |uid: Option<String>| Borne {
-            uid,
-            taints: first.clone(),
+    fn a_taint_is_borne_from_when_it_was_seen() {
+        let taint = |key: &str| -> Taint {
+            object(
+                json!({"key": format!("node.kubernetes.io/{key}"), "effect": "NoExecute", "timeAdded": "1970-01-01T00:01:40Z"}),
+            )
         };
-        let same = borne(pod.metadata.uid.clone());
-        let again = since_when(&pod, vec![taint.clone()], Some(&same), at(20));
-        assert_eq!(again, first);
-        let other = borne(Some("another pod of this name".to_owned()));
-        let anew = since_when(&pod, vec![taint.clone()], Some(&other), at(20));
-        assert_eq!(anew, [(taint, at(20))]);
-    }
-
-    #[test]
-    fn a_pod_that_came_later_bears_it_from_then() {
-        let mut pod = pod("ns", "web");
-        pod.status.get_or_insert_default().conditions = object(json!([{
-            "type": "PodScheduled", "status": "True", "lastTransitionTime": "1970-01-01T00:05:00Z",
-        }]));
-        let taint: Taint = object(json!({
-            "key": "k", "effect": "NoExecute", "timeAdded": "1970-01-01T00:01:40Z",
-        }));
-        let since = since_when(&pod, vec![taint.clone()], None, at(400));
-        assert_eq!(since, [(taint, at(300))]);
+        let first = Instant::now();
+        let later = first + std::time::Duration::from_secs(10);
+        let before = since_when(vec![taint("not-ready")], &[], first);
+        for (key, since) in [
+            ("not-ready", first),
+            ("unreachable", first),
+            ("other", later),
+        ] {
+            assert_eq!(since_when(vec![taint(key)], &before, later)[0].1, since);
+        }
     }
 
     #[test]

@@ -326,7 +326,9 @@ async fn evict(shared: &Shared, victim: &PodInfo, preemptor: &PodInfo) -> Result
         "lastTransitionTime": rfc3339(Timestamp::now()),
         "observedGeneration": victim.generation,
     });
-    let patch = Patch::Strategic(json!({"status": {"conditions": [condition]}}));
+    let patch = Patch::Strategic(
+        json!({"metadata": {"uid": &*victim.uid}, "status": {"conditions": [condition]}}),
+    );
     let namespace = Some(victim.namespace.as_str());
     shared
         .client

@@ -25,8 +25,15 @@ const PREEMPTION: &str = "DefaultPreemption";
 const ALWAYS: &[&str] = &["PrioritySort", "SchedulingGates", "DefaultBinder"];
 /// Plugins of upstream's that are switched on there and do nothing here.
 const WITHOUT_EFFECT: &[&str] = &["NodeDeclaredFeatures"];
-/// Places at which a plugin can be switched by itself.
-const POINTS: &[&str] = &["multiPoint", "filter", "score", "postFilter"];
+/// Places at which a plugin can be switched by itself. What it prepares goes with its filter and its score, whatever is said.
+const POINTS: &[&str] = &[
+    "multiPoint",
+    "preFilter",
+    "filter",
+    "postFilter",
+    "preScore",
+    "score",
+];
 
 /// How much of a resource counts as how good.
 #[derive(Debug, Clone, PartialEq)]

@@ -237,7 +237,8 @@ fn field(
             "*" | "?" => (min, max),
             _ => match range.split_once('-') {
                 Some((first, last)) => (number(first)?, number(last)?),
-                // `5/15` means from 5 on.
+                // `5/15` means from 5 on; a week ends before its second Sunday.
+                None if step.is_some() && names == WEEKDAYS => (number(range)?, 6),
                 None => (
                     number(range)?,
                     if step.is_some() { max } else { number(range)? },

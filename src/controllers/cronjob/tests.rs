@@ -232,3 +232,20 @@ fn intervals_go_on_from_the_last_start() {
         assert_eq!(started, due.map(|due| json!(due)), "{now}");
     }
 }
+
+#[test]
+fn it_wakes_when_the_next_run_is_due() {
+    // The first is a Thursday.
+    for (schedule, now, hours) in [
+        ("@every 24h", "2026-01-01T20:30:00Z", 4),
+        ("@every 24h", "2026-01-02T01:30:00Z", 23),
+        ("0 0 * * 1/2", "2026-01-03T00:00:00Z", 48),
+    ] {
+        let plan = plan(
+            cron(json!({"schedule": schedule}), json!({})),
+            Vec::new(),
+            now,
+        );
+        assert_eq!(plan.requeue_after.unwrap().as_secs(), hours * 3600);
+    }
+}

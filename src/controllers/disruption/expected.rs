@@ -204,7 +204,7 @@ pub(super) fn counts(
             Ok(Counts { pods, desired })
         }
         None => Ok(Counts {
-            pods: present,
+            pods: 0,
             desired: 0,
         }),
     }

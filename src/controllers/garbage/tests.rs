@@ -259,6 +259,7 @@ async fn owners_that_went_with_their_kind_are_remembered() {
         shared.graph().apply(row, &meta(uid, owners));
     }
     let followed = || Followed {
+        custom: true,
         row: Arc::clone(&custom),
         shutdown: Shutdown::new(),
         synced: watch::Sender::new(true).subscribe(),

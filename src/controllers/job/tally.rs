@@ -214,6 +214,25 @@ pub(crate) fn finish_time(pod: &Pod) -> Timestamp {
         .unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
+/// The last pods that others have deleted: when each ended, and its uid. Once counted they are gone, but their successors
+/// wait all the same.
+pub(crate) type Losses = Vec<(Timestamp, String)>;
+
+pub(crate) fn note_losses(losses: &mut Losses, pods: &[Arc<Pod>]) {
+    /// More make the wait no longer.
+    const MOST: usize = 7;
+    let is_lost = |pod: &&Arc<Pod>| owner::is_deleting(&pod.metadata) && has_finalizer(pod);
+    for pod in pods.iter().filter(is_lost) {
+        let uid = owner::uid(&pod.metadata);
+        losses.retain(|(_, known)| known != uid);
+        if !is_succeeded(pod) {
+            losses.push((finish_time(pod), uid.to_owned()));
+        }
+        losses.sort_by(|a, b| b.cmp(a));
+        losses.truncate(MOST);
+    }
+}
+
 /// How long no pod is to be created after the failures since the last success.
 pub(crate) fn creation_delay(case: &Case<'_>) -> Duration {
     let last_success = case
@@ -225,11 +244,18 @@ pub(crate) fn creation_delay(case: &Case<'_>) -> Duration {
     // What a policy ignores is a failure all the same: its successor waits. Pods that were told to go without being
     // counted are none.
     let was_told_to_go = |pod: &Pod| owner::is_deleting(&pod.metadata) && !has_finalizer(pod);
+    let is_held = |uid: &str| {
+        case.pods
+            .iter()
+            .any(|pod| owner::uid(&pod.metadata) == uid && has_finalizer(pod))
+    };
+    let counted = case.losses.iter().filter(|(_, uid)| !is_held(uid));
     let failures: Vec<Timestamp> = case
         .pods
         .iter()
         .filter(|pod| is_failed(case, pod) && !was_told_to_go(pod))
         .map(|pod| finish_time(pod))
+        .chain(counted.map(|(time, _)| *time))
         .filter(|time| last_success.is_none_or(|success| *time > success))
         .collect();
     let Some(last) = failures.iter().max() else {

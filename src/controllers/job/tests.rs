@@ -37,7 +37,12 @@ fn indexed(mut pod: Pod, index: i32) -> Pod {
 }
 
 fn plan(job: &Job, pods: Vec<Pod>) -> Plan {
+    plan_after(Vec::new(), job, pods)
+}
+
+fn plan_after(losses: tally::Losses, job: &Job, pods: Vec<Pod>) -> Plan {
     let observed = Observed {
+        losses,
         selector: selector_of(job.spec.as_ref().unwrap().selector.as_ref().unwrap()),
         job: Arc::new(job.clone()),
         pods: pods.into_iter().map(Arc::new).collect(),
@@ -329,5 +334,20 @@ fn a_job_ended_while_suspended_has_a_start_unless_there_was_nothing_to_do() {
         let end = status(&job, &plan(&job, Vec::new()));
         assert_eq!(end["conditions"][1]["type"], "Complete", "{end}");
         assert_eq!(!end["startTime"].is_null(), begins, "{end}");
+    }
+}
+
+#[test]
+fn the_successor_of_an_evicted_pod_waits_also_when_that_is_gone() {
+    let job = job(json!({"completions": 1}));
+    let mut evicted = worker(&job, "a", "Running");
+    evicted.metadata.deletion_timestamp = object(json!(at(997).to_string()));
+    let mut losses = Vec::new();
+    for pods in [vec![evicted.clone()], vec![evicted], Vec::new()] {
+        let seen: Vec<_> = pods.iter().cloned().map(Arc::new).collect();
+        tally::note_losses(&mut losses, &seen);
+        let plan = plan_after(losses.clone(), &job, pods);
+        assert!(work_lines(&plan).is_empty(), "{plan}");
+        assert_eq!(plan.requeue_after.map(|after| after.as_secs()), Some(7));
     }
 }

@@ -174,3 +174,12 @@ fn nodes_are_greeted_and_taken_leave_of() {
     );
     assert!(plan(&observed).actions.is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_clock_that_jumps_silences_nobody() {
+    let heartbeats = Heartbeats::default();
+    heartbeats.beat("n1");
+    tokio::time::advance(Duration::from_secs(3)).await;
+    assert_eq!(heartbeats.last("n1", at(100)), at(97));
+    assert_eq!(heartbeats.last("n1", at(90_000)), at(89_997));
+}

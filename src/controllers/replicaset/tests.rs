@@ -161,3 +161,22 @@ fn a_pod_that_cannot_be_adopted_is_no_replica_failure() {
     let outcome = Sets::on_failure(&observed, &[&Failure { step, error }], at(1000));
     assert_eq!(outcome, Outcome::Instead(None));
 }
+
+#[test]
+fn pods_that_fail_at_once_are_replaced_ever_more_slowly() {
+    for (count, made, wait) in [
+        (2, 1000, None),
+        (3, 1000, Some(1)),
+        (6, 998, Some(6)),
+        (99, 990, Some(50)),
+        (99, 940, None),
+        (99, 2000, None),
+    ] {
+        let mut failed = owned(&set(1), "failed");
+        failed.metadata.creation_timestamp = Some(Time(at(made)));
+        failed.status.as_mut().unwrap().phase = Some("Failed".to_owned());
+        let plan = plan(&observed(set(1), vec![failed; count]));
+        assert_eq!(plan.requeue_after, wait.map(Duration::from_secs), "{plan}");
+        assert_eq!(plan.actions.is_empty(), wait.is_some(), "{plan}");
+    }
+}

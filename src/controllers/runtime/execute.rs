@@ -6,12 +6,12 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use sampan_api::{Meta, Reason, Target};
+use sampan_api::{Meta, Reason, Status, Target};
 use sampan_client::{Client, Error, ListParams, ObjectKey, Patch, Recorder};
 use serde_json::Value;
 
 use super::plan::{Action, Alive, EventNote, Form, Plan, Step};
-use super::watches::Views;
+use super::watches::{Marks, Views};
 use crate::json;
 
 /// A step that failed.
@@ -53,6 +53,12 @@ struct Written {
     answer: Bytes,
 }
 
+/// One execution: what its plan was decided on, and what it has written so far.
+struct Course {
+    marks: Marks,
+    written: Vec<Written>,
+}
+
 impl Executor {
     pub(crate) fn new(client: Client, shared: Client, recorder: Recorder, views: Views) -> Self {
         Self {
@@ -67,17 +73,26 @@ impl Executor {
         join_all(targets.iter().map(|target| self.client.get_raw(target))).await
     }
 
+    /// To be taken before anything is observed.
+    pub(crate) fn marks(&self) -> Marks {
+        self.views.marks()
+    }
+
     /// `on_failure` hears of the failures that matter, and may replace the planned status. The first failure is returned.
     pub(crate) async fn execute(
         &self,
         plan: Plan,
+        marks: Marks,
         on_failure: impl Fn(&[&Failure]) -> Outcome,
     ) -> Result<(), Error> {
         for note in &plan.events {
             self.record(note, "");
         }
-        let mut written = Vec::new();
-        let mut failures = self.run_actions(plan.actions, &mut written).await;
+        let mut course = Course {
+            marks,
+            written: Vec::new(),
+        };
+        let mut failures = self.run_actions(plan.actions, &mut course).await;
         let serious: Vec<&Failure> = failures.iter().filter(|one| one.is_serious()).collect();
         let outcome = match serious.as_slice() {
             [] => Outcome::AsPlanned,
@@ -88,9 +103,9 @@ impl Executor {
             Outcome::Instead(status) => status,
         };
         if let Some(step) = status {
-            failures.extend(self.run_batch(vec![step], &mut written).await);
+            failures.extend(self.run_batch(vec![step], &mut course).await);
         }
-        for one in &written {
+        for one in &course.written {
             self.wait_until_seen(one).await;
         }
         for failure in &failures {
@@ -101,7 +116,7 @@ impl Executor {
     }
 
     /// Runs batch after batch until one fails seriously.
-    async fn run_actions(&self, steps: Vec<Step>, written: &mut Vec<Written>) -> Vec<Failure> {
+    async fn run_actions(&self, steps: Vec<Step>, course: &mut Course) -> Vec<Failure> {
         let mut rest = steps;
         let mut created = 0;
         let mut failures = Vec::new();
@@ -112,7 +127,7 @@ impl Executor {
                 Action::Create { .. } => created + size,
                 _ => 0,
             };
-            let failed = self.run_batch(rest, written).await;
+            let failed = self.run_batch(rest, course).await;
             let serious = failed.iter().any(Failure::is_serious);
             failures.extend(failed);
             if serious {
@@ -123,8 +138,8 @@ impl Executor {
         failures
     }
 
-    async fn run_batch(&self, steps: Vec<Step>, written: &mut Vec<Written>) -> Vec<Failure> {
-        let results = join_all(steps.iter().map(|step| self.act(step, written))).await;
+    async fn run_batch(&self, steps: Vec<Step>, course: &mut Course) -> Vec<Failure> {
+        let results = join_all(steps.iter().map(|step| self.act(step, course))).await;
         let mut failures = Vec::new();
         for (step, result) in steps.into_iter().zip(results) {
             match result {
@@ -132,7 +147,7 @@ impl Executor {
                     if let Some(note) = &step.success {
                         self.record(note, &name_of(&done));
                     }
-                    written.push(done);
+                    course.written.push(done);
                 }
                 // What speaks against it will be looked at as soon as the cache shows it.
                 Ok(None) => {}
@@ -149,8 +164,8 @@ impl Executor {
         failures
     }
 
-    /// `earlier` is what this execution has written so far. `None`: there is no reason any more to do it.
-    async fn act(&self, step: &Step, earlier: &[Written]) -> Result<Option<Written>, Error> {
+    /// `None`: there is no reason any more to do it.
+    async fn act(&self, step: &Step, course: &Course) -> Result<Option<Written>, Error> {
         if let Some(alive) = &step.only_while
             && !self.is_alive(alive).await?
         {
@@ -171,12 +186,12 @@ impl Executor {
                 target,
                 form,
                 change,
-            } => self.write(target, *form, change, earlier).await?,
+            } => self.write(target, *form, change, course).await?,
             Action::Make {
                 target,
                 form,
                 change,
-            } => self.write(target, *form, &change.make(), earlier).await?,
+            } => self.write(target, *form, &change.make(), course).await?,
             Action::Delete {
                 target,
                 uid,
@@ -214,7 +229,7 @@ impl Executor {
         target: &Target,
         form: Form,
         change: &Value,
-        earlier: &[Written],
+        course: &Course,
     ) -> Result<Bytes, Error> {
         match form {
             Form::Merge => {
@@ -226,7 +241,7 @@ impl Executor {
                 self.client.patch_raw(target, &patch).await
             }
             Form::MergeCurrent => {
-                let current = self.current(target, earlier).await?;
+                let current = self.current(target, course).await?;
                 let meta = Meta::from_bytes(&current)
                     .map_err(|error| Error::Malformed(error.to_string()))?;
                 let mut change = change.clone();
@@ -234,7 +249,7 @@ impl Executor {
                 self.client.patch_raw(target, &Patch::Merge(change)).await
             }
             Form::Put => {
-                let current = self.current(target, earlier).await?;
+                let current = self.current(target, course).await?;
                 let mut object: Value = serde_json::from_slice(&current)
                     .map_err(|error| Error::Malformed(error.to_string()))?;
                 json::merge(&mut object, change);
@@ -243,20 +258,28 @@ impl Executor {
         }
     }
 
-    /// The object as this execution left it, or as the cache has it, else as the server has it.
-    async fn current(&self, target: &Target, earlier: &[Written]) -> Result<Bytes, Error> {
+    /// The object as this execution left it, or as the plan saw it in the cache, else as the server has it.
+    async fn current(&self, target: &Target, course: &Course) -> Result<Bytes, Error> {
         let same = |written: &&Written| {
             let other = &written.target;
             other.resource == target.resource
                 && other.namespace == target.namespace
                 && other.name == target.name
         };
-        if let Some(written) = earlier.iter().rev().find(same) {
+        if let Some(written) = course.written.iter().rev().find(same) {
             return Ok(written.answer.clone());
         }
         let resource = &target.resource;
         let view = self.views.get(&resource.group, &resource.resource);
-        if let Some(bytes) = view.and_then(|view| view.bytes(&key_of(target))) {
+        let key = key_of(target);
+        if let Some(view) = view
+            && let Some(bytes) = view.bytes(&key)
+        {
+            // Under its newer version, what was decided on the older would be accepted.
+            if course.marks.has_changed(view, &key) {
+                let why = format!("{} {key} has been modified", resource.resource);
+                return Err(Error::Api(Status::new(Reason::Conflict, why)));
+            }
             return Ok(bytes);
         }
         let whole = Target {

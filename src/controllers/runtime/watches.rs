@@ -13,6 +13,8 @@ use crate::owner;
 /// A lister without its type.
 pub(crate) trait View: Send + Sync {
     fn bytes(&self, key: &ObjectKey) -> Option<Bytes>;
+    fn mark(&self) -> u64;
+    fn has_changed(&self, key: &ObjectKey, mark: u64) -> bool;
     fn synced(&self) -> BoxFuture<'_, ()>;
     fn wait_for(&self, revision: u64) -> BoxFuture<'_, ()>;
     fn uid(&self, key: &ObjectKey) -> Option<String>;
@@ -25,6 +27,14 @@ pub(crate) trait View: Send + Sync {
 impl<K: Resource> View for Lister<K> {
     fn bytes(&self, key: &ObjectKey) -> Option<Bytes> {
         self.get_bytes(key)
+    }
+
+    fn mark(&self) -> u64 {
+        Self::mark(self)
+    }
+
+    fn has_changed(&self, key: &ObjectKey, mark: u64) -> bool {
+        Self::has_changed(self, key, mark)
     }
 
     fn synced(&self) -> BoxFuture<'_, ()> {
@@ -59,7 +69,23 @@ impl<K: Resource> View for Lister<K> {
 #[derive(Default)]
 pub(crate) struct Views(HashMap<(&'static str, &'static str), Arc<dyn View>>);
 
+/// What the views showed before a decision.
+#[derive(Default)]
+pub(crate) struct Marks(Vec<(Arc<dyn View>, u64)>);
+
+impl Marks {
+    pub(crate) fn has_changed(&self, view: &Arc<dyn View>, key: &ObjectKey) -> bool {
+        let mut all = self.0.iter();
+        all.any(|(of, mark)| Arc::ptr_eq(of, view) && view.has_changed(key, *mark))
+    }
+}
+
 impl Views {
+    pub(crate) fn marks(&self) -> Marks {
+        let views = self.0.values();
+        Marks(views.map(|view| (Arc::clone(view), view.mark())).collect())
+    }
+
     pub(crate) fn get(&self, group: &str, plural: &str) -> Option<&Arc<dyn View>> {
         self.0
             .iter()

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, PodTemplateSpec, Volume,
 };
 
-use super::{REVISION_LABEL, Scene};
+use super::{REVISION_LABEL, Scene, revision_of, steps};
 use crate::{owner, pods};
 
 pub(super) const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
@@ -42,7 +42,15 @@ fn revision_for<'a>(scene: &'a Scene<'_>, ordinal: i32) -> &'a ControllerRevisio
     let strategy = scene.spec.update_strategy.as_ref();
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
     let partition = rolling.and_then(|rolling| rolling.partition).unwrap_or(0);
-    if ordinal < scene.start().saturating_add(partition) {
+    // Where none is named, it is as far as the update has come.
+    let is_still_ahead = |pod: &Pod| {
+        ordinal_of(scene.set, pod).is_some_and(|other| other > ordinal && scene.wants(other))
+            && revision_of(pod) == scene.revisions.current_name()
+    };
+    let waits = rolling.is_none()
+        && steps::is_rolling(scene.spec)
+        && scene.pods.iter().any(|pod| is_still_ahead(pod));
+    if waits || ordinal < scene.start().saturating_add(partition) {
         &scene.revisions.current
     } else {
         &scene.revisions.update

@@ -1,7 +1,9 @@
 //! What comes next in a StatefulSet. In order means: nothing happens to an ordinal before all that
 //! come before it are well.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::Pod;
@@ -22,6 +24,9 @@ pub(super) fn is_rolling(spec: &StatefulSetSpec) -> bool {
 
 /// After so many steps the next reconcile goes on: how many replicas are wanted is anybody's number.
 const MOST_AT_ONCE: usize = 500;
+
+/// A pod that its node refuses fails at once, and so would the next: it stays until it is this old.
+const SHORTEST_LIFE: Duration = Duration::from_secs(5);
 
 /// Whether to go on after a step.
 #[derive(PartialEq, Eq)]
@@ -66,7 +71,10 @@ fn replica(scene: &Scene<'_>, ordinal: i32, in_order: bool, plan: &mut Plan) -> 
         return wait(in_order);
     };
     if pods::is_finished(pod) && !owner::is_deleting(&pod.metadata) {
-        plan.push(delete(scene, pod));
+        match pods::age(pod, scene.now).filter(|age| *age < SHORTEST_LIFE) {
+            Some(age) => plan.requeue_within(SHORTEST_LIFE - age),
+            None => plan.push(delete(scene, pod)),
+        }
         return wait(in_order);
     }
     if pods::phase(pod) == "Pending" {
@@ -174,21 +182,29 @@ fn update(scene: &Scene<'_>, plan: &mut Plan) {
     let limit = limit.map_or(1, |limit| scaled(limit, scene.replicas(), false).max(1));
     let all = scene.ordinals();
     let first = all.start.saturating_add(partition);
-    let mut unavailable = 0;
+    let is_down = |ordinal: &i32| pod_at(scene, *ordinal).is_none_or(|pod| !is_serving(scene, pod));
+    // Who names a limit means all pods. Without one, only those that the update has passed hold it up.
+    let mut unavailable = match rolling.is_some_and(|rolling| rolling.max_unavailable.is_some()) {
+        true => all.clone().filter(is_down).collect(),
+        false => BTreeSet::new(),
+    };
+    let limit = usize::try_from(limit).unwrap_or(1);
     for ordinal in (first..all.end).rev() {
-        let Some(pod) = pod_at(scene, ordinal) else {
-            unavailable += 1;
-            continue;
-        };
-        let is_old = revision_of(pod) != scene.revisions.update_name();
-        if is_old && !owner::is_deleting(&pod.metadata) {
-            plan.push(delete(scene, pod));
-            unavailable += 1;
-        } else if !is_serving(scene, pod) {
-            unavailable += 1;
-        }
-        if unavailable >= limit {
+        if unavailable.range(ordinal + 1..).count() >= limit {
             return;
+        }
+        let is_old = |pod: &&Arc<Pod>| {
+            revision_of(pod) != scene.revisions.update_name() && !owner::is_deleting(&pod.metadata)
+        };
+        if is_down(&ordinal) {
+            unavailable.insert(ordinal);
+        }
+        // To replace one that is down already costs nothing.
+        if let Some(pod) = pod_at(scene, ordinal).filter(is_old)
+            && (is_down(&ordinal) || unavailable.len() < limit)
+        {
+            plan.push(delete(scene, pod));
+            unavailable.insert(ordinal);
         }
     }
 }

@@ -314,3 +314,74 @@ fn a_set_made_anew_adopts_the_past_of_its_pods() {
         "{lines:?}"
     );
 }
+
+/// Four pods that run side by side, and a new template for them.
+fn before_an_update(rolling: Value) -> (World, StatefulSet) {
+    let (mut world, mut set) = (World::default(), set(4, "a"));
+    let spec =
+        json!({"podManagementPolicy": "Parallel", "updateStrategy": {"rollingUpdate": rolling}});
+    change_one(&mut set, &json!({"spec": spec}));
+    world.run(&mut set);
+    world.run(&mut set);
+    let template = json!({"spec": {"containers": [{"name": "c", "image": "b"}]}});
+    change_one(&mut set, &json!({"spec": {"template": template}}));
+    (world, set)
+}
+
+#[test]
+fn parallel_pods_are_updated_one_at_a_time() {
+    let (mut world, mut set) = before_an_update(json!({}));
+    for ordinal in (0..4).rev() {
+        assert_eq!(
+            world.run(&mut set),
+            [format!("delete pods ns/web-{ordinal}")]
+        );
+        assert_eq!(
+            world.run(&mut set),
+            [format!("create pods ns/web-{ordinal}")]
+        );
+    }
+}
+
+#[test]
+fn a_limit_counts_every_pod_that_is_down() {
+    let (mut world, mut set) = before_an_update(json!({"maxUnavailable": "75%", "partition": 1}));
+    world.pods[0].status.as_mut().unwrap().conditions = None;
+    assert_eq!(
+        world.run(&mut set),
+        ["delete pods ns/web-3", "delete pods ns/web-2"]
+    );
+    assert_eq!(
+        world.run(&mut set),
+        ["create pods ns/web-2", "create pods ns/web-3"]
+    );
+    assert_eq!(world.run(&mut set), ["delete pods ns/web-1"]);
+}
+
+#[test]
+fn without_a_partition_a_lost_pod_does_not_overtake_the_update() {
+    let (mut world, mut set) = before_an_update(Value::Null);
+    world.run(&mut set);
+    let lost = world.pods.remove(0);
+    assert_eq!(
+        world.run(&mut set),
+        ["create pods ns/web-0", "create pods ns/web-3"]
+    );
+    assert_eq!(revision_of(&world.pods[2]), revision_of(&lost));
+    assert_ne!(revision_of(&world.pods[3]), revision_of(&lost));
+}
+
+#[test]
+fn a_pod_that_fails_at_once_is_not_replaced_at_once() {
+    let (mut world, mut set) = (World::default(), set(1, "a"));
+    assert!(
+        world.plan(&set).actions[0].only_while.is_some(),
+        "no revision for a set that goes"
+    );
+    world.run(&mut set);
+    for (made, deleted) in [(999, 0), (995, 1)] {
+        let failed = json!({"metadata": {"creationTimestamp": at(made).to_string()}, "status": {"phase": "Failed"}});
+        change_one(&mut world.pods[0], &failed);
+        assert_eq!(world.run(&mut set).len(), deleted);
+    }
+}

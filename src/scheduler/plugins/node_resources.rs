@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::{Cycle, Event, Normalize, Plugin, Prepared, Reason, Reasons, Scorer, Verdict};
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
+use crate::profile::Strategy;
 use crate::snapshot::Snapshot;
 
 pub const PLUGIN: Plugin = Plugin {
@@ -106,6 +107,8 @@ fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
         .iter()
         .filter_map(|(name, weight)| Some((wanted.scored(name)?, *weight)))
         .collect();
+    // With a shape, upstream rounds, and leaves out what scores nothing.
+    let is_shaped = matches!(fit.strategy, Strategy::RequestedToCapacityRatio(_));
     let raw = move |node: &NodeInfo| {
         let (mut sum, mut weights) = (0, 0);
         for &((name, asked), weight) in &resources {
@@ -114,10 +117,18 @@ fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
                 continue;
             }
             let used = node.requested_for_scoring.amount(name) + asked;
-            sum += fit.strategy.score(used, capacity) * weight;
-            weights += weight;
+            let score = fit.strategy.score(used, capacity);
+            if score > 0 || !is_shaped {
+                sum += score * weight;
+                weights += weight;
+            }
         }
-        if weights == 0 { 0 } else { sum / weights }
+        let half = if is_shaped { weights / 2 } else { 0 };
+        if weights == 0 {
+            0
+        } else {
+            (sum + half) / weights
+        }
     };
     Some(Scorer {
         raw: Box::new(raw),

@@ -255,8 +255,12 @@ impl<'a> Wish<'a> {
 }
 
 fn domains_among(topology: &Topology, places: &[usize]) -> usize {
-    let mut seen = vec![false; topology.domains()];
-    let domains = places.iter().filter_map(|place| topology.domain(*place));
+    // Nodes without the label are one more.
+    let none = topology.domains();
+    let mut seen = vec![false; none + 1];
+    let domains = places
+        .iter()
+        .map(|place| topology.domain(*place).unwrap_or(none));
     domains
         .filter(|domain| !std::mem::replace(&mut seen[*domain], true))
         .count()

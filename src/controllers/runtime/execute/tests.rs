@@ -78,7 +78,7 @@ async fn a_status_that_tells_of_the_failure_already_stays() {
     let key = ObjectKey::new("ns", "status");
     let change = serde_json::json!({"status": {"phase": "Running"}});
     plan.status = Some(Action::write_status::<Pod>(&key, Form::Put, change).into());
-    let refused = executor.execute(plan, |failures| {
+    let refused = executor.execute(plan, Marks::default(), |failures| {
         assert_eq!(failures.len(), 1);
         Outcome::Instead(None)
     });
@@ -95,7 +95,7 @@ async fn what_was_written_is_in_the_cache_afterwards() {
     let server = FakeServer::new();
     let (executor, lister) = executor(&server).await;
     executor
-        .execute(creations(7), |_| Outcome::AsPlanned)
+        .execute(creations(7), Marks::default(), |_| Outcome::AsPlanned)
         .await
         .unwrap();
     assert_eq!(lister.list(None).len(), 7);
@@ -109,7 +109,7 @@ async fn what_was_written_is_in_the_cache_afterwards() {
         ..Plan::default()
     };
     executor
-        .execute(plan, |_| Outcome::AsPlanned)
+        .execute(plan, Marks::default(), |_| Outcome::AsPlanned)
         .await
         .unwrap();
     assert!(lister.list(None).is_empty());
@@ -130,7 +130,7 @@ async fn a_failure_stops_later_batches_and_the_status_is_still_written() {
     let change = serde_json::json!({"status": {"phase": "Running"}});
     plan.status = Some(Action::write_status::<Pod>(&key, Form::Put, change).into());
     let error = executor
-        .execute(plan, |_| Outcome::AsPlanned)
+        .execute(plan, Marks::default(), |_| Outcome::AsPlanned)
         .await
         .unwrap_err();
     assert_eq!(error.to_string(), "exceeded quota");
@@ -152,7 +152,7 @@ async fn deleting_what_is_gone_is_success() {
         ..Plan::default()
     };
     executor
-        .execute(plan, |_| Outcome::AsPlanned)
+        .execute(plan, Marks::default(), |_| Outcome::AsPlanned)
         .await
         .unwrap();
 }
@@ -175,7 +175,7 @@ async fn after_a_conflict_only_the_object_itself_is_waited_for() {
         actions: vec![Action::write::<Pod>(&key, Form::Put, change).into()],
         ..Plan::default()
     };
-    let executed = executor.execute(plan, |_| Outcome::AsPlanned);
+    let executed = executor.execute(plan, Marks::default(), |_| Outcome::AsPlanned);
     let waited = tokio::time::timeout(std::time::Duration::from_secs(5), executed).await;
     assert!(waited.unwrap().unwrap_err().is_conflict());
 }
@@ -201,13 +201,13 @@ async fn a_change_of_the_current_object_sends_only_itself_and_fails_if_it_is_not
         ..Plan::default()
     };
     executor
-        .execute(plan(), |_| Outcome::AsPlanned)
+        .execute(plan(), Marks::default(), |_| Outcome::AsPlanned)
         .await
         .unwrap();
     assert_eq!(server.writes(), ["patch pods ns/web"]);
     server.fail_next(Verb::Patch, "pods", failure(Reason::Conflict, "modified"));
     let conflict = executor
-        .execute(plan(), |_| Outcome::AsPlanned)
+        .execute(plan(), Marks::default(), |_| Outcome::AsPlanned)
         .await
         .unwrap_err();
     assert!(conflict.is_conflict());
@@ -228,7 +228,9 @@ async fn nothing_is_made_for_an_owner_that_is_gone() {
         plan
     };
     executor
-        .execute(made_for(&pod("gone")), |_| Outcome::AsPlanned)
+        .execute(made_for(&pod("gone")), Marks::default(), |_| {
+            Outcome::AsPlanned
+        })
         .await
         .unwrap();
     let replaced = Pod {
@@ -239,12 +241,14 @@ async fn nothing_is_made_for_an_owner_that_is_gone() {
         ..Pod::default()
     };
     executor
-        .execute(made_for(&replaced), |_| Outcome::AsPlanned)
+        .execute(made_for(&replaced), Marks::default(), |_| {
+            Outcome::AsPlanned
+        })
         .await
         .unwrap();
     assert_eq!(lister.list(None).len(), 1, "the owner alone");
     executor
-        .execute(made_for(&owner), |_| Outcome::AsPlanned)
+        .execute(made_for(&owner), Marks::default(), |_| Outcome::AsPlanned)
         .await
         .unwrap();
     assert_eq!(lister.list(None).len(), 4);
@@ -267,12 +271,12 @@ async fn what_the_cache_has_not_heard_of_yet_is_asked_for() {
         }
     };
     executor
-        .execute(unless("user"), |_| Outcome::AsPlanned)
+        .execute(unless("user"), Marks::default(), |_| Outcome::AsPlanned)
         .await
         .unwrap();
     assert_eq!(server.all::<Pod>().len(), 1);
     executor
-        .execute(unless("other"), |_| Outcome::AsPlanned)
+        .execute(unless("other"), Marks::default(), |_| Outcome::AsPlanned)
         .await
         .unwrap();
     assert_eq!(lister.list(None).len(), 2);
@@ -300,4 +304,28 @@ async fn a_namesake_ends_the_wait_for_what_is_gone() {
     let both = async { tokio::join!(gone, replaced) };
     let in_time = tokio::time::timeout(std::time::Duration::from_secs(60), both);
     in_time.await.unwrap();
+}
+
+#[tokio::test]
+async fn what_changed_after_the_decision_is_not_overwritten() {
+    let server = FakeServer::new();
+    let (executor, lister) = executor(&server).await;
+    let key = ObjectKey::new("ns", "p0");
+    let run = async |plan, marks| executor.execute(plan, marks, |_| Outcome::AsPlanned).await;
+    run(creations(1), executor.marks()).await.unwrap();
+    for form in [Form::Put, Form::MergeCurrent] {
+        let hold = |by: &str| {
+            let change = serde_json::json!({"metadata": {"finalizers": [by]}});
+            let mut plan = Plan::default();
+            plan.push(Action::write::<Pod>(&key, form, change));
+            plan
+        };
+        let (before, first) = (executor.marks(), format!("{form:?}"));
+        run(hold(&first), executor.marks()).await.unwrap();
+        assert!(run(hold("late"), before).await.unwrap_err().is_conflict());
+        assert_eq!(
+            lister.get_key(&key).unwrap().metadata.finalizers,
+            Some(vec![first])
+        );
+    }
 }

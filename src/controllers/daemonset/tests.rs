@@ -148,7 +148,7 @@ fn surging_creates_before_it_deletes() {
     let next = plan(&observed(surging("b"), &["n1", "n2"], pods));
     assert_eq!(
         pod_lines(&next),
-        ["create pods ns/agent-", "delete pods ns/agent-n1"]
+        ["delete pods ns/agent-n1", "create pods ns/agent-"]
     );
 }
 
@@ -181,7 +181,7 @@ fn a_node_whose_pod_keeps_failing_gets_no_second_one() {
     let replaced = pod_lines(&plan(&observed));
     assert_eq!(
         replaced,
-        ["create pods ns/agent-", "delete pods ns/agent-n1"]
+        ["delete pods ns/agent-n1", "create pods ns/agent-"]
     );
     let hold = Duration::from_secs(7);
     observed.held.insert("agent-n1".to_owned(), hold);

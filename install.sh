@@ -117,10 +117,22 @@ given() {
     done
     return 1
 }
+# Lines with `--PART-arg` and its value become one.
+joined() { sed '/^--[a-z-]*-arg$/{N;s/\n/=/;}' | sed 's/^\(--[a-z-]*-arg=\)--/\1/'; }
+# named OPTION NAME WORDS...: whether an argument of a part is given anew, or all of that part's are taken away.
+named() {
+    part=$1 argument=$2
+    shift 2
+    given "$part" || printf '%s\n' "$@" | joined | cut -d= -f1,2 | grep -qxF -e "--$part=$argument" -e "--$part="
+}
 # kept_options WORDS...: those of the last run that are not given anew, one word a line.
 kept_options() {
-    as_root sed 1d "$arguments" | while IFS= read -r line; do
-        case $line in
+    as_root sed 1d "$arguments" | joined | while IFS= read -r line; do
+        case ${line%%=*} in
+        --*-arg)
+            option=${line%%=*} value=${line#*=} stays=1
+            ! named "${option#--}" "${value%%=*}" "$@" || stays=0
+            ;;
         --*)
             option=${line%%=*}
             option=${option#--}

@@ -36,6 +36,13 @@ impl CertificateRequest {
         Self::from_der(&document)
     }
 
+    /// The groups that a request asks for, whoever has signed it and how.
+    pub fn organizations_in(pem: &[u8]) -> Option<Vec<String>> {
+        let document = CertificateSigningRequestDer::from_pem_slice(pem).ok()?;
+        let (_, parsed) = X509CertificationRequest::from_der(&document).ok()?;
+        Some(subject_of(&parsed.certification_request_info.subject).1)
+    }
+
     /// Why no signer would take a request. One whose kind of key cannot be checked here is left to its signer.
     pub fn fault(pem: &[u8]) -> Option<&'static str> {
         use x509_parser::error::X509Error;

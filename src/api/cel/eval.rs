@@ -94,17 +94,45 @@ pub(super) struct Eval<'b> {
     budget: &'b mut u64,
 }
 
+thread_local! {
+    /// Of the thread, as its stack is: a variable is found out by another evaluation, on top of the one that asks for it.
+    static LEVELS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// One expression that is being evaluated.
+struct Level;
+
+impl Level {
+    const MOST: usize = 256;
+
+    fn enter() -> Result<Self, Failure> {
+        if LEVELS.get() >= Self::MOST {
+            return error("expressions and the variables they use are nested too deeply");
+        }
+        LEVELS.set(LEVELS.get() + 1);
+        Ok(Self)
+    }
+}
+
+impl Drop for Level {
+    fn drop(&mut self) {
+        LEVELS.set(LEVELS.get() - 1);
+    }
+}
+
 impl Eval<'_> {
     pub(super) fn pay(&mut self, cost: u64) -> Result<(), Failure> {
         *self.budget = self.budget.checked_sub(cost).ok_or(Failure::Cost)?;
         Ok(())
     }
 
+    /// How much of a value can be looked at before it is sure to be too much.
     fn left(&self) -> usize {
-        usize::try_from(*self.budget).unwrap_or(usize::MAX)
+        usize::try_from(self.budget.saturating_add(1).saturating_mul(SEEN)).unwrap_or(usize::MAX)
     }
 
     pub(super) fn value(&mut self, expression: &Expr, scope: &Scope<'_>) -> Outcome {
+        let _level = Level::enter()?;
         match &expression.term {
             Term::Literal(value) => Ok(value.clone()),
             Term::Name(name) => self.name(name, scope),
@@ -305,7 +333,7 @@ impl Eval<'_> {
         let labour = labour(name, on.is_some(), arguments, &values, self.left());
         self.pay(labour)?;
         // What would be too big is not even made.
-        if functions::most(name, &values) > self.left() {
+        if functions::most(name, &values) as u64 > *self.budget {
             return Err(Failure::Cost);
         }
         let made = functions::call(name, on.is_some(), &values)?;

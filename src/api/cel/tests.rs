@@ -258,3 +258,17 @@ fn shared_parts_are_not_written_out_without_end() {
         Err(NoJson::Type("type"))
     );
 }
+
+#[test]
+fn what_is_found_out_late_or_shared_has_its_limits_too() {
+    for step in ["+''", ".trim()"] {
+        let bound = format!("cel.bind(a,a{},", step.repeat(95));
+        let deep = format!("cel.bind(a,'',{}a{}", bound.repeat(48), ")".repeat(49));
+        assert!(eval(&deep).is_err_and(|why| why.contains("variables they use")));
+    }
+    let wide = format!("[dyn(1)]{}", ".map(a,dyn([a,a,a,a]))".repeat(18));
+    for all_of_it in ["v == v", "v.flatten(30)"] {
+        let found = eval(&format!("cel.bind(v,{wide},{all_of_it})"));
+        assert!(found.is_err_and(|why| why.contains("cost limit")));
+    }
+}

@@ -10,9 +10,9 @@ const KEPT: usize = 8 << 20;
 /// What a pattern takes beside itself.
 const EACH: usize = 16 << 10;
 /// A pattern of a schema may not take more memory than this.
-const SIZE: usize = 1 << 20;
+const SIZE: usize = 4 << 20;
 /// One that a rule calls may be made from what a user wrote.
-const CALLED: usize = 256 << 10;
+const CALLED: usize = 1 << 20;
 /// What matching may note down for later.
 const NOTES: usize = 256 << 10;
 
@@ -80,7 +80,10 @@ fn compile(pattern: &str, size: usize) -> Option<Arc<Regex>> {
         .nfa_size_limit(Some(size))
         .onepass_size_limit(Some(NOTES))
         .hybrid_cache_capacity(NOTES);
-    let regex = Regex::builder().configure(config).build(&ascii(pattern));
+    let regex = Regex::builder()
+        .syntax(regex_automata::util::syntax::Config::new().octal(true))
+        .configure(config)
+        .build(&ascii(pattern));
     regex.ok().map(Arc::new)
 }
 
@@ -97,7 +100,15 @@ fn ascii(pattern: &str) -> String {
                     break;
                 };
                 escape(&mut out, escaped, class);
+                // No range begins with a class.
+                if class && "dwsDWS".contains(escaped) && rest.next_if_eq(&'-').is_some() {
+                    out.push_str("\\-");
+                }
+                if "pPx".contains(escaped) {
+                    out.extend(rest.next_if_eq(&'{'));
+                }
             }
+            '{' if !is_repetition(rest.clone()) => out.push_str("\\{"),
             '[' if !class => {
                 class = true;
                 out.push('[');
@@ -128,11 +139,18 @@ fn ascii(pattern: &str) -> String {
     out
 }
 
+/// What follows a brace is `1}`, `1,}` or `1,2}`; else the brace stands for itself.
+fn is_repetition(mut rest: impl Iterator<Item = char>) -> bool {
+    rest.next().is_some_and(|first| first.is_ascii_digit())
+        && rest.find(|one| !one.is_ascii_digit() && *one != ',') == Some('}')
+}
+
 fn escape(out: &mut String, escaped: char, class: bool) {
     let members = match escaped.to_ascii_lowercase() {
         'd' => "0-9",
         'w' => "0-9A-Za-z_",
         's' => "\\t\\n\\f\\r\\x20",
+        '<' | '>' => return out.push(escaped),
         'b' if !class => return out.push_str(&format!("(?-u:\\{escaped})")),
         _ => return out.extend(['\\', escaped]),
     };
@@ -208,6 +226,11 @@ mod tests {
             ("^[]a]+$", "]a", true),
             ("^\\\\d$", "\\d", true),
             ("^.$", "é", true),
+            (r"^[\w-_]+$", "a-b", true),
+            (r"^[\w-.]+$", "a-.", true),
+            (r"^\<a\>$", "<a>", true),
+            (r"^\${[a-z]{1,2}}$", "${ab}", true),
+            (r"^\p{L}\x{41}[\000-\037]$", "éA\t", true),
         ] {
             assert_eq!(matches(pattern, text), Some(found), "{pattern} {text}");
         }

@@ -30,7 +30,6 @@ pub struct Rules {
     schema: Option<Value>,
     /// Compiled when they are first needed.
     own: OnceLock<Vec<Rule>>,
-    atomic: bool,
     /// Members with a schema of their own, in or out of `properties` below.
     known: BTreeSet<String>,
     keys: Vec<String>,
@@ -71,7 +70,6 @@ impl Rules {
         let properties = get(schema, "properties").as_object().into_iter().flatten();
         let found = Self {
             own: OnceLock::new(),
-            atomic: text(schema, &["x-kubernetes-map-type"]) == "atomic",
             known: get(schema, "properties")
                 .as_object()
                 .filter(|_| get(schema, "additionalProperties").is_object())
@@ -297,9 +295,6 @@ impl Checker {
         path: &str,
         tracked: bool,
     ) {
-        // What is replaced as a whole has no old members.
-        let atomic = rules.atomic;
-        let old = old.filter(|_| !atomic);
         for (key, member) in map {
             let inner = match rules.properties.get(key) {
                 Some(inner) => inner,
@@ -317,7 +312,7 @@ impl Checker {
                 format!("{path}[{key}]")
             };
             let before = old.and_then(|old| old.get(key));
-            self.value(inner, member, before, &place, tracked && !atomic);
+            self.value(inner, member, before, &place, tracked);
         }
     }
 

@@ -159,9 +159,8 @@ fn members(schema: &Value, path: &Path<'_>, place: &Place<'_>, faults: &mut Faul
         );
     }
     let properties = path.child("properties");
-    let atomic = !matches!(text(schema, &[MAP_TYPE]), "" | "granular");
     for (name, property) in get(schema, "properties").as_object().into_iter().flatten() {
-        let mut inside = place.inside(schema, path, atomic);
+        let mut inside = place.inside(schema, path, false);
         let whole = place.root || boolean(schema, &[EMBEDDED]);
         if whole && matches!(name.as_str(), "metadata" | "kind" | "apiVersion") {
             inside.in_metadata = true;

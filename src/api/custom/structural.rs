@@ -11,6 +11,9 @@ use crate::schema::{self, DecodeError};
 const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
 const EMBEDDED: &str = "x-kubernetes-embedded-resource";
 
+/// Of unknown fields: each takes the room of its whole path.
+const MOST_TOLD: usize = 100;
+
 /// Members that an object of its own always may have.
 const OBJECT: &[&str] = &["apiVersion", "kind", "metadata"];
 
@@ -32,7 +35,7 @@ fn pruned(schema: &Value, value: &mut Value, root: bool) -> Pruner {
         unknown: Vec::new(),
         fault: None,
     };
-    pruner.value(schema, value, root);
+    pruner.value(schema, value, root, false);
     pruner
 }
 
@@ -43,25 +46,43 @@ struct Pruner {
 }
 
 impl Pruner {
-    fn value(&mut self, schema: &Value, value: &mut Value, root: bool) {
+    /// What a list preserves, its elements do.
+    fn value(&mut self, schema: &Value, value: &mut Value, root: bool, preserve: bool) {
+        let preserve = preserve || boolean(schema, &[PRESERVE]);
         match value {
-            Value::Object(map) => self.object(schema, map, root || boolean(schema, &[EMBEDDED])),
+            Value::Object(map) => {
+                self.object(schema, map, root || boolean(schema, &[EMBEDDED]), preserve)
+            }
             Value::Array(items) => {
                 let length = self.path.len();
                 for (index, item) in items.iter_mut().enumerate() {
                     self.path.push_str(&format!("[{index}]"));
-                    self.value(get(schema, "items"), item, false);
+                    self.value(get(schema, "items"), item, false, preserve);
                     self.path.truncate(length);
+                }
+            }
+            // Typed clients cannot read `3.0` into an integer.
+            Value::Number(number) if number.is_f64() => {
+                let whole = number
+                    .as_f64()
+                    .filter(|one| one.fract() == 0.0 && one.abs() < 2_f64.powi(53));
+                if let Some(whole) = whole.filter(|_| get(schema, "type") == "integer") {
+                    *number = (whole as i64).into();
                 }
             }
             _ => {}
         }
     }
 
-    fn object(&mut self, schema: &Value, map: &mut Map<String, Value>, object: bool) {
+    fn object(
+        &mut self,
+        schema: &Value,
+        map: &mut Map<String, Value>,
+        object: bool,
+        preserve: bool,
+    ) {
         let properties = get(schema, "properties");
         let additional = get(schema, "additionalProperties");
-        let preserve = boolean(schema, &[PRESERVE]);
         let length = self.path.len();
         map.retain(|key, member| {
             if length > 0 {
@@ -76,11 +97,13 @@ impl Pruner {
                     self.refuse(member, "must be a string");
                 }
             } else if let Some(known) = properties.get(key.as_str()) {
-                self.value(known, member, false);
+                self.value(known, member, false, false);
             } else if additional.is_object() {
-                self.value(additional, member, false);
+                self.value(additional, member, false, false);
             } else if !preserve && additional != &Value::Bool(true) {
-                self.unknown.push(self.path.clone());
+                if self.unknown.len() < MOST_TOLD {
+                    self.unknown.push(self.path.clone());
+                }
                 keep = false;
             }
             self.path.truncate(length);
@@ -113,7 +136,8 @@ impl Pruner {
             Ok(unknown) => {
                 let place = &self.path;
                 let paths = unknown.into_iter().map(|path| format!("{place}.{path}"));
-                self.unknown.extend(paths);
+                self.unknown
+                    .extend(paths.take(MOST_TOLD - self.unknown.len()));
                 *metadata = decoded;
             }
             Err(fault) if root => {
@@ -216,5 +240,18 @@ mod tests {
         let mut empty = json!({});
         default(&schema, &mut empty);
         assert_eq!(empty, json!({}));
+    }
+
+    #[test]
+    fn lists_keep_what_is_preserved_and_integers_are_whole() {
+        let schema = json!({"properties": {"any": {PRESERVE: true}, "n": {"type": "integer"},
+            "list": {"type": "array", PRESERVE: true, "items": {"properties": {"known": {}}}}}});
+        let mut value =
+            json!({"any": [[{"a": 1}]], "n": 3.0, "list": [{"a": 1, "known": {"b": 2}}]});
+        assert_eq!(prune(&schema, &mut value, true), ["list[0].known.b"]);
+        assert_eq!(
+            value,
+            json!({"any": [[{"a": 1}]], "n": 3, "list": [{"a": 1, "known": {}}]})
+        );
     }
 }

@@ -1,5 +1,6 @@
 //! Checks values against a schema, with upstream's words.
 
+use std::cell::LazyCell;
 use std::collections::HashSet;
 
 use serde_json::Value;
@@ -14,14 +15,54 @@ pub fn check(schema: &Value, object: &Value, old: Option<&Value>) -> ErrorList {
     let mut checker = Checker::new("");
     checker.value(schema, object, &Place::default());
     let faults = checker.faults.into_iter();
+    let is_double = |fault: &Fault| fault.error.kind == ErrorKind::Duplicate;
+    let had_doubles = LazyCell::new(|| {
+        let mut before = Checker::new("");
+        before.value(schema, old.unwrap_or(&Value::Null), &Place::default());
+        before.faults.iter().any(is_double)
+    });
     let changed = |fault: &Fault| match old {
-        Some(old) => {
-            let pointer = fault.pointer.as_str();
-            old.pointer(pointer).is_none() || old.pointer(pointer) != object.pointer(pointer)
-        }
+        Some(_) if is_double(fault) => !*had_doubles,
+        Some(old) => both(schema, object, old, &fault.pointer).is_none_or(|(new, old)| new != old),
         None => true,
     };
-    faults.filter(changed).map(|fault| fault.error).collect()
+    faults
+        .filter(changed)
+        .take(MOST_TOLD)
+        .map(|fault| fault.error)
+        .collect()
+}
+
+const MOST_TOLD: usize = 1_000;
+
+/// A value and what it was. Elements of a list with keys are found by these, wherever they stood.
+fn both<'v>(
+    mut schema: &Value,
+    mut new: &'v Value,
+    mut old: &'v Value,
+    pointer: &str,
+) -> Option<(&'v Value, &'v Value)> {
+    for step in pointer.split('/').skip(1) {
+        let (step, is_list) = (format!("/{step}"), new.is_array());
+        new = new.pointer(&step)?;
+        old = match items(schema, &["x-kubernetes-list-map-keys"]) {
+            [] => old.pointer(&step)?,
+            keys => old.as_array()?.iter().find(|one| {
+                let mut names = keys.iter().filter_map(Value::as_str);
+                names.all(|name| one.get(name) == new.get(name))
+            })?,
+        };
+        let other = get(
+            schema,
+            if is_list {
+                "items"
+            } else {
+                "additionalProperties"
+            },
+        );
+        schema = get(schema, "properties").pointer(&step).unwrap_or(other);
+    }
+    Some((new, old))
 }
 
 /// All faults of the status of a custom object, in which fields are named from there.
@@ -584,5 +625,20 @@ mod tests {
         assert!(check(&schema(), &new, Some(&old)).is_empty());
         new["spec"]["size"] = json!(12);
         assert_eq!(check(&schema(), &new, Some(&old)).len(), 1);
+    }
+
+    #[test]
+    fn elements_are_forgiven_by_their_keys() {
+        let schema = json!({"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"],
+            "items": {"properties": {"k": {"type": "string", "maxLength": 1}}}});
+        let list = |keys: &[&str]| -> Value { keys.iter().map(|key| json!({"k": key})).collect() };
+        let old = list(&["a", "b", "long"]);
+        for (new, faults) in [(&["long"][..], 0), (&["other"], 1), (&["b", "b"], 1)] {
+            assert_eq!(
+                check(&schema, &list(new), Some(&old)).len(),
+                faults,
+                "{new:?}"
+            );
+        }
     }
 }

@@ -529,6 +529,9 @@ fn go_type(value: &Value) -> &'static str {
     }
 }
 
+/// Of faults: each takes the room of its whole path.
+const MOST_TOLD: usize = 100;
+
 fn check_members(
     schema: &Schema,
     map: &Map<String, Value>,
@@ -536,6 +539,9 @@ fn check_members(
     errors: &mut Vec<(String, String)>,
 ) {
     for (key, value) in map {
+        if errors.len() >= MOST_TOLD {
+            return;
+        }
         let path = format!("{path}.{key}");
         if is_declared(Some(schema), key) {
             check(member(Some(schema), key).0, value, &path, errors);
@@ -548,6 +554,9 @@ fn check_members(
 fn check_elements(list: &List, items: &[Value], path: &str, errors: &mut Vec<(String, String)>) {
     let mut seen: HashSet<Element> = HashSet::new();
     for (index, item) in items.iter().enumerate() {
+        if errors.len() >= MOST_TOLD {
+            return;
+        }
         let element = if list.kind == ListKind::Atomic {
             Element::Index(index)
         } else {

@@ -378,6 +378,9 @@ fn merge_list(
     Ok(())
 }
 
+/// Into one element: each goes through all that the ones before have left.
+const MOST_MERGES: usize = 32;
+
 /// Merges lists of maps by key; the second result are the patch's elements without directives.
 fn merge_maps(
     mut original: Vec<Value>,
@@ -423,10 +426,18 @@ fn merge_maps(
             places.entry(own.clone()).or_insert(place);
         }
     }
+    let mut merges: HashMap<&Value, usize> = HashMap::new();
     for item in &plain {
         let Some(wanted) = item.get(key) else {
             return no_key(item, key);
         };
+        let count = merges.entry(wanted).or_default();
+        *count += 1;
+        if *count > MOST_MERGES {
+            return bad(format!(
+                "more than {MOST_MERGES} elements of a list have the same {key}"
+            ));
+        }
         let found = places
             .get(wanted)
             .and_then(|place| original.get_mut(*place));

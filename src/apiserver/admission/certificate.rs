@@ -167,15 +167,13 @@ impl Admission for CertificateSubjectRestriction {
             .decode(encoded)
             .ok()
             // As the signer reads it.
-            .and_then(|pem| CertificateRequest::from_pem(&String::from_utf8_lossy(&pem)).ok());
-        let Some(parsed) = parsed else {
+            .and_then(|pem| {
+                CertificateRequest::organizations_in(String::from_utf8_lossy(&pem).as_bytes())
+            });
+        let Some(groups) = parsed else {
             return Err(forbidden(request, "failed to parse CSR"));
         };
-        if parsed
-            .organizations
-            .iter()
-            .any(|group| group == "system:masters")
-        {
+        if groups.iter().any(|group| group == "system:masters") {
             let signer = "kubernetes.io/kube-apiserver-client";
             let why = format!("use of {signer} signer with system:masters group is not allowed");
             return Err(forbidden(request, &why));

@@ -17,7 +17,12 @@ pub(super) const ROWS: &[Row] = &[Row {
 }];
 
 fn switch(arguments: &mut Arguments, gate: &str) -> Result<(), String> {
-    let expected = || format!("expected NAME=true or NAME=false for {}", KNOWN.join(", "));
+    let expected = || {
+        format!(
+            "expected NAME=true or NAME=false; no gate but {} can be switched",
+            KNOWN.join(", ")
+        )
+    };
     let (name, on) = gate.split_once('=').ok_or_else(expected)?;
     let name = KNOWN
         .iter()

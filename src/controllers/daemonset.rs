@@ -439,6 +439,7 @@ impl<'a> Situation<'a> {
             if gone.len() < BURST && gone.insert(owner::uid(&pod.metadata)) {
                 plan.push(
                     Step::from(Action::delete(&**pod))
+                        .standing_alone()
                         .on_success(EventNote::normal(
                             set,
                             "SuccessfulDelete",

@@ -58,8 +58,10 @@ impl Controller for EndpointSliceController {
         let known = services.clone();
         let nodes = watches.mapped::<Node>(move |change| services_of_node(change, &known));
         let slices = watches.mapped::<EndpointSlice>(|change| {
-            let slice = change.object();
-            service_of(slice).into_iter().collect()
+            change
+                .states()
+                .filter_map(|slice| service_of(slice))
+                .collect()
         });
         Self {
             services,

@@ -47,14 +47,15 @@ impl Controller for MirroringController {
             services: watches.primary::<Service>(),
             endpoints: watches.primary::<Endpoints>(),
             slices: watches.mapped::<EndpointSlice>(|change| {
-                let metadata = &change.object().metadata;
-                let label = |key: &str| metadata.labels.as_ref()?.get(key).cloned();
-                let ours = label(MANAGED_BY).is_some_and(|manager| manager == MANAGER);
-                let name = label(SERVICE_NAME).filter(|_| ours);
-                let namespace = metadata.namespace.clone().unwrap_or_default();
-                name.map(|name| ObjectKey::new(namespace, name))
-                    .into_iter()
-                    .collect()
+                let source = |slice: &Arc<EndpointSlice>| {
+                    let metadata = &slice.metadata;
+                    let label = |key: &str| metadata.labels.as_ref()?.get(key).cloned();
+                    let ours = label(MANAGED_BY).is_some_and(|manager| manager == MANAGER);
+                    let name = label(SERVICE_NAME).filter(|_| ours);
+                    let namespace = metadata.namespace.clone().unwrap_or_default();
+                    name.map(|name| ObjectKey::new(namespace, name))
+                };
+                change.states().filter_map(source).collect()
             }),
         }
     }

@@ -69,9 +69,21 @@ impl Controller for NodeIpamController {
         let ranges = settings.cluster_cidrs.iter();
         let given = Given::default();
         let followed = given.clone();
+        let waiting = Mutex::new(std::collections::BTreeSet::<ObjectKey>::new());
         let nodes = watches.mapped(move |change: &Change<Node>| {
             followed.follow(change);
-            vec![ObjectKey::of(&change.object().metadata)]
+            let key = ObjectKey::of(&change.object().metadata);
+            let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            waiting.remove(&key);
+            match change {
+                // Its ranges are free now.
+                Change::Deleted(_) => waiting.iter().cloned().collect(),
+                Change::Applied { new, .. } if has_ranges(new) => Vec::new(),
+                Change::Applied { .. } => {
+                    waiting.insert(key.clone());
+                    vec![key]
+                }
+            }
         });
         Self {
             nodes,

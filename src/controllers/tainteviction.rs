@@ -69,7 +69,7 @@ impl Controller for TaintEvictionController {
         let now = Timestamp::try_from(self.clock.now()).unwrap_or(Timestamp::UNIX_EPOCH);
         let before = before.filter(|before| before.uid == pod.metadata.uid);
         let before = before.map(|before| before.taints).unwrap_or_default();
-        let taints = since_when(taints, &before, Instant::now());
+        let taints = since_when(&pod, taints, &before, Instant::now());
         let dated = |taints: &[(Taint, Instant)]| -> Vec<(Taint, Timestamp)> {
             let each = taints.iter().cloned();
             each.map(|(taint, since)| (taint, pods::dated(since, now)))
@@ -117,8 +117,10 @@ fn evicting_taints(node: &Node) -> Vec<Taint> {
     evicting.cloned().collect()
 }
 
-/// What is known from `before` stays, also when a node that was not ready becomes unreachable or the other way round.
+/// What is known from `before` stays, also when a node that was not ready becomes unreachable or the other way round, if
+/// the pod bears both alike.
 fn since_when(
+    pod: &Pod,
     taints: Vec<Taint>,
     before: &[(Taint, Instant)],
     now: Instant,
@@ -129,10 +131,11 @@ fn since_when(
             "node.kubernetes.io/not-ready" | "node.kubernetes.io/unreachable"
         )
     };
+    let patience = |taint: &Taint| deadline(pod, &[(taint.clone(), Timestamp::UNIX_EPOCH)]);
     let with_start = |taint: Taint| {
         let is_same = |old: &Taint| {
             (&old.key, &old.value) == (&taint.key, &taint.value)
-                || is_of_health(old) && is_of_health(&taint)
+                || is_of_health(old) && is_of_health(&taint) && patience(old) == patience(&taint)
         };
         let known = before.iter().find(|(old, _)| is_same(old));
         let since = known.map_or(now, |(_, since)| *since);
@@ -282,13 +285,16 @@ mod tests {
         };
         let first = Instant::now();
         let later = first + std::time::Duration::from_secs(10);
-        let before = since_when(vec![taint("not-ready")], &[], first);
+        let before = since_when(&pod("ns", "web"), vec![taint("not-ready")], &[], first);
         for (key, since) in [
             ("not-ready", first),
             ("unreachable", first),
             ("other", later),
         ] {
-            assert_eq!(since_when(vec![taint(key)], &before, later)[0].1, since);
+            assert_eq!(
+                since_when(&pod("ns", "web"), vec![taint(key)], &before, later)[0].1,
+                since
+            );
         }
     }
 

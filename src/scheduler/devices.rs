@@ -54,6 +54,9 @@ pub fn claims_of_pod(pod: &Pod) -> Option<Vec<ClaimRef>> {
             ClaimOf::NotNeeded => continue,
             ClaimOf::Missing => return None,
         };
+        if claims.iter().any(|known: &ClaimRef| known.name == name) {
+            continue;
+        }
         claims.push(ClaimRef {
             name: name.to_owned(),
             own,

@@ -231,6 +231,9 @@ pub(crate) fn note_losses(losses: &mut Losses, pods: &[Arc<Pod>]) {
         losses.sort_by(|a, b| b.cmp(a));
         losses.truncate(MOST);
     }
+    for pod in pods.iter().filter(|pod| is_succeeded(pod)) {
+        losses.retain(|(time, _)| *time > finish_time(pod));
+    }
 }
 
 /// How long no pod is to be created after the failures since the last success.

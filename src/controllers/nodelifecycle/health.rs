@@ -107,7 +107,9 @@ fn mark_unknown(node: &Node, now: Timestamp) -> Option<Step> {
         return None;
     }
     let key = ObjectKey::of(&node.metadata);
-    let change = json!({"status": {"conditions": conditions}});
+    // The taints are written on top of this, all at once.
+    let seen = json!({"resourceVersion": node.metadata.resource_version});
+    let change = json!({"metadata": seen, "status": {"conditions": conditions}});
     Some(Action::write_status::<Node>(&key, Form::Strategic, change).into())
 }
 

@@ -86,7 +86,8 @@ impl Executor {
         on_failure: impl Fn(&[&Failure]) -> Outcome,
     ) -> Result<(), Error> {
         for note in &plan.events {
-            self.record(note, "");
+            // Nothing is put into these.
+            self.record(note, "{}");
         }
         let mut course = Course {
             marks,
@@ -128,7 +129,9 @@ impl Executor {
                 _ => 0,
             };
             let failed = self.run_batch(rest, course).await;
-            let serious = failed.iter().any(Failure::is_serious);
+            let serious = failed
+                .iter()
+                .any(|one| one.is_serious() && !one.step.stands_alone);
             failures.extend(failed);
             if serious {
                 break;

@@ -202,6 +202,8 @@ pub struct Step {
     pub only_while: Option<Alive>,
     /// Only if the server has none of these. A cache that has none may not have heard of one yet.
     pub only_without: Vec<Search>,
+    /// Later steps are taken even if this one fails.
+    pub stands_alone: bool,
 }
 
 /// Objects that may be there.
@@ -263,11 +265,18 @@ impl From<Action> for Step {
             failure: None,
             only_while: None,
             only_without: Vec::new(),
+            stands_alone: false,
         }
     }
 }
 
 impl Step {
+    #[must_use]
+    pub fn standing_alone(mut self) -> Self {
+        self.stands_alone = true;
+        self
+    }
+
     #[must_use]
     pub fn only_while<K: Resource>(mut self, owner: &K) -> Self {
         let metadata = owner.metadata();

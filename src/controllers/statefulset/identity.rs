@@ -45,6 +45,7 @@ fn revision_for<'a>(scene: &'a Scene<'_>, ordinal: i32) -> &'a ControllerRevisio
     // Where none is named, it is as far as the update has come.
     let is_still_ahead = |pod: &Pod| {
         ordinal_of(scene.set, pod).is_some_and(|other| other > ordinal && scene.wants(other))
+            && !owner::is_deleting(&pod.metadata)
             && revision_of(pod) == scene.revisions.current_name()
     };
     let waits = rolling.is_none()

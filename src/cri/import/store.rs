@@ -112,8 +112,14 @@ impl Importer {
             }
             names.push(image.name.clone());
         }
-        for name in &names {
-            self.wait_visible(name).await?;
+        // Of images with one name, the last has it.
+        let ids: HashMap<_, _> = bundle
+            .images
+            .iter()
+            .map(|image| (&image.name, &image.manifest.config.digest))
+            .collect();
+        for (name, id) in ids {
+            self.wait_visible(name, id).await?;
         }
         Ok(names)
     }
@@ -279,10 +285,10 @@ impl Importer {
 
     /// CRI learns of names through containerd's events, a moment later; there is nothing to subscribe to that says
     /// when it has.
-    async fn wait_visible(&self, name: &str) -> Result<(), Error> {
+    async fn wait_visible(&self, name: &str, id: &str) -> Result<(), Error> {
         let mut delay = Duration::from_millis(2);
         while delay < Duration::from_secs(8) {
-            if self.is_visible(name).await? {
+            if self.id_of(name).await?.as_deref() == Some(id) {
                 return Ok(());
             }
             tokio::time::sleep(delay).await;

@@ -5,6 +5,9 @@
 
 use serde_json::{Map, Value, json};
 
+/// Written by controllers and the scheduler; a node that touches them is refused.
+const OF_OTHERS: &[&str] = &["resourceClaimStatuses", "extendedResourceClaimStatus"];
+
 /// The patch that turns `old` into `new`, guarded by the pod's uid; `None` if they are equal.
 pub fn status_patch(uid: &str, old: &Value, new: &Value) -> Option<Value> {
     let empty = Map::new();
@@ -23,7 +26,10 @@ pub fn status_patch(uid: &str, old: &Value, new: &Value) -> Option<Value> {
             }
         }
     }
-    for field in old.keys().filter(|f| !new.contains_key(*f)) {
+    for field in old
+        .keys()
+        .filter(|f| !new.contains_key(*f) && !OF_OTHERS.contains(&f.as_str()))
+    {
         changed.insert(field.clone(), Value::Null);
     }
     if changed.is_empty() {
@@ -129,5 +135,11 @@ mod tests {
             patch["status"]["podIPs"],
             json!([{"ip": "10.0.0.2"}, {"$patch": "delete", "ip": "10.0.0.1"}])
         );
+    }
+
+    #[test]
+    fn what_is_said_of_claims_stays() {
+        let old = json!({"phase": "Pending", "resourceClaimStatuses": [{"name": "gpu"}]});
+        assert_eq!(status_patch("u", &old, &json!({"phase": "Pending"})), None);
     }
 }

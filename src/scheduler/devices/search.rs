@@ -247,6 +247,9 @@ impl<'a> Search<'a> {
             let (pool, device) = self.all[&spot][number];
             return self.try_one(spot, number, pool, device, (0, 0));
         }
+        if number == 0 && count > 1 && !self.are_enough(spot, count)? {
+            return Ok(false);
+        }
         for view in from.0..self.views.len() {
             let first = if view == from.0 { from.1 } else { 0 };
             for at in first..self.views[view].1.devices.len() {
@@ -254,6 +257,23 @@ impl<'a> Search<'a> {
                 if self.suits(spot, pool, device)?
                     && self.try_one(spot, number, pool, device, (view, at + 1))?
                 {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Of too few, every subset would be tried in vain.
+    fn are_enough(&mut self, spot: Spot, count: usize) -> Found {
+        let mut found = 0;
+        for view in 0..self.views.len() {
+            for at in 0..self.views[view].1.devices.len() {
+                let (pool, device) = (self.views[view].0, self.views[view].1.devices[at]);
+                found += usize::from(
+                    self.suits(spot, pool, device)? && self.available(spot, pool, device).is_some(),
+                );
+                if found == count {
                     return Ok(true);
                 }
             }

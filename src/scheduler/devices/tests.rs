@@ -446,3 +446,19 @@ fn a_served_claim_helps_only_its_users_and_one_that_gives_back_everybody() {
     );
     assert_eq!(change(json!({})), Helped::Everybody);
 }
+
+#[test]
+fn a_choice_of_a_few_too_many_leaves_time_for_the_next() {
+    let mut world = World::new();
+    world.slice(
+        "a",
+        (10..32)
+            .map(|name| with_model(&name.to_string(), "x"))
+            .collect(),
+    );
+    let choice =
+        |name: &str, count: i64| json!({"name": name, "deviceClassName": "gpu", "count": count});
+    let request = json!({"name": "gpu", "firstAvailable": [choice("many", 24), choice("one", 1)]});
+    world.claim("1", json!({"requests": [request]}));
+    assert_eq!(world.on("a"), texts(&["gpu/one=10"]));
+}

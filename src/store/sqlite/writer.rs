@@ -511,7 +511,10 @@ impl Writer {
 
     /// Keeps the log short, after the writers have their answers. If it fails it is tried again after the next transaction.
     fn write_back(&mut self) {
-        if !std::mem::take(&mut self.log_grew) || self.logged.load(Ordering::Relaxed) < LOG_PAGES {
+        if !std::mem::take(&mut self.log_grew)
+            || self.logged.load(Ordering::Relaxed) < LOG_PAGES
+            || self.look().is_err()
+        {
             return;
         }
         let pragma = "PRAGMA wal_checkpoint(PASSIVE)";

@@ -329,3 +329,18 @@ async fn what_changed_after_the_decision_is_not_overwritten() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_step_that_stands_alone_fails_alone() {
+    let server = FakeServer::new();
+    let (executor, lister) = executor(&server).await;
+    server.fail_next(Verb::Delete, "pods", failure(Reason::Forbidden, "kept"));
+    let mut plan = creations(1);
+    plan.actions
+        .insert(0, Step::from(Action::delete(&pod("old"))).standing_alone());
+    executor
+        .execute(plan, Marks::default(), |_| Outcome::AsPlanned)
+        .await
+        .unwrap_err();
+    assert_eq!(lister.list(None).len(), 1);
+}

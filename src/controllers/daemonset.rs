@@ -437,20 +437,7 @@ impl<'a> Situation<'a> {
         let mut gone = HashSet::new();
         for pod in &self.delete {
             if gone.len() < BURST && gone.insert(owner::uid(&pod.metadata)) {
-                plan.push(
-                    Step::from(Action::delete(&**pod))
-                        .standing_alone()
-                        .on_success(EventNote::normal(
-                            set,
-                            "SuccessfulDelete",
-                            "Deleted pod: {}",
-                        ))
-                        .on_failure(EventNote::warning(
-                            set,
-                            "FailedDelete",
-                            "Error deleting: {}",
-                        )),
-                );
+                plan.push(pods::delete_for(pod, set).standing_alone());
             }
         }
         let mut seen = HashSet::new();
@@ -461,20 +448,7 @@ impl<'a> Situation<'a> {
             .filter(|node| seen.insert(node.as_str()) && !self.pods_on(node).iter().any(is_held));
         for node in nodes.take(BURST) {
             let pod = placement::pod_for(set, self.spec, &self.hash, node);
-            plan.push(
-                Step::from(Action::create(&pod))
-                    .only_while(set)
-                    .on_success(EventNote::normal(
-                        set,
-                        "SuccessfulCreate",
-                        "Created pod: {}",
-                    ))
-                    .on_failure(EventNote::warning(
-                        set,
-                        "FailedCreate",
-                        "Error creating: {}",
-                    )),
-            );
+            plan.push(pods::create_for(&pod, set));
         }
         let ready = self.by_node.values().flatten().map(|pod| &**pod);
         let seconds = self.spec.min_ready_seconds.unwrap_or(0);

@@ -11,6 +11,38 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use sampan_client::{Change, Lister, ObjectKey, Resource};
 
 use crate::owner;
+use crate::runtime::{Action, EventNote, Step};
+
+/// Makes a pod for an owner that is still there, with the events that tell how it went.
+pub(crate) fn create_for<K: Resource>(pod: &Pod, owner: &K) -> Step {
+    Step::from(Action::create(pod))
+        .only_while(owner)
+        .on_success(EventNote::normal(
+            owner,
+            "SuccessfulCreate",
+            "Created pod: {}",
+        ))
+        .on_failure(EventNote::warning(
+            owner,
+            "FailedCreate",
+            "Error creating: {}",
+        ))
+}
+
+/// Deletes a pod, with the events that tell its owner how it went.
+pub(crate) fn delete_for<K: Resource>(pod: &Pod, owner: &K) -> Step {
+    Step::from(Action::delete(pod))
+        .on_success(EventNote::normal(
+            owner,
+            "SuccessfulDelete",
+            "Deleted pod: {}",
+        ))
+        .on_failure(EventNote::warning(
+            owner,
+            "FailedDelete",
+            "Error deleting: {}",
+        ))
+}
 
 pub fn phase(pod: &Pod) -> &str {
     let phase = pod

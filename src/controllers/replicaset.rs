@@ -209,18 +209,7 @@ fn manage<S: PodSet>(observed: &Observed<S>, active: &[Arc<Pod>], now: Timestamp
         }
         let count = (wanted - active.len()).min(BURST);
         let pod = pods::from_template(template, set);
-        let step = Step::from(Action::create(&pod))
-            .only_while(set)
-            .on_success(EventNote::normal(
-                set,
-                "SuccessfulCreate",
-                "Created pod: {}",
-            ))
-            .on_failure(EventNote::warning(
-                set,
-                "FailedCreate",
-                "Error creating: {}",
-            ));
+        let step = pods::create_for(&pod, set);
         plan.actions.extend(std::iter::repeat_n(step, count));
         return;
     }
@@ -233,17 +222,7 @@ fn manage<S: PodSet>(observed: &Observed<S>, active: &[Arc<Pod>], now: Timestamp
         order.sort_by(|a, b| pods::deletion_order(a, b, &observed.crowd, now));
     }
     for pod in &order[..count] {
-        let step = Step::from(Action::delete(&***pod))
-            .on_success(EventNote::normal(
-                set,
-                "SuccessfulDelete",
-                "Deleted pod: {}",
-            ))
-            .on_failure(EventNote::warning(
-                set,
-                "FailedDelete",
-                "Error deleting: {}",
-            ));
+        let step = pods::delete_for(pod, set);
         plan.push(step);
     }
 }

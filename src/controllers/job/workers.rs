@@ -15,7 +15,7 @@ use super::tally::{
     has_valid_index, is_failed, reaction,
 };
 use super::{Case, FINALIZER, has_finalizer, release};
-use crate::runtime::{Action, EventNote, Plan, Step};
+use crate::runtime::Plan;
 use crate::{owner, pods};
 
 /// So many pods come or go in one reconcile.
@@ -72,19 +72,7 @@ fn dismiss(case: &Case<'_>, pods: &[Arc<Pod>], plan: &mut Plan) {
 
 fn remove(case: &Case<'_>, pods: &[Arc<Pod>], plan: &mut Plan) {
     for pod in pods {
-        plan.push(
-            Step::from(Action::delete(&**pod))
-                .on_success(EventNote::normal(
-                    case.job,
-                    "SuccessfulDelete",
-                    "Deleted pod: {}",
-                ))
-                .on_failure(EventNote::warning(
-                    case.job,
-                    "FailedDelete",
-                    "Error deleting: {}",
-                )),
-        );
+        plan.push(pods::delete_for(pod, case.job));
     }
 }
 
@@ -141,20 +129,7 @@ fn create(case: &Case<'_>, tally: &Tally, count: usize, plan: &mut Plan) {
         vec![plain_pod(case); count]
     };
     for pod in &pods {
-        plan.push(
-            Step::from(Action::create(pod))
-                .only_while(case.job)
-                .on_success(EventNote::normal(
-                    case.job,
-                    "SuccessfulCreate",
-                    "Created pod: {}",
-                ))
-                .on_failure(EventNote::warning(
-                    case.job,
-                    "FailedCreate",
-                    "Error creating: {}",
-                )),
-        );
+        plan.push(pods::create_for(pod, case.job));
     }
 }
 

@@ -130,8 +130,18 @@ fn reset_fields(paths: &[&str]) -> Set {
     set
 }
 
+/// Entries of other versions have other schemas.
+fn follow_schema(managers: &mut Managers, write: &Write<'_>) {
+    for entry in &mut managers.0 {
+        if entry.api_version == write.api_version {
+            typed::follow_schema(write.schema, &mut entry.set);
+        }
+    }
+}
+
 /// Moves the fields that differ to an `Update` entry of `manager`.
 fn record(managers: &mut Managers, old: &Value, new: &Value, write: &Write<'_>, manager: &str) {
+    follow_schema(managers, write);
     let mut comparison = typed::compare(write.schema, old, new);
     let reset = reset_fields(write.reset);
     comparison.changed = comparison.changed.recursive_difference(&reset);
@@ -307,6 +317,7 @@ fn merge(
     let schema = write.schema;
     let identity = Identity::apply(write.manager, write.subresource);
     let mut managers = managers.clone();
+    follow_schema(&mut managers, write);
     let merged = outcome.map_or_else(|| typed::merge(schema, live, config), Value::clone);
     let before = managers.find(&identity).filter(|_| outcome.is_none());
     let before = before.map(|entry| entry.set.clone());

@@ -130,6 +130,15 @@ impl Set {
             .map(|(element, node)| (element, node.member, &node.below))
     }
 
+    /// Of steps that have something below them, those that are `whole` become members in its place.
+    pub(super) fn collapse(&mut self, whole: impl Fn(&Element, &mut Set) -> bool) {
+        for (element, node) in &mut self.nodes {
+            if !node.below.is_empty() && whole(element, &mut node.below) {
+                (node.member, node.below) = (true, Set::default());
+            }
+        }
+    }
+
     pub fn union(mut self, other: &Set) -> Set {
         self.add(other.clone());
         self

@@ -163,3 +163,36 @@ fn metadata_stays_when_all_that_was_owned_of_it_goes() {
     assert_eq!(again["metadata"].get("annotations"), None);
     assert_eq!(*fields(&again, 0), json!({"f:data": {"f:k": {}}}));
 }
+
+#[test]
+fn entries_with_the_same_key_are_one_field() {
+    let with = |env: Value| deployment(json!([{"name": "c", "env": env}]));
+    let mut live = with(json!([{"name": "A", "value": "1"}, {"name": "A", "value": "2"}]));
+    update(&mut live, &Value::Null, &write("Deployment", "one", "t"));
+    let owned = fields(&live, 0).to_string();
+    assert!(owned.contains(r#""k:{\"name\":\"A\"}":{}"#), "{owned}");
+    let other = write("Deployment", "two", "t");
+    apply(&live, &with(json!([{"name": "B"}])), &other, false).unwrap();
+    let single = with(json!([{"name": "A"}]));
+    apply(&live, &single, &other, false).unwrap_err();
+    assert_eq!(
+        apply(&live, &single, &other, true).unwrap()["spec"],
+        single["spec"]
+    );
+}
+
+#[test]
+fn owners_of_parts_own_what_has_become_atomic() {
+    let with = |labels: Value| json!({"apiVersion": "v1", "kind": "Service", "spec": {"selector": labels}});
+    let before = write("Service", "one", "t");
+    let mut live = apply(&Value::Null, &with(json!({"a": "1"})), &before, false).unwrap();
+    live["metadata"]["managedFields"][0]["fieldsV1"] =
+        json!({"f:spec": {"f:selector": {"f:a": {}}}});
+    let refused = apply(
+        &live,
+        &with(json!({"b": "1"})),
+        &write("Service", "two", "t"),
+        false,
+    );
+    assert!(matches!(refused, Err(ApplyError::Conflicts(all)) if all[0].1 == ".spec.selector"));
+}

@@ -1,6 +1,6 @@
 //! Objects as trees of fields: comparing, merging, listing and removing fields, guided by a schema.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 
 use serde_json::{Map, Value};
 
@@ -159,13 +159,20 @@ fn named<'v>(list: &List, items: &'v [Value]) -> Vec<(Element, &'v Value)> {
         .collect()
 }
 
-/// Where each name stands; the first of equal ones counts.
-fn places<'n>(named: &'n [(Element, &Value)]) -> HashMap<&'n Element, usize> {
-    let mut places = HashMap::with_capacity(named.len());
-    for (place, (element, _)) in named.iter().enumerate() {
-        places.entry(element).or_insert(place);
+/// The elements of each name. Updates may leave several (an `env` name given twice): together they are one field.
+fn namesakes<'v>(list: &List, items: &'v [Value]) -> BTreeMap<Element, Vec<&'v Value>> {
+    let mut all = BTreeMap::<_, Vec<_>>::new();
+    for (element, item) in named(list, items) {
+        all.entry(element).or_default().push(item);
     }
-    places
+    all
+}
+
+fn only<'v>(namesakes: &[&'v Value]) -> Option<&'v Value> {
+    match namesakes {
+        [one] => Some(one),
+        _ => None,
+    }
 }
 
 #[derive(Debug, Default)]
@@ -242,16 +249,22 @@ fn compare_members(
 }
 
 fn compare_elements(list: &List, old: &[Value], new: &[Value]) -> Comparison {
-    let (old, new) = (named(list, old), named(list, new));
-    let (in_old, in_new) = (places(&old), places(&new));
+    let (old, new) = (namesakes(list, old), namesakes(list, new));
+    let gone = old.keys().filter(|element| !new.contains_key(element));
     let mut comparison = Comparison::default();
-    for (element, item) in &new {
-        let before = in_old.get(element).map(|place| old[*place].1);
-        comparison.step(|| element.clone(), Some(&list.item), before, Some(item));
-    }
-    for (element, item) in &old {
-        if !in_new.contains_key(element) {
-            comparison.step(|| element.clone(), Some(&list.item), Some(item), None);
+    for element in new.keys().chain(gone) {
+        let [before, after] =
+            [&old, &new].map(|all| all.get(element).map_or(&[][..], Vec::as_slice));
+        comparison.step(
+            || element.clone(),
+            Some(&list.item),
+            only(before),
+            only(after),
+        );
+        if after.len() > 1 && before != after {
+            comparison.changed.insert(std::slice::from_ref(element));
+        } else if before.len() > 1 && after.len() <= 1 {
+            comparison.removed.insert(std::slice::from_ref(element));
         }
     }
     comparison
@@ -275,9 +288,9 @@ pub(super) fn to_set(schema: Option<&Schema>, value: &Value) -> Set {
         }
         Form::Elements(list) => {
             let mut set = Set::default();
-            for (element, item) in named(list, elements(Some(value))) {
-                let below = to_set(Some(&list.item), item);
-                set.put(element, true, below);
+            for (element, items) in namesakes(list, elements(Some(value))) {
+                let below = only(&items).map(|item| to_set(Some(&list.item), item));
+                set.put(element, true, below.unwrap_or_default());
             }
             set
         }
@@ -313,14 +326,15 @@ pub(super) fn merge(schema: Option<&Schema>, live: &Value, config: &Value) -> Va
 
 /// Elements that both have keep the order of the configuration; the live ones stay between them.
 fn merge_elements(list: &List, live: &[Value], config: &[Value]) -> Vec<Value> {
+    let (of_live, of_config) = (namesakes(list, live), namesakes(list, config));
     let (live, config) = (named(list, live), named(list, config));
-    let (live_places, config_places) = (places(&live), places(&config));
-    let in_live = |element: &Element| live_places.get(element).map(|place| &live[*place]);
-    let in_config = |element: &Element| config_places.contains_key(element);
-    let combined = |element: &Element, item: &Value| match in_live(element) {
-        Some((_, before)) => merge(Some(&list.item), before, item),
-        None => item.clone(),
-    };
+    let in_live = |element: &Element| of_live.get(element);
+    let in_config = |element: &Element| of_config.contains_key(element);
+    let combined =
+        |element: &Element, item: &Value| match in_live(element).and_then(|all| only(all)) {
+            Some(before) => merge(Some(&list.item), before, item),
+            None => item.clone(),
+        };
     let mut shared = config
         .iter()
         .map(|(element, _)| element)
@@ -410,17 +424,38 @@ pub(super) fn remove(schema: Option<&Schema>, value: &Value, gone: &Set) -> Valu
 pub(super) fn with_named_fields(schema: Option<&Schema>, set: &Set) -> Set {
     let mut result = Set::default();
     for (element, is_member, below) in set.iter() {
-        let (inner, by_name) = match element {
-            Element::Field(name) => member(schema, name),
-            _ => match schema.map(|schema| &schema.shape) {
-                Some(Shape::List(list)) => (Some(&*list.item), false),
-                _ => (None, false),
-            },
-        };
+        let (inner, by_name) = at_element(schema, element);
         let below = with_named_fields(inner, below);
         result.put(element.clone(), is_member || by_name, below);
     }
     result
+}
+
+/// [`member`] for any step.
+fn at_element<'s>(schema: Option<&'s Schema>, element: &Element) -> (Option<&'s Schema>, bool) {
+    match (element, schema.map(|schema| &schema.shape)) {
+        (Element::Field(name), _) => member(schema, name),
+        (_, Some(Shape::List(list))) => (Some(&list.item), false),
+        _ => (None, false),
+    }
+}
+
+/// Who owned a part of what a definition has since made atomic owns all of it.
+pub(super) fn follow_schema(schema: Option<&Schema>, set: &mut Set) {
+    set.collapse(|element, below| {
+        let (inner, _) = at_element(schema, element);
+        follow_schema(inner, below);
+        inner.is_some_and(is_atomic)
+    });
+}
+
+fn is_atomic(schema: &Schema) -> bool {
+    match &schema.shape {
+        Shape::Struct(structure) => structure.atomic,
+        Shape::Map(map) => map.atomic,
+        Shape::List(list) => list.kind == ListKind::Atomic,
+        _ => false,
+    }
 }
 
 /// Where a configuration names lists, maps or structs that are one field.
@@ -432,13 +467,7 @@ pub(super) fn atomics(schema: Option<&Schema>, value: &Value) -> Vec<String> {
 
 fn find_atomics(schema: Option<&Schema>, value: &Value, path: &str, found: &mut Vec<String>) {
     let Some(schema) = schema else { return };
-    let atomic = match (&schema.shape, value) {
-        (Shape::Struct(structure), Value::Object(_)) => structure.atomic,
-        (Shape::Map(map), Value::Object(_)) => map.atomic,
-        (Shape::List(list), Value::Array(_)) => list.kind == ListKind::Atomic,
-        _ => return,
-    };
-    if atomic {
+    if is_atomic(schema) && !value.is_null() {
         found.push(path.to_owned());
     }
     match (&schema.shape, value) {

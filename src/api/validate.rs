@@ -197,6 +197,18 @@ fn size_of_map(map: &Value) -> usize {
         .sum()
 }
 
+/// Of an object inside of a custom one, whose kind is not known: it needs no name.
+pub(crate) fn embedded_metadata(metadata: &Value, path: &Path<'_>, errors: &mut ErrorList) {
+    let name = text(metadata, &["name"]);
+    errors.invalid_each(&path.child("name"), name, names::path_segment(name));
+    let namespace = text(metadata, &["namespace"]);
+    if !namespace.is_empty() {
+        dns_label(namespace, &path.child("namespace"), errors);
+    }
+    labels(&metadata["labels"], &path.child("labels"), errors);
+    pod::annotation_keys(&metadata["annotations"], &path.child("annotations"), errors);
+}
+
 pub(crate) fn dns_label(name: &str, path: &Path<'_>, errors: &mut ErrorList) {
     errors.invalid_each(path, name, names::dns1123_label(name));
 }

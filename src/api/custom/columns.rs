@@ -1,9 +1,11 @@
 //! Columns that a definition asks for: a path into the object, and how its value is shown.
 
+use std::cmp::Ordering;
+
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::meta::{get, integer, items, text};
+use crate::meta::{integer, items, text};
 use crate::table::human_duration;
 use crate::time;
 
@@ -21,12 +23,28 @@ pub struct CustomColumn {
 #[derive(Debug, Clone, PartialEq)]
 enum Step {
     Member(String),
-    /// Counted from the end if negative.
-    Index(i64),
+    /// Elements from a place up to another one or the end, counted from the end if negative, and the distance between them.
+    Slice(i64, Option<i64>, usize),
+    /// Members or elements.
     All,
-    /// Elements whose member has this value.
-    Where(Vec<String>, String),
+    /// The value and all that is in it, however deep.
+    Descend,
+    Union(Vec<Step>),
+    /// Elements in which the path finds something, that compares to a literal in one of these ways.
+    Where(Vec<Step>, Option<(&'static [Ordering], Value)>),
 }
+
+const OPERATORS: &[(&str, &[Ordering])] = &[
+    ("==", &[Ordering::Equal]),
+    ("!=", &[Ordering::Less, Ordering::Greater]),
+    ("<=", &[Ordering::Less, Ordering::Equal]),
+    (">=", &[Ordering::Greater, Ordering::Equal]),
+    ("<", &[Ordering::Less]),
+    (">", &[Ordering::Greater]),
+];
+
+/// Steps and values of the search for one cell: each `..`, union or filter multiplies them.
+const BUDGET: usize = 20_000;
 
 pub fn of_version(version: &Value) -> Vec<CustomColumn> {
     let columns = items(version, &["additionalPrinterColumns"]);
@@ -43,20 +61,25 @@ pub fn of_version(version: &Value) -> Vec<CustomColumn> {
         .collect()
 }
 
-/// A simple JSON path: `.a.b[0].c[?(@.type=="Ready")].status`. What is beyond that finds nothing.
+/// JSONPath in kubectl's dialect, which is not that of RFC 9535: `.a\.b/c[0].d[?(@.type=="Ready")].status`.
 fn parse(path: &str) -> Vec<Step> {
     let mut steps = Vec::new();
     let mut rest = path.trim_start_matches('$');
     while !rest.is_empty() {
         if let Some(tail) = rest.strip_prefix('[') {
             let end = closing(tail);
-            steps.extend(bracket(&tail[..end]));
+            steps.push(bracket(tail[..end].trim()));
             rest = tail.get(end + 1..).unwrap_or_default();
+        } else if let Some(tail) = rest.strip_prefix("..") {
+            steps.push(Step::Descend);
+            rest = tail;
         } else {
             let tail = rest.strip_prefix('.').unwrap_or(rest);
             let (name, tail) = member(tail);
-            if !name.is_empty() {
-                steps.push(Step::Member(name));
+            match name.trim() {
+                "" => {}
+                "*" => steps.push(Step::All),
+                name => steps.push(Step::Member(name.to_owned())),
             }
             rest = tail;
         }
@@ -71,7 +94,6 @@ fn member(text: &str) -> (String, &str) {
     while let Some((at, character)) = characters.next() {
         match character {
             '\\' => name.extend(characters.next().map(|(_, character)| character)),
-            '.' if at == 0 => {}
             '.' | '[' => return (name, &text[at..]),
             other => name.push(other),
         }
@@ -97,24 +119,51 @@ fn closing(text: &str) -> usize {
     text.len()
 }
 
-fn bracket(inside: &str) -> Option<Step> {
-    let inside = inside.trim();
-    if inside == "*" {
-        return Some(Step::All);
-    }
-    if let Ok(index) = inside.parse() {
-        return Some(Step::Index(index));
-    }
-    if let Some(condition) = inside
+fn bracket(inside: &str) -> Step {
+    let condition = inside
         .strip_prefix("?(")
-        .and_then(|text| text.strip_suffix(')'))
-    {
-        let (left, right) = condition.split_once("==")?;
-        let path = left.trim().trim_start_matches('@').trim_start_matches('.');
-        let path = path.split('.').map(|step| step.replace('\\', "")).collect();
-        return Some(Step::Where(path, unquote(right.trim()).to_owned()));
+        .and_then(|text| text.strip_suffix(')'));
+    match condition {
+        // Filters do not nest, so neither do the calls that read and follow them.
+        Some(condition) if !condition.contains("?(") => filter(condition),
+        _ => Step::Union(inside.split(',').map(str::trim).map(selector).collect()),
     }
-    Some(Step::Member(unquote(inside).to_owned()))
+}
+
+fn selector(text: &str) -> Step {
+    slice(text).unwrap_or_else(|| Step::Member(unquote(text).replace('\\', "")))
+}
+
+fn slice(text: &str) -> Option<Step> {
+    if let Ok(index) = text.parse::<i64>() {
+        let end = index.checked_add(1).filter(|end| *end != 0);
+        return Some(Step::Slice(index, end, 1));
+    }
+    let mut parts = text.trim_start_matches('*').split(':');
+    let mut number = || {
+        let part = parts.next().filter(|part| !part.is_empty());
+        part.map(str::parse::<i64>).transpose().ok()
+    };
+    let (start, end, step) = (number()?, number()?, number()?);
+    let step = usize::try_from(step.unwrap_or(1))
+        .ok()
+        .filter(|step| *step > 0)?;
+    Some(Step::Slice(start.unwrap_or(0), end, step))
+}
+
+fn filter(condition: &str) -> Step {
+    let at = condition
+        .find(['=', '!', '<', '>'])
+        .unwrap_or(condition.len());
+    let (path, rest) = condition.split_at(at);
+    let comparison = OPERATORS.iter().find_map(|(sign, orders)| {
+        let literal = rest.strip_prefix(sign)?.trim();
+        Some((
+            *orders,
+            literal.parse().unwrap_or_else(|_| unquote(literal).into()),
+        ))
+    });
+    Step::Where(parse(path.trim().trim_start_matches('@')), comparison)
 }
 
 fn unquote(text: &str) -> &str {
@@ -123,26 +172,16 @@ fn unquote(text: &str) -> &str {
 
 fn plain(value: &Value) -> String {
     match value {
+        Value::Null => "<no value>".to_owned(),
         Value::String(text) => text.clone(),
         other => other.to_string(),
     }
 }
 
 impl CustomColumn {
-    fn find<'v>(&self, object: &'v Value) -> Vec<&'v Value> {
-        let mut found = vec![object];
-        for step in &self.path {
-            found = found
-                .into_iter()
-                .flat_map(|value| follow(step, value))
-                .collect();
-        }
-        found.into_iter().filter(|value| !value.is_null()).collect()
-    }
-
-    /// What the column shows of the object; null if there is nothing.
+    /// What the column shows of the object: the first value that its path finds, null if there is none.
     pub fn cell(&self, object: &Value, now: Timestamp) -> Value {
-        let found = self.find(object);
+        let found = find(&self.path, object, &mut { BUDGET }).unwrap_or_default();
         let Some(first) = found.first() else {
             return Value::Null;
         };
@@ -156,41 +195,74 @@ impl CustomColumn {
             },
             "number" if first.is_number() => (*first).clone(),
             "boolean" if first.is_boolean() => (*first).clone(),
-            "date" => match first.as_str().and_then(time::parse) {
+            "date" if *first == "" => "<unknown>".into(),
+            "date" if first.is_string() => match first.as_str().and_then(time::parse) {
                 Some(at) => human_duration(now.as_second() - at.as_second()).into(),
                 None => "<invalid>".into(),
             },
-            "string" => {
-                let texts: Vec<String> = found.iter().map(|value| plain(value)).collect();
-                texts.join(",").into()
-            }
+            "string" => plain(first).into(),
             _ => Value::Null,
         }
     }
 }
 
-fn follow<'v>(step: &Step, value: &'v Value) -> Vec<&'v Value> {
-    match (step, value) {
+/// `None` when the budget is spent.
+fn find<'v>(path: &[Step], object: &'v Value, budget: &mut usize) -> Option<Vec<&'v Value>> {
+    *budget = budget.checked_sub(path.len())?;
+    path.iter().try_fold(vec![object], |found, step| {
+        joined(found.into_iter().map(|value| follow(step, value, budget)))
+    })
+}
+
+fn joined<'v>(parts: impl Iterator<Item = Option<Vec<&'v Value>>>) -> Option<Vec<&'v Value>> {
+    Some(parts.collect::<Option<Vec<_>>>()?.concat())
+}
+
+fn follow<'v>(step: &Step, value: &'v Value, budget: &mut usize) -> Option<Vec<&'v Value>> {
+    let found: Vec<_> = match (step, value) {
         (Step::Member(name), Value::Object(map)) => map.get(name).into_iter().collect(),
-        (Step::Index(index), Value::Array(list)) => {
-            let length = i64::try_from(list.len()).unwrap_or(i64::MAX);
-            let index = if *index < 0 { length + index } else { *index };
-            usize::try_from(index)
-                .ok()
-                .and_then(|index| list.get(index))
-                .into_iter()
-                .collect()
+        (Step::Slice(start, end, step), Value::Array(list)) => {
+            let place = |index: i64| match usize::try_from(index) {
+                Ok(index) => Some(index),
+                Err(_) => list.len().checked_add_signed(index.try_into().ok()?),
+            };
+            let range = place(*start).zip(end.map_or(Some(list.len()), place));
+            let part = range.and_then(|(start, end)| list.get(start..end));
+            part.into_iter().flatten().step_by(*step).collect()
         }
         (Step::All, Value::Array(list)) => list.iter().collect(),
         (Step::All, Value::Object(map)) => map.values().collect(),
-        (Step::Where(path, wanted), Value::Array(list)) => list
-            .iter()
-            .filter(|item| {
-                let found = path.iter().fold(*item, |value, step| get(value, step));
-                !found.is_null() && plain(found) == *wanted
-            })
-            .collect(),
+        (Step::Descend, Value::Array(_) | Value::Object(_)) => {
+            let inner = follow(&Step::All, value, budget)?.into_iter();
+            let below = joined(inner.map(|inner| follow(step, inner, budget)))?;
+            std::iter::once(value).chain(below).collect()
+        }
+        (Step::Union(steps), _) => joined(steps.iter().map(|step| follow(step, value, budget)))?,
+        (Step::Where(path, comparison), Value::Array(_)) => {
+            let holds = |found: &&Value| {
+                comparison.as_ref().is_none_or(|(orders, literal)| {
+                    order(found, literal).is_some_and(|order| orders.contains(&order))
+                })
+            };
+            let mut kept = Vec::new();
+            for item in follow(&Step::All, value, budget)? {
+                if find(path, item, budget)?.first().is_some_and(holds) {
+                    kept.push(item);
+                }
+            }
+            kept
+        }
         _ => Vec::new(),
+    };
+    *budget = budget.checked_sub(1 + found.len())?;
+    Some(found)
+}
+
+fn order(one: &Value, other: &Value) -> Option<Ordering> {
+    match (one, other) {
+        (Value::String(one), Value::String(other)) => Some(one.cmp(other)),
+        (Value::Bool(one), Value::Bool(other)) => Some(one.cmp(other)),
+        _ => one.as_f64()?.partial_cmp(&other.as_f64()?),
     }
 }
 
@@ -219,10 +291,37 @@ mod tests {
             ),
             "True"
         );
-        assert_eq!(cell("string", ".spec.list[*].x", &object), "1,2");
+        for (path, shown) in [
+            (".spec.list[*].x", Some("1")),
+            (".spec.list[1:].x", Some("2")),
+            (".spec.list[-1:].x", Some("2")),
+            (".spec.list[1,0].x", Some("2")),
+            (".spec.list[0:3].x", None),
+            (".spec.list[::0].x", None),
+            (".spec.list[?(@.x > 1)].x", Some("2")),
+            (".spec.list[?(@.x=='1')].x", None),
+            (".spec.list[?(@.x)].x", Some("1")),
+            (".status.conditions[?(@.type!='A')].type", Some("Ready")),
+            (".spec..x", Some("1")),
+            (".metadata.labels.*", Some("l")),
+        ] {
+            assert_eq!(cell("string", path, &object).as_str(), shown, "{path}");
+        }
         assert_eq!(cell("integer", ".spec.list[-1].x", &object), 2);
         assert_eq!(cell("string", ".metadata.labels.a\\.b/c", &object), "l");
         assert_eq!(cell("string", ".metadata.labels['a.b/c']", &object), "l");
         assert_eq!(cell("string", ".spec.none", &object), Value::Null);
+    }
+
+    #[test]
+    fn a_search_that_multiplies_is_given_up() {
+        let object = json!({"spec": [[[[[1]]]]]});
+        for (width, shown) in [(2, json!("[[1]]")), (50, Value::Null)] {
+            let twice = format!("{:?}", vec![0; width]).repeat(2);
+            assert_eq!(
+                cell("string", &format!(".spec{twice}[?(@{twice})]"), &object),
+                shown
+            );
+        }
     }
 }

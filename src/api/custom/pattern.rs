@@ -94,6 +94,13 @@ fn ascii(pattern: &str) -> String {
     let mut class = false;
     while let Some(one) = rest.next() {
         match one {
+            '\\' if !class && rest.next_if_eq(&'Q').is_some() => {
+                while let Some(quoted) = rest.next()
+                    && (quoted != '\\' || rest.next_if_eq(&'E').is_none())
+                {
+                    out.extend(quoted.escape_unicode());
+                }
+            }
             '\\' => {
                 let Some(escaped) = rest.next() else {
                     out.push('\\');
@@ -228,6 +235,8 @@ mod tests {
             ("^.$", "é", true),
             (r"^[\w-_]+$", "a-b", true),
             (r"^[\w-.]+$", "a-.", true),
+            (r"^\Qa.(\d\E+$", r"a.(\dd", true),
+            (r"\Qa.", "ab", false),
             (r"^\<a\>$", "<a>", true),
             (r"^\${[a-z]{1,2}}$", "${ab}", true),
             (r"^\p{L}\x{41}[\000-\037]$", "éA\t", true),

@@ -98,9 +98,10 @@ impl Pruner {
                 }
             } else if let Some(known) = properties.get(key.as_str()) {
                 self.value(known, member, false, false);
-            } else if additional.is_object() {
+            } else if !additional.is_null() {
+                // Also `false`: it is for validation to refuse the member.
                 self.value(additional, member, false, false);
-            } else if !preserve && additional != &Value::Bool(true) {
+            } else if !preserve {
                 if self.unknown.len() < MOST_TOLD {
                     self.unknown.push(self.path.clone());
                 }

@@ -135,7 +135,7 @@ fn type_of(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",
-        Value::Number(number) if number.is_f64() => "number",
+        Value::Number(number) if !number.is_i64() => "number",
         Value::Number(_) => "integer",
         Value::String(_) => "string",
         Value::Array(_) => "array",
@@ -156,7 +156,7 @@ fn known_format(schema: &Value) -> &str {
 /// The format that a value has by itself.
 fn format_of(value: &Value) -> &'static str {
     match value {
-        Value::Number(number) if number.is_f64() => "float64",
+        Value::Number(number) if !number.is_i64() => "float64",
         Value::Number(_) => "int64",
         _ => "",
     }
@@ -169,7 +169,7 @@ fn has_type(wanted: &str, value: &Value) -> bool {
         || (wanted == "integer"
             && value
                 .as_f64()
-                .is_some_and(|number| found == "number" && number.fract() == 0.0))
+                .is_some_and(|number| number.fract() == 0.0 && number.abs() < 2_f64.powi(53)))
 }
 
 impl Checker {
@@ -304,8 +304,10 @@ impl Checker {
     }
 
     fn number(&mut self, schema: &Value, number: f64, value: &Value, place: &Place) {
-        let too_large = text(schema, &["format"]) == "int32"
-            && !(f64::from(i32::MIN)..=f64::from(i32::MAX)).contains(&number);
+        let too_large = match text(schema, &["format"]) {
+            "int32" => !(f64::from(i32::MIN)..=f64::from(i32::MAX)).contains(&number),
+            _ => !value.is_i64() && number.abs() >= 2_f64.powi(63),
+        };
         if text(schema, &["type"]) == "integer" && (number.fract() != 0.0 || too_large) {
             let format = match known_format(schema) {
                 "" => " (default format)".to_owned(),
@@ -447,8 +449,7 @@ impl Checker {
         let metadata = place.child("metadata");
         let mut errors = ErrorList::new();
         let path = Path::new(&metadata.name);
-        let labels = at(value, &["metadata", "labels"]);
-        crate::validate::labels(labels, &path.child("labels"), &mut errors);
+        crate::validate::embedded_metadata(get(value, "metadata"), &path, &mut errors);
         for error in errors {
             self.faults.push(Fault {
                 pointer: metadata.pointer.clone(),
@@ -495,6 +496,9 @@ impl Checker {
                 self.value(known, member, &place.child(key));
             } else if additional.is_object() {
                 self.value(additional, member, &place.child(key));
+            } else if additional == &Value::Bool(false) {
+                let detail = format!("{}.{key} in body is a forbidden property", place.name);
+                self.add(place, ErrorKind::Invalid, Some(key.as_str().into()), detail);
             }
         }
     }
@@ -639,6 +643,25 @@ mod tests {
                 faults,
                 "{new:?}"
             );
+        }
+    }
+
+    #[test]
+    fn what_typed_clients_cannot_read_or_use_is_refused() {
+        let embedded = json!({"x-kubernetes-embedded-resource": true});
+        let named = |name| json!({"apiVersion": "v1", "kind": "A", "metadata": {"name": name}});
+        for (schema, good, bad) in [
+            (json!({"type": "integer"}), json!(i64::MAX), json!(u64::MAX)),
+            (json!({"type": "integer"}), json!(1e3), json!(1e30)),
+            (
+                json!({"additionalProperties": false}),
+                json!({}),
+                json!({"a": 1}),
+            ),
+            (embedded, named("A:b"), named("a/b")),
+        ] {
+            assert!(check(&schema, &good, None).is_empty(), "{good}");
+            assert!(!check(&schema, &bad, None).is_empty(), "{bad}");
         }
     }
 }

@@ -49,6 +49,7 @@ pub mod query;
 mod repetition;
 pub mod resource;
 pub mod respond;
+pub mod routes;
 pub mod table;
 pub mod turn;
 pub mod warning;
@@ -96,6 +97,7 @@ pub(crate) struct Front {
     pub(crate) config: FrontConfig,
     pub(crate) documents: fixed::Documents,
     recent: Arc<wire::Recent>,
+    coalescer: Arc<watch::Coalescer>,
     listed: Arc<listed::Listed>,
 }
 
@@ -125,6 +127,7 @@ impl Arrival {
 
     fn attributes<'a>(&'a self, user: &'a UserInfo) -> Attributes<'a> {
         let info = &self.info;
+        let selector = |name| request::enforced(&info.verb, self.query.first(name));
         Attributes {
             user,
             verb: &info.verb,
@@ -136,7 +139,8 @@ impl Arrival {
                 subresource: &info.subresource,
                 namespace: &info.namespace,
                 name: &info.name,
-                field_selector: self.query.first("fieldSelector").unwrap_or_default(),
+                field_selector: selector("fieldSelector"),
+                label_selector: selector("labelSelector"),
             }),
         }
     }
@@ -168,6 +172,7 @@ impl ApiFront {
         Self(Arc::new(Front {
             documents: fixed::Documents::default(),
             recent: Arc::default(),
+            coalescer: Arc::default(),
             listed: Arc::default(),
             config,
         }))
@@ -290,8 +295,9 @@ impl Front {
         arrival: Arrival,
         findings: &Findings,
     ) -> Result<Response<Body>, Status> {
-        // Who wants to join has no credentials that mean anything before it trusts us.
-        if arrival.info.path == "/cacerts" && *request.method() == Method::GET {
+        if let Some(routes::Page::Authorities) =
+            routes::public(request.method(), &arrival.info.path)
+        {
             let text = self.config.authorities_pem.clone();
             return Ok(respond::text_response(http::StatusCode::OK, text));
         }

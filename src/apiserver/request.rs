@@ -109,6 +109,15 @@ pub struct ResourceAttributes<'a> {
     pub name: &'a str,
     /// The selector's text of list, watch and deletecollection.
     pub field_selector: &'a str,
+    pub label_selector: &'a str,
+}
+
+/// A selector as authorizers are told of it: a verb that is not held to it may not be allowed because of it.
+pub(crate) fn enforced<'a>(verb: &str, selector: Option<&'a str>) -> &'a str {
+    match verb {
+        "list" | "watch" | "deletecollection" => selector.unwrap_or_default(),
+        _ => "",
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -207,6 +207,7 @@ fn may_create(front: &Front, context: &Context, method: &Method) -> Result<(), S
                 namespace: &info.namespace,
                 name: &info.name,
                 field_selector: "",
+                label_selector: "",
             }),
         },
     )

@@ -73,6 +73,7 @@ pub(crate) fn begin(
             subresource: target.subresource.as_deref().unwrap_or_default(),
             namespace: target.scope(),
             name: target.name.as_deref().unwrap_or_default(),
+            label_selector: "",
             field_selector: request
                 .options
                 .field_selector

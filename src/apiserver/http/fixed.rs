@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use super::negotiate::{self, MediaType, Negotiated, Offer};
 use super::respond::{self, Form};
+use super::routes::{self, Page};
 use super::{Context, Front};
 use crate::aggregation::View;
 use crate::encryption::Rotation;
@@ -80,21 +81,29 @@ pub(super) async fn answer(
     let path = context.info.path.as_str();
     let query = &context.query;
     let is_read = matches!(request.method, Method::GET | Method::HEAD);
-    if let Some(answer) = front.config.health.answer(path, query) {
-        return Ok(answer);
-    }
-    let parts: Vec<&str> = split(path);
+    let Some((page, parts)) = routes::authorized(path) else {
+        return Ok(respond::page_not_found());
+    };
     let rows = front.config.registry.snapshot();
-    match parts.as_slice() {
-        ["api"] if !is_read => Err(method_not_allowed()),
-        ["api"] | ["apis"] => group_lists(front, &request.headers, context, parts[0] == "api"),
-        ["apis", group] => match discovery::group(&rows, &front.others(), group) {
+    match (page, parts.as_slice()) {
+        (Page::Health, _) => {
+            let answer = front.config.health.answer(path, query);
+            Ok(answer.unwrap_or_else(respond::page_not_found))
+        }
+        (Page::CoreVersions | Page::Version, _) | (Page::CoreResources, ["v1"]) if !is_read => {
+            Err(method_not_allowed())
+        }
+        (Page::CoreVersions | Page::Groups, _) => {
+            group_lists(front, &request.headers, context, page == Page::CoreVersions)
+        }
+        (Page::Group, [group]) => match discovery::group(&rows, &front.others(), group) {
             Some(document) => json_answer(&request.headers, context, &document),
             None => Ok(respond::page_not_found()),
         },
-        ["api", "v1"] if !is_read => Err(method_not_allowed()),
-        ["api", version] => resource_list(&request.headers, context, &rows, "", version),
-        ["apis", group, version] => {
+        (Page::CoreResources, [version]) => {
+            resource_list(&request.headers, context, &rows, "", version)
+        }
+        (Page::Resources, [group, version]) => {
             if super::resource::is_unserved(front, group, version) {
                 return Ok(respond::page_not_found());
             }
@@ -107,8 +116,7 @@ pub(super) async fn answer(
             }
             resource_list(&request.headers, context, &rows, group, version)
         }
-        ["version"] if !is_read => Err(method_not_allowed()),
-        ["version"] => {
+        (Page::Version, _) => {
             negotiate::check_route(&request.headers, negotiate::DOCUMENT)?;
             let form = form_or_json(&HeaderMap::new(), context);
             // On lines, whoever asks: scripts look for one of them.
@@ -117,7 +125,7 @@ pub(super) async fn answer(
                 &form,
             ))
         }
-        ["metrics"] => {
+        (Page::Metrics, _) => {
             let mut text = front.config.metrics.render();
             count_objects(front, &rows, &mut text);
             if let Some(others) = &front.config.aggregation {
@@ -125,30 +133,18 @@ pub(super) async fn answer(
             }
             Ok(exposition(text))
         }
-        ["metrics", "slis"] => Ok(exposition(front.config.health.checked().render())),
-        [".well-known", "openid-configuration"] => {
-            openid_configuration(front).ok_or_else(no_such_resource)
-        }
-        ["openid", "v1", "jwks"] => key_set(front).ok_or_else(no_such_resource),
-        ["sampan", "v1", "encryption", rest @ ..] => {
+        (Page::HealthMetrics, _) => Ok(exposition(front.config.health.checked().render())),
+        (Page::Issuer, _) => openid_configuration(front).ok_or_else(no_such_resource),
+        (Page::KeySet, _) => key_set(front).ok_or_else(no_such_resource),
+        (Page::Encryption | Page::Rotation, _) => {
             let rotation = front.config.rotation.as_ref();
             let rotation = rotation.ok_or_else(no_such_resource)?;
-            encryption(rotation, rest, &request.method).await
+            encryption(rotation, page, &request.method).await
         }
-        ["openapi", rest @ ..] => openapi::answer(front, rest, &request.headers, context).await,
-        [] => json_answer(&request.headers, context, &index(&rows, &front.others())),
+        (Page::OpenApi, rest) => openapi::answer(front, rest, &request.headers, context).await,
+        (Page::Index, _) => json_answer(&request.headers, context, &index(&rows, &front.others())),
         _ => Ok(respond::page_not_found()),
     }
-}
-
-/// The parts of a path; a slash at its end is allowed, empty parts are not.
-fn split(path: &str) -> Vec<&str> {
-    let inner = path.strip_prefix('/').unwrap_or(path);
-    let inner = inner.strip_suffix('/').unwrap_or(inner);
-    if inner.is_empty() {
-        return if path.len() > 1 { vec![""] } else { Vec::new() };
-    }
-    inner.split('/').collect()
 }
 
 fn form(headers: &HeaderMap, context: &Context) -> Result<Form, Status> {
@@ -278,24 +274,23 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// Reading tells what is encrypted by which key, and how far a rotation is; posting begins one.
 async fn encryption(
     rotation: &Arc<Rotation>,
-    rest: &[&str],
+    page: Page,
     method: &Method,
 ) -> Result<Response<Body>, Status> {
-    let document = match (rest, method.as_str()) {
-        ([], "GET") => {
+    let document = match (page, method.as_str()) {
+        (Page::Encryption, "GET") => {
             let state = rotation.state().await.map_err(Status::internal)?;
             serde_json::to_value(state)
         }
-        (["rotation"], "GET") => serde_json::to_value(rotation.progress(PATIENCE).await),
-        (["rotation"], "POST") => {
+        (Page::Rotation, "GET") => serde_json::to_value(rotation.progress(PATIENCE).await),
+        (Page::Rotation, "POST") => {
             if !rotation.begin(true) {
                 let message = "a rotation is under way; ask again for a new key when it has ended";
                 return Err(Status::new(Reason::Conflict, message));
             }
             serde_json::to_value(rotation.progress(PATIENCE).await)
         }
-        ([] | ["rotation"], _) => return Err(method_not_allowed()),
-        _ => return Ok(respond::page_not_found()),
+        _ => return Err(method_not_allowed()),
     };
     let document = document.map_err(Status::internal)?;
     Ok(respond::json_response(document.to_string(), &Form::JSON))
@@ -405,17 +400,4 @@ fn index(rows: &Snapshot, others: &View) -> Value {
     paths.sort();
     paths.dedup();
     json!({ "paths": paths })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn paths_are_split() {
-        assert_eq!(split("/"), Vec::<&str>::new());
-        assert_eq!(split("/api/"), ["api"]);
-        assert_eq!(split("//api/v1"), ["", "api", "v1"]);
-        assert_eq!(split("//"), [""]);
-    }
 }

@@ -488,6 +488,7 @@ fn render(
                 source,
                 first: true,
                 recent: Arc::clone(&front.recent),
+                coalescer: Arc::clone(&front.coalescer),
             };
             let shutdown = front.config.shutdown.clone();
             let answer = watch::watch_response(events, renderer, watching.timeout, shutdown);

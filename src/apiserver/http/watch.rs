@@ -1,8 +1,8 @@
 //! The body of a watch: one JSON line an event, until the client, the timeout or the server ends it.
 
 use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -13,6 +13,7 @@ use http::header::CONTENT_TYPE;
 use sampan_api::{Status, protobuf};
 use sampan_client::{Error, EventKind, WatchEvent, WatchStream};
 use sampan_net::{Body, stream_body};
+use tokio::time::{Instant, Sleep};
 
 use super::negotiate::{MediaType, Transform};
 use super::respond::{self, Form};
@@ -31,6 +32,30 @@ pub fn watch_timeout(asked_seconds: Option<u64>) -> Duration {
     }
 }
 
+/// A write to a socket costs as much as ten events in it. So while all watches together write very often, each rests after it
+/// has caught up, and then says more at once. The first event after a quiet time never waits.
+#[derive(Default)]
+pub struct Coalescer {
+    /// Until when the writes so far have used up the rate.
+    spent: Mutex<Option<Instant>>,
+}
+
+impl Coalescer {
+    /// Between writes, on average.
+    const INTERVAL: Duration = Duration::from_micros(100);
+    /// Writes may be so far ahead of that without a rest.
+    const BURST: Duration = Duration::from_millis(3);
+    const LONGEST_REST: Duration = Duration::from_millis(8);
+
+    /// Counts a write; returns until when its watch rests.
+    fn wrote(&self, now: Instant) -> Option<Instant> {
+        let mut spent = self.spent.lock().unwrap_or_else(PoisonError::into_inner);
+        let until = spent.unwrap_or(now).max(now) + Self::INTERVAL;
+        *spent = Some(until.min(now + Self::LONGEST_REST));
+        spent.filter(|until| *until > now + Self::BURST)
+    }
+}
+
 /// Renders events; owns what the stream needs.
 pub struct WatchRenderer {
     pub form: Form,
@@ -41,6 +66,7 @@ pub struct WatchRenderer {
     pub first: bool,
     /// What others who watch the same have had encoded.
     pub recent: Arc<Recent>,
+    pub coalescer: Arc<Coalescer>,
 }
 
 /// The answer: headers at once, then events as they come.
@@ -66,6 +92,7 @@ pub fn watch_response(
         renderer,
         out: BytesMut::new(),
         usual: 0,
+        rest: None,
     };
     let mut response = Response::new(stream_body(pieces));
     respond::set(&mut response, CONTENT_TYPE, media);
@@ -82,6 +109,7 @@ struct Pieces {
     out: BytesMut,
     /// How much there was the last time: probably there is as much again.
     usual: usize,
+    rest: Option<Pin<Box<Sleep>>>,
 }
 
 impl Pieces {
@@ -105,6 +133,10 @@ impl Pieces {
     }
 
     fn next_piece(&mut self) -> Bytes {
+        if !self.renderer.apart && self.out.len() < PIECE {
+            let until = self.renderer.coalescer.wrote(Instant::now());
+            self.rest = until.map(|until| Box::pin(tokio::time::sleep_until(until)));
+        }
         if self.renderer.apart || self.out.len() <= PIECE {
             self.usual = self.out.len().min(PIECE);
             // Nothing is held on to while there is nothing to say.
@@ -118,6 +150,10 @@ impl Stream for Pieces {
     type Item = Result<Bytes, std::convert::Infallible>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(rest) = &mut self.rest {
+            ready!(rest.poll_unpin(context));
+            self.rest = None;
+        }
         if self.events.is_some() && self.end.poll_unpin(context).is_ready() {
             self.events = None;
         }
@@ -208,6 +244,7 @@ mod tests {
             source: TableSource::plain(),
             first: true,
             recent: Arc::default(),
+            coalescer: Arc::default(),
         }
     }
 
@@ -273,5 +310,45 @@ mod tests {
         assert_ne!(recent.document(&object).unwrap().as_ptr(), first.as_ptr());
         let said = pieces(vec![event(1)], renderer(MediaType::Protobuf, false)).await;
         assert_eq!(said, [protobuf::watch_frame("ADDED", &first)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_crowd_of_watches_says_more_at_once() {
+        for (watches, wanted) in [(5, 100..=100), (200, 10..=30)] {
+            let coalescer = Arc::<Coalescer>::default();
+            let start = Instant::now();
+            let counts = (0..watches).map(|_| {
+                let events = stream::iter(1..=100).then(move |number| async move {
+                    tokio::time::sleep_until(start + Duration::from_millis(number)).await;
+                    event(0)
+                });
+                let mut renderer = renderer(MediaType::Json, false);
+                renderer.coalescer = Arc::clone(&coalescer);
+                let answer = watch_response(
+                    events.boxed(),
+                    renderer,
+                    Duration::from_secs(1),
+                    Shutdown::new(),
+                );
+                let pieces = answer.into_body().into_data_stream().map(Result::unwrap);
+                tokio::spawn(pieces.collect::<Vec<_>>())
+            });
+            for pieces in futures_util::future::try_join_all(counts).await.unwrap() {
+                assert!(
+                    wanted.contains(&pieces.len()),
+                    "{watches}: {}",
+                    pieces.len()
+                );
+                assert_eq!(
+                    pieces
+                        .concat()
+                        .iter()
+                        .filter(|byte| **byte == b'\n')
+                        .count(),
+                    100
+                );
+            }
+            assert!(start.elapsed() <= Duration::from_millis(120));
+        }
     }
 }

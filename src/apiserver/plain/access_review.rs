@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use sampan_api::field::{ErrorList, Path};
 use sampan_api::meta::{self, at, entries, get, items, text};
+use sampan_api::selector::{FieldSelector, FieldTerm, Selector};
 use sampan_api::{ResourceDef, Status, UserInfo, Verb};
 use serde_json::{Value, json};
 
@@ -182,29 +183,49 @@ fn check_selector(resource: &Value, key: &str, parent: &Path<'_>, errors: &mut E
     }
 }
 
-/// The field selector as text, as far as authorizers look at it: equality with one value.
+/// The field selector as text, as far as one can say it: comparisons with one value.
 fn field_selector(resource: &Value) -> String {
     let selector = get(resource, "fieldSelector");
     let raw = text(selector, &["rawSelector"]);
     if !raw.is_empty() {
         return raw.to_owned();
     }
-    let terms: Vec<String> = items(selector, &["requirements"])
-        .iter()
-        .filter_map(|one| match items(one, &["values"]) {
-            [value] if text(one, &["operator"]) == "In" => {
-                Some(format!("{}={}", text(one, &["key"]), value.as_str()?))
-            }
-            _ => None,
+    let terms = items(selector, &["requirements"]).iter().filter_map(|one| {
+        let ([value], operator @ ("In" | "NotIn")) =
+            (items(one, &["values"]), text(one, &["operator"]))
+        else {
+            return None;
+        };
+        Some(FieldTerm {
+            field: text(one, &["key"]).to_owned(),
+            value: value.as_str()?.to_owned(),
+            equal: operator == "In",
         })
-        .collect();
-    terms.join(",")
+    });
+    FieldSelector {
+        terms: terms.collect(),
+    }
+    .to_string()
+}
+
+fn label_selector(resource: &Value) -> String {
+    let selector = get(resource, "labelSelector");
+    let read = |one| Selector::from_object(&json!({"matchExpressions": [one]})).ok();
+    let known = items(selector, &["requirements"]).iter().filter_map(read);
+    match text(selector, &["rawSelector"]) {
+        "" => known
+            .map(|one| one.to_string())
+            .collect::<Vec<_>>()
+            .join(","),
+        raw => raw.to_owned(),
+    }
 }
 
 async fn decide(server: &ApiServer, review: &Value, user: &UserInfo) -> Value {
     let resource = at(review, &["spec", "resourceAttributes"]);
     let other = at(review, &["spec", "nonResourceAttributes"]);
     let field_selector = field_selector(resource);
+    let label_selector = label_selector(resource);
     let attributes = if resource.is_null() {
         Attributes {
             user,
@@ -225,6 +246,7 @@ async fn decide(server: &ApiServer, review: &Value, user: &UserInfo) -> Value {
                 namespace: text(resource, &["namespace"]),
                 name: text(resource, &["name"]),
                 field_selector: &field_selector,
+                label_selector: &label_selector,
             }),
         }
     };

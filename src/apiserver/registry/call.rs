@@ -15,7 +15,7 @@ use super::hooks::Held;
 use super::server::ApiServer;
 use crate::audit::Record;
 use crate::http::deadline;
-use crate::request::{self, ApiRequest, Attributes, Decision, ResourceAttributes};
+use crate::request::{self, ApiRequest, Attributes, Decision, ResourceAttributes, enforced};
 
 pub struct Call {
     pub server: ApiServer,
@@ -270,7 +270,8 @@ fn attributes<'a>(
             subresource: target.subresource.as_deref().unwrap_or_default(),
             namespace: target.scope(),
             name,
-            field_selector: options.field_selector.as_deref().unwrap_or_default(),
+            label_selector: enforced(verb, options.label_selector.as_deref()),
+            field_selector: enforced(verb, options.field_selector.as_deref()),
         }),
     }
 }

@@ -39,6 +39,7 @@ struct Check {
     namespace: String,
     name: String,
     field_selector: String,
+    label_selector: String,
 }
 
 #[derive(Debug, Clone)]
@@ -121,6 +122,7 @@ impl Asking {
                 namespace: &check.namespace,
                 name: &check.name,
                 field_selector: &check.field_selector,
+                label_selector: &check.label_selector,
             }),
         })
     }
@@ -195,8 +197,7 @@ fn narrowed(check: &Check, part: &str, value: &str) -> Option<Check> {
         "namespace" => &mut check.namespace,
         "name" => &mut check.name,
         "fieldSelector" => &mut check.field_selector,
-        // Nobody who decides looks at it.
-        "labelSelector" => return Some(check),
+        "labelSelector" => &mut check.label_selector,
         _ => return None,
     };
     value.clone_into(slot);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, ready};
 use sampan_api::cel::{Program, Scope, Type, Value as Found};
+use sampan_api::selector::{FieldSelector, Operator, Selector};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -15,7 +16,7 @@ use tokio::time::Instant;
 use super::Asked;
 use super::answers::{Answers, Hash, hash};
 use crate::auth::measures::{Answer, MEASURES};
-use crate::request::{Attributes, Authorizer, Decision};
+use crate::request::{Attributes, Authorizer, Decision, ResourceAttributes};
 
 /// What one condition may cost.
 const BUDGET: u64 = 1_000_000;
@@ -138,7 +139,36 @@ fn spec(attributes: &Attributes<'_>) -> Value {
     let fields = fields.into_iter().filter(|(_, value)| !value.is_empty());
     let fields = fields.map(|(name, value)| (name.to_owned(), json!(value)));
     spec[key] = Value::Object(fields.collect());
+    for (name, requirements) in attributes.resource.iter().flat_map(selectors) {
+        if !requirements.is_empty() {
+            spec[key][name] = json!({"requirements": requirements});
+        }
+    }
     spec
+}
+
+/// What cannot be said is left out: then more is asked for than is wanted, never less.
+fn selectors(target: &ResourceAttributes<'_>) -> [(&'static str, Vec<Value>); 2] {
+    let fields = FieldSelector::parse(target.field_selector).unwrap_or_default();
+    let fields = fields.terms.iter().map(|term| {
+        let operator = if term.equal { "In" } else { "NotIn" };
+        json!({"key": term.field, "operator": operator, "values": [term.value]})
+    });
+    let labels = Selector::parse(target.label_selector).unwrap_or_default();
+    let labels = labels.requirements.iter().filter_map(|one| {
+        let operator = match one.operator {
+            Operator::Equals | Operator::DoubleEquals | Operator::In => "In",
+            Operator::NotEquals | Operator::NotIn => "NotIn",
+            Operator::Exists => "Exists",
+            Operator::DoesNotExist => "DoesNotExist",
+            Operator::GreaterThan | Operator::LessThan => return None,
+        };
+        Some(json!({"key": one.key, "operator": operator, "values": one.values}))
+    });
+    [
+        ("fieldSelector", fields.collect()),
+        ("labelSelector", labels.collect()),
+    ]
 }
 
 /// The older version calls the groups by one name less.
@@ -238,7 +268,6 @@ mod tests {
     use sampan_api::UserInfo;
 
     use super::*;
-    use crate::request::ResourceAttributes;
 
     #[test]
     fn reviews_say_what_is_asked() {
@@ -254,10 +283,14 @@ mod tests {
         attributes.resource = Some(ResourceAttributes {
             resource: "pods",
             namespace: "n",
+            field_selector: "spec.nodeName!=a",
+            label_selector: "app=b,size>1",
             ..ResourceAttributes::default()
         });
         let found = spec(&attributes);
-        let expected = json!({"namespace": "n", "verb": "get", "resource": "pods"});
+        let expected = json!({"namespace": "n", "verb": "get", "resource": "pods",
+            "fieldSelector": {"requirements": [{"key": "spec.nodeName", "operator": "NotIn", "values": ["a"]}]},
+            "labelSelector": {"requirements": [{"key": "app", "operator": "In", "values": ["b"]}]}});
         assert_eq!(found["resourceAttributes"], expected);
         let condition = compile(
             "has(request.resourceAttributes) && request.resourceAttributes.namespace == 'n'",

@@ -46,8 +46,8 @@ const VACUUM: i64 = 4_096;
 /// them for long.
 const VOLATILE_LIMIT: usize = 4;
 
-/// The log file is written back when idle only if it holds so many pages.
-const WAL_WORTH_IT: i32 = 64;
+/// The log file is written back when idle only if it holds so many pages: an idle cluster changes the same few again and again.
+const WAL_WORTH_IT: i32 = 256;
 
 /// Pages in the log above which it is written back: not left to SQLite, which tells nobody of a sync that fails then.
 const LOG_PAGES: i32 = 1_000;

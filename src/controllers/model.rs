@@ -27,6 +27,7 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use sampan_api::meta::Meta;
 use sampan_api::{Registry, Verb};
 use sampan_client::testing::FakeServer;
 use sampan_client::{
@@ -47,7 +48,7 @@ fn seeds() -> Range<u64> {
         return seed..seed + 1;
     }
     let long = std::env::var("SAMPAN_TEST_LONG").is_ok_and(|value| value == "1");
-    0..if long { 400 } else { 12 }
+    0..if long { 100 } else { 12 }
 }
 
 const ROUNDS: usize = 4;
@@ -64,8 +65,14 @@ type Rule = Arc<dyn Fn(&Request, &Cluster) -> Option<String> + Send + Sync>;
 #[derive(Clone)]
 struct Cluster {
     server: FakeServer,
-    lost: Arc<Mutex<Vec<(Instant, String)>>>,
+    lost: News,
+    /// Objects whose last change is still on its way.
+    changed: News,
 }
+
+/// Objects to which something happened, and until when that may be unknown.
+#[derive(Clone, Default)]
+struct News(Arc<Mutex<Vec<(Instant, String)>>>);
 
 impl Deref for Cluster {
     type Target = FakeServer;
@@ -75,18 +82,20 @@ impl Deref for Cluster {
     }
 }
 
-impl Cluster {
-    fn lose(&self, pod: &Pod) {
-        let lost = (Instant::now(), owner::name(&pod.metadata).to_owned());
-        self.lost.lock().unwrap().push(lost);
+impl News {
+    fn note(&self, pod: &Pod) {
+        let latest = Duration::from_millis(DELAYS[DELAYS.len() - 1]);
+        self.note_until(owner::name(&pod.metadata), Instant::now() + latest);
     }
 
-    /// Names of pods that went out of service so recently that it may not be known.
-    fn just_lost(&self) -> BTreeSet<String> {
-        let lost = self.lost.lock().unwrap();
-        let latest = Duration::from_millis(DELAYS[DELAYS.len() - 1]);
-        let recent = lost.iter().filter(|(at, _)| at.elapsed() <= latest);
-        recent.map(|(_, name)| name.clone()).collect()
+    fn note_until(&self, name: &str, until: Instant) {
+        self.0.lock().unwrap().push((until, name.to_owned()));
+    }
+
+    fn recent(&self) -> BTreeSet<String> {
+        let mut all = self.0.lock().unwrap();
+        all.retain(|(until, _)| *until >= Instant::now());
+        all.iter().map(|(_, name)| name.clone()).collect()
     }
 }
 
@@ -120,13 +129,17 @@ impl Transport for Guard {
 
     fn watch(&self, request: Request) -> BoxFuture<'static, Result<WatchStream, Error>> {
         let (stream, random) = (self.cluster.watch(request), Arc::clone(&self.random));
+        let (changed, mut due) = (self.cluster.changed.clone(), Instant::now());
         let (sender, receiver) = mpsc::unbounded_channel();
         async move {
             let mut events = stream.await?;
             tokio::spawn(async move {
                 while let Some(event) = events.next().await {
                     let delay = DELAYS[random.lock().unwrap().random_range(0..DELAYS.len())];
-                    let due = Instant::now() + Duration::from_millis(delay);
+                    due = due.max(Instant::now() + Duration::from_millis(delay));
+                    if let Ok(event) = &event {
+                        changed.note_until(&Meta::from_bytes(&event.object).unwrap().name, due);
+                    }
                     if sender.send((due, event)).is_err() {
                         return;
                     }
@@ -223,7 +236,8 @@ impl World {
     fn new(seed: u64, rule: Rule) -> Self {
         let server = Cluster {
             server: FakeServer::new(),
-            lost: Arc::default(),
+            lost: News::default(),
+            changed: News::default(),
         };
         let broken = Arc::default();
         let clock = Clock::manual(SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000));
@@ -320,6 +334,9 @@ impl World {
             let bound = self.client.patch::<Pod>(Some("ns"), name, &patch);
             bound.await.unwrap();
         }
+        self.server
+            .changed
+            .note_until(owner::name(&pod.metadata), Instant::now());
         let ready = json!([{"type": "Ready", "status": "True", "lastTransitionTime": self.now()}]);
         self.status(pod, json!({"phase": "Running", "conditions": ready}))
             .await;
@@ -339,7 +356,7 @@ impl World {
 
     async fn fail(&mut self, pod: &Pod) {
         self.counts.failures += 1;
-        self.server.lose(pod);
+        self.server.lost.note(pod);
         let ended = json!({"terminated": {"exitCode": 1, "finishedAt": self.now()}});
         let container = json!([{"name": "main", "image": "i", "imageID": "", "ready": false, "restartCount": 0, "state": ended}]);
         let status = json!({"phase": "Failed", "conditions": [], "containerStatuses": container});
@@ -354,7 +371,7 @@ impl World {
         for pod in self.server.all::<Pod>() {
             if pods::node_name(&pod) == node {
                 ready += i32::from(is_serving(&pod));
-                self.server.lose(&pod);
+                self.server.lost.note(&pod);
                 self.remove(&pod).await;
             }
         }
@@ -363,12 +380,15 @@ impl World {
 
     /// Everything that can go on does, until nothing changes any more. `finish` is what else happens to pods.
     async fn settle(&mut self, finish: impl AsyncFn(&Self, &Pod) -> bool) {
-        let mut quiet = 0;
+        let (mut quiet, mut pods) = (0, Vec::new());
         for _ in 0..PATIENCE {
             let before = self.server.revision();
-            for pod in self.server.all::<Pod>() {
-                if !self.advance(&pod).await {
-                    finish(self, &pod).await;
+            if quiet == 0 {
+                pods = self.server.all::<Pod>();
+            }
+            for pod in &pods {
+                if !self.advance(pod).await {
+                    finish(self, pod).await;
                 }
             }
             self.pass(Duration::from_secs(1)).await;

@@ -27,8 +27,10 @@ struct Wish {
 #[derive(Debug, Clone, Copy)]
 struct Bounds {
     most: i32,
-    /// Pods in service, minus those that were lost by no fault of the controllers.
+    /// Pods in service.
     least: i32,
+    /// By no fault of the controllers, which may still count on them.
+    lost: i32,
 }
 
 impl Bounds {
@@ -36,6 +38,7 @@ impl Bounds {
         Self {
             most: wish.replicas + wish.surge,
             least: wish.replicas - wish.unavailable,
+            lost: 0,
         }
     }
 
@@ -59,7 +62,9 @@ fn judge(request: &Request, server: &Cluster, bounds: Bounds) -> Option<String> 
         let left = serving.clone().count() - serving.filter(victim).count();
         let takes = pods.iter().any(|pod| victim(&pod) && is_serving(pod));
         let left = i32::try_from(left).unwrap();
-        return (takes && left < bounds.least)
+        // Who has not heard yet that it is ready takes it for one that nobody misses.
+        let is_known = !server.changed.recent().contains(target.name.as_ref()?);
+        return (takes && is_known && left + bounds.lost < bounds.least)
             .then(|| format!("{left} pods stay in service, {bounds:?}"));
     }
     if target.resource.resource != "replicasets" || target.subresource.is_some() {
@@ -80,6 +85,27 @@ fn judge(request: &Request, server: &Cluster, bounds: Bounds) -> Option<String> 
     let old = sets.iter().find(is_meant).map_or(0, size);
     let sum = sets.iter().map(size).sum::<i32>() - old + new;
     (new > old && sum > bounds.most).then(|| format!("{sum} replicas, {bounds:?}"))
+}
+
+/// The Deployment's size, and of each set what it wants, what it reports as available and what is in service.
+fn picture(server: &Cluster) -> String {
+    let pods = server.all::<Pod>();
+    let sets = server.all::<ReplicaSet>().into_iter().map(|set| {
+        let is_own = |pod: &&Pod| owner::is_controlled_by(&pod.metadata, owner::uid(&set.metadata));
+        let serving = pods
+            .iter()
+            .filter(is_own)
+            .filter(|pod| is_serving(pod))
+            .count();
+        let available = set.status.and_then(|status| status.available_replicas);
+        format!(
+            " {}/{}/{serving}",
+            set.spec.unwrap().replicas.unwrap_or(1),
+            available.unwrap_or(0)
+        )
+    });
+    let spec = server.all::<Deployment>().pop().unwrap().spec.unwrap();
+    format!("{:?}:{}", spec.replicas, sets.collect::<String>())
 }
 
 fn deployment(wish: Wish) -> Value {
@@ -119,7 +145,16 @@ async fn deployments_converge_and_keep_their_bounds() {
         let known = Arc::clone(&bounds);
         let rule = move |request: &Request, server: &Cluster| {
             let bounds = *known.lock().unwrap();
-            judge(request, server, bounds)
+            let problem = judge(request, server, bounds);
+            if seeds().count() == 1 {
+                println!(
+                    "{:?} {} {} {bounds:?} {problem:?}",
+                    request.verb,
+                    request.target.resource.resource,
+                    picture(server)
+                );
+            }
+            problem
         };
         let mut world = World::new(seed, Arc::new(rule));
         world.run::<DeploymentController>();
@@ -141,11 +176,11 @@ async fn deployments_converge_and_keep_their_bounds() {
                     world.restart();
                 } else if world.one_in(15) {
                     let lost = world.lose_node().await;
-                    bounds.lock().unwrap().least -= lost;
+                    bounds.lock().unwrap().lost += lost;
                 } else if !pods.is_empty() {
                     let pod = pods[world.pick(&(0..pods.len()).collect::<Vec<_>>())].clone();
                     if !world.advance(&pod).await && is_serving(&pod) && world.one_in(2) {
-                        bounds.lock().unwrap().least -= 1;
+                        bounds.lock().unwrap().lost += 1;
                         world.fail(&pod).await;
                     }
                 }

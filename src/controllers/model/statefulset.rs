@@ -26,7 +26,7 @@ fn judge(request: &Request, server: &Cluster) -> Option<String> {
             return None;
         };
         let new = ordinal(pod["metadata"]["name"].as_str().unwrap());
-        let served = server.just_lost();
+        let served = server.lost.recent();
         let serving = pods.iter().filter(|pod| is_serving(pod));
         let mut before: BTreeSet<i32> = serving.map(number).collect();
         before.extend(served.iter().map(|name| ordinal(name)));

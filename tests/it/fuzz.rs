@@ -5,6 +5,7 @@ mod targets;
 
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
@@ -156,18 +157,22 @@ fn no_parser_panics() {
         2_500
     };
     // Two at a time, each on a stack like the server's.
-    let mut outcomes = Vec::new();
-    for pair in TARGETS.chunks(2) {
-        let threads: Vec<_> = pair
-            .iter()
-            .map(|(name, target)| {
-                let builder = std::thread::Builder::new().stack_size(STACK);
-                let work = move || run(name, *target, inputs, seed);
-                builder.spawn(work).unwrap()
-            })
-            .collect();
-        outcomes.extend(threads.into_iter().map(|thread| thread.join().unwrap()));
-    }
+    let (left, outcomes) = (Mutex::new(TARGETS.iter()), Mutex::new(Vec::new()));
+    // The slowest stand last.
+    let next = || left.lock().unwrap().next_back();
+    let work = || {
+        while let Some((name, target)) = next() {
+            let outcome = run(name, *target, inputs, seed);
+            outcomes.lock().unwrap().push(outcome);
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..2 {
+            let builder = std::thread::Builder::new().stack_size(STACK);
+            builder.spawn_scoped(scope, work).unwrap();
+        }
+    });
+    let outcomes = outcomes.into_inner().unwrap();
     let total: usize = outcomes.iter().map(|outcome| outcome.inputs).sum();
     let faults: Vec<_> = outcomes
         .iter()

@@ -75,7 +75,12 @@ impl<'a> Rollout<'a> {
     /// Whether the Deployment's size differs from what its active sets were told.
     fn was_scaled(&self) -> bool {
         let wanted = replicas_of(self.deployment);
-        self.sets.active().into_iter().any(|index| {
+        let active = self.sets.active();
+        // These are not scaled in proportion, so they would never be told; the old ones go anyway.
+        if is_recreate(self.deployment) && active.len() > 1 {
+            return false;
+        }
+        active.into_iter().any(|index| {
             let told = self.sets.all[index].count(revision::DESIRED_REPLICAS);
             told.is_some_and(|told| told != wanted)
         })
@@ -199,7 +204,7 @@ impl<'a> Rollout<'a> {
             return false;
         }
         let unhealthy = self.remove(&old, removable, |set| set.replicas() - set.available());
-        let available = self.sets.sum(|set| set.available().min(set.replicas()));
+        let available = self.sets.sum(super::sets::Set::surely_available);
         let spare = available - at_least;
         let healthy = if spare > 0 {
             self.remove(&old, spare, super::sets::Set::replicas)
@@ -282,9 +287,7 @@ impl<'a> Rollout<'a> {
             .saturating_sub(usize::try_from(limit).unwrap_or(0));
         let idle = |index: &usize| {
             let set = &all[*index];
-            let status = set.planned.status.as_ref();
-            let seen = status.and_then(|status| status.observed_generation);
-            set.actual() == 0 && set.replicas() == 0 && seen >= set.planned.metadata.generation
+            set.actual() == 0 && set.replicas() == 0 && set.is_observed()
         };
         self.deletions = old.into_iter().take(surplus).filter(idle).collect();
     }

@@ -12,9 +12,8 @@ pub(super) fn scale(deployment: &Deployment, sets: &mut Sets) {
     if active.len() <= 1 {
         let newest = || sets.new.or_else(|| sets.old().last().copied());
         let only = active.first().copied().or_else(newest);
-        if let Some(index) = only
-            && sets.all[index].replicas() != wanted
-        {
+        // Also one that has the size by chance: no rollout goes on before it has been told.
+        if let Some(index) = only {
             sets.all[index].scale(deployment, wanted);
         }
         return;

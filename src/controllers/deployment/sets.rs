@@ -65,6 +65,21 @@ impl Set {
             .unwrap_or(0)
     }
 
+    /// Pods that others may be taken away for. A status from before the last change of size says nothing: the set may have
+    /// shrunk and grown again since.
+    pub(super) fn surely_available(&self) -> i32 {
+        match self.is_observed() {
+            true => self.available().min(self.replicas()),
+            false => 0,
+        }
+    }
+
+    /// Whether its status is of its present spec.
+    pub(super) fn is_observed(&self) -> bool {
+        let status = self.planned.status.as_ref();
+        status.and_then(|status| status.observed_generation) >= self.planned.metadata.generation
+    }
+
     /// `None` if the set's controller does not report it. A set that it has not seen yet has no pods that could.
     pub(super) fn terminating(&self) -> Option<i32> {
         let status = self.planned.status.as_ref();

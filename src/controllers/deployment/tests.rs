@@ -307,3 +307,29 @@ fn a_change_of_size_is_shared_by_the_sets_in_proportion() {
         assert_eq!(got, *wanted, "{before:?} becomes {after:?} with {sizes:?}");
     }
 }
+
+#[test]
+fn a_set_that_has_the_new_size_by_chance_does_not_hold_up_the_rollout() {
+    let old = set(&deployment(2, "a"), 1, 1);
+    let lines = plan(&observed(deployment(1, "b"), vec![old.clone()])).lines();
+    assert!(lines[0].contains(r#"desired-replicas":"1""#), "{lines:?}");
+
+    let mut recreated = deployment(3, "b");
+    recreated.spec.as_mut().unwrap().strategy = object(json!({"type": "Recreate"}));
+    let new = set(&deployment(2, "b"), 2, 1);
+    assert_eq!(sizes(&plan(&observed(recreated, vec![old, new]))), [0]);
+}
+
+#[test]
+fn no_pod_goes_for_those_of_an_outdated_status() {
+    for (seen, wanted) in [(1, &[][..]), (3, &[1])] {
+        let old = set(&deployment(3, "a"), 1, 2);
+        let mut new = set(&deployment(3, "b"), 2, 2);
+        new.metadata.generation = Some(3);
+        new.status.as_mut().unwrap().observed_generation = Some(seen);
+        assert_eq!(
+            sizes(&plan(&observed(deployment(3, "b"), vec![old, new]))),
+            wanted
+        );
+    }
+}

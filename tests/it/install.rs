@@ -9,8 +9,8 @@ use crate::support::{Scratch, attempt, eventually, output, run, tools};
 const MACHINE: &str = r#"
 set -e
 upper=$1
-# What other tests have mounted comes and goes with them.
-cut -d' ' -f2 /proc/self/mounts | grep -e ^/run/sampan/ -e ^/run/netns/ -e ^/tmp/st | sort -r |
+# What other tests, and Pods of any node on this machine, have mounted comes and goes with them.
+cut -d' ' -f2 /proc/self/mounts | grep -e ^/run/sampan/ -e ^/run/netns/ -e ^/tmp/st -e /agent/pods/ -e /kubelet/pods/ | sort -r |
     while read -r mount; do umount -l "$mount" 2>/dev/null || true; done
 mount -t tmpfs sampan-test "$upper"
 for place in etc usr/local; do

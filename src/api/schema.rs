@@ -20,6 +20,9 @@ pub use decode::{DecodeError, Origin, Strictness, Written, json_type};
 pub use strict::strict_errors;
 pub use types::{by_name, kind_of, of_kind, values_of};
 
+/// No built-in struct has more fields; a test holds that.
+pub(crate) const FIELDS_MAX: usize = 64;
+
 /// A reference to a schema, static or shared.
 #[derive(Clone)]
 pub enum SchemaRef {
@@ -231,7 +234,7 @@ impl Struct {
     /// Where the field stands among the others.
     pub fn position(&self, name: &str) -> Option<usize> {
         // Few names share length and first letter, and comparing those needs no call.
-        if self.fields.len() <= 64 {
+        if self.fields.len() <= FIELDS_MAX {
             let first = name.bytes().next();
             return self.fields.iter().position(|field| {
                 field.name.len() == name.len()

@@ -2,6 +2,11 @@
 
 use std::ops::Range;
 
+mod cursor;
+
+pub(crate) use cursor::Cursor;
+pub use cursor::Unexpected;
+
 /// One member of an object: where its key (with quotes) and its value stand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
@@ -133,12 +138,33 @@ fn skip_string(text: &[u8], at: usize) -> Option<usize> {
     }
     let mut at = at + 1;
     loop {
-        match text.get(at)? {
-            b'"' => return Some(at + 1),
-            b'\\' => at += 2,
-            _ => at += 1,
+        at += plain_length(text.get(at..)?)?;
+        if text[at] == b'"' {
+            return Some(at + 1);
+        }
+        at += 2;
+    }
+}
+
+/// How many bytes stand before the first quote or backslash. Eight are looked at in one step: most strings are so short that
+/// a call of a vectorised search would take longer.
+fn plain_length(text: &[u8]) -> Option<usize> {
+    const ONES: u64 = u64::from_le_bytes([1; 8]);
+    // The high bit of the first byte that is `sign`; bits above it mean nothing.
+    let first = |word: u64, sign: u8| {
+        let zeroed = word ^ (ONES * u64::from(sign));
+        zeroed.wrapping_sub(ONES) & !zeroed & (ONES << 7)
+    };
+    let (words, rest) = text.as_chunks();
+    for (index, word) in words.iter().enumerate() {
+        let word = u64::from_le_bytes(*word);
+        let found = first(word, b'"') | first(word, b'\\');
+        if found != 0 {
+            return Some(index * 8 + found.trailing_zeros() as usize / 8);
         }
     }
+    let found = rest.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
+    Some(words.len() * 8 + found)
 }
 
 fn skip_value(text: &[u8], at: usize) -> Option<usize> {
@@ -246,6 +272,18 @@ mod tests {
         assert_eq!(members(b"{}").unwrap(), []);
         for broken in [&b"[]"[..], b"{", b"{\"a\"", b"{\"a\":", b"{\"a\":\"\\"] {
             assert_eq!(members(broken), None);
+        }
+    }
+
+    #[test]
+    fn the_first_sign_is_found_at_every_place_among_all_other_bytes() {
+        for other in (0..=u8::MAX).filter(|byte| !b"\"\\".contains(byte)) {
+            assert_eq!(plain_length(&[other; 20]), None);
+            for (at, sign) in (0..19).flat_map(|at| [(at, b'"'), (at, b'\\')]) {
+                let mut text = [other; 20];
+                (text[at], text[19]) = (sign, b'"');
+                assert_eq!(plain_length(&text), Some(at));
+            }
         }
     }
 

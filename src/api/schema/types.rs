@@ -67,6 +67,7 @@ mod tests {
         for (name, schema) in generated::NAMES {
             let fields = &schema.as_struct().unwrap().fields;
             assert!(fields.is_sorted_by_key(|field| &field.name), "{name}");
+            assert!(fields.len() <= crate::schema::FIELDS_MAX, "{name}");
             assert_eq!(*name, schema.name);
         }
         assert!(generated::VALUES.is_sorted_by_key(|(key, _)| key));

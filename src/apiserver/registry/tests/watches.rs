@@ -1,0 +1,202 @@
+//! Watches: order, selectors, bookmarks, expiry.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn watches_miss_nothing_and_repeat_nothing() {
+    let bed = Arc::new(bed());
+    let start = bed.list(Options::default()).await.unwrap().resource_version;
+    let mut stream = bed
+        .watch(Options {
+            resource_version: Some(start),
+            ..Options::default()
+        })
+        .await;
+    let mut writers = Vec::new();
+    for writer in 0..6 {
+        let bed = bed.clone();
+        writers.push(tokio::spawn(async move {
+            let mut seen = Vec::new();
+            for round in 0..40 {
+                let name = format!("w{writer}-{}", round / 4);
+                seen.push(match round % 4 {
+                    0 => revision(&bed.config(&name, json!({})).await),
+                    3 => {
+                        bed.delete("v1/configmaps", "default", &name, json!({}))
+                            .await
+                            .unwrap();
+                        continue;
+                    }
+                    _ => {
+                        let patch = json!({"data": {"round": round.to_string()}});
+                        revision(
+                            &bed.patch("v1/configmaps", "default", &name, patch)
+                                .await
+                                .unwrap(),
+                        )
+                    }
+                });
+            }
+            seen
+        }));
+    }
+    let mut written = Vec::new();
+    for writer in writers {
+        written.extend(writer.await.unwrap());
+    }
+    written.sort_unstable();
+    let mut events = Vec::new();
+    while events.len() < 240 {
+        events.push(brief(&stream.next().await.unwrap().unwrap()));
+    }
+    assert!(events.windows(2).all(|pair| pair[0].2 < pair[1].2));
+    let shown: Vec<u64> = events
+        .iter()
+        .filter(|event| event.0 != EventKind::Deleted)
+        .map(|event| event.2)
+        .collect();
+    assert_eq!(shown, written);
+}
+
+#[tokio::test]
+async fn selectors_turn_changes_into_what_a_watcher_sees() {
+    let bed = bed();
+    bed.config("old", json!({"a": "1"})).await;
+    bed.config("other", json!({})).await;
+    let options = Options {
+        label_selector: Some("a=1".into()),
+        send_initial_events: Some(true),
+        resource_version_match: Some("NotOlderThan".into()),
+        allow_watch_bookmarks: true,
+        ..Options::default()
+    };
+    let mut stream = bed.watch(options).await;
+    let label = |value: Value| json!({"metadata": {"labels": {"a": value}}});
+    bed.patch("v1/configmaps", "default", "other", label(json!("1")))
+        .await
+        .unwrap();
+    bed.patch(
+        "v1/configmaps",
+        "default",
+        "other",
+        json!({"data": {"k": "2"}}),
+    )
+    .await
+    .unwrap();
+    bed.patch("v1/configmaps", "default", "other", label(Value::Null))
+        .await
+        .unwrap();
+    bed.patch(
+        "v1/configmaps",
+        "default",
+        "other",
+        json!({"data": {"k": "3"}}),
+    )
+    .await
+    .unwrap();
+    bed.delete("v1/configmaps", "default", "old", json!({}))
+        .await
+        .unwrap();
+    let mut events = Vec::new();
+    for _ in 0..6 {
+        events.push(stream.next().await.unwrap().unwrap());
+    }
+    let end = parse(&events[1].object);
+    assert_eq!(
+        end["metadata"]["annotations"]["k8s.io/initial-events-end"],
+        "true"
+    );
+    let kinds: Vec<(EventKind, String)> = events
+        .iter()
+        .map(brief)
+        .map(|(kind, name, _)| (kind, name))
+        .collect();
+    let expected = [
+        (EventKind::Added, "old"),
+        (EventKind::Bookmark, ""),
+        (EventKind::Added, "other"),
+        (EventKind::Modified, "other"),
+        (EventKind::Deleted, "other"),
+        (EventKind::Deleted, "old"),
+    ];
+    assert_eq!(kinds, expected.map(|(kind, name)| (kind, name.to_owned())));
+    let left = parse(&events[4].object);
+    assert_eq!(
+        left["metadata"]["labels"]["a"], "1",
+        "the last state that matched"
+    );
+}
+
+#[tokio::test]
+async fn a_watch_of_one_object_takes_no_other_selector() {
+    let bed = bed();
+    let watch = |selector: &str| {
+        let mut request = request(
+            Verb::Watch,
+            target("v1/configmaps", "default", "c"),
+            Body::None,
+        );
+        request.options.field_selector = Some(selector.to_owned());
+        bed.client.watch(request)
+    };
+    assert!(watch("").await.is_ok() && watch("metadata.name=c").await.is_ok());
+    for other in [
+        "metadata.name=d",
+        "metadata.name!=c",
+        "metadata.namespace=default",
+    ] {
+        let refused = status(watch(other).await.err().unwrap());
+        assert_eq!(
+            (refused.code, refused.message.as_str()),
+            (
+                400,
+                "fieldSelector metadata.name doesn't match requested name"
+            ),
+            "{other}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn positions_that_are_gone_are_expired() {
+    let bed = bed();
+    for index in 0..10 {
+        bed.config(&format!("c{index}"), json!({})).await;
+    }
+    bed.server.core().store.close();
+    let directory = bed.directory.with_extension("moved");
+    let _ = std::fs::remove_dir_all(&directory);
+    std::fs::rename(&bed.directory, &directory).unwrap();
+    drop(bed);
+    let bed = open(directory, |_| Hooks::default());
+    let mut stream = bed
+        .watch(Options {
+            resource_version: Some("3".into()),
+            ..Options::default()
+        })
+        .await;
+    let gone = status(stream.next().await.unwrap().unwrap_err());
+    assert_eq!((gone.code, gone.reason), (410, Reason::Expired));
+    assert!(stream.next().await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_end_with_a_bookmark_when_their_time_is_over() {
+    let bed = bed();
+    let options = Options {
+        allow_watch_bookmarks: true,
+        timeout_seconds: Some(90),
+        ..Options::default()
+    };
+    let mut stream = bed.watch(options).await;
+    bed.create(
+        "v1/secrets",
+        "default",
+        json!({"metadata": {"name": "elsewhere"}}),
+    )
+    .await
+    .unwrap();
+    let event = stream.next().await.unwrap().unwrap();
+    assert_eq!(event.kind, EventKind::Bookmark);
+    assert!(stream.next().await.is_none());
+}

@@ -22,7 +22,7 @@
 //! | layer | crate | what lives there |
 //! |---|---|---|
 //! | 0 | `api` | Kubernetes vocabulary, pure: registry table, schemas, Status, selectors, Quantity, patches, defaulting, validation, codecs, table columns |
-//! | 0 | `util` | clock, back-off, supervised tasks, shutdown |
+//! | 0 | `util` | clock, back-off, supervised tasks, shutdown, the text form of metrics |
 //! | 1 | `config` | the option table and resolved settings |
 //! | 1 | `pki` | certificate authorities, leaf certificates, tokens, kubeconfig |
 //! | 1 | `netlink` | nf_tables, conntrack, links, routes: encoders and one socket |

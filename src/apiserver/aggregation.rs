@@ -18,11 +18,11 @@ use sampan_net::client::ClientError;
 use sampan_net::{ClientConfig, ClientTls, Dialer, HttpClient};
 use sampan_pki::Identity;
 use sampan_util::Backoff;
+use sampan_util::metrics::family::{Family, escape};
+use sampan_util::metrics::series::Counter;
 use serde_json::Value;
 
 use crate::auth::ObjectChange;
-use crate::metrics::family::{Family, escape};
-use crate::metrics::series::Counter;
 use crate::registry::server::Core;
 use crate::services::{self, Services};
 

@@ -17,8 +17,8 @@ use http::header::USER_AGENT;
 use jiff::Timestamp;
 use sampan_api::UserInfo;
 use sampan_api::time::format_micro;
+use sampan_util::metrics::family::Family;
 
-use crate::metrics::family::Family;
 use crate::request::Attributes;
 
 pub mod event;

@@ -10,9 +10,9 @@ use sampan_api::meta::{get, text};
 use sampan_api::registry::ServedVersion;
 use sampan_api::schema::CustomSchema;
 use sampan_api::{Reason, ResourceDef, Status, custom};
+use sampan_util::metrics::series::{Counter, Histogram};
 use serde_json::Value;
 
-use crate::metrics::series::{Counter, Histogram};
 use crate::registry::write::new_uid;
 use crate::webhook::{Place, Webhooks};
 

@@ -14,12 +14,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use http::HeaderValue;
+use sampan_util::metrics::family::{Family, escape};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::auth::{ObjectChange, ObjectSource};
 use crate::bootstrap::flow;
-use crate::metrics::family::{Family, escape};
 use crate::request::Attributes;
 
 mod figures;

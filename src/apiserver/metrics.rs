@@ -1,20 +1,16 @@
 //! Metrics of the API server, under upstream's names, in Prometheus' text form.
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use sampan_util::checked;
+use sampan_util::metrics::family::Family;
+use sampan_util::metrics::series::{self, Labels};
 
 use crate::auth::measures::MEASURES;
 use crate::version;
-
-pub mod family;
-pub mod series;
-
-use family::Family;
 
 /// Upper bounds, in seconds, of `apiserver_request_duration_seconds`.
 const TIMES: &[f64; 23] = &[
@@ -109,7 +105,15 @@ pub struct Metrics {
     running_read_only: AtomicI64,
     running_mutating: AtomicI64,
     panics: AtomicI64,
+    /// The labels of what is deprecated and was asked for.
+    deprecated: Mutex<BTreeSet<String>>,
+    /// By labels.
+    watch_events: Mutex<BTreeMap<String, Arc<AtomicU64>>>,
     extra: Mutex<Vec<Extra>>,
+}
+
+fn locked<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
+    lock.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Counts a running request until it is dropped.
@@ -155,7 +159,7 @@ impl Drop for Running {
 
 impl Metrics {
     fn requests(&self) -> MutexGuard<'_, BTreeMap<RequestLabels, Series>> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.requests)
     }
 
     /// What lasts as long as its client wants has no time that tells anything.
@@ -208,25 +212,28 @@ impl Metrics {
         self.panics.fetch_add(1, Ordering::Relaxed);
     }
 
+    pub(crate) fn note_deprecated(&self, labels: Labels<'_>) {
+        locked(&self.deprecated).insert(series::render(labels));
+    }
+
+    /// Where a watch counts the events that it sends.
+    pub(crate) fn watch_events(&self, labels: Labels<'_>) -> Arc<AtomicU64> {
+        let mut all = locked(&self.watch_events);
+        Arc::clone(all.entry(series::render(labels)).or_default())
+    }
+
     pub fn add_extra(&self, extra: Extra) {
-        self.extra
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(extra);
+        locked(&self.extra).push(extra);
     }
 
     pub fn render(&self) -> String {
         let mut out = String::with_capacity(64 * 1024);
         self.render_requests(&mut out);
-        // Writing to a string cannot fail.
-        self.render_gauges(&mut out).unwrap_or_default();
-        render_process(&mut out).unwrap_or_default();
+        self.render_resources(&mut out);
+        self.render_totals(&mut out);
+        render_process(&mut out);
         MEASURES.measure(&mut out);
-        let extra = self
-            .extra
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let extra = locked(&self.extra).clone();
         for source in extra {
             source(&mut out);
         }
@@ -283,27 +290,31 @@ impl Metrics {
         }
     }
 
-    fn render_gauges(&self, out: &mut String) -> std::fmt::Result {
-        let read = |gauge: &AtomicI64| gauge.load(Ordering::Relaxed);
-        out.push_str("# HELP apiserver_current_inflight_requests [STABLE] Requests being answered now.\n# TYPE apiserver_current_inflight_requests gauge\n");
-        for (kind, gauge) in [
-            ("readOnly", &self.running_read_only),
-            ("mutating", &self.running_mutating),
-        ] {
-            writeln!(
-                out,
-                "apiserver_current_inflight_requests{{request_kind=\"{kind}\"}} {}",
-                read(gauge)
-            )?;
+    fn render_resources(&self, out: &mut String) {
+        let help = "[STABLE] What is deprecated and was asked for.";
+        let mut family = Family::new(out, "apiserver_requested_deprecated_apis", "gauge", help);
+        for labels in locked(&self.deprecated).iter() {
+            family.series(labels, 1);
         }
-        out.push_str("# HELP sampan_events_dropped_total Events that were not written because too many waited.\n# TYPE sampan_events_dropped_total counter\n");
-        writeln!(
-            out,
-            "sampan_events_dropped_total {}",
-            sampan_client::recorder::dropped()
-        )?;
-        out.push_str("# HELP apiserver_request_panics_total Requests that ended in a bug of the server.\n# TYPE apiserver_request_panics_total counter\n");
-        writeln!(out, "apiserver_request_panics_total {}", read(&self.panics))
+        let help = "[ALPHA] Events sent to those who watch.";
+        let mut family = Family::new(out, "apiserver_watch_events_total", "counter", help);
+        for (labels, count) in locked(&self.watch_events).iter() {
+            family.series(labels, count.load(Ordering::Relaxed));
+        }
+    }
+
+    fn render_totals(&self, out: &mut String) {
+        let read = |gauge: &AtomicI64| gauge.load(Ordering::Relaxed);
+        let help = "[STABLE] Requests being answered now.";
+        let mut family = Family::new(out, "apiserver_current_inflight_requests", "gauge", help);
+        family.series("request_kind=\"readOnly\"", read(&self.running_read_only));
+        family.series("request_kind=\"mutating\"", read(&self.running_mutating));
+        let help = "Events that were not written because too many waited.";
+        Family::new(out, "sampan_events_dropped_total", "counter", help)
+            .series("", sampan_client::recorder::dropped());
+        let help = "Requests that ended in a bug of the server.";
+        Family::new(out, "apiserver_request_panics_total", "counter", help)
+            .series("", read(&self.panics));
     }
 }
 
@@ -324,14 +335,11 @@ impl RequestLabels {
 }
 
 /// What every Prometheus client library reports of its process.
-pub fn render_process(out: &mut String) -> std::fmt::Result {
-    checked::render_start(out)?;
+pub fn render_process(out: &mut String) {
+    checked::render_start(out);
     render_build(out);
     let mut gauge = |name: &str, kind: &str, help: &str, value: f64| {
-        writeln!(
-            out,
-            "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}"
-        )
+        Family::new(out, name, kind, help).series("", value);
     };
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // Behind the parenthesised name: state is field 3, utime 14, stime 15, rss 24.
@@ -351,20 +359,20 @@ pub fn render_process(out: &mut String) -> std::fmt::Result {
         "counter",
         "Time spent on the CPU in seconds.",
         (field(14) + field(15)) / TICKS,
-    )?;
+    );
     gauge(
         "process_resident_memory_bytes",
         "gauge",
         "Resident memory in bytes.",
         field(24) * PAGE,
-    )?;
+    );
     let open = std::fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count());
     gauge(
         "process_open_fds",
         "gauge",
         "Open file descriptors.",
         open as f64,
-    )
+    );
 }
 
 /// By which dashboards find out that components are of different versions.

@@ -10,6 +10,9 @@ use serde_json::Value;
 
 use crate::audit::Record;
 
+/// Work on so much text is done [aside](sampan_util::task::aside): a few such requests would else keep all others waiting.
+pub(crate) const LARGE_BYTES: usize = 64 << 10;
+
 /// A request with the identity that makes it.
 #[derive(Debug, Clone)]
 pub struct ApiRequest {

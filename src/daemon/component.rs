@@ -174,8 +174,7 @@ impl Pages {
     fn figures(&self) -> String {
         let mut text = String::new();
         (self.metrics)(&mut text);
-        // Writing to a string cannot fail.
-        metrics::render_process(&mut text).unwrap_or_default();
+        metrics::render_process(&mut text);
         text
     }
 }

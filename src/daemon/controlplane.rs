@@ -40,6 +40,7 @@ use sampan_net::{CertificateChecker, ServerIdentity, TcpDialer};
 use sampan_pki::server::ServerPki;
 use sampan_store::Store as _;
 use sampan_store::sqlite::{SqliteOptions, SqliteStore};
+use sampan_util::metrics::family::Family;
 use sampan_util::{Parts, Shutdown, task};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -116,6 +117,7 @@ impl ControlPlane {
             .health
             .add("etcd", Scope::LiveAndReady, store_check(store.clone()));
         parts::expose(parts, &front.health, &front.metrics);
+        front.metrics.add_extra(store_size(store.clone()));
         let server = front.server.clone();
         let metrics = Arc::clone(&front.metrics);
         let webhooks = Arc::clone(&front.webhooks);
@@ -401,6 +403,16 @@ fn limits(settings: &Settings, source: &dyn ObjectSource, metrics: &Metrics) -> 
     let measured = fairness.clone();
     metrics.add_extra(Arc::new(move |out: &mut String| measured.measure(out)));
     Limits::Fair(fairness)
+}
+
+fn store_size(store: Arc<SqliteStore>) -> Extra {
+    Arc::new(move |out| {
+        let status = store.status();
+        let help = "[STABLE] Size of the database's file.";
+        let labels = format!("storage_cluster_id=\"{}\"", status.cluster_id);
+        Family::new(out, "apiserver_storage_size_bytes", "gauge", help)
+            .series(&labels, status.size_bytes);
+    })
 }
 
 /// The store lives in this process; what can fail by itself is the thread that writes.

@@ -54,8 +54,10 @@ pub(crate) fn expose(parts: &Parts, health: &Health, metrics: &Metrics) {
         told.reports().into_iter().map(line).collect()
     }));
     let counted = parts.clone();
-    metrics.add_extra(Arc::new(move |text| {
-        text.push_str(&render(&counted.reports()))
+    metrics.add_extra(Arc::new(move |out| {
+        let mut text = Text::default();
+        measure(&counted, &mut text);
+        out.push_str(&text.finish());
     }));
 }
 
@@ -68,8 +70,8 @@ pub(crate) fn without_panic(reason: String) -> String {
     }
 }
 
-/// All parts of an agent, in its kubelet's `/metrics`.
-pub(crate) fn kubelet_metrics(parts: &Parts, text: &mut Text) {
+/// All parts, for the `/metrics` of an API server or a kubelet.
+pub(crate) fn measure(parts: &Parts, text: &mut Text) {
     let reports = parts.reports();
     text.family(UP, "gauge", UP_HELP);
     for report in &reports {
@@ -79,25 +81,6 @@ pub(crate) fn kubelet_metrics(parts: &Parts, text: &mut Text) {
     for report in &reports {
         text.sample(&[("part", report.name)], report.restarts);
     }
-}
-
-fn render(reports: &[Report]) -> String {
-    let mut text = format!("# HELP {UP} {UP_HELP}\n# TYPE {UP} gauge\n");
-    for report in reports {
-        let up = u8::from(report.state.is_ok());
-        text.push_str(&format!("{UP}{{part=\"{}\"}} {up}\n", report.name));
-    }
-    text.push_str(&format!(
-        "# HELP {RESTARTS} {RESTARTS_HELP}\n# TYPE {RESTARTS} counter\n"
-    ));
-    for report in reports {
-        let line = format!(
-            "{RESTARTS}{{part=\"{}\"}} {}\n",
-            report.name, report.restarts
-        );
-        text.push_str(&line);
-    }
-    text
 }
 
 /// Every failure and every return becomes an event about the node; about the namespace of the system where there is no

@@ -231,7 +231,7 @@ fn controllers(
     actors: &mut JoinSet<()>,
 ) {
     let counted = own.metrics.clone();
-    let figures: Extra = Arc::new(move |text: &mut String| text.push_str(&counted.render()));
+    let figures: Extra = Arc::new(move |text: &mut String| counted.measure(text));
     plane.add_metrics(Arc::clone(&figures));
     let pages = (
         component::health(parts, parts::CONTROLLERS, "controllers"),
@@ -283,9 +283,13 @@ fn scheduler(
     shutdown: &Shutdown,
     actors: &mut JoinSet<()>,
 ) {
+    let metrics = Arc::new(sampan_scheduler::Metrics::default());
+    let counted = Arc::clone(&metrics);
+    let figures: Extra = Arc::new(move |text: &mut String| counted.measure(text));
+    plane.add_metrics(Arc::clone(&figures));
     let pages = (
         component::health(parts, parts::SCHEDULER, "scheduling"),
-        Arc::new(|_: &mut String| {}) as Extra,
+        figures,
     );
     let (gate, stop) = (plane.gate.clone(), shutdown.clone());
     actors.spawn(component::serve_component(
@@ -298,9 +302,10 @@ fn scheduler(
     let client = plane.client(UserInfo::authenticated("system:kube-scheduler", &[]));
     let make = move |stop: Shutdown| {
         let (client, configuration) = (client.clone(), configuration.clone());
+        let metrics = Arc::clone(&metrics);
         async move {
             let informers = Informers::new(client.clone(), stop.clone());
-            sampan_scheduler::run(client, informers, configuration, stop).await;
+            sampan_scheduler::run(client, informers, configuration, metrics, stop).await;
             Ok(())
         }
     };

@@ -14,6 +14,7 @@ use hyper::body::Incoming;
 use jiff::Timestamp;
 use sampan_api::time;
 use sampan_net::{Body, Handler, Peer, Server};
+use sampan_util::metrics::family::Family;
 use sampan_util::{Backoff, Checked, Shutdown};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -248,18 +249,26 @@ fn health(state: &State, well: bool) -> Value {
 
 fn metrics(state: &State) -> String {
     let age = state.last_sync.map_or(0.0, |at| at.elapsed().as_secs_f64());
-    let (syncs, failures) = (state.syncs, state.failures);
-    format!(
-        "# HELP sampan_proxy_syncs_total Changes of the service rules that the kernel took.\n\
-         # TYPE sampan_proxy_syncs_total counter\n\
-         sampan_proxy_syncs_total {syncs}\n\
-         # HELP sampan_proxy_sync_failures_total Changes of the service rules that failed.\n\
-         # TYPE sampan_proxy_sync_failures_total counter\n\
-         sampan_proxy_sync_failures_total {failures}\n\
-         # HELP sampan_proxy_last_sync_age_seconds Time since the service rules last changed.\n\
-         # TYPE sampan_proxy_last_sync_age_seconds gauge\n\
-         sampan_proxy_last_sync_age_seconds {age}\n"
+    let mut out = String::new();
+    let help = "Changes of the service rules that the kernel took.";
+    Family::new(&mut out, "sampan_proxy_syncs_total", "counter", help).series("", state.syncs);
+    let help = "Changes of the service rules that failed.";
+    Family::new(
+        &mut out,
+        "sampan_proxy_sync_failures_total",
+        "counter",
+        help,
     )
+    .series("", state.failures);
+    let help = "Time since the service rules last changed.";
+    Family::new(
+        &mut out,
+        "sampan_proxy_last_sync_age_seconds",
+        "gauge",
+        help,
+    )
+    .series("", age);
+    out
 }
 
 fn check_answer(name: &ServiceName, state: &State) -> Answer {

@@ -14,6 +14,7 @@ pub mod diagnosis;
 mod effects;
 pub mod extender;
 mod facts;
+mod metrics;
 pub mod node_info;
 pub mod plugins;
 pub mod pod_info;
@@ -28,5 +29,6 @@ pub mod snapshot;
 pub mod topology;
 pub mod volumes;
 
+pub use metrics::Metrics;
 pub use profile::Configuration;
 pub use scheduler::run;

@@ -64,6 +64,15 @@ impl PartialOrd for Ready {
     }
 }
 
+/// How many pods wait in each place.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Pending {
+    pub active: usize,
+    pub backing_off: usize,
+    pub refused: usize,
+    pub gated: usize,
+}
+
 #[derive(Debug)]
 pub struct Queue {
     /// How long a pod waits after its first failure, and at most.
@@ -102,6 +111,19 @@ impl Queue {
 
     pub fn len(&self) -> usize {
         self.pods.len()
+    }
+
+    pub fn pending(&self) -> Pending {
+        let mut pending = Pending::default();
+        for waiting in self.pods.values() {
+            *match waiting.place {
+                Place::Active(_) => &mut pending.active,
+                Place::BackingOff(..) => &mut pending.backing_off,
+                Place::Refused => &mut pending.refused,
+                Place::Gated => &mut pending.gated,
+            } += 1;
+        }
+        pending
     }
 
     pub fn is_empty(&self) -> bool {

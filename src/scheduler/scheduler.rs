@@ -22,6 +22,7 @@ use crate::diagnosis::Diagnosis;
 use crate::effects::{BindError, Effects, Report};
 use crate::extender::Extenders;
 use crate::facts::Facts;
+use crate::metrics::{Attempt, Metrics, Outcome};
 use crate::node_info::NodeInfo;
 use crate::plugins::{Event, PLUGINS, dynamic_resources};
 use crate::pod_info::PodInfo;
@@ -68,6 +69,7 @@ pub async fn run(
     client: Client,
     informers: Informers,
     configuration: Configuration,
+    metrics: Arc<Metrics>,
     shutdown: Shutdown,
 ) {
     let messages = Arc::new(Messages::default());
@@ -86,6 +88,7 @@ pub async fn run(
         pods: informers.lister(),
         profiles: configuration.profiles,
         messages: messages.clone(),
+        metrics,
         start: 0,
         decisions: 0,
     };
@@ -107,10 +110,12 @@ pub async fn run(
         };
         if decided {
             if scheduler.decisions.is_multiple_of(IN_A_ROW) {
+                scheduler.count_pending();
                 tokio::task::yield_now().await;
             }
             continue;
         }
+        scheduler.count_pending();
         let deadline = scheduler.queue.next_deadline();
         tokio::select! {
             message = messages.take() => scheduler.take_in(message),
@@ -178,12 +183,17 @@ struct Scheduler {
     /// Pods that name none of these are not ours.
     profiles: Vec<Profile>,
     messages: Arc<Messages>,
+    metrics: Arc<Metrics>,
     /// Where the next search for a node starts.
     start: usize,
     decisions: u64,
 }
 
 impl Scheduler {
+    fn count_pending(&self) {
+        self.metrics.set_pending(self.queue.pending());
+    }
+
     fn notice(&mut self, event: &Event<'_>) {
         self.queue.notice(event, &self.snapshot, |_| true, now());
     }
@@ -212,6 +222,7 @@ impl Scheduler {
             return false;
         };
         let pod = waiting.pod.clone();
+        let attempt = self.metrics.begin(&pod.scheduler_name);
         let default_spread = self.facts.default_spread(&pod);
         self.decisions = self.decisions.wrapping_add(1);
         let request = Request {
@@ -226,23 +237,27 @@ impl Scheduler {
         let decision = match self.extenders.decide(&request).await {
             Ok(decision) => decision,
             Err(error) => {
+                attempt.end(Outcome::Error);
                 self.fail(waiting, error.to_string());
                 return true;
             }
         };
         self.start = (self.start + decision.examined()) % self.snapshot.nodes().len().max(1);
         match decision {
-            Decision::Place { node, .. } => self.place(waiting, node),
+            Decision::Place { node, .. } => self.place(waiting, node, attempt),
             Decision::Refuse {
                 diagnosis,
                 preemption,
                 ..
-            } => self.refuse(waiting, &diagnosis, preemption),
+            } => {
+                attempt.end(Outcome::Unschedulable);
+                self.refuse(waiting, &diagnosis, preemption);
+            }
         }
         true
     }
 
-    fn place(&mut self, mut waiting: Waiting, node: Arc<str>) {
+    fn place(&mut self, mut waiting: Waiting, node: Arc<str>, attempt: Attempt) {
         let pod = waiting.pod.clone();
         tracing::debug!(namespace = pod.namespace, name = pod.name, %node, attempts = waiting.attempts, "placed");
         let choice = self.choose_volumes(&pod, &node);
@@ -272,6 +287,10 @@ impl Scheduler {
         let has_devices = !devices.is_empty();
         let choice = (choice, devices);
         self.effects.bind(pod, node, choice, move |result| {
+            attempt.end(match result {
+                Ok(()) => Outcome::Scheduled,
+                Err(_) => Outcome::Error,
+            });
             let uid = waiting.pod.uid.clone();
             let message = match result {
                 Ok(()) if !has_devices => return,
@@ -379,6 +398,7 @@ impl Scheduler {
         if !evicts {
             return;
         }
+        self.metrics.preempted(preemption.victims.len());
         self.queue.hold(&pod.uid);
         let nominated = self.snapshot.nominated(&preemption.node).iter();
         let lesser = nominated.filter(|each| each.priority < pod.priority);

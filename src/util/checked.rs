@@ -1,9 +1,10 @@
 //! How health checks went: what `/metrics/slis` of a component shows, under upstream's names.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::SystemTime;
+
+use crate::metrics::family::Family;
 
 /// The outcomes of one component's checks; clones count together.
 #[derive(Debug, Clone, Default)]
@@ -36,46 +37,37 @@ impl Checked {
     pub fn render(&self) -> String {
         let mut text = String::new();
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Writing to a string cannot fail.
-        render(&all, &mut text).unwrap_or_default();
-        render_start(&mut text).unwrap_or_default();
+        render(&all, &mut text);
+        render_start(&mut text);
         text
     }
 }
 
-fn render(all: &BTreeMap<Asked, Outcomes>, out: &mut String) -> std::fmt::Result {
+fn render(all: &BTreeMap<Asked, Outcomes>, out: &mut String) {
     if all.is_empty() {
-        return Ok(());
+        return;
     }
-    out.push_str("# HELP kubernetes_healthcheck [STABLE] Whether a health check passed when it was last asked for.\n# TYPE kubernetes_healthcheck gauge\n");
+    let help = "[STABLE] Whether a health check passed when it was last asked for.";
+    let mut family = Family::new(out, "kubernetes_healthcheck", "gauge", help);
     for ((name, endpoint), outcomes) in all {
-        let last = u8::from(outcomes.last);
-        writeln!(
-            out,
-            "kubernetes_healthcheck{{name=\"{name}\",type=\"{endpoint}\"}} {last}"
-        )?;
+        let labels = format!("name=\"{name}\",type=\"{endpoint}\"");
+        family.series(&labels, u8::from(outcomes.last));
     }
-    out.push_str("# HELP kubernetes_healthchecks_total [STABLE] Health checks by their results.\n# TYPE kubernetes_healthchecks_total counter\n");
+    let help = "[STABLE] Health checks by their results.";
+    let mut family = Family::new(out, "kubernetes_healthchecks_total", "counter", help);
     for ((name, endpoint), outcomes) in all {
         let counts = [("error", outcomes.failed), ("success", outcomes.passed)];
         for (status, count) in counts.into_iter().filter(|(_, count)| *count > 0) {
-            writeln!(
-                out,
-                "kubernetes_healthchecks_total{{name=\"{name}\",status=\"{status}\",type=\"{endpoint}\"}} {count}"
-            )?;
+            let labels = format!("name=\"{name}\",status=\"{status}\",type=\"{endpoint}\"");
+            family.series(&labels, count);
         }
     }
-    Ok(())
 }
 
 /// When this process started, as Prometheus' clients report it.
-pub fn render_start(out: &mut String) -> std::fmt::Result {
-    let name = "process_start_time_seconds";
-    let started = started();
-    writeln!(
-        out,
-        "# HELP {name} Start time of the process since unix epoch in seconds.\n# TYPE {name} gauge\n{name} {started}"
-    )
+pub fn render_start(out: &mut String) {
+    let help = "Start time of the process since unix epoch in seconds.";
+    Family::new(out, "process_start_time_seconds", "gauge", help).series("", started());
 }
 
 /// Seconds since the epoch. Looked at once: who reads metrics takes another value for a restart.

@@ -1,4 +1,4 @@
-//! Clock, back-off, supervised tasks and shutdown: what every layer needs and knows nothing of Kubernetes.
+//! Clock, back-off, supervised tasks, shutdown and metrics: what every layer needs and knows nothing of Kubernetes.
 
 pub mod backoff;
 pub mod chain;
@@ -7,6 +7,7 @@ pub mod clock;
 pub mod file;
 pub mod inbox;
 pub mod listeners;
+pub mod metrics;
 pub mod part;
 pub mod shutdown;
 pub mod task;

@@ -1,8 +1,11 @@
 //! Tasks whose panics are seen, and loops that are started again when they fail.
 
 use std::future::Future;
+use std::task::Poll;
 use std::time::Duration;
 
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -47,11 +50,33 @@ pub async fn contain<F: Future>(name: &'static str, future: F) -> Option<F::Outp
             Ok(poll) => poll.map(Some),
             Err(_) => {
                 tracing::error!(task = name, "a task panicked");
-                std::task::Poll::Ready(None)
+                Poll::Ready(None)
             }
         }
     })
     .await
+}
+
+/// The future, for work that computes for long between its waits: meanwhile another thread serves the other tasks.
+///
+/// Few of these compute at a time, which bounds threads and memory. One that waits holds up nobody.
+pub async fn aside<F: Future>(future: F) -> F::Output {
+    static COMPUTING: Semaphore = Semaphore::const_new(2);
+    if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+        return future.await;
+    }
+    let mut future = std::pin::pin!(future);
+    loop {
+        let mut turn = Some(COMPUTING.acquire().await);
+        // One step in this turn; when the future is woken it asks for the next.
+        let step = std::future::poll_fn(|cx| match turn.take() {
+            Some(_turn) => tokio::task::block_in_place(|| future.as_mut().poll(cx)).map(Some),
+            None => Poll::Ready(None),
+        });
+        if let Some(output) = step.await {
+            return output;
+        }
+    }
 }
 
 /// How long a supervised task may take to end after shutdown was asked for.
@@ -128,5 +153,27 @@ mod tests {
         })
         .await;
         assert_eq!(starts.load(Ordering::SeqCst), 3);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn work_aside_holds_up_nobody_whether_it_computes_or_waits() {
+        let (open, gate) = tokio::sync::watch::channel(false);
+        let wait = |mut gate: tokio::sync::watch::Receiver<bool>| async move {
+            gate.wait_for(|is_open| *is_open).await.is_ok()
+        };
+        let waiting: Vec<_> = (0..8)
+            .map(|_| tokio::spawn(aside(wait(gate.clone()))))
+            .collect();
+        // It keeps its thread until another task has run, and there is one worker.
+        let computing = tokio::spawn(aside(async {
+            let (tell, told) = std::sync::mpsc::channel();
+            tokio::spawn(async move { tell.send(()) });
+            told.recv_timeout(Duration::from_secs(60)).is_ok()
+        }));
+        assert!(computing.await.is_ok_and(|has_run| has_run));
+        open.send_replace(true);
+        for one in waiting {
+            assert!(one.await.is_ok_and(|is_open| is_open));
+        }
     }
 }

@@ -21,6 +21,7 @@ mod install;
 mod join;
 mod layers;
 mod licences;
+mod metrics;
 mod neighbours;
 mod node;
 mod node_churn;

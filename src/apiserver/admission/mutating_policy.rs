@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::expression::{Expression, Own};
 use super::form::{self, Forms, has_own_kind, take_back};
 use super::policy::{
-    Binding, Bound, Head, Invocation, Policies, Unfit, environment, error_type, is_exempt,
+    Binding, Bound, Checks, Head, Invocation, Policies, Unfit, environment, error_type, is_exempt,
     with_cause,
 };
 use super::{Parts, forbidden};
@@ -69,7 +69,8 @@ pub struct MutatingAdmissionPolicy(Policies<Policy>);
 
 impl MutatingAdmissionPolicy {
     pub fn new(parts: &Parts<'_>) -> Self {
-        Self(Policies::new(parts, "mutating", Policy::new))
+        let checks = Checks::new("apiserver_mutating_admission_policy_check_total");
+        Self(Policies::new(parts, "mutating", checks, Policy::new))
     }
 }
 

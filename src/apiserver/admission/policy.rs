@@ -253,12 +253,17 @@ pub struct Policies<P> {
 }
 
 impl<P: AsRef<Head> + Send + Sync + 'static> Policies<P> {
-    pub fn new(parts: &Parts<'_>, kind: &'static str, make: fn(&Value) -> P) -> Self {
+    pub fn new(
+        parts: &Parts<'_>,
+        kind: &'static str,
+        checks: Checks,
+        make: fn(&Value) -> P,
+    ) -> Self {
         let core = parts.core;
         let policies = format!("{kind}admissionpolicies");
         let bindings = format!("{kind}admissionpolicybindings");
         Self {
-            checks: Checks::new(kind),
+            checks,
             converter: parts.converter.clone(),
             core: core.clone(),
             authorizer: parts.authorizer.clone(),

@@ -214,7 +214,8 @@ pub struct ValidatingAdmissionPolicy(Policies<Policy>);
 
 impl ValidatingAdmissionPolicy {
     pub fn new(parts: &Parts<'_>) -> Self {
-        Self(Policies::new(parts, "validating", Policy::new))
+        let checks = Checks::new("apiserver_validating_admission_policy_check_total");
+        Self(Policies::new(parts, "validating", checks, Policy::new))
     }
 }
 

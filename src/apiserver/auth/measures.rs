@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use ring::digest;
 use sampan_api::UserInfo;
+use sampan_util::metrics::family::{Family, Histogram};
+use sampan_util::metrics::series;
 
 use super::authenticator::Refused;
 use super::legacy_token::Kind;
-use crate::metrics::family::{Family, Histogram};
-use crate::metrics::series;
 use crate::request::Decision;
 
 /// Doubling from a millisecond.

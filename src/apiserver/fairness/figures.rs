@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::metrics::family::{Family, Histogram, escape};
+use sampan_util::metrics::family::{Family, Histogram, escape};
 
 /// Upper bounds, in seconds, of how long requests wait and run.
 const SECONDS: &[f64; 13] = &[

@@ -10,6 +10,7 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use sampan_api::registry::Snapshot;
 use sampan_api::{Reason, ResourceDef, Status, Verb};
 use sampan_net::{Body, empty};
+use sampan_util::metrics::family::Family;
 use serde_json::{Value, json};
 
 use super::negotiate::{self, MediaType, Negotiated, Offer};
@@ -18,7 +19,6 @@ use super::routes::{self, Page};
 use super::{Context, Front};
 use crate::aggregation::View;
 use crate::encryption::Rotation;
-use crate::metrics::family::Family;
 use crate::registry::server::{method_not_allowed, no_such_resource};
 use crate::{discovery, openapi, version};
 

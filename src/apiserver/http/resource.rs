@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::header::{ACCEPT_ENCODING, USER_AGENT};
 use http::{HeaderMap, Method, Request, Response};
 use hyper::body::Incoming;
@@ -13,6 +14,7 @@ use sampan_api::schema::strict_errors;
 use sampan_api::{Options, Reason, ResourceDef, Status, Target, Verb};
 use sampan_client::{Body as RequestBody, Request as ApiCall};
 use sampan_net::{Body, paced};
+use sampan_util::task;
 
 use super::decode::{self, Expected};
 use super::messages::{self, Upgrade};
@@ -25,7 +27,7 @@ use crate::audit::Record;
 use crate::audit::event::ResponseStatus;
 use crate::audit::policy::Level;
 use crate::registry::server::{method_not_allowed, no_such_resource};
-use crate::request::{ApiRequest, Reply};
+use crate::request::{ApiRequest, LARGE_BYTES, Reply};
 use crate::streams;
 
 /// How long whoever watches may take to take what there is.
@@ -60,6 +62,13 @@ pub(super) async fn answer(
     let deprecated = deprecated(&place);
     if deprecated.is_some() {
         context.record.annotate("k8s.io/deprecated", "true");
+        front.config.metrics.note_deprecated(&[
+            ("group", &info.group),
+            ("removed_release", ""),
+            ("resource", &info.resource),
+            ("subresource", &info.subresource),
+            ("version", &info.version),
+        ]);
     }
     let mut response = match call(front, request, &context, &place, verb).await {
         Ok(response) => response,
@@ -339,41 +348,59 @@ async fn read(
     place: &Place,
     verb: Verb,
 ) -> Result<(RequestBody, Vec<String>), Status> {
+    match verb {
+        Verb::Get | Verb::List | Verb::Watch => return Ok((RequestBody::None, Vec::new())),
+        // A type that cannot be read is refused before the body is waited for.
+        Verb::Create | Verb::Update => drop(decode::body_media(headers)?),
+        Verb::Patch | Verb::Delete | Verb::DeleteCollection => {}
+    }
+    let bytes = decode::read_body(body).await?;
+    let parse = || parse(front, headers, &bytes, place, verb);
+    match bytes.len() >= LARGE_BYTES {
+        true => task::aside(async { parse() }).await,
+        false => parse(),
+    }
+}
+
+fn parse(
+    front: &Front,
+    headers: &HeaderMap,
+    bytes: &Bytes,
+    place: &Place,
+    verb: Verb,
+) -> Result<(RequestBody, Vec<String>), Status> {
     let registry = &front.config.registry;
     match verb {
         Verb::Get | Verb::List | Verb::Watch => Ok((RequestBody::None, Vec::new())),
         Verb::Create | Verb::Update => {
             let media = decode::body_media(headers)?;
-            let bytes = decode::read_body(body).await?;
             let expected = expected(place);
-            let decoded = decode::decode_object(&bytes, media, &expected, registry)?;
+            let decoded = decode::decode_object(bytes, media, &expected, registry)?;
             Ok((RequestBody::Object(decoded.object), decoded.strict_errors))
         }
         Verb::Patch => {
             let patch = patch_type(headers, place)?;
-            let bytes = decode::read_body(body).await?;
-            let tree = decode::decode_patch(&bytes, patch)?;
+            let tree = decode::decode_patch(bytes, patch)?;
             let errors = match patch {
-                PatchType::Apply => decode::repeated_keys(&bytes),
+                PatchType::Apply => decode::repeated_keys(bytes),
                 PatchType::Json => {
-                    let mut errors = strict_errors(&bytes, None);
+                    let mut errors = strict_errors(bytes, None);
                     errors
                         .iter_mut()
                         .for_each(|error| error.insert_str(0, "json patch "));
                     errors.extend(sampan_api::patch::unknown_members(&tree));
                     errors
                 }
-                _ => strict_errors(&bytes, None),
+                _ => strict_errors(bytes, None),
             };
             Ok((RequestBody::Patch(patch, tree), errors))
         }
         Verb::Delete | Verb::DeleteCollection => {
-            let bytes = decode::read_body(body).await?;
             if bytes.is_empty() {
                 return Ok((RequestBody::None, Vec::new()));
             }
             let media = decode::body_media(headers)?;
-            let tree = decode::decode_delete_options(&bytes, media, &front.config.registry)?;
+            let tree = decode::decode_delete_options(bytes, media, &front.config.registry)?;
             Ok((RequestBody::Object(tree), Vec::new()))
         }
     }
@@ -489,6 +516,11 @@ fn render(
                 first: true,
                 recent: Arc::clone(&front.recent),
                 coalescer: Arc::clone(&front.coalescer),
+                sent: front.config.metrics.watch_events(&[
+                    ("group", &place.served.group),
+                    ("resource", &place.def.plural),
+                    ("version", &place.served.version),
+                ]),
             };
             let shutdown = front.config.shutdown.clone();
             let answer = watch::watch_response(events, renderer, watching.timeout, shutdown);

@@ -1,6 +1,7 @@
 //! The body of a watch: one JSON line an event, until the client, the timeout or the server ends it.
 
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -67,6 +68,8 @@ pub struct WatchRenderer {
     /// What others who watch the same have had encoded.
     pub recent: Arc<Recent>,
     pub coalescer: Arc<Coalescer>,
+    /// Events of all watches of the resource.
+    pub sent: Arc<AtomicU64>,
 }
 
 /// The answer: headers at once, then events as they come.
@@ -168,6 +171,7 @@ impl Stream for Pieces {
 
 impl WatchRenderer {
     fn append(&mut self, out: &mut BytesMut, event: Result<WatchEvent, Error>) {
+        self.sent.fetch_add(1, Ordering::Relaxed);
         let (name, object) = match event {
             Ok(event) => (name_of(event.kind), self.transform(event)),
             Err(error) => (
@@ -245,6 +249,7 @@ mod tests {
             first: true,
             recent: Arc::default(),
             coalescer: Arc::default(),
+            sent: Arc::default(),
         }
     }
 

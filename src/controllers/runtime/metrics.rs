@@ -1,11 +1,11 @@
 //! Figures of every controller's queue and work under upstream's names, in Prometheus' text form.
 
 use std::collections::BTreeMap;
-use std::fmt::{Display, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use sampan_client::Figures;
+use sampan_util::metrics::family;
 
 /// Cheap to clone; outlives a restart of the controllers.
 #[derive(Clone, Default)]
@@ -126,8 +126,8 @@ impl Metrics {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The exposition that `/metrics` adds to its own.
-    pub fn render(&self) -> String {
+    /// Appends what `/metrics` adds to its own.
+    pub fn measure(&self, out: &mut String) {
         let all = self.all();
         let figures: Vec<(&&str, &Counters, Figures)> = all
             .iter()
@@ -136,37 +136,20 @@ impl Metrics {
                 (name, counters, figures.unwrap_or_default())
             })
             .collect();
-        let mut text = String::new();
-        for Family(family, kind, help, value) in FAMILIES {
-            head(&mut text, family, kind, help);
+        for Family(name, kind, help, value) in FAMILIES {
+            let mut family = family::Family::new(out, name, kind, help);
             for (name, counters, queue) in &figures {
-                let labels = format!("name=\"{name}\"");
-                line(&mut text, family, &labels, value(counters, queue));
+                family.series(&format!("name=\"{name}\""), value(counters, queue));
             }
         }
-        head(
-            &mut text,
-            RECONCILES,
-            "counter",
-            "Total number of reconciliations per controller",
-        );
+        let help = "Total number of reconciliations per controller";
+        let mut family = family::Family::new(out, RECONCILES, "counter", help);
         for (name, counters, _) in &figures {
             for (result, count) in &counters.results {
-                let labels = format!("controller=\"{name}\",result=\"{result}\"");
-                line(&mut text, RECONCILES, &labels, count);
+                family.series(&format!("controller=\"{name}\",result=\"{result}\""), count);
             }
         }
-        text
     }
-}
-
-fn head(text: &mut String, family: &str, kind: &str, help: &str) {
-    // Writing to a String cannot fail.
-    writeln!(text, "# HELP {family} {help}\n# TYPE {family} {kind}").unwrap_or_default();
-}
-
-fn line(text: &mut String, family: &str, labels: &str, value: impl Display) {
-    writeln!(text, "{family}{{{labels}}} {value}").unwrap_or_default();
 }
 
 #[cfg(test)]
@@ -184,7 +167,8 @@ mod tests {
         let begun = Instant::now();
         metrics.begun("deployment-controller", begun);
         metrics.reconciled("deployment-controller", "success", begun);
-        let text = metrics.render();
+        let mut text = String::new();
+        metrics.measure(&mut text);
         for line in [
             "workqueue_adds_total{name=\"deployment-controller\"} 3",
             "workqueue_depth{name=\"deployment-controller\"} 1",

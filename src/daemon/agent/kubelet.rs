@@ -79,7 +79,7 @@ impl Part {
             machine: MachineInfo::read(),
             data_dir: self.settings.agent_dir.clone(),
             config: serde_json::json!({}),
-            metrics: vec![Arc::new(move |text| parts::kubelet_metrics(&counted, text))],
+            metrics: vec![Arc::new(move |text| parts::measure(&counted, text))],
             checked: self.checked.clone(),
         })
     }

@@ -1,11 +1,14 @@
 //! Figures in the text form of Prometheus.
 
+use std::fmt::{Display, Write as _};
+use std::time::SystemTime;
+
+use sampan_util::metrics::series;
+
 use super::ServerState;
 use super::stats::{ContainerFigures, Figures, PodFigures};
 use crate::machine::MachineInfo;
 use crate::pod;
-use std::fmt::{Display, Write as _};
-use std::time::SystemTime;
 
 /// Builds an exposition: a family, then its samples.
 #[derive(Debug, Default)]
@@ -27,15 +30,8 @@ impl Text {
 
     fn sample_at(&mut self, labels: &[(&str, &str)], value: impl Display, at: Option<SystemTime>) {
         let mut line = self.family.clone();
-        for (position, (name, text)) in labels.iter().enumerate() {
-            line.push(if position == 0 { '{' } else { ',' });
-            line.push_str(name);
-            line.push_str("=\"");
-            escape(text, &mut line);
-            line.push('"');
-        }
         if !labels.is_empty() {
-            line.push('}');
+            line.push_str(&format!("{{{}}}", series::render(labels)));
         }
         self.push(format_args!("{line} {value}"));
         if let Some(at) = at {
@@ -54,17 +50,6 @@ impl Text {
     fn push(&mut self, text: std::fmt::Arguments<'_>) {
         // Writing to a String cannot fail.
         self.out.write_fmt(text).ok();
-    }
-}
-
-fn escape(text: &str, out: &mut String) {
-    for character in text.chars() {
-        match character {
-            '\\' => out.push_str("\\\\"),
-            '"' => out.push_str("\\\""),
-            '\n' => out.push_str("\\n"),
-            other => out.push(other),
-        }
     }
 }
 

@@ -16,6 +16,7 @@ mod devices;
 struct World {
     server: FakeServer,
     client: Client,
+    metrics: Arc<Metrics>,
     shutdown: Shutdown,
 }
 
@@ -24,15 +25,18 @@ impl World {
         let (server, shutdown) = (FakeServer::new(), Shutdown::new());
         let client = server.client();
         let informers = Informers::new(client.clone(), shutdown.clone());
+        let metrics = Arc::new(Metrics::default());
         tokio::spawn(run(
             client.clone(),
             informers,
             Configuration::default(),
+            Arc::clone(&metrics),
             shutdown.clone(),
         ));
         Self {
             server,
             client,
+            metrics,
             shutdown,
         }
     }
@@ -106,6 +110,31 @@ async fn pods_are_bound_and_it_is_told() {
             world.events("Scheduled") == ["Successfully assigned ns/web to a"]
         })
         .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn attempts_and_waiting_pods_are_counted() {
+    let world = World::start();
+    world.node("a", "2").await;
+    world.pod("fits", asking("1")).await;
+    world.pod("large", asking("3")).await;
+    let gated = json!({"containers": [], "schedulingGates": [{"name": "later"}]});
+    world.pod("gated", gated).await;
+    let attempts = "scheduler_schedule_attempts_total{profile=\"default-scheduler\"";
+    for line in [
+        &format!("{attempts},result=\"scheduled\"}} 1"),
+        &format!("{attempts},result=\"unschedulable\"}} 1"),
+        "scheduler_pending_pods{queue=\"active\"} 0",
+        "scheduler_pending_pods{queue=\"gated\"} 1",
+        "scheduler_pending_pods{queue=\"unschedulable\"} 1",
+    ] {
+        let is_told = |world: &World| {
+            let mut text = String::new();
+            world.metrics.measure(&mut text);
+            text.lines().any(|one| one == line)
+        };
+        world.until(line, is_told).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use sampan_util::metrics::series::{Counter, Histogram};
+
 use super::{Hook, Kind, Refusal};
-use crate::metrics::series::{Counter, Histogram};
 
 const ASKED: &[f64] = &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0];
 const LOOKED: &[f64] = &[0.001, 0.005, 0.01, 0.025, 0.1, 0.2, 0.25];

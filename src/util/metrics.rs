@@ -1,0 +1,4 @@
+//! Metrics in Prometheus' text form, for all components.
+
+pub mod family;
+pub mod series;

@@ -1,0 +1,132 @@
+//! Counters and histograms with labels, for parts that count for themselves.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::family::{Family, escape};
+
+/// `name="value"` pairs.
+pub type Labels<'a> = &'a [(&'a str, &'a str)];
+
+/// As they stand between the braces of a series.
+pub fn render(labels: Labels<'_>) -> String {
+    let pairs = labels.iter();
+    let pairs = pairs.map(|(name, value)| format!("{name}=\"{}\"", escape(value)));
+    pairs.collect::<Vec<_>>().join(",")
+}
+
+fn locked<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
+    lock.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// How often something happened.
+pub struct Counter {
+    name: &'static str,
+    help: &'static str,
+    counts: Mutex<BTreeMap<String, u64>>,
+}
+
+impl Counter {
+    pub const fn new(name: &'static str, help: &'static str) -> Self {
+        Self {
+            name,
+            help,
+            counts: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    pub fn count(&self, labels: Labels<'_>) {
+        *locked(&self.counts).entry(render(labels)).or_default() += 1;
+    }
+
+    pub fn measure(&self, out: &mut String) {
+        let counts = locked(&self.counts);
+        if counts.is_empty() {
+            return;
+        }
+        let mut family = Family::new(out, self.name, "counter", self.help);
+        for (labels, count) in counts.iter() {
+            family.series(labels, count);
+        }
+    }
+}
+
+#[derive(Default)]
+struct Times {
+    /// One more than there are bounds: the last is of what took longer.
+    buckets: Vec<u64>,
+    seconds: f64,
+}
+
+/// How long something took.
+pub struct Histogram {
+    name: &'static str,
+    help: &'static str,
+    /// Upper bounds in seconds.
+    bounds: &'static [f64],
+    times: Mutex<BTreeMap<String, Times>>,
+}
+
+impl Histogram {
+    pub const fn new(name: &'static str, help: &'static str, bounds: &'static [f64]) -> Self {
+        Self {
+            name,
+            help,
+            bounds,
+            times: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    pub fn observe(&self, labels: Labels<'_>, took: Duration) {
+        let seconds = took.as_secs_f64();
+        let mut all = locked(&self.times);
+        let times = all.entry(render(labels)).or_default();
+        times.buckets.resize(self.bounds.len() + 1, 0);
+        times.seconds += seconds;
+        let bucket = self.bounds.iter().position(|bound| seconds <= *bound);
+        times.buckets[bucket.unwrap_or(self.bounds.len())] += 1;
+    }
+
+    pub fn measure(&self, out: &mut String) {
+        let all = locked(&self.times);
+        if all.is_empty() {
+            return;
+        }
+        let mut family = Family::new(out, self.name, "histogram", self.help);
+        for (labels, times) in all.iter() {
+            let counts = times.buckets.iter().copied();
+            family.buckets(labels, self.bounds, counts, times.seconds);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn series_are_told_in_text() {
+        let counter = Counter::new("a_total", "A.");
+        let times = Histogram::new("a_seconds", "A.", &[0.1, 1.0]);
+        let mut out = String::new();
+        counter.measure(&mut out);
+        times.measure(&mut out);
+        assert_eq!(out, "", "what never happened has no series");
+        counter.count(&[("x", "a\"b")]);
+        for millis in [50, 500, 5_000] {
+            times.observe(&[("x", "y")], Duration::from_millis(millis));
+        }
+        counter.measure(&mut out);
+        times.measure(&mut out);
+        for line in [
+            "a_total{x=\"a\\\"b\"} 1\n",
+            "a_seconds_bucket{x=\"y\",le=\"0.1\"} 1\n",
+            "a_seconds_bucket{x=\"y\",le=\"1\"} 2\n",
+            "a_seconds_bucket{x=\"y\",le=\"+Inf\"} 3\n",
+            "a_seconds_count{x=\"y\"} 3\n",
+        ] {
+            assert!(out.contains(line), "{line} in {out}");
+        }
+    }
+}

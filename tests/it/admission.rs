@@ -168,6 +168,12 @@ fn nobody_gains_rights(api: &Api) {
     }
     api.ask(
         BOB,
+        "PATCH /apis/rbac.authorization.k8s.io/v1/clusterroles/cluster-admin",
+        &json!({"metadata": {"labels": {"rbac.authorization.k8s.io/aggregate-to-view": "true"}}}),
+        (403, "not currently held"),
+    );
+    api.ask(
+        BOB,
         &format!("APPLY {HERE}/pods/new/status?fieldManager=m"),
         &pod("new", json!({})),
         (404, ""),

@@ -25,19 +25,24 @@ impl RoleEscalation {
     }
 
     fn check_role(&self, request: &AdmissionRequest<'_>) -> Result<(), Status> {
-        let unchanged = |key: &str| {
-            request
-                .old
-                .is_some_and(|old| meta::get(old, key) == meta::get(&request.object, key))
-        };
-        if unchanged("rules") && unchanged("aggregationRule") {
+        // Labels give a role's rules to the roles that gather it; an annotation keeps it from being repaired.
+        const GIVING: [&[&str]; 4] = [
+            &["rules"],
+            &["aggregationRule"],
+            &["metadata", "labels"],
+            &["metadata", "annotations"],
+        ];
+        let old = request.old.unwrap_or(&Value::Null);
+        let unchanged = |path: &&[&str]| meta::at(old, path) == meta::at(&request.object, path);
+        if request.old.is_some() && GIVING.iter().all(unchanged) {
             return Ok(());
         }
         if self.may(request, "escalate", &request.def.plural, request.name) {
             return Ok(());
         }
         let mut wanted = rules_of(&request.object);
-        if !meta::get(&request.object, "aggregationRule").is_null() {
+        let gathers = |role: &Value| !meta::get(role, "aggregationRule").is_null();
+        if gathers(&request.object) || gathers(old) {
             wanted.extend(everything());
         }
         self.check_rules(request, &wanted)

@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde_json::Value;
 
+use crate::meta::{SCALAR_BYTES, weight};
 use crate::schema::Empties;
 use crate::status::{Cause, Details, Reason, Status, qualified};
 
@@ -221,23 +222,6 @@ const MOST_TOLD: usize = 200_000;
 /// An error is as much as so many scalars.
 const ERROR: usize = 20;
 
-/// The scalars in a value, and a little for long texts; no more than `most` are counted.
-fn weight(value: &Value, most: usize) -> usize {
-    let sum = |values: &mut dyn Iterator<Item = &Value>| {
-        let mut sum = 1;
-        while let Some(value) = values.next().filter(|_| sum < most) {
-            sum += weight(value, most - sum);
-        }
-        sum
-    };
-    match value {
-        Value::Array(items) => sum(&mut items.iter()),
-        Value::Object(map) => sum(&mut map.values()),
-        Value::String(text) => 1 + text.len() / 64,
-        _ => 1,
-    }
-}
-
 impl ErrorList {
     pub fn new() -> Self {
         Self::default()
@@ -268,8 +252,13 @@ impl ErrorList {
         }
     }
 
-    fn count(&mut self, value: Option<&Value>) {
-        self.1.0 += ERROR + value.map_or(0, |value| weight(value, MOST_TOLD));
+    fn push(&mut self, error: FieldError) {
+        let shown = error
+            .value
+            .as_ref()
+            .map_or(0, |value| weight(value, MOST_TOLD));
+        self.1.0 += ERROR + shown + (error.field.len() + error.detail.len()) / SCALAR_BYTES;
+        self.0.push(error);
     }
 
     /// Whatever else is wrong will not be told: no need to look for it.
@@ -287,13 +276,12 @@ impl ErrorList {
         if self.is_full() {
             return;
         }
-        self.count(value.as_ref());
         let field = if path.is_root() {
             "<nil>".to_owned()
         } else {
             path.to_string()
         };
-        self.0.push(FieldError {
+        self.push(FieldError {
             kind,
             field,
             value,
@@ -415,8 +403,7 @@ impl FromIterator<FieldError> for ErrorList {
             if list.is_full() {
                 break;
             }
-            list.count(error.value.as_ref());
-            list.0.push(error);
+            list.push(error);
         }
         list
     }

@@ -42,4 +42,5 @@ pub use selector::{FieldSelector, Selector};
 pub use status::{Reason, Status};
 pub use strategy::Strategy;
 pub use user::UserInfo;
+pub use validate::owners;
 pub use validate::resources::is_extended as is_extended_resource;

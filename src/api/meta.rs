@@ -209,6 +209,26 @@ pub fn depth(value: &Value) -> usize {
     1 + below.unwrap_or_default()
 }
 
+/// So much text weighs as much as a scalar.
+pub const SCALAR_BYTES: usize = 64;
+
+/// The scalars in a value, and a little for long texts; no more than `most` are counted.
+pub fn weight(value: &Value, most: usize) -> usize {
+    let sum = |values: &mut dyn Iterator<Item = &Value>| {
+        let mut sum = 1;
+        while let Some(value) = values.next().filter(|_| sum < most) {
+            sum += weight(value, most - sum);
+        }
+        sum
+    };
+    match value {
+        Value::Array(items) => sum(&mut items.iter()),
+        Value::Object(map) => sum(&mut map.values()),
+        Value::String(text) => 1 + text.len() / SCALAR_BYTES,
+        _ => 1,
+    }
+}
+
 /// One member, `null` if it is not there.
 pub fn get<'a>(object: &'a Value, key: &str) -> &'a Value {
     object.get(key).unwrap_or(&NULL)

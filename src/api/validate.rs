@@ -25,6 +25,7 @@ pub(crate) mod job;
 mod job_status;
 pub(crate) mod network;
 mod node;
+pub mod owners;
 pub(crate) mod pod;
 mod pod_resources;
 mod pod_status;
@@ -207,6 +208,8 @@ pub(crate) fn embedded_metadata(metadata: &Value, path: &Path<'_>, errors: &mut 
     }
     labels(&metadata["labels"], &path.child("labels"), errors);
     pod::annotation_keys(&metadata["annotations"], &path.child("annotations"), errors);
+    owners::owners(metadata, &path.child("ownerReferences"), errors);
+    owners::finalizer_names(metadata, &path.child("finalizers"), errors);
 }
 
 pub(crate) fn dns_label(name: &str, path: &Path<'_>, errors: &mut ErrorList) {

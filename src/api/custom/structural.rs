@@ -255,4 +255,12 @@ mod tests {
             json!({"any": [[{"a": 1}]], "n": 3, "list": [{"a": 1, "known": {}}]})
         );
     }
+
+    #[test]
+    fn any_further_member_may_stay_but_nothing_within_it() {
+        let schema = json!({"properties": {"spec": {"additionalProperties": true}}});
+        let mut value = json!({"spec": {"a": 1, "b": {"c": 2}}});
+        assert_eq!(prune(&schema, &mut value, true), ["spec.b.c"]);
+        assert_eq!(value["spec"], json!({"a": 1, "b": {}}));
+    }
 }

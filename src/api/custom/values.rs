@@ -34,6 +34,8 @@ pub fn check(schema: &Value, object: &Value, old: Option<&Value>) -> ErrorList {
 }
 
 const MOST_TOLD: usize = 1_000;
+/// Faults that are held until it is known which of them an update has brought.
+const MOST_KEPT: usize = 20_000;
 
 /// A value and what it was. Elements of a list with keys are found by these, wherever they stood.
 fn both<'v>(
@@ -104,23 +106,35 @@ struct Place {
 }
 
 impl Place {
+    /// Of a name or pointer: each value below has a copy, and so has each fault.
+    const LONGEST: usize = 512;
+    /// In place of a longer pointer. It has no steps, so its faults are let be only if the whole object is as it was.
+    const LOST: &str = "~";
+
+    fn below(&self, mut name: String, mut pointer: String) -> Self {
+        if name.len() > Self::LONGEST {
+            name = name.chars().take(Self::LONGEST).collect();
+        }
+        if self.pointer == Self::LOST || pointer.len() > Self::LONGEST {
+            pointer = Self::LOST.to_owned();
+        }
+        Self { name, pointer }
+    }
+
     fn child(&self, key: &str) -> Self {
         let dot = if self.name.is_empty() { "" } else { "." };
-        Self {
-            name: format!("{}{dot}{key}", self.name),
-            pointer: format!(
-                "{}/{}",
-                self.pointer,
-                key.replace('~', "~0").replace('/', "~1")
-            ),
-        }
+        let step = key.replace('~', "~0").replace('/', "~1");
+        self.below(
+            format!("{}{dot}{key}", self.name),
+            format!("{}/{step}", self.pointer),
+        )
     }
 
     fn index(&self, index: usize) -> Self {
-        Self {
-            name: format!("{}[{index}]", self.name),
-            pointer: format!("{}/{index}", self.pointer),
-        }
+        self.below(
+            format!("{}[{index}]", self.name),
+            format!("{}/{index}", self.pointer),
+        )
     }
 }
 
@@ -180,6 +194,17 @@ impl Checker {
         }
     }
 
+    fn keep(&mut self, mut fault: Fault) {
+        if self.faults.len() == MOST_KEPT {
+            // It stands for all that follow, so it is forgiven only if nothing at all has changed.
+            Place::LOST.clone_into(&mut fault.pointer);
+            fault.error.kind = ErrorKind::Invalid;
+        }
+        if self.faults.len() <= MOST_KEPT {
+            self.faults.push(fault);
+        }
+    }
+
     fn add(
         &mut self,
         place: &Place,
@@ -193,7 +218,7 @@ impl Checker {
             (base, "") => base.to_owned(),
             (base, name) => format!("{base}.{name}"),
         };
-        self.faults.push(Fault {
+        self.keep(Fault {
             pointer: place.pointer.clone(),
             error: FieldError {
                 kind,
@@ -317,7 +342,7 @@ impl Checker {
                 "Checked value must be of type integer{format} in {}",
                 place.name
             );
-            self.faults.push(Fault {
+            self.keep(Fault {
                 pointer: place.pointer.clone(),
                 error: FieldError {
                     kind: ErrorKind::Invalid,
@@ -451,7 +476,7 @@ impl Checker {
         let path = Path::new(&metadata.name);
         crate::validate::embedded_metadata(get(value, "metadata"), &path, &mut errors);
         for error in errors {
-            self.faults.push(Fault {
+            self.keep(Fault {
                 pointer: metadata.pointer.clone(),
                 error,
             });
@@ -505,7 +530,7 @@ impl Checker {
 
     /// Upstream tells of these at no field, and shows no value.
     fn combination(&mut self, place: &Place, what: &str) {
-        self.faults.push(Fault {
+        self.keep(Fault {
             pointer: place.pointer.clone(),
             error: FieldError {
                 kind: ErrorKind::Invalid,
@@ -541,7 +566,9 @@ impl Checker {
             drop(tried);
             if fitting == 0 && !list.is_empty() {
                 self.combination(place, &format!("must validate {wanted}"));
-                self.faults.extend(first.into_iter().flatten());
+                for fault in first.into_iter().flatten() {
+                    self.keep(fault);
+                }
             } else if fitting > 1 && key == "oneOf" {
                 let what = "must validate one and only one schema (oneOf)";
                 self.combination(
@@ -555,7 +582,9 @@ impl Checker {
         for part in all {
             let faults = self.misfits(part, value, place);
             fitting += usize::from(faults.is_empty());
-            self.faults.extend(faults);
+            for fault in faults {
+                self.keep(fault);
+            }
         }
         if fitting < all.len() {
             let none = if fitting == 0 { ". None validated" } else { "" };
@@ -650,6 +679,12 @@ mod tests {
     fn what_typed_clients_cannot_read_or_use_is_refused() {
         let embedded = json!({"x-kubernetes-embedded-resource": true});
         let named = |name| json!({"apiVersion": "v1", "kind": "A", "metadata": {"name": name}});
+        let with = |metadata| json!({"apiVersion": "v1", "kind": "A", "metadata": metadata});
+        let held = |finalizer| with(json!({"finalizers": [finalizer]}));
+        let owned = |uid| {
+            let owner = json!({"apiVersion": "v1", "kind": "B", "name": "b", "uid": uid});
+            with(json!({"ownerReferences": [owner]}))
+        };
         for (schema, good, bad) in [
             (json!({"type": "integer"}), json!(i64::MAX), json!(u64::MAX)),
             (json!({"type": "integer"}), json!(1e3), json!(1e30)),
@@ -658,10 +693,29 @@ mod tests {
                 json!({}),
                 json!({"a": 1}),
             ),
+            (embedded.clone(), held("a/b"), held("a b")),
+            (embedded.clone(), owned("u"), owned("")),
             (embedded, named("A:b"), named("a/b")),
         ] {
             assert!(check(&schema, &good, None).is_empty(), "{good}");
             assert!(!check(&schema, &bad, None).is_empty(), "{bad}");
         }
+    }
+
+    #[test]
+    fn a_long_key_is_not_told_again_and_again() {
+        let schema = json!({"additionalProperties": {"items": {"type": "string"}}});
+        let key = "k".repeat(9_000);
+        let errors = check(&schema, &json!({key: [1]}), Some(&json!({})));
+        assert_eq!(errors.0[0].field.len(), Place::LONGEST);
+    }
+
+    #[test]
+    fn a_new_fault_cannot_hide_behind_very_many_old_ones() {
+        let schema = json!({"items": {"type": "string"}});
+        let old = vec![json!(1); MOST_KEPT + 10];
+        let new = Value::from([&old[..], &[json!(2)]].concat());
+        let old = Value::from(old);
+        assert_eq!(check(&schema, &new, Some(&old)).len(), 1);
     }
 }

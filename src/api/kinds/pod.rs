@@ -265,4 +265,14 @@ mod tests {
         pod["status"] = json!({"phase": "Failed"});
         assert_eq!(grace(&pod, Some(5)), Grace::Seconds(0));
     }
+
+    #[test]
+    fn label_keys_become_requirements_with_the_pods_own_values() {
+        let mut term = json!({"labelSelector": {}, "matchLabelKeys": ["hash", "absent"],
+            "mismatchLabelKeys": ["tenant"]});
+        merge_keys(&mut term, &json!({"hash": "h", "tenant": "t"}));
+        let expected = json!([{"key": "hash", "operator": "In", "values": ["h"]},
+            {"key": "tenant", "operator": "NotIn", "values": ["t"]}]);
+        assert_eq!(term["labelSelector"]["matchExpressions"], expected);
+    }
 }

@@ -218,7 +218,9 @@ impl Set {
         let members = self.nodes.iter().filter(|(_, node)| node.member);
         found.extend(members.map(|(element, _)| format!("{prefix}{element}")));
         for (element, node) in &self.nodes {
-            node.below.collect(&format!("{prefix}{element}"), found);
+            // Cut, for it is repeated for all that is below it.
+            let prefix = format!("{prefix}{element}");
+            node.below.collect(&format!("{prefix:.512}"), found);
         }
     }
 
@@ -286,5 +288,12 @@ mod tests {
         assert_eq!(a.intersection(&b).to_fields(), json!({"f:b": {}}));
         assert_eq!(b.union(&a), a);
         assert!(a.clone().difference(&a).is_empty());
+    }
+
+    #[test]
+    fn a_long_step_is_not_told_again_and_again() {
+        let mut set = Set::default();
+        set.insert(&[Element::field(&"a".repeat(9_000)), Element::field("b")]);
+        assert_eq!(set.paths()[0].len(), 514);
     }
 }

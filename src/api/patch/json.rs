@@ -102,7 +102,12 @@ fn apply_one(target: &mut Value, operation: &Value, copied: &mut usize) -> Resul
                 return Err(absent(what, from));
             }
             let moved = remove(target, from, "error in move for path")?;
-            add(target, path, moved, "error in move for path")
+            // To find its depth takes a walk through it, which costs as much as a copy.
+            if path.matches('/').count() > from.matches('/').count() {
+                count_copy(&moved, copied)?;
+                check_depth(path, &moved)?;
+            }
+            insert(target, path, moved, "error in move for path")
         }
         "copy" => {
             let from = text(operation, "from")?;
@@ -236,6 +241,10 @@ fn no_index(step: &str) -> String {
 
 fn add(target: &mut Value, path: &str, value: Value, what: &str) -> Result<(), PatchError> {
     check_depth(path, &value)?;
+    insert(target, path, value, what)
+}
+
+fn insert(target: &mut Value, path: &str, value: Value, what: &str) -> Result<(), PatchError> {
     let Some((parent, last)) = parent_mut(target, path)? else {
         return unfitting(format!(
             "add operation does not apply: doc is missing path: \"{path}\": missing value"
@@ -406,5 +415,17 @@ mod tests {
             patched(json!({}), json!({"op": "add"})),
             Err(PatchError::Malformed(_))
         ));
+    }
+
+    #[test]
+    fn moves_cost_only_what_they_take_deeper() {
+        let target = json!({"a": "x".repeat(1 << 20), "b": {}});
+        let there_and_back = |there: &str| {
+            let moves = [("/a", there), (there, "/a")].repeat(4).into_iter();
+            let moves = moves.map(|(from, path)| json!({"op": "move", "from": from, "path": path}));
+            patched(target.clone(), moves.collect())
+        };
+        assert!(there_and_back("/c").is_ok());
+        assert!(there_and_back("/b/c").is_err());
     }
 }

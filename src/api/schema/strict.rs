@@ -42,7 +42,7 @@ impl State {
         }
         let dot = if self.path.is_empty() { "" } else { "." };
         self.errors
-            .push(format!("{what} field \"{}{dot}{key}\"", self.path));
+            .push(format!("{what} field \"{:.512}{dot}{key}\"", self.path));
     }
 }
 

@@ -6,6 +6,7 @@ use base64::Engine as _;
 use serde_json::Value;
 
 use super::network::endpoint_ip;
+use super::owners::{FOREGROUND, ORPHAN};
 use super::resources::{container_resource_name, parse, resource_name, resource_value};
 use super::{dns_label, dns_subdomain, immutable, label_name, legacy_ip, required_one_of};
 use crate::field::{ErrorList, Path};
@@ -173,7 +174,7 @@ pub(crate) fn namespace_status(namespace: &Value, errors: &mut ErrorList) {
 
 fn finalizer(name: &str, path: &Path<'_>, errors: &mut ErrorList) {
     label_name(name, path, errors);
-    let standard = ["kubernetes", "orphan", "foregroundDeletion"];
+    let standard = ["kubernetes", ORPHAN, FOREGROUND];
     if !name.contains('/') && !standard.contains(&name) {
         let why = "name is neither a standard finalizer name nor is it fully qualified";
         errors.invalid(path, name, why);

@@ -526,6 +526,10 @@ pub fn yaml_to_json(text: &[u8]) -> Result<Bytes, String> {
     let mut options = serde_saphyr::Options::default();
     options.legacy_octal_numbers = true;
     options.duplicate_keys = serde_saphyr::DuplicateKeyPolicy::LastWins;
+    // Aliases may not make more of a text than a body can be.
+    if let Some(budget) = &mut options.budget {
+        budget.max_total_scalar_bytes = MAX_BODY_BYTES;
+    }
     let value: Value =
         serde_saphyr::from_str_with_options(first_document(text), options).map_err(|error| {
             error
@@ -647,5 +651,11 @@ mod tests {
             decoded.strict_errors,
             ["duplicate field \"data.a\"", "unknown field \"mystery\""]
         );
+    }
+
+    #[test]
+    fn aliases_do_not_make_a_body_larger_than_it_may_be() {
+        let text = format!("a: &a {}\nb: [{}]\n", "x".repeat(100_000), "*a,".repeat(40));
+        assert!(yaml_to_json(text.as_bytes()).is_err());
     }
 }

@@ -3,12 +3,11 @@
 use std::collections::{BTreeSet, HashSet};
 
 use sampan_api::field::{ErrorKind, ErrorList, Path};
+pub use sampan_api::owners::{FOREGROUND, ORPHAN};
+use sampan_api::owners::{finalizer_names, owners};
 use sampan_api::strategy::{MetadataChecks, NameRule, Strategy};
 use sampan_api::{Status, meta, names};
 use serde_json::Value;
-
-pub const ORPHAN: &str = "orphan";
-pub const FOREGROUND: &str = "foregroundDeletion";
 
 const ANNOTATIONS_MAX: usize = 256 << 10;
 const MANAGER_MAX: usize = 128;
@@ -249,7 +248,11 @@ fn change(object: &Value, old: &Value, path: &Path<'_>, errors: &mut ErrorList) 
     }
     labels(object, &path.child("labels"), errors);
     annotations(object, &path.child("annotations"), errors);
-    owners(object, &path.child("ownerReferences"), errors);
+    owners(
+        meta::get(object, "metadata"),
+        &path.child("ownerReferences"),
+        errors,
+    );
     managed_fields(object, &path.child("managedFields"), errors);
 }
 
@@ -264,8 +267,16 @@ fn common(object: &Value, path: &Path<'_>, errors: &mut ErrorList) {
     }
     labels(object, &path.child("labels"), errors);
     annotations(object, &path.child("annotations"), errors);
-    owners(object, &path.child("ownerReferences"), errors);
-    finalizer_names(object, &path.child("finalizers"), errors);
+    owners(
+        meta::get(object, "metadata"),
+        &path.child("ownerReferences"),
+        errors,
+    );
+    finalizer_names(
+        meta::get(object, "metadata"),
+        &path.child("finalizers"),
+        errors,
+    );
     managed_fields(object, &path.child("managedFields"), errors);
 }
 
@@ -285,60 +296,6 @@ pub(crate) fn annotations(object: &Value, path: &Path<'_>, errors: &mut ErrorLis
     }
     if size > ANNOTATIONS_MAX {
         errors.too_long(path, ANNOTATIONS_MAX);
-    }
-}
-
-fn owners(object: &Value, path: &Path<'_>, errors: &mut ErrorList) {
-    let owners = meta::items(object, &["metadata", "ownerReferences"]);
-    let mut controller = String::new();
-    for owner in owners {
-        let text = |field| meta::text(owner, &[field]);
-        let version = text("apiVersion");
-        let parts: Vec<&str> = version.split('/').collect();
-        if parts.len() > 2 || parts.last().is_none_or(|part| part.is_empty()) {
-            errors.invalid(
-                &path.child("apiVersion"),
-                version,
-                "version must not be empty",
-            );
-        }
-        for field in ["kind", "name", "uid"] {
-            if text(field).is_empty() {
-                errors.invalid(&path.child(field), "", "must not be empty");
-            }
-        }
-        if version == "v1" && text("kind") == "Event" {
-            errors.invalid(
-                path,
-                owner.clone(),
-                "/v1, Kind=Event is disallowed from being an owner",
-            );
-        }
-        if !meta::boolean(owner, &["controller"]) {
-            continue;
-        }
-        let this = format!("{}/{}", text("kind"), text("name"));
-        if controller.is_empty() {
-            controller = this;
-        } else {
-            errors.invalid(path, owners, format!(
-                "Only one reference can have Controller set to true. Found \"true\" in references for {controller} and {this}"
-            ));
-        }
-    }
-}
-
-fn finalizer_names(object: &Value, path: &Path<'_>, errors: &mut ErrorList) {
-    let finalizers = finalizers(object);
-    for finalizer in &finalizers {
-        errors.invalid_each(path, finalizer, names::label_key(finalizer));
-    }
-    if finalizers.contains(&ORPHAN) && finalizers.contains(&FOREGROUND) {
-        errors.invalid(
-            path,
-            finalizers,
-            format!("finalizer {ORPHAN} and {FOREGROUND} cannot be both set"),
-        );
     }
 }
 

@@ -9,8 +9,7 @@ use sampan_client::ObjectKey;
 
 pub(crate) type Uid = Arc<str>;
 
-pub(crate) const FOREGROUND: &str = "foregroundDeletion";
-pub(crate) const ORPHAN: &str = "orphan";
+pub(crate) use sampan_api::owners::{FOREGROUND, ORPHAN};
 
 /// A followed resource.
 #[derive(Debug, PartialEq, Eq)]

@@ -184,7 +184,8 @@ fn of_resources<'a>(owned: &[Rule], rule: &'a Rule) -> Vec<Axis<'a>> {
 fn piece_at(axes: &[Axis<'_>], place: &[usize]) -> Rule {
     let mut piece = Rule::default();
     for (axis, index) in axes.iter().zip(place) {
-        (axis.set)(&mut piece, axis.values[*index].to_owned());
+        // Cut, for one value may be told a thousand times.
+        (axis.set)(&mut piece, format!("{:.512}", axis.values[*index]));
     }
     piece
 }

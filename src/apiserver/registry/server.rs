@@ -11,8 +11,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use sampan_api::registry::ServedVersion;
 use sampan_api::resource::GroupVersionResource;
-use sampan_api::{Reason, Registry, ResourceDef, Status, Target, UserInfo, Verb};
-use sampan_client::Transport;
+use sampan_api::{Reason, Registry, ResourceDef, Status, Target, UserInfo, Verb, meta};
+use sampan_client::{Body, Request, Transport};
 use sampan_store::{RangeQuery, Store, StoreFuture};
 use sampan_util::shutdown::Shutdown;
 use sampan_util::task;
@@ -36,7 +36,7 @@ use crate::conversion::Converter;
 use crate::encryption::Keys;
 use crate::http::{deadline, turn};
 use crate::inprocess::InProcess;
-use crate::request::{ApiRequest, Authorizer, Connection, Pipeline, Reply};
+use crate::request::{ApiRequest, Authorizer, Connection, LARGE_BYTES, Pipeline, Reply};
 
 /// The state everything else stands on: rows, store, cache.
 pub struct Core {
@@ -390,6 +390,26 @@ impl ApiServer {
         })
     }
 
+    /// Whether others might notice the work on it: much is sent, much is changed, or rules in CEL look at it.
+    fn is_heavy(&self, request: &Request) -> bool {
+        const MOST: usize = LARGE_BYTES / meta::SCALAR_BYTES;
+        if let Body::Object(tree) | Body::Patch(_, tree) = &request.body
+            && meta::weight(tree, MOST) >= MOST
+        {
+            return true;
+        }
+        let target = &request.target;
+        let Some(row) = self.row_of(&target.resource).filter(|row| row.is_stored()) else {
+            return false;
+        };
+        let (cache, namespace) = (&self.core().cache, target.namespace.as_deref());
+        let name = target.name.as_ref();
+        let stored = name.and_then(|name| cache.get(&row, namespace, name));
+        let mut versions = row.custom.iter().flat_map(|custom| &custom.versions);
+        stored.is_some_and(|object| object.bytes.len() >= LARGE_BYTES)
+            || versions.any(|version| version.rules.is_some())
+    }
+
     fn virtual_of(&self, def: &ResourceDef) -> Option<Arc<dyn Virtual>> {
         if self.inner.virtuals.is_empty() {
             return None;
@@ -471,6 +491,7 @@ impl Pipeline for ApiServer {
     /// and what it stored stay in step. It keeps its turn as long. A panic ends one request, not the server.
     fn handle(&self, request: ApiRequest) -> BoxFuture<'static, Result<Reply, Status>> {
         let read_only = request.request.verb.is_read_only();
+        let is_heavy = !read_only && self.is_heavy(&request.request);
         // In a place of its own at once: it is large, and what is made of it here would move it again and again.
         let work = Box::pin(self.clone().run(request));
         let failed = || {
@@ -481,7 +502,12 @@ impl Pipeline for ApiServer {
             let work = AssertUnwindSafe(work).catch_unwind();
             return Box::pin(async move { work.await.unwrap_or_else(|_| failed()) });
         }
-        let work = turn::detach(work);
+        let work = turn::detach(async move {
+            match is_heavy {
+                true => task::aside(work).await,
+                false => work.await,
+            }
+        });
         Box::pin(async move { tokio::spawn(work).await.unwrap_or_else(|_| failed()) })
     }
 

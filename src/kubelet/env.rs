@@ -68,7 +68,7 @@ pub fn environment(sources: &Sources<'_>) -> Result<Environment, String> {
     let mut result = Environment::default();
     let mut total = 0;
     for source in sources.container.env_from.iter().flatten() {
-        add_all(sources, source, &mut result)?;
+        add_all(sources, source, &mut result, &mut total)?;
     }
     for variable in sources.container.env.iter().flatten() {
         let literal = variable.value.as_deref().unwrap_or_default();
@@ -102,13 +102,21 @@ fn add_all(
     sources: &Sources<'_>,
     source: &EnvFromSource,
     result: &mut Environment,
+    total: &mut usize,
 ) -> Result<(), String> {
     let prefix = source.prefix.as_deref().unwrap_or_default();
+    let mut set = |key: &str, value: String| -> Result<(), String> {
+        let name = format!("{prefix}{key}");
+        count(total, &name)?;
+        count(total, &value)?;
+        result.set(name, value);
+        Ok(())
+    };
     if let Some(reference) = &source.config_map_ref {
         match sources.objects.config_map(&reference.name) {
             Some(map) => {
                 for (key, value) in map.data.iter().flatten() {
-                    result.set(format!("{prefix}{key}"), value.clone());
+                    set(key, value.clone())?;
                 }
             }
             None if reference.optional == Some(true) => {}
@@ -120,7 +128,7 @@ fn add_all(
             Some(secret) => {
                 for (key, value) in secret.data.iter().flatten() {
                     let value = String::from_utf8_lossy(&value.0).into_owned();
-                    result.set(format!("{prefix}{key}"), value);
+                    set(key, value)?;
                 }
             }
             None if reference.optional == Some(true) => {}
@@ -375,5 +383,12 @@ mod tests {
                 "MY_DB_PORT_5432_TCP_ADDR=10.43.0.9"
             ]
         );
+    }
+
+    #[test]
+    fn what_whole_objects_bring_counts_too() {
+        let source = json!({"prefix": "p".repeat(4 << 20), "configMapRef": {"name": "cm"}});
+        let container = json!({"name": "c", "envFrom": [source]});
+        assert!(build(container, json!([])).is_err());
     }
 }

@@ -71,6 +71,7 @@ struct Progress {
     node: Option<Arc<Node>>,
     /// Nothing after a failure: the cluster may have taken the silence for an end.
     reported_at: Option<Instant>,
+    is_cordoned: bool,
     runtime_version: String,
     images: Vec<k8s_openapi::api::core::v1::ContainerImage>,
     images_at: Option<Instant>,
@@ -260,6 +261,7 @@ impl NodeLoop {
             // What the server knew before may differ: compare in the next round, at once.
             return Box::pin(self.write(progress, health)).await;
         };
+        self.announce_cordon(node, &mut progress.is_cordoned);
         let before = node.status.clone().unwrap_or_default();
         let status = status::render(&facts, &before, now);
         let is_due = progress
@@ -303,10 +305,22 @@ impl NodeLoop {
             return;
         };
         for reason in status::announcements(before, after) {
-            let name = &self.settings.node_name;
-            let message = format!("Node {name} status is now: {reason}");
-            self.event(reason, message);
+            self.announce_state(reason);
         }
+    }
+
+    fn announce_cordon(&self, node: &Node, told: &mut bool) {
+        let is_cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
+        match (std::mem::replace(told, is_cordoned), is_cordoned) {
+            (false, true) => self.announce_state("NodeNotSchedulable"),
+            (true, false) => self.announce_state("NodeSchedulable"),
+            _ => {}
+        }
+    }
+
+    fn announce_state(&self, reason: &str) {
+        let name = &self.settings.node_name;
+        self.event(reason, format!("Node {name} status is now: {reason}"));
     }
 }
 
@@ -413,6 +427,30 @@ mod tests {
             .into_iter()
             .find(|c| c.type_ == "Ready");
         assert_eq!(ready.unwrap().status, "True");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cordon_and_its_end_are_told_once() {
+        let server = FakeServer::new();
+        let (node, mut told) = (node_loop(&server), false);
+        for unschedulable in [false, true, true, false] {
+            let seen = json!({"metadata": {}, "spec": {"unschedulable": unschedulable}});
+            node.announce_cordon(&serde_json::from_value(seen).unwrap(), &mut told);
+        }
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let events = server.all::<k8s_openapi::api::core::v1::Event>();
+        let mut said: Vec<_> = events
+            .iter()
+            .map(|event| (event.reason.as_deref().unwrap(), event.count))
+            .collect();
+        said.sort_unstable();
+        assert_eq!(
+            said,
+            [
+                ("NodeNotSchedulable", Some(1)),
+                ("NodeSchedulable", Some(1))
+            ]
+        );
     }
 
     #[test]

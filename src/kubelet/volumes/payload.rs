@@ -27,6 +27,22 @@ impl File {
 /// Files by their path within the volume.
 pub type Payload = BTreeMap<String, File>;
 
+/// Of all files of a pod's volumes: they are in this process's memory, and one key can be shown any number of times.
+const MOST_BYTES: usize = 64 << 20;
+
+pub fn size(payload: &Payload) -> usize {
+    payload.values().map(|file| file.data.len()).sum()
+}
+
+pub fn check_size(bytes: usize) -> Result<(), String> {
+    if bytes > MOST_BYTES {
+        return Err(format!(
+            "the files of the pod's volumes come to more than {MOST_BYTES} bytes"
+        ));
+    }
+    Ok(())
+}
+
 pub const DEFAULT_MODE: i32 = 0o644;
 
 pub fn mode(asked: Option<i32>) -> u32 {
@@ -81,6 +97,8 @@ fn select(
             .map(|(key, data)| (key, File::new(data, selection.mode)))
             .collect());
     };
+    let chosen = items.iter().filter_map(|item| keys.get(&item.key));
+    check_size(chosen.map(Vec::len).sum())?;
     let mut payload = Payload::new();
     for item in items {
         match keys.get(&item.key) {
@@ -107,6 +125,7 @@ pub fn downward(
     around: &Surroundings,
 ) -> Result<Payload, String> {
     let nobody = Container::default();
+    let mut total = 0;
     let mut payload = Payload::new();
     for item in items {
         let text = if let Some(selector) = &item.field_ref {
@@ -116,6 +135,8 @@ pub fn downward(
         } else {
             continue;
         };
+        total += text.len();
+        check_size(total)?;
         let mode = item.mode.map_or(default_mode, |m| mode(Some(m)));
         payload.insert(item.path.clone(), File::new(text.into_bytes(), mode));
     }
@@ -162,5 +183,18 @@ mod tests {
         let map = ConfigMap::default();
         let error = config_map(Some(&map), &selection(Some(&items), false)).unwrap_err();
         assert_eq!(error, "references non-existent config key: zz");
+    }
+
+    #[test]
+    fn one_key_cannot_fill_the_memory() {
+        let map = json!({"metadata": {}, "data": {"k": "a".repeat(1 << 20)}});
+        let map: ConfigMap = serde_json::from_value(map).unwrap();
+        let item = |number: u32| KeyToPath {
+            key: "k".to_owned(),
+            path: number.to_string(),
+            ..KeyToPath::default()
+        };
+        let items: Vec<KeyToPath> = (0..65).map(item).collect();
+        assert!(config_map(Some(&map), &selection(Some(&items), false)).is_err());
     }
 }

@@ -37,9 +37,18 @@ pub struct Resolved {
 /// Resolves all volumes that containers of the pod could use.
 pub async fn resolve_all(sources: &Sources<'_>, tokens: &mut Tokens) -> Resolved {
     let mut result = Resolved::default();
+    let mut total = 0;
     for volume in pod::spec(sources.pod).volumes.iter().flatten() {
         let name = volume.name.clone();
-        match resolve(sources, volume, tokens, &mut result.renew_at).await {
+        if let Err(why) = payload::check_size(total) {
+            result.failed.push((name, why));
+            continue;
+        }
+        let resolved = resolve(sources, volume, tokens, &mut result.renew_at).await;
+        if let Ok(Work::Files { payload: files, .. }) = &resolved {
+            total += payload::size(files);
+        }
+        match resolved {
             Ok(work) => result.work.push((name, work)),
             Err(error) => result.failed.push((name, error.to_string())),
         }
@@ -191,6 +200,7 @@ async fn projected(
     let mode = payload::mode(source.default_mode);
     let mut payload = Payload::new();
     let mut problems = Vec::new();
+    let mut total = 0;
     for projection in source.sources.iter().flatten() {
         if let Some(wanted) = &projection.service_account_token {
             let token = tokens.get(sources.client, sources.pod, wanted).await;
@@ -213,7 +223,11 @@ async fn projected(
             continue;
         }
         match projection_files(sources, projection, mode) {
-            Ok(files) => payload.extend(files),
+            Ok(files) => {
+                total += payload::size(&files);
+                payload::check_size(total).map_err(Error::Source)?;
+                payload.extend(files);
+            }
             Err(problem) => problems.push(problem),
         }
     }

@@ -17,6 +17,9 @@ const DEVICES_MAX: usize = 32;
 /// Candidates looked at for one pod on one node before it is given up.
 const STEPS_MAX: usize = 200_000;
 
+/// Claims and devices of one pod together: the search takes stack for each.
+const DEPTH_MAX: usize = 256;
+
 /// What others have of the devices.
 #[derive(Debug, Default)]
 pub(super) struct Taken<'a> {
@@ -192,6 +195,11 @@ impl<'a> Search<'a> {
 
     /// Serves the claims from this one on.
     fn claim(&mut self, claim: usize) -> Found {
+        if claim + self.all_picks().count() > DEPTH_MAX {
+            return Err(Stop::Failed(format!(
+                "a pod cannot be given more than {DEPTH_MAX} claims and devices together"
+            )));
+        }
         match claim < self.jobs.len() {
             true => self.request(claim, 0),
             false => Ok(true),

@@ -462,3 +462,12 @@ fn a_choice_of_a_few_too_many_leaves_time_for_the_next() {
     world.claim("1", json!({"requests": [request]}));
     assert_eq!(world.on("a"), texts(&["gpu/one=10"]));
 }
+
+#[test]
+fn very_many_claims_do_not_use_up_the_stack() {
+    let mut world = World::new();
+    for name in 0..20_000 {
+        world.claim(&name.to_string(), json!({}));
+    }
+    assert!(world.on("a").unwrap_err().contains("claims and devices"));
+}

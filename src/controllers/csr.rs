@@ -194,7 +194,11 @@ impl Controller for CertificateController {
         let content = match parse(request) {
             Ok(content) => content,
             Err(error) => {
-                tracing::debug!(%error, "a certificate signing request cannot be read");
+                if observed.authorities.is_some() && observed.awaits_signature() {
+                    let message = format!("{error}; {CHECKED}");
+                    let failed = ("Failed", "SignerValidationFailure", &*message);
+                    plan.push(write_condition(request, "status", failed, now));
+                }
                 return plan;
             }
         };
@@ -260,6 +264,10 @@ fn waiting_for(
         .map(|request| ObjectKey::of(&request.metadata))
         .collect()
 }
+
+/// For those whose request is sound, but of a kind that cannot be checked here.
+const CHECKED: &str =
+    "keys may be RSA of 2048 bits or more, P-256 or P-384 with SHA-256 or SHA-384, or Ed25519";
 
 fn parse(request: &CertificateSigningRequest) -> Result<CertificateRequest, sampan_pki::Error> {
     CertificateRequest::from_pem(&String::from_utf8_lossy(&request.spec.request.0))

@@ -395,3 +395,19 @@ fn old_requests_go() {
     let plan = CertificateController::reconcile(&observed(asked()), at(90_000));
     assert_eq!(plan.lines(), ["delete certificatesigningrequests csr"]);
 }
+
+#[test]
+fn a_request_that_cannot_be_checked_says_so_when_it_is_approved() {
+    let mut asked = request(
+        &node_subject("a"),
+        "kube-apiserver-client",
+        &CLIENT,
+        "x",
+        "y",
+    );
+    asked["spec"]["request"] = STANDARD.encode("none").into();
+    let plan = |request| CertificateController::reconcile(&observed(request), at(1));
+    assert_eq!(written(&plan(asked.clone())), None);
+    let said = written(&plan(decided(asked, "Approved", "1970-01-01T00:00:00Z"))).unwrap();
+    assert!(said.starts_with("status Failed SignerValidationFailure") && said.contains(CHECKED));
+}

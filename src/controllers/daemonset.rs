@@ -446,7 +446,7 @@ impl<'a> Situation<'a> {
             .create_on
             .iter()
             .filter(|node| seen.insert(node.as_str()) && !self.pods_on(node).iter().any(is_held));
-        for node in nodes.take(BURST) {
+        for node in nodes.take(pods::at_once(&self.spec.template, BURST)) {
             let pod = placement::pod_for(set, self.spec, &self.hash, node);
             plan.push(pods::create_for(&pod, set));
         }

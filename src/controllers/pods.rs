@@ -13,6 +13,13 @@ use sampan_client::{Change, Lister, ObjectKey, Resource};
 use crate::owner;
 use crate::runtime::{Action, EventNote, Step};
 
+/// How many pods of a template one plan may hold, `most` at most: each is a tree there, of up to fifty times its text.
+pub(crate) fn at_once(template: &impl serde::Serialize, most: usize) -> usize {
+    const TEXT: usize = 1 << 20;
+    let size = serde_json::to_vec(template).map_or(TEXT, |text| text.len());
+    (TEXT / size).clamp(1, most)
+}
+
 /// Makes a pod for an owner that is still there, with the events that tell how it went.
 pub(crate) fn create_for<K: Resource>(pod: &Pod, owner: &K) -> Step {
     Step::from(Action::create(pod))

@@ -207,7 +207,7 @@ fn manage<S: PodSet>(observed: &Observed<S>, active: &[Arc<Pod>], now: Timestamp
             plan.requeue_within(wait);
             return;
         }
-        let count = (wanted - active.len()).min(BURST);
+        let count = (wanted - active.len()).min(pods::at_once(template, BURST));
         let pod = pods::from_template(template, set);
         let step = pods::create_for(&pod, set);
         plan.actions.extend(std::iter::repeat_n(step, count));

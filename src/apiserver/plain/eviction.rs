@@ -137,14 +137,19 @@ async fn check_budgets(
             ));
         }
     };
-    let count = |field: &str| integer(budget, &["status", field]).unwrap_or(0);
-    let desired = count("desiredHealthy");
-    let always = text(budget, &["spec", "unhealthyPodEvictionPolicy"]) == "AlwaysAllow";
-    if !is_ready(pod) && (always || (count("currentHealthy") >= desired && desired > 0)) {
+    if !is_ready(pod) && lets_unhealthy_go(budget) {
         return Ok(Some(text(budget, &["metadata", "name"]).to_owned()));
     }
     take(plain, budget, dry_run).await?;
     Ok(None)
+}
+
+/// Whether a pod that is not ready may go without using up a disruption.
+fn lets_unhealthy_go(budget: &Value) -> bool {
+    let count = |field: &str| integer(budget, &["status", field]).unwrap_or(0);
+    let desired = count("desiredHealthy");
+    text(budget, &["spec", "unhealthyPodEvictionPolicy"]) == "AlwaysAllow"
+        || (count("currentHealthy") >= desired && desired > 0)
 }
 
 fn covers(budget: &Value, pod: &Value) -> bool {
@@ -360,6 +365,20 @@ mod tests {
         assert_eq!(budget["status"]["disruptedPods"]["p"], "now");
         let refused = check_and_decrement(&mut budget, "q", "now");
         assert!(refused.is_err_and(|status| status.code == 429));
+    }
+
+    #[test]
+    fn unhealthy_pods_go_as_the_policy_says() {
+        for (policy, healthy, go) in [
+            (None, 2, true),
+            (None, 1, false),
+            (Some("IfHealthyBudget"), 1, false),
+            (Some("AlwaysAllow"), 0, true),
+        ] {
+            let budget = json!({"spec": {"unhealthyPodEvictionPolicy": policy},
+                "status": {"desiredHealthy": 2, "currentHealthy": healthy}});
+            assert_eq!(lets_unhealthy_go(&budget), go, "{budget}");
+        }
     }
 
     #[test]

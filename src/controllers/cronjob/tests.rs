@@ -249,3 +249,14 @@ fn it_wakes_when_the_next_run_is_due() {
         assert_eq!(plan.requeue_after.unwrap().as_secs(), hours * 3600);
     }
 }
+
+#[test]
+fn a_schedule_is_meant_in_its_time_zone() {
+    let at_ten = |now| {
+        let spec = json!({"schedule": "0 10 * * *", "timeZone": "Asia/Tokyo"});
+        plan(cron(spec, json!({})), Vec::new(), now)
+    };
+    assert!(at_ten("2026-01-01T00:59:00Z").actions.is_empty());
+    let due = at_ten("2026-01-01T01:00:01Z");
+    assert_eq!(due.lines()[0], "create jobs ns/tick-29453820");
+}

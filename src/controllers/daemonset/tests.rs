@@ -249,3 +249,16 @@ fn failures_are_answered_ever_more_slowly() {
     assert_eq!(backoff.hold("set", "node", at(2)), Duration::from_secs(2));
     assert_eq!(backoff.hold("set", "other", at(2)), Duration::ZERO);
 }
+
+#[test]
+fn on_delete_replaces_only_what_somebody_deletes() {
+    let pods = created(&plan(&observed(set("a"), &["n1", "n2"], Vec::new())));
+    let mut waiting = set("b");
+    waiting.spec.as_mut().unwrap().update_strategy = Some(object(json!({"type": "OnDelete"})));
+    let whole = plan(&observed(waiting.clone(), &["n1", "n2"], pods.clone()));
+    assert!(pod_lines(&whole).is_empty(), "{whole}");
+    let next = plan(&observed(waiting, &["n1", "n2"], pods[1..].to_vec()));
+    assert_eq!(pod_lines(&next), ["create pods ns/agent-"]);
+    let made = created(&next).remove(0).spec.unwrap();
+    assert_eq!(made.containers[0].image.as_deref(), Some("b"));
+}

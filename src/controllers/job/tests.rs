@@ -351,3 +351,28 @@ fn the_successor_of_an_evicted_pod_waits_also_when_that_is_gone() {
         assert_eq!(plan.requeue_after.map(|after| after.as_secs()), Some(7));
     }
 }
+
+#[test]
+fn a_job_of_another_manager_is_left_alone() {
+    let managed_by = |manager| {
+        plan(
+            &job(json!({"parallelism": 1, "managedBy": manager})),
+            Vec::new(),
+        )
+    };
+    assert!(managed_by("example.test/queue").is_nothing());
+    let own = managed_by("kubernetes.io/job-controller");
+    assert_eq!(work_lines(&own), ["create pods ns/work-"]);
+}
+
+#[test]
+fn a_pod_that_is_ending_is_replaced_as_the_policy_says() {
+    for (policy, replacements) in [("TerminatingOrFailed", 1), ("Failed", 0)] {
+        let job = job(json!({"parallelism": 1, "podReplacementPolicy": policy}));
+        let mut ending = worker(&job, "a", "Running");
+        ending.metadata.deletion_timestamp = Some(object(json!("1970-01-01T00:00:10Z")));
+        let plan = plan(&job, vec![ending]);
+        assert_eq!(work_lines(&plan).len(), replacements, "{policy}: {plan}");
+        assert_eq!(status(&job, &plan)["terminating"], 1);
+    }
+}

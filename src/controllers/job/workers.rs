@@ -51,9 +51,10 @@ pub(crate) fn manage(case: &Case<'_>, tally: &Tally, plan: &mut Plan) {
     } else {
         0
     };
-    let missing = size(wanted - leaving - active).min(MOST_AT_ONCE);
+    let missing = size(wanted - leaving - active);
     if missing > 0 {
-        create(case, tally, missing, plan);
+        let most = pods::at_once(&case.spec.template, MOST_AT_ONCE);
+        create(case, tally, missing.min(most), plan);
     }
 }
 

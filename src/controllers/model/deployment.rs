@@ -1,5 +1,6 @@
 //! Rolling updates: never more replicas than `maxSurge` allows, and no pod in service is taken away beyond `maxUnavailable`.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
@@ -53,7 +54,21 @@ fn replicas(object: &Value) -> Option<i32> {
     i32::try_from(object["spec"]["replicas"].as_i64()?).ok()
 }
 
-fn judge(request: &Request, server: &Cluster, bounds: Bounds) -> Option<String> {
+/// Deletions of pods in service.
+#[derive(Default)]
+struct Deletions {
+    /// Held against the bounds.
+    judged: AtomicUsize,
+    /// The pod's last change was still on its way.
+    excused: AtomicUsize,
+}
+
+fn judge(
+    request: &Request,
+    server: &Cluster,
+    bounds: Bounds,
+    deletions: &Deletions,
+) -> Option<String> {
     let target = &request.target;
     if is_of_pods(request, Verb::Delete) {
         let pods = server.all::<Pod>();
@@ -64,6 +79,11 @@ fn judge(request: &Request, server: &Cluster, bounds: Bounds) -> Option<String> 
         let left = i32::try_from(left).unwrap();
         // Who has not heard yet that it is ready takes it for one that nobody misses.
         let is_known = !server.changed.recent().contains(target.name.as_ref()?);
+        let count = match is_known {
+            true => &deletions.judged,
+            false => &deletions.excused,
+        };
+        count.fetch_add(usize::from(takes), Ordering::Relaxed);
         return (takes && is_known && left + bounds.lost < bounds.least)
             .then(|| format!("{left} pods stay in service, {bounds:?}"));
     }
@@ -134,6 +154,7 @@ fn next(world: &mut World, wish: Wish) -> Wish {
 #[tokio::test(start_paused = true)]
 async fn deployments_converge_and_keep_their_bounds() {
     let mut total = Counts::default();
+    let deletions = Arc::new(Deletions::default());
     for seed in seeds() {
         let mut wish = Wish {
             replicas: 3,
@@ -142,10 +163,10 @@ async fn deployments_converge_and_keep_their_bounds() {
             image: 1,
         };
         let bounds = Arc::new(Mutex::new(Bounds::of(wish)));
-        let known = Arc::clone(&bounds);
+        let (known, counted) = (Arc::clone(&bounds), Arc::clone(&deletions));
         let rule = move |request: &Request, server: &Cluster| {
             let bounds = *known.lock().unwrap();
-            let problem = judge(request, server, bounds);
+            let problem = judge(request, server, bounds, &counted);
             if seeds().count() == 1 {
                 println!(
                     "{:?} {} {} {bounds:?} {problem:?}",
@@ -193,6 +214,12 @@ async fn deployments_converge_and_keep_their_bounds() {
         world.end(&mut total);
     }
     total.tell("deployments");
+    let [judged, excused] =
+        [&deletions.judged, &deletions.excused].map(|count| count.load(Ordering::Relaxed));
+    println!(
+        "deployments: deletions of pods in service {judged} judged, {excused} excused by late news"
+    );
+    assert!(judged > excused, "the bound is hardly tried");
 }
 
 fn check(world: &World, wish: Wish) {

@@ -180,3 +180,11 @@ fn pods_that_fail_at_once_are_replaced_ever_more_slowly() {
         assert_eq!(plan.actions.is_empty(), wait.is_some(), "{plan}");
     }
 }
+
+#[test]
+fn large_pods_are_planned_a_few_at_a_time() {
+    let mut set = set(500);
+    let template = set.spec.as_mut().unwrap().template.as_mut().unwrap();
+    template.spec.as_mut().unwrap().hostname = Some("a".repeat(300_000));
+    assert_eq!(plan(&observed(set, Vec::new())).actions.len(), 3);
+}

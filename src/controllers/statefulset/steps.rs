@@ -38,8 +38,10 @@ enum Flow {
 pub(super) fn plan(scene: &Scene<'_>, plan: &mut Plan) {
     let in_order = scene.spec.pod_management_policy.as_deref() != Some("Parallel");
     let before = plan.actions.len();
+    // Below a partition, pods are made of the revision before.
+    let most = pods::at_once(&(scene.spec, &scene.revisions.current.data), MOST_AT_ONCE);
     for ordinal in scene.ordinals() {
-        let is_enough = plan.actions.len() - before >= MOST_AT_ONCE;
+        let is_enough = plan.actions.len() - before >= most;
         if is_enough || replica(scene, ordinal, in_order, plan) == Flow::Stop {
             return;
         }

@@ -385,3 +385,19 @@ fn a_pod_that_fails_at_once_is_not_replaced_at_once() {
         assert_eq!(world.run(&mut set).len(), deleted);
     }
 }
+
+#[test]
+fn on_delete_replaces_only_what_somebody_deletes() {
+    let (mut world, mut waiting) = (World::default(), set(2, "a"));
+    while !world.run(&mut waiting).is_empty() {}
+    let change = json!({"spec": {"updateStrategy": {"type": "OnDelete", "rollingUpdate": null},
+        "template": {"spec": {"containers": [{"name": "c", "image": "b"}]}}}});
+    change_one(&mut waiting, &change);
+    assert!(world.run(&mut waiting).is_empty());
+    world.pods.remove(0);
+    assert_eq!(world.run(&mut waiting), ["create pods ns/web-0"]);
+    assert!(world.run(&mut waiting).is_empty());
+    let image = |pod: &Pod| pod.spec.clone().unwrap().containers.remove(0).image;
+    let images: Vec<String> = world.pods.iter().filter_map(image).collect();
+    assert_eq!(images, ["a", "b"]);
+}

@@ -177,6 +177,9 @@ if [ -z "$role" ] && as_root test -f "$list"; then
         fail "this machine is an agent, and its options are not known: ./install.sh agent --server https://FIRST-MACHINE:6443"
     fi
 fi
+if [ -z "$role" ] && given server "$@"; then
+    fail "a server to join is named, but no role: ./install.sh agent ...; nothing was done"
+fi
 role=${role:-server}
 # Every user of a machine can read the options of a process, but not its environment: the token goes there.
 left=$#

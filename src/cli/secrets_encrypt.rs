@@ -36,7 +36,12 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     for problem in problems {
         print::warn(format_args!("sampan: warning: {problem}"));
     }
-    let transport = Asker::of(&settings)?.transport("sampan-secrets-encrypt")?;
+    let asker = Asker::of(&settings)?;
+    anyhow::ensure!(
+        !asker.is_agent(),
+        "this machine is an agent: the keys are the server's, so run this there"
+    );
+    let transport = asker.transport("sampan-secrets-encrypt")?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;

@@ -79,17 +79,22 @@ pub(crate) struct Asker {
     authority: String,
     /// The only Node that a node may ask about.
     node: Option<String>,
+    is_agent: bool,
 }
 
 impl Asker {
     pub(crate) fn of(settings: &Settings) -> anyhow::Result<Self> {
         let agent = settings.agent_dir().join("tls");
         let server = settings.server_dir().join("tls");
-        let is_agent = !server.exists() && agent.join("client-kubelet.crt").exists();
+        let is_agent = !server.exists() && agent.exists();
         let (folder, name) = match is_agent {
             true => (agent, "client-kubelet"),
             false => (server, "client-admin"),
         };
+        anyhow::ensure!(
+            !is_agent || !matches!(folder.join("client-kubelet.crt").try_exists(), Ok(false)),
+            "this machine has not joined its cluster yet"
+        );
         let read = |name: &str| {
             let path = folder.join(name);
             std::fs::read_to_string(&path).with_context(|| {
@@ -110,14 +115,20 @@ impl Asker {
                 identity,
                 authority,
                 node: None,
+                is_agent,
             });
         }
         Ok(Self {
             servers: serde_json::from_str(&read("servers.json")?)?,
             node: sampan_daemon::check::node_name(settings),
+            is_agent,
             identity,
             authority,
         })
+    }
+
+    pub(crate) fn is_agent(&self) -> bool {
+        self.is_agent
     }
 
     pub(crate) fn transport(&self, user_agent: &str) -> anyhow::Result<HttpsTransport> {

@@ -800,6 +800,12 @@ fn installs_an_agent() {
     });
     let data = format!("--data-dir={}", machine.data_dir);
     let url = "--server=https://10.97.0.1:6443";
+    let told = fails(
+        machine
+            .install(&[&data])
+            .env("SAMPAN_SERVER", "https://10.97.0.1"),
+    );
+    assert!(told.contains("but no role"), "a second cluster: {told}");
     let told = fails(&mut machine.install(&["agent", url, &data]));
     assert!(
         told.contains("no token was given") && told.contains("nothing was done"),

@@ -1,9 +1,10 @@
 //! From the start of a command to an API that is ready and a node that is.
 
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, bail};
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 
 use crate::arguments::Arguments;
@@ -15,7 +16,7 @@ const STEP: Duration = Duration::from_millis(5);
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let command = arguments.text("cmd").context("cmd=COMMAND is missing")?;
     let runtime = Arguments::runtime()?;
-    let started = Instant::now();
+    let (started, by_clock) = (Instant::now(), SystemTime::now());
     let mut child = Command::new("sh")
         .args(["-c", command])
         .stdin(Stdio::null())
@@ -33,6 +34,12 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         if let Some(name) = arguments.text("node") {
             let client = arguments.client()?;
             until(started, async || {
+                // What the run before has left says Ready, too.
+                let lease: Lease = client.get(Some("kube-node-lease"), name).await?;
+                let renewed = lease.spec.and_then(|spec| spec.renew_time);
+                if renewed.is_none_or(|time| SystemTime::from(time.0) < by_clock) {
+                    bail!("no sign of life");
+                }
                 let node: Node = client.get(None, name).await?;
                 let conditions = node
                     .status

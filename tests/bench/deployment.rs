@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::arguments::Arguments;
 use crate::create::make_namespace;
 use crate::hollow::Nodes;
-use crate::podstart::wait_for_account;
+use crate::podstart::make_account;
 use crate::process;
 use crate::raw::{Events, JSON, Raw};
 
@@ -27,7 +27,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let client = arguments.client()?;
         let nodes = Nodes::make(arguments, nodes).await?;
         let namespace = make_namespace(&client, "bench-deployment").await?;
-        wait_for_account(&client, &namespace).await?;
+        make_account(&client, &namespace).await?;
         let way = arguments.raw()?;
         let mut status = watch(&client, &namespace).await?;
 

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::arguments::Arguments;
 use crate::create::make_namespace;
 use crate::hollow::{Nodes, written};
-use crate::podstart::wait_for_account;
+use crate::podstart::make_account;
 use crate::process;
 
 const CLIENTS: usize = 8;
@@ -26,7 +26,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let client = arguments.client()?;
         let nodes = Nodes::make(arguments, arguments.value("nodes", 100)?).await?;
         let namespace = make_namespace(&client, "bench-idle").await?;
-        wait_for_account(&client, &namespace).await?;
+        make_account(&client, &namespace).await?;
         let path = format!("/api/v1/namespaces/{namespace}/pods");
         let way = arguments.raw()?;
         let fill = async |worker: usize| -> anyhow::Result<()> {

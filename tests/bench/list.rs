@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::Arguments;
 use crate::create::make_namespace;
-use crate::podstart::wait_for_account;
+use crate::podstart::make_account;
 use crate::process;
 use crate::raw::{JSON, PROTOBUF, Raw};
 
@@ -33,7 +33,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Arguments::runtime()?.block_on(async {
         let client = arguments.client()?;
         let namespace = make_namespace(&client, "bench-list").await?;
-        wait_for_account(&client, &namespace).await?;
+        make_account(&client, &namespace).await?;
         let way = arguments.raw()?;
         let path = format!("/api/v1/namespaces/{namespace}/pods");
         let started = Instant::now();
@@ -45,7 +45,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         );
         for (what, accept, query) in LISTS {
             // Told apart: a server may keep what it has encoded.
-            let started = Instant::now();
+            let (started, cold) = (Instant::now(), process::usage(&pids)?);
             whole(&way, &format!("{path}?{query}"), accept).await?;
             let first = started.elapsed();
             let before = process::usage(&pids)?;
@@ -64,6 +64,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
                 bytes as f64 / 1e6
             );
             if !pids.is_empty() {
+                process::print_per_operation(cold, before, 1, "first list");
                 process::print_per_operation(before, process::usage(&pids)?, REPEAT, "list");
             }
         }

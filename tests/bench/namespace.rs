@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::arguments::Arguments;
 use crate::create::make_namespace;
 use crate::hollow::written;
-use crate::podstart::wait_for_account;
+use crate::podstart::make_account;
 use crate::process;
 
 /// Each object is of the next one of these.
@@ -26,7 +26,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Arguments::runtime()?.block_on(async {
         let client = arguments.client()?;
         let namespace = make_namespace(&client, "bench-namespace").await?;
-        wait_for_account(&client, &namespace).await?;
+        make_account(&client, &namespace).await?;
         let way = arguments.raw()?;
         let fill = async |worker: usize| -> anyhow::Result<()> {
             for number in (worker..count).step_by(CLIENTS) {

@@ -35,7 +35,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Arguments::runtime()?.block_on(async {
         let client = arguments.client()?;
         let namespace = make_namespace(&client, "bench-pods").await?;
-        wait_for_account(&client, &namespace).await?;
+        make_account(&client, &namespace).await?;
         let mut pods = Pods::watch(arguments, &namespace).await?;
         let runtime = match arguments.text("runtime") {
             Some(socket) => Some(Runtime::new(sampan_cri::connect(Path::new(socket)).await?)),
@@ -172,17 +172,18 @@ fn is_ready(pod: &Pod) -> bool {
         .any(|one| one.type_ == "Ready" && one.status == "True")
 }
 
-/// Pods are refused until their namespace has its account.
-pub(crate) async fn wait_for_account(client: &Client, namespace: &str) -> anyhow::Result<()> {
-    let started = Instant::now();
-    while let Err(error) = client
-        .get::<ServiceAccount>(Some(namespace), "default")
-        .await
-    {
-        if !error.is_not_found() || started.elapsed() > LIMIT {
-            return Err(error.into());
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+/// Pods are refused until their namespace has its account, and the controller that makes it may be off.
+pub(crate) async fn make_account(client: &Client, namespace: &str) -> anyhow::Result<()> {
+    let account = ServiceAccount {
+        metadata: ObjectMeta {
+            namespace: Some(namespace.to_owned()),
+            name: Some("default".to_owned()),
+            ..ObjectMeta::default()
+        },
+        ..ServiceAccount::default()
+    };
+    match client.create(&account).await {
+        Err(error) if !error.is_already_exists() => Err(error.into()),
+        _ => Ok(()),
     }
-    Ok(())
 }

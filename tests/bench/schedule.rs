@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::arguments::Arguments;
 use crate::create::make_namespace;
 use crate::hollow::{Nodes, written};
-use crate::podstart::wait_for_account;
+use crate::podstart::make_account;
 use crate::process;
 use crate::raw::{Events, JSON, Raw};
 
@@ -41,7 +41,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let client = arguments.client()?;
         let nodes_made = Nodes::make(arguments, nodes).await?;
         let namespace = make_namespace(&client, "bench-schedule").await?;
-        wait_for_account(&client, &namespace).await?;
+        make_account(&client, &namespace).await?;
         let path = format!("/api/v1/namespaces/{namespace}/pods");
         let all = format!("{path}?watch=true&labelSelector=app");
         // A Pod is seen as soon as it has a node, and does not change afterwards.

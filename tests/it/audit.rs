@@ -24,6 +24,23 @@ rules:
 - {level: Metadata, users: [system:admin, alice, ""]}
 "#;
 
+/// Refuses nothing, and has something to say of Secrets.
+const AUDITING: &str = r#"
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: noting}
+spec:
+  matchConstraints:
+    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [secrets]}]
+  validations: [{expression: "size(object.metadata.name) > 1", message: a short name}]
+  auditAnnotations: [{key: name, valueExpression: "'called ' + string(object.metadata.name)"}]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: noting}
+spec: {policyName: noting, validationActions: [Audit]}
+"#;
+
 const SECRET: &str = "sesame";
 
 /// What is done, and what the log says of it: verb, what, level, stage, code, whether objects were sent and answered.
@@ -77,6 +94,7 @@ fn summary(event: &Value) -> String {
 fn act(plane: &ControlPlane) {
     let kubectl = |arguments: &str| output(&mut plane.sampan.kubectl(arguments));
     let done = |arguments: &str| drop(run(&mut plane.sampan.kubectl(arguments)));
+    plane.sampan.apply(AUDITING);
     done("create namespace noted");
     done("label namespace noted pod-security.kubernetes.io/enforce=restricted");
     done("-n noted create configmap a --from-literal=k=v");
@@ -148,6 +166,13 @@ fn requests_are_noted_down_as_the_policy_says() {
     assert!(why.contains("violates PodSecurity"), "{refused}");
     let by = refused["annotations"]["pod-security.kubernetes.io/enforce-policy"].as_str();
     assert_eq!(by, Some("restricted:latest"));
+    let noted = all
+        .iter()
+        .find(|event| summary(event).starts_with("create secrets/s "));
+    let notes = &noted.unwrap()["annotations"];
+    assert_eq!(notes["noting/name"], "called s");
+    let failure = notes["validation.policy.admission.k8s.io/validation_failure"].as_str();
+    assert!(failure.unwrap().contains("a short name"), "{notes}");
     println!(
         "audit: {} events of {} kinds, {} of them by actors inside the server; a secret's value in none",
         all.len(),

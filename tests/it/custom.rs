@@ -92,6 +92,26 @@ fn define(plane: &ControlPlane) -> Duration {
     since.elapsed()
 }
 
+/// Whether OpenAPI has the kind, in each of its versions.
+fn published(plane: &ControlPlane) -> [bool; 2] {
+    [
+        ("v2", "test.example.v1.Boat"),
+        ("v3", "apis/example.test/v1"),
+    ]
+    .map(|(version, name)| text(plane, &format!("get --raw /openapi/{version}")).contains(name))
+}
+
+/// Returns how often it was not so yet.
+fn until_published(plane: &ControlPlane, wanted: bool) -> usize {
+    let mut in_vain = 0;
+    eventually("OpenAPI follows the definition", || {
+        let is_so = published(plane) == [wanted; 2];
+        in_vain += usize::from(!is_so);
+        is_so.then_some(()).ok_or_else(|| "not yet".to_owned())
+    });
+    in_vain
+}
+
 fn text(plane: &ControlPlane, arguments: &str) -> String {
     run(&mut plane.sampan.kubectl(arguments))
 }
@@ -99,7 +119,9 @@ fn text(plane: &ControlPlane, arguments: &str) -> String {
 #[test]
 fn a_definition_is_served_like_any_other_kind() {
     let mut plane = ControlPlane::start(&["--disable-scheduler"]);
+    assert_eq!(published(&plane), [false; 2]);
     let served = define(&plane);
+    let shown = until_published(&plane, true);
     let first = ["--server-side", "--field-manager=first"];
     must_apply(&plane, &boat("sampan", "name: san, flags: [red]"), &first);
     let refusals = refuses_what_does_not_fit(&plane);
@@ -125,6 +147,7 @@ fn a_definition_is_served_like_any_other_kind() {
     goes_with_its_owner(&plane);
     goes_with_its_namespace(&plane);
     let ended = goes_with_its_definition(&plane);
+    let withdrawn = until_published(&plane, false);
     define(&plane);
     assert_eq!(
         text(&plane, "get boats -o name"),
@@ -133,7 +156,8 @@ fn a_definition_is_served_like_any_other_kind() {
     );
     println!(
         "custom resources: served within {} ms, {refusals} kinds of refusals, rules in CEL, 2 field managers, status, scale, columns, \
-         selectors, explained, 2 versions, a restart, 3 ways to go, a watch that ended {} ms after its definition",
+         selectors, explained, 2 versions, a restart, 3 ways to go, a watch that ended {} ms after its definition; \
+         schemas published / withdrawn after {shown} / {withdrawn} looks in vain",
         served.as_millis(),
         ended.as_millis()
     );

@@ -5,6 +5,7 @@ mod targets;
 
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
+use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -16,13 +17,18 @@ use serde_json::Value;
 
 use crate::abuse::mutate;
 use crate::rows;
-use crate::support::long;
+use crate::support::{long, output};
 use targets::{TARGETS, Target};
 
 /// So long may one input take in a build without optimisation, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// The stack of the server's threads.
 const STACK: usize = 2 << 20;
+
+/// What the process may hold at its peak, in MiB.
+const MEMORY: u64 = 512;
+/// Set for the process that runs nothing else.
+const ALONE: &str = "SAMPAN_TEST_ALONE";
 
 /// Inputs of the long form, of all targets together.
 const LONG: usize = 10_000_000;
@@ -148,8 +154,31 @@ fn with_other_value(input: &[u8], random: &mut SmallRng) -> Option<Vec<u8>> {
     serde_json::to_vec(&tree).ok()
 }
 
+fn peak_mib() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+    let kib: u64 = line.unwrap().trim_end_matches("kB").trim().parse().unwrap();
+    kib >> 10
+}
+
+/// In a process of its own, so that the memory is that of the parsers.
 #[test]
 fn no_parser_panics() {
+    if std::env::var_os(ALONE).is_some() {
+        return fuzz();
+    }
+    let mut again = Command::new(std::env::current_exe().unwrap());
+    again.args(["--exact", "fuzz::no_parser_panics", "--nocapture"]);
+    let ended = output(again.env(ALONE, "1"));
+    let said = [&ended.stdout, &ended.stderr].map(|text| String::from_utf8_lossy(text));
+    assert!(ended.status.success(), "{}{}", said[0], said[1]);
+    let counts = said[0]
+        .find("fuzz: ")
+        .and_then(|at| said[0][at..].lines().next());
+    println!("{}", counts.unwrap());
+}
+
+fn fuzz() {
     let seed = 20_260_601;
     let inputs = if long() {
         LONG.div_ceil(TARGETS.len())
@@ -182,11 +211,13 @@ fn no_parser_panics() {
         .iter()
         .map(|one| format!("{} {:.1?}", one.name, one.took))
         .collect();
+    let peak = peak_mib();
     println!(
-        "fuzz: {} parsers and laws ({}), {total} inputs, panics and hangs {} (seed {seed})",
+        "fuzz: {} parsers and laws ({}), {total} inputs, panics and hangs {}, at most {peak} MiB (seed {seed})",
         names.len(),
         names.join(", "),
         faults.len()
     );
     assert!(faults.is_empty(), "{faults:#?}");
+    assert!(peak <= MEMORY, "{peak} MiB");
 }

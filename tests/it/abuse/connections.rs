@@ -1,5 +1,6 @@
 //! Connections that say nothing, nonsense, or too little.
 
+use std::io::Write as _;
 use std::time::Duration;
 
 use rand::Rng as _;
@@ -10,6 +11,24 @@ use super::raw::{self, Door};
 use super::{Tally, mutate};
 use crate::rows;
 use crate::support::process::ADMIN_TOKEN;
+
+/// A request whose body of one megabyte would be an object of a gigabyte if it were inflated.
+fn gzip_bomb() -> Vec<u8> {
+    let member = |text: &[u8]| {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
+        encoder.write_all(text).unwrap();
+        encoder.finish().unwrap()
+    };
+    let spaces = member(&vec![b' '; 1 << 20]).repeat(1024);
+    let body = [spaces, member(br#"{"metadata":{"name":"bomb"}}"#)].concat();
+    let head = format!(
+        "POST /api/v1/namespaces/{}/configmaps HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {ADMIN_TOKEN}\r\n\
+         Content-Type: application/json\r\nContent-Encoding: gzip\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
+        rows::NAMESPACE,
+        body.len()
+    );
+    [head.into_bytes(), body].concat()
+}
 
 /// HTTP/1.1 that is none, and HTTP/1.1 that is too much.
 pub async fn broken_http1(door: &Door, random: &mut SmallRng, count: usize) -> Tally {
@@ -70,6 +89,7 @@ pub async fn broken_http1(door: &Door, random: &mut SmallRng, count: usize) -> T
             b"CONNECT a:1 HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n".to_vec(),
             &[403, 401, 404, 405],
         ),
+        (gzip_bomb(), &[400]),
         (vec![0; 100_000], &[400, 0]),
         (vec![b'A'; 2 << 20], &[400, 414, 431, 0]),
     ];

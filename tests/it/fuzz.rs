@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
+use rustix::time::{ClockId, clock_gettime};
 use sampan_api::{protobuf, schema};
 use serde_json::Value;
 
@@ -20,7 +21,7 @@ use crate::rows;
 use crate::support::{long, output};
 use targets::{TARGETS, Target};
 
-/// So long may one input take in a build without optimisation, on a busy machine.
+/// So much processor time may one input take in a build without optimisation.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// The stack of the server's threads.
 const STACK: usize = 2 << 20;
@@ -85,6 +86,11 @@ struct Outcome {
     faults: Vec<String>,
 }
 
+/// The processor time of this thread: what else the machine does is no hang.
+fn worked() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
+}
+
 fn run(name: &'static str, target: Target, inputs: usize, seed: u64) -> Outcome {
     let seeds = corpus(name);
     let mut random = SmallRng::seed_from_u64(seed);
@@ -96,9 +102,9 @@ fn run(name: &'static str, target: Target, inputs: usize, seed: u64) -> Outcome 
             0 => first.clone(),
             _ => mutated(first, &seeds, &mut random),
         };
-        let start = Instant::now();
+        let start = worked();
         let result = std::panic::catch_unwind(AssertUnwindSafe(|| target(&input)));
-        let slow = start.elapsed() > PATIENCE;
+        let slow = worked() - start > PATIENCE;
         if result.is_err() || slow {
             let shown =
                 base64::engine::general_purpose::STANDARD.encode(&input[..input.len().min(3_000)]);

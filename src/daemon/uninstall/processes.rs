@@ -227,7 +227,9 @@ mod tests {
             .unwrap();
         let pid = i32::try_from(shim.id()).unwrap();
         let limit = Instant::now() + Duration::from_secs(60);
-        while children(pid).is_empty() {
+        // Until it has become another program, a child has the shim's name.
+        let sleeps = |child: &i32| Process::read(*child).is_some_and(|one| one.is_named("sleep"));
+        while !children(pid).iter().any(sleeps) {
             assert!(Instant::now() < limit, "it starts nothing");
             std::thread::sleep(Duration::from_millis(10));
         }

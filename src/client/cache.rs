@@ -330,16 +330,24 @@ impl<K: Resource> Cache<K> {
             .collect()
     }
 
-    /// Those that nobody controls.
-    pub(crate) fn free(&self, namespace: Option<&str>) -> Vec<Arc<Entry<K>>> {
+    /// Those that name an owner, and the others that nobody controls: both of one moment.
+    pub(crate) fn owned_and_free(
+        &self,
+        uid: &str,
+        namespace: Option<&str>,
+    ) -> [Vec<Arc<Entry<K>>>; 2] {
         let first = ObjectKey::new(namespace.unwrap_or_default(), "");
         let contents = self.contents();
-        contents
+        let free = contents
             .free
             .range((Bound::Included(first), Bound::Unbounded))
             .take_while(|key| namespace.is_none_or(|namespace| key.namespace == namespace))
             .filter_map(|key| contents.objects.get(key).cloned())
-            .collect()
+            .filter(|entry| entry.meta.owners.iter().all(|owner| owner != uid));
+        [
+            contents.under(&contents.by_owner, uid, None),
+            free.collect(),
+        ]
     }
 
     pub(crate) fn by_owner(&self, uid: &str) -> Vec<Arc<Entry<K>>> {

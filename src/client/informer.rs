@@ -234,13 +234,19 @@ impl<K: Resource> Lister<K> {
         decode_matching(&self.cache.entries(namespace), matches)
     }
 
-    /// Like [`Lister::select`], but only objects that nobody controls; the others cost nothing.
-    pub fn select_free(
+    /// What an owner may claim: the objects that name its uid, then those that nobody controls and whose labels match.
+    ///
+    /// Each is there once, even if it is adopted or let go meanwhile. Who counted one twice would delete another.
+    pub fn claimable(
         &self,
+        uid: &str,
         namespace: Option<&str>,
         matches: impl Fn(&LabelSet) -> bool,
     ) -> Vec<Arc<K>> {
-        decode_matching(&self.cache.free(namespace), matches)
+        let [owned, free] = self.cache.owned_and_free(uid, namespace);
+        let mut all = decode_matching(&owned, |_| true);
+        all.extend(decode_matching(&free, matches));
+        all
     }
 
     /// Like [`Lister::select`], but only objects whose label has this value; the others cost nothing.

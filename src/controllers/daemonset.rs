@@ -104,9 +104,8 @@ impl Controller for DaemonSetController {
         }
         let uid = owner::uid(&set.metadata);
         let selector = selector_of(&set.spec.as_ref()?.selector);
-        let mut pods = self.pods.by_owner(uid);
         let mine = |labels: &_| !selector.is_everything() && selector.matches(labels);
-        pods.extend(self.pods.select_free(key.namespace(), mine));
+        let pods = self.pods.claimable(uid, key.namespace(), mine);
         let now = Timestamp::try_from(self.clock.now()).unwrap_or(Timestamp::UNIX_EPOCH);
         let mut held = HashMap::new();
         // A new template may mend what made the pods fail.

@@ -65,9 +65,9 @@ impl Controller for DeploymentController {
     fn observe(&self, key: &ObjectKey) -> Option<Observed> {
         let deployment = self.deployments.get_key(key)?;
         let selector = selector_of(&deployment.spec.as_ref()?.selector);
-        let mut candidates = self.sets.by_owner(owner::uid(&deployment.metadata));
+        let uid = owner::uid(&deployment.metadata);
         let unowned = |labels: &_| !selector.is_everything() && selector.matches(labels);
-        candidates.extend(self.sets.select_free(key.namespace(), unowned));
+        let candidates = self.sets.claimable(uid, key.namespace(), unowned);
         let name = revision::set_name(&deployment);
         let namesake = self.sets.get(key.namespace(), &name);
         let running = if sets::is_recreate(&deployment) {

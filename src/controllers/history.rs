@@ -44,10 +44,9 @@ impl Candidates {
     ) -> Self {
         let metadata = owner.metadata();
         let namespace = metadata.namespace.as_deref();
-        let mut own = revisions.by_owner(owner::uid(metadata));
-        own.extend(revisions.select_free(namespace, |labels| {
+        let own = revisions.claimable(owner::uid(metadata), namespace, |labels| {
             !selector.is_everything() && selector.matches(labels)
-        }));
+        });
         let name = owner::name(metadata);
         let prefix = match name.get(..ROOM) {
             Some(head) => head.to_owned(),

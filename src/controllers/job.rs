@@ -69,10 +69,9 @@ impl Controller for JobController {
         let job = self.jobs.get_key(key)?;
         let selector = job.spec.as_ref()?.selector.as_ref();
         let selector = selector.map_or_else(Selector::nothing, selector_of);
-        let mut pods = self.pods.by_owner(owner::uid(&job.metadata));
-        let mine = |labels: &_| selector.matches(labels);
-        pods.extend(self.pods.select_free(key.namespace(), mine));
         let uid = owner::uid(&job.metadata);
+        let mine = |labels: &_| selector.matches(labels);
+        let pods = self.pods.claimable(uid, key.namespace(), mine);
         let (_, mut losses) = before.filter(|(of, _)| of == uid).unwrap_or_default();
         tally::note_losses(&mut losses, &pods);
         if !losses.is_empty() {

@@ -68,11 +68,10 @@ impl<S: PodSet> Controller for PodSetController<S> {
     fn observe(&self, key: &ObjectKey) -> Option<Observed<S>> {
         let set = self.sets.get_key(key)?;
         let selector = set.selector();
-        let mut pods = self.pods.by_owner(owner::uid(set.metadata()));
-        let orphans = self
-            .pods
-            .select_free(key.namespace(), |labels| selector.matches(labels));
-        pods.extend(orphans);
+        let (uid, mine) = (owner::uid(set.metadata()), |labels: &_| {
+            selector.matches(labels)
+        });
+        let pods = self.pods.claimable(uid, key.namespace(), mine);
         let active = pods.iter().filter(|pod| pods::is_active(pod)).count();
         let crowd = if active > usize::try_from(set.replicas()).unwrap_or(0) {
             self.crowd(&set)

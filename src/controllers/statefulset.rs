@@ -65,12 +65,12 @@ impl Controller for StatefulSetController {
         let spec = set.spec.as_ref()?;
         let uid = owner::uid(&set.metadata);
         let selector = selector_of(&spec.selector);
-        let mut pods = self.pods.by_owner(uid);
-        let mut orphans = self
-            .pods
-            .select_free(key.namespace(), |labels| selector.matches(labels));
-        orphans.retain(|pod| identity::ordinal_of(&set, pod).is_some());
-        pods.extend(orphans);
+        let mine = |labels: &_| selector.matches(labels);
+        let mut pods = self.pods.claimable(uid, key.namespace(), mine);
+        pods.retain(|pod| {
+            owner::controller_of(&pod.metadata).is_some()
+                || identity::ordinal_of(&set, pod).is_some()
+        });
         let mut claims = HashMap::new();
         for template in spec.volume_claim_templates.iter().flatten() {
             let prefix = format!("{}-{}-", owner::name(&template.metadata), key.name);

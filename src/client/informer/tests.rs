@@ -191,13 +191,13 @@ async fn objects_are_found_by_the_beginning_of_their_name_and_by_having_no_contr
     };
     let named = names(lister.named(Some("a"), "web-"));
     assert_eq!(named, ["web-1", "web-2", "web-3"]);
-    let free = names(lister.select_free(Some("a"), |_| true));
+    let free = names(lister.claimable("nobody", Some("a"), |_| true));
     assert_eq!(free, ["web-1", "web-3", "wide"]);
-    assert_eq!(lister.select_free(None, |_| true).len(), 4);
+    assert_eq!(lister.claimable("nobody", None, |_| true).len(), 4);
     let taken = Patch::Merge(json!({"metadata": {"ownerReferences": [owner(true)]}}));
     let taken = client.patch::<ConfigMap>(Some("a"), "wide", &taken).await;
     lister.wait_for(revision(&taken.unwrap())).await;
-    let free = names(lister.select_free(Some("a"), |_| true));
+    let free = names(lister.claimable("nobody", Some("a"), |_| true));
     assert_eq!(free, ["web-1", "web-3"]);
 }
 
@@ -225,4 +225,32 @@ fn labels_are_indexed_and_no_object_is_taken_for_another() {
     cache.apply(object("a", 0, "2"));
     cache.delete(object("a", 1, "1"));
     assert_eq!((count("1"), count("2")), (2998, 1));
+}
+
+#[test]
+fn what_is_adopted_or_let_go_meanwhile_is_claimable_once() {
+    use crate::reflector::Sink as _;
+    const OBJECTS: usize = 20;
+    let cache = Arc::new(Cache::<ConfigMap>::new());
+    // In turn: controlled, free, owned without being controlled.
+    let put = |step: usize| {
+        let owner = |controller| json!([{"apiVersion": "v1", "kind": "A", "name": "o", "uid": "o", "controller": controller}]);
+        let owners = [owner(true), json!([]), owner(false)];
+        let metadata = json!({"namespace": "a", "name": (step % OBJECTS).to_string(),
+            "resourceVersion": step.to_string(), "ownerReferences": owners[step / OBJECTS % 3]});
+        cache.apply(Bytes::from(json!({"metadata": metadata}).to_string()));
+    };
+    let lister = Lister {
+        cache: Arc::clone(&cache),
+        scope: Shutdown::new(),
+    };
+    let count = || lister.claimable("o", Some("a"), |_| true).len();
+    (0..3 * OBJECTS).for_each(put);
+    assert_eq!(count(), OBJECTS);
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| (3 * OBJECTS..300 * OBJECTS).for_each(put));
+        while !writer.is_finished() {
+            assert_eq!(count(), OBJECTS);
+        }
+    });
 }

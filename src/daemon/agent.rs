@@ -4,6 +4,7 @@
 //! transports by which they reach the API. Each part that fails is started again alone (decision record 50).
 
 mod kubelet;
+pub(crate) mod results;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -55,7 +56,7 @@ const SHARED_FOLDERS: [&str; 4] = [
     "/run/containerd",
     "/run/containerd/s",
     "/var/lib/cni",
-    "/var/lib/cni/results",
+    results::FOLDER,
 ];
 const DEFAULT_RESOLV_CONF: &str = "/etc/resolv.conf";
 
@@ -604,6 +605,7 @@ impl Node<'_> {
         if settings.endpoint.is_none() {
             self.record_runtime_folders(&settings.state_dir())?;
         }
+        results::remove_torn(Path::new(results::FOLDER));
         supervisor::start(&settings, &self.watcher, &self.whole)
             .await
             .context("container runtime")

@@ -283,6 +283,27 @@ fn addresses_that_no_sandbox_holds_come_back_at_start() {
     println!("addresses: {LEAKED} leaked ones released at start, 1 in use kept ({kept})");
 }
 
+#[test]
+fn a_pod_whose_network_result_was_torn_by_a_power_cut_can_stop() {
+    let mut cluster = Cluster::start("torn", &["--disable-agent"], &[]);
+    cluster.pod("torn", "b");
+    let uid = cluster.kubectl("get pod torn -o jsonpath={.metadata.uid}");
+    cluster.agent.kill();
+    let files = std::fs::read_dir("/var/lib/cni/results").unwrap().flatten();
+    let own: Vec<_> = files
+        .map(|entry| entry.path())
+        .filter(|file| std::fs::read_to_string(file).is_ok_and(|text| text.contains(&uid)))
+        .collect();
+    assert!(!own.is_empty());
+    for file in &own {
+        std::fs::write(file, "").unwrap();
+    }
+    cluster.agent = start_agent(cluster.scratch.path(), &cluster.nodes, &[]);
+    cluster.kubectl("delete pod torn --grace-period=1 --timeout=120s");
+    assert!(own.iter().all(|file| !file.exists()));
+    println!("network results: {} emptied, their Pod stopped", own.len());
+}
+
 /// Everything of a node that lies outside of its data directory.
 fn traces(namespace: &Namespace, data_dir: &Path) -> String {
     let mut text = run(namespace.command("nft").args(["list", "tables"]));

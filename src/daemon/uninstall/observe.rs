@@ -13,6 +13,7 @@ use sampan_kubelet::runtime::supervisor::RuntimeSettings;
 
 use super::INSTALLED;
 use super::processes::{self, Process};
+use crate::agent::results;
 
 /// Who starts and stops the service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -278,7 +279,7 @@ fn shim_sockets(state: &Path) -> Vec<PathBuf> {
 
 /// The runtime notes what a network plugin answered; what names our state is of our sandboxes.
 fn network_results(state: &Path) -> Vec<PathBuf> {
-    let files = fs::read_dir("/var/lib/cni/results").into_iter().flatten();
+    let files = fs::read_dir(results::FOLDER).into_iter().flatten();
     let state = state.display().to_string();
     let mut found: Vec<PathBuf> = files
         .flatten()

@@ -11,12 +11,14 @@ mod approve;
 mod beats;
 mod clean;
 mod name;
+mod rights;
 mod sign;
 
 use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestCondition, CertificateSigningRequestStatus,
@@ -26,13 +28,13 @@ use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_client::client::target_of;
-use sampan_client::{Change, Lister, ObjectKey};
+use sampan_client::{Change, Error, Lister, ObjectKey};
 use sampan_pki::{Authority, CertificateRequest};
 use serde_json::{Value, json};
 
 use crate::Settings;
 use crate::json;
-use crate::runtime::{Action, Controller, Form, Maker, Plan, Watches};
+use crate::runtime::{Action, Controller, Form, Lookup, Maker, Plan, Watches};
 
 /// The authorities that sign requests.
 #[derive(Debug, Clone)]
@@ -104,6 +106,8 @@ pub struct Observed {
     holder: name::Holder,
     /// The last sign of life of who goes by that name.
     beat: Option<beats::Beat>,
+    /// Of who has made the request.
+    rights: rights::Rights,
     authorities: Option<Authorities>,
 }
 
@@ -142,6 +146,7 @@ impl Controller for CertificateController {
             foreign: HashSet::new(),
             holder: name::Holder::Nobody,
             beat: None,
+            rights: rights::Rights::default(),
             authorities: self.authorities.clone(),
             request,
         };
@@ -175,6 +180,17 @@ impl Controller for CertificateController {
                 .extend(addresses.filter_map(|ip| ip.parse::<IpAddr>().ok()));
         }
         Some(observed)
+    }
+
+    fn lookups(observed: &Observed) -> Vec<Lookup> {
+        match approve::needs_rights(observed) {
+            true => rights::reviews(&observed.request),
+            false => Vec::new(),
+        }
+    }
+
+    fn found(observed: &mut Observed, answers: Vec<Result<Bytes, Error>>) {
+        observed.rights = rights::Rights::of(&answers);
     }
 
     fn reconcile(observed: &Observed, now: Timestamp) -> Plan {

@@ -13,11 +13,10 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use sampan_api::Target;
 use sampan_client::{Change, Error, Lister, ObjectKey};
 
 use crate::labels::{go_text, selector_of};
-use crate::runtime::{Action, Controller, EventNote, Plan, Step, Watches};
+use crate::runtime::{Action, Controller, EventNote, Lookup, Plan, Step, Watches};
 use crate::{Settings, owner, pods};
 use expected::Expected;
 
@@ -77,9 +76,11 @@ impl Controller for DisruptionController {
         })
     }
 
-    fn lookups(observed: &Observed) -> Vec<Target> {
+    fn lookups(observed: &Observed) -> Vec<Lookup> {
         let others = observed.expected.others.iter();
-        others.map(|other| other.scale.clone()).collect()
+        others
+            .map(|other| Lookup::Get(other.scale.clone()))
+            .collect()
     }
 
     fn found(observed: &mut Observed, answers: Vec<Result<Bytes, Error>>) {

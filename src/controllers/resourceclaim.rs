@@ -13,13 +13,13 @@ use k8s_openapi::api::resource::v1::{
     ResourceClaim, ResourceClaimConsumerReference, ResourceClaimTemplate,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use sampan_api::{Meta, Target};
+use sampan_api::Meta;
 use sampan_client::claims::{ClaimOf, MOST_USERS, claims_of, is_made_for, is_reserved_for};
 use sampan_client::client::target_of;
 use sampan_client::{Change, Error, Lister, ObjectKey};
 use serde_json::json;
 
-use crate::runtime::{Action, Controller, EventNote, Form, Plan, Step, Watches};
+use crate::runtime::{Action, Controller, EventNote, Form, Lookup, Plan, Step, Watches};
 use crate::{Settings, owner, pods};
 
 const IDENTITY: &str = "resource-claim-controller";
@@ -368,12 +368,12 @@ impl Controller for ClaimReservations {
         })
     }
 
-    fn lookups(observed: &Reservations) -> Vec<Target> {
+    fn lookups(observed: &Reservations) -> Vec<Lookup> {
         let namespace = observed.claim.metadata.namespace.as_deref();
         let users = reserved_for(&observed.claim).iter().zip(&observed.users);
         users
             .filter(|(_, state)| **state == User::Unknown)
-            .map(|(user, _)| target_of::<Pod>(namespace, Some(&user.name)))
+            .map(|(user, _)| Lookup::Get(target_of::<Pod>(namespace, Some(&user.name))))
             .collect()
     }
 

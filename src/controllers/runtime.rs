@@ -19,12 +19,11 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use jiff::Timestamp;
-use sampan_api::Target;
 use sampan_client::{Client, Error, Informers, ObjectKey, Queue, Recorder};
 use sampan_util::{Shutdown, task};
 use tracing::Instrument;
 
-pub use execute::{Failure, Outcome};
+pub use execute::{Failure, Lookup, Outcome};
 pub use plan::{Action, Alive, EventNote, Form, Maker, Plan, Search, Step};
 pub use watches::Watches;
 
@@ -83,9 +82,9 @@ pub trait Controller: Send + Sync + Sized + 'static {
     /// What the caches show for a key; `None` if there is nothing to do for it.
     fn observe(&self, key: &ObjectKey) -> Option<Self::Observed>;
 
-    /// Objects that no cache has, because their kinds are known only at run time: they are read from the server before
-    /// each decision.
-    fn lookups(_observed: &Self::Observed) -> Vec<Target> {
+    /// What no cache has (objects of kinds that are known only at run time, decisions of the authorizers): the server is
+    /// asked before each decision.
+    fn lookups(_observed: &Self::Observed) -> Vec<Lookup> {
         Vec::new()
     }
 
@@ -147,7 +146,7 @@ impl<C: Controller> Running<C> {
         };
         let lookups = C::lookups(&observed);
         if !lookups.is_empty() {
-            C::found(&mut observed, self.executor.read(&lookups).await);
+            C::found(&mut observed, self.executor.read(lookups).await);
         }
         let now = self.context.now();
         let plan = C::reconcile(&observed, now);

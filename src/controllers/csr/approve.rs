@@ -11,6 +11,7 @@ use sampan_pki::CertificateRequest;
 use sampan_pki::node_name::{refusal, refusal_in_use};
 
 use super::name::{self, Holder};
+use super::rights::Rights;
 use super::sign::{check_kubelet_client, check_kubelet_serving};
 use super::{Observed, Signer};
 
@@ -20,6 +21,8 @@ const BOOTSTRAPPERS: &str = "system:bootstrappers";
 const AGENT_USERS: &[&str] = &["system:kube-proxy"];
 /// How soon a request that waits is looked at again: who lives gives a sign every ten seconds.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
+/// How long a request waits at most before it is asked again whether its user has got the right to it.
+const REVIEW_AGAIN: Duration = Duration::from_secs(300);
 /// Why a request is denied whose node's name is somebody else's.
 const TAKEN: &str = "NodeNameTaken";
 /// What creation times leave out.
@@ -28,6 +31,8 @@ const FRACTIONS: Duration = Duration::from_secs(1);
 struct Rule {
     signer: Signer,
     allows: fn(&Observed, &CertificateRequest) -> bool,
+    /// What the authorizers have to say of who asks.
+    right: Option<fn(Rights) -> bool>,
     /// Whether the name of the node is at stake, and how.
     name: Name,
     message: &'static str,
@@ -65,18 +70,16 @@ const RULES: &[Rule] = &[
     Rule {
         signer: Signer::KubeletClient,
         allows: |observed, content| {
-            is_kubelet_client(observed, content)
-                && observed.comes_from(NODES)
-                && observed.is_about_itself(content)
+            is_kubelet_client(observed, content) && observed.is_about_itself(content)
         },
+        right: Some(|rights| rights.self_node_client),
         name: Name::Has,
         message: "Auto approving self kubelet client certificate after SubjectAccessReview.",
     },
     Rule {
         signer: Signer::KubeletClient,
-        allows: |observed, content| {
-            is_kubelet_client(observed, content) && observed.comes_from(BOOTSTRAPPERS)
-        },
+        allows: is_kubelet_client,
+        right: Some(|rights| rights.node_client),
         name: Name::Wants,
         message: "Auto approving kubelet client certificate after SubjectAccessReview.",
     },
@@ -88,6 +91,7 @@ const RULES: &[Rule] = &[
                 && observed.is_about_itself(content)
                 && names_only_the_node(observed, content)
         },
+        right: None,
         name: Name::None,
         message: "Auto approving kubelet serving certificate for the node's own names and addresses.",
     },
@@ -97,10 +101,32 @@ const RULES: &[Rule] = &[
             is_agent_user(content)
                 && (observed.comes_from(NODES) || observed.comes_from(BOOTSTRAPPERS))
         },
+        right: Some(|rights| rights.node_client || rights.self_node_client),
         name: Name::None,
         message: "Auto approving client certificate of a node agent.",
     },
 ];
+
+fn fitting(
+    observed: &Observed,
+    signer: Signer,
+    content: &CertificateRequest,
+) -> Vec<&'static Rule> {
+    let fits = |rule: &&Rule| rule.signer == signer && (rule.allows)(observed, content);
+    RULES.iter().filter(fits).collect()
+}
+
+/// Whether the verdict depends on what who asks may do.
+pub(super) fn needs_rights(observed: &Observed) -> bool {
+    let signer = Signer::from_name(&observed.request.spec.signer_name);
+    signer
+        .filter(|_| observed.is_pending())
+        .is_some_and(|signer| {
+            let rules =
+                super::parse(&observed.request).map(|content| fitting(observed, signer, &content));
+            rules.iter().flatten().any(|rule| rule.right.is_some())
+        })
+}
 
 /// What the first rule that allows the request makes of it.
 pub(super) fn judge(
@@ -109,9 +135,15 @@ pub(super) fn judge(
     content: &CertificateRequest,
     now: Timestamp,
 ) -> Verdict {
-    let mut rules = RULES.iter().filter(|rule| rule.signer == signer);
-    let Some(rule) = rules.find(|rule| (rule.allows)(observed, content)) else {
+    let rules = fitting(observed, signer, content);
+    if rules.is_empty() {
         return Verdict::Leave;
+    }
+    let is_granted = |rule: &&&Rule| rule.right.is_none_or(|right| right(observed.rights));
+    let Some(rule) = rules.iter().find(is_granted) else {
+        // No event says that a webhook has changed its mind. The waits double.
+        let age = now.duration_since(observed.asked(now)).unsigned_abs();
+        return Verdict::Wait(age.clamp(LOOK_AGAIN, REVIEW_AGAIN));
     };
     let node = node_of(content);
     let takes = match (rule.name, &observed.holder) {
@@ -163,12 +195,15 @@ impl Observed {
     fn somebody_lives(&self, node: &str, now: Timestamp) -> Option<Verdict> {
         let beat = self.beat?;
         let left = beat.left(now)?;
-        let created = self.request.metadata.creation_timestamp.as_ref();
-        let asked = created.map_or(now, |time| time.0);
-        if beat.is_renewal && beat.at > asked + FRACTIONS {
+        if beat.is_renewal && beat.at > self.asked(now) + FRACTIONS {
             return Some(Verdict::Deny(TAKEN, refusal_in_use(node)));
         }
         Some(Verdict::Wait(left.min(LOOK_AGAIN)))
+    }
+
+    fn asked(&self, now: Timestamp) -> Timestamp {
+        let created = self.request.metadata.creation_timestamp.as_ref();
+        created.map_or(now, |time| time.0)
     }
 
     fn is_about_itself(&self, content: &CertificateRequest) -> bool {

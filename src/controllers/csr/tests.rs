@@ -43,7 +43,14 @@ fn request(subject: &RequestSpec, signer: &str, usages: &[&str], user: &str, gro
 
 fn observed(request: Value) -> Observed {
     let authority = || Arc::new(Authority::create("ca", SystemTime::UNIX_EPOCH).unwrap());
+    // As the default roles have it.
+    let group = &request["spec"]["groups"][0];
+    let rights = rights::Rights {
+        node_client: group == "system:bootstrappers",
+        self_node_client: group == "system:nodes",
+    };
     Observed {
+        rights,
         request: Arc::new(object(request)),
         node: None,
         foreign: HashSet::new(),
@@ -118,6 +125,29 @@ fn who_may_have_a_kubelet_client_certificate() {
         "bootstrap",
         "system:bootstrappers"
     ));
+}
+
+#[test]
+fn roles_decide_and_not_groups() {
+    let signer = "kube-apiserver-client-kubelet";
+    let reviewed = |group: &str, allowed: bool| {
+        let mut observed = observed(request(&node_subject("a"), signer, &CLIENT, "jane", group));
+        let asked = CertificateController::lookups(&observed);
+        let answer = |lookup| {
+            let Lookup::Review(_, mut review) = lookup else {
+                panic!("no review")
+            };
+            let asks = &review["spec"]["resourceAttributes"]["subresource"];
+            review["status"] = json!({"allowed": allowed && asks == "nodeclient"});
+            Ok(Bytes::from(review.to_string()))
+        };
+        CertificateController::found(&mut observed, asked.into_iter().map(answer).collect());
+        observed
+    };
+    assert!(approved(&reviewed("developers", true)));
+    let waits = CertificateController::reconcile(&reviewed("system:bootstrappers", false), at(10));
+    assert!(waits.actions.is_empty());
+    assert_eq!(waits.requeue_after, Some(Duration::from_secs(10)));
 }
 
 /// One request for the node `a`, by whom, while the name has this holder: what is written, and whether the name is taken.

@@ -14,6 +14,13 @@ use super::plan::{Action, Alive, EventNote, Form, Plan, Step};
 use super::watches::{Marks, Views};
 use crate::json;
 
+/// A question to the server that changes nothing.
+pub enum Lookup {
+    Get(Target),
+    /// An object that is created only to be answered.
+    Review(Target, Value),
+}
+
 /// A step that failed.
 pub struct Failure {
     pub step: Step,
@@ -69,8 +76,14 @@ impl Executor {
         }
     }
 
-    pub(crate) async fn read(&self, targets: &[Target]) -> Vec<Result<Bytes, Error>> {
-        join_all(targets.iter().map(|target| self.client.get_raw(target))).await
+    pub(crate) async fn read(&self, lookups: Vec<Lookup>) -> Vec<Result<Bytes, Error>> {
+        let answers = lookups.into_iter().map(|lookup| async move {
+            match lookup {
+                Lookup::Get(target) => self.client.get_raw(&target).await,
+                Lookup::Review(target, review) => self.client.create_raw(&target, review).await,
+            }
+        });
+        join_all(answers).await
     }
 
     /// To be taken before anything is observed.

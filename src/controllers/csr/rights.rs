@@ -1,0 +1,53 @@
+//! What the authorizers let the user do who has made a request: roles say whose requests are approved without a person.
+
+use bytes::Bytes;
+use k8s_openapi::api::authorization::v1::SubjectAccessReview;
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use sampan_client::Error;
+use sampan_client::client::target_of;
+use serde_json::{Value, json};
+
+use crate::runtime::Lookup;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Rights {
+    /// To a certificate for any node.
+    pub(super) node_client: bool,
+    /// To a new certificate for the node that the user is.
+    pub(super) self_node_client: bool,
+}
+
+/// One for each of the [`Rights`], in their order.
+pub(super) fn reviews(request: &CertificateSigningRequest) -> Vec<Lookup> {
+    let asker = &request.spec;
+    let review = |subresource: &str| {
+        let spec = json!({
+            "user": asker.username, "uid": asker.uid, "groups": asker.groups, "extra": asker.extra,
+            "resourceAttributes": {
+                "verb": "create", "group": "certificates.k8s.io", "version": "*",
+                "resource": "certificatesigningrequests", "subresource": subresource,
+            },
+        });
+        let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": spec});
+        Lookup::Review(target_of::<SubjectAccessReview>(None, None), review)
+    };
+    vec![review("nodeclient"), review("selfnodeclient")]
+}
+
+impl Rights {
+    /// From the answers to [`reviews`]. One that failed allows nothing for now: the request is looked at again.
+    pub(super) fn of(answers: &[Result<Bytes, Error>]) -> Self {
+        for error in answers.iter().filter_map(|answer| answer.as_ref().err()) {
+            tracing::warn!(%error, "cannot ask whether a request for a certificate is to be approved");
+        }
+        let allows = |place: usize| {
+            let answer = answers.get(place).and_then(|answer| answer.as_ref().ok());
+            let review = answer.and_then(|text| serde_json::from_slice::<Value>(text).ok());
+            review.is_some_and(|review| review["status"]["allowed"] == true)
+        };
+        Self {
+            node_client: allows(0),
+            self_node_client: allows(1),
+        }
+    }
+}

@@ -7,6 +7,7 @@
 mod placement;
 mod update;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -445,7 +446,8 @@ impl<'a> Situation<'a> {
             .create_on
             .iter()
             .filter(|node| seen.insert(node.as_str()) && !self.pods_on(node).iter().any(is_held));
-        for node in nodes.take(pods::at_once(&self.spec.template, BURST)) {
+        let most = LazyCell::new(|| pods::at_once(&self.spec.template, BURST));
+        for (_, node) in nodes.enumerate().take_while(|(made, _)| *made < *most) {
             let pod = placement::pod_for(set, self.spec, &self.hash, node);
             plan.push(pods::create_for(&pod, set));
         }

@@ -1,6 +1,7 @@
 //! What comes next in a StatefulSet. In order means: nothing happens to an ordinal before all that
 //! come before it are well.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,9 +40,11 @@ pub(super) fn plan(scene: &Scene<'_>, plan: &mut Plan) {
     let in_order = scene.spec.pod_management_policy.as_deref() != Some("Parallel");
     let before = plan.actions.len();
     // Below a partition, pods are made of the revision before.
-    let most = pods::at_once(&(scene.spec, &scene.revisions.current.data), MOST_AT_ONCE);
+    let templates = (scene.spec, &scene.revisions.current.data);
+    let most = LazyCell::new(|| pods::at_once(&templates, MOST_AT_ONCE));
     for ordinal in scene.ordinals() {
-        let is_enough = plan.actions.len() - before >= most;
+        let made = plan.actions.len() - before;
+        let is_enough = made > 0 && made >= *most;
         if is_enough || replica(scene, ordinal, in_order, plan) == Flow::Stop {
             return;
         }

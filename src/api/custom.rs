@@ -11,8 +11,9 @@ use crate::field::{ErrorKind, ErrorList, FieldError};
 use crate::meta::{self, at, boolean, get, items, text};
 use crate::registry::{ResourceDef, Scope, ServedVersion, SubresourceDef};
 use crate::resource::{GroupVersionKind, Name, Verb};
-use crate::schema::{CustomSchema, CustomVersion, DecodeError};
+use crate::schema::{CustomSchema, CustomVersion, DecodeError, Origin};
 use crate::strategy::{self, Context, Strategy};
+pub use structural::Nulls;
 
 pub mod columns;
 mod cost;
@@ -210,13 +211,18 @@ fn deprecation(version: &Value, all: &[&Value], group: &str, kind: &str) -> Opti
 pub fn decode(
     custom: &CustomSchema,
     version: &str,
+    origin: Origin,
     object: &mut Value,
 ) -> Result<Vec<String>, DecodeError> {
     let Some(version) = custom.of(version) else {
         return Ok(Vec::new());
     };
     let unknown = structural::decode(&version.raw, object)?;
-    structural::default(&version.raw, object);
+    let nulls = match origin {
+        Origin::Merge => Nulls::Keep,
+        Origin::Store | Origin::Text => Nulls::Drop,
+    };
+    structural::default(&version.raw, object, nulls);
     Ok(unknown)
 }
 
@@ -238,9 +244,9 @@ pub fn prune(custom: &CustomSchema, version: &str, object: &mut Value) {
 }
 
 /// Fills in what a version has defaults for.
-pub fn complete(custom: &CustomSchema, version: &str, object: &mut Value) {
+pub fn complete(custom: &CustomSchema, version: &str, object: &mut Value, nulls: Nulls) {
     if let Some(version) = custom.of(version) {
-        structural::default(&version.raw, object);
+        structural::default(&version.raw, object, nulls);
     }
 }
 
@@ -251,7 +257,7 @@ pub fn renew(custom: &CustomSchema, object: &mut Value) -> bool {
     let api_version = text(&before, &["apiVersion"]);
     let version = api_version.rsplit('/').next().unwrap_or_default();
     prune(custom, version, object);
-    complete(custom, version, object);
+    complete(custom, version, object, Nulls::Drop);
     *object != before
 }
 
@@ -377,8 +383,19 @@ mod tests {
         );
         let mut object =
             json!({"apiVersion": "g.example/v1", "kind": "Thing", "spec": {"x": 1}, "y": 1});
-        assert_eq!(decode(custom, "v1", &mut object).unwrap(), ["spec.x", "y"]);
-        assert!(decode(custom, "v1", &mut json!({"metadata": {"name": true}})).is_err());
+        assert_eq!(
+            decode(custom, "v1", Origin::Text, &mut object).unwrap(),
+            ["spec.x", "y"]
+        );
+        assert!(
+            decode(
+                custom,
+                "v1",
+                Origin::Text,
+                &mut json!({"metadata": {"name": true}})
+            )
+            .is_err()
+        );
     }
 
     #[test]

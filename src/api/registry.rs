@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use serde_json::Value;
 
 use crate::resource::{GroupVersionKind, GroupVersionResource, Name, Verb, api_version};
-use crate::schema::{self, CustomSchema, DecodeError, Schema};
+use crate::schema::{self, CustomSchema, DecodeError, Origin, Schema};
 use crate::strategy::Strategy;
 use crate::{convert, defaults};
 
@@ -180,7 +180,7 @@ impl ResourceDef {
         object: &mut Value,
     ) -> Result<Vec<String>, DecodeError> {
         if let Some(custom) = &self.custom {
-            let unknown = crate::custom::decode(custom, &version.version, object)?;
+            let unknown = crate::custom::decode(custom, &version.version, Origin::Text, object)?;
             convert::to_storage(self, version, object);
             return Ok(unknown);
         }
@@ -225,6 +225,11 @@ impl ResourceDef {
 
     pub fn allows(&self, verb: Verb) -> bool {
         self.verbs.contains(&verb)
+    }
+
+    /// Whether a request gets as far as its verb. A creation of a custom resource whose definition goes is told why it fails.
+    pub fn routes(&self, verb: Verb) -> bool {
+        self.allows(verb) || verb == Verb::Create && self.is_custom()
     }
 
     /// True if objects are stored; reviews and bindings are only answered.

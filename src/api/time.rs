@@ -2,7 +2,13 @@
 
 use jiff::Timestamp;
 
+/// The first moment that RFC 3339 can write in UTC.
+const FIRST: Timestamp = Timestamp::constant(-62_167_219_200, 0);
+
 /// Reads RFC 3339, with or without a fraction and in any offset.
+///
+/// What lies before the year 0 or after 9999-12-30T22:00:00Z counts as that bound: the library ends there, and
+/// `9999-12-31T23:59:59Z` is how certificates say "never".
 pub fn parse(text: &str) -> Option<Timestamp> {
     let bytes = text.as_bytes();
     // Stricter than the library: upper-case `T`, seconds, and an offset with a colon.
@@ -12,7 +18,14 @@ pub fn parse(text: &str) -> Option<Timestamp> {
         && bytes[13] == b':'
         && bytes[16] == b':'
         && (text.ends_with('Z') || bytes[bytes.len() - 3] == b':');
-    if shaped { text.parse().ok() } else { None }
+    if !shaped {
+        return None;
+    }
+    let at = text.parse().ok().or_else(|| {
+        let same_day = format!("9998{}", text.strip_prefix("9999")?);
+        same_day.parse::<Timestamp>().ok().map(|_| Timestamp::MAX)
+    })?;
+    Some(at.max(FIRST))
 }
 
 /// Reads the form of `metav1.MicroTime`, which has exactly six digits of a second's fraction.
@@ -50,5 +63,18 @@ mod tests {
         assert!(parse_micro("2024-02-29T10:00:00Z").is_none());
         assert!(parse("2024-02-29").is_none());
         assert!(parse("2024-02-29 10:00:00Z").is_none());
+    }
+
+    #[test]
+    fn the_ends_of_time_can_be_read_again() {
+        for (text, kept) in [
+            ("9999-12-31T23:59:59Z", "9999-12-30T22:00:00Z"),
+            ("9999-06-01T00:00:00Z", "9999-06-01T00:00:00Z"),
+            ("0000-01-01T00:00:00+01:00", "0000-01-01T00:00:00Z"),
+        ] {
+            assert_eq!(format(parse(text).unwrap()), kept);
+            assert_eq!(format(parse(kept).unwrap()), kept);
+        }
+        assert!(parse("9999-12-32T00:00:00Z").is_none());
     }
 }

@@ -292,10 +292,15 @@ impl Keeper {
             let plural = text(&definition, &["spec", "names", "plural"]);
             let row = self.server.core().row(group, plural);
             let row = row.filter(|row| row.is_custom());
+            self.say(name, EMPTYING).await;
             if let Some(row) = &row
                 && !self.drain(name, row).await
             {
                 return;
+            }
+            // Only seen of a definition that others hold as well.
+            if items(&definition, &["metadata", "finalizers"]).len() > 1 {
+                self.say(name, EMPTIED).await;
             }
             match self.release(name, row.as_ref()).await {
                 Ok(()) => races += 1,
@@ -311,6 +316,21 @@ impl Keeper {
                     () = tokio::time::sleep(RETRY) => {}
                 }
             }
+        }
+    }
+
+    /// For those who wonder why a definition stays. The objects go even if it cannot be said.
+    async fn say(&self, name: &str, [state, reason, message]: [&str; 3]) {
+        let Some(definition) = self.definition(name) else {
+            return;
+        };
+        let (mut told, now) = (definition.clone(), self.server.core().now());
+        let status = meta::entry(&mut told, &["status"]);
+        names::set(status, "Terminating", state, reason, message, now);
+        if told != definition
+            && let Err(status) = self.write(told, Some("status")).await
+        {
+            tracing::warn!(definition = name, %status, "cannot write how far a definition is emptied");
         }
     }
 
@@ -386,6 +406,18 @@ fn stored_gvr(row: &ResourceDef, object: &[u8]) -> GroupVersionResource {
     }
     resource
 }
+
+/// The condition `Terminating`: state, reason, message.
+const EMPTYING: [&str; 3] = [
+    "True",
+    "InstanceDeletionInProgress",
+    "CustomResource deletion is in progress",
+];
+const EMPTIED: [&str; 3] = [
+    "False",
+    "InstanceDeletionCompleted",
+    "removed all instances",
+];
 
 /// Races lost one after the other before there is a pause.
 const RACES: usize = 16;

@@ -153,7 +153,7 @@ fn custom_object(data: &[u8]) {
     };
     let before = object.clone();
     if structural::decode(&schema, &mut object).is_ok() {
-        structural::default(&schema, &mut object);
+        structural::default(&schema, &mut object, structural::Nulls::Drop);
         if let Some(rules) = Rules::of_root(&schema) {
             let _ = rules.check(&object, None);
             let _ = rules.check(&object, Some(&before));

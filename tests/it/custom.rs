@@ -92,6 +92,17 @@ fn define(plane: &ControlPlane) -> Duration {
     since.elapsed()
 }
 
+/// An applied null is refused where a created one is dropped, and what has no replicas yet can be scaled.
+fn has_nothing_in_places(plane: &ControlPlane) {
+    let null = boat("raft", "name: raft, flags: null");
+    let words = refusal(plane, &null, &["--server-side"]);
+    assert!(words.contains("must be of type array: \"null\""), "{words}");
+    must_apply(plane, &boat("raft", "").replace("spec: {}", ""), &[]);
+    text(plane, "scale --replicas=6 boats/raft");
+    assert_eq!(text(plane, "get boat raft -o jsonpath={.spec.oars}"), "6");
+    text(plane, "delete boat raft");
+}
+
 /// Whether OpenAPI has the kind, in each of its versions.
 fn published(plane: &ControlPlane) -> [bool; 2] {
     [
@@ -138,6 +149,7 @@ fn a_definition_is_served_like_any_other_kind() {
         patch,
     ]));
     text(&plane, "scale --replicas=4 boats/sampan");
+    has_nothing_in_places(&plane);
     plane.sampan.terminate();
     plane.start_again();
     plane.wait_ready();
@@ -329,7 +341,27 @@ fn goes_with_its_definition(plane: &ControlPlane) -> Duration {
     let mut first = String::new();
     said.read_line(&mut first).unwrap();
     assert!(first.contains("ADDED"), "{first}");
-    text(plane, "delete crd boats.example.test --timeout=180s");
+    let held = boat("held, finalizers: [a.test/b]", "");
+    must_apply(plane, &held, &[]);
+    text(plane, "delete crd boats.example.test --wait=false");
+    let reason = r#"{.status.conditions[?(@.type=="Terminating")].reason}"#;
+    let emptying = format!("--for=jsonpath={reason}=InstanceDeletionInProgress");
+    run(&mut plane
+        .sampan
+        .kubectl_args(&["wait", &emptying, "crd/boats.example.test"]));
+    let words = refusal(plane, &boat("late", ""), &[]);
+    assert!(
+        words.contains("while custom resource definition is terminating"),
+        "{words}"
+    );
+    text(
+        plane,
+        r#"patch boat held --type=merge -p {"metadata":{"finalizers":null}}"#,
+    );
+    text(
+        plane,
+        "wait --for=delete --timeout=180s crd/boats.example.test",
+    );
     let since = Instant::now();
     let seen = loop {
         if watch.try_wait().unwrap().is_some() {

@@ -149,8 +149,25 @@ impl Pruner {
     }
 }
 
-/// Fills defaults in. A null that is not allowed counts as absent.
-pub fn default(schema: &Value, value: &mut Value) {
+/// What becomes of a null that is not allowed and has no default.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Nulls {
+    Drop,
+    /// For validation to refuse: so it is for what is applied.
+    Keep,
+}
+
+impl Nulls {
+    /// Where there is no type, nothing would refuse it, and it must not be stored.
+    fn go_from(self, schema: &Value) -> bool {
+        let has_type =
+            schema.get("type").is_some() || boolean(schema, &["x-kubernetes-int-or-string"]);
+        self == Self::Drop || !has_type
+    }
+}
+
+/// Fills defaults in, also for a null that is not allowed.
+pub fn default(schema: &Value, value: &mut Value, nulls: Nulls) {
     match value {
         Value::Object(map) => {
             for (key, property) in get(schema, "properties").as_object().into_iter().flatten() {
@@ -162,13 +179,13 @@ pub fn default(schema: &Value, value: &mut Value) {
                     Some(default) if null || !map.contains_key(key) => {
                         map.insert(key.clone(), default.clone());
                     }
-                    None if null => {
+                    None if null && nulls.go_from(property) => {
                         map.remove(key);
                     }
                     _ => {}
                 }
                 if let Some(member) = map.get_mut(key) {
-                    self::default(property, member);
+                    self::default(property, member, nulls);
                 }
             }
             let additional = get(schema, "additionalProperties");
@@ -176,23 +193,24 @@ pub fn default(schema: &Value, value: &mut Value) {
                 let known = get(schema, "properties");
                 let unknown = |key: &str| known.get(key).is_none();
                 let nullable = boolean(additional, &["nullable"]);
-                if !nullable && additional.get("default").is_none() {
+                if nulls.go_from(additional) && !nullable && additional.get("default").is_none() {
                     map.retain(|key, member| !(member.is_null() && unknown(key)));
                 }
                 let others = map.iter_mut().filter(|(key, _)| unknown(key));
-                others.for_each(|(_, member)| element(additional, member));
+                others.for_each(|(_, member)| element(additional, member, nulls));
             }
         }
         Value::Array(list) => {
             let item = get(schema, "items");
-            list.iter_mut().for_each(|member| element(item, member));
+            list.iter_mut()
+                .for_each(|member| element(item, member, nulls));
         }
         _ => {}
     }
 }
 
 /// A member of a list or map.
-fn element(schema: &Value, member: &mut Value) {
+fn element(schema: &Value, member: &mut Value, nulls: Nulls) {
     if let (true, false, Some(value)) = (
         member.is_null(),
         boolean(schema, &["nullable"]),
@@ -200,7 +218,7 @@ fn element(schema: &Value, member: &mut Value) {
     ) {
         *member = value.clone();
     }
-    default(schema, member);
+    default(schema, member, nulls);
 }
 
 #[cfg(test)]
@@ -233,14 +251,23 @@ mod tests {
             "n": {"type": "integer", "default": 3}, "nul": {"nullable": true, "default": "x"},
             "plain": {"type": "string"}, "nested": {"properties": {"deep": {"default": "d"}}}}}}});
         let mut value = json!({"spec": {"nul": null, "plain": null, "nested": {}}});
-        default(&schema, &mut value);
+        default(&schema, &mut value, Nulls::Drop);
         assert_eq!(
             value,
             json!({"spec": {"n": 3, "nul": null, "nested": {"deep": "d"}}})
         );
         let mut empty = json!({});
-        default(&schema, &mut empty);
+        default(&schema, &mut empty, Nulls::Drop);
         assert_eq!(empty, json!({}));
+    }
+
+    #[test]
+    fn nulls_are_kept_only_where_they_will_be_refused() {
+        let schema = json!({"properties": {"typed": {"type": "string"}, "any": {PRESERVE: true},
+            "filled": {"type": "integer", "default": 3}}});
+        let mut value = json!({"typed": null, "any": null, "filled": null});
+        default(&schema, &mut value, Nulls::Keep);
+        assert_eq!(value, json!({"typed": null, "filled": 3}));
     }
 
     #[test]

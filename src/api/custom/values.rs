@@ -235,10 +235,9 @@ impl Checker {
     }
 
     fn value(&mut self, schema: &Value, value: &Value, place: &Place) {
-        if value.is_null() && boolean(schema, &["nullable"]) {
-            return;
+        if !(value.is_null() && boolean(schema, &["nullable"])) {
+            self.kind(schema, value, place);
         }
-        self.kind(schema, value, place);
         self.enumeration(schema, value, place);
         if value.is_null() {
             return;
@@ -329,17 +328,21 @@ impl Checker {
     }
 
     fn number(&mut self, schema: &Value, number: f64, value: &Value, place: &Place) {
-        let too_large = match text(schema, &["format"]) {
-            "int32" => !(f64::from(i32::MIN)..=f64::from(i32::MAX)).contains(&number),
-            _ => !value.is_i64() && number.abs() >= 2_f64.powi(63),
+        let kind = text(schema, &["type"]);
+        let is_unfit = match (kind, text(schema, &["format"])) {
+            ("integer", _) if number.fract() != 0.0 => true,
+            ("integer", "int32") => !(f64::from(i32::MIN)..=f64::from(i32::MAX)).contains(&number),
+            ("integer", _) => !value.is_i64() && number.abs() >= 2_f64.powi(63),
+            ("number", "float") => (number as f32).is_infinite(),
+            _ => false,
         };
-        if text(schema, &["type"]) == "integer" && (number.fract() != 0.0 || too_large) {
+        if is_unfit {
             let format = match known_format(schema) {
                 "" => " (default format)".to_owned(),
                 format => format!(" with format {format}"),
             };
             let detail = format!(
-                "Checked value must be of type integer{format} in {}",
+                "Checked value must be of type {kind}{format} in {}",
                 place.name
             );
             self.keep(Fault {

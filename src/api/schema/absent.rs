@@ -43,7 +43,8 @@ impl Empties {
         }
     }
 
-    fn at(&self, path: &str) -> Option<Value> {
+    /// The empty list or map that was written there.
+    pub fn at(&self, path: &str) -> Option<Value> {
         let found = self.0.iter().find(|(known, _)| known == path)?;
         Some(found.1.value())
     }

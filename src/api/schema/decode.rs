@@ -60,7 +60,7 @@ pub enum Origin {
     /// A list or map that always is written stays if a client wrote it, though nothing is in it: who writes `[]`
     /// owns that field. It goes with `forget_empty`, before it is stored.
     Text,
-    /// Like text, but merged by its types: integers are cut to their size.
+    /// Like text, but merged by its types: integers are cut to their size, and whole numbers are integers.
     Merge,
 }
 
@@ -207,6 +207,14 @@ impl Decoder {
             Shape::Int32 | Shape::Int64 if is_negative_zero(value) => {
                 *value = Value::from(0);
                 Ok(())
+            }
+            Shape::Int32 | Shape::Int64 if self.origin == Origin::Merge && value.is_f64() => {
+                let Some(whole) = value.as_f64().filter(|number| number.fract() == 0.0) else {
+                    let is_small = matches!(schema.shape, Shape::Int32);
+                    return self.mismatch(value, if is_small { "int32" } else { "int64" });
+                };
+                *value = Value::from(whole as i64);
+                self.value(schema, value)
             }
             Shape::Int32 => match value.as_i64() {
                 Some(number) if i32::try_from(number).is_ok() => Ok(()),
@@ -520,6 +528,12 @@ mod tests {
         assert!(pod.decode_from(Origin::Text, &mut value.clone()).is_err());
         pod.decode_from(Origin::Merge, &mut value).unwrap();
         assert_eq!(value["spec"]["priority"], i32::MIN);
+        for (number, fits) in [(2.0, true), (2.5, false)] {
+            let mut value = json!({"spec": {"priority": number}});
+            assert!(pod.decode_from(Origin::Text, &mut value.clone()).is_err());
+            assert_eq!(pod.decode_from(Origin::Merge, &mut value).is_ok(), fits);
+            assert_eq!(value["spec"]["priority"] == json!(2), fits);
+        }
     }
 
     #[test]

@@ -175,6 +175,18 @@ pub fn check_route(headers: &HeaderMap, produces: &[&str]) -> Result<(), Status>
     }
 }
 
+/// YAML has no stream: who watches has to take JSON as well.
+pub fn check_stream(headers: &HeaderMap) -> Result<(), Status> {
+    let header = accept_header(headers);
+    if parse_accept(&header).iter().any(|one| one.matches(JSON)) {
+        return Ok(());
+    }
+    let message = format!(
+        "only the following media types are accepted: {JSON};stream=watch, {PROTOBUF};stream=watch"
+    );
+    Err(Status::new(Reason::NotAcceptable, message))
+}
+
 /// The best form that both sides know.
 pub fn negotiate(headers: &HeaderMap, query: &Query, offer: Offer) -> Result<Negotiated, Status> {
     let header = accept_header(headers);

@@ -151,7 +151,7 @@ fn verb_of(method: &Method, place: &Place, context: &Context) -> Result<Verb, St
     let verb = verb.ok_or_else(method_not_allowed)?;
     let allowed = match &place.subresource {
         Some(subresource) => subresource.verbs.contains(&verb),
-        None => place.def.allows(verb),
+        None => place.def.routes(verb),
     };
     if allowed {
         Ok(verb)
@@ -289,6 +289,9 @@ fn form(headers: &HeaderMap, context: &Context, place: &Place, verb: Verb) -> Re
         true => no_such_form(),
         false => status,
     })?;
+    if verb == Verb::Watch && negotiated.media == MediaType::Yaml {
+        negotiate::check_stream(headers)?;
+    }
     if negotiated.transform.is_some() && !place.def.allows(Verb::Get) {
         return Err(no_such_form());
     }

@@ -263,7 +263,35 @@ async fn decide(server: &ApiServer, review: &Value, user: &UserInfo) -> Value {
     if !reason.is_empty() {
         status["reason"] = json!(reason);
     }
+    let ignored = ignored(resource, &field_selector, &label_selector);
+    if !ignored.is_empty() {
+        status["evaluationError"] = json!(ignored);
+    }
     status
+}
+
+/// Says which selectors the authorizers did not see whole; `fields` and `labels` are what was made of them.
+fn ignored(resource: &Value, fields: &str, labels: &str) -> String {
+    let field_count = FieldSelector::parse(fields).map(|read| read.terms.len());
+    let label_count = Selector::parse(labels).map(|read| read.requirements.len());
+    let told = |(key, count): (&str, Option<usize>)| {
+        let how = match count {
+            Some(count) if count >= items(resource, &[key, "requirements"]).len() => return None,
+            Some(1..) => "partially ignored",
+            Some(0) | None => "ignored",
+        };
+        Some(format!(
+            "spec.resourceAttributes.{key} {how} due to parse error"
+        ))
+    };
+    let both = [
+        ("fieldSelector", field_count.ok()),
+        ("labelSelector", label_count.ok()),
+    ];
+    both.into_iter()
+        .filter_map(told)
+        .collect::<Vec<_>>()
+        .join("; ")
 }
 
 /// What the user may do in a namespace, as rules.

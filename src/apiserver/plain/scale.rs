@@ -21,6 +21,9 @@ mod owners;
 
 const GROUP: &str = "autoscaling";
 
+/// What a patch finds where a custom object has no replicas: if it is still there afterwards, nobody has named a number.
+const UNSET: i32 = i32::MIN;
+
 pub(super) struct Scale;
 
 impl Subresource for Scale {
@@ -44,17 +47,21 @@ impl Subresource for Scale {
             let mut plain =
                 Plain::new(server, def, request)?.only(&[Verb::Get, Verb::Update, Verb::Patch])?;
             if plain.call.verb == Verb::Get {
-                let scale = places(&plain.call).scale_of(&plain.current().await?)?;
-                return Ok(plain.reply(200, &scale));
+                let (places, object) = (places(&plain.call), plain.current().await?);
+                if places.lacks_replicas(&object) {
+                    return Err(Status::internal(places.of_replicas("does not exist")));
+                }
+                return Ok(plain.reply(200, &places.scale_of(&object)));
             }
             let places = places(&plain.call);
             let mut source = Rescale {
                 change: change(&mut plain)?,
                 places,
+                is_owned: false,
             };
             let written = plain.call.update(&mut source).await?;
             let object = plain.call.read(&written.bytes).await?;
-            let scale = source.places.scale_of(&object)?;
+            let scale = source.places.scale_of(&object);
             Ok(plain.reply(200, &scale))
         })
     }
@@ -123,15 +130,18 @@ fn path(steps: &[String]) -> Vec<&str> {
 }
 
 impl Places {
+    fn lacks_replicas(&self, object: &Value) -> bool {
+        self.custom && integer(object, &path(&self.replicas)).is_none()
+    }
+
+    fn of_replicas(&self, what: &str) -> String {
+        let field = format!(".{}", self.replicas.join("."));
+        format!("the spec replicas field {field:?} {what}")
+    }
+
     /// An object as its scale.
-    fn scale_of(&self, object: &Value) -> Result<Value, Status> {
+    fn scale_of(&self, object: &Value) -> Value {
         let replicas = integer(object, &path(&self.replicas));
-        if self.custom && replicas.is_none() {
-            let field = format!(".{}", self.replicas.join("."));
-            return Err(Status::internal(format!(
-                "the spec replicas field {field:?} does not exist"
-            )));
-        }
         let mut scale = json!({"kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": {}, "spec": {},
             "status": {"replicas": integer(object, &path(&self.ready)).unwrap_or(0)}});
         for key in [
@@ -157,11 +167,9 @@ impl Places {
         if !selector.is_empty() {
             meta::set(&mut scale, &["status", "selector"], selector);
         }
-        Ok(scale)
+        scale
     }
-}
 
-impl Places {
     /// Gives an object as many replicas as its scale wants.
     fn set(&self, object: &mut Value, scale: &Value) {
         let replicas = integer(scale, &["spec", "replicas"]).unwrap_or(0);
@@ -186,6 +194,8 @@ fn selector_text(selector: &Value) -> String {
 struct Rescale {
     change: Change,
     places: Places,
+    /// Whether the replicas had a manager before.
+    is_owned: bool,
 }
 
 impl Source for Rescale {
@@ -193,7 +203,11 @@ impl Source for Rescale {
         let Some(old) = old else {
             return Err(call.not_found(call.name()));
         };
-        let before = self.places.scale_of(old)?;
+        let mut before = self.places.scale_of(old);
+        if self.places.lacks_replicas(old) {
+            meta::set(&mut before, &["spec", "replicas"], UNSET);
+        }
+        self.is_owned = owners::are_owned(old, &self.places.replicas);
         let mut object = old.clone();
         let scale = match &self.change {
             Change::Put(scale) => scale.clone(),
@@ -213,7 +227,7 @@ impl Source for Rescale {
 
     /// Admission sees the scale.
     fn shown(&self, object: &Value) -> Result<Option<Value>, Status> {
-        self.places.scale_of(object).map(Some)
+        Ok(Some(self.places.scale_of(object)))
     }
 
     fn take_back(&self, object: &mut Value, shown: &Value) -> Result<(), Status> {
@@ -221,9 +235,10 @@ impl Source for Rescale {
         Ok(())
     }
 
-    /// Those of an apply are the applier's, and set with the rest.
+    /// Those of an apply are the applier's, and set with the rest. Replicas of nobody stay so: a scale without
+    /// managers gets none by an update, like any object.
     fn tracks_fields(&self) -> bool {
-        matches!(self.change, Change::Patch(PatchType::Apply, _))
+        !self.is_owned || matches!(self.change, Change::Patch(PatchType::Apply, _))
     }
 
     fn creates(&self) -> bool {
@@ -255,6 +270,9 @@ fn check(scale: &Value, before: &Value, call: &Call, places: &Places) -> Result<
     }
     let mut errors = ErrorList::new();
     let replicas = integer(scale, &["spec", "replicas"]).unwrap_or(0);
+    if replicas == i64::from(UNSET) && places.custom {
+        return Err(Status::bad_request(places.of_replicas("cannot be empty")));
+    }
     if replicas < 0 && places.custom {
         let field = format!(".{}", places.replicas.join("."));
         errors.invalid(
@@ -289,7 +307,7 @@ mod tests {
             selector: None,
             custom: false,
         };
-        let scale = places.scale_of(&deployment).unwrap_or_default();
+        let scale = places.scale_of(&deployment);
         assert_eq!(scale["spec"], json!({"replicas": 2}));
         assert_eq!(scale["status"], json!({"replicas": 1, "selector": "app=a"}));
         assert_eq!(scale["metadata"], json!({"name": "d"}));

@@ -144,12 +144,13 @@ fn bind(plain: &Plain, request: &mut Value, spec: &mut TokenSpec) -> Result<(), 
         return Ok(());
     }
     let name = text(&bound, &["name"]);
-    let (plural, namespace) = match (text(&bound, &["apiVersion"]), text(&bound, &["kind"])) {
-        ("v1", "Pod") => ("pods", Some(plain.call.namespace())),
-        ("v1", "Secret") => ("secrets", Some(plain.call.namespace())),
-        ("v1", "Node") => ("nodes", None),
-        (version, kind) => {
-            let (group, version) = version.split_once('/').unwrap_or(("", version));
+    let (version, kind) = (text(&bound, &["apiVersion"]), text(&bound, &["kind"]));
+    let (group, version) = version.split_once('/').unwrap_or(("", version));
+    let (plural, namespace) = match (group, kind) {
+        ("", "Pod") => ("pods", Some(plain.call.namespace())),
+        ("", "Secret") => ("secrets", Some(plain.call.namespace())),
+        ("", "Node") => ("nodes", None),
+        _ => {
             return Err(Status::bad_request(format!(
                 "cannot bind token to object of type {group}/{version}, Kind={kind}"
             )));
@@ -167,7 +168,7 @@ fn bind(plain: &Plain, request: &mut Value, spec: &mut TokenSpec) -> Result<(), 
     if !wanted.is_empty() && wanted != uid {
         return Err(Status::conflict(
             "",
-            plural,
+            kind,
             name,
             &format!(
                 "the UID in the bound object reference ({wanted}) does not match the UID in record. The object might have been deleted and then recreated"

@@ -62,8 +62,10 @@ pub fn to_storage(
     origin: Origin,
     object: &mut Value,
 ) -> Result<Vec<String>, DecodeError> {
-    if call.def.is_custom() {
-        return call.def.decode(&call.version, object);
+    if let Some(definition) = &call.def.custom {
+        let unknown = custom::decode(definition, &call.version.version, origin, object)?;
+        convert::to_storage(&call.def, &call.version, object);
+        return Ok(unknown);
     }
     let mut unknown = Vec::new();
     if let Some(schema) = schema_of(&call.def, &call.version) {
@@ -202,7 +204,9 @@ fn strict_text(errors: &[String]) -> String {
 /// The defaults of the stored form; done again after mutating admission.
 pub fn default(def: &ResourceDef, object: &mut Value) {
     if let Some(custom) = &def.custom {
-        custom::complete(custom, &def.storage_version().version, object);
+        // Nulls that are still there were applied.
+        let version = &def.storage_version().version;
+        custom::complete(custom, version, object, custom::Nulls::Keep);
         return;
     }
     if let Some(schema) = schema_of(def, def.storage_version()) {

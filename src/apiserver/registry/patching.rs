@@ -151,21 +151,18 @@ fn repetitions(call: &mut Call) -> Result<(), Status> {
     if faults.is_empty() || call.options.field_validation.as_deref() == Some("Ignore") {
         return Ok(());
     }
-    let why = format!(
-        "error converting YAML to JSON: yaml: unmarshal errors:\n  {}",
-        faults.join("\n  ")
-    );
     if call.options.field_validation.as_deref() == Some("Strict") {
         return Err(Status::bad_request(format!(
-            "error strict decoding YAML: {why}"
+            "error strict decoding YAML: error converting YAML to JSON: yaml: unmarshal errors:\n  {}",
+            faults.join("\n  ")
         )));
     }
-    call.warnings.extend([why]);
+    call.warnings.extend(faults);
     Ok(())
 }
 
 /// A configuration that has its type, but values in it that cannot be read.
-fn unfitting(call: &Call, object: &Value, error: &DecodeError) -> Status {
+fn unfitting(call: &Call, config: &Value, error: &DecodeError) -> Status {
     if call.def.is_custom() {
         return Status::bad_request(error.to_string());
     }
@@ -173,8 +170,8 @@ fn unfitting(call: &Call, object: &Value, error: &DecodeError) -> Status {
     let kind = format!("{group}/{version}, Kind={}", call.def.kind);
     let why = format!(
         "failed to convert new object ({}/{}; {kind}) to proper version: unable to convert unstructured object to {kind}: {}",
-        meta::text(object, &["metadata", "namespace"]),
-        meta::text(object, &["metadata", "name"]),
+        meta::text(config, &["metadata", "namespace"]),
+        meta::text(config, &["metadata", "name"]),
         error.of_tree
     );
     Status::new(Reason::Unknown, why)
@@ -196,7 +193,7 @@ impl Source for Apply {
                 .map_err(|error| error.to_status())?;
         repetitions(call)?;
         codec::to_storage(call, Origin::Merge, &mut object)
-            .map_err(|error| unfitting(call, &object, &error))?;
+            .map_err(|error| unfitting(call, &self.patch, &error))?;
         Ok(object)
     }
 

@@ -343,7 +343,7 @@ impl ApiServer {
             if let Some(hook) = self.virtual_of(&def) {
                 return hook.handle(self.clone(), def, request).await;
             }
-            if !def.allows(verb) {
+            if !def.routes(verb) {
                 return Err(method_not_allowed());
             }
         } else {

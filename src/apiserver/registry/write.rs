@@ -17,7 +17,7 @@ pub(crate) use super::generate::new_uid;
 pub use super::generate::timestamp;
 use super::hooks::{Operation, Reservation};
 use super::object::{Object, splice};
-use super::server::{method_not_allowed, no_such_resource};
+use super::server::no_such_resource;
 use super::{codec, metadata};
 
 /// Names tried for `generateName` before giving up.
@@ -129,6 +129,7 @@ impl Call {
             &["metadata", "creationTimestamp"],
             timestamp(self.now),
         );
+        self.check_still_made(object)?;
         let mut reservation = self.reserve(object, None)?;
         self.warnings.extend(def.strategy.warnings_as_sent(object));
         def.strategy.prepare_for_create(&self.context(), object);
@@ -300,6 +301,7 @@ impl Call {
             }
             _ => self.mutate(Operation::Update, object, Some(&old)).await?,
         };
+        metadata::match_namespace(&mut object, self.object_namespace())?;
         self.dedup_owners(&mut object, true);
         let mut reservation = self.reserve(&mut object, Some(&old))?;
         self.prepare(&mut object, &old);
@@ -500,6 +502,10 @@ impl Call {
         let api_version = self.version.api_version();
         let time = timestamp(self.now);
         let write = self.field_write(&api_version, &time);
+        // Decoding has dropped the empty list, by which a client takes all ownership away.
+        if let Some(nobody) = self.empties.at("metadata.managedFields") {
+            meta::set(object, &["metadata", "managedFields"], nobody);
+        }
         if self.version == *self.def.storage_version() {
             managed::update(object, old, &write);
             return;
@@ -565,7 +571,7 @@ impl Call {
         }
         let plain = sealed.plain.clone();
         if matches!(expect, Expect::Absent) {
-            self.check_still_made()?;
+            self.check_still_made(object)?;
         }
         let mutation = Mutation {
             key: key.clone(),
@@ -582,7 +588,7 @@ impl Call {
     }
 
     /// A definition may have gone, or begun to, since the request came: nothing new may stay behind it.
-    fn check_still_made(&self) -> Result<(), Status> {
+    fn check_still_made(&self, object: &Value) -> Result<(), Status> {
         let Some(custom) = &self.def.custom else {
             return Ok(());
         };
@@ -593,10 +599,16 @@ impl Call {
             .filter(|row| row.custom.as_ref().is_some_and(|now| now.uid == custom.uid))
             .ok_or_else(no_such_resource)?;
         if row.allows(Verb::Create) {
-            Ok(())
-        } else {
-            Err(method_not_allowed())
+            return Ok(());
         }
+        let name = meta::text(object, &["metadata", "name"]);
+        let why = "create not allowed while custom resource definition is terminating";
+        Err(Status::forbidden(
+            self.def.group(),
+            &self.def.plural,
+            name,
+            why,
+        ))
     }
 
     /// Deletes for good; `object` is what watches see as the last state.

@@ -299,6 +299,15 @@ const ROWS: &[(&str, &str)] = &[
         "sh ./request carl && k certificate approve carl && k wait --for=jsonpath={.status.certificate} csr/carl && k get csr carl",
         "Approved,Issued",
     ),
+    // Replicas that nobody owned stay nobody's when they are scaled, and an empty list takes all ownership away.
+    (
+        r#"k create deploy free --image=none.test/i --dry-run=client -o yaml | grep -v replicas: >free && k apply --server-side -f free && k scale deploy free --replicas=0 && k get deploy free -o 'jsonpath=by {.metadata.managedFields[?(@.subresource=="scale")].manager}nobody'"#,
+        "by nobody",
+    ),
+    (
+        r#"k patch deploy free --type=merge -p '{"metadata":{"managedFields":[]}}' -o 'jsonpath=of {.metadata.managedFields}nobody' && k delete deploy free"#,
+        "of nobody",
+    ),
     // A proxy, which takes any HTTP client.
     (
         "(k proxy --unix-socket=s & echo $! >pid) >/dev/null; while [ ! -e s ]; do sleep 0.05; done; curl -sS --unix-socket s http://localhost/version; kill $(cat pid)",

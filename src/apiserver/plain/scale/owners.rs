@@ -26,6 +26,13 @@ fn owns(entry: &Value, marks: &[String]) -> bool {
     !found.is_null()
 }
 
+/// Whether any manager owns the number of replicas.
+pub(super) fn are_owned(object: &Value, replicas: &[String]) -> bool {
+    let marks = marks(replicas);
+    let entries = items(object, &["metadata", "managedFields"]);
+    entries.iter().any(|entry| owns(entry, &marks))
+}
+
 /// Applies a scale: the object gets the entries that follow, the answer is the new scale.
 pub(super) fn apply(
     call: &Call,

@@ -43,8 +43,14 @@ pub async fn run(call: Call) -> Result<Reply, Status> {
     let cache = call.server.core().cache.clone();
     let asked = call.options.send_initial_events;
     let streaming = asked == Some(true);
-    if streaming && position > 0 {
-        super::list::wait_for(&call, position).await?;
+    if streaming
+        && position > 0
+        && let Err(status) = super::list::wait_for(&call, position).await
+    {
+        // Upstream has begun the stream by now, so this is its only event.
+        return Ok(Reply::Watch(Box::pin(stream::iter([Err(Error::Api(
+            status,
+        ))]))));
     }
     let initial = asked.unwrap_or(position == 0);
     // Before anything is looked at: what changes from now on is told.

@@ -24,6 +24,8 @@ struct Check {
     find: fn(&Settings) -> Vec<String>,
 }
 
+const PARTS: &str = "parts that run";
+
 static CHECKS: &[Check] = &[
     Check {
         subject: "process",
@@ -34,7 +36,7 @@ static CHECKS: &[Check] = &[
         find: |settings| waiting(settings).into_iter().collect(),
     },
     Check {
-        subject: "parts that run",
+        subject: PARTS,
         find: failing_parts,
     },
     Check {
@@ -57,7 +59,10 @@ pub fn run(settings: &Settings) -> Vec<Finding> {
         subject: check.subject,
         problems: (check.find)(settings),
     };
-    CHECKS.iter().map(look).collect()
+    // Nothing good can be said of the parts of a process that is not there.
+    let runs = crate::process::is_running(&settings.data_dir) == Some(true);
+    let applies = |check: &&Check| runs || check.subject != PARTS;
+    CHECKS.iter().filter(applies).map(look).collect()
 }
 
 fn process(settings: &Settings) -> Vec<String> {

@@ -86,6 +86,14 @@ nearest() {
         { sub(/=$/, ""); d = distance(ENVIRON["WORD"], $0); if (NR == 1 || d < best) { best = d; name = $0 } }
         END { if (best <= 3) print name }'
 }
+# advice WORD: what to use instead of an option of k3s, from the executable's own table.
+advice() {
+    case ${1%%=*} in --*[!a-z-]*) ;; --?*)
+        foreign=${1%%=*}
+        tr -d '\n' 2>/dev/null <"$here/src/config/foreign.rs" | sed -n "s/.*( *\"${foreign#--}\", *\"\([^\"]*\)\".*/\1/p"
+        ;;
+    esac
+}
 refuse_unknown() {
     options=$(known_options)
     [ "$options" != config= ] || return 0
@@ -96,6 +104,8 @@ refuse_unknown() {
         if [ "$takes_value" = 1 ]; then
             takes_value=0
         elif [ "$word" = "$name" ] || ! printf '%s\n' "$options" | grep -qx -e "$name=\{0,1\}"; then
+            advice=$(advice "$word")
+            [ -z "$advice" ] || fail "unknown option ${word%%=*}: $advice; nothing was done"
             near=$(printf '%s\n' "$options" | nearest "$name")
             fail "unknown option ${word%%=*}${near:+ (did you mean --$near?)}: README.md lists those that there are; nothing was done"
         elif [ "$word" = "--$name" ] && printf '%s\n' "$options" | grep -qx -e "$name="; then

@@ -377,6 +377,7 @@ fn refusals(machine: &Machine, data: &str) -> usize {
             &["--clutser-cidr=10.44.0.0/16"],
             "unknown option --clutser-cidr",
         ),
+        (&["--flannel-backend", "vxlan"], "needs no back end"),
         (&["surplus"], "unknown option surplus"),
         (&["--tls-san"], "--tls-san needs a value"),
     ];

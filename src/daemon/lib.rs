@@ -16,6 +16,7 @@ mod files;
 mod host_facts;
 mod identity;
 mod logging;
+mod memory;
 mod node;
 mod notify;
 mod parts;

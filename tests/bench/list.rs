@@ -1,6 +1,6 @@
 //! Lists of many Pods: whole, and in pages.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use k8s_openapi::api::core::v1::Namespace;
@@ -14,6 +14,7 @@ use crate::process;
 use crate::raw::{JSON, PROTOBUF, Raw};
 
 const REPEAT: usize = 5;
+const REST: Duration = Duration::from_secs(15);
 
 /// What is asked for: name, media type, query.
 const LISTS: [(&str, &str, &str); 4] = [
@@ -67,6 +68,11 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
                 process::print_per_operation(cold, before, 1, "first list");
                 process::print_per_operation(before, process::usage(&pids)?, REPEAT, "list");
             }
+        }
+        if !pids.is_empty() {
+            tokio::time::sleep(REST).await;
+            let rss = process::usage(&pids)?.rss_mib;
+            println!("{REST:?} after the lists: RSS {rss:.1} MiB");
         }
         client
             .delete::<Namespace>(None, &namespace, &DeleteOptions::default())

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::cluster::{Cluster, IMAGE, wait_ready};
 use crate::support::process::Sampan;
-use crate::support::{attempt, eventually, long, run};
+use crate::support::{attempt, eventually, long};
 
 const PODS: usize = 6;
 
@@ -31,7 +31,8 @@ impl Runtime {
         command
             .args(["-a", &self.socket, "-n", "k8s.io"])
             .args(arguments);
-        let text = run(&mut command);
+        // An agent that has just been started has no containerd yet.
+        let text = eventually("containerd answers", || attempt(&mut command));
         text.lines().map(str::to_owned).collect()
     }
 

@@ -550,7 +550,7 @@ if [ "$role" = agent ]; then
 fi
 say "ready. To use the cluster:"
 say "  export KUBECONFIG=$kubeconfig"
-say "for another user than root, as that user: mkdir -p ~/.kube && (umask 077; sudo cat $kubeconfig >~/.kube/config)"
+say "for another user than root, as that user: mkdir -p ~/.kube && (umask 077; sudo cat $kubeconfig >~/.kube/sampan) && export KUBECONFIG=~/.kube/sampan"
 say "  kubectl get nodes"
 say "To add a node, run there (the token is in $data_dir/server/node-token):"
 say "  ./install.sh agent --server https://THIS-MACHINE:$port --token TOKEN"

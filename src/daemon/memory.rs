@@ -13,7 +13,7 @@ thread_local! {
 }
 
 /// For each worker thread when it has nothing to do: only a thread itself can tidy what it has allocated. There is no
-/// timer for this: what the end of a burst leaves goes when a thread is next woken, by a heartbeat at the latest.
+/// timer for this: what the end of a burst leaves goes when that thread is next woken, and nothing promises when.
 #[expect(unsafe_code, reason = "the allocator has no safe call for this")]
 pub(crate) fn give_back() {
     let now = Instant::now();

@@ -14,6 +14,7 @@ pub mod key;
 pub mod queue;
 pub mod recorder;
 pub mod reflector;
+#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod transport;
 

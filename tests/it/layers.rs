@@ -144,3 +144,23 @@ fn the_vocabulary_is_pure() {
         .collect();
     assert!(impure.is_empty(), "api reaches {impure:?}");
 }
+
+/// `cargo build` enables the features of normal dependencies and the default ones, but not those of dev-dependencies.
+#[test]
+fn the_fake_api_server_is_only_in_tests() {
+    let metadata = cargo_metadata();
+    for package in list(&metadata["packages"]) {
+        let name = text(&package["name"]);
+        let features = package["features"].as_object().unwrap();
+        let forwarded = features.values().flat_map(list).any(|feature| {
+            feature == "sampan-client/testing" || (name == "sampan-client" && feature == "testing")
+        });
+        let requested = list(&package["dependencies"])
+            .filter(|used| used["name"] == "sampan-client" && used["kind"] != "dev")
+            .any(|used| list(&used["features"]).any(|feature| feature == "testing"));
+        assert!(
+            !forwarded && !requested,
+            "{name} enables sampan-client/testing"
+        );
+    }
+}

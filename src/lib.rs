@@ -75,4 +75,4 @@
 //! | a second served version | `src/api/convert.rs` |
 //! | priority of a new group in discovery | `src/apiserver/discovery/priority.rs` |
 //!
-//! Decision records stand in `src/docs/`.
+//! Decision records are in `docs/decisions/`.

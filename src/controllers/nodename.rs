@@ -1,7 +1,7 @@
 //! Node names: the Secret that says whose a name is goes when the Node goes.
 //!
 //! Watches Nodes and the Secrets of their names (which `csr` makes); makes the Node the owner of its Secret, so that the
-//! garbage collector sets the name free. See `src/docs/0061-whose-a-node-name-is.md`.
+//! garbage collector sets the name free. See `docs/decisions/0061-node-name-ownership.md`.
 
 use std::sync::Arc;
 

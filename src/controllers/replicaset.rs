@@ -171,7 +171,7 @@ impl<S: PodSet> Observed<S> {
     }
 }
 
-/// Pods that their node refuses fail at once, and so would their successors: `src/docs/0140-what-controllers-wait-for.md`.
+/// Pods that their node refuses fail at once, and so would their successors: `docs/decisions/0140-controller-timers.md`.
 fn wait_after_failures(all: &[Arc<Pod>], missing: usize, now: Timestamp) -> Option<Duration> {
     const DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
     const RECENT: Duration = Duration::from_secs(900);

@@ -1,7 +1,7 @@
 //! NodeNames: who keeps the Secrets that say whose a node's name is writes those and no others.
 //!
 //! RBAC knows names only one by one, and these Secrets come and go with nodes. See
-//! `src/docs/0075-secrets-of-node-names.md`.
+//! `docs/decisions/0075-node-name-secrets.md`.
 
 use sampan_api::Status;
 use sampan_api::meta::text;

@@ -3,7 +3,7 @@
 //! Its one program holds a pod's namespaces: it sleeps, ends on SIGTERM and SIGINT, and as process 1 of a shared
 //! process namespace lets the kernel reap orphans (SIGCHLD ignored). That is so little that it is written as machine
 //! code: a static ELF file of some 400 bytes. Before it sleeps it gives up all other system calls
-//! (`src/docs/0130-a-sandbox-that-confines-itself.md`).
+//! (`docs/decisions/0130-sandbox-seccomp.md`).
 
 use bytes::Bytes;
 use sampan_cri::import::{Bundle, oci};

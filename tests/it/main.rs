@@ -8,6 +8,7 @@ mod aggregation;
 mod audit;
 mod churn;
 mod clients;
+mod compat;
 mod crash;
 mod custom;
 mod disturbed;

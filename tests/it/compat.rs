@@ -1,0 +1,78 @@
+//! What users of release 0.1.0 have keeps working: their data directory and their options. The inputs are frozen in
+//! `data/compat`.
+
+mod options;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::support::process::{ADMIN_TOKEN, ControlPlane};
+use crate::support::{attempt, eventually, run};
+
+/// Replacing one of these would lock out the cluster's nodes, users or Pods.
+const IDENTITY_FILES: &[&str] = &[
+    "server/node-token",
+    "server/tls/server-ca.crt",
+    "server/tls/client-ca.crt",
+    "server/tls/kubelet-ca.crt",
+    "server/tls/service.key",
+];
+
+fn frozen(name: &str) -> PathBuf {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/data/compat");
+    directory.join(name)
+}
+
+/// A file of the released data directory.
+fn released_file(path: &str) -> String {
+    let mut tar = Command::new("tar");
+    tar.arg("-xzOf").arg(frozen("data-dir.tar.gz"));
+    run(tar.arg(format!("./{path}")))
+}
+
+/// Authenticates by token and does not verify the server, so the test outlives the archive's certificates.
+fn get(plane: &ControlPlane, path: &str) -> Result<String, String> {
+    attempt(&mut plane.kubectl_as(ADMIN_TOKEN, &format!("get --raw {path}")))
+}
+
+/// Compares every recorded list with what the server returns, and counts the objects.
+fn assert_serves_the_dump(plane: &ControlPlane) -> usize {
+    eventually("the API server is ready", || get(plane, "/readyz"));
+    let dump = std::fs::read_to_string(frozen("dump.jsonl")).unwrap();
+    let compare = |line: &str| {
+        let recorded: Value = serde_json::from_str(line).unwrap();
+        let path = recorded["path"].as_str().unwrap();
+        let served: Value = serde_json::from_str(&get(plane, path).unwrap()).unwrap();
+        assert_eq!(served["items"], recorded["items"], "{path}");
+        recorded["items"].as_array().unwrap().len()
+    };
+    dump.lines().map(compare).sum()
+}
+
+#[test]
+fn the_released_data_directory_reads_back_whole() {
+    // Controllers would update the objects while they are compared.
+    let options = ["--disable-scheduler", "--disable-controller-manager"];
+    let mut plane = ControlPlane::spawn_on(&options, |data_dir| {
+        let mut tar = Command::new("tar");
+        tar.arg("-xzf").arg(frozen("data-dir.tar.gz"));
+        run(tar.args(["--no-same-owner", "-C"]).arg(data_dir));
+        Vec::new()
+    });
+    assert_eq!(assert_serves_the_dump(&plane), 18);
+
+    // Whatever this version migrates or writes must open again.
+    let create = "-n default create secret generic new --from-literal=a=b";
+    run(&mut plane.kubectl_as(ADMIN_TOKEN, create));
+    plane.sampan.terminate();
+    plane.start_again();
+    assert_eq!(assert_serves_the_dump(&plane), 18);
+    get(&plane, "/api/v1/namespaces/default/secrets/new").unwrap();
+
+    for path in IDENTITY_FILES {
+        let now = std::fs::read_to_string(plane.sampan.data_dir.join(path)).unwrap();
+        assert_eq!(now, released_file(path), "{path}");
+    }
+}

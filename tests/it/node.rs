@@ -1,7 +1,7 @@
 //! One node, with everything that a kubelet does for Pods, seen through kubectl.
 //!
-//! A scenario is a function and a row of [`SCENARIOS`]; it has a namespace of its own and runs beside others.
-//! `SAMPAN_TEST_ONLY=TEXT` runs the rows whose name contains the text.
+//! A scenario is a function and an entry of [`SCENARIOS`]. It has its own namespace, runs beside the others on a shared
+//! node, and is the test `node::scenario::NAME`.
 
 mod controllers;
 mod lifecycle;
@@ -16,12 +16,9 @@ mod static_pods;
 mod streams;
 mod volumes;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Mutex;
-use std::time::Instant;
-
 use crate::support::netns::{self, Namespace};
 use crate::support::process::{ANY_DISK, Sampan};
+use crate::support::scenarios::{Batch, catch, scenarios};
 use crate::support::{Scratch, attempt, eventually, image};
 use scene::Scene;
 
@@ -29,59 +26,68 @@ pub(crate) const IMAGE: &str = "sampan.test/node:1";
 /// Scenarios wait more than they compute.
 const BESIDE: usize = 8;
 
-type Scenario = (&'static str, fn(&Scene<'_>));
+type Scenario = fn(&Scene<'_>);
 
-const SCENARIOS: &[Scenario] = &[
-    // The slowest first.
-    ("cron-job", controllers::cron_job),
-    ("crash-loop", lifecycle::crash_loop),
-    ("restart-policies", lifecycle::restart_policies),
-    ("init-containers", lifecycle::init_containers),
-    ("image-collection", pulls::collection),
-    ("pull-policies", pulls::policies),
-    ("pull-credentials", pulls::credentials),
-    ("sidecars", lifecycle::sidecars),
-    ("termination-messages", lifecycle::termination_messages),
-    ("graceful-end", lifecycle::graceful_end),
-    ("deadline", lifecycle::deadline),
-    ("liveness", probes::liveness),
-    ("readiness", probes::readiness),
-    ("startup", probes::startup),
-    ("grpc", probes::grpc),
-    ("environment", volumes::environment),
-    ("missing-references", volumes::missing_references),
-    ("projected", volumes::projected),
-    ("live-update", volumes::live_update),
-    ("host-path", volumes::host_path),
-    ("empty-dir", volumes::empty_dir),
-    ("api-token", volumes::api_token),
-    ("users", security::users),
-    ("capabilities", security::capabilities),
-    ("refusals", security::refusals),
-    ("sysctls", security::sysctls),
-    ("limits", resources::limits),
-    ("resize", resources::resize),
-    ("out-of-memory", resources::out_of_memory),
-    ("host-port", network::host_port),
-    ("host-namespaces", network::host_namespaces),
-    ("names", network::names),
-    ("logs", streams::logs),
-    ("log-rotation", streams::log_rotation),
-    ("log-collector", streams::log_collector),
-    ("attach", streams::attach),
-    ("anyhow-attached", streams::attach_anyhow),
-    ("short-runs", streams::short_runs),
-    ("hasty-clients", rude_clients::hasty),
-    ("port-forward", streams::port_forward),
-    ("protocols", streams::protocols),
-    ("terminal", streams::terminal),
-    ("copy", streams::copy),
-    ("debug", streams::debug),
-    ("static-pods", static_pods::static_pods),
-    ("daemon-set", controllers::daemon_set),
-    ("job", controllers::job),
-    ("stateful-set", controllers::stateful_set),
-];
+scenarios! {
+    run with run_scenarios;
+
+    /// The slowest first.
+    const SCENARIOS: [Scenario] = [
+        cron_job => controllers::cron_job,
+        crash_loop => lifecycle::crash_loop,
+        restart_policies => lifecycle::restart_policies,
+        init_containers => lifecycle::init_containers,
+        image_collection => pulls::collection,
+        pull_policies => pulls::policies,
+        pull_credentials => pulls::credentials,
+        sidecars => lifecycle::sidecars,
+        termination_messages => lifecycle::termination_messages,
+        graceful_end => lifecycle::graceful_end,
+        deadline => lifecycle::deadline,
+        liveness => probes::liveness,
+        readiness => probes::readiness,
+        startup => probes::startup,
+        grpc => probes::grpc,
+        environment => volumes::environment,
+        missing_references => volumes::missing_references,
+        projected => volumes::projected,
+        live_update => volumes::live_update,
+        host_path => volumes::host_path,
+        empty_dir => volumes::empty_dir,
+        api_token => volumes::api_token,
+        users => security::users,
+        capabilities => security::capabilities,
+        refusals => security::refusals,
+        sysctls => security::sysctls,
+        limits => resources::limits,
+        resize => resources::resize,
+        out_of_memory => resources::out_of_memory,
+        host_port => network::host_port,
+        host_namespaces => network::host_namespaces,
+        names => network::names,
+        logs => streams::logs,
+        log_rotation => streams::log_rotation,
+        log_collector => streams::log_collector,
+        attach => streams::attach,
+        anyhow_attached => streams::attach_anyhow,
+        short_runs => streams::short_runs,
+        hasty_clients => rude_clients::hasty,
+        port_forward => streams::port_forward,
+        protocols => streams::protocols,
+        terminal => streams::terminal,
+        copy => streams::copy,
+        debug => streams::debug,
+        static_pods => static_pods::static_pods,
+        daemon_set => controllers::daemon_set,
+        job => controllers::job,
+        stateful_set => controllers::stateful_set,
+    ];
+
+    /// These count the server's open files, so nothing runs beside them.
+    const ALONE: [Scenario] = [
+        stuck_input => rude_clients::stuck,
+    ];
+}
 
 /// A server with its node, and a machine beside it.
 pub(crate) struct Node {
@@ -142,8 +148,7 @@ impl Node {
     }
 }
 
-#[test]
-fn pods_live_as_upstream_has_them() {
+fn run_scenarios(batch: &Batch) {
     let node = Node::start(
         "node",
         &[
@@ -155,50 +160,14 @@ fn pods_live_as_upstream_has_them() {
             "--kubelet-arg=minimum-image-ttl-duration=20s",
         ],
     );
-    let only = std::env::var("SAMPAN_TEST_ONLY").unwrap_or_default();
-    let rows: Vec<&Scenario> = SCENARIOS
-        .iter()
-        .filter(|(name, _)| name.contains(&only))
-        .collect();
-    let started = Instant::now();
-    let queue = Mutex::new(rows.iter());
-    let failed = Mutex::new(Vec::new());
-    let checks = Mutex::new(0);
-    std::thread::scope(|scope| {
-        for _ in 0..BESIDE {
-            scope.spawn(|| {
-                loop {
-                    let Some((name, scenario)) = queue.lock().unwrap().next() else {
-                        return;
-                    };
-                    let scene = Scene::new(&node, name);
-                    let since = Instant::now();
-                    let result = catch_unwind(AssertUnwindSafe(|| scenario(&scene)));
-                    *checks.lock().unwrap() += scene.checks();
-                    println!("  {name}: {:.1} s", since.elapsed().as_secs_f64());
-                    if result.is_err() {
-                        scene.explain();
-                        failed.lock().unwrap().push(*name);
-                    }
-                }
-            });
+    let run = |name: &str, scenario: Scenario| {
+        let scene = Scene::new(&node, &name.replace('_', "-"));
+        match catch(|| scenario(&scene)) {
+            Ok(()) => Ok(format!("{} checks", scene.checks())),
+            Err(failure) => Err(format!("{failure}\n{}", scene.diagnostics())),
         }
-    });
-    // It counts open files of the server, so nothing else runs beside it.
-    if "stuck-input".contains(&only) {
-        rude_clients::stuck(&Scene::new(&node, "stuck-input"));
-    }
-    let failed = failed.into_inner().unwrap();
-    println!(
-        "node: {} of {} scenarios hold, {} checks, in {} s",
-        rows.len() - failed.len(),
-        rows.len(),
-        checks.into_inner().unwrap(),
-        started.elapsed().as_secs()
-    );
-    assert!(
-        !rows.is_empty() || "stuck-input".contains(&only),
-        "no scenario is called like {only}"
-    );
-    assert!(failed.is_empty(), "failed: {failed:?}");
+    };
+    batch.run(SCENARIOS, BESIDE, run);
+    batch.run(ALONE, 1, run);
+    batch.finish();
 }

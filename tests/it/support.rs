@@ -8,6 +8,7 @@ pub mod netns;
 pub mod process;
 pub mod registry;
 pub mod rest;
+pub mod scenarios;
 pub mod webhook;
 
 use std::path::{Path, PathBuf};

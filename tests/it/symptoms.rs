@@ -12,46 +12,28 @@ use std::time::{Duration, Instant};
 use crate::support::cluster::{Cluster, IMAGE};
 use crate::support::load::{Load, namespace_of_process};
 use crate::support::process::Sampan;
+use crate::support::scenarios::{Batch, scenarios};
 use crate::support::{attempt, eventually, output, run};
 
 /// For so long nothing may happen where a part is missing.
 const QUIET: Duration = Duration::from_secs(3);
 
-struct Symptom {
-    name: &'static str,
-    check: fn(&mut Scene) -> String,
-}
+/// Returns what it counted.
+type Symptom = fn(&mut Scene) -> String;
 
-const SYMPTOMS: &[Symptom] = &[
-    Symptom {
-        name: "scheduler down: new Pods stay Pending",
-        check: scheduler_down,
-    },
-    Symptom {
-        name: "controllers down: nothing is repaired",
-        check: controllers_down,
-    },
-    Symptom {
-        name: "proxy down: old rules stay",
-        check: proxy_down,
-    },
-    Symptom {
-        name: "DNS down: names fail, addresses work",
-        check: dns_down,
-    },
-    Symptom {
-        name: "runtime down: it is started again, containers go on",
-        check: runtime_down,
-    },
-    Symptom {
-        name: "API down: Pods and rules go on",
-        check: api_down,
-    },
-    Symptom {
-        name: "panics: only the part that panicked starts again",
-        check: panics,
-    },
-];
+scenarios! {
+    run with run_scenarios;
+
+    const SYMPTOMS: [Symptom] = [
+        scheduler_down_leaves_new_pods_pending => scheduler_down,
+        controllers_down_repairs_nothing => controllers_down,
+        proxy_down_keeps_old_rules => proxy_down,
+        dns_down_fails_names_but_not_addresses => dns_down,
+        runtime_down_is_restarted_and_keeps_containers => runtime_down,
+        api_down_keeps_pods_and_rules => api_down,
+        panic_restarts_only_its_component => panics,
+    ];
+}
 
 /// The cluster and what runs in it all the time.
 struct Scene {
@@ -61,8 +43,7 @@ struct Scene {
     pod: String,
 }
 
-#[test]
-fn what_fails_stops_only_its_own_step() {
+fn run_scenarios(batch: &Batch) {
     let mut scene = Scene::set();
     let target: SocketAddr = format!("{}:80", scene.address).parse().unwrap();
     let loads = [
@@ -74,17 +55,21 @@ fn what_fails_stops_only_its_own_step() {
             (sum.0 + tally.requests, sum.1 + tally.failed)
         })
     };
-    for symptom in SYMPTOMS {
-        let (before, started) = (count(), Instant::now());
-        let found = (symptom.check)(&mut scene);
-        let (after, took) = (count(), started.elapsed().as_secs_f64());
-        println!(
-            "symptom: {}; {found}; {took:.1} s, requests {}, failed {}",
-            symptom.name,
-            after.0 - before.0,
-            after.1 - before.1
-        );
+    for (name, symptom) in batch.selected(SYMPTOMS) {
+        batch.record(name, || {
+            let before = count();
+            let found = symptom(&mut scene);
+            let after = count();
+            let (requests, failed) = (after.0 - before.0, after.1 - before.1);
+            let counts = format!("{found}; requests {requests}, failed {failed}");
+            if failed == 0 {
+                return Ok(counts);
+            }
+            let failures = loads.each_ref().map(|load| load.so_far().failures);
+            Err(format!("{counts}: {failures:?}"))
+        });
     }
+    batch.finish();
     for load in loads {
         let (tally, _) = load.stop();
         assert_eq!(tally.failed, 0, "failed requests: {:?}", tally.failures);
@@ -409,7 +394,7 @@ fn runtime_down(scene: &mut Scene) -> String {
         &scene.cluster,
         "b",
         "containerd",
-        "containerd ended (signal: 9",
+        "containerd exited (signal: 9",
     );
     assert_eq!(containers(scene), before, "containers and their restarts");
     format!("{rounds} times killed and back, 4 of 4 containers the same")
@@ -541,7 +526,7 @@ fn a_silent_kubelet_loses_its_pods_a_hung_runtime_does_not() {
         }
     });
     told(&cluster, "b", "kubelet", DOWN);
-    let why = "container runtime is down: no answer within 10s";
+    let why = "container runtime is down: timed out after 10s";
     let hung_after = eventually("node a is not Ready", || {
         match ready_condition(&cluster, "a").as_str() {
             told if told == format!("False {why}") => Ok(down.elapsed()),

@@ -7,61 +7,51 @@ mod scaling;
 mod sets;
 mod storage;
 
-use std::time::Instant;
-
 use crate::support::cluster::Cluster;
+use crate::support::scenarios::{Batch, scenarios};
 use crate::support::{attempt, eventually, run};
 
-/// A row: what it shows, and the check that returns what it counted.
-struct Row(&'static str, fn(&Space<'_>) -> String);
+/// Returns what it counted.
+type Scenario = fn(&Space<'_>) -> String;
 
-/// These have a namespace each and run side by side.
-const SIDE_BY_SIDE: &[Row] = &[
-    Row("cronjob", batch::cron_jobs),
-    Row("podgc", lifetime::pod_garbage),
-    Row("daemonset", sets::daemon_sets),
-    Row("statefulset", sets::stateful_sets),
-    Row("job", batch::jobs),
-    Row("rollout", sets::rollouts),
-    Row("garbage", lifetime::garbage_collection),
-    Row("namespace", lifetime::namespace_deletion),
-    Row("autoscaler", scaling::autoscaler),
-    Row("storage", storage::volumes),
-    Row("late-volumes", storage::late_volumes),
-];
+scenarios! {
+    run with run_scenarios;
 
-/// These take nodes away from the others, so they come afterwards.
-const IN_TURN: &[Row] = &[Row("drain", nodes::drain), Row("taint", nodes::taints)];
+    /// These have a namespace each and run side by side.
+    const SIDE_BY_SIDE: [Scenario] = [
+        cronjob => batch::cron_jobs,
+        podgc => lifetime::pod_garbage,
+        daemonset => sets::daemon_sets,
+        statefulset => sets::stateful_sets,
+        job => batch::jobs,
+        rollout => sets::rollouts,
+        garbage => lifetime::garbage_collection,
+        namespace => lifetime::namespace_deletion,
+        autoscaler => scaling::autoscaler,
+        storage => storage::volumes,
+        late_volumes => storage::late_volumes,
+    ];
 
-#[test]
-fn workloads_behave_as_promised() {
-    let cluster = Cluster::start("work");
-    std::thread::scope(|scope| {
-        for row in SIDE_BY_SIDE {
-            let cluster = &cluster;
-            scope.spawn(move || show(cluster, row));
-        }
-    });
-    for row in IN_TURN {
-        show(&cluster, row);
-    }
+    /// These take nodes away from the others, so they come afterwards.
+    const IN_TURN: [Scenario] = [
+        drain => nodes::drain,
+        taint => nodes::taints,
+    ];
 }
 
-fn show(cluster: &Cluster, row: &Row) {
-    let started = Instant::now();
-    let space = Space {
-        cluster,
-        name: row.0,
+fn run_scenarios(batch: &Batch) {
+    let cluster = Cluster::start("work");
+    let in_namespace = |name: &str, scenario: Scenario| {
+        let name = name.replace('_', "-");
+        cluster.kubectl(&format!("create namespace {name}"));
+        Ok(scenario(&Space {
+            cluster: &cluster,
+            name: &name,
+        }))
     };
-    run(&mut cluster
-        .server
-        .kubectl(&format!("create namespace {}", row.0)));
-    let found = row.1(&space);
-    println!(
-        "workload: {}: {found}; {:.0} s",
-        row.0,
-        started.elapsed().as_secs_f64()
-    );
+    batch.run(SIDE_BY_SIDE, SIDE_BY_SIDE.len(), in_namespace);
+    batch.run(IN_TURN, 1, in_namespace);
+    batch.finish();
 }
 
 /// A namespace of the cluster.

@@ -224,18 +224,16 @@ impl<'a> Scene<'a> {
     }
 
     /// What a person would look at after a failure.
-    pub fn explain(&self) {
-        for what in [
+    pub fn diagnostics(&self) -> String {
+        let commands = [
             "get pods -o wide",
             "get events --sort-by=.metadata.creationTimestamp",
-        ] {
-            let text = self.attempt(what);
-            eprintln!(
-                "--- {} {what}:\n{}",
-                self.namespace,
-                text.unwrap_or_else(|e| e)
-            );
-        }
+        ];
+        let section = |command| {
+            let text = self.attempt(command).unwrap_or_else(|error| error);
+            format!("--- {} {command}:\n{text}", self.namespace)
+        };
+        commands.map(section).concat()
     }
 }
 

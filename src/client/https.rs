@@ -189,7 +189,7 @@ impl HttpsTransport {
         };
         match tokio::time::timeout(REQUEST_TIMEOUT, answer).await {
             Ok(result) => result,
-            Err(_) => Err(Error::Unreachable("no answer in time".to_owned())),
+            Err(_) => Err(Error::Unreachable("request timed out".to_owned())),
         }
     }
 
@@ -250,7 +250,7 @@ impl HttpsTransport {
     async fn open_watch(self, call: Call) -> Result<WatchStream, Error> {
         let response = match tokio::time::timeout(REQUEST_TIMEOUT, self.open(call)).await {
             Ok(response) => response?,
-            Err(_) => return Err(Error::Unreachable("no answer in time".to_owned())),
+            Err(_) => return Err(Error::Unreachable("request timed out".to_owned())),
         };
         let status = response.status();
         if !status.is_success() {
@@ -287,7 +287,7 @@ impl Transport for HttpsTransport {
         let next = (self.0.current.load(Ordering::Relaxed) + 1) % count;
         self.0.current.store(next, Ordering::Relaxed);
         if let Err(error) = self.reconnect() {
-            tracing::warn!(%error, "connections cannot be made anew");
+            tracing::warn!(%error, "failed to reset connections");
         }
     }
 }
@@ -332,7 +332,9 @@ fn open_session(
     };
     if let Some(text) = authorization {
         let value = HeaderValue::from_str(&text).map_err(|_| {
-            Error::Malformed("the token has characters no header may have".to_owned())
+            Error::Malformed(
+                "the token contains characters that are invalid in a header".to_owned(),
+            )
         })?;
         headers.insert(header::AUTHORIZATION, value);
     }
@@ -380,7 +382,7 @@ fn status_of(code: StatusCode, body: &[u8]) -> Status {
         _ => Reason::InternalError,
     };
     let text = String::from_utf8_lossy(body);
-    let mut status = Status::new(reason, format!("the server answered {code}: {text}"));
+    let mut status = Status::new(reason, format!("the server responded with {code}: {text}"));
     status.code = code.as_u16();
     status
 }
@@ -414,7 +416,7 @@ fn parse_list(body: &[u8]) -> Result<List, Error> {
     let items = match text::member(body, "items") {
         None | Some(b"null") => Vec::new(),
         Some(items) => text::elements(items)
-            .ok_or_else(|| Error::Malformed("the items are no list".to_owned()))?,
+            .ok_or_else(|| Error::Malformed("items is not an array".to_owned()))?,
     };
     Ok(List {
         resource_version: list.metadata.resource_version,

@@ -104,10 +104,7 @@ impl Recorder {
         if self.queue.try_send(note).is_err() {
             let count = DROPPED.fetch_add(1, Ordering::Relaxed) + 1;
             if count.is_power_of_two() {
-                tracing::warn!(
-                    count,
-                    "events are dropped: more happens than can be written"
-                );
+                tracing::warn!(count, "event queue is full, dropping events");
             }
         }
     }
@@ -286,7 +283,7 @@ impl Writer {
         match result {
             Err(error) if error.is_not_found() => None,
             Err(error) => {
-                tracing::debug!(reason = note.reason, %error, "cannot count an event up");
+                tracing::debug!(reason = note.reason, %error, "failed to update an event's count");
                 Some(written)
             }
             Ok(_) => Some(written),

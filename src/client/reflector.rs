@@ -83,9 +83,9 @@ impl<S: Sink> Reflector<S> {
     fn report(&self, error: &Error, failures: u32) {
         let resource = &self.target.resource.resource;
         if failures == 0 {
-            tracing::warn!(%resource, %error, "cannot list or watch, trying again");
+            tracing::warn!(%resource, %error, "failed to list or watch, retrying");
         } else {
-            tracing::debug!(%resource, %error, failures, "still cannot list or watch");
+            tracing::debug!(%resource, %error, failures, "still failing to list or watch");
         }
     }
 
@@ -116,7 +116,7 @@ impl<S: Sink> Reflector<S> {
         match self.consume(stream, &mut version).await {
             End::Expired => Ok(None),
             End::Closed if version == from && started.elapsed() < SHORT_WATCH => {
-                let error = Error::Unreachable("the watch ended at once".to_owned());
+                let error = Error::Unreachable("the watch closed immediately".to_owned());
                 Err((error, Some(version)))
             }
             End::Closed => Ok(Some(version)),

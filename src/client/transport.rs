@@ -65,7 +65,7 @@ pub enum Error {
     #[error("cannot reach the API server: {0}")]
     Unreachable(String),
     /// An answer arrived that is not what was asked for.
-    #[error("unexpected answer from the API server: {0}")]
+    #[error("unexpected response from the API server: {0}")]
     Malformed(String),
 }
 

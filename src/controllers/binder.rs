@@ -527,11 +527,11 @@ fn release(volume: &PersistentVolume, claim: &ObjectReference, plan: &mut Plan) 
     let reason = match policy(volume) {
         Some("Delete") if !has_deleter => (
             "VolumeFailedDelete",
-            "no deletable volume plugin matched: nothing here removes the data of this volume",
+            "no deletable volume plugin matched: the data of this volume is not deleted",
         ),
         Some("Recycle") => (
             "VolumeFailedRecycle",
-            "no recycler for this volume: it is kept as it is",
+            "no recycler for this volume: its data is retained",
         ),
         _ => ("", ""),
     };

@@ -282,8 +282,7 @@ fn waiting_for(
 }
 
 /// For those whose request is sound, but of a kind that cannot be checked here.
-const CHECKED: &str =
-    "keys may be RSA of 2048 bits or more, P-256 or P-384 with SHA-256 or SHA-384, or Ed25519";
+const CHECKED: &str = "supported keys are RSA of 2048 bits or more, P-256 or P-384 with SHA-256 or SHA-384, and Ed25519";
 
 fn parse(request: &CertificateSigningRequest) -> Result<CertificateRequest, sampan_pki::Error> {
     CertificateRequest::from_pem(&String::from_utf8_lossy(&request.spec.request.0))

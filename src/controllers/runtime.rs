@@ -225,15 +225,15 @@ async fn work_on<T: Clone + Eq + Hash>(
         Ok(Err(error)) => {
             let again = queue.add_rate_limited(key.clone());
             if error.is_conflict() || context.shutdown.is_triggered() {
-                tracing::debug!(%error, ?again, "trying again");
+                tracing::debug!(%error, ?again, "retrying");
             } else {
-                tracing::warn!(%error, ?again, "cannot reconcile, trying again");
+                tracing::warn!(%error, ?again, "reconcile failed, retrying");
             }
             "error"
         }
         Err(_) => {
             let again = queue.add_rate_limited(key.clone());
-            tracing::error!(?again, "a reconcile panicked, trying again");
+            tracing::error!(?again, "reconcile panicked, retrying");
             "panic"
         }
     };

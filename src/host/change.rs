@@ -106,13 +106,13 @@ impl fmt::Display for Change {
             }
             Self::NftTable { family, name, .. } => write!(f, "nftables table {family} {name}"),
             Self::Mount { target } => write!(f, "mount at {}", target.display()),
-            Self::Cgroup { path } => write!(f, "control group {}", path.display()),
+            Self::Cgroup { path } => write!(f, "cgroup {}", path.display()),
             Self::Controllers { path, passed_on } => {
                 write!(f, "controllers of {}: {passed_on}", path.display())
             }
             Self::File { path } => write!(f, "file {}", path.display()),
             Self::Directory { path, recursive } => {
-                let with = if *recursive { " and what is in it" } else { "" };
+                let with = if *recursive { " and its contents" } else { "" };
                 write!(f, "directory {}{with}", path.display())
             }
         }

@@ -256,7 +256,7 @@ impl State {
             && self.dead_lines > self.live.len()
             && let Err(error) = self.compact()
         {
-            tracing::warn!(path = %self.path.display(), %error, "the host journal stays longer than it need be");
+            tracing::warn!(path = %self.path.display(), %error, "failed to compact the host journal");
             // Again after as many more.
             self.dead_lines = 0;
         }
@@ -284,7 +284,7 @@ impl State {
             // A half-written line would swallow the next one.
             Err(_) => {
                 if let Err(error) = self.file.set_len(end) {
-                    tracing::error!(path = %self.path.display(), %error, "cannot cut the host journal");
+                    tracing::error!(path = %self.path.display(), %error, "failed to truncate the host journal");
                 }
             }
         }

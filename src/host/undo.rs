@@ -78,7 +78,7 @@ fn elsewhere(change: &Change) -> Option<Outcome> {
         return None;
     }
     Some(if namespace_exists(made_in) {
-        Outcome::Skipped("made in another network namespace: run this there".into())
+        Outcome::Skipped("created in another network namespace: run this command there".into())
     } else {
         Outcome::Undone
     })
@@ -115,7 +115,8 @@ fn needed(change: &Change, network: &dyn NetworkUndo) -> Option<Outcome> {
     };
     let is_on = |key: &str| sysctl::read(key).is_ok_and(|now| now == "1");
     if key.ends_with(".accept_ra") && is_on("net.ipv6.conf.all.forwarding") {
-        let why = "this machine goes on forwarding, and would hear of no router without it";
+        let why =
+            "this machine still forwards packets and would ignore router advertisements without it";
         return Some(Outcome::Skipped(why.to_owned()));
     }
     let is_in_place = || sysctl::read(key).is_ok_and(|now| now == *new);
@@ -144,7 +145,7 @@ fn undo(change: &Change, network: &dyn NetworkUndo) -> Outcome {
         Change::File { path } => missing_is_fine(fs::remove_file(path)),
         Change::Directory { path, recursive } => match remove_directory(path, *recursive) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
-                return Outcome::Skipped("others have put something into it".into());
+                return Outcome::Skipped("it contains files of other software".into());
             }
             result => missing_is_fine(result),
         },
@@ -160,7 +161,7 @@ fn undo_sysctl(key: &str, old: &str, new: &str) -> Outcome {
             Err(error) => Outcome::Failed(error.to_string()),
         },
         Ok(now) if now == old => Outcome::Undone,
-        Ok(now) => Outcome::Skipped(format!("somebody has set it to {now} since")),
+        Ok(now) => Outcome::Skipped(format!("it has since been changed to {now}")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Outcome::Undone,
         Err(error) => Outcome::Failed(error.to_string()),
     }
@@ -183,7 +184,7 @@ fn undo_controllers(path: &Path, passed_on: &str) -> Outcome {
     if kept.is_empty() {
         Outcome::Undone
     } else {
-        Outcome::Skipped(format!("others use {}", kept.join(", ")))
+        Outcome::Skipped(format!("other cgroups use {}", kept.join(", ")))
     }
 }
 

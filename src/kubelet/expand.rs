@@ -33,7 +33,7 @@ pub fn expand<'a>(input: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> Resu
     output.push_str(rest);
     if output.len() > LONGEST {
         return Err(format!(
-            "a value with its variables in place is longer than {LONGEST} bytes, the most that Linux passes to a process"
+            "an expanded value is longer than {LONGEST} bytes, the Linux limit for one argument or variable"
         ));
     }
     Ok(output)
@@ -44,7 +44,7 @@ pub fn count(total: &mut usize, value: &str) -> Result<(), String> {
     *total += value.len();
     if *total > MOST {
         return Err(format!(
-            "arguments or variables come to more than {MOST} bytes, the most that Linux passes to a process"
+            "arguments or variables total more than {MOST} bytes, the Linux limit for a process"
         ));
     }
     Ok(())

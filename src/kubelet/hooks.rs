@@ -31,5 +31,5 @@ pub async fn run(
             "hooks of kind tcpSocket are not supported (port {port})"
         ));
     }
-    Err("invalid handler: nothing to do".to_owned())
+    Err("invalid handler: no action specified".to_owned())
 }

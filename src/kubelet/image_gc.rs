@@ -93,7 +93,7 @@ impl Collector {
         let mut known = Known::default();
         loop {
             if let Err(error) = self.round(&mut known).await {
-                tracing::debug!(%error, "unused images are not collected now");
+                tracing::debug!(%error, "image garbage collection failed");
             }
             tokio::select! {
                 () = tokio::time::sleep(LOOK) => {}
@@ -124,7 +124,7 @@ impl Collector {
         );
         let mut freed = 0;
         for id in chosen {
-            tracing::info!(image = %id, "an unused image is removed, the disk is filling up");
+            tracing::info!(image = %id, "removing an unused image to free disk space");
             let request = RemoveImageRequest {
                 image: Some(ImageSpec {
                     image: id.clone(),
@@ -134,7 +134,7 @@ impl Collector {
             // One that stays keeps no other from going.
             if let Err(error) = self.images.remove_image(request).await {
                 let error = text::grpc(&error);
-                tracing::warn!(image = %id, %error, "an image cannot be removed");
+                tracing::warn!(image = %id, %error, "failed to remove an image");
                 continue;
             }
             freed += known.records.remove(&id).map_or(0, |r| r.size);

@@ -43,9 +43,9 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
-    #[error("cannot write the journal of host changes")]
+    #[error("cannot write the host journal")]
     Journal(#[source] sampan_host::Error),
-    #[error("cannot set up the client of probes")]
+    #[error("cannot set up the probe client")]
     Client(#[from] sampan_net::client::ClientError),
 }
 
@@ -160,7 +160,7 @@ impl Kubelet {
                 &self.settings.reserved,
             ))
         {
-            tracing::warn!(%error, "pods cannot be bounded together");
+            tracing::warn!(%error, "failed to set the limits of the pods' root cgroup");
         }
         Ok(dirs)
     }

@@ -42,7 +42,7 @@ impl LogLinks {
         for (ours, theirs) in [(&self.logs, &self.shown), (&self.folder, &containers)] {
             if let Err(error) = show(ours, theirs, journal) {
                 let path = theirs.display();
-                tracing::info!(%path, %error, "logs of containers are not shown there");
+                tracing::info!(%path, %error, "failed to link container logs into this directory");
             }
         }
     }
@@ -104,7 +104,7 @@ fn show(ours: &Path, theirs: &Path, journal: Option<&Journal>) -> io::Result<()>
         // Left by a node whose data are no more.
         mount::unmount_if_lost(theirs)?;
         if mount::is_mount_point(theirs)? || fs::read_dir(theirs)?.next().is_some() {
-            return Err(io::Error::other("another program's logs are there"));
+            return Err(io::Error::other("it holds another program's logs"));
         }
     } else {
         record(Change::Directory {

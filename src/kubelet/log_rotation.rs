@@ -26,7 +26,7 @@ pub async fn run(settings: Arc<Settings>, views: Arc<Views>, runtime: Runtime, s
         for container in too_large(views.running(), settings.log_max_bytes).await {
             if let Err(error) = rotate(&runtime, &container, files).await {
                 let log = container.log_path.display();
-                tracing::warn!(%log, %error, "a log cannot be rotated");
+                tracing::warn!(%log, %error, "failed to rotate a container log");
             }
         }
     }
@@ -48,7 +48,7 @@ async fn too_large(mut containers: Vec<ContainerRef>, limit: u64) -> Vec<Contain
         Ok(containers)
     });
     found.await.unwrap_or_else(|error| {
-        tracing::warn!(%error, "the sizes of logs cannot be read");
+        tracing::warn!(%error, "failed to read container log sizes");
         Vec::new()
     })
 }

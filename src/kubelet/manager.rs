@@ -382,7 +382,7 @@ impl Manager {
             return;
         }
         // The API's pods are all known by now: this one is not among them.
-        tracing::info!(pod = %seen.name, namespace = %seen.namespace, uid = %seen.uid, "cleaning up after a pod that is gone");
+        tracing::info!(pod = %seen.name, namespace = %seen.namespace, uid = %seen.uid, "cleaning up an orphaned pod");
         self.start(Arc::new(orphans::pod_of(&seen)), None, true);
     }
 
@@ -426,7 +426,7 @@ impl Manager {
             let note = match ended.await {
                 Ok(End::Retired) => Note::Retired(uid),
                 ended => {
-                    tracing::error!(uid, panicked = ended.is_err(), "the pod gets a new worker");
+                    tracing::error!(uid, panicked = ended.is_err(), "restarting the pod worker");
                     tokio::select! {
                         () = tokio::time::sleep(REPLACE_AFTER) => {}
                         () = shutdown.wait() => {}

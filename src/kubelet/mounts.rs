@@ -55,7 +55,7 @@ fn volume_mount(inputs: &Inputs<'_>, index: usize, mount: &VolumeMount) -> Resul
         subpath::validate(&sub)?;
         let target = inputs.dirs.subpath(name, container, index);
         subpath::prepare(&volume.path, &sub, &target).map_err(|error| {
-            tracing::warn!(%error, volume = %name, container = %container, "a sub path cannot be mounted");
+            tracing::warn!(%error, volume = %name, container = %container, "failed to mount a subPath");
             format!("failed to prepare subPath for volumeMount {name:?} of container {container:?}")
         })?;
         source = target;

@@ -153,7 +153,7 @@ impl NodeLoop {
             (Ok(()), Ok(wait)) => wait,
             (written, renewed) => {
                 for error in [written.err(), renewed.err()].into_iter().flatten() {
-                    tracing::debug!(%error, "the node cannot be reported");
+                    tracing::debug!(%error, "failed to update the node status");
                 }
                 progress.reported_at = None;
                 RENEW_INTERVAL
@@ -170,7 +170,7 @@ impl NodeLoop {
             return answered;
         }
         self.client.transport().start_over();
-        let problem = format!("no answer within {SERVER_ANSWER:?}");
+        let problem = format!("timed out after {SERVER_ANSWER:?}");
         Err(Error::Unreachable(problem))
     }
 
@@ -348,7 +348,7 @@ async fn answer_of<T>(
 ) -> Result<T, String> {
     match tokio::time::timeout(RUNTIME_ANSWER, call).await {
         Ok(answered) => answered.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no answer within {RUNTIME_ANSWER:?}")),
+        Err(_) => Err(format!("timed out after {RUNTIME_ANSWER:?}")),
     }
 }
 

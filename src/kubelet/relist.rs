@@ -205,7 +205,7 @@ impl<F: Fn(Vec<SeenPod>) + Send + Sync> Watch<F> {
         let (sandboxes, containers) = match self.lists().await {
             Ok(lists) => lists,
             Err(error) => {
-                tracing::debug!(%error, "the runtime cannot be listed");
+                tracing::debug!(%error, "failed to list sandboxes and containers");
                 return Some(POLL);
             }
         };

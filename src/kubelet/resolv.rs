@@ -47,7 +47,7 @@ impl HostFile {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         match self.path.as_deref().map(sampan_util::file::read_text) {
             Some(Ok(text)) => *last = parse(&text),
-            Some(Err(error)) => tracing::debug!(%error, "the node's resolvers cannot be read"),
+            Some(Err(error)) => tracing::debug!(%error, "failed to read the node's resolv.conf"),
             None => {}
         }
         last.clone()

@@ -30,11 +30,11 @@ pub enum Error {
     },
     #[error("cannot start containerd")]
     Spawn(#[source] std::io::Error),
-    #[error("the containerd of an earlier run (process {pid}) does not end")]
+    #[error("containerd from an earlier run (process {pid}) does not exit")]
     Leftover { pid: i32 },
     #[error("containerd did not become ready within {seconds} s, see {}", log.display())]
     NotReady { seconds: u64, log: PathBuf },
-    #[error("containerd ended ({status}), see {}", log.display())]
+    #[error("containerd exited ({status}), see {}", log.display())]
     Ended { status: String, log: PathBuf },
     #[error(transparent)]
     Connection(#[from] sampan_cri::Error),

@@ -222,7 +222,7 @@ impl Sequence {
         sampan_util::task::spawn("log-link", async move {
             let linked = disk.run(move || links.add(&pod, &name, &id, restart_count));
             if let Some(Err(error)) = linked.await {
-                tracing::debug!(%error, "no link to a log");
+                tracing::debug!(%error, "failed to create a container log symlink");
             }
         });
     }
@@ -327,7 +327,7 @@ impl Sequence {
         let grace = crate::plan::termination_grace(&self.pod);
         let stop = stop_container(&self.context, id, grace).await;
         if let Err(error) = stop {
-            tracing::warn!(%error, container = %container.name, "a container whose hook failed cannot be stopped");
+            tracing::warn!(%error, container = %container.name, "failed to stop a container after its hook failed");
         }
         Err(Failure {
             reason: "PostStartHookError".to_owned(),

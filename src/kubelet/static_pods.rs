@@ -117,7 +117,7 @@ impl Source {
                 Some(other) => problems.push(problem(
                     path,
                     format!(
-                        "holds a pod of the same name as {}, which is used",
+                        "defines a pod with the same name as {}, which takes precedence",
                         other.display()
                     ),
                 )),
@@ -181,7 +181,7 @@ impl Follower {
             _ => self.source.path.clone(),
         };
         if let Err(error) = fs::create_dir_all(&watched) {
-            self.complain(&problem(&watched, format!("cannot be made: {error}")));
+            self.complain(&problem(&watched, format!("cannot be created: {error}")));
         }
         let (mut failures, mut has_looked) = (0, false);
         while !shutdown.is_triggered() {
@@ -247,7 +247,7 @@ impl Follower {
 
     fn complain(&self, problem: &Problem) {
         let (path, message) = (problem.path.display(), &problem.message);
-        tracing::warn!(%path, %message, "a static pod's manifest is not used");
+        tracing::warn!(%path, %message, "ignoring a static pod manifest");
         let about = node_reference(&self.source.node_name);
         let message = format!("Static pod manifest {path}: {message}");
         self.recorder

@@ -141,7 +141,7 @@ impl Worker {
             }
             Err(error) if error.is_panic() => {
                 let pod = pod::describe(&self.memory.pod);
-                tracing::error!(%pod, %error, "a job of the pod panicked");
+                tracing::error!(%pod, %error, "a pod worker task panicked");
                 return false;
             }
             // A job that was cancelled took its slot back when it was.
@@ -195,7 +195,7 @@ impl Worker {
                 self.memory.note_runs();
             }
             Err(error) => {
-                tracing::debug!(pod = %pod::describe(&self.memory.pod), %error, "the runtime does not answer");
+                tracing::debug!(pod = %pod::describe(&self.memory.pod), %error, "the container runtime is not responding");
             }
         }
     }

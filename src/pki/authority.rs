@@ -151,7 +151,7 @@ impl Authority {
         };
         if spki != key.spki() {
             return Err(Error::Key {
-                reason: "it is not the key of this certificate".to_owned(),
+                reason: "it does not match the certificate".to_owned(),
             });
         }
         Ok(Self {

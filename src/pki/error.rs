@@ -28,20 +28,14 @@ pub enum Error {
     UnknownUsage(String),
     #[error("the random number generator failed")]
     Random,
-    #[error(
-        "no certificate can be made for a time after the year 9999; is this machine's clock right?"
-    )]
+    #[error("cannot issue a certificate valid after the year 9999; check this machine's clock")]
     Date,
     #[error("the key cannot sign")]
     Sign,
-    #[error("not a token: {reason}")]
+    #[error("invalid token: {reason}")]
     Token { reason: &'static str },
-    #[error(
-        "this is not a join token; one looks like K10<sha256>::server:<password> or is the password alone"
-    )]
+    #[error("invalid join token: expected K10<sha256>::server:<password> or the password alone")]
     JoinToken,
-    #[error(
-        "{path} and its key do not belong together: remove both to have them made again, or restore them"
-    )]
+    #[error("{path} does not match its key: restore both, or remove both to regenerate them")]
     Mismatch { path: PathBuf },
 }

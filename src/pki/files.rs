@@ -60,14 +60,14 @@ fn target_of(path: &Path) -> io::Result<PathBuf> {
         }
         if !metadata.is_symlink() {
             let what = file::what_is(&metadata);
-            let text = format!("it is {what}, and only a file is replaced");
+            let text = format!("it is {what}, not a regular file");
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
         // Relative to the link's folder; an absolute one takes the whole path's place.
         let link = fs::read_link(&target)?;
         target = target.parent().map_or(link.clone(), |dir| dir.join(&link));
     }
-    let text = "its symbolic links lead in a circle";
+    let text = "too many levels of symbolic links";
     Err(io::Error::new(ErrorKind::InvalidInput, text))
 }
 
@@ -123,7 +123,7 @@ impl Drop for Temporary {
         if let Some(own) = &self.0
             && let Err(error) = fs::remove_file(own)
         {
-            tracing::warn!(path = %own.display(), %error, "cannot remove a file that was not written to its end");
+            tracing::warn!(path = %own.display(), %error, "failed to remove a partially written file");
         }
     }
 }
@@ -181,9 +181,11 @@ fn close_to_others(path: &Path) {
     let (path, mode) = (path.display(), format!("{mode:o}"));
     match closed {
         Ok(()) => {
-            tracing::warn!(%path, mode, "others could read a secret; it is its owner's alone now");
+            tracing::warn!(%path, mode, "a secret file was readable by other users; restricted it to its owner");
         }
-        Err(error) => tracing::warn!(%path, mode, %error, "others can read a secret"),
+        Err(error) => {
+            tracing::warn!(%path, mode, %error, "a secret file is readable by other users")
+        }
     }
 }
 
@@ -225,7 +227,7 @@ mod tests {
         assert_eq!(mode(&folder.join("real")), 0o640);
         symlink("circle", folder.join("circle")).unwrap();
         let error = write_atomic(&folder.join("circle"), b"x", PRIVATE).unwrap_err();
-        assert!(error.to_string().contains("circle"), "{error}");
+        assert!(error.to_string().contains("symbolic links"), "{error}");
         assert_eq!(names(&folder), ["circle", "link", "real", "second"]);
         fs::remove_dir_all(folder).unwrap();
     }

@@ -95,7 +95,7 @@ impl<'t> Unverified<'t> {
         let (header, claims) = signed.split_once('.').ok_or(bad("no claims"))?;
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).map_err(|_| bad("not base64"));
         let json = |part: &str| -> Result<Value, Error> {
-            serde_json::from_slice(&decode(part)?).map_err(|_| bad("a part is not JSON"))
+            serde_json::from_slice(&decode(part)?).map_err(|_| bad("a segment is not JSON"))
         };
         let header = json(header)?;
         let text = |key: &str| header.get(key)?.as_str().map(str::to_owned);

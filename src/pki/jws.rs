@@ -105,7 +105,7 @@ impl TokenVerifier {
                 && key.has_signed(signed.as_bytes(), &signature)
         });
         if !known {
-            return Err(bad("no key of ours has signed it"));
+            return Err(bad("it is not signed by a known key"));
         }
         decode_json(claims)
     }
@@ -116,7 +116,7 @@ impl TokenVerifier {
         let (Some(_), Some(claims), Some(_), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return Err(bad("it has not three parts"));
+            return Err(bad("it does not have three segments"));
         };
         decode_json(claims)
     }
@@ -218,8 +218,8 @@ fn trim_zeros(bytes: &[u8]) -> &[u8] {
 fn decode_json(part: &str) -> Result<Value, Error> {
     let bytes = URL_SAFE_NO_PAD
         .decode(part)
-        .map_err(|_| bad("a part is not base64"))?;
-    serde_json::from_slice(&bytes).map_err(|_| bad("a part is not JSON"))
+        .map_err(|_| bad("a segment is not base64"))?;
+    serde_json::from_slice(&bytes).map_err(|_| bad("a segment is not JSON"))
 }
 
 fn bad(reason: &'static str) -> Error {

@@ -45,8 +45,8 @@ pub fn key_hash(spki: &[u8]) -> String {
 fn impossible(node: &str) -> String {
     let longest = LONGEST_SECRET_NAME - SUFFIX.len();
     format!(
-        "no node can have the name {node:?}: expected lower-case letters, digits, '-' and '.', such as node-1, at most \
-         {longest} characters; choose another --node-name"
+        "invalid node name {node:?}: expected lower-case letters, digits, '-' and '.', such as node-1, at most {longest} \
+         characters; choose another --node-name"
     )
 }
 
@@ -90,7 +90,7 @@ pub fn ensure_key(path: &Path) -> Result<PrivateKey, Error> {
             // With the key the right to the node's name is lost, which will be noticed elsewhere and later.
             Err(error) => tracing::warn!(
                 path = %path.display(), %error,
-                "a node's key cannot be read and is replaced; the cluster may know the node's name by the old one"
+                "replacing an unreadable node key; the node name may still be registered to the old key"
             ),
         }
     }
@@ -133,7 +133,7 @@ mod tests {
             "", ".", "a..b", "A", "a b", "a_b", "-a", "a/b", "a\n", "\u{e4}", &long,
         ] {
             assert_eq!(secret_name(name), None, "{name:?}");
-            assert!(refusal(name).starts_with("no node can have the name"));
+            assert!(refusal(name).starts_with("invalid node name"));
         }
         assert!(refusal("a").contains("kubectl delete node a"));
         assert!(refusal_in_use("a").contains("runs under the node name a "));
@@ -148,6 +148,6 @@ mod tests {
             "{told}"
         );
         assert!(told.contains("delete secret a.node-password.sampan"));
-        assert!(refusal_of_server("a b").contains("no node can have the name"));
+        assert!(refusal_of_server("a b").contains("invalid node name"));
     }
 }

@@ -110,8 +110,8 @@ impl ServerPki {
             if is_lost {
                 tracing::warn!(
                     folder = %dir.display(),
-                    "{name}.crt was gone and has been made anew: whoever trusts the old one, or shows a certificate of it, has \
-                     to join again or needs a new kubeconfig. To go back, put the old {name}.crt and {name}.key there and restart"
+                    "{name}.crt was missing and has been regenerated: nodes and clients that use the old CA must join \
+                     again or get a new kubeconfig. To undo this, restore the old {name}.crt and {name}.key and restart"
                 );
             }
             Ok::<_, Error>(Arc::new(match names.leaf_life {

@@ -71,7 +71,7 @@ impl DeviceBinder {
                 self.client
                     .patch_status::<ResourceClaim>(key.namespace(), &key.name, &patch);
             if let Err(error) = written.await {
-                tracing::warn!(claim = %key, %error, "cannot take back the reservation of a claim");
+                tracing::warn!(claim = %key, %error, "failed to release a ResourceClaim reservation");
             }
         }
     }

@@ -128,7 +128,7 @@ impl Effects {
             if let Some(previous) = previous
                 && let Err(error) = previous.await
             {
-                tracing::debug!(%error, "an earlier write about the pod was cancelled");
+                tracing::debug!(%error, "an earlier update of the pod was cancelled");
             }
             work.await;
         });
@@ -179,7 +179,7 @@ impl Effects {
             log_unless_gone(
                 result.map(drop),
                 &pod,
-                "cannot report why a pod has no node",
+                "failed to update the status of an unschedulable pod",
             );
         });
     }
@@ -226,7 +226,7 @@ impl Effects {
         self.after_previous(&uid, async move {
             let _permit = shared.permits.acquire().await;
             let result = shared.device_binder.free(&claim).await;
-            log_unless_gone(result, &pod, "cannot take the devices from an idle claim");
+            log_unless_gone(result, &pod, "failed to deallocate an unused ResourceClaim");
         });
     }
 
@@ -264,7 +264,7 @@ impl Shared {
         log_unless_gone(
             result.map(drop),
             pod,
-            "cannot say which node a pod waits for",
+            "failed to set a pod's nominated node",
         );
     }
 

@@ -177,7 +177,7 @@ impl Extender {
     fn unless_ignorable<T>(&self, result: Result<T, Error>) -> Result<Option<T>, Error> {
         match result {
             Err(error) if self.settings.ignorable => {
-                tracing::info!(url = self.settings.url, %error, "an extender is passed over");
+                tracing::info!(url = self.settings.url, %error, "ignorable extender failed, skipping it");
                 Ok(None)
             }
             result => result.map(Some),
@@ -377,7 +377,7 @@ impl Inquiry<'_> {
             let (weight, answer) = match answer {
                 Ok(answer) => answer,
                 Err(error) => {
-                    tracing::debug!(%error, "an extender gives no scores");
+                    tracing::debug!(%error, "failed to get scores from an extender");
                     continue;
                 }
             };

@@ -44,11 +44,11 @@ impl Default for Metrics {
             pending: Mutex::default(),
             attempts: Counter::new(
                 "scheduler_schedule_attempts_total",
-                "[STABLE] Tries to give a pod a node, by how they ended.",
+                "[STABLE] Number of attempts to schedule pods, by result.",
             ),
             times: Histogram::new(
                 "scheduler_scheduling_attempt_duration_seconds",
-                "[STABLE] How long they took, the binding included.",
+                "[STABLE] Scheduling attempt latency in seconds, including binding.",
                 TIMES,
             ),
             victims: family::Histogram::new(VICTIMS),
@@ -80,7 +80,7 @@ impl Metrics {
     /// Appends all families in Prometheus' text form.
     pub fn measure(&self, out: &mut String) {
         let pending = *self.pending();
-        let help = "[STABLE] Pods without a node, by what they wait for.";
+        let help = "[STABLE] Number of pending pods, by queue.";
         let mut family = Family::new(out, "scheduler_pending_pods", "gauge", help);
         for (queue, count) in [
             ("active", pending.active),
@@ -92,7 +92,7 @@ impl Metrics {
         }
         self.attempts.measure(out);
         self.times.measure(out);
-        let help = "[STABLE] How many pods were chosen to go for one.";
+        let help = "[STABLE] Number of selected preemption victims.";
         Family::new(out, "scheduler_preemption_victims", "histogram", help)
             .histogram("", &self.victims);
     }

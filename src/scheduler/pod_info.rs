@@ -292,7 +292,7 @@ impl PodInfo {
             Some(claims) => self.devices = claims,
             None => self
                 .gates
-                .push("its ResourceClaims are not made yet".to_owned()),
+                .push("its ResourceClaims have not been created yet".to_owned()),
         }
         self.images = images(spec);
         self.containers = spec.containers.len() + spec.init_containers.as_ref().map_or(0, Vec::len);

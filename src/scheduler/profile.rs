@@ -180,7 +180,7 @@ impl Profile {
         let unknown = entries(plugins).find(|(point, _)| !POINTS.contains(point));
         if let Some((point, _)) = unknown {
             return Err(format!(
-                "{path}.plugins.{point}: plugins can be switched here at {}",
+                "{path}.plugins.{point}: plugins can be enabled or disabled only at {}",
                 POINTS.join(", ")
             ));
         }
@@ -227,9 +227,9 @@ impl Profile {
             return match name {
                 PREEMPTION => Ok(()),
                 _ if ALWAYS.contains(&name) && on => Ok(()),
-                _ if ALWAYS.contains(&name) => Err(format!("{name} cannot be switched off")),
+                _ if ALWAYS.contains(&name) => Err(format!("{name} cannot be disabled")),
                 _ if WITHOUT_EFFECT.contains(&name) => Ok(()),
-                _ => Err(format!("there is no plugin {name:?} here")),
+                _ => Err(format!("unknown plugin {name:?}")),
             };
         }
         for (row, plugin) in rows {
@@ -267,12 +267,12 @@ fn fit(object: &Value) -> Result<Fit, String> {
                 .collect();
             if shape.is_empty() || !shape.is_sorted_by(|a, b| a.0 < b.0) {
                 return Err(
-                    "requestedToCapacityRatio.shape needs points in rising order".to_owned(),
+                    "requestedToCapacityRatio.shape needs points in ascending order".to_owned(),
                 );
             }
             Strategy::RequestedToCapacityRatio(shape)
         }
-        other => return Err(format!("there is no strategy {other:?}")),
+        other => return Err(format!("unknown strategy {other:?}")),
     };
     let resources = items(object, &["resources"]).iter();
     let resources: Vec<(String, i64)> = resources
@@ -345,7 +345,7 @@ impl Configuration {
                 .any(|other| other.name == profile.name)
             {
                 return Err(format!(
-                    "profiles[{index}].schedulerName: {:?} is there twice",
+                    "profiles[{index}].schedulerName: duplicate name {:?}",
                     profile.name
                 ));
             }
@@ -453,13 +453,13 @@ mod tests {
         let plugin = |set: Value| json!({"profiles": [{"plugins": set}]});
         assert_eq!(
             refused(plugin(json!({"score": {"enabled": [{"name": "Mine"}]}}))),
-            "profiles[0].plugins.score.enabled[0]: there is no plugin \"Mine\" here"
+            "profiles[0].plugins.score.enabled[0]: unknown plugin \"Mine\""
         );
         assert_eq!(
             refused(plugin(
                 json!({"multiPoint": {"disabled": [{"name": "PrioritySort"}]}})
             )),
-            "profiles[0].plugins.multiPoint.disabled[0]: PrioritySort cannot be switched off"
+            "profiles[0].plugins.multiPoint.disabled[0]: PrioritySort cannot be disabled"
         );
         assert!(refused(plugin(json!({"bind": {}}))).starts_with("profiles[0].plugins.bind: "));
         assert_eq!(
@@ -471,7 +471,7 @@ mod tests {
         assert!(refused(tls).starts_with("extenders[0].tlsConfig.caFile: /none: "));
         let binder = json!({"urlPrefix": "http://a", "bindVerb": "b"});
         assert!(refused(json!({"extenders": [binder, binder]})).ends_with("can implement bind"));
-        assert!(refused(json!({"profiles": [{}, {}]})).ends_with("is there twice"));
+        assert!(refused(json!({"profiles": [{}, {}]})).contains("duplicate name"));
         let args = |name: &str, args: Value| {
             refused(json!({"profiles": [{"pluginConfig": [{"name": name, "args": args}]}]}))
         };

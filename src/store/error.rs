@@ -12,51 +12,51 @@ pub enum Error {
     #[error("the key is at revision {current:?}, not at the expected one")]
     RevisionMismatch { current: Option<Revision> },
     /// The revision's history is gone; `oldest` is the first one that can still be read.
-    #[error("the revision has been compacted; the oldest one kept is {oldest}")]
+    #[error("the revision has been compacted; the oldest available is {oldest}")]
     Compacted { oldest: Revision },
     #[error("revision {asked} is in the future; the newest one is {current}")]
     FutureRevision { asked: Revision, current: Revision },
     /// Deletions go on, updates of what is there as long as they fit.
     #[error(
-        "the disk of the database is full: delete objects or files; creating goes on by itself when there is space"
+        "the disk of the database is full: delete objects or files; creates resume when there is free space"
     )]
     NoSpace,
-    #[error("the database can only be read: make its disk writable again")]
+    #[error("the database is read-only: make its disk writable again")]
     ReadOnly,
     /// Whatever were written there would be lost.
     #[error(
-        "the database file {path} was removed or replaced while it was in use: nothing is written any more"
+        "the database file {path} was removed or replaced while it was in use: writes are disabled"
     )]
     Lost { path: String },
     /// What was cut off cannot be had back, and what were written after it would not be found.
     #[error(
-        "the database file {path} was cut short by something else while it was in use: nothing is written any more, and \
-         no start goes on by itself with what is left"
+        "the database file {path} was truncated by another process while it was in use: writes are disabled, and the \
+         next start needs manual recovery"
     )]
     Cut { path: String },
     /// What is left can be anything, down to an empty cluster: somebody has to want it.
     #[error(
-        "the database {path} was cut short by something else while it was in use, and changes that were acknowledged are \
-         gone. To go on with a backup: put it in the place of {path}, remove {path}-wal, {path}-shm and {mark}. To go on \
-         with what is left, which may be nothing: remove {mark}. Then start again. {path}.good, if it is there, is an earlier copy"
+        "the database {path} was truncated by another process while it was in use, and acknowledged writes are lost. To \
+         restore a backup: copy it to {path}, remove {path}-wal, {path}-shm and {mark}. To continue with what is left, \
+         which may be nothing: remove {mark}. Then start again. {path}.good, if it exists, is an earlier copy"
     )]
     WasCut { path: String, mark: String },
     /// Another process holds the database's own lock.
     #[error(
-        "another process keeps the database locked (a shell of SQLite, or a copy being made?): nothing can be written \
-         until it ends"
+        "the database is locked by another process (an SQLite shell or a backup?): writes fail until it releases the \
+         lock"
     )]
     Busy,
     /// Somebody has to say which of the two the cluster goes on with.
     #[error(
-        "the database file {path} was removed or replaced while it was in use, and everything that was acknowledged until \
-         then was saved in {rescued}. To go on with what was saved (recommended): remove {path}, {path}-wal and \
-         {path}-shm where they exist, then rename {rescued} to {path}. To go on with {path} as it is now (it was moved \
-         back, or a backup was restored): remove {rescued}. Then start again"
+        "the database file {path} was removed or replaced while it was in use, and all acknowledged writes were saved in \
+         {rescued}. To continue with the saved data (recommended): remove {path}, {path}-wal and {path}-shm where they \
+         exist, then rename {rescued} to {path}. To continue with {path} as it is now (it was moved back, or a backup \
+         was restored): remove {rescued}. Then start again"
     )]
     Rescued { path: String, rescued: String },
     /// Too many writers wait already.
-    #[error("too many writes are waiting")]
+    #[error("too many pending writes")]
     Overloaded,
     /// The store is not started, or shuts down.
     #[error("the store is not available")]
@@ -65,13 +65,13 @@ pub enum Error {
     Corrupt { path: String, what: String },
     /// The file was written by a newer program.
     #[error(
-        "the database has format {found}, this program reads up to {known}; use a newer program or a backup"
+        "the database has format {found}, but this version supports up to {known}; upgrade sampan or restore a backup"
     )]
     Format { found: i64, known: i64 },
     /// Another process has the database open.
     #[error("the database at {path} is in use by another process")]
     Locked { path: String },
-    #[error("database input/output: {what}")]
+    #[error("database I/O error: {what}")]
     Io { what: String },
 }
 

@@ -74,7 +74,7 @@ pub fn evaluate(
 fn samples(reading: &Result<Reading, String>) -> Result<Samples, String> {
     match reading {
         Ok(Reading::Pods(samples)) => Ok(samples.clone()),
-        Ok(Reading::Value(_)) => Err("the metric is not one of pods".to_owned()),
+        Ok(Reading::Value(_)) => Err("the metric is not a pod metric".to_owned()),
         Err(why) => Err(why.clone()),
     }
 }
@@ -82,7 +82,7 @@ fn samples(reading: &Result<Reading, String>) -> Result<Samples, String> {
 fn value(reading: &Result<Reading, String>) -> Result<i64, String> {
     match reading {
         Ok(Reading::Value(value)) => Ok(*value),
-        Ok(Reading::Pods(_)) => Err("the metric is one of pods".to_owned()),
+        Ok(Reading::Pods(_)) => Err("the metric is a pod metric".to_owned()),
         Err(why) => Err(why.clone()),
     }
 }

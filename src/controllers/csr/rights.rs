@@ -38,7 +38,7 @@ impl Rights {
     /// From the answers to [`reviews`]. One that failed allows nothing for now: the request is looked at again.
     pub(super) fn of(answers: &[Result<Bytes, Error>]) -> Self {
         for error in answers.iter().filter_map(|answer| answer.as_ref().err()) {
-            tracing::warn!(%error, "cannot ask whether a request for a certificate is to be approved");
+            tracing::warn!(%error, "SubjectAccessReview for a CertificateSigningRequest failed");
         }
         let allows = |place: usize| {
             let answer = answers.get(place).and_then(|answer| answer.as_ref().ok());

@@ -194,7 +194,7 @@ impl Collector {
             )
         };
         if owner == Owner::Unknown {
-            let what = "is of a kind that is not served: the object stays until it is, or the reference is removed";
+            let what = "is of a kind that is not served: the object is retained until the kind is served or the reference is removed";
             return Some(("OwnerRefUnknownKind", format!("{} {what}", named())));
         }
         let is_elsewhere = self.shared.graph().get(uid)?.key.namespace()? != namespace;

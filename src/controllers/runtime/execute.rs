@@ -336,7 +336,7 @@ impl Executor {
             return;
         }
         if let Err(error) = self.catch_up(&failure.step.action).await {
-            tracing::debug!(%error, "cannot ask for the present state");
+            tracing::debug!(%error, "failed to read the live state");
         }
     }
 

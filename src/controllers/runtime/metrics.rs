@@ -54,7 +54,7 @@ const FAMILIES: &[Family] = &[
     Family(
         "workqueue_queue_duration_seconds_count",
         "counter",
-        "How many items were handed out.",
+        "Total number of items taken from the workqueue.",
         |_, queue| queue.handed_out as f64,
     ),
     Family(

@@ -168,7 +168,10 @@ fn apparmor_profile(asked: &AppArmorProfile) -> SecurityProfile {
 /// of its own be root and see all of `/proc`: without them, that is root of the node.
 fn verify_possible(pod: &Pod, container: &Container) -> Result<(), String> {
     if pod::spec(pod).host_users == Some(false) {
-        return Err("hostUsers: false is not supported: no user namespaces are made".to_owned());
+        return Err(
+            "hostUsers: false is not supported: this node does not create user namespaces"
+                .to_owned(),
+        );
     }
     let mut mounts = container.volume_mounts.iter().flatten();
     match mounts.find(|mount| mount.recursive_read_only.as_deref() == Some("Enabled")) {

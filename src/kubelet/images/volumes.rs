@@ -45,7 +45,7 @@ impl ImageVolumes {
         let image = image.map_err(|none| format!("{}: {}", none.reason, none.message))?;
         let top = self.puller.images().top_layer(&image.id).await;
         let top = top.map_err(failed)?.ok_or_else(|| {
-            format!("the container runtime does not tell the layers of image {reference:?}")
+            format!("the container runtime does not report the layers of image {reference:?}")
         })?;
         let made = self.containerd.make_view(&snapshotter, &key, &top).await;
         made.map_err(failed)

@@ -14,7 +14,7 @@ static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::builtin);
 
 /// The pod that the text describes, or why it describes none.
 pub fn parse(text: &[u8], path: &Path, node: &str, now: Timestamp) -> Result<Pod, String> {
-    let text = std::str::from_utf8(text).map_err(|_| "is no text".to_owned())?;
+    let text = std::str::from_utf8(text).map_err(|_| "is not valid UTF-8".to_owned())?;
     let mut options = serde_saphyr::Options::default();
     options.legacy_octal_numbers = true;
     let mut value: Value = serde_saphyr::from_str_with_options(text, options).map_err(|error| {
@@ -28,7 +28,7 @@ pub fn parse(text: &[u8], path: &Path, node: &str, now: Timestamp) -> Result<Pod
     let field = |name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default();
     if (field("apiVersion"), field("kind")) != ("v1", "Pod") {
         return Err(format!(
-            "is no Pod of v1 but kind {:?} of {:?}",
+            "is not a v1 Pod: found kind {:?} of {:?}",
             field("kind"),
             field("apiVersion")
         ));
@@ -53,7 +53,7 @@ fn complete(value: &mut Value, now: Timestamp) -> Result<(), String> {
         .decode(&version, value)
         .map_err(|error| error.to_string())?;
     if let Some(first) = unknown.first() {
-        tracing::warn!(field = %first, "a static pod's manifest has fields that nobody knows");
+        tracing::warn!(field = %first, "a static pod manifest has unknown fields");
     }
     def.strategy.default(value);
     let name = value.pointer("/metadata/name").and_then(Value::as_str);

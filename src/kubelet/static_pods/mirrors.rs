@@ -89,7 +89,7 @@ impl Mirrors {
                     None
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "the copies of static pods are not settled yet");
+                    tracing::debug!(%error, "failed to sync mirror pods");
                     failures += 1;
                     Some(RETRY.base(failures - 1))
                 }

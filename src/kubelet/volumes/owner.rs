@@ -20,7 +20,7 @@ pub fn set(root: &Path, group: Option<u32>, read_only: bool) -> Result<(), Error
         return Ok(());
     };
     let access = if read_only { READ_ONLY } else { READ_WRITE };
-    let failed = |error: Errno| Error::file("cannot give to the pod's group", root)(error.into());
+    let failed = |error: Errno| Error::file("cannot apply fsGroup to", root)(error.into());
     let root = open(CWD, root).map_err(failed)?;
     give(&root, group, access).map_err(failed)
 }

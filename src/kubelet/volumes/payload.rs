@@ -37,7 +37,7 @@ pub fn size(payload: &Payload) -> usize {
 pub fn check_size(bytes: usize) -> Result<(), String> {
     if bytes > MOST_BYTES {
         return Err(format!(
-            "the files of the pod's volumes come to more than {MOST_BYTES} bytes"
+            "the files of the pod's volumes total more than {MOST_BYTES} bytes"
         ));
     }
     Ok(())

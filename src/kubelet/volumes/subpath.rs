@@ -14,7 +14,7 @@ use std::path::{Component, Path};
 
 /// Binds `volume/sub` to `target`; directories that are missing are made like the volume's root.
 pub fn prepare(volume: &Path, sub: &str, target: &Path) -> Result<(), Error> {
-    let refused = |error: io::Error| Error::Source(format!("cannot use sub path {sub:?}: {error}"));
+    let refused = |error: io::Error| Error::Source(format!("cannot use subPath {sub:?}: {error}"));
     let root: OwnedFd = fs::File::open(volume)
         .map_err(Error::file("cannot open", volume))?
         .into();

@@ -83,7 +83,7 @@ async fn request(
         .map_or(now + SignedDuration::from_secs(seconds), |t| t.0);
     let text = status
         .token
-        .ok_or_else(|| Error::Malformed("a token request without a token".to_owned()))?;
+        .ok_or_else(|| Error::Malformed("the TokenRequest response has no token".to_owned()))?;
     Ok(Token {
         text,
         renew_at: renewal(now, expires),

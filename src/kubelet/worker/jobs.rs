@@ -333,7 +333,7 @@ impl Scope {
         failures: u32,
     ) -> Done {
         if let Err(error) = self.remove_container_now(&id).await {
-            tracing::debug!(%error, "a container cannot be removed");
+            tracing::debug!(%error, "failed to remove a container");
             pause(failures).await;
             return Done::Removed(id, false);
         }
@@ -363,7 +363,7 @@ impl Scope {
     pub async fn remove_sandbox(self, id: String, failures: u32) -> Done {
         let removed = self.remove_sandbox_now(&id).await;
         if let Err(error) = &removed {
-            tracing::debug!(%error, "a sandbox cannot be removed");
+            tracing::debug!(%error, "failed to remove a sandbox");
             pause(failures).await;
         }
         Done::Removed(id, removed.is_ok())
@@ -441,7 +441,7 @@ impl Scope {
         let uid = pod::uid(&self.pod).to_owned();
         let images = volumes::of_images(&dirs);
         if let Err(problem) = self.context.image_volumes.forget(&uid, &images).await {
-            tracing::warn!(pod = %pod::describe(&self.pod), %problem, "the images of a pod's volumes cannot be released");
+            tracing::warn!(pod = %pod::describe(&self.pod), %problem, "failed to release a pod's image volumes");
             pause(failures).await;
             return Done::Released(false);
         }
@@ -456,7 +456,7 @@ impl Scope {
             Some(Ok(())) => Done::Released(true),
             other => {
                 if let Some(Err(problem)) = other {
-                    tracing::warn!(pod = %pod::describe(&self.pod), %problem, "a pod's files cannot be released");
+                    tracing::warn!(pod = %pod::describe(&self.pod), %problem, "failed to release a pod's files");
                 }
                 pause(failures).await;
                 Done::Released(false)
@@ -473,7 +473,7 @@ impl Scope {
             Ok(()) => Done::Deleted(true),
             Err(error) if error.is_not_found() => Done::Deleted(true),
             Err(error) => {
-                tracing::warn!(pod = %pod::describe(&self.pod), %error, "a pod cannot be deleted");
+                tracing::warn!(pod = %pod::describe(&self.pod), %error, "failed to delete a pod");
                 pause(failures).await;
                 Done::Deleted(false)
             }
@@ -485,7 +485,7 @@ impl Scope {
         match self.try_purge(runtime).await {
             Ok(()) => Done::Purged(true),
             Err(problem) => {
-                tracing::warn!(pod = %pod::describe(&self.pod), %problem, "a pod cannot be cleaned up");
+                tracing::warn!(pod = %pod::describe(&self.pod), %problem, "failed to clean up a pod");
                 pause(failures).await;
                 Done::Purged(false)
             }
@@ -532,7 +532,7 @@ impl Scope {
             Ok(pod) => Done::Reported(Some(Box::new(pod))),
             Err(error) => {
                 if !error.is_not_found() {
-                    tracing::warn!(pod = %pod::describe(&self.pod), %error, "a pod's status cannot be written");
+                    tracing::warn!(pod = %pod::describe(&self.pod), %error, "failed to update a pod's status");
                 }
                 pause(failures).await;
                 Done::Reported(None)

@@ -31,7 +31,7 @@ impl Rules {
             let failed = |why: &dyn std::fmt::Display| format!("{of}: selector #{index}: {why}");
             let rule = rule.as_ref().map_err(|why| failed(why))?;
             let Some(seen) = &device.seen else {
-                return Err(failed(&"an attribute of the device is no semantic version"));
+                return Err(failed(&"a device attribute is not a semantic version"));
             };
             let matches = rule
                 .matches(seen)

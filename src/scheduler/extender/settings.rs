@@ -90,7 +90,7 @@ impl Settings {
             .any(|scheme| self.url.starts_with(scheme));
         if !is_http {
             return Err(format!(
-                "{path}.urlPrefix: {:?} is no URL of HTTP",
+                "{path}.urlPrefix: {:?} is not an HTTP or HTTPS URL",
                 self.url
             ));
         }
@@ -134,7 +134,8 @@ fn pem(tls: &Value, key: &str, read: Read<'_>) -> Result<Option<String>, String>
     if !data.is_null() {
         let bytes = serde_json::from_value::<ByteString>(data.clone());
         let bytes = bytes.map_err(|_| format!("{key}Data: is not base64"))?;
-        let text = String::from_utf8(bytes.0).map_err(|_| format!("{key}Data: is no text"))?;
+        let text =
+            String::from_utf8(bytes.0).map_err(|_| format!("{key}Data: is not valid UTF-8"))?;
         return Ok(Some(text));
     }
     match text(tls, &[&format!("{key}File")]) {
@@ -151,7 +152,7 @@ fn patience(text: &str) -> Result<Duration, String> {
     }
     let duration: SignedDuration = text
         .parse()
-        .map_err(|_| format!("{text:?} is no duration"))?;
+        .map_err(|_| format!("{text:?} is not a duration"))?;
     let duration = Duration::try_from(duration).map_err(|_| format!("{text:?} is negative"))?;
     Ok(match duration.is_zero() {
         true => PATIENCE,

@@ -72,9 +72,7 @@ impl Profile {
         if let Some((name, _)) =
             entries(args).find(|(name, value)| !is_known(name) && !value.is_null())
         {
-            return Err(format!(
-                "{path}.args.{name}: has no effect on {plugin} here"
-            ));
+            return Err(format!("{path}.args.{name}: not supported by {plugin}"));
         }
         // In the order of the table: later arguments rest on earlier ones.
         for (_, name, set) in rows().filter(|row| !args[row.1].is_null()) {
@@ -124,7 +122,7 @@ fn added_affinity(profile: &mut Profile, value: &Value) -> Result<(), String> {
         .chain(preferred.iter().map(|(_, term)| term));
     demand(
         terms.all(|term| term.makes_sense()),
-        "an operator is unknown, or compares with what is no number",
+        "unknown operator, or comparison with a non-numeric value",
     )?;
     profile.enforced_nodes = required.map(Arc::from);
     profile.preferred_nodes = preferred;
@@ -159,7 +157,7 @@ fn default_constraints(profile: &mut Profile, value: &Value) -> Result<(), Strin
         demand(
             list.iter()
                 .all(|old| old.hard != new.hard || old.topology_key != new.topology_key),
-            "a constraint is there twice",
+            "duplicate constraint",
         )?;
         list.push(new);
     }

@@ -75,7 +75,7 @@ impl Ballast {
             _ => Ok(()),
         });
         if let Err(error) = shrunk {
-            tracing::warn!(%error, path = %self.path.display(), "cannot give disk space free");
+            tracing::warn!(%error, path = %self.path.display(), "failed to release the reserved disk space");
         }
         true
     }

@@ -98,7 +98,7 @@ impl Worker {
                 None => match self.renew(checked) {
                     Ok(()) => self.options.copy_age,
                     Err(error) => {
-                        tracing::warn!(%error, "cannot renew the last good copy of the database");
+                        tracing::warn!(%error, "failed to refresh the last good copy of the database");
                         self.options.copy_age.min(RETRY)
                     }
                 },

@@ -168,7 +168,7 @@ pub(super) fn check(connection: &Connection, path: &Path) -> Result<Meta, Error>
     let meta = read_meta(connection)?.map_err(corrupt)?;
     match rows::verify(connection)? {
         Ok(sum) if sum == meta.sum => Ok(meta),
-        Ok(_) => Err(corrupt("rows are missing or too many".to_owned())),
+        Ok(_) => Err(corrupt("rows are missing or unexpected".to_owned())),
         Err(what) => Err(corrupt(what)),
     }
 }

@@ -209,7 +209,7 @@ impl Store for SqliteStore {
         if let Some(thread) = thread
             && thread.join().is_err()
         {
-            tracing::error!("the store's writer ended by a panic");
+            tracing::error!("the store's writer panicked");
         }
     }
 

@@ -51,7 +51,7 @@ fn log_file(connection: &Connection) -> Result<LogFile<'_>, Error> {
     done(code)?;
     // SAFETY: SQLite's own file object, which lives as long as the connection; its methods are set while it is open.
     let methods = unsafe { file.as_ref().and_then(|file| file.pMethods.as_ref()) };
-    let methods = methods.ok_or_else(|| missing("the log of the database is not open"))?;
+    let methods = methods.ok_or_else(|| missing("the WAL is not open"))?;
     Ok(LogFile { file, methods })
 }
 
@@ -87,7 +87,7 @@ impl LogFile<'_> {
     }
 
     fn call<M: Copy>(&self, method: Option<M>, run: impl FnOnce(M) -> c_int) -> Result<(), Error> {
-        let method = method.ok_or_else(|| missing("the file layer lacks a method"))?;
+        let method = method.ok_or_else(|| missing("the SQLite VFS lacks a required method"))?;
         done(run(method))
     }
 }

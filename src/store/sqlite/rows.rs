@@ -78,7 +78,7 @@ pub(super) fn verify(connection: &Connection) -> Result<Result<u64, String>, rus
         pairs ^= sum::of_row(revision, key, 0, None);
     })?;
     if pairs != 0 {
-        return Ok(Err("the index does not fit the table".to_owned()));
+        return Ok(Err("the index does not match the table".to_owned()));
     }
     Ok(Ok(total))
 }

@@ -192,7 +192,7 @@ impl Writer {
             Ok(())
         };
         if let Err(error) = self.connection.wal_hook(Some(hook)) {
-            tracing::warn!(%error, "the log of the database is written back only when the server stops");
+            tracing::warn!(%error, "the WAL will be checkpointed only when the server stops");
         }
     }
 
@@ -520,7 +520,7 @@ impl Writer {
         let pragma = "PRAGMA wal_checkpoint(PASSIVE)";
         let written = self.guarded(|this| Ok(this.connection.query_row(pragma, [], |_| Ok(()))?));
         if let Err(error) = written {
-            tracing::warn!(%error, "cannot write back the log of the database");
+            tracing::warn!(%error, "failed to checkpoint the WAL");
         }
     }
 
@@ -555,9 +555,7 @@ impl Writer {
         // Others may have written the log back, or put the database in order.
         if matches!(found, Err(Error::Cut { .. })) && self.rescue == Rescue::None && self.is_whole()
         {
-            tracing::warn!(
-                "another process has made the files of the database shorter; nothing is missing"
-            );
+            tracing::warn!("another process truncated the database files; no data was lost");
             self.place.note();
             found = Ok(());
         }
@@ -587,7 +585,7 @@ impl Writer {
     fn mark_cut(&self) {
         let mark = self.options.cut_mark();
         if let Err(error) = std::fs::write(&mark, "") {
-            tracing::error!(mark = %mark.display(), %error, "the next start will not be stopped");
+            tracing::error!(mark = %mark.display(), %error, "failed to mark the database as truncated; the next start will not ask for recovery");
         }
     }
 
@@ -603,13 +601,13 @@ impl Writer {
         match std::fs::remove_file(&rescued) {
             Ok(()) => tracing::warn!(
                 rescued = %rescued.display(),
-                "the database is in its place again: what was saved of it is removed"
+                "the database file is back; removed the rescued copy"
             ),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(
                 rescued = %rescued.display(),
                 %error,
-                "the database is in its place again; remove what was saved of it before the next start"
+                "the database file is back; remove the rescued copy before the next start"
             ),
         }
     }
@@ -629,18 +627,17 @@ impl Writer {
         match saved {
             Ok(()) => tracing::error!(
                 %error,
-                "everything that was acknowledged was saved in {rescued}; to go on with it: stop the server, remove \
-                 {path}, {path}-wal and {path}-shm, rename {rescued} to {path}, start the server. If the file was \
-                 only moved, moving it back is enough while the server runs; when it does not, remove {rescued} then",
+                "all acknowledged writes were saved in {rescued}; to recover: stop the server, remove {path}, {path}-wal \
+                 and {path}-shm, rename {rescued} to {path}, start the server. If the file was only moved, move it back; \
+                 if the server is stopped by then, also remove {rescued}",
                 rescued = rescued.display(),
             ),
             Err(why) => tracing::error!(
                 %error,
                 %why,
-                "what it held cannot be saved in {rescued} yet; this is tried again every few seconds and when the \
-                 server stops, so make that possible (space, a writable disk) before you stop it. If it stays \
-                 impossible: stop the server, put the file back as {path} (the newest copy that there is may be \
-                 {path}.good), start the server",
+                "the data cannot be saved in {rescued} yet; retrying every few seconds and at shutdown, so provide free \
+                 space and a writable disk before you stop the server. If that is impossible: stop the server, restore \
+                 the file as {path} (the newest copy may be {path}.good), start the server",
                 rescued = rescued.display(),
             ),
         }
@@ -657,7 +654,7 @@ impl Writer {
             self.roll_back()?;
             rewritten?;
             self.suspect = false;
-            tracing::warn!("the disk takes writes again");
+            tracing::warn!("the disk accepts writes again");
         }
         Ok(())
     }
@@ -675,7 +672,7 @@ impl Writer {
         match self.try_checkpoint("TRUNCATE")? {
             true => Ok(()),
             false => Err(Error::Io {
-                what: "the log cannot be written back while it is read".to_owned(),
+                what: "cannot checkpoint the WAL while it is being read".to_owned(),
             }),
         }
     }
@@ -770,7 +767,7 @@ impl Writer {
             .is_some_and(|since| now >= since + self.options.idle)
         {
             let settled = self.settle();
-            self.report("write back the log file", settled);
+            self.report("checkpoint the WAL", settled);
         }
     }
 

@@ -79,7 +79,7 @@ fn a_database_that_was_removed_or_replaced_takes_nothing_more() {
         let log = std::fs::read_to_string(&plane.sampan.log).unwrap();
         let rescued = file(".rescued");
         assert!(
-            log.contains(&format!("was saved in {}", rescued.display())),
+            log.contains(&format!("were saved in {}", rescued.display())),
             "{log}"
         );
         plane.sampan.terminate();

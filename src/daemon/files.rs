@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context;
-use sampan_kubelet::inotify::FileWatcher;
+use sampan_util::inotify::FileWatcher;
 use sampan_util::{Shutdown, file, task};
 
 /// Applies what a file says now, and again whenever it is written or replaced. What cannot be applied then leaves things as

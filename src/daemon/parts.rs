@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use k8s_openapi::api::core::v1::ObjectReference;
-use sampan_apiserver::health::Health;
 use sampan_apiserver::metrics::Metrics;
 use sampan_client::{Client, Recorder};
-use sampan_kubelet::inotify::FileWatcher;
 use sampan_kubelet::server::metrics::Text;
+use sampan_net::health::Health;
+use sampan_util::inotify::FileWatcher;
 use sampan_util::part::{Fault, Report};
 use sampan_util::{Parts, Shutdown, task};
 

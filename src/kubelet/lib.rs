@@ -40,7 +40,6 @@ pub mod hooks;
 pub mod hosts;
 pub mod image_gc;
 pub mod images;
-pub mod inotify;
 mod kubelet;
 pub mod log_folders;
 pub mod log_rotation;

@@ -17,7 +17,6 @@ mod stream;
 pub use access::Access;
 
 use crate::cgroup::Cgroups;
-use crate::inotify::FileWatcher;
 use crate::lookup::{Lookup, LookupError};
 use crate::machine::MachineInfo;
 use futures_util::future::BoxFuture;
@@ -28,6 +27,7 @@ use route::{CHECKS, Route};
 use sampan_cri::{Images, Runtime};
 use sampan_net::server::HTTP_PROTOCOLS;
 use sampan_net::{Body, Handler, Peer, Server, ServerIdentity, full};
+use sampan_util::inotify::FileWatcher;
 use sampan_util::{Checked, Shutdown};
 use std::path::PathBuf;
 use std::sync::Arc;

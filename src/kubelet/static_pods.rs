@@ -7,13 +7,13 @@
 pub mod manifest;
 pub mod mirrors;
 
-use crate::inotify::{FileWatch, FileWatcher};
 use crate::manager::{Note, Notes};
 use crate::node::node_reference;
 use crate::pod;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::Recorder;
+use sampan_util::inotify::{FileWatch, FileWatcher};
 use sampan_util::{Backoff, Shutdown, file};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;

@@ -6,6 +6,7 @@ pub mod checked;
 pub mod clock;
 pub mod file;
 pub mod inbox;
+pub mod inotify;
 pub mod listeners;
 pub mod metrics;
 pub mod part;

@@ -1,8 +1,8 @@
 //! Image archives of the folder `<data-dir>/agent/images/`: imported at start and when they appear.
 
 use super::Error;
-use crate::inotify::{FileWatch, FileWatcher, Names};
 use sampan_cri::import::{self, Importer};
+use sampan_util::inotify::{FileWatch, FileWatcher, Names};
 use sampan_util::{Shutdown, chain};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

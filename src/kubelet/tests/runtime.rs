@@ -8,7 +8,6 @@ use k8s_openapi::api::core::v1::Pod;
 use sampan_cri::import::{Bundle, oci};
 use sampan_cri::runtime::v1::*;
 use sampan_kubelet::cgroup::{Cgroups, Resources};
-use sampan_kubelet::inotify::FileWatcher;
 use sampan_kubelet::lookup::{ContainerRef, Lookup, LookupError, SandboxRef};
 use sampan_kubelet::machine::MachineInfo;
 use sampan_kubelet::runtime::images::ImageFolder;
@@ -22,6 +21,7 @@ use sampan_net::{
 };
 use sampan_pki::{Authority, Identity, LeafSpec};
 use sampan_util::Shutdown;
+use sampan_util::inotify::FileWatcher;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -4,10 +4,10 @@
 //! rotated) the runtime closes the file. Only then the runtime is asked what happened.
 
 use super::select::Selection;
-use crate::inotify::{FileWatch, FileWatcher};
 use bytes::Bytes;
 use sampan_cri::Runtime;
 use sampan_cri::runtime::v1::{ContainerState, ContainerStatusRequest};
+use sampan_util::inotify::{FileWatch, FileWatcher};
 use std::io::{self, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

@@ -29,11 +29,11 @@ use crate::auth::notes::Notes;
 use crate::auth::{Authenticator, impersonation, union};
 use crate::encryption::Rotation;
 use crate::fairness::Class;
-use crate::health::Health;
 use crate::metrics::{Answered, Metrics};
 use crate::registry::write::new_uid;
 use crate::request::{self, Attributes, Authorizer, Pipeline, ResourceAttributes};
 use crate::streams::Relay;
+use sampan_net::health::Health;
 
 mod audited;
 pub mod deadline;

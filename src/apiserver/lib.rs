@@ -14,7 +14,6 @@ pub(crate) mod custom;
 pub mod discovery;
 pub mod encryption;
 pub mod fairness;
-pub mod health;
 pub mod http;
 pub mod inprocess;
 pub mod metrics;

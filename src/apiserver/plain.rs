@@ -15,13 +15,13 @@ use serde_json::{Value, json};
 use crate::auth::authenticator::Authenticator;
 use crate::auth::rbac::Rbac;
 use crate::auth::service_account::ServiceAccountTokens;
-use crate::health::Health;
 use crate::registry::call::Call;
 use crate::registry::hooks::{AdmissionRequest, Operation, Repeat, Subresource, Virtual};
 use crate::registry::server::{ApiServer, method_not_allowed, no_such_resource};
 use crate::registry::write::{MODIFIED, store_failed};
 use crate::request::{ApiRequest, Reply};
 use crate::streams::Relay;
+use sampan_net::health::Health;
 
 mod access_review;
 mod binding;

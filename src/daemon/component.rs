@@ -20,13 +20,12 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use sampan_api::{Reason, Status};
 use sampan_apiserver::auth::{Authenticator, union};
-use sampan_apiserver::health::{Health, Scope};
 use sampan_apiserver::http::fixed::exposition;
 use sampan_apiserver::http::negotiate::Negotiated;
-use sampan_apiserver::http::query::Query;
 use sampan_apiserver::http::respond;
 use sampan_apiserver::metrics::{self, Extra};
 use sampan_apiserver::request::{Attributes, Authorizer};
+use sampan_net::health::{Health, Scope};
 use sampan_net::{Body, Handler, Peer, Server, ServerIdentity};
 use sampan_util::{Parts, Shutdown};
 use tokio::net::TcpListener;
@@ -154,8 +153,8 @@ impl Handler for Pages {
 impl Pages {
     async fn answer(&self, request: &Request<Incoming>, peer: &Peer) -> Response<Body> {
         let path = request.uri().path();
-        let query = Query::parse(request.uri().query().unwrap_or_default());
-        if let Some(answer) = self.health.answer(path, &query) {
+        let query = request.uri().query().unwrap_or_default();
+        if let Some(answer) = self.health.answer(path, query) {
             return answer;
         }
         let Some(gate) = &self.gate else {

@@ -22,7 +22,6 @@ use sampan_apiserver::auth::{
 use sampan_apiserver::conversion::Converter;
 use sampan_apiserver::encryption::Rotation;
 use sampan_apiserver::fairness::Fairness;
-use sampan_apiserver::health::{Check, Health, Scope};
 use sampan_apiserver::http::{ApiFront, FrontConfig, InFlight, Limits};
 use sampan_apiserver::metrics::{Extra, Metrics};
 use sampan_apiserver::registry::hooks::Hooks;
@@ -36,6 +35,7 @@ use sampan_client::Client;
 use sampan_cluster::info::ClusterInfo;
 use sampan_config::Settings;
 use sampan_config::settings::Component;
+use sampan_net::health::{Check, Health, Scope};
 use sampan_net::{CertificateChecker, ServerIdentity, TcpDialer};
 use sampan_pki::server::ServerPki;
 use sampan_store::Store as _;

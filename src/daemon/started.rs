@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use sampan_apiserver::health::{Check, Health, Scope};
+use sampan_net::health::{Check, Health, Scope};
 
 /// Who gets an answer at all gets it from a server that has loaded its objects and what follows them.
 const BEFORE_THE_PORT_OPENS: &[&str] = &[

@@ -79,7 +79,6 @@ pub(super) async fn answer(
     context: &Context,
 ) -> Result<Response<Body>, Status> {
     let path = context.info.path.as_str();
-    let query = &context.query;
     let is_read = matches!(request.method, Method::GET | Method::HEAD);
     let Some((page, parts)) = routes::authorized(path) else {
         return Ok(respond::page_not_found());
@@ -87,7 +86,10 @@ pub(super) async fn answer(
     let rows = front.config.registry.snapshot();
     match (page, parts.as_slice()) {
         (Page::Health, _) => {
-            let answer = front.config.health.answer(path, query);
+            let answer = front
+                .config
+                .health
+                .answer(path, request.uri.query().unwrap_or_default());
             Ok(answer.unwrap_or_else(respond::page_not_found))
         }
         (Page::CoreVersions | Page::Version, _) | (Page::CoreResources, ["v1"]) if !is_read => {

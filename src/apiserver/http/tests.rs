@@ -20,9 +20,9 @@ use tokio::net::TcpListener;
 use super::{ApiFront, FrontConfig, Limits};
 use crate::auth::{Authenticator, ChangeHandler, ObjectSource, StaticTokens};
 use crate::fairness::Fairness;
-use crate::health::Health;
 use crate::request::{ApiRequest, Attributes, Authorizer, Connection, Decision, Pipeline, Reply};
 use crate::streams::{Relay, RelayConfig};
+use sampan_net::health::Health;
 
 /// Answers every request with an object; panics when asked for one called `bug`, and never ends with `slow`. There is
 /// much in `large`.

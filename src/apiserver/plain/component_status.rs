@@ -9,10 +9,10 @@ use sampan_client::List;
 use serde_json::{Value, json};
 
 use super::Plain;
-use crate::health::Health;
 use crate::registry::hooks::Virtual;
 use crate::registry::server::ApiServer;
 use crate::request::{ApiRequest, Reply};
+use sampan_net::health::Health;
 
 /// A component, and what `/readyz?verbose` calls it.
 const COMPONENTS: &[(&str, &str)] = &[

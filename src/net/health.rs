@@ -4,12 +4,15 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use http::{Response, StatusCode};
-use sampan_net::Body;
+use axum::Router;
+use axum::routing::any;
+use http::{Response, StatusCode, Uri};
 use sampan_util::Checked;
 
-use crate::http::query::Query;
-use crate::http::respond::text_response;
+use crate::Body;
+use crate::routes::{not_found, text as text_response};
+
+const ENDPOINTS: [&str; 3] = ["healthz", "livez", "readyz"];
 
 /// `Err` says why; the reason is logged and not told.
 pub type Check = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
@@ -114,14 +117,28 @@ impl Health {
         checks.told.iter().flat_map(|source| source()).collect()
     }
 
+    /// Routes `/healthz`, `/livez`, `/readyz` and the single checks below them, for any method.
+    pub fn router(&self) -> Router {
+        let health = self.clone();
+        let handler = any(move |uri: Uri| async move {
+            let response = health.answer(uri.path(), uri.query().unwrap_or_default());
+            response.unwrap_or_else(not_found)
+        });
+        ENDPOINTS.iter().fold(Router::new(), |router, endpoint| {
+            router
+                .route(&format!("/{endpoint}"), handler.clone())
+                .route(&format!("/{endpoint}/{{*check}}"), handler.clone())
+        })
+    }
+
     /// Answers `/ENDPOINT` and `/ENDPOINT/CHECK`; `None` if there is no such path.
-    pub fn answer(&self, path: &str, query: &Query) -> Option<Response<Body>> {
+    pub fn answer(&self, path: &str, query: &str) -> Option<Response<Body>> {
         let path = path.strip_prefix('/')?;
         let (endpoint, check) = match path.split_once('/') {
             Some((endpoint, check)) => (endpoint, Some(check)),
             None => (path, None),
         };
-        if !matches!(endpoint, "healthz" | "livez" | "readyz") {
+        if !ENDPOINTS.contains(&endpoint) {
             return None;
         }
         let entries = self.entries(endpoint);
@@ -149,9 +166,11 @@ fn list(
     (endpoint, checked): (&str, &Checked),
     entries: &[Entry],
     told: &[(String, Result<(), String>)],
-    query: &Query,
+    query: &str,
 ) -> Response<Body> {
-    let excluded: Vec<&str> = query.all("exclude").collect();
+    let pairs: Vec<_> = form_urlencoded::parse(query.as_bytes()).collect();
+    let excluded = pairs.iter().filter(|(key, _)| key == "exclude");
+    let excluded: Vec<&str> = excluded.map(|(_, value)| value.as_ref()).collect();
     let mut text = String::new();
     let mut failed = false;
     for entry in entries {
@@ -193,7 +212,7 @@ fn list(
         text.push_str(&format!("{endpoint} check failed\n"));
         return text_response(StatusCode::INTERNAL_SERVER_ERROR, text);
     }
-    if !query.pairs().iter().any(|(key, _)| key == "verbose") {
+    if !pairs.iter().any(|(key, _)| key == "verbose") {
         return text_response(StatusCode::OK, "ok");
     }
     text.push_str(&format!("{endpoint} check passed\n"));
@@ -210,8 +229,10 @@ mod tests {
     use super::*;
 
     async fn ask(health: &Health, path: &str, query: &str) -> Option<(u16, String)> {
-        let answer = health.answer(path, &Query::parse(query))?;
-        let code = answer.status().as_u16();
+        let request = http::Request::get(format!("{path}?{query}"));
+        let request = request.body(crate::empty()).unwrap();
+        let answer = crate::routes::call(health.router(), request).await;
+        let code = Some(answer.status().as_u16()).filter(|code| *code != 404)?;
         let body = answer.into_body().collect().await.unwrap().to_bytes();
         Some((code, String::from_utf8(body.to_vec()).unwrap()))
     }

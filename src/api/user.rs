@@ -26,6 +26,9 @@ pub mod well_known {
     pub const ANONYMOUS: &str = "system:anonymous";
     pub const SERVICE_ACCOUNTS: &str = "system:serviceaccounts";
     pub const NODE_USER_PREFIX: &str = "system:node:";
+    pub const KUBE_PROXY: &str = "system:kube-proxy";
+    /// Users of an agent's own components; any node is issued a client certificate for them.
+    pub const AGENT_COMPONENT_PREFIX: &str = "sampan:agent:";
     pub const SERVICE_ACCOUNT_USER_PREFIX: &str = "system:serviceaccount:";
 }
 

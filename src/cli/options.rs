@@ -67,7 +67,11 @@ pub(crate) fn checked(result: anyhow::Result<()>) -> anyhow::Result<()> {
 }
 
 fn argument(row: &'static OptionRow) -> Arg {
-    let mut help = format!("{} [env: {}]", row.help, row.environment());
+    let text = match row.name {
+        "disable" => sampan_daemon::components::disable_help(),
+        _ => row.help.to_owned(),
+    };
+    let mut help = format!("{text} [env: {}]", row.environment());
     if let Some(default) = row.default.filter(|_| row.arity != Arity::Switch) {
         help.push_str(&format!(" [default: {default}]"));
     }

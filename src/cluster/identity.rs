@@ -24,27 +24,27 @@ const SIGNING_TIMEOUT: Duration = Duration::from_secs(60);
 pub enum IdentityError {
     #[error("certificate {name}: {source}")]
     Pki {
-        name: &'static str,
+        name: String,
         source: sampan_pki::Error,
     },
     #[error("certificate {name}: the request was not accepted: {source}")]
     Request {
-        name: &'static str,
+        name: String,
         source: sampan_client::Error,
     },
     #[error("certificate {name}: the cluster refused it: {why}")]
-    Denied { name: &'static str, why: String },
+    Denied { name: String, why: String },
     #[error(
         "certificate {name}: not signed within a minute; see `kubectl describe csr {request}` on the server"
     )]
-    NotSigned { name: &'static str, request: String },
+    NotSigned { name: String, request: String },
 }
 
-/// One certificate of a node; the three below are all there are.
+/// One certificate of a node.
 #[derive(Debug, Clone)]
 pub struct CertificateSpec {
     /// Also the name of its files.
-    pub name: &'static str,
+    pub name: String,
     pub signer: &'static str,
     pub usages: &'static [&'static str],
     pub subject: RequestSpec,
@@ -60,7 +60,7 @@ const SERVER_USAGES: &[&str] = &["digital signature", "key encipherment", SERVER
 /// With this one the kubelet talks to the API server.
 pub fn kubelet_client(node: &str) -> CertificateSpec {
     CertificateSpec {
-        name: "client-kubelet",
+        name: "client-kubelet".to_owned(),
         signer: "kubernetes.io/kube-apiserver-client-kubelet",
         usages: CLIENT_USAGES,
         subject: RequestSpec {
@@ -75,7 +75,7 @@ pub fn kubelet_client(node: &str) -> CertificateSpec {
 /// This one the kubelet shows to the API server, for logs and exec.
 pub fn kubelet_serving(node: &str, ips: &[IpAddr]) -> CertificateSpec {
     CertificateSpec {
-        name: "serving-kubelet",
+        name: "serving-kubelet".to_owned(),
         signer: "kubernetes.io/kubelet-serving",
         usages: SERVER_USAGES,
         subject: RequestSpec {
@@ -88,14 +88,18 @@ pub fn kubelet_serving(node: &str, ips: &[IpAddr]) -> CertificateSpec {
     }
 }
 
-/// With this one the service proxy, the pod network and DNS talk to the API server.
 pub fn proxy_client() -> CertificateSpec {
+    component_client(well_known::KUBE_PROXY)
+}
+
+/// The client certificate of a component's user. Its files are named after the last segment of the user name.
+pub fn component_client(user: &str) -> CertificateSpec {
     CertificateSpec {
-        name: "client-kube-proxy",
+        name: format!("client-{}", user.rsplit(':').next().unwrap_or(user)),
         signer: "kubernetes.io/kube-apiserver-client",
         usages: CLIENT_USAGES,
         subject: RequestSpec {
-            common_name: "system:kube-proxy".to_owned(),
+            common_name: user.to_owned(),
             ..RequestSpec::default()
         },
         keeps_key: false,
@@ -162,14 +166,14 @@ impl CertificateSpec {
 
     fn pki(&self, source: sampan_pki::Error) -> IdentityError {
         IdentityError::Pki {
-            name: self.name,
+            name: self.name.clone(),
             source,
         }
     }
 
     fn request(&self, source: sampan_client::Error) -> IdentityError {
         IdentityError::Request {
-            name: self.name,
+            name: self.name.clone(),
             source,
         }
     }
@@ -239,7 +243,7 @@ async fn signed(
     shutdown.trigger();
     result.unwrap_or_else(|_| {
         Err(IdentityError::NotSigned {
-            name: spec.name,
+            name: spec.name.clone(),
             request: name.to_owned(),
         })
     })
@@ -259,7 +263,7 @@ fn outcome(
         .flatten()
         .find(|condition| matches!(condition.type_.as_str(), "Denied" | "Failed"))?;
     Some(Err(IdentityError::Denied {
-        name: spec.name,
+        name: spec.name.clone(),
         why: refused.message.clone().unwrap_or_default(),
     }))
 }

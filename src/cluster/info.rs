@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef, Subject};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_api::user::well_known;
-use sampan_client::{Client, Error, Patch, Resource};
+use sampan_client::{Client, Error, Informers, ListParams, Patch, Resource};
 use sampan_pki::files::{self, PUBLIC};
 use sampan_util::Backoff;
 use serde::{Deserialize, Serialize};
@@ -32,6 +32,9 @@ pub struct ClusterInfo {
     pub cluster_domain: String,
     /// Signs the client certificates that may talk to kubelets (PEM).
     pub client_authority: String,
+    /// The node components that the server disables on all nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disabled: Vec<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -56,13 +59,39 @@ pub async fn publish(client: &Client, info: &ClusterInfo) -> Result<(), Error> {
             .patch::<ConfigMap>(Some(NAMESPACE), NAME, &patch)
             .await?;
     }
-    create(client, &reader()).await?;
+    let role = reader();
+    if !create(client, &role).await? {
+        let patch = Patch::Merge(json!({"rules": role.rules}));
+        client.patch::<Role>(Some(NAMESPACE), NAME, &patch).await?;
+    }
     create(client, &readers()).await?;
     Ok(())
 }
 
 pub async fn read(client: &Client) -> Result<ClusterInfo, InfoError> {
-    let config: ConfigMap = client.get(Some(NAMESPACE), NAME).await?;
+    parse(&client.get(Some(NAMESPACE), NAME).await?)
+}
+
+/// Returns the cluster's settings once they disable other components than `current` does.
+pub async fn disabled_changed(informers: &Informers, current: &ClusterInfo) -> ClusterInfo {
+    let by_name = ListParams::fields(format!("metadata.name={NAME}"));
+    let configs = informers.lister_with::<ConfigMap>(Some(NAMESPACE), by_name);
+    let (sender, mut published) = tokio::sync::watch::channel(current.clone());
+    configs.on_change(move |change| {
+        if let Ok(info) = parse(change.object()) {
+            sender.send_replace(info);
+        }
+    });
+    let changed = published.wait_for(|info| info.disabled != current.disabled);
+    let changed = changed.await.map(|info| info.clone());
+    match changed {
+        Ok(info) => info,
+        // The informer has been shut down.
+        Err(_) => std::future::pending().await,
+    }
+}
+
+fn parse(config: &ConfigMap) -> Result<ClusterInfo, InfoError> {
     let text = config.data.as_ref().and_then(|data| data.get(KEY));
     let text = text.ok_or_else(|| InfoError::Malformed("the key is missing".to_owned()))?;
     serde_json::from_str(text).map_err(|error| InfoError::Malformed(error.to_string()))
@@ -172,7 +201,7 @@ fn reader() -> Role {
             api_groups: Some(vec![String::new()]),
             resources: Some(vec![ConfigMap::URL_PATH_SEGMENT.to_owned()]),
             resource_names: Some(vec![NAME.to_owned()]),
-            verbs: vec!["get".to_owned()],
+            verbs: ["get", "list", "watch"].map(str::to_owned).into(),
             ..PolicyRule::default()
         }]),
     }
@@ -206,6 +235,7 @@ mod tests {
             cluster_dns: Vec::new(),
             cluster_domain: domain.to_owned(),
             client_authority: String::new(),
+            disabled: Vec::new(),
         }
     }
 

@@ -1,19 +1,22 @@
 //! How a machine becomes a node: it learns the cluster's CA, checks it against the token, and asks for certificates.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use sampan_api::user::well_known;
 use sampan_client::{Client, Credentials, Error, HttpsTransport};
 use sampan_net::{ServerIdentity, TcpDialer, Trust};
 use sampan_pki::authority::is_signed_by;
 use sampan_pki::files::{self, PUBLIC};
 use sampan_pki::{Authority, Identity, JoinToken, LeafSpec};
-use sampan_util::Backoff;
+use sampan_util::{Backoff, Shutdown, task};
+use tokio::sync::Notify;
 
 use crate::identity::{self, CertificateSpec, IdentityError};
-use crate::renew::Kept;
+use crate::renew::{self, Kept};
 use crate::servers::Servers;
 
 const USER_AGENT: &str = concat!("sampan-agent/", env!("CARGO_PKG_VERSION"));
@@ -21,6 +24,8 @@ const AUTHORITY_FILE: &str = "server-ca.crt";
 const SERVERS_FILE: &str = "servers.json";
 /// Why this machine is no node yet; there as long as it waits.
 const WAITING_FILE: &str = "waiting";
+/// How long a component waits for its first certificate before it starts without.
+const FIRST_CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +77,10 @@ pub struct Membership {
     /// What the kubelet shows. On the first start nobody has signed it yet.
     pub serving: Arc<ServerIdentity>,
     pub servers: Servers,
+    /// What a component presents until it has a certificate of its own.
+    fallback: Credentials,
+    /// The transports of the other components, by user name.
+    components: Arc<Mutex<BTreeMap<String, HttpsTransport>>>,
 }
 
 /// Why a machine has not become a node so far, in words for people. `dir` is where its certificates are kept.
@@ -115,13 +124,16 @@ impl Newcomer {
         };
         servers.remember();
         self.note_answered();
+        let fallback = Credentials::Certificate(proxy);
         Ok(Membership {
             newcomer: self.clone(),
-            proxy: self.transport(&authority_pem, &Credentials::Certificate(proxy))?,
+            proxy: self.transport(&authority_pem, &fallback)?,
             authority_pem,
             kubelet,
             serving: ServerIdentity::new(&serving)?,
             servers,
+            fallback,
+            components: Arc::default(),
         })
     }
 
@@ -276,18 +288,57 @@ impl Newcomer {
 }
 
 impl Membership {
+    /// The transport of a component's user, whose certificate is requested if missing and renewed until `shutdown`.
+    ///
+    /// An upgraded agent must start even if its server is down or not upgraded yet. Until the certificate is issued, the
+    /// transport therefore acts as `system:kube-proxy`, as all components of 0.1.0 did.
+    pub async fn component(
+        &self,
+        user: &str,
+        shutdown: &Shutdown,
+    ) -> Result<HttpsTransport, JoinError> {
+        if user == well_known::KUBE_PROXY {
+            return Ok(self.proxy.clone());
+        }
+        let spec = identity::component_client(user);
+        let stored = spec.load(&self.newcomer.dir, SystemTime::now())?;
+        let is_missing = stored.is_none();
+        let credentials = stored.map_or_else(|| self.fallback.clone(), Credentials::Certificate);
+        let transport = self.newcomer.transport(&self.authority_pem, &credentials)?;
+        self.components().insert(user.to_owned(), transport.clone());
+        let issued = Arc::new(Notify::new());
+        let (install, notify) = (as_client(transport.clone()), Arc::clone(&issued));
+        let apply: Apply = Arc::new(move |new| install(new).inspect(|()| notify.notify_one()));
+        let renewing = renew::keep(vec![self.kept(spec, apply)], shutdown.clone());
+        drop(task::spawn("renew-certificate", renewing));
+        let wait = tokio::time::timeout(FIRST_CERTIFICATE_TIMEOUT, issued.notified());
+        if is_missing && wait.await.is_err() {
+            tracing::info!(
+                user,
+                "no certificate yet; using that of kube-proxy meanwhile"
+            );
+        }
+        Ok(transport)
+    }
+
+    /// Every transport that talks to the cluster's servers.
+    pub fn transports(&self) -> Vec<HttpsTransport> {
+        let mut all = vec![self.kubelet.clone(), self.proxy.clone()];
+        all.extend(self.components().values().cloned());
+        all
+    }
+
+    fn components(&self) -> MutexGuard<'_, BTreeMap<String, HttpsTransport>> {
+        self.components
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// The node's certificates, to be kept fresh for these addresses.
     pub fn renewals(&self, ips: &[IpAddr]) -> Vec<Kept> {
         let node = &self.newcomer.node_name;
         let (kubelet, proxy) = (self.kubelet.clone(), self.proxy.clone());
         let serving = Arc::clone(&self.serving);
-        let as_client = |transport: HttpsTransport| -> Apply {
-            Arc::new(move |identity| {
-                let credentials = Credentials::Certificate(identity.clone());
-                let replaced = transport.replace_credentials(&credentials);
-                replaced.map_err(|error| error.to_string())
-            })
-        };
         let as_server: Apply = Arc::new(move |identity| {
             let replaced = serving.replace(identity);
             replaced.map_err(|error| error.to_string())
@@ -309,7 +360,7 @@ impl Membership {
         });
         let membership = self.clone();
         Kept {
-            name: spec.name,
+            name: spec.name.clone(),
             due: known.map_or(SystemTime::UNIX_EPOCH, |identity| spec.due_at(&identity)),
             renew: Box::new(move || {
                 let (membership, spec) = (membership.clone(), spec.clone());
@@ -341,6 +392,14 @@ impl Membership {
 
 /// Puts a new identity to use.
 type Apply = Arc<dyn Fn(&Identity) -> Result<(), String> + Send + Sync>;
+
+fn as_client(transport: HttpsTransport) -> Apply {
+    Arc::new(move |identity| {
+        let credentials = Credentials::Certificate(identity.clone());
+        let replaced = transport.replace_credentials(&credentials);
+        replaced.map_err(|error| error.to_string())
+    })
+}
 
 fn is_unauthorized(error: &Error) -> bool {
     error.status().is_some_and(|status| status.code == 401)

@@ -15,7 +15,7 @@ pub type Renew = Box<dyn Fn() -> BoxFuture<'static, Result<SystemTime, String>> 
 
 /// A certificate (or several that belong together) that is kept fresh.
 pub struct Kept {
-    pub name: &'static str,
+    pub name: String,
     /// When it is due; the epoch: at once.
     pub due: SystemTime,
     pub renew: Renew,
@@ -95,7 +95,7 @@ mod tests {
             Box::pin(std::future::pending())
         });
         let kept = Kept {
-            name: "test",
+            name: "test".to_owned(),
             due: SystemTime::UNIX_EPOCH,
             renew,
         };
@@ -125,7 +125,7 @@ mod tests {
             })
         });
         let kept = Kept {
-            name: "test",
+            name: "test".to_owned(),
             due: SystemTime::UNIX_EPOCH,
             renew,
         };

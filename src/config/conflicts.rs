@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::settings::{Component, NODE_PREFIX_V4, NODE_PREFIX_V6, Settings, nth_address};
+use crate::settings::{NODE_PREFIX_V4, NODE_PREFIX_V6, Settings, nth_address};
 
 /// Two values that exclude each other, both named, and what to do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -101,7 +101,8 @@ fn overlap(one: &IpNet, other: &IpNet) -> bool {
 }
 
 fn of_dns(settings: &Settings) -> Vec<Conflict> {
-    if settings.is_disabled(Component::Dns) {
+    let is_dns = |name: &String| name == "dns" || name == "coredns";
+    if settings.disable.iter().any(is_dns) {
         return Vec::new();
     }
     let services = given("service-cidr", &settings.service_cidrs);

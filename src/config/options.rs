@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use crate::settings::Settings;
 use crate::values::{
-    any_address, boolean, component, data_dir, domain, file_mode, key_value, lifetime, net,
-    node_address, node_name, non_empty, port, port_range, reached_address, server_url, set,
-    socket_path, subject_name, taint,
+    any_address, boolean, data_dir, domain, file_mode, key_value, lifetime, net, node_address,
+    node_name, non_empty, port, port_range, reached_address, server_url, set, socket_path,
+    subject_name, taint,
 };
 
 /// Which subcommand takes an option.
@@ -358,12 +358,12 @@ pub static OPTIONS: &[OptionRow] = &[
     row(
         "disable",
         List,
-        "PART",
+        "COMPONENT",
         None,
         Both,
-        "Part to switch off: dns, kube-proxy, network",
+        "Component to disable",
         |s, v| {
-            s.disable.push(component(v)?);
+            s.disable.push(v.to_ascii_lowercase());
             Ok(())
         },
     ),
@@ -550,7 +550,6 @@ mod tests {
             ("write-kubeconfig-mode", "999"),
             ("kube-apiserver-arg", "token-auth-flie=/x"),
             ("kube-scheduler-arg", "policy=/x"),
-            ("disable", "everything"),
             ("server", "http://x"),
             ("node-name", "Upper"),
             ("node-ip", "host"),

@@ -35,7 +35,8 @@ pub struct Settings {
     pub disable_agent: bool,
     pub disable_scheduler: bool,
     pub disable_controller_manager: bool,
-    pub disable: Vec<Component>,
+    /// In lower case; the daemon resolves them against its component table.
+    pub disable: Vec<String>,
     pub container_runtime_endpoint: Option<PathBuf>,
     pub private_registry: PathBuf,
     pub pause_image: Option<String>,
@@ -50,22 +51,6 @@ pub struct Settings {
 /// Lengths of the prefixes that a node gets of the cluster's ranges.
 pub const NODE_PREFIX_V4: u8 = 24;
 pub const NODE_PREFIX_V6: u8 = 64;
-
-/// A part that `--disable` switches off.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Component {
-    Dns,
-    KubeProxy,
-    Network,
-}
-
-impl Component {
-    pub const ALL: [(&'static str, Self); 3] = [
-        ("dns", Self::Dns),
-        ("kube-proxy", Self::KubeProxy),
-        ("network", Self::Network),
-    ];
-}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Taint {
@@ -87,10 +72,6 @@ impl std::fmt::Debug for Settings {
 }
 
 impl Settings {
-    pub fn is_disabled(&self, component: Component) -> bool {
-        self.disable.contains(&component)
-    }
-
     pub fn server_dir(&self) -> PathBuf {
         self.data_dir.join("server")
     }

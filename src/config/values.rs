@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use crate::settings::{Component, Taint};
+use crate::settings::Taint;
 
 /// The authorities of a cluster live so long, and no certificate outlives the one that signed it.
 const LONGEST_LIFE: Duration = Duration::from_secs(3650 * 86_400);
@@ -350,18 +350,6 @@ pub(crate) fn file_mode(value: &str) -> Result<u32, String> {
         .ok()
         .filter(|mode| *mode <= 0o777)
         .ok_or_else(|| "expected an octal file mode such as 600 or 644".to_owned())
-}
-
-pub(crate) fn component(value: &str) -> Result<Component, String> {
-    let known = Component::ALL;
-    known
-        .iter()
-        .find(|(name, _)| *name == value)
-        .map(|(_, component)| *component)
-        .ok_or_else(|| {
-            let names: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
-            format!("expected one of {}", names.join(", "))
-        })
 }
 
 pub(crate) fn socket_path(value: &str) -> Result<PathBuf, String> {

@@ -61,7 +61,7 @@ impl Certificates {
     pub(crate) fn kept(&self, pki: &ServerPki) -> Kept {
         let own = self.clone();
         Kept {
-            name: "server",
+            name: "server".to_owned(),
             due: pki.due_at().unwrap_or(SystemTime::UNIX_EPOCH),
             renew: Box::new(move || {
                 let own = own.clone();

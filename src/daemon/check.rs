@@ -5,7 +5,6 @@ use std::fs;
 use ipnet::IpNet;
 use sampan_cluster::info::ClusterInfo;
 use sampan_config::Settings;
-use sampan_config::settings::Component;
 use sampan_kubelet::cgroup::Cgroups;
 use sampan_kubelet::runtime::binaries;
 use sampan_network::forwarding;
@@ -131,7 +130,7 @@ fn control_groups(settings: &Settings) -> Vec<String> {
 
 /// Rules of others (Docker, ufw, firewalld) are never changed; the command that lets pods through is the owner's.
 fn forwarding_chains(settings: &Settings) -> Vec<String> {
-    if settings.is_disabled(Component::Network) {
+    if crate::components::Disabled::in_effect(settings).contains("network") {
         return Vec::new();
     }
     match forwarding::obstacles(&cluster_cidrs(settings)) {

@@ -34,7 +34,6 @@ use sampan_apiserver::{admission, plain};
 use sampan_client::Client;
 use sampan_cluster::info::ClusterInfo;
 use sampan_config::Settings;
-use sampan_config::settings::Component;
 use sampan_net::health::{Check, Health, Scope};
 use sampan_net::{CertificateChecker, ServerIdentity, TcpDialer};
 use sampan_pki::server::ServerPki;
@@ -49,7 +48,7 @@ use tokio::task::JoinHandle;
 use crate::access;
 use crate::audit;
 use crate::certificates::{self, Certificates};
-use crate::component::Gate;
+use crate::components::{self, Disabled, Gate};
 use crate::encryption;
 use crate::host_facts;
 use crate::identity;
@@ -81,7 +80,7 @@ pub(crate) struct ControlPlane {
     /// What the objects say of this server that every cluster has.
     common: watch::Sender<sampan_apiserver::bootstrap::Settings>,
     /// Ends when the last request was answered.
-    serving: JoinHandle<Option<()>>,
+    serving: tokio::sync::Mutex<JoinHandle<Option<()>>>,
 }
 
 impl ControlPlane {
@@ -146,7 +145,7 @@ impl ControlPlane {
             auditor,
             store,
             common: watch::Sender::new(common_objects(settings, &advertise)),
-            serving,
+            serving: serving.into(),
         };
         plane.server.start_background(shutdown);
         plane.prepare(settings, &advertise).await?;
@@ -178,7 +177,7 @@ impl ControlPlane {
     /// Default roles, namespaces, the `kubernetes` Service, and what joining nodes read.
     async fn prepare(&self, settings: &Settings, advertise: &[IpAddr]) -> anyhow::Result<()> {
         let _preparing = self.webhooks.prepare();
-        let info = cluster_info(settings, self.pki.client_ca.certificate_pem().to_owned());
+        let info = cluster_info(settings, self.pki.client_ca.certificate_pem().to_owned())?;
         // Data from before the file was written, or a store that came from elsewhere.
         if let Ok(before) = sampan_cluster::info::read(&self.setup_client()).await {
             preflight::refuse_change(&before, &info)?;
@@ -188,7 +187,7 @@ impl ControlPlane {
         sampan_apiserver::bootstrap::ensure(&self.server, &objects)
             .await
             .context("cannot make the objects that every cluster has")?;
-        bootstrap::reconcile(&*transport)
+        bootstrap::reconcile(&*transport, &components::policies())
             .await
             .context("cannot bring the default roles into place")?;
         aggregation::registration::at_start(&self.server, &self.aggregation)
@@ -202,12 +201,7 @@ impl ControlPlane {
         bootstrap::published::publish(&*transport, &authorities)
             .await
             .context("cannot publish how requests are authenticated")?;
-        if !settings.is_disabled(Component::Dns) {
-            let addresses: Vec<IpAddr> = settings.cluster_dns_address().into_iter().collect();
-            sampan_dns::publish::ensure_service(&self.setup_client(), &addresses)
-                .await
-                .context("cannot make the Service of DNS")?;
-        }
+        components::bootstrap(&self.setup_client(), settings).await?;
         sampan_cluster::info::publish(&self.setup_client(), &info)
             .await
             .context("cannot publish the cluster's settings")?;
@@ -241,17 +235,17 @@ impl ControlPlane {
 
     /// Waits for the last answers, writes what is still only in memory, and closes the store. The
     /// signal to stop serving must have been given.
-    pub(crate) async fn close(self) {
-        if tokio::time::timeout(LAST_ANSWERS, self.serving)
+    pub(crate) async fn close(&self) {
+        if tokio::time::timeout(LAST_ANSWERS, &mut *self.serving.lock().await)
             .await
             .is_err()
         {
             tracing::warn!("requests that did not end in time are cut");
         }
-        if let Some(auditor) = self.auditor {
+        if let Some(auditor) = &self.auditor {
             auditor.flush().await;
         }
-        let store = self.store;
+        let store = Arc::clone(&self.store);
         let closed = tokio::task::spawn_blocking(move || store.close());
         if let Err(error) = closed.await {
             tracing::error!(%error, "the store could not be closed");
@@ -543,9 +537,12 @@ pub(crate) fn cluster_file(settings: &Settings) -> PathBuf {
     settings.server_dir().join("cluster.json")
 }
 
-pub(crate) fn cluster_info(settings: &Settings, client_authority: String) -> ClusterInfo {
+pub(crate) fn cluster_info(
+    settings: &Settings,
+    client_authority: String,
+) -> anyhow::Result<ClusterInfo> {
     let texts = |ranges: &[ipnet::IpNet]| ranges.iter().map(ToString::to_string).collect();
-    ClusterInfo {
+    Ok(ClusterInfo {
         cluster_cidrs: texts(&settings.cluster_cidrs),
         service_cidrs: texts(&settings.service_cidrs),
         cluster_dns: settings
@@ -555,7 +552,8 @@ pub(crate) fn cluster_info(settings: &Settings, client_authority: String) -> Clu
             .collect(),
         cluster_domain: settings.cluster_domain.clone(),
         client_authority,
-    }
+        disabled: Disabled::of(settings)?.on_nodes(),
+    })
 }
 
 fn service_ranges(settings: &Settings) -> Vec<Range> {

@@ -9,9 +9,11 @@ mod agent;
 mod audit;
 mod certificates;
 pub mod check;
-mod component;
+pub mod components;
 mod controlplane;
 mod encryption;
+#[cfg(debug_assertions)]
+mod faults;
 mod files;
 mod host_facts;
 mod identity;
@@ -87,6 +89,9 @@ where
     sampan_net::install_crypto_provider();
     let settings = prepared(settings)?;
     let node = preflight(&settings)?;
+    for note in components::Disabled::notes(&settings) {
+        tracing::info!("{note}");
+    }
     process::raise_file_limit();
     process::stay_when_memory_runs_out();
     let data_dir = settings.data_dir.clone();

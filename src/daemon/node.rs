@@ -92,7 +92,7 @@ mod tests {
             ..host
         };
         let pki = crate::certificates::ensure(&settings, Some(&before)).unwrap();
-        crate::agent::ensure_leaf(&settings, &pki, &before).unwrap();
+        crate::agent::membership::ensure_leaf(&settings, &pki, &before).unwrap();
         assert_eq!(NodeIdentity::of(&settings).unwrap().name, "name-before");
         settings.node_name = Some("given".to_owned());
         assert_eq!(NodeIdentity::of(&settings).unwrap().name, "given");

@@ -1,40 +1,20 @@
-//! The parts of the process, how they show that they failed, and the seam by which tests make them fail.
-//!
-//! A part that failed shows in the log, in `/readyz?verbose`, in the metrics `sampan_part_up` and
-//! `sampan_part_restarts_total`, in an event about the node, and in the file [`FAILING`] which `sampan check` reads.
-//!
-//! If the environment variable [`FAULTS`] names a folder, a file in it called like a part makes that part fail: it stays
-//! down while the file is there; a file that says `panic` makes a task of it panic once.
+//! Reports component failures: in the log, in `/readyz?verbose`, in the metrics `sampan_part_up` and
+//! `sampan_part_restarts_total`, in an event about the node, and in the file [`FAILING`], which `sampan check` reads.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::Context;
 use k8s_openapi::api::core::v1::ObjectReference;
 use sampan_apiserver::metrics::Metrics;
 use sampan_client::{Client, Recorder};
 use sampan_kubelet::server::metrics::Text;
 use sampan_net::health::Health;
-use sampan_util::inotify::FileWatcher;
-use sampan_util::part::{Fault, Report};
+use sampan_util::part::Report;
 use sampan_util::{Parts, Shutdown, task};
-
-pub(crate) const SCHEDULER: &str = "kube-scheduler";
-pub(crate) const CONTROLLERS: &str = "kube-controller-manager";
-pub(crate) const KUBELET: &str = "kubelet";
-pub(crate) const PROXY: &str = "kube-proxy";
-pub(crate) const NETWORK: &str = "network";
-pub(crate) const DNS: &str = "dns";
-pub(crate) const IMAGES: &str = "images";
-/// Starts containerd, which is a process of its own.
-pub(crate) const RUNTIME: &str = "containerd";
 
 /// Below the data directory: a line for each part that is down now, and why.
 const FAILING: &str = "failing-parts";
-
-/// Names the folder of faults. For tests; whoever can set it can stop the process anyway.
-const FAULTS: &str = "SAMPAN_FAULTS";
 
 const UP: &str = "sampan_part_up";
 const UP_HELP: &str =
@@ -114,7 +94,7 @@ pub(crate) fn record_failures(parts: &Parts, client: Client, node: Option<&str>)
     });
 }
 
-/// Keeps [`FAILING`] in the data directory true, and does what the folder of faults says, if there is one.
+/// Keeps [`FAILING`] in the data directory true.
 pub(crate) fn follow(parts: &Parts, data_dir: &Path, shutdown: &Shutdown) -> anyhow::Result<()> {
     let (mut reports, path) = (parts.follow(), data_dir.join(FAILING));
     let stop = shutdown.clone();
@@ -133,7 +113,9 @@ pub(crate) fn follow(parts: &Parts, data_dir: &Path, shutdown: &Shutdown) -> any
             }
         }
     }));
-    follow_faults(parts, shutdown)
+    #[cfg(debug_assertions)]
+    crate::faults::follow(parts, shutdown)?;
+    Ok(())
 }
 
 fn failing(reports: &BTreeMap<&'static str, Report>) -> String {
@@ -169,44 +151,6 @@ pub(crate) fn read_failing(data_dir: &Path) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-/// Does what the folder of faults says, if there is one.
-fn follow_faults(parts: &Parts, shutdown: &Shutdown) -> anyhow::Result<()> {
-    let Some(folder) = std::env::var_os(FAULTS).map(PathBuf::from) else {
-        return Ok(());
-    };
-    tracing::warn!(folder = %folder.display(), "parts fail on purpose: {FAULTS} is set");
-    let watcher = FileWatcher::new().context("cannot watch files")?;
-    let changes = watcher
-        .watch(&folder)
-        .with_context(|| format!("{FAULTS}: cannot watch {}", folder.display()))?;
-    let (parts, shutdown) = (parts.clone(), shutdown.clone());
-    drop(task::spawn("faults", async move {
-        let _watcher = watcher;
-        loop {
-            parts.set_faults(read_faults(&folder));
-            tokio::select! {
-                _ = changes.changed() => {}
-                () = shutdown.wait() => return,
-            }
-        }
-    }));
-    Ok(())
-}
-
-fn read_faults(folder: &Path) -> BTreeMap<String, Fault> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    entries
-        .map(|entry| {
-            let text = std::fs::read_to_string(entry.path()).unwrap_or_default();
-            let fault = match text.trim() {
-                "panic" => Fault::Panic,
-                _ => Fault::Down,
-            };
-            (entry.file_name().to_string_lossy().into_owned(), fault)
-        })
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -240,11 +184,11 @@ mod tests {
     async fn a_panic_of_a_parts_main_task_is_cut() {
         let (parts, shutdown) = (Parts::default(), Shutdown::new());
         let (own, outer) = (parts.clone(), shutdown.clone());
-        let running = tokio::spawn(async move { own.run(DNS, outer, |_| panics()).await });
+        let running = tokio::spawn(async move { own.run("dns", outer, |_| panics()).await });
         let mut reports = parts.follow();
         let failed = reports.wait_for(|all| all.values().any(|report| report.state.is_err()));
         let all = failed.await.unwrap().clone();
-        let told = all[DNS].state.clone().map_err(without_panic);
+        let told = all["dns"].state.clone().map_err(without_panic);
         assert_eq!(told, Err("dns panicked; the log says more".to_owned()));
         shutdown.trigger();
         assert!(running.await.is_ok());

@@ -11,6 +11,7 @@ use sampan_pki::JoinToken;
 use crate::access;
 use crate::admission;
 use crate::audit;
+use crate::components::{self, Disabled};
 use crate::controlplane;
 use crate::encryption;
 use crate::identity;
@@ -28,6 +29,7 @@ pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>
         );
     }
     check_paths(settings)?;
+    Disabled::of(settings)?;
     sampan_pki::files::refuse_other_than_file(&settings.write_kubeconfig)
         .context("option --write-kubeconfig: expected the path of a file, or of none")?;
     check_token(settings)?;
@@ -37,9 +39,9 @@ pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>
     access::check(settings)?;
     encryption::check(settings)?;
     admission::configuration(settings)?;
-    crate::server::scheduler_configuration(settings)?;
+    components::scheduler::configuration(settings)?;
     if let Some(before) = info::kept_before(&controlplane::cluster_file(settings)) {
-        let now = controlplane::cluster_info(settings, String::new());
+        let now = controlplane::cluster_info(settings, String::new())?;
         refuse_change(&before, &now)?;
     }
     if settings.disable_agent {
@@ -67,6 +69,7 @@ pub(crate) fn agent(settings: &Settings) -> anyhow::Result<NodeIdentity> {
         );
     }
     check_paths(settings)?;
+    Disabled::of(settings)?;
     let has_joined = settings.agent_dir().join("tls/server-ca.crt").exists();
     if !check_token(settings)? && !has_joined {
         return Err(sampan_cluster::join::JoinError::NoToken.into());

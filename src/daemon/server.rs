@@ -1,36 +1,58 @@
-//! A server: the control plane, its actors, and (unless switched off) an agent in the same process.
+//! A server: the control plane, the server components of the [component table](crate::components), and a node in the same
+//! process unless that is disabled.
 
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
+use futures_util::future::BoxFuture;
 use sampan_api::UserInfo;
-use sampan_apiserver::metrics::Extra;
-use sampan_client::Informers;
+use sampan_client::Client;
 use sampan_cluster::node_name::{self, NodeNameError};
 use sampan_cluster::renew::Kept;
 use sampan_config::Settings;
-use sampan_config::settings::{NODE_PREFIX_V4, NODE_PREFIX_V6};
-use sampan_controllers::csr::Authorities;
 use sampan_host::{Change, Journal};
 use sampan_pki::authority;
 use sampan_pki::server::ServerPki;
-use sampan_scheduler::Configuration;
 use sampan_util::{Parts, Shutdown};
 use tokio::task::JoinSet;
 
 use crate::certificates;
-use crate::component;
+use crate::components::{self, Disabled, Host};
 use crate::controlplane::ControlPlane;
 use crate::node::NodeIdentity;
 use crate::{notify, parts};
 
-/// Between looks for room on a disk that was too full for the node.
+/// How often a node that stopped on a full disk is tried again.
 const ROOM_RETRY: Duration = Duration::from_secs(10);
-const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
-const CONTROLLER_NAMESPACE: &str = "kube-system";
+pub(crate) const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
+
+/// What the server components share.
+pub(crate) struct ServerHost {
+    pub(crate) settings: Settings,
+    pub(crate) plane: Arc<ControlPlane>,
+    /// `None` with `--disable-agent`.
+    pub(crate) node_name: Option<String>,
+    parts: Parts,
+}
+
+impl Host for ServerHost {
+    fn parts(&self) -> &Parts {
+        &self.parts
+    }
+
+    fn plane(&self) -> Option<&ControlPlane> {
+        Some(&self.plane)
+    }
+
+    fn client(&self, user: Option<String>) -> BoxFuture<'_, anyhow::Result<Client>> {
+        Box::pin(async move {
+            let user = user.context("a server component cannot act as a node")?;
+            Ok(self.plane.client(UserInfo::authenticated(user, &[])))
+        })
+    }
+}
 
 pub(crate) async fn run(
     settings: Settings,
@@ -41,7 +63,7 @@ pub(crate) async fn run(
     let serving = Shutdown::new();
     let parts = Parts::default();
     parts::follow(&parts, &settings.data_dir, &shutdown)?;
-    let plane = ControlPlane::start(&settings, node.as_ref(), &parts, &serving).await?;
+    let plane = Arc::new(ControlPlane::start(&settings, node.as_ref(), &parts, &serving).await?);
     let mut actors = JoinSet::new();
     if let Some(node) = &node {
         let folder = settings.server_dir().join("tls");
@@ -54,22 +76,24 @@ pub(crate) async fn run(
         Some(_) => Some(crate::agent::open_journal(&settings)?),
         None => None,
     };
-    let mut kept = vec![plane.certificates.kept(&plane.pki)];
-    kept.extend(first_kubeconfig(&settings, &plane, journal.as_ref())?);
-    actors.spawn(sampan_cluster::renew::keep(kept, shutdown.clone()));
-    if !settings.disable_controller_manager {
-        let own = controller_settings(&settings, &plane, own_name);
-        controllers(own, &plane, &parts, &shutdown, &mut actors);
+    if let Some(retry) = first_kubeconfig(&settings, &plane, journal.as_ref())? {
+        actors.spawn(sampan_cluster::renew::keep(vec![retry], shutdown.clone()));
     }
-    if !settings.disable_scheduler {
-        let configuration = scheduler_configuration(&settings)?;
-        scheduler(configuration, &plane, &parts, &shutdown, &mut actors);
-    }
+    let disabled = Disabled::of(&settings)?;
+    let host = Arc::new(ServerHost {
+        settings: settings.clone(),
+        plane: Arc::clone(&plane),
+        node_name: own_name.map(str::to_owned),
+        parts: parts.clone(),
+    });
     tracing::info!(url = %plane.local_url, "the API is ready");
     notify::notify("READY=1");
-    let node = node.zip(journal);
-    let ended = until_end(&settings, &plane, node, parts, &shutdown).await;
-    shutdown.trigger();
+    let ended = components::together(
+        &shutdown,
+        components::run_server(host, disabled, shutdown.clone()),
+        until_end(&settings, &plane, node.zip(journal), parts, &shutdown),
+    )
+    .await;
     while actors.join_next().await.is_some() {}
     serving.trigger();
     plane.close().await;
@@ -79,7 +103,7 @@ pub(crate) async fn run(
 /// Runs the node, if there is one, until shutdown or until the store ends.
 async fn until_end(
     settings: &Settings,
-    plane: &ControlPlane,
+    plane: &Arc<ControlPlane>,
     node: Option<(NodeIdentity, Journal)>,
     parts: Parts,
     shutdown: &Shutdown,
@@ -111,7 +135,7 @@ async fn until_end(
 /// tried again.
 async fn persistent_node(
     settings: &Settings,
-    plane: &ControlPlane,
+    plane: &Arc<ControlPlane>,
     (node, journal): (NodeIdentity, Journal),
     parts: Parts,
     shutdown: &Shutdown,
@@ -163,7 +187,7 @@ fn first_kubeconfig(
         Box::pin(std::future::ready(done)) as _
     };
     Ok(Some(Kept {
-        name: "kubeconfig",
+        name: "kubeconfig".to_owned(),
         due: SystemTime::UNIX_EPOCH,
         renew: Box::new(renew),
     }))
@@ -198,138 +222,6 @@ async fn take_name(
     let (node, stop) = (node.to_owned(), shutdown.clone());
     actors.spawn(node_name::take_later(client, node, folder, stop));
     Ok(())
-}
-
-fn controller_settings(
-    settings: &Settings,
-    plane: &ControlPlane,
-    own_node: Option<&str>,
-) -> sampan_controllers::Settings {
-    let mut own = sampan_controllers::Settings::new(
-        plane.server.core().registry.clone(),
-        plane.pki.server_ca.certificate_pem().to_owned(),
-        settings.cluster_cidrs.clone(),
-    );
-    own.node_mask_v4 = NODE_PREFIX_V4;
-    own.node_mask_v6 = NODE_PREFIX_V6;
-    own.control_plane_nodes = own_node.map(str::to_owned).into_iter().collect();
-    own.authorities = Some(Authorities {
-        client: plane.pki.client_ca.clone(),
-        kubelet_serving: plane.pki.kubelet_ca.clone(),
-        serving: plane.pki.server_ca.clone(),
-    });
-    own.token_signer = Some(plane.pki.token_signer.clone());
-    own
-}
-
-/// The controllers, which answer for themselves from now on.
-fn controllers(
-    own: sampan_controllers::Settings,
-    plane: &ControlPlane,
-    parts: &Parts,
-    shutdown: &Shutdown,
-    actors: &mut JoinSet<()>,
-) {
-    let counted = own.metrics.clone();
-    let figures: Extra = Arc::new(move |text: &mut String| counted.measure(text));
-    plane.add_metrics(Arc::clone(&figures));
-    let pages = (
-        component::health(parts, parts::CONTROLLERS, "controllers"),
-        figures,
-    );
-    let (gate, stop) = (plane.gate.clone(), shutdown.clone());
-    actors.spawn(component::serve_component(
-        "controllers",
-        component::CONTROLLERS_PORT,
-        pages,
-        gate,
-        stop,
-    ));
-    let shared = plane.client(UserInfo::authenticated(CONTROLLER_MANAGER, &[]));
-    let server = plane.server.clone();
-    let make = move |stop| {
-        let (shared, server, own) = (shared.clone(), server.clone(), own.clone());
-        let client_of = move |name: &str| {
-            let user = match name.starts_with("system:") {
-                true => UserInfo::authenticated(name, &[]),
-                false => UserInfo::service_account(CONTROLLER_NAMESPACE, name, ""),
-            };
-            sampan_client::Client::new(server.transport(user))
-        };
-        async move {
-            sampan_controllers::run(shared, client_of, own, stop).await;
-            Ok(())
-        }
-    };
-    spawn_part(parts::CONTROLLERS, parts, shutdown, actors, make);
-}
-
-/// Read at the start, and by `--check`.
-pub(crate) fn scheduler_configuration(settings: &Settings) -> anyhow::Result<Configuration> {
-    let Some(path) = &settings.scheduler_config else {
-        return Ok(Configuration::default());
-    };
-    let context = || format!("the scheduler's config {}", path.display());
-    let text = sampan_util::file::read_text(path).with_context(context)?;
-    Configuration::read(&text)
-        .map_err(anyhow::Error::msg)
-        .with_context(context)
-}
-
-fn scheduler(
-    configuration: Configuration,
-    plane: &ControlPlane,
-    parts: &Parts,
-    shutdown: &Shutdown,
-    actors: &mut JoinSet<()>,
-) {
-    let metrics = Arc::new(sampan_scheduler::Metrics::default());
-    let counted = Arc::clone(&metrics);
-    let figures: Extra = Arc::new(move |text: &mut String| counted.measure(text));
-    plane.add_metrics(Arc::clone(&figures));
-    let pages = (
-        component::health(parts, parts::SCHEDULER, "scheduling"),
-        figures,
-    );
-    let (gate, stop) = (plane.gate.clone(), shutdown.clone());
-    actors.spawn(component::serve_component(
-        "scheduler",
-        component::SCHEDULER_PORT,
-        pages,
-        gate,
-        stop,
-    ));
-    let client = plane.client(UserInfo::authenticated("system:kube-scheduler", &[]));
-    let make = move |stop: Shutdown| {
-        let (client, configuration) = (client.clone(), configuration.clone());
-        let metrics = Arc::clone(&metrics);
-        async move {
-            let informers = Informers::new(client.clone(), stop.clone());
-            sampan_scheduler::run(client, informers, configuration, metrics, stop).await;
-            Ok(())
-        }
-    };
-    spawn_part(parts::SCHEDULER, parts, shutdown, actors, make);
-}
-
-/// A part that cannot fail to start.
-fn spawn_part<M, F>(
-    name: &'static str,
-    parts: &Parts,
-    shutdown: &Shutdown,
-    actors: &mut JoinSet<()>,
-    make: M,
-) where
-    M: FnMut(Shutdown) -> F + Send + 'static,
-    F: Future<Output = Result<(), Infallible>> + Send + 'static,
-{
-    let (parts, shutdown) = (parts.clone(), shutdown.clone());
-    actors.spawn(async move {
-        match parts.run(name, shutdown, make).await {
-            Ok(()) => {}
-            Err(never) => match never {},
-        }
-    });
 }
 
 /// A file that lies outside the data directory is a change to the host.

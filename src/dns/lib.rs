@@ -29,6 +29,8 @@ use crate::server::Server;
 pub struct Settings {
     /// Where to answer; the addresses may appear later.
     pub listen: Vec<SocketAddr>,
+    /// The ranges whose queries are answered; `None` answers all.
+    pub clients: Option<Vec<ipnet::IpNet>>,
     /// The cluster's domain, `cluster.local`.
     pub domain: String,
     /// Who is asked about everything else.
@@ -60,7 +62,11 @@ pub async fn run(
     let mut own = settings.own_addresses.clone();
     own.extend(settings.listen.iter().map(SocketAddr::ip));
     let forwarder = Forwarder::new(settings.upstreams.clone(), own);
-    let server = Arc::new(Server::new(records.clone(), forwarder));
+    let server = Arc::new(Server::new(
+        records.clone(),
+        forwarder,
+        settings.clients.clone(),
+    ));
     tokio::select! {
         () = informers.synced() => {}
         () = shutdown.wait() => return Ok(()),

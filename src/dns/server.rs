@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::Record;
+use ipnet::IpNet;
 use rand::seq::SliceRandom;
 use sampan_util::{Backoff, Shutdown, task};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -27,6 +28,7 @@ const CHASES: usize = 8;
 pub struct Server {
     records: Arc<RwLock<Records>>,
     forwarder: Forwarder,
+    clients: Option<Vec<IpNet>>,
     cache: Cache,
     connections: Arc<Semaphore>,
     /// How many addresses are being served.
@@ -34,14 +36,24 @@ pub struct Server {
 }
 
 impl Server {
-    pub fn new(records: Arc<RwLock<Records>>, forwarder: Forwarder) -> Self {
+    pub fn new(
+        records: Arc<RwLock<Records>>,
+        forwarder: Forwarder,
+        clients: Option<Vec<IpNet>>,
+    ) -> Self {
         Self {
             records,
             forwarder,
+            clients,
             cache: Cache::default(),
             connections: Arc::new(Semaphore::new(CONNECTIONS)),
             serving: watch::Sender::new(0),
         }
+    }
+
+    fn serves(&self, client: SocketAddr) -> bool {
+        let ranges = self.clients.as_ref();
+        ranges.is_none_or(|ranges| ranges.iter().any(|range| range.contains(&client.ip())))
     }
 
     /// Returns once so many addresses are served.
@@ -71,6 +83,7 @@ impl Server {
         let mut buffer = vec![0; usize::from(u16::MAX)];
         loop {
             let (length, from) = match socket.recv_from(&mut buffer).await {
+                Ok((_, from)) if !self.serves(from) => continue,
                 Ok(received) => received,
                 Err(error) => {
                     // An earlier reply that could not be delivered is reported here.
@@ -99,6 +112,7 @@ impl Server {
                 return;
             };
             match listener.accept().await {
+                Ok((_, from)) if !self.serves(from) => {}
                 Ok((stream, _)) => {
                     failures = 0;
                     let server = self.clone();

@@ -65,6 +65,7 @@ impl World {
         let address = free_address().await;
         let settings = Settings {
             listen: vec![address],
+            clients: None,
             domain: "cluster.local".to_owned(),
             upstreams: Upstreams::List(vec![resolver().await]),
             own_addresses: vec![],

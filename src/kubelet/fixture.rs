@@ -39,6 +39,7 @@ pub(crate) fn context() -> Arc<Context> {
         journal: None,
         nudge: Arc::default(),
         watcher: sampan_util::inotify::FileWatcher::new().unwrap(),
+        watchdog: Default::default(),
         imported: tokio::sync::watch::channel(None).1,
     };
     let kubelet = Kubelet::new(Settings::new("n", dir.clone()), parts);

@@ -26,6 +26,7 @@ use sampan_client::{Client, Informers, ListParams, Lister, Recorder};
 use sampan_cri::{Channel, Containerd, Images, Runtime};
 use sampan_host::Journal;
 use sampan_util::inotify::FileWatcher;
+use sampan_util::watchdog::Watchdog;
 use sampan_util::{Shutdown, task};
 use std::fs::Permissions;
 use std::io;
@@ -66,6 +67,8 @@ pub struct Parts {
     pub watcher: FileWatcher,
     /// What came from archives.
     pub imported: watch::Receiver<Imported>,
+    /// Observes the sync loop, for `/healthz`.
+    pub watchdog: Watchdog,
 }
 
 /// A kubelet that is ready to run.
@@ -307,7 +310,7 @@ impl Kubelet {
             shown,
             shutdown,
         );
-        manager.run().await;
+        manager.run(&self.parts.watchdog).await;
         let _ended = watching.await;
         Ok(())
     }

@@ -141,7 +141,7 @@ impl Manager {
         });
     }
 
-    pub async fn run(mut self) {
+    pub async fn run(mut self, watchdog: &sampan_util::watchdog::Watchdog) {
         let inbox = Arc::clone(&self.notes);
         let early = Notes::default();
         // Only then is it known which pods are whose: before, everything in the runtime looks left over.
@@ -150,6 +150,7 @@ impl Manager {
             tokio::select! {
                 () = self.pods.synced(), if knows_statics => break,
                 note = inbox.take() => {
+                    let _iteration = watchdog.iteration();
                     knows_statics |= matches!(note, Note::Static(_));
                     self.hear_early(note, &early);
                 }
@@ -164,11 +165,15 @@ impl Manager {
         let (runtime, pods): (Vec<Note>, Vec<Note>) = std::iter::from_fn(|| early.try_take())
             .partition(|note| matches!(note, Note::Runtime(_)));
         for note in pods.into_iter().chain(runtime) {
+            let _iteration = watchdog.iteration();
             self.hear(note);
         }
         loop {
             tokio::select! {
-                note = inbox.take() => self.hear(note),
+                note = inbox.take() => {
+                    let _iteration = watchdog.iteration();
+                    self.hear(note);
+                }
                 () = self.shutdown.wait() => return,
             }
         }

@@ -7,17 +7,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
-use http::{Request, Response, StatusCode, header};
-use hyper::body::Incoming;
+use axum::Router;
+use axum::extract::State as Shared;
+use axum::routing::any;
+use http::{Response, StatusCode};
 use jiff::Timestamp;
 use sampan_api::time;
-use sampan_net::{Body, Handler, Peer, Server};
+use sampan_net::{Body, Server, routes};
 use sampan_util::metrics::family::Family;
 use sampan_util::{Backoff, Checked, Shutdown};
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::model::ServiceName;
@@ -118,12 +117,19 @@ impl Health {
     }
 }
 
-/// Serves what the proxy tells of itself until shutdown.
-pub async fn serve(listener: TcpListener, health: Health, shutdown: Shutdown) {
-    let answer = move |path: &str| own_answer(path, &health.state(), &health.1);
-    Server::new(Arc::new(Answering(answer)), None)
-        .serve(listener, shutdown)
-        .await;
+/// The proxy's own health checks and metrics.
+pub fn router(health: &Health) -> Router {
+    let all = async |Shared(health): Shared<Health>| routes::metrics(metrics(&health.state()));
+    let slis = async |Shared(health): Shared<Health>| routes::metrics(health.1.render());
+    let mode = async || routes::text(StatusCode::OK, "nftables");
+    Router::new()
+        .route("/healthz", any(healthz))
+        .route("/livez", any(livez))
+        .route("/metrics", any(all))
+        .route("/metrics/slis", any(slis))
+        .route("/proxyMode", any(mode))
+        .fallback(async || routes::not_found())
+        .with_state(health.clone())
 }
 
 /// Serves the Services' own ports until shutdown, opening and closing them as Services come and go.
@@ -169,70 +175,35 @@ fn open_port(name: ServiceName, port: u16, health: Health, shutdown: Shutdown) {
                 () = shutdown.wait() => return,
             }
         };
-        let answer = move |_: &str| check_answer(&name, &health.state());
-        Server::new(Arc::new(Answering(answer)), None)
+        let answer = move || async move { check_answer(&name, &health.state()) };
+        Server::new(Arc::new(Router::new().fallback(answer)), None)
             .serve(listener, shutdown)
             .await;
     });
 }
 
-struct Answer {
-    status: StatusCode,
-    content_type: &'static str,
-    weight: Option<usize>,
-    body: String,
+fn json_response(healthy: bool, body: &Value) -> Response<Body> {
+    let status = match healthy {
+        true => StatusCode::OK,
+        false => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    routes::typed(status, "application/json", body.to_string())
 }
 
-impl Answer {
-    fn text(status: StatusCode, body: String) -> Self {
-        Self {
-            status,
-            content_type: "text/plain; charset=utf-8",
-            weight: None,
-            body,
-        }
-    }
-
-    fn exposition(figures: String) -> Self {
-        Self {
-            content_type: "text/plain; version=0.0.4",
-            ..Self::text(StatusCode::OK, figures)
-        }
-    }
-
-    fn json(healthy: bool, body: &Value) -> Self {
-        Self {
-            status: if healthy {
-                StatusCode::OK
-            } else {
-                StatusCode::SERVICE_UNAVAILABLE
-            },
-            content_type: "application/json",
-            weight: None,
-            body: body.to_string(),
-        }
-    }
+async fn healthz(Shared(proxy): Shared<Health>) -> Response<Body> {
+    let state = proxy.state();
+    let passed = state.is_healthy() && !state.leaving;
+    proxy.1.observe("ping", "healthz", passed);
+    let mut body = health(&state, passed);
+    body["nodeEligible"] = json!(!state.leaving);
+    json_response(passed, &body)
 }
 
-fn own_answer(path: &str, state: &State, checked: &Checked) -> Answer {
-    let healthy = state.is_healthy();
-    match path {
-        "/healthz" => {
-            let eligible = !state.leaving;
-            checked.observe("ping", "healthz", healthy && eligible);
-            let mut body = health(state, healthy && eligible);
-            body["nodeEligible"] = json!(eligible);
-            Answer::json(healthy && eligible, &body)
-        }
-        "/livez" => {
-            checked.observe("ping", "livez", healthy);
-            Answer::json(healthy, &health(state, healthy))
-        }
-        "/metrics" => Answer::exposition(metrics(state)),
-        "/metrics/slis" => Answer::exposition(checked.render()),
-        "/proxyMode" => Answer::text(StatusCode::OK, "nftables".into()),
-        _ => Answer::text(StatusCode::NOT_FOUND, "404 page not found\n".into()),
-    }
+async fn livez(Shared(proxy): Shared<Health>) -> Response<Body> {
+    let state = proxy.state();
+    let passed = state.is_healthy();
+    proxy.1.observe("ping", "livez", passed);
+    json_response(passed, &health(&state, passed))
 }
 
 /// While all is well the rules are as good as new, however long ago they changed.
@@ -271,7 +242,7 @@ fn metrics(state: &State) -> String {
     out
 }
 
-fn check_answer(name: &ServiceName, state: &State) -> Answer {
+fn check_answer(name: &ServiceName, state: &State) -> Response<Body> {
     let count = state.checks.get(name).map_or(0, |c| c.local_endpoints);
     let healthy = state.is_healthy();
     let body = json!({
@@ -279,33 +250,10 @@ fn check_answer(name: &ServiceName, state: &State) -> Answer {
         "localEndpoints": count,
         "serviceProxyHealthy": healthy
     });
-    Answer {
-        weight: Some(count),
-        ..Answer::json(count != 0 && healthy, &body)
-    }
-}
-
-struct Answering<F>(F);
-
-impl<F: Fn(&str) -> Answer + Send + Sync + 'static> Handler for Answering<F> {
-    fn handle(
-        &self,
-        request: Request<Incoming>,
-        _peer: Arc<Peer>,
-    ) -> BoxFuture<'static, Response<Body>> {
-        let answer = (self.0)(request.uri().path());
-        let mut response = Response::new(sampan_net::full(answer.body));
-        *response.status_mut() = answer.status;
-        let headers = response.headers_mut();
-        let content_type = header::HeaderValue::from_static(answer.content_type);
-        headers.insert(header::CONTENT_TYPE, content_type);
-        let nosniff = header::HeaderValue::from_static("nosniff");
-        headers.insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);
-        if let Some(weight) = answer.weight {
-            headers.insert("x-load-balancing-endpoint-weight", weight.into());
-        }
-        std::future::ready(response).boxed()
-    }
+    let mut response = json_response(count != 0 && healthy, &body);
+    let headers = response.headers_mut();
+    headers.insert("x-load-balancing-endpoint-weight", count.into());
+    response
 }
 
 #[cfg(test)]
@@ -314,6 +262,7 @@ mod tests {
     use super::*;
     use std::net::SocketAddr;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
 
     async fn ask(address: SocketAddr, path: &str) -> std::io::Result<String> {
         let mut stream = tokio::net::TcpStream::connect(address).await?;
@@ -329,7 +278,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (health, shutdown) = (Health::default(), Shutdown::new());
-        tokio::spawn(serve(listener, health.clone(), shutdown));
+        tokio::spawn(Server::new(Arc::new(router(&health)), None).serve(listener, shutdown));
         let status = async |path: &str| {
             let text = ask(address, path).await.unwrap();
             text[9..12].to_owned()

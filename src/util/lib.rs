@@ -12,6 +12,7 @@ pub mod metrics;
 pub mod part;
 pub mod shutdown;
 pub mod task;
+pub mod watchdog;
 
 pub use backoff::Backoff;
 pub use chain::chain;

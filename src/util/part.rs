@@ -137,6 +137,12 @@ impl Parts {
         )
     }
 
+    /// Drops the report of a component that has been disabled.
+    pub fn forget(&self, name: &str) {
+        let reports = &self.0.reports;
+        reports.send_if_modified(|all| all.remove(name).is_some());
+    }
+
     /// A part is well, or is down for this reason. What comes back has been started again.
     pub fn tell(&self, name: &'static str, state: Result<(), String>) {
         let (mut report, mut before) = (None, Ok(()));

@@ -9,6 +9,7 @@ mod audit;
 mod churn;
 mod clients;
 mod compat;
+mod components;
 mod crash;
 mod custom;
 mod disturbed;

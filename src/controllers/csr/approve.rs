@@ -6,7 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{Node, Secret};
-use sampan_api::user::well_known::{NODE_USER_PREFIX, NODES};
+use sampan_api::user::well_known::{AGENT_COMPONENT_PREFIX, KUBE_PROXY, NODE_USER_PREFIX, NODES};
 use sampan_pki::CertificateRequest;
 use sampan_pki::node_name::{refusal, refusal_in_use};
 
@@ -17,8 +17,6 @@ use super::{Observed, Signer};
 
 /// Machines that hold the node token and nothing else yet.
 const BOOTSTRAPPERS: &str = "system:bootstrappers";
-/// Users as which the parts of an agent act, beside the kubelet.
-const AGENT_USERS: &[&str] = &["system:kube-proxy"];
 /// How soon a request that waits is looked at again: who lives gives a sign every ten seconds.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 /// How long a request waits at most before it is asked again whether its user has got the right to it.
@@ -215,8 +213,10 @@ fn is_kubelet_client(observed: &Observed, content: &CertificateRequest) -> bool 
     check_kubelet_client(content, observed.usages()).is_ok()
 }
 
+/// Whether the request is for one of the users as which an agent's components act, beside the kubelet.
 fn is_agent_user(content: &CertificateRequest) -> bool {
-    AGENT_USERS.contains(&content.common_name.as_str())
+    let user = &content.common_name;
+    (user == KUBE_PROXY || user.starts_with(AGENT_COMPONENT_PREFIX))
         && content.organizations.is_empty()
         && content.dns_names.is_empty()
         && content.ips.is_empty()

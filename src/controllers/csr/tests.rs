@@ -323,6 +323,9 @@ fn who_may_have_another_client_certificate() {
     assert!(ask(&named("system:kube-proxy"), "system:bootstrappers"));
     assert!(ask(&named("system:kube-proxy"), "system:nodes"));
     assert!(!ask(&named("system:kube-proxy"), "developers"));
+    assert!(ask(&named("sampan:agent:dns"), "system:nodes"));
+    assert!(!ask(&named("sampan:agent:dns"), "developers"));
+    assert!(!ask(&named("sampan:server:dns"), "system:nodes"));
     assert!(!ask(&named("admin"), "system:nodes"));
     let mut more = named("system:kube-proxy");
     more.organizations = vec!["system:masters".to_owned()];

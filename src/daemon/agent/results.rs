@@ -12,7 +12,7 @@ pub(crate) const FOLDER: &str = "/var/lib/cni/results";
 const OURS: [&str; 2] = ["sampan-", "cni-loopback-"];
 
 /// Removes those of our networks that are not whole.
-pub(super) fn remove_torn(folder: &Path) {
+pub(crate) fn remove_torn(folder: &Path) {
     let is_torn = |text: Vec<u8>| serde_json::from_slice::<serde_json::Value>(&text).is_err();
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let (name, file) = (entry.file_name(), entry.path());

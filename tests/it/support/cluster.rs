@@ -71,6 +71,13 @@ impl Cluster {
         );
     }
 
+    /// Starts the server again, with further options from now on.
+    pub fn start_server_with(&mut self, options: &[&str]) {
+        let added = options.iter().map(|&option| option.to_owned());
+        self.server_options.extend(added);
+        self.start_server();
+    }
+
     /// Starts the agent again, after it was ended.
     pub fn start_agent(&mut self) {
         let folder = self.agent.data_dir.parent().unwrap().to_owned();

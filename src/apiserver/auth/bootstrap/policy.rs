@@ -55,8 +55,12 @@ pub struct Policy {
 
 /// All of them, roles first.
 pub fn policies() -> Vec<Policy> {
+    parse(TABLE)
+}
+
+pub(super) fn parse(text: &str) -> Vec<Policy> {
     let mut all: Vec<Policy> = Vec::new();
-    for line in TABLE.lines() {
+    for line in text.lines() {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }

@@ -6,15 +6,16 @@ use sampan_api::{Options, Reason, Status, Verb};
 use sampan_client::{Body, Error, Request, Transport};
 use serde_json::Value;
 
-use super::policy::{Kind, Policy, policies};
+use super::policy::{Kind, Policy, parse, policies};
 use super::{AUTO_UPDATE, GROUP};
 use crate::auth::rbac::Rule;
 use crate::auth::rbac::escalation;
 
 /// Brings every default role and binding into place. Roles and bindings that say that they do not
-/// want it are left alone; what an administrator has added stays.
-pub async fn reconcile(transport: &dyn Transport) -> Result<(), Error> {
-    let policies = policies();
+/// want it are left alone; what an administrator has added stays. `extra` holds further ones, in the format of `policy.txt`.
+pub async fn reconcile(transport: &dyn Transport, extra: &str) -> Result<(), Error> {
+    let mut policies = policies();
+    policies.extend(parse(extra));
     // All at once, so that what is written shares commits.
     let each = policies.iter().map(|policy| async move {
         match reconcile_one(transport, policy).await {

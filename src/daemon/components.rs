@@ -1,0 +1,174 @@
+//! The component table. `--disable` and its help, identities and their RBAC objects, health ports and supervision derive
+//! from it; so do `/readyz`, `sampan status` and `sampan check`, which show the supervisor's reports.
+//!
+//! To add a component, write a file below `components/` that defines its [`Component`], and list it in [`COMPONENTS`].
+
+mod certificates;
+mod controllers;
+mod disable;
+mod dns;
+mod endpoint;
+mod images;
+mod kubelet;
+mod launch;
+mod network;
+mod proxy;
+mod rbac;
+mod runtime;
+pub(crate) mod scheduler;
+
+use futures_util::future::BoxFuture;
+use sampan_client::Client;
+use sampan_config::Settings;
+
+pub use disable::{Disabled, UnknownComponent, disable_help};
+pub(crate) use endpoint::Gate;
+use launch::{Context, Instance};
+pub(crate) use launch::{Host, run_node, run_server, together};
+pub(crate) use rbac::policies;
+pub(crate) use runtime::SharedRuntime;
+
+use crate::agent::NodeHost;
+use crate::server::ServerHost;
+
+/// The order has no meaning: all start at once, and each waits for what it needs.
+static COMPONENTS: &[Component] = &[
+    certificates::COMPONENT,
+    controllers::COMPONENT,
+    scheduler::COMPONENT,
+    runtime::COMPONENT,
+    images::COMPONENT,
+    kubelet::COMPONENT,
+    network::COMPONENT,
+    proxy::COMPONENT,
+    dns::COMPONENT,
+];
+
+pub(crate) struct Component {
+    /// In logs, events, metrics, `/readyz` and `--disable`.
+    name: &'static str,
+    role: Role,
+    identity: Identity,
+    disable: Disable,
+    /// Creates the API objects that the component needs, at each start of a server.
+    bootstrap: Option<Bootstrap>,
+    health: Option<HealthEndpoint>,
+}
+
+/// Where a component runs, and the function that starts it there.
+enum Role {
+    EveryServer(Start<ServerHost>),
+    /// Once in the cluster. A single server is always the leader.
+    Leader(Start<ServerHost>),
+    EveryNode(Start<NodeHost>),
+}
+
+/// Returns what the supervisor is to run, or `None` if there is nothing to supervise. An error ends the process.
+type Start<H> = fn(Context<H>) -> BoxFuture<'static, anyhow::Result<Option<Instance>>>;
+
+type Bootstrap = for<'a> fn(&'a Client, &'a Settings) -> BoxFuture<'a, anyhow::Result<()>>;
+
+/// The user as which a component calls the API.
+enum Identity {
+    /// The component does not call the API.
+    None,
+    /// `system:node:NAME`.
+    Node,
+    /// A user that Kubernetes' default roles already cover.
+    Upstream(&'static str),
+    /// A user of its own (see [`Component::user`]) with exactly these permissions.
+    Own(&'static [Grant]),
+}
+
+/// RBAC rules, written as in the API server's `policy.txt`: `VERBS GROUPS RESOURCES [NAMES]`.
+struct Grant {
+    /// `None` grants the rules cluster-wide.
+    namespace: Option<&'static str>,
+    rules: &'static [&'static str],
+}
+
+enum Disable {
+    Never,
+    /// By `--disable`, under the component's name or one of these aliases (k3s's names).
+    ByName(&'static [&'static str]),
+    /// By a flag of its own.
+    ByFlag(fn(&Settings) -> bool),
+}
+
+/// The loopback ports on which a component reports its health, as its counterpart upstream does.
+struct HealthEndpoint {
+    ports: &'static [u16],
+    pages: Pages,
+}
+
+/// The `check` fields hold upstream's name for the component's liveness check.
+enum Pages {
+    /// Health checks over HTTP.
+    Health { check: &'static str },
+    /// Over HTTPS: health checks for anyone, metrics for authorized users.
+    HealthAndMetrics { check: &'static str },
+    /// The component serves its own routes, with [`endpoint::serve`].
+    Custom,
+}
+
+impl Component {
+    fn runs_on_nodes(&self) -> bool {
+        matches!(self.role, Role::EveryNode(_))
+    }
+
+    /// The user name, unless that is the node's or there is none.
+    ///
+    /// Nodes are issued certificates for every name with the agent prefix, so a server's component must never have it.
+    fn user(&self) -> Option<String> {
+        use sampan_api::user::well_known::AGENT_COMPONENT_PREFIX;
+        match self.identity {
+            Identity::None | Identity::Node => None,
+            Identity::Upstream(user) => Some(user.to_owned()),
+            Identity::Own(_) if self.runs_on_nodes() => {
+                Some(format!("{AGENT_COMPONENT_PREFIX}{}", self.name))
+            }
+            Identity::Own(_) => Some(format!("sampan:server:{}", self.name)),
+        }
+    }
+}
+
+fn enabled(disabled: &Disabled) -> impl Iterator<Item = &'static Component> {
+    COMPONENTS
+        .iter()
+        .filter(|component| !disabled.contains(component.name))
+}
+
+/// Creates the API objects of all enabled components.
+pub(crate) async fn bootstrap(client: &Client, settings: &Settings) -> anyhow::Result<()> {
+    let disabled = Disabled::of(settings)?;
+    let hooks: Vec<Bootstrap> = enabled(&disabled)
+        .filter_map(|component| component.bootstrap)
+        .collect();
+    for hook in hooks {
+        hook(client, settings).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn assert_unique<T: Ord + std::fmt::Debug>(values: impl Iterator<Item = T>) {
+        let mut seen = BTreeSet::new();
+        for value in values {
+            assert!(!seen.contains(&value), "{value:?} is used twice");
+            seen.insert(value);
+        }
+    }
+
+    #[test]
+    fn components_share_no_name_user_or_port() {
+        assert_unique(COMPONENTS.iter().map(|component| component.name));
+        assert_unique(COMPONENTS.iter().filter_map(Component::user));
+        let endpoints = COMPONENTS.iter().filter_map(|one| one.health.as_ref());
+        assert_unique(endpoints.flat_map(|endpoint| endpoint.ports));
+    }
+}

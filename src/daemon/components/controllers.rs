@@ -1,0 +1,66 @@
+//! The controller manager. Each controller writes as its own service account.
+
+use std::sync::Arc;
+
+use sampan_api::UserInfo;
+use sampan_config::settings::{NODE_PREFIX_V4, NODE_PREFIX_V6};
+use sampan_controllers::csr::Authorities;
+
+use super::{Component, Context, Disable, HealthEndpoint, Identity, Instance, Pages, Role};
+use crate::server::{CONTROLLER_MANAGER, ServerHost};
+
+const SERVICE_ACCOUNT_NAMESPACE: &str = "kube-system";
+
+pub(super) const COMPONENT: Component = Component {
+    name: "kube-controller-manager",
+    role: Role::Leader(|context| Box::pin(start(context))),
+    identity: Identity::Upstream(CONTROLLER_MANAGER),
+    disable: Disable::ByFlag(|settings| settings.disable_controller_manager),
+    bootstrap: None,
+    health: Some(HealthEndpoint {
+        ports: &[10257],
+        pages: Pages::HealthAndMetrics {
+            check: "controllers",
+        },
+    }),
+};
+
+async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>> {
+    let reader = context.client().await?;
+    let settings = settings(&context.host);
+    let metrics = settings.metrics.clone();
+    let instance = Instance::new(move |stop| {
+        let (reader, settings) = (reader.clone(), settings.clone());
+        let plane = Arc::clone(&context.host.plane);
+        let client_of = move |name: &str| {
+            plane.client(match name.starts_with("system:") {
+                true => UserInfo::authenticated(name, &[]),
+                false => UserInfo::service_account(SERVICE_ACCOUNT_NAMESPACE, name, ""),
+            })
+        };
+        async move {
+            sampan_controllers::run(reader, client_of, settings, stop).await;
+            Ok(())
+        }
+    });
+    Ok(Some(instance.with_metrics(move |out| metrics.measure(out))))
+}
+
+fn settings(host: &ServerHost) -> sampan_controllers::Settings {
+    let pki = &host.plane.pki;
+    let mut settings = sampan_controllers::Settings::new(
+        host.plane.server.core().registry.clone(),
+        pki.server_ca.certificate_pem().to_owned(),
+        host.settings.cluster_cidrs.clone(),
+    );
+    settings.node_mask_v4 = NODE_PREFIX_V4;
+    settings.node_mask_v6 = NODE_PREFIX_V6;
+    settings.control_plane_nodes = host.node_name.iter().cloned().collect();
+    settings.authorities = Some(Authorities {
+        client: pki.client_ca.clone(),
+        kubelet_serving: pki.kubelet_ca.clone(),
+        serving: pki.server_ca.clone(),
+    });
+    settings.token_signer = Some(pki.token_signer.clone());
+    settings
+}

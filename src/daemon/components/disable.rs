@@ -1,0 +1,176 @@
+//! Resolves `--disable` and the `--disable-*` flags against the component table.
+
+use std::collections::BTreeSet;
+
+use sampan_config::Settings;
+
+use super::{COMPONENTS, Component, Disable};
+
+/// Packaged components of k3s that have no entry in the table, and what to tell a user who disables one.
+const NOT_BUNDLED: &[(&str, &str)] = &[
+    ("traefik", "no ingress controller is bundled"),
+    ("servicelb", "no load balancer is bundled"),
+    ("local-storage", "no volume provisioner is bundled"),
+    ("runtimes", "no RuntimeClasses are created"),
+    (
+        "metrics-server",
+        "the API server serves resource metrics until you install a metrics-server",
+    ),
+];
+
+#[derive(Debug, thiserror::Error)]
+#[error("option --disable={0}: unknown component; expected one of {names}", names = choices())]
+pub struct UnknownComponent(String);
+
+/// The names of the components that do not run.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Disabled(BTreeSet<&'static str>);
+
+impl Disabled {
+    /// What this machine's own options disable.
+    pub fn of(settings: &Settings) -> Result<Self, UnknownComponent> {
+        let by_flag = COMPONENTS.iter().filter(
+            |component| matches!(component.disable, Disable::ByFlag(is_set) if is_set(settings)),
+        );
+        let mut names: BTreeSet<_> = by_flag.map(|component| component.name).collect();
+        for name in &settings.disable {
+            match find(name) {
+                Some(component) => names.extend([component.name]),
+                None if not_bundled(name).is_some() => {}
+                None => return Err(UnknownComponent(name.clone())),
+            }
+        }
+        Ok(Self(names))
+    }
+
+    /// What is disabled on this machine, by its own options or by the server it has joined. For commands that inspect a
+    /// node: options that the node would refuse disable nothing.
+    pub fn in_effect(settings: &Settings) -> Self {
+        let cache = settings.agent_dir().join(crate::agent::CLUSTER_FILE);
+        let cluster = sampan_cluster::info::kept_before(&cache);
+        let by_server = cluster.map(|info| info.disabled).unwrap_or_default();
+        Self::of(settings)
+            .unwrap_or_default()
+            .with_cluster(&by_server)
+    }
+
+    /// Adds what the server disables. A newer server may name components that this version does not have.
+    #[must_use]
+    pub fn with_cluster(mut self, names: &[String]) -> Self {
+        let known = names.iter().filter_map(|name| find(name));
+        self.0.extend(known.map(|component| component.name));
+        self
+    }
+
+    pub fn contains(&self, name: &str) -> bool {
+        self.0.contains(name)
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &'static str> {
+        self.0.iter().copied()
+    }
+
+    /// What a server publishes for its agents.
+    pub(crate) fn on_nodes(&self) -> Vec<String> {
+        let on_nodes = COMPONENTS.iter().filter(|one| one.runs_on_nodes());
+        let disabled = on_nodes.filter(|component| self.contains(component.name));
+        disabled.map(|one| one.name.to_owned()).collect()
+    }
+
+    /// One log line for each `--disable` value that has nothing to disable.
+    pub(crate) fn notes(settings: &Settings) -> impl Iterator<Item = String> {
+        settings.disable.iter().filter_map(|name| {
+            let reason = not_bundled(name)?;
+            Some(format!("--disable={name} has no effect: {reason}"))
+        })
+    }
+}
+
+fn find(name: &str) -> Option<&'static Component> {
+    COMPONENTS.iter().find(|component| match component.disable {
+        Disable::ByName(aliases) => component.name == name || aliases.contains(&name),
+        Disable::Never | Disable::ByFlag(_) => false,
+    })
+}
+
+fn not_bundled(name: &str) -> Option<&'static str> {
+    let found = NOT_BUNDLED.iter().find(|(other, _)| *other == name);
+    found.map(|(_, reason)| *reason)
+}
+
+fn choices() -> String {
+    let choices = COMPONENTS.iter().filter_map(|one| match one.disable {
+        Disable::ByName([]) => Some(one.name.to_owned()),
+        Disable::ByName(aliases) => Some(format!("{} (or {})", one.name, aliases.join(", "))),
+        Disable::Never | Disable::ByFlag(_) => None,
+    });
+    choices.collect::<Vec<_>>().join(", ")
+}
+
+/// The help text of `--disable`.
+pub fn disable_help() -> String {
+    let ignored: Vec<&str> = NOT_BUNDLED.iter().map(|(name, _)| *name).collect();
+    format!(
+        "Component to disable: {}. On a server this applies to all nodes. Accepted without effect: {}",
+        choices(),
+        ignored.join(", ")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn settings(names: &[&str]) -> Settings {
+        Settings {
+            disable: names.iter().map(|&name| name.to_owned()).collect(),
+            ..Settings::default()
+        }
+    }
+
+    fn names(disabled: &Disabled) -> Vec<&str> {
+        disabled.names().collect()
+    }
+
+    #[test]
+    fn disabling_one_component_disables_no_other() {
+        for name in ["dns", "kube-proxy", "network"] {
+            assert_eq!(names(&Disabled::of(&settings(&[name])).unwrap()), [name]);
+            assert!(disable_help().contains(name));
+        }
+    }
+
+    #[test]
+    fn names_of_k3s_are_aliases_or_logged() {
+        let settings = settings(&["coredns", "traefik"]);
+        assert_eq!(names(&Disabled::of(&settings).unwrap()), ["dns"]);
+        assert_eq!(
+            Disabled::notes(&settings).collect::<Vec<_>>(),
+            ["--disable=traefik has no effect: no ingress controller is bundled"]
+        );
+        assert!(NOT_BUNDLED.iter().all(|(name, _)| find(name).is_none()));
+    }
+
+    #[test]
+    fn unknown_and_required_components_are_refused() {
+        for name in ["everything", "kubelet"] {
+            let error = Disabled::of(&settings(&[name])).unwrap_err().to_string();
+            assert!(error.contains(name), "{error}");
+            assert!(error.contains("dns (or coredns)"), "{error}");
+        }
+    }
+
+    #[test]
+    fn agents_add_the_node_components_that_their_server_disables() {
+        let mut server = settings(&["coredns"]);
+        server.disable_scheduler = true;
+        let server = Disabled::of(&server).unwrap();
+        assert_eq!(names(&server), ["dns", "kube-scheduler"]);
+        let mut published = server.on_nodes();
+        assert_eq!(published, ["dns"]);
+        published.push("from-a-newer-server".to_owned());
+        let agent = Disabled::of(&settings(&["network"])).unwrap();
+        assert_eq!(names(&agent.with_cluster(&published)), ["dns", "network"]);
+    }
+}

@@ -1,0 +1,96 @@
+//! Cluster DNS.
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::Context as _;
+use ipnet::IpNet;
+use sampan_client::{Client, Informers};
+use sampan_config::Settings;
+use sampan_dns::forward::Upstreams;
+
+use super::{Component, Context, Disable, Grant, Identity, Instance, Role, network};
+use crate::agent::NodeHost;
+
+/// Used on the node's own addresses, where port 53 belongs to the machine's owner. The Service leads Pods here.
+const NODE_ADDRESS_PORT: u16 = 10053;
+/// Where a third-party CNI plugin may put its Pods.
+const PRIVATE_RANGES: [&str; 5] = [
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "fc00::/7",
+];
+
+pub(super) const COMPONENT: Component = Component {
+    name: "dns",
+    role: Role::EveryNode(|context| Box::pin(start(context))),
+    identity: Identity::Own(&[
+        Grant {
+            namespace: None,
+            rules: &[
+                "list,watch - namespaces,services",
+                "list,watch discovery.k8s.io endpointslices",
+                "get - nodes",
+            ],
+        },
+        // Only here: elsewhere a compromised node could redirect any Service.
+        Grant {
+            namespace: Some(sampan_dns::publish::NAMESPACE),
+            rules: &["create,update discovery.k8s.io endpointslices"],
+        },
+    ]),
+    disable: Disable::ByName(&["coredns"]),
+    bootstrap: Some(|client, settings| Box::pin(create_service(client, settings))),
+    health: None,
+};
+
+async fn create_service(client: &Client, settings: &Settings) -> anyhow::Result<()> {
+    let addresses: Vec<IpAddr> = settings.cluster_dns_address().into_iter().collect();
+    sampan_dns::publish::ensure_service(client, &addresses)
+        .await
+        .context("cannot create the kube-dns Service")
+}
+
+async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
+    let client = context.client().await?;
+    let informers = Informers::new(client.clone(), context.shutdown.clone());
+    Ok(Some(Instance::new(move |stop| {
+        let (node, client) = (context.host.clone(), client.clone());
+        let informers = informers.scoped(stop.clone());
+        async move {
+            let settings = tokio::select! {
+                settings = settings(&node) => settings?,
+                () = stop.wait() => return Ok(()),
+            };
+            let run = sampan_dns::run(informers, client, settings, stop);
+            run.await.context("DNS")
+        }
+    })))
+}
+
+/// DNS listens on the pod network's gateway addresses, or, without our pod network, on the node's own. Those may be public,
+/// so it then answers only clients that can be part of the cluster: it must not become an open resolver.
+async fn settings(node: &NodeHost) -> anyhow::Result<sampan_dns::Settings> {
+    let (addresses, port, clients) = if network::is_enabled(node) {
+        let gateways = node.network_health.ready().await.gateways;
+        let port = sampan_dns::server::free_port(&gateways).await;
+        (gateways, port, None)
+    } else {
+        let mut clients = node.cluster_cidrs()?;
+        clients.extend(node.identity.ips.iter().copied().map(IpNet::from));
+        for range in PRIVATE_RANGES {
+            clients.push(range.parse()?);
+        }
+        (node.identity.ips.clone(), NODE_ADDRESS_PORT, Some(clients))
+    };
+    let listen = addresses.into_iter().map(|ip| SocketAddr::new(ip, port));
+    Ok(sampan_dns::Settings {
+        listen: listen.collect(),
+        clients,
+        domain: node.cluster.cluster_domain.clone(),
+        upstreams: Upstreams::File(node.resolv_conf()),
+        own_addresses: node.cluster_dns(),
+        node_name: node.identity.name.clone(),
+    })
+}

@@ -1,0 +1,39 @@
+//! Imports the archives in `<data-dir>/agent/images`, at startup and when they appear.
+
+use anyhow::Context as _;
+use sampan_kubelet::runtime::images::ImageFolder;
+
+use super::{Component, Context, Disable, Identity, Instance, Role, runtime};
+use crate::agent::NodeHost;
+
+pub(super) const COMPONENT: Component = Component {
+    name: "images",
+    role: Role::EveryNode(|context| Box::pin(start(context))),
+    identity: Identity::None,
+    disable: Disable::Never,
+    bootstrap: None,
+    health: None,
+};
+
+async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
+    let node = context.host.clone();
+    let settings = runtime::settings(&node.settings);
+    if settings.endpoint.is_some() {
+        // An external runtime manages its own images; the kubelet need not wait for an import.
+        node.imported.send_replace(Some(Default::default()));
+        return Ok(None);
+    }
+    let importer = async { node.runtime.started().await.importer() };
+    let Some(importer) = context.wait_for(importer).await else {
+        return Ok(None);
+    };
+    Ok(Some(Instance::new(move |stop| {
+        let directory = ImageFolder::new(
+            settings.images_dir(),
+            &settings.containerd_dir(),
+            (importer.clone(), node.watcher.clone()),
+            node.imported.clone(),
+        );
+        async move { directory.run(stop).await.context("image import") }
+    })))
+}

@@ -1,0 +1,192 @@
+//! The kubelet and its API on port 10250: they start, stop and fail together.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use k8s_openapi::api::core::v1::Taint;
+use sampan_client::{Client, Informers};
+use sampan_cri::{Channel, Images, Runtime};
+use sampan_host::Change;
+use sampan_kubelet::cgroup::Cgroups;
+use sampan_kubelet::lookup::Lookup;
+use sampan_kubelet::machine::MachineInfo;
+use sampan_kubelet::runtime::supervisor::Up;
+use sampan_kubelet::server::{self, Access, ServerState};
+use sampan_kubelet::{Kubelet, Settings};
+use sampan_net::CertificateChecker;
+use sampan_util::{Shutdown, task};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+use super::launch::together;
+use super::{
+    Component, Context, Disable, HealthEndpoint, Identity, Instance, Pages, Role, network,
+};
+use crate::agent::NodeHost;
+use crate::parts;
+
+pub(super) const COMPONENT: Component = Component {
+    name: "kubelet",
+    role: Role::EveryNode(|context| Box::pin(start(context))),
+    identity: Identity::Node,
+    disable: Disable::Never,
+    bootstrap: None,
+    // Port 10255, the unauthenticated read-only API, is never opened.
+    health: Some(HealthEndpoint {
+        ports: &[10248],
+        pages: Pages::Health { check: "syncloop" },
+    }),
+};
+
+async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
+    let node = &context.host;
+    let (client, settings) = (context.client().await?, settings(node)?);
+    announce(client.clone(), settings.clone());
+    let runtime = async {
+        let runtime = node.runtime.started().await;
+        let (channel, up) = (runtime.channel.clone(), runtime.up());
+        drop(runtime);
+        network::release_leaked_addresses(node, Runtime::new(channel.clone())).await;
+        (channel, up)
+    };
+    let Some((channel, runtime_up)) = context.wait_for(runtime).await else {
+        return Ok(None);
+    };
+    let prepared = Arc::new(PreparedKubelet {
+        cgroups: cgroups(node)?,
+        context,
+        settings,
+        client,
+        channel,
+        runtime_up,
+    });
+    Ok(Some(Instance::new(move |stop| {
+        let prepared = Arc::clone(&prepared);
+        async move { prepared.run(stop).await }
+    })))
+}
+
+/// Registers the Node early, so that its Pod CIDR is assigned while the runtime starts.
+fn announce(client: Client, settings: Settings) {
+    drop(task::spawn("announce-node", async move {
+        // The kubelet registers the node in any case, a little later.
+        if let Err(error) = sampan_kubelet::node::announce(&client, &settings).await {
+            tracing::debug!(%error, "cannot register the node yet");
+        }
+    }));
+}
+
+fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
+    let given = &node.settings;
+    let mut settings = Settings::new(&node.identity.name, given.agent_dir());
+    settings.node_ips = node.identity.ips.clone();
+    settings.cluster_dns = node.cluster_dns();
+    settings.cluster_domain = node.cluster.cluster_domain.clone();
+    settings.labels = given.node_labels.iter().cloned().collect();
+    settings.taints = given.node_taints.iter().map(taint).collect();
+    settings.resolv_conf = Some(node.resolv_conf());
+    settings.pause_image = given.pause_image.clone();
+    settings.pause_confines_itself =
+        settings.pause_image.is_none() && given.container_runtime_endpoint.is_none();
+    sampan_kubelet::arguments::apply(&mut settings, &given.kubelet_args)?;
+    Ok(settings)
+}
+
+fn taint(given: &sampan_config::settings::Taint) -> Taint {
+    Taint {
+        key: given.key.clone(),
+        value: Some(given.value.clone()).filter(|value| !value.is_empty()),
+        effect: given.effect.clone(),
+        time_added: None,
+    }
+}
+
+/// The cgroups of Pods, recorded in the host journal before any is created.
+fn cgroups(node: &NodeHost) -> anyhow::Result<Option<Cgroups>> {
+    let cgroups = match Cgroups::detect(&node.settings.agent_dir()) {
+        Ok(cgroups) => cgroups,
+        Err(error) => {
+            tracing::warn!(%error, "Pods run without cgroups of their own");
+            return Ok(None);
+        }
+    };
+    if let Some((path, passed_on)) = cgroups.passed_on()? {
+        // An entry from an earlier start already holds the original state.
+        let is_of_root = |change: &Change| matches!(change, Change::Controllers { path: other, .. } if *other == path);
+        let entries = node.journal.entries();
+        if !entries.iter().any(|entry| is_of_root(&entry.change)) {
+            node.journal
+                .record(Change::Controllers { path, passed_on })?;
+        }
+    }
+    let directories = cgroups.folders().into_iter();
+    node.journal
+        .record_all(directories.map(|path| Change::Cgroup { path }))?;
+    Ok(Some(cgroups))
+}
+
+/// What every run of the kubelet starts from.
+struct PreparedKubelet {
+    context: Context<NodeHost>,
+    settings: Settings,
+    client: Client,
+    channel: Channel,
+    runtime_up: watch::Receiver<Up>,
+    cgroups: Option<Cgroups>,
+}
+
+impl PreparedKubelet {
+    /// Runs until `stop`, or until the kubelet or its server fails.
+    async fn run(&self, stop: Shutdown) -> anyhow::Result<()> {
+        let node = &self.context.host;
+        let listener = listener(self.settings.port)?;
+        let kubelet = Kubelet::new(
+            self.settings.clone(),
+            sampan_kubelet::Parts {
+                informers: Informers::new(self.client.clone(), stop.clone()),
+                client: self.client.clone(),
+                channel: self.channel.clone(),
+                runtime_up: self.runtime_up.clone(),
+                cgroups: self.cgroups.clone(),
+                journal: Some(node.journal.clone()),
+                nudge: Arc::clone(&node.readiness_changed),
+                watcher: node.watcher.clone(),
+                imported: node.imported.subscribe(),
+                watchdog: self.context.watchdog.clone(),
+            },
+        );
+        let state = self.server_state(kubelet.lookup())?;
+        let identity = Arc::clone(&node.membership.serving);
+        let serve = server::serve(listener, identity, state, stop.clone());
+        let serve = async { serve.await.context("kubelet server") };
+        let run = kubelet.run(stop.clone());
+        let run = async { run.await.context("kubelet") };
+        together(&stop, serve, run).await
+    }
+
+    fn server_state(&self, lookup: Arc<dyn Lookup>) -> anyhow::Result<ServerState> {
+        let (node, name) = (&self.context.host, &self.settings.node_name);
+        let checker = CertificateChecker::new(&node.cluster.client_authority)?;
+        let parts = node.parts.clone();
+        Ok(ServerState {
+            node_name: name.clone(),
+            lookup,
+            runtime: Runtime::new(self.channel.clone()),
+            images: Images::new(self.channel.clone()),
+            watcher: node.watcher.clone(),
+            access: Access::new(name, self.client.clone(), checker),
+            cgroups: self.cgroups.clone(),
+            machine: MachineInfo::read(),
+            data_dir: self.settings.agent_dir.clone(),
+            config: serde_json::json!({}),
+            metrics: vec![Arc::new(move |text| parts::measure(&parts, text))],
+            checked: self.context.health.checked().clone(),
+        })
+    }
+}
+
+fn listener(port: u16) -> anyhow::Result<TcpListener> {
+    sampan_net::listen_everywhere(port).with_context(|| {
+        format!("cannot listen on port {port} (the kubelet's); is another kubelet running?")
+    })
+}

@@ -1,0 +1,92 @@
+//! The pod network: the CNI plugin's server, and routes to the Pods of other nodes.
+
+use std::sync::atomic::Ordering;
+
+use anyhow::Context as _;
+use sampan_client::Informers;
+use sampan_cri::Runtime;
+use sampan_cri::runtime::v1::ListPodSandboxRequest;
+use sampan_network::Network;
+use sampan_network::settings::Settings;
+use sampan_util::task;
+
+use super::{Component, Context, Disable, Grant, Identity, Instance, Role};
+use crate::agent::NodeHost;
+
+pub(super) const COMPONENT: Component = Component {
+    name: "network",
+    role: Role::EveryNode(|context| Box::pin(start(context))),
+    identity: Identity::Own(&[Grant {
+        namespace: None,
+        rules: &["list,watch - nodes"],
+    }]),
+    disable: Disable::ByName(&[]),
+    bootstrap: None,
+    health: None,
+};
+
+async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
+    let node = context.host.clone();
+    let network = Network::open(settings(&node)?, &node.journal).context("pod network")?;
+    let shared = node.network.set(network.clone());
+    anyhow::ensure!(shared.is_ok(), "the pod network was started twice");
+    let informers = Informers::new(context.client().await?, context.shutdown.clone());
+    // Only the node's own identity may write its status.
+    let condition = sampan_network::condition::publish(
+        node.membership.kubelet.clone(),
+        informers.lister(),
+        node.identity.name.clone(),
+        node.network_health.clone(),
+        context.shutdown.clone(),
+    );
+    drop(task::spawn("network-condition", condition));
+    drop(task::spawn("network-ready", async move {
+        let node = &context.host;
+        let ready = context.wait_for(node.network_health.ready()).await;
+        if ready.is_some() {
+            node.readiness_changed.notify_one();
+        }
+    }));
+    Ok(Some(Instance::new(move |stop| {
+        let (network, health) = (network.clone(), node.network_health.clone());
+        let informers = informers.scoped(stop.clone());
+        async move {
+            let run = network.run(&informers, health, stop);
+            run.await.context("pod network")
+        }
+    })))
+}
+
+fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
+    let executable = std::env::current_exe().context("cannot find our own executable")?;
+    let mut settings = Settings::new(&node.settings.agent_dir(), &node.identity.name, executable);
+    settings.node_ips = node.identity.ips.clone();
+    settings.cluster_cidrs = node.cluster_cidrs()?;
+    settings.service_cidrs = node.service_cidrs()?;
+    Ok(settings)
+}
+
+pub(super) fn is_enabled(node: &NodeHost) -> bool {
+    !node.disabled.contains(COMPONENT.name)
+}
+
+/// Frees the Pod IPs of sandboxes that the runtime no longer has. This is safe only before the kubelet's first run, when
+/// no sandbox is being created.
+pub(super) async fn release_leaked_addresses(node: &NodeHost, runtime: Runtime) {
+    if node.kubelet_has_run.swap(true, Ordering::Relaxed) || !is_enabled(node) {
+        return;
+    }
+    let all = ListPodSandboxRequest::default();
+    let live = match runtime.list_pod_sandbox(all).await {
+        Ok(reply) => reply.items.into_iter().map(|sandbox| sandbox.id).collect(),
+        Err(error) => {
+            tracing::warn!(%error, "cannot list sandboxes to find leaked Pod IPs");
+            return;
+        }
+    };
+    match node.network.wait().await.release_unknown(live).await {
+        Ok(0) => {}
+        Ok(count) => tracing::info!(count, "released pod addresses that no sandbox holds"),
+        Err(error) => tracing::warn!("{error}"),
+    }
+}

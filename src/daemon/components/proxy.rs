@@ -1,0 +1,47 @@
+//! The service proxy.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use futures_util::FutureExt as _;
+use sampan_client::Informers;
+use sampan_net::Server;
+
+use super::launch::together;
+use super::{Component, Context, Disable, HealthEndpoint, Identity, Instance, Pages, Role};
+use super::{endpoint, network};
+use crate::agent::NodeHost;
+
+pub(super) const COMPONENT: Component = Component {
+    name: "kube-proxy",
+    role: Role::EveryNode(|context| Box::pin(start(context))),
+    identity: Identity::Upstream(sampan_api::user::well_known::KUBE_PROXY),
+    disable: Disable::ByName(&[]),
+    bootstrap: None,
+    // Upstream has metrics on the first port and health on the second; here each has both.
+    health: Some(HealthEndpoint {
+        ports: &[10249, 10256],
+        pages: Pages::Custom,
+    }),
+};
+
+async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
+    let node = &context.host;
+    let mut settings = sampan_proxy::Settings::new(&node.identity.name);
+    settings.node_ips = node.identity.ips.clone();
+    settings.cluster_cidrs = node.cluster_cidrs()?;
+    settings.service_cidrs = node.service_cidrs()?;
+    settings.pods_by_node = network::is_enabled(node);
+    let informers = Informers::new(context.client().await?, context.shutdown.clone());
+    Ok(Some(Instance::new(move |stop| {
+        let (settings, journal) = (settings.clone(), context.host.journal.clone());
+        let (informers, component) = (informers.scoped(stop.clone()), context.component);
+        async move {
+            let health = sampan_proxy::Health::default();
+            let server = Server::new(Arc::new(sampan_proxy::health::router(&health)), None);
+            let pages = endpoint::serve(component, server, stop.clone()).map(Ok);
+            let run = sampan_proxy::run(settings, &informers, &journal, health, stop.clone());
+            together(&stop, run.map(|end| end.context("service proxy")), pages).await
+        }
+    })))
+}

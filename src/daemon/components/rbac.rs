@@ -1,0 +1,23 @@
+//! Renders the roles and bindings of the components that have a user of their own.
+
+use super::{COMPONENTS, Grant, Identity};
+
+/// In the format of the API server's `policy.txt`. Each role and binding is named after the user.
+pub(crate) fn policies() -> String {
+    let mut text = String::new();
+    for component in COMPONENTS {
+        if let (Identity::Own(grants), Some(user)) = (&component.identity, component.user()) {
+            text.extend(grants.iter().map(|grant| render(&user, grant)));
+        }
+    }
+    text
+}
+
+fn render(user: &str, grant: &Grant) -> String {
+    let (kind, name) = match grant.namespace {
+        None => ("clusterrole", user.to_owned()),
+        Some(namespace) => ("role", format!("{namespace} {user}")),
+    };
+    let rules = grant.rules.join("\n  ");
+    format!("{kind} {name}\n  {rules}\n{kind}binding {name} {user} user:{user}\n")
+}

@@ -1,0 +1,143 @@
+//! The container runtime: our own containerd child, or a connection to an external one.
+//!
+//! containerd has a supervisor of its own and keeps running when the node's other components are restarted, so this entry
+//! only starts it once and forwards its state.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use sampan_config::Settings;
+use sampan_host::{Change, Journal};
+use sampan_kubelet::runtime::supervisor::{self, RuntimeHandle, RuntimeSettings};
+use sampan_util::Backoff;
+use tokio::sync::{Mutex, MutexGuard, SetOnce};
+
+use super::{Component, Context, Disable, Identity, Instance, Role};
+use crate::agent::{NodeHost, results};
+
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+/// Created by the first containerd or shim on a machine, wherever its own state is; later ones use them too.
+const SHARED_DIRECTORIES: [&str; 4] = [
+    "/run/containerd",
+    "/run/containerd/s",
+    "/var/lib/cni",
+    results::FOLDER,
+];
+
+pub(super) const COMPONENT: Component = Component {
+    name: "containerd",
+    role: Role::EveryNode(|context| Box::pin(start(context))),
+    identity: Identity::None,
+    disable: Disable::Never,
+    bootstrap: None,
+    health: None,
+};
+
+/// The runtime of this process, once it has started.
+#[derive(Default)]
+pub(crate) struct SharedRuntime(SetOnce<Mutex<RuntimeHandle>>);
+
+impl SharedRuntime {
+    pub(super) async fn started(&self) -> MutexGuard<'_, RuntimeHandle> {
+        self.0.wait().await.lock().await
+    }
+
+    /// Waits for our containerd to exit after shutdown.
+    pub(crate) async fn ended(&self) {
+        if let Some(runtime) = self.0.get() {
+            runtime.lock().await.ended().await;
+        }
+    }
+}
+
+async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
+    let node = &context.host;
+    if node.runtime.0.initialized() {
+        return Ok(None);
+    }
+    let runtime = tokio::select! {
+        runtime = start_with_retries(node) => runtime?,
+        () = node.process_shutdown.wait() => return Ok(None),
+    };
+    forward_state(node, &runtime);
+    let shared = node.runtime.0.set(Mutex::new(runtime));
+    anyhow::ensure!(shared.is_ok(), "the container runtime was started twice");
+    Ok(None)
+}
+
+pub(super) fn settings(settings: &Settings) -> RuntimeSettings {
+    let agent_dir = settings.agent_dir();
+    let paths = sampan_network::Paths::new(&agent_dir);
+    let mut runtime = RuntimeSettings::new(agent_dir, paths.cni_bin, paths.cni_conf);
+    runtime.endpoint = settings.container_runtime_endpoint.clone();
+    runtime.pause_image = settings.pause_image.clone();
+    runtime.registries = Some(settings.private_registry.clone());
+    runtime.debug = settings.debug;
+    runtime
+}
+
+/// A runtime that does not start is reported like any failed component: the API server beside it keeps running, since that
+/// is where users look for the reason.
+async fn start_with_retries(node: &NodeHost) -> anyhow::Result<RuntimeHandle> {
+    // containerd reads the CNI directories when it starts.
+    let paths = sampan_network::Paths::new(&node.settings.agent_dir());
+    for directory in [&paths.cni_bin, &paths.cni_conf] {
+        std::fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create {}", directory.display()))?;
+    }
+    let mut failures = 0;
+    loop {
+        let error = match start_once(node).await {
+            Ok(runtime) => return Ok(runtime),
+            Err(error) => error,
+        };
+        let known = error.downcast_ref::<sampan_kubelet::runtime::Error>();
+        if known.is_some_and(sampan_kubelet::runtime::Error::needs_somebody) {
+            return Err(error);
+        }
+        node.parts.tell(COMPONENT.name, Err(format!("{error:#}")));
+        tokio::time::sleep(RETRY.delay(failures)).await;
+        failures += 1;
+    }
+}
+
+async fn start_once(node: &NodeHost) -> anyhow::Result<RuntimeHandle> {
+    let settings = settings(&node.settings);
+    if settings.endpoint.is_none() {
+        record_directories(&node.journal, &settings.state_dir())?;
+    }
+    results::remove_torn(Path::new(results::FOLDER));
+    supervisor::start(&settings, &node.watcher, &node.process_shutdown)
+        .await
+        .context("container runtime")
+}
+
+fn record_directories(journal: &Journal, state: &Path) -> anyhow::Result<()> {
+    let shared = SHARED_DIRECTORIES.into_iter().map(Path::new);
+    let directories = shared
+        .filter(|path| !path.exists())
+        .chain(state.parent())
+        .chain([state]);
+    Ok(
+        journal.record_all(directories.map(|path| Change::Directory {
+            path: path.to_owned(),
+            recursive: path == state,
+        }))?,
+    )
+}
+
+fn forward_state(node: &NodeHost, runtime: &RuntimeHandle) {
+    let (mut up, parts) = (runtime.up(), node.parts.clone());
+    let shutdown = node.process_shutdown.clone();
+    drop(sampan_util::task::spawn("runtime-state", async move {
+        loop {
+            let state = up.borrow_and_update().clone();
+            parts.tell(COMPONENT.name, state);
+            tokio::select! {
+                changed = up.changed() => if changed.is_err() { return },
+                () = shutdown.wait() => return,
+            }
+        }
+    }));
+}

@@ -1,0 +1,51 @@
+//! Fault injection for tests; compiled only with debug assertions, so release builds do not have it.
+//!
+//! If `SAMPAN_FAULTS` names a directory, a file in it named after a component keeps that component down while the file
+//! exists. A file that contains `panic` makes one task of the component panic instead.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use sampan_util::inotify::FileWatcher;
+use sampan_util::part::Fault;
+use sampan_util::{Parts, Shutdown, task};
+
+const VARIABLE: &str = "SAMPAN_FAULTS";
+
+pub(crate) fn follow(parts: &Parts, shutdown: &Shutdown) -> anyhow::Result<()> {
+    let Some(directory) = std::env::var_os(VARIABLE).map(PathBuf::from) else {
+        return Ok(());
+    };
+    tracing::warn!(directory = %directory.display(), "fault injection is on: {VARIABLE} is set");
+    let watcher = FileWatcher::new().context("cannot watch files")?;
+    let changes = watcher
+        .watch(&directory)
+        .with_context(|| format!("{VARIABLE}: cannot watch {}", directory.display()))?;
+    let (parts, shutdown) = (parts.clone(), shutdown.clone());
+    drop(task::spawn("faults", async move {
+        let _watcher = watcher;
+        loop {
+            parts.set_faults(read(&directory));
+            tokio::select! {
+                _ = changes.changed() => {}
+                () = shutdown.wait() => return,
+            }
+        }
+    }));
+    Ok(())
+}
+
+fn read(directory: &Path) -> BTreeMap<String, Fault> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    entries
+        .map(|entry| {
+            let text = std::fs::read_to_string(entry.path()).unwrap_or_default();
+            let fault = match text.trim() {
+                "panic" => Fault::Panic,
+                _ => Fault::Down,
+            };
+            (entry.file_name().to_string_lossy().into_owned(), fault)
+        })
+        .collect()
+}

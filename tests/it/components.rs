@@ -1,0 +1,98 @@
+//! What follows from the component table: identities, their permissions, and `--disable` across nodes.
+
+use std::process::Command;
+
+use crate::support::cluster::Cluster;
+use crate::support::process::Sampan;
+use crate::support::{attempt, eventually, output, run};
+
+/// The components that the node's kubelet reports as running.
+fn running(server: &Sampan, node: &str) -> Result<Vec<String>, String> {
+    let metrics =
+        attempt(&mut server.kubectl(&format!("get --raw /api/v1/nodes/{node}/proxy/metrics")))?;
+    let up = metrics.lines().filter_map(|line| {
+        let name = line.strip_prefix("sampan_part_up{part=\"")?;
+        name.strip_suffix("\"} 1").map(str::to_owned)
+    });
+    Ok(up.collect())
+}
+
+fn wait_for_components(cluster: &Cluster, expected: &[&str]) {
+    eventually(&format!("node b runs {expected:?}"), || {
+        let found = running(&cluster.server, "b")?;
+        (found == expected)
+            .then_some(())
+            .ok_or(format!("{found:?}"))
+    });
+}
+
+#[test]
+fn components_have_their_own_identities_and_follow_the_servers_disable() {
+    let mut cluster = Cluster::start("comp");
+    let all = [
+        "containerd",
+        "dns",
+        "images",
+        "kube-proxy",
+        "kubelet",
+        "network",
+    ];
+    wait_for_components(&cluster, &all);
+    for name in ["dns", "network"] {
+        let certificate = cluster
+            .agent
+            .data_dir
+            .join(format!("agent/tls/client-{name}.crt"));
+        let subject = eventually("the certificate is issued", || {
+            attempt(
+                Command::new("openssl")
+                    .args(["x509", "-noout", "-subject", "-in"])
+                    .arg(&certificate),
+            )
+        });
+        assert!(
+            subject.trim().ends_with(&format!("sampan:agent:{name}")),
+            "{subject}"
+        );
+    }
+    for (user, request, allowed) in [
+        ("network", "watch nodes", "yes"),
+        ("network", "list services", "no"),
+        ("dns", "watch services -A", "yes"),
+        ("dns", "create endpointslices -n kube-system", "yes"),
+        ("dns", "create endpointslices -n default", "no"),
+        ("dns", "list pods -A", "no"),
+    ] {
+        let command = format!("auth can-i {request} --as=sampan:agent:{user}");
+        let answer = output(&mut cluster.server.kubectl(&command)).stdout;
+        assert_eq!(
+            String::from_utf8_lossy(&answer).trim(),
+            allowed,
+            "{command}"
+        );
+    }
+
+    // The agent is not restarted, and DNS outlives the pod network.
+    cluster.server.terminate();
+    cluster.start_server_with(&["--disable=network,traefik"]);
+    wait_for_components(&cluster, &all[..5]);
+    let address = &cluster.nodes[1].address;
+    eventually("DNS listens on the node's address", || {
+        let slice = "get endpointslice -n kube-system kube-dns-b -o jsonpath={.endpoints[0].addresses[0]}:{.ports[0].port}";
+        let found = attempt(&mut cluster.server.kubectl(slice))?;
+        (found == format!("{address}:10053"))
+            .then_some(())
+            .ok_or(found)
+    });
+    let busybox = crate::support::tools().join("busybox/bin/busybox");
+    let mut lookup = cluster.nodes[0].command(busybox.to_str().unwrap());
+    lookup.args([
+        "nslookup",
+        "-type=a",
+        "kubernetes.default.svc.cluster.local",
+    ]);
+    let answer = run(lookup.arg(format!("{address}:10053")));
+    assert!(answer.contains("10.43.0.1"), "{answer}");
+    let log = std::fs::read_to_string(&cluster.server.log).unwrap();
+    assert!(log.contains("--disable=traefik has no effect"), "{log}");
+}

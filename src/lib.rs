@@ -22,19 +22,19 @@
 //! | layer | crate | what lives there |
 //! |---|---|---|
 //! | 0 | `api` | Kubernetes vocabulary, pure: registry table, schemas, Status, selectors, Quantity, patches, defaulting, validation, codecs, table columns |
-//! | 0 | `util` | clock, back-off, supervised tasks, shutdown, the text form of metrics |
+//! | 0 | `util` | clock, back-off, supervised tasks, shutdown, the file watcher, the text format of metrics |
 //! | 1 | `config` | the option table and resolved settings |
 //! | 1 | `pki` | certificate authorities, leaf certificates, tokens, kubeconfig |
 //! | 1 | `netlink` | nf_tables, conntrack, links, routes: encoders and one socket |
 //! | 1 | `cri` | generated CRI and containerd protocol code, the connection to the runtime |
 //! | 1 | `host` | journal of every change made to the host, with its inverse |
-//! | 2 | `net` | TLS, HTTP plumbing, upgraded streams, dialers |
+//! | 2 | `net` | TLS, HTTP server and client, the axum adapter, health pages, the reverse proxy, upgraded streams, dialers |
 //! | 2 | `store` | revisioned key-value log with watch; bytes only |
 //! | 3 | `client` | `Transport`, informers, listers, work queues, events |
 //! | 3 | `apiserver` | HTTP front, filters, the generic registry, admission, watch cache, discovery, subresources |
 //! | 4 | `controllers` `scheduler` `kubelet` `proxy` `network` `dns` | the actors: never each other, never `store` or `apiserver` |
 //! | 5 | `cluster` | joining, node identity, certificate life cycle |
-//! | 7 | `daemon` `cli` | build server and agent from settings; one file per subcommand |
+//! | 7 | `daemon` `cli` | the component table; build server and agent from settings; one file per subcommand |
 //!
 //! ## Invariants
 //!
@@ -50,6 +50,7 @@
 //!
 //! | what | one file | one list entry |
 //! |---|---|---|
+//! | a component | `src/daemon/components/<name>.rs`: its `Component` (role, identity and permissions, bootstrap objects, health ports) and `start`; larger logic goes into a crate of layer 4, listed in the workspace | `COMPONENTS` in `src/daemon/components.rs`; `--disable`, its help, RBAC, supervision, `/readyz`, `status` and `check` follow |
 //! | a kind | – | its row in `src/api/registry/builtin.rs`, its fields as a paragraph of `src/api/data/types.txt`, its texts for `kubectl explain` by its name in `src/apiserver/build.rs`; tests ask for a sample in `tests/it/data/objects.json` |
 //! | what a kind does differently | see the next table | |
 //! | a subresource or virtual resource with behaviour of its own | `src/apiserver/plain/<name>.rs` | the lists in `src/apiserver/plain.rs` |

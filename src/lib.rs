@@ -21,8 +21,9 @@
 //!
 //! | layer | crate | what lives there |
 //! |---|---|---|
+//! | 0 | `duration` | the parser of Go durations, pure; every crate may use it (`util` re-exports it) |
 //! | 0 | `api` | Kubernetes vocabulary, pure: registry table, schemas, Status, selectors, Quantity, patches, defaulting, validation, codecs, table columns |
-//! | 0 | `util` | clock, back-off, supervised tasks, shutdown, the file watcher, the text format of metrics |
+//! | 0 | `util` | clock, back-off, supervised tasks, shutdown, metrics, the file watcher, the LRU cache, mountinfo and resolv.conf readers |
 //! | 1 | `config` | the option table and resolved settings |
 //! | 1 | `pki` | certificate authorities, leaf certificates, tokens, kubeconfig |
 //! | 1 | `netlink` | nf_tables, conntrack, links, routes: encoders and one socket |

@@ -33,7 +33,6 @@ pub(crate) mod pod_update;
 pub(crate) mod resources;
 pub(crate) mod rules;
 pub(crate) mod scaling;
-pub(crate) mod schedule;
 pub(crate) mod scheduling;
 pub(crate) mod security;
 pub(crate) mod service;

@@ -1,12 +1,12 @@
 //! Events (`core/v1`): what a component tells a person about an object.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use sampan_util::lru::Lru;
 use sampan_util::{Clock, task};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -21,7 +21,7 @@ const SIMILAR_INTERVAL: Duration = Duration::from_secs(600);
 /// Events one object may cause at once, and how often one more after that.
 const BURST: f64 = 25.0;
 const REFILL_INTERVAL: Duration = Duration::from_secs(300);
-/// Remembered events; beyond this everything is forgotten and starts anew.
+/// Entries in each of the correlator's caches.
 const REMEMBERED: usize = 4096;
 
 static DROPPED: AtomicU64 = AtomicU64::new(0);
@@ -129,11 +129,20 @@ type SameKey = (String, Option<String>, bool, String, String);
 /// What makes two events similar: the same but for the message.
 type SimilarKey = (String, bool, String);
 
-#[derive(Default)]
 struct Correlator {
-    written: HashMap<SameKey, Written>,
-    similar: HashMap<SimilarKey, Similar>,
-    budgets: HashMap<String, Budget>,
+    written: Lru<SameKey, Written>,
+    similar: Lru<SimilarKey, Similar>,
+    budgets: Lru<String, Budget>,
+}
+
+impl Default for Correlator {
+    fn default() -> Self {
+        Self {
+            written: Lru::new(REMEMBERED),
+            similar: Lru::new(REMEMBERED),
+            budgets: Lru::new(REMEMBERED),
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -160,10 +169,6 @@ fn since(earlier: SystemTime, now: SystemTime) -> Duration {
 impl Correlator {
     /// The note as it is to be written, or `None` if its object causes too many.
     fn admit(&mut self, mut note: Note) -> Option<(SameKey, Note)> {
-        if self.written.len() > REMEMBERED || self.similar.len() > REMEMBERED {
-            self.written.clear();
-            self.similar.clear();
-        }
         let subject = subject_of(&note.about);
         if self.is_similar_flood(&subject, &note) {
             note.message = format!("(combined from similar events): {}", note.message);
@@ -184,7 +189,7 @@ impl Correlator {
 
     fn is_similar_flood(&mut self, subject: &str, note: &Note) -> bool {
         let key = (subject.to_owned(), note.warning, note.reason.clone());
-        let similar = self.similar.entry(key).or_insert_with(|| Similar {
+        let similar = self.similar.get_or_insert_with(key, || Similar {
             messages: std::collections::HashSet::new(),
             last: note.at,
         });
@@ -201,13 +206,12 @@ impl Correlator {
     }
 
     fn spend(&mut self, subject: &str, now: SystemTime) -> bool {
-        if self.budgets.len() > REMEMBERED {
-            self.budgets.clear();
-        }
-        let budget = self.budgets.entry(subject.to_owned()).or_insert(Budget {
-            tokens: BURST,
-            at: now,
-        });
+        let budget = self
+            .budgets
+            .get_or_insert_with(subject.to_owned(), || Budget {
+                tokens: BURST,
+                at: now,
+            });
         let refill = since(budget.at, now).as_secs_f64() / REFILL_INTERVAL.as_secs_f64();
         budget.tokens = (budget.tokens + refill).min(BURST);
         budget.at = now;

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use sampan_util::duration::Syntax;
 
 use crate::settings::Taint;
 
@@ -274,42 +275,23 @@ pub(crate) fn subject_name(value: &str) -> Result<String, String> {
 
 // === everything else ===
 
-/// A whole number of seconds, minutes, hours or days.
+/// A Go duration, or a number of days.
 pub(crate) fn lifetime(value: &str) -> Result<Duration, String> {
-    const UNITS: [(char, u64); 4] = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
-    let expected =
-        || "expected a duration such as 12h or 365d, at least 10s and at most 3650d".to_owned();
-    let split = UNITS
-        .into_iter()
-        .find_map(|(name, seconds)| Some((value.strip_suffix(name)?, seconds)));
-    let (number, seconds) = split.ok_or_else(expected)?;
-    let number: u64 = number.parse().map_err(|_| expected())?;
-    let found = number.checked_mul(seconds).map(Duration::from_secs);
-    found
+    sampan_util::duration::parse(value, Syntax::Extended)
+        .ok()
         .filter(|life| (SHORTEST_LIFE..=LONGEST_LIFE).contains(life))
-        .ok_or_else(expected)
+        .ok_or_else(|| {
+            "expected a duration such as 12h or 365d, at least 10s and at most 3650d".to_owned()
+        })
 }
 
-/// As upstream's arguments have it: `2m0s`, `30s`, `0`.
+/// A Go duration: `2m0s`, `1.5m`, `0`.
 pub(crate) fn duration(value: &str) -> Result<Duration, String> {
-    const UNITS: [(&str, u64); 4] = [("ms", 1), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
-    let parse = || {
-        let (mut rest, mut millis) = (value, 0_u64);
-        while !rest.is_empty() {
-            let digits = rest.find(|character: char| !character.is_ascii_digit())?;
-            let (number, after) = rest.split_at(digits);
-            let (unit, size) = UNITS.iter().find(|(unit, _)| after.starts_with(unit))?;
-            let part = number.parse::<u64>().ok()?.checked_mul(*size)?;
-            millis = millis.checked_add(part)?;
-            rest = &after[unit.len()..];
-        }
-        Some(Duration::from_millis(millis))
-    };
-    match value {
-        "0" => Ok(Duration::ZERO),
-        "" => Err("expected a duration, got an empty value".to_owned()),
-        _ => parse().ok_or_else(|| "expected a duration such as 2m30s".to_owned()),
+    if value.is_empty() {
+        return Err("expected a duration, got an empty value".to_owned());
     }
+    sampan_util::duration::parse(value, Syntax::Go)
+        .map_err(|_| "expected a duration such as 2m30s".to_owned())
 }
 
 pub(crate) fn boolean(value: &str) -> Result<bool, String> {
@@ -383,6 +365,7 @@ mod tests {
             (seconds("2m0s"), seconds("1h1ms"), seconds("0")),
             (120.0, 3600.001, 0.0)
         );
+        assert_eq!(seconds("1.5m"), 90.0);
         let odd = [
             "",
             "5",

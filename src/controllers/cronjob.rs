@@ -1,7 +1,5 @@
 //! CronJobs: a Job whenever the schedule says so.
 
-mod schedule;
-
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -10,6 +8,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use sampan_api::cron::Schedule;
 use sampan_client::recorder::reference_to;
 use sampan_client::{Change, DeleteOptions, Lister, ObjectKey, Propagation};
 use sampan_util::Clock;
@@ -17,7 +16,6 @@ use serde_json::json;
 
 use crate::runtime::{Action, Controller, EventNote, Form, Plan, Step, Watches};
 use crate::{Settings, owner, pods};
-use schedule::Schedule;
 
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// More missed times than this are reported.

@@ -1,12 +1,12 @@
 //! What the host's resolvers said a moment ago. Pods try a name in several domains, for both kinds of address, and most
 //! ask again for each connection.
 
-use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{RData, Record};
+use sampan_util::lru::Lru;
 
 use crate::message::Question;
 use crate::server::shuffle;
@@ -46,8 +46,14 @@ struct Kept {
     life: Duration,
 }
 
-#[derive(Debug, Default)]
-pub struct Cache(Mutex<HashMap<Key, Kept>>);
+#[derive(Debug)]
+pub struct Cache(Mutex<Lru<Key, Kept>>);
+
+impl Default for Cache {
+    fn default() -> Self {
+        Self(Mutex::new(Lru::new(MOST)))
+    }
+}
 
 impl Cache {
     /// The reply to the same question, if it may still be given.
@@ -55,7 +61,7 @@ impl Cache {
         if is_personal(question) {
             return None;
         }
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let kept = all.get(&Key::of(question))?;
         let age = now.saturating_duration_since(kept.since);
         if age >= kept.life {
@@ -79,12 +85,6 @@ impl Cache {
         };
         let Some(life) = life_of(&reply) else { return };
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if all.len() >= MOST {
-            all.retain(|_, kept| now.saturating_duration_since(kept.since) < kept.life);
-        }
-        if all.len() >= MOST {
-            all.clear();
-        }
         let (since, life) = (now, Duration::from_secs(life.into()));
         all.insert(Key::of(question), Kept { reply, since, life });
     }

@@ -136,7 +136,7 @@ impl Forwarder {
             return state.servers.clone();
         }
         let named = path.to_owned();
-        let read = tokio::task::spawn_blocking(move || sampan_util::file::read_text(&named)).await;
+        let read = tokio::task::spawn_blocking(move || sampan_util::file::read_bytes(&named)).await;
         match read.unwrap_or_else(|panicked| Err(std::io::Error::other(panicked))) {
             Ok(text) => {
                 state.servers = parse_resolv_conf(&text);
@@ -158,13 +158,12 @@ impl Forwarder {
     }
 }
 
-pub fn parse_resolv_conf(text: &str) -> Vec<SocketAddr> {
-    let words = text.lines().map(str::split_whitespace);
-    let servers = words.filter_map(|mut words| match (words.next(), words.next()) {
-        (Some("nameserver"), Some(address)) => parse_server(address),
-        _ => None,
-    });
-    servers.collect()
+pub fn parse_resolv_conf(content: &[u8]) -> Vec<SocketAddr> {
+    let servers = sampan_util::resolv_conf::ResolvConf::parse(content).servers;
+    servers
+        .iter()
+        .filter_map(|text| parse_server(text))
+        .collect()
 }
 
 /// An address, perhaps with a scope, which only numbers can be had without asking the host.
@@ -273,7 +272,7 @@ mod tests {
     #[test]
     fn resolvers_of_a_file() {
         let text = "# comment\nsearch home\nnameserver 192.168.1.1\n nameserver\tfe80::1%3\nnameserver nonsense\noptions edns0\n";
-        let servers = parse_resolv_conf(text);
+        let servers = parse_resolv_conf(text.as_bytes());
         assert_eq!(servers.len(), 2);
         assert_eq!(servers[0], "192.168.1.1:53".parse().unwrap());
         assert_eq!(servers[1].to_string(), "[fe80::1%3]:53");

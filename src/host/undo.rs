@@ -4,6 +4,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use sampan_util::mountinfo;
+
 use crate::change::current_namespace;
 use crate::{Change, Entry, Error, Journal, sysctl};
 
@@ -87,8 +89,9 @@ fn elsewhere(change: &Change) -> Option<Outcome> {
 /// Whether a process is in the network namespace, or something is mounted that keeps it.
 fn namespace_exists(number: u64) -> bool {
     use std::os::unix::fs::MetadataExt;
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    if mounts.contains(&format!("net:[{number}]")) {
+    let name = format!("net:[{number}]");
+    let mounts = mountinfo::read().unwrap_or_default();
+    if mounts.iter().any(|mount| mount.root == Path::new(&name)) {
         return true;
     }
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -201,10 +204,11 @@ fn remove_directory(path: &Path, recursive: bool) -> io::Result<()> {
 }
 
 fn mount_below(path: &Path) -> Option<String> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
-    let mut points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
-    let below = points.find(|point| Path::new(point).starts_with(path));
-    below.map(str::to_owned)
+    let mounts = mountinfo::read().ok()?;
+    let below = mounts
+        .iter()
+        .find(|mount| mount.mount_point.starts_with(path))?;
+    Some(below.mount_point.display().to_string())
 }
 
 /// Mounts may lie on top of each other; all of them go. One that somebody still looks into is gone from the tree at

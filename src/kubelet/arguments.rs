@@ -316,29 +316,8 @@ const LONGEST: Duration = Duration::from_secs(8760 * 3600);
 
 /// A duration in Go's form: `10s`, `1m30s`, `500ms`.
 fn duration(text: &str) -> Result<Duration, String> {
-    let bad = || "not a duration such as 1m30s".to_owned();
-    let mut total = Duration::ZERO;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let digits = rest
-            .find(|c: char| !c.is_ascii_digit() && c != '.')
-            .ok_or_else(bad)?;
-        let number: f64 = rest[..digits].parse().map_err(|_| bad())?;
-        rest = &rest[digits..];
-        let letters = rest
-            .find(|c: char| !c.is_ascii_alphabetic())
-            .unwrap_or(rest.len());
-        let unit = match &rest[..letters] {
-            "ms" => 0.001,
-            "s" => 1.0,
-            "m" => 60.0,
-            "h" => 3600.0,
-            _ => return Err(bad()),
-        };
-        let part = Duration::try_from_secs_f64(number * unit).map_err(|_| bad())?;
-        total = total.checked_add(part).ok_or_else(bad)?;
-        rest = &rest[letters..];
-    }
+    let total = sampan_util::duration::parse(text, sampan_util::duration::Syntax::Go)
+        .map_err(|_| "not a duration such as 1m30s".to_owned())?;
     if total.is_zero() || total > LONGEST {
         return Err("must be above zero and at most 8760h".to_owned());
     }

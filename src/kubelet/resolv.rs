@@ -2,8 +2,9 @@
 
 use crate::pod;
 use k8s_openapi::api::core::v1::{Pod, PodDNSConfig};
+pub use sampan_util::resolv_conf::ResolvConf as Resolv;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 /// Where systemd-resolved names the servers that its own address stands for.
@@ -12,13 +13,6 @@ const MAX_SERVERS: usize = 3;
 const MAX_SEARCHES: usize = 32;
 const MAX_SEARCH_CHARS: usize = 2048;
 const MAX_DOMAIN_CHARS: usize = 255;
-
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Resolv {
-    pub servers: Vec<String>,
-    pub searches: Vec<String>,
-    pub options: Vec<String>,
-}
 
 /// The cluster's names.
 #[derive(Debug, Clone, Default)]
@@ -45,8 +39,8 @@ impl HostFile {
 
     pub fn read(&self) -> Resolv {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        match self.path.as_deref().map(sampan_util::file::read_text) {
-            Some(Ok(text)) => *last = parse(&text),
+        match self.path.as_deref().map(Resolv::read) {
+            Some(Ok(found)) => *last = found,
             Some(Err(error)) => tracing::debug!(%error, "failed to read the node's resolv.conf"),
             None => {}
         }
@@ -72,37 +66,6 @@ fn reachable(host: Resolv, behind: impl FnOnce() -> Resolv, cluster: &[String]) 
     }
 }
 
-/// Reads a resolv.conf: servers add up, of searches the last line counts, options merge by name.
-pub fn parse(text: &str) -> Resolv {
-    let mut result = Resolv::default();
-    for line in text.lines().map(str::trim) {
-        if line.starts_with('#') || line.starts_with(';') {
-            continue;
-        }
-        let mut words = line.split_whitespace();
-        match words.next() {
-            Some("nameserver") => result.servers.extend(words.next().map(str::to_owned)),
-            Some("search") => {
-                result.searches = words
-                    .filter(|w| *w != ".")
-                    .map(|w| w.strip_suffix('.').unwrap_or(w).to_owned())
-                    .collect();
-            }
-            Some("options") => words.for_each(|w| set_option(&mut result.options, w.to_owned())),
-            _ => {}
-        }
-    }
-    result
-}
-
-fn set_option(options: &mut Vec<String>, option: String) {
-    let name = |text: &str| text.split(':').next().unwrap_or_default().to_owned();
-    match options.iter_mut().find(|o| name(o) == name(&option)) {
-        Some(same) => *same = option,
-        None => options.push(option),
-    }
-}
-
 /// The resolver settings of a pod, and a warning if limits cut something off.
 pub fn for_pod(pod: &Pod, names: &Names, host: Resolv) -> (Resolv, Vec<String>) {
     let spec = pod::spec(pod);
@@ -122,8 +85,7 @@ pub fn for_pod(pod: &Pod, names: &Names, host: Resolv) -> (Resolv, Vec<String>) 
 }
 
 fn behind_systemd() -> Resolv {
-    let text = std::fs::read_to_string(BEHIND_SYSTEMD).unwrap_or_default();
-    parse(&text)
+    Resolv::read(Path::new(BEHIND_SYSTEMD)).unwrap_or_default()
 }
 
 fn cluster(pod: &Pod, names: &Names, host: Resolv) -> Resolv {
@@ -167,7 +129,7 @@ fn merge(result: &mut Resolv, config: &PodDNSConfig) {
             Some(value) => format!("{name}:{value}"),
             None => name.clone(),
         };
-        set_option(&mut result.options, text);
+        result.set_option(text);
     }
 }
 
@@ -201,6 +163,10 @@ mod tests {
     use super::*;
     use crate::fixture::pod_of;
     use serde_json::{Value, json};
+
+    fn parse(text: &str) -> Resolv {
+        Resolv::parse(text.as_bytes())
+    }
 
     fn resolve(spec: Value) -> Resolv {
         let names = Names {

@@ -7,6 +7,7 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{ReplicationController, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use sampan_client::{Informers, Lister, ObjectKey};
+use sampan_util::lru::Lru;
 
 use crate::pod_info::{Owner, PodInfo};
 use crate::preemption::Budget;
@@ -21,7 +22,7 @@ pub struct Facts {
     budget_list: Vec<Budget>,
     owners: Owners,
     /// By the controller's uid: a selector never changes while its controller lives.
-    owner_selectors: HashMap<String, Selector>,
+    owner_selectors: Lru<String, Selector>,
 }
 
 struct Owners {
@@ -41,7 +42,7 @@ impl Facts {
                 stateful_sets: informers.lister(),
                 replication_controllers: informers.lister(),
             },
-            owner_selectors: HashMap::new(),
+            owner_selectors: Lru::new(REMEMBERED),
         }
     }
 
@@ -134,9 +135,6 @@ impl Facts {
             return Some(known.clone());
         }
         let selector = self.owners.selector(namespace, owner)?;
-        if self.owner_selectors.len() >= REMEMBERED {
-            self.owner_selectors.clear();
-        }
         self.owner_selectors
             .insert(owner.uid.clone(), selector.clone());
         Some(selector)

@@ -528,5 +528,5 @@ fn lines(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let _ = sampan_apiserver::http::deadline::parse(&text);
     let _ = sampan_apiserver::plain::parse_node_metrics(&text);
-    let _ = sampan_dns::forward::parse_resolv_conf(&text);
+    let _ = sampan_dns::forward::parse_resolv_conf(text.as_bytes());
 }

@@ -20,8 +20,12 @@ const FOUNDATION: &[&str] = &[
     "apiserver",
 ];
 
+/// Below every layer: any crate may use it.
+const SHARED: &str = "duration";
+
 /// Crate, then what it may use of ours.
 const LAYERS: &[(&str, &[&str])] = &[
+    ("duration", &[]),
     ("api", &[]),
     ("util", &[]),
     ("config", &["util"]),
@@ -126,6 +130,7 @@ fn crates_reach_only_what_their_layer_allows() {
         };
         for used in graph.reachable(&format!("sampan-{name}")) {
             if let Some(used) = used.strip_prefix("sampan-")
+                && used != SHARED
                 && !allowed.contains(&used)
             {
                 wrong.push(format!("{name} reaches {used}"));

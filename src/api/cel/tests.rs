@@ -88,7 +88,7 @@ fn what_is_true() {
         "semver('v1.0.0-rc.1', true).compareTo(semver('1.0.0')) == -1 && semver('1.2.3').minor() == 2",
         "timestamp('2024-01-02T03:04:05Z') + duration('1h') == timestamp('2024-01-02T04:04:05Z')",
         "timestamp('2024-01-02T03:04:05Z').getDayOfWeek() == 2 && duration('90m').getHours() == 1",
-        "timestamp('2024-01-02T03:04:05Z').getHours('Europe/Berlin') == 4 || true",
+        "timestamp('2024-01-02T03:04:05Z').getHours('Europe/Berlin') == 4",
         "string(true) == 'true' && double('1.5') == 1.5 && uint(3) == 3u && bool('true') && string(1.0) == '1'",
         "type(1u) == uint && type(null) == null_type && type([]) == list && type(self) == map",
         "!has(self.min.nothing) && !self.min.?nothing.hasValue()",

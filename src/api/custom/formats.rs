@@ -221,67 +221,12 @@ fn is_mac(text: &str) -> bool {
 
 /// Go's durations (`1h30m`, `-1.5s`), and the longer words that the format allows.
 fn is_duration(text: &str) -> bool {
-    let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
-    if rest == "0" {
-        return true;
-    }
-    let mut any = false;
-    while !rest.is_empty() {
-        rest = rest.trim_start();
-        let number = rest
-            .bytes()
-            .take_while(|byte| byte.is_ascii_digit() || *byte == b'.')
-            .count();
-        let (digits, tail) = rest.split_at(number);
-        let tail = tail.trim_start();
-        let letters: usize = tail
-            .chars()
-            .take_while(|c| c.is_alphabetic())
-            .map(char::len_utf8)
-            .sum();
-        let (unit, tail) = tail.split_at(letters);
-        let known = matches!(
-            unit,
-            "ns" | "us"
-                | "µs"
-                | "μs"
-                | "ms"
-                | "s"
-                | "m"
-                | "h"
-                | "d"
-                | "w"
-                | "sec"
-                | "secs"
-                | "second"
-                | "seconds"
-                | "min"
-                | "mins"
-                | "minute"
-                | "minutes"
-                | "hr"
-                | "hrs"
-                | "hour"
-                | "hours"
-                | "day"
-                | "days"
-                | "wk"
-                | "week"
-                | "weeks"
-                | "milli"
-                | "millis"
-                | "micro"
-                | "micros"
-                | "nano"
-                | "nanos"
-        );
-        if digits.parse::<f64>().is_err() || !known {
-            return false;
-        }
-        any = true;
-        rest = tail;
-    }
-    any
+    use sampan_duration::{Error, Syntax, parse_nanos};
+    // The format checks syntax only.
+    matches!(
+        parse_nanos(text, Syntax::Extended),
+        Ok(_) | Err(Error::OutOfRange(_))
+    )
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@ use std::collections::HashSet;
 
 use serde_json::{Value, json};
 
-use super::schedule;
 use super::workload::{NO_MATCH, chooses};
 use super::{
     immutable, label_name, label_selector, non_negative_member, one_of, pod, required_one_of,
@@ -608,8 +607,8 @@ fn cron_spec(job: &Value, old: Option<&Value>, errors: &mut ErrorList) {
 
 fn schedule_format(spec: &Value, schedule: &str, zone_allowed: bool, errors: &mut ErrorList) {
     let path = SPEC.child("schedule");
-    if let Err(why) = schedule::check(schedule) {
-        errors.invalid(&path, schedule, why);
+    if let Err(why) = crate::cron::Schedule::parse(schedule) {
+        errors.invalid(&path, schedule, why.to_string());
     }
     if !schedule.contains("TZ") {
         return;

@@ -1,9 +1,8 @@
 //! Requests as method, path, query and body.
 
-use std::fmt::Write;
-
 use bytes::Bytes;
 use http::Method;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use sampan_api::{Options, Target, Verb};
 
 use super::Call;
@@ -125,15 +124,12 @@ pub fn query(options: &Options) -> String {
 
 /// Percent-encodes everything but unreserved characters.
 fn encode(text: &str, into: &mut String) {
-    for byte in text.bytes() {
-        match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
-                into.push(char::from(byte));
-            }
-            // Writing to a String cannot fail.
-            _ => write!(into, "%{byte:02X}").unwrap_or_default(),
-        }
-    }
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~');
+    into.extend(utf8_percent_encode(text, ESCAPED));
 }
 
 #[cfg(test)]

@@ -221,11 +221,10 @@ fn holder(data_dir: &Path) -> Option<i32> {
 }
 
 pub(super) fn mounts_below(folders: &[&Path]) -> Vec<PathBuf> {
-    let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let mut mounts: Vec<PathBuf> = text
-        .lines()
-        .filter_map(|line| line.split(' ').nth(4))
-        .map(|field| PathBuf::from(unescape(field)))
+    let mut mounts: Vec<PathBuf> = sampan_util::mountinfo::read()
+        .unwrap_or_default()
+        .into_iter()
+        .map(|mount| mount.mount_point)
         .filter(|path| {
             let below = |folder: &&Path| path.starts_with(folder) && path != *folder;
             folders.iter().any(below)
@@ -235,29 +234,6 @@ pub(super) fn mounts_below(folders: &[&Path]) -> Vec<PathBuf> {
     mounts.dedup();
     mounts.reverse();
     mounts
-}
-
-/// The kernel writes blanks and the like in paths as `\040`.
-fn unescape(field: &str) -> String {
-    let mut bytes = Vec::new();
-    let mut rest = field.as_bytes();
-    while let Some((first, after)) = rest.split_first() {
-        let octal = after.get(..3).filter(|_| *first == b'\\');
-        let code = octal
-            .and_then(|digits| std::str::from_utf8(digits).ok())
-            .and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        match code {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &after[3..];
-            }
-            None => {
-                bytes.push(*first);
-                rest = after;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// Each task's folder names the socket of its shim, which lies in a folder shared by all containerds.
@@ -327,11 +303,5 @@ mod tests {
         assert_eq!(beside("/run/sampan/new"), [place("old")]);
         assert_eq!(beside("/run/sampan/newer"), [place("old"), place("new")]);
         assert_eq!(places_beside(Path::new("/run/sampan/new"), &[]), []);
-    }
-
-    #[test]
-    fn mount_points_are_unescaped() {
-        assert_eq!(unescape("/a\\040b\\134"), "/a b\\");
-        assert_eq!(unescape("/plain\\9"), "/plain\\9");
     }
 }

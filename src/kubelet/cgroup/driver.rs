@@ -4,6 +4,7 @@
 
 use super::Error;
 use super::resources::{Resources, shares_of_weight, weight};
+use sampan_util::mountinfo;
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
 use std::io;
@@ -48,9 +49,9 @@ pub(super) struct Setting {
 
 impl Hierarchy {
     pub fn detect() -> Result<Self, Error> {
-        let path = Path::new("/proc/self/mountinfo");
-        let text = fs::read_to_string(path).map_err(file_error("read", path))?;
-        let found = Self::from_mountinfo(&text)?;
+        let path = Path::new(mountinfo::PATH);
+        let text = fs::read(path).map_err(file_error("read", path))?;
+        let found = Self::from_mountinfo(text)?;
         if let Self::V2 { root } = &found {
             let file = root.join("cgroup.controllers");
             let text = fs::read_to_string(&file).map_err(file_error("read", &file))?;
@@ -62,14 +63,12 @@ impl Hierarchy {
         Ok(found)
     }
 
-    pub(super) fn from_mountinfo(text: &str) -> Result<Self, Error> {
+    pub(super) fn from_mountinfo(text: impl AsRef<[u8]>) -> Result<Self, Error> {
         let mut v1: Vec<Mount> = Vec::new();
         let mut v2: Vec<PathBuf> = Vec::new();
-        for line in text.lines() {
-            let Some((mount, file_system, options)) = parse_mount(line) else {
-                continue;
-            };
-            match file_system {
+        for info in mountinfo::parse(text.as_ref()) {
+            let (mount, options) = (info.mount_point, info.super_options);
+            match info.fs_type.as_str() {
                 "cgroup2" => v2.push(mount),
                 "cgroup" if !v1.iter().any(|known| known.path == mount) => v1.push(Mount {
                     path: mount,
@@ -244,16 +243,6 @@ impl Mount {
     fn is_used(&self) -> bool {
         USED.iter().any(|name| self.has(name))
     }
-}
-
-/// Mount point, file system type and super options of one line.
-fn parse_mount(line: &str) -> Option<(PathBuf, &str, &str)> {
-    let (front, back) = line.split_once(" - ")?;
-    let mount = front.split(' ').nth(4)?;
-    let mut back = back.split(' ');
-    let file_system = back.next()?;
-    let options = back.nth(1)?;
-    Some((PathBuf::from(mount), file_system, options))
 }
 
 /// The folders from the one below `root` to the last of `path`.

@@ -12,25 +12,24 @@ use sampan_api::user::well_known;
 use sampan_client::Client;
 use sampan_net::{CertificateChecker, Peer};
 use sampan_pki::certificate::CertificateInfo;
-use std::collections::HashMap;
-use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::{Duration, Instant, SystemTime};
+use sampan_util::lru::TtlCache;
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::{Duration, SystemTime};
 
 /// How long answers of the API server are believed; the same as upstream's.
 const TOKEN_LIFE: Duration = Duration::from_secs(120);
 const ALLOWED_LIFE: Duration = Duration::from_secs(300);
 const DENIED_LIFE: Duration = Duration::from_secs(30);
-/// Answers kept of each kind; a flood of tokens must not fill the memory.
-const KEPT: usize = 1024;
+/// Entries per cache: a flood of tokens must not exhaust memory.
+const CACHE_SIZE: usize = 1024;
 
 /// The gate of the server.
 pub struct Access {
     node_name: String,
     client: Client,
     checker: RwLock<Arc<CertificateChecker>>,
-    tokens: Cache<String, Option<Arc<UserInfo>>>,
-    reviews: Cache<ReviewKey, bool>,
+    tokens: TtlCache<String, Option<Arc<UserInfo>>>,
+    reviews: TtlCache<ReviewKey, bool>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -49,8 +48,8 @@ impl Access {
             node_name: node_name.to_owned(),
             client,
             checker: RwLock::new(Arc::new(checker)),
-            tokens: Cache::default(),
-            reviews: Cache::default(),
+            tokens: TtlCache::new(CACHE_SIZE),
+            reviews: TtlCache::new(CACHE_SIZE),
         }
     }
 
@@ -136,7 +135,7 @@ impl Access {
                     extra: user.extra.unwrap_or_default(),
                 })
             });
-        self.tokens.put(key, user.clone(), TOKEN_LIFE);
+        self.tokens.insert(key, user.clone(), TOKEN_LIFE);
         user
     }
 
@@ -178,7 +177,7 @@ impl Access {
             Ok(review) => {
                 let allowed = review.status.is_some_and(|status| status.allowed);
                 let life = if allowed { ALLOWED_LIFE } else { DENIED_LIFE };
-                self.reviews.put(key, allowed, life);
+                self.reviews.insert(key, allowed, life);
                 Ok(allowed)
             }
             Err(error) => {
@@ -207,52 +206,5 @@ fn user_of(certificate: &[u8]) -> Option<Arc<UserInfo>> {
             tracing::debug!(%error, "client certificate cannot be read");
             None
         }
-    }
-}
-
-/// Answers with a time to live.
-struct Cache<K, V>(Mutex<HashMap<K, (Instant, V)>>);
-
-impl<K, V> Default for Cache<K, V> {
-    fn default() -> Self {
-        Self(Mutex::default())
-    }
-}
-
-impl<K: Eq + Hash, V: Clone> Cache<K, V> {
-    fn get(&self, key: &K) -> Option<V> {
-        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (until, value) = entries.get(key)?;
-        (*until > Instant::now()).then(|| value.clone())
-    }
-
-    fn put(&self, key: K, value: V, life: Duration) {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = Instant::now();
-        if entries.len() >= KEPT {
-            entries.retain(|_, (until, _)| *until > now);
-        }
-        if entries.len() >= KEPT {
-            entries.clear();
-        }
-        entries.insert(key, (now + life, value));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn old_answers_are_not_given_and_new_ones_are_bounded() {
-        let cache = Cache::default();
-        cache.put(1, "a", Duration::from_secs(60));
-        cache.put(2, "b", Duration::ZERO);
-        assert_eq!((cache.get(&1), cache.get(&2)), (Some("a"), None));
-        for key in 0..2 * KEPT {
-            cache.put(key, "c", Duration::from_secs(60));
-        }
-        let kept = cache.0.lock().map(|entries| entries.len()).unwrap_or(0);
-        assert!(kept <= KEPT);
     }
 }

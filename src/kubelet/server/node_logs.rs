@@ -5,6 +5,7 @@
 
 use super::{Answer, Failure, respond, text};
 use http::{HeaderValue, Response, StatusCode, header};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use sampan_net::stream_body;
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -101,21 +102,21 @@ fn find(folder: &Path, wanted: &str) -> io::Result<Found> {
     Ok(Found::Folder(names))
 }
 
+/// Includes the colon, which would turn a file name into a URL scheme.
+const ESCAPED_IN_LINKS: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~')
+    .remove(b'/');
+
 fn render(names: &[String]) -> String {
     let mut page =
         "<!doctype html>\n<meta name=\"viewport\" content=\"width=device-width\">\n<pre>\n"
             .to_owned();
     for name in names {
         page.push_str("<a href=\"");
-        // A colon would end a scheme.
-        for byte in name.bytes() {
-            match byte {
-                b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' | b'/' => {
-                    page.push(char::from(byte));
-                }
-                _ => page.push_str(&format!("%{byte:02X}")),
-            }
-        }
+        page.extend(utf8_percent_encode(name, ESCAPED_IN_LINKS));
         page.push_str("\">");
         for character in name.chars() {
             match character {

@@ -5,66 +5,15 @@ use rustix::mount::{
     mount_remount, unmount,
 };
 use sampan_cri::containerd::types::Mount;
+use sampan_util::mountinfo;
 use std::ffi::CString;
 use std::fs;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
-/// One line of mountinfo.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Row {
-    point: PathBuf,
-    is_shared: bool,
-    /// What was mounted has been deleted since.
-    is_lost: bool,
-}
-
-fn mounts() -> io::Result<Vec<Row>> {
-    let text = fs::read_to_string("/proc/self/mountinfo")?;
-    Ok(text.lines().filter_map(parse).collect())
-}
-
-fn parse(line: &str) -> Option<Row> {
-    let mut fields = line.split(' ');
-    let root = fields.nth(3)?;
-    let point = fields.next()?;
-    let _options = fields.next()?;
-    let is_shared = fields
-        .take_while(|f| *f != "-")
-        .any(|f| f.starts_with("shared:"));
-    Some(Row {
-        point: PathBuf::from(unescape(point)),
-        is_shared,
-        is_lost: root.ends_with("//deleted"),
-    })
-}
-
-/// Blanks and the like are written as three octal digits.
-fn unescape(text: &str) -> String {
-    let mut output = Vec::with_capacity(text.len());
-    let bytes = text.as_bytes();
-    let mut index = 0;
-    while index < bytes.len() {
-        let code = text
-            .get(index + 1..index + 4)
-            .and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        match code {
-            Some(code) if bytes[index] == b'\\' => {
-                output.push(code);
-                index += 4;
-            }
-            _ => {
-                output.push(bytes[index]);
-                index += 1;
-            }
-        }
-    }
-    String::from_utf8_lossy(&output).into_owned()
-}
-
 pub fn is_mount_point(path: &Path) -> io::Result<bool> {
-    Ok(mounts()?.iter().any(|row| row.point == path))
+    Ok(mountinfo::read()?.iter().any(|row| row.mount_point == path))
 }
 
 /// Mounts a file system in memory, unless there is one already. Its top folder belongs to the group.
@@ -147,7 +96,10 @@ pub fn bind(source: &Path, target: &Path) -> io::Result<()> {
 
 /// Takes a mount away whose source has been deleted.
 pub fn unmount_if_lost(path: &Path) -> io::Result<()> {
-    if mounts()?.iter().any(|row| row.point == path && row.is_lost) {
+    if mountinfo::read()?
+        .iter()
+        .any(|row| row.mount_point == path && row.is_deleted())
+    {
         unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
     }
     Ok(())
@@ -155,15 +107,15 @@ pub fn unmount_if_lost(path: &Path) -> io::Result<()> {
 
 /// Makes `path` a mount of its own whose later mounts reach the containers; true if it was made.
 pub fn ensure_shared(path: &Path) -> io::Result<bool> {
-    let rows = mounts()?;
-    let own = rows.iter().rfind(|row| row.point == path);
+    let rows = mountinfo::read()?;
+    let own = rows.iter().rfind(|row| row.mount_point == path);
     if own.is_some_and(|row| row.is_shared) {
         return Ok(false);
     }
     let nearest = rows
         .iter()
-        .filter(|row| path.starts_with(&row.point))
-        .max_by_key(|row| row.point.components().count());
+        .filter(|row| path.starts_with(&row.mount_point))
+        .max_by_key(|row| row.mount_point.components().count());
     if own.is_none() && nearest.is_some_and(|row| row.is_shared) {
         return Ok(false);
     }
@@ -179,9 +131,9 @@ pub fn ensure_shared(path: &Path) -> io::Result<bool> {
 
 /// Unmounts everything below `root`, the deepest first; not `root` itself.
 pub fn unmount_below(root: &Path) -> io::Result<()> {
-    let mut points: Vec<PathBuf> = mounts()?
+    let mut points: Vec<PathBuf> = mountinfo::read()?
         .into_iter()
-        .map(|row| row.point)
+        .map(|row| row.mount_point)
         .filter(|point| point.starts_with(root) && point != root)
         .collect();
     points.sort_by_key(|point| std::cmp::Reverse(point.components().count()));
@@ -195,7 +147,6 @@ pub fn unmount_below(root: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]
@@ -203,22 +154,5 @@ mod tests {
         let options = "index=off,lowerdir=/a/snapshots/12/fs:/a/snapshots/7/fs";
         assert_eq!(common_folder(options), Some("/a/snapshots".into()));
         assert_eq!(common_folder("ro"), None);
-    }
-
-    #[test]
-    fn mountinfo_lines() {
-        let line =
-            "36 35 98:0 /a /mnt/with\\040blank rw,noatime master:1 shared:7 - ext3 /dev/root rw";
-        assert_eq!(
-            parse(line).unwrap(),
-            Row {
-                point: "/mnt/with blank".into(),
-                is_shared: true,
-                is_lost: false,
-            }
-        );
-        let private = "36 35 98:0 /y//deleted /x rw - ext3 /dev/root rw";
-        let private = parse(private).unwrap();
-        assert!(!private.is_shared && private.is_lost);
     }
 }

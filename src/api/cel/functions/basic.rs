@@ -190,44 +190,7 @@ fn real(value: f64) -> String {
 
 /// `1h30m`, in nanoseconds; also the longer units that formats of schemas allow.
 pub(crate) fn duration(text: &str) -> Option<i64> {
-    let negative = text.starts_with('-');
-    let mut rest = text.trim_start_matches(['-', '+']);
-    if rest == "0" {
-        return Some(0);
-    }
-    let mut total = 0.0;
-    let mut any = false;
-    while !rest.is_empty() {
-        let digits = rest
-            .bytes()
-            .take_while(|byte| byte.is_ascii_digit() || *byte == b'.')
-            .count();
-        let number: f64 = rest[..digits].parse().ok()?;
-        rest = rest[digits..].trim_start();
-        let end = rest
-            .find(|letter: char| letter.is_ascii_digit() || letter == '.')
-            .unwrap_or(rest.len());
-        total += number * unit(rest[..end].trim())?;
-        rest = &rest[end..];
-        any = true;
-    }
-    let total: f64 = if negative { -total } else { total };
-    (any && total.abs() < 9.2e18).then_some(total as i64)
-}
-
-fn unit(name: &str) -> Option<f64> {
-    const SECOND: f64 = 1e9;
-    Some(match name {
-        "ns" => 1.0,
-        "us" | "µs" | "μs" => 1e3,
-        "ms" => 1e6,
-        "s" | "sec" | "secs" | "second" | "seconds" => SECOND,
-        "m" | "min" | "mins" | "minute" | "minutes" => 60.0 * SECOND,
-        "h" | "hr" | "hrs" | "hour" | "hours" => 3_600.0 * SECOND,
-        "d" | "day" | "days" => 86_400.0 * SECOND,
-        "w" | "week" | "weeks" => 604_800.0 * SECOND,
-        _ => return None,
-    })
+    sampan_duration::parse_nanos(text, sampan_duration::Syntax::Extended).ok()
 }
 
 fn part_of_duration(name: &str, nanos: i64) -> Option<Outcome> {

@@ -1,4 +1,10 @@
-//! Whether a text is a cron schedule.
+//! Parses cron expressions. The error messages are upstream's.
+
+use jiff::SignedDuration;
+use jiff::tz::TimeZone;
+use sampan_duration::Syntax;
+
+use super::{Fields, Schedule};
 
 /// Bounds and names of a field.
 struct Field {
@@ -40,80 +46,66 @@ const FIELDS: [Field; 5] = [
     },
 ];
 
-/// The fault of a schedule, if it has one.
-pub(crate) fn check(schedule: &str) -> Result<(), String> {
-    let mut text = schedule;
+pub(super) fn schedule(mut text: &str) -> Result<Schedule, String> {
+    let mut zone = None;
     if text.starts_with("TZ=") || text.starts_with("CRON_TZ=") {
-        let (zone, rest) = text
+        let (prefix, rest) = text
             .split_once(' ')
             .ok_or_else(|| format!("provided bad location {text}: unknown time zone"))?;
-        let zone = zone.split_once('=').map_or("", |(_, zone)| zone);
-        if jiff::tz::TimeZone::get(zone).is_err() {
-            return Err(format!(
-                "provided bad location {zone}: unknown time zone {zone}"
-            ));
-        }
+        let name = prefix.split_once('=').map_or("", |(_, name)| name);
+        let unknown = |_| format!("provided bad location {name}: unknown time zone {name}");
+        zone = Some(TimeZone::get(name).map_err(unknown)?);
         text = rest.trim();
     }
-    if text.starts_with('@') {
-        return descriptor(text);
+    if let Some(interval) = text.strip_prefix("@every ") {
+        let nanos = sampan_duration::parse_nanos(interval, Syntax::Go)
+            .map_err(|error| format!("failed to parse duration {text}: {error}"))?;
+        let seconds = SignedDuration::from_nanos(nanos).as_secs().max(1);
+        return Ok(Schedule::Every(SignedDuration::from_secs(seconds)));
     }
-    let fields: Vec<&str> = text.split_whitespace().collect();
-    if fields.len() != FIELDS.len() {
+    let text = match text {
+        "@yearly" | "@annually" => "0 0 1 1 *",
+        "@monthly" => "0 0 1 * *",
+        "@weekly" => "0 0 * * 0",
+        "@daily" | "@midnight" => "0 0 * * *",
+        "@hourly" => "0 * * * *",
+        _ if text.starts_with('@') => return Err(format!("unrecognized descriptor: {text}")),
+        _ => text,
+    };
+    let words: Vec<&str> = text.split_whitespace().collect();
+    if words.len() != FIELDS.len() {
         return Err(format!(
             "expected exactly 5 fields, found {}: [{}]",
-            fields.len(),
-            fields.join(" ")
+            words.len(),
+            words.join(" ")
         ));
     }
-    for (text, field) in fields.iter().zip(&FIELDS) {
-        for range in text.split(',') {
-            check_range(range, field)?;
+    let mut sets = [Values::default(); 5];
+    for ((word, field), set) in words.iter().zip(&FIELDS).zip(&mut sets) {
+        for range in word.split(',') {
+            let values = parse_range(range, field)?;
+            set.bits |= values.bits;
+            set.is_star |= values.is_star;
         }
     }
-    Ok(())
+    let [minutes, hours, days, months, weekdays] = sets;
+    Ok(Schedule::Fields(Fields {
+        minutes: minutes.bits,
+        hours: hours.bits,
+        days: days.bits,
+        months: months.bits,
+        weekdays: weekdays.bits,
+        any_day: days.is_star,
+        any_weekday: weekdays.is_star,
+        zone,
+    }))
 }
 
-fn descriptor(text: &str) -> Result<(), String> {
-    match text {
-        "@yearly" | "@annually" | "@monthly" | "@weekly" | "@daily" | "@midnight" | "@hourly" => {
-            Ok(())
-        }
-        _ => match text.strip_prefix("@every ") {
-            Some(duration) if is_duration(duration) => Ok(()),
-            Some(duration) => Err(format!(
-                "failed to parse duration {text}: time: invalid duration {duration:?}"
-            )),
-            None => Err(format!("unrecognized descriptor: {text}")),
-        },
-    }
-}
-
-/// A duration like `1h30m`.
-fn is_duration(text: &str) -> bool {
-    let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
-    if rest == "0" {
-        return true;
-    }
-    if rest.is_empty() {
-        return false;
-    }
-    while !rest.is_empty() {
-        let number = rest
-            .bytes()
-            .take_while(|byte| byte.is_ascii_digit() || *byte == b'.')
-            .count();
-        let unit = rest[number..]
-            .bytes()
-            .take_while(|byte| !byte.is_ascii_digit() && *byte != b'.')
-            .count();
-        let known = ["ns", "us", "µs", "μs", "ms", "s", "m", "h"];
-        if number == 0 || !known.contains(&&rest[number..number + unit]) {
-            return false;
-        }
-        rest = &rest[number + unit..];
-    }
-    true
+/// The values that a field matches.
+#[derive(Clone, Copy, Default)]
+struct Values {
+    bits: u64,
+    is_star: bool,
 }
 
 fn number(text: &str, field: &Field) -> Result<u32, String> {
@@ -135,11 +127,12 @@ fn plain(text: &str) -> Result<u32, String> {
     }
 }
 
-fn check_range(range: &str, field: &Field) -> Result<(), String> {
+fn parse_range(range: &str, field: &Field) -> Result<Values, String> {
     let parts: Vec<&str> = range.split('/').collect();
     let bounds: Vec<&str> = parts[0].split('-').collect();
     let single = bounds.len() == 1;
-    let (low, mut high) = if matches!(bounds[0], "*" | "?") {
+    let is_star = matches!(bounds[0], "*" | "?");
+    let (low, mut high) = if is_star {
         (field.low, field.high)
     } else {
         let low = number(bounds[0], field)?;
@@ -182,12 +175,18 @@ fn check_range(range: &str, field: &Field) -> Result<(), String> {
             "step of range should be a positive number: {range}"
         ));
     }
-    Ok(())
+    let values = (low..=high).step_by(step as usize);
+    Ok(Values {
+        bits: values.fold(0, |bits, value| bits | (1 << value)),
+        is_star: is_star && step == 1,
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::check;
+    fn check(text: &str) -> Result<(), String> {
+        super::schedule(text).map(drop)
+    }
 
     #[test]
     fn schedules() {

@@ -1,34 +1,31 @@
 //! Cron expressions: five fields, the usual shorthands, and `@every`.
+//!
+//! Validation and the CronJob controller share this parser, so an accepted schedule always runs.
 
 use jiff::civil::Date;
 use jiff::tz::{AmbiguousTimestamp, TimeZone};
-use jiff::{SignedDuration, Span, Timestamp, ToSpan, Unit};
+use jiff::{SignedDuration, Timestamp, ToSpan};
 
+mod parse;
+
+/// Why a schedule is invalid, in upstream's words.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ParseError {
-    #[error("expected exactly 5 fields, found {0}: {1:?}")]
-    Fields(usize, String),
-    #[error("unrecognized descriptor: {0}")]
-    Descriptor(String),
-    #[error("failed to parse {0:?}")]
-    Field(String),
-    #[error("value {1} in {0:?} is out of range")]
-    Range(String, i64),
-}
+#[error("{0}")]
+pub struct ParseError(String);
 
 /// Years searched before a schedule counts as one that never comes (the 30th of February).
 const HORIZON_YEARS: i16 = 8;
 const EVERY_HOUR: u64 = (1 << 24) - 1;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Schedule {
+pub enum Schedule {
     Fields(Fields),
     Every(SignedDuration),
 }
 
 /// Bit sets of the values that match.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Fields {
+pub struct Fields {
     minutes: u64,
     hours: u64,
     days: u64,
@@ -37,47 +34,29 @@ pub(crate) struct Fields {
     /// With a star in one of the day fields the other decides alone.
     any_day: bool,
     any_weekday: bool,
+    /// From a `TZ=` prefix; overrides the caller's zone.
+    zone: Option<TimeZone>,
 }
 
-const MONTHS: [&str; 12] = [
-    "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
-];
-const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
-
 impl Schedule {
-    pub(crate) fn parse(text: &str) -> Result<Self, ParseError> {
-        let text = text.trim();
-        let fields = match text {
-            "@yearly" | "@annually" => "0 0 1 1 *",
-            "@monthly" => "0 0 1 * *",
-            "@weekly" => "0 0 * * 0",
-            "@daily" | "@midnight" => "0 0 * * *",
-            "@hourly" => "0 * * * *",
-            other => match other.strip_prefix("@every ") {
-                Some(duration) => return every(duration),
-                None if other.starts_with('@') => {
-                    return Err(ParseError::Descriptor(other.to_owned()));
-                }
-                None => other,
-            },
-        };
-        Fields::parse(fields).map(Self::Fields)
+    pub fn parse(text: &str) -> Result<Self, ParseError> {
+        parse::schedule(text).map_err(ParseError)
     }
 
     /// The first time after `after`.
-    pub(crate) fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
+    pub fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         match self {
             Self::Every(interval) => {
                 let next = after.checked_add(*interval).ok()?;
                 Timestamp::from_second(next.as_second()).ok()
             }
-            Self::Fields(fields) => fields.next(after, zone),
+            Self::Fields(fields) => fields.next(after, fields.zone.as_ref().unwrap_or(zone)),
         }
     }
 
     /// The last time at or before `now`, found by looking ahead from ever earlier. `known` is an earlier one, from which
     /// intervals are counted.
-    pub(crate) fn last_before(
+    pub fn last_before(
         &self,
         known: Timestamp,
         now: Timestamp,
@@ -110,40 +89,7 @@ impl Schedule {
     }
 }
 
-/// A duration such as `1h30m`.
-fn every(text: &str) -> Result<Schedule, ParseError> {
-    let wrong = || ParseError::Field(text.to_owned());
-    let span: Span = text.trim().parse().map_err(|_| wrong())?;
-    let seconds = span.total(Unit::Second).map_err(|_| wrong())?;
-    if seconds < 1.0 {
-        return Err(wrong());
-    }
-    SignedDuration::try_from_secs_f64(seconds.floor())
-        .map(Schedule::Every)
-        .map_err(|_| wrong())
-}
-
 impl Fields {
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        let parts: Vec<&str> = text.split_whitespace().collect();
-        let [minutes, hours, days, months, weekdays] = parts[..] else {
-            return Err(ParseError::Fields(parts.len(), text.to_owned()));
-        };
-        let (weekday_set, any_weekday) = field(weekdays, 0, 7, &WEEKDAYS, 0)?;
-        // Both 0 and 7 are Sunday.
-        let sunday = (weekday_set >> 7) & 1;
-        let (day_set, any_day) = field(days, 1, 31, &[], 0)?;
-        Ok(Self {
-            minutes: field(minutes, 0, 59, &[], 0)?.0,
-            hours: field(hours, 0, 23, &[], 0)?.0,
-            days: day_set,
-            months: field(months, 1, 12, &MONTHS, 1)?.0,
-            weekdays: (weekday_set & 0x7f) | sunday,
-            any_day,
-            any_weekday,
-        })
-    }
-
     fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         let once = self.next_as(after, after, zone, |at| at.compatible());
         if self.hours != EVERY_HOUR {
@@ -211,59 +157,6 @@ impl Fields {
     }
 }
 
-/// The values of one field, and whether it is a plain star.
-fn field(
-    text: &str,
-    min: i64,
-    max: i64,
-    names: &[&str],
-    first_name: i64,
-) -> Result<(u64, bool), ParseError> {
-    let mut set = 0;
-    let mut star = false;
-    let number = |part: &str| -> Result<i64, ParseError> {
-        let lower = part.to_ascii_lowercase();
-        if let Some(at) = names.iter().position(|name| *name == lower) {
-            return Ok(first_name + i64::try_from(at).unwrap_or(0));
-        }
-        part.parse().map_err(|_| ParseError::Field(text.to_owned()))
-    };
-    for part in text.split(',') {
-        let (range, step) = match part.split_once('/') {
-            Some((range, step)) => (range, Some(number(step)?)),
-            None => (part, None),
-        };
-        let (first, last) = match range {
-            "*" | "?" => (min, max),
-            _ => match range.split_once('-') {
-                Some((first, last)) => (number(first)?, number(last)?),
-                // `5/15` means from 5 on; a week ends before its second Sunday.
-                None if step.is_some() && names == WEEKDAYS => (number(range)?, 6),
-                None => (
-                    number(range)?,
-                    if step.is_some() { max } else { number(range)? },
-                ),
-            },
-        };
-        star |= matches!(range, "*" | "?") && step.is_none_or(|step| step == 1);
-        let step = step.unwrap_or(1);
-        if step < 1 || first > last {
-            return Err(ParseError::Field(text.to_owned()));
-        }
-        for bound in [first, last] {
-            if !(min..=max).contains(&bound) {
-                return Err(ParseError::Range(text.to_owned(), bound));
-            }
-        }
-        let mut value = first;
-        while value <= last {
-            set |= 1 << value;
-            value += step;
-        }
-    }
-    Ok((set, star))
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -284,7 +177,6 @@ mod tests {
         assert_eq!(next("5/20 * * * *", after, "UTC"), "2026-04-01T00:05:00Z");
         assert_eq!(next("0 0 1 jan *", after, "UTC"), "2027-01-01T00:00:00Z");
         assert_eq!(next("0 12 * * sun", after, "UTC"), "2026-04-05T12:00:00Z");
-        assert_eq!(next("0 12 * * 7", after, "UTC"), "2026-04-05T12:00:00Z");
         assert_eq!(next("0 0 29 2 *", after, "UTC"), "2028-02-29T00:00:00Z");
         assert_eq!(next("0 0 30 2 *", after, "UTC"), "");
         assert_eq!(
@@ -295,6 +187,23 @@ mod tests {
             next("@every 90s", "2026-03-31T10:00:00Z", "UTC"),
             "2026-03-31T10:01:30Z"
         );
+    }
+
+    #[test]
+    fn every_schedule_that_parses_has_a_next_time() {
+        for (schedule, expected) in [
+            // Like upstream, intervals are whole seconds and at least one.
+            ("@every 500ms", "10:00:01"),
+            ("@every 0", "10:00:01"),
+            ("@every -1h", "10:00:01"),
+            ("@every 2.9s", "10:00:02"),
+            ("@every 1.5m30s", "10:02:00"),
+            ("*-5 * * * *", "10:01:00"),
+            ("TZ=Europe/Berlin 0 13 * * *", "11:00:00"),
+        ] {
+            let found = next(schedule, "2026-03-31T10:00:00Z", "UTC");
+            assert_eq!(found, format!("2026-03-31T{expected}Z"), "{schedule}");
+        }
     }
 
     #[test]
@@ -358,6 +267,7 @@ mod tests {
             "* * 0 * *",
             "a * * * *",
             "@often",
+            "0 12 * * 7",
             "5-3 * * * *",
             "*/0 * * * *",
         ] {

@@ -23,17 +23,17 @@ pub enum Error {
         "provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]"
     )]
     NoMagic,
-    #[error("proto: the message is cut off")]
+    #[error("proto: the message is truncated")]
     Truncated,
-    #[error("proto: a number is too long")]
+    #[error("proto: varint overflow")]
     Overflow,
     #[error("proto: field {0} has a wrong wire type")]
     WireType(u32),
-    #[error("proto: a text is not UTF-8")]
+    #[error("proto: a string is not valid UTF-8")]
     Text,
     #[error("proto: the message is nested too deeply")]
     Depth,
-    #[error("proto: embedded JSON cannot be read: {0}")]
+    #[error("proto: invalid embedded JSON: {0}")]
     Json(String),
 }
 

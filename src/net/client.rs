@@ -128,7 +128,7 @@ impl HttpClient {
             hyper::client::conn::http1::handshake(TokioIo::new(stream.io)).await?;
         tokio::spawn(async move {
             if let Err(error) = connection.with_upgrades().await {
-                tracing::debug!(%error, "an upgraded connection ended");
+                tracing::debug!(%error, "upgraded connection closed");
             }
         });
         Ok(sender.send_request(request).await?)

@@ -29,7 +29,7 @@ where
     B: AsyncRead + AsyncWrite + Unpin,
 {
     if let Err(error) = copy_bidirectional_with_sizes(&mut left, &mut right, BUFFER, BUFFER).await {
-        tracing::debug!(%error, "a relayed stream broke");
+        tracing::debug!(%error, "stream relay failed");
     }
 }
 
@@ -68,7 +68,7 @@ where
         }
     };
     if timeout(ANSWER, answers).await.is_err() {
-        tracing::warn!("a server of streams does not answer for them");
+        tracing::warn!("timed out waiting for the streaming server to acknowledge its streams");
     }
     finish(to_server, from_server).await;
 }

@@ -139,7 +139,7 @@ impl Server {
             .await
             .is_err()
         {
-            tracing::info!("cutting connections that did not end in time");
+            tracing::info!("closing connections still open after the shutdown timeout");
         }
         cut.trigger();
     }
@@ -185,7 +185,7 @@ impl Server {
             }
             Ok(Ok(None)) => {}
             Ok(Err(error)) => tracing::debug!(%address, %error, "TLS handshake failed"),
-            Err(_) => tracing::debug!(%address, "TLS handshake took too long"),
+            Err(_) => tracing::debug!(%address, "TLS handshake timed out"),
         }
     }
 
@@ -231,7 +231,9 @@ impl Server {
         match ended {
             Some(Ok(())) => {}
             Some(Err(error)) => tracing::debug!(%address, %error, "connection ended"),
-            None => tracing::debug!(%address, "connection ended: an answer was not taken"),
+            None => {
+                tracing::debug!(%address, "connection closed: the client did not read the response")
+            }
         }
     }
 }

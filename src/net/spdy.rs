@@ -199,7 +199,7 @@ fn parse(input: &mut BytesMut) -> io::Result<Option<Frame>> {
     let (first, second) = (header.get_u32(), header.get_u32());
     let length = (second & 0x00ff_ffff) as usize;
     if length > MAX_FRAME {
-        let problem = "a frame of SPDY is too large";
+        let problem = "SPDY frame is too large";
         return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
     }
     if input.len() < HEADER + length {

@@ -23,7 +23,7 @@ pub enum TlsError {
     Pki(#[from] sampan_pki::Error),
     #[error(transparent)]
     Rustls(#[from] rustls::Error),
-    #[error("the certificate authorities cannot be used: {0}")]
+    #[error("invalid CA certificates: {0}")]
     Authorities(String),
 }
 

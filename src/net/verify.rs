@@ -55,7 +55,7 @@ impl Judge {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(authorities.iter().cloned());
         if roots.is_empty() {
-            return Err(Error::General("there is no authority to trust".to_owned()));
+            return Err(Error::General("no trusted CA is configured".to_owned()));
         }
         let by_chain = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
             .build()

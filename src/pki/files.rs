@@ -252,7 +252,7 @@ mod tests {
         fs::create_dir(folder.join("dir")).unwrap();
         let _listener = std::os::unix::net::UnixListener::bind(folder.join("socket")).unwrap();
         for (path, what) in [
-            (folder.join("dir"), "a folder"),
+            (folder.join("dir"), "a directory"),
             (folder.join("socket"), "a socket"),
             (PathBuf::from("/dev/null"), "a device"),
         ] {

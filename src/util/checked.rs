@@ -47,7 +47,7 @@ fn render(all: &BTreeMap<Asked, Outcomes>, out: &mut String) {
     if all.is_empty() {
         return;
     }
-    let help = "[STABLE] Whether a health check passed when it was last asked for.";
+    let help = "[STABLE] Result of the most recent run of a health check.";
     let mut family = Family::new(out, "kubernetes_healthcheck", "gauge", help);
     for ((name, endpoint), outcomes) in all {
         let labels = format!("name=\"{name}\",type=\"{endpoint}\"");

@@ -22,7 +22,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 
 fn read_text_within(path: &Path, limit: u64, patience: Duration) -> io::Result<String> {
     let bytes = read(path, limit, patience)?;
-    String::from_utf8(bytes).map_err(|_| refused("it is not text in UTF-8".to_owned()))
+    String::from_utf8(bytes).map_err(|_| refused("it is not valid UTF-8".to_owned()))
 }
 
 /// Like [`read_text`], of any content.
@@ -38,7 +38,9 @@ fn read(path: &Path, limit: u64, patience: Duration) -> io::Result<Vec<u8>> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
     let mut file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
     if kind_of(&file.metadata()?)? != Some(kind) {
-        return Err(refused("it has become something else meanwhile".to_owned()));
+        return Err(refused(
+            "its file type changed while it was being opened".to_owned(),
+        ));
     }
     let mut bytes = Vec::new();
     match kind {
@@ -51,7 +53,7 @@ fn read(path: &Path, limit: u64, patience: Duration) -> io::Result<Vec<u8>> {
         return Ok(bytes);
     }
     Err(refused(format!(
-        "it is longer than {} KiB",
+        "it is larger than {} KiB",
         limit.div_ceil(1024)
     )))
 }
@@ -75,7 +77,7 @@ fn kind_of(metadata: &Metadata) -> io::Result<Option<Kind>> {
         return Ok(None);
     }
     Err(refused(format!(
-        "it is {}, and a file is wanted",
+        "it is {}, not a regular file",
         what_is(metadata)
     )))
 }
@@ -85,7 +87,7 @@ pub fn what_is(metadata: &Metadata) -> &'static str {
     let kind = metadata.file_type();
     let names = [
         (kind.is_file(), "a file"),
-        (kind.is_dir(), "a folder"),
+        (kind.is_dir(), "a directory"),
         (kind.is_symlink(), "a symbolic link"),
         (kind.is_fifo(), "a pipe"),
         (kind.is_socket(), "a socket"),
@@ -105,7 +107,7 @@ fn read_pipe(pipe: &mut File, limit: u64, until: Instant, bytes: &mut Vec<u8>) -
             ready => ready?,
         };
         if ready == 0 {
-            let text = "it is a pipe, and nobody has written into it and closed it in time";
+            let text = "timed out waiting for the pipe's writer to close it";
             return Err(io::Error::new(ErrorKind::TimedOut, text));
         }
         match pipe.read(&mut part) {
@@ -159,12 +161,12 @@ mod tests {
             "exactly sixteen!"
         );
         std::fs::write(&file, "seventeen is more").unwrap();
-        assert!(told(&file).contains("longer than"));
+        assert!(told(&file).contains("larger than"));
         std::fs::write(&file, [0xff, 0xfe]).unwrap();
         assert!(told(&file).contains("UTF-8"));
         assert_eq!(read_text(Path::new("/dev/null")).unwrap(), "");
         assert!(told(Path::new("/dev/zero")).contains("a device"));
-        assert!(told(&folder).contains("a folder"));
+        assert!(told(&folder).contains("a directory"));
         let socket = folder.join("socket");
         let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
         assert!(told(&socket).contains("a socket"));
@@ -179,7 +181,7 @@ mod tests {
         let pipe = folder.join("pipe");
         let mode = Mode::RUSR | Mode::WUSR;
         rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, mode, 0).unwrap();
-        assert!(told(&pipe).contains("nobody has written"));
+        assert!(told(&pipe).contains("timed out"));
         for (text, fits) in [("a token", true), ("far more than sixteen bytes", false)] {
             let path = pipe.clone();
             let writer = std::thread::spawn(move || {

@@ -37,7 +37,7 @@ where
 pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "without a message".to_owned())
+        .unwrap_or_else(|| "no panic message".to_owned())
 }
 
 /// The future; a panic in it is logged with the name and goes no further. For what concerns nobody but who asked for
@@ -103,8 +103,8 @@ where
             }
             result = &mut running => match result {
                 Ok(()) if shutdown.is_triggered() => return,
-                Ok(()) => tracing::warn!(task = name, "stopped, starting it again"),
-                Err(error) => tracing::error!(task = name, %error, "failed, starting it again"),
+                Ok(()) => tracing::warn!(task = name, "task stopped, restarting it"),
+                Err(error) => tracing::error!(task = name, %error, "task failed, restarting it"),
             },
         }
         if started.elapsed() > Duration::from_secs(60) {

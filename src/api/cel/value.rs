@@ -45,7 +45,7 @@ pub enum Value {
 /// Why a value is not written as JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoJson {
-    #[error("a value of type {0} is no part of an object")]
+    #[error("a value of type {0} cannot be stored in an object")]
     Type(&'static str),
     #[error("the value is too large")]
     TooLarge,

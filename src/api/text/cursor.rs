@@ -9,7 +9,7 @@ const DEPTH_MAX: usize = 128;
 
 /// The text is cut off, too deep, or has a value of another type than was asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the JSON text is not what was expected at byte {at}")]
+#[error("unexpected JSON at byte {at}")]
 pub struct Unexpected {
     pub at: usize,
 }

@@ -25,7 +25,7 @@ pub(crate) fn command(name: &'static str, role: Role) -> Command {
         .long(CONFIG)
         .value_name("FILE")
         .help(format!(
-            "YAML file whose keys are these options [env: {CONFIG_ENVIRONMENT}] [default: {CONFIG_DEFAULT}]"
+            "YAML configuration file with these options as keys [env: {CONFIG_ENVIRONMENT}] [default: {CONFIG_DEFAULT}]"
         ));
     Command::new(name).arg(config).args(
         OPTIONS
@@ -51,7 +51,7 @@ pub(crate) fn check_only() -> Arg {
     Arg::new(CHECK)
         .long(CHECK)
         .action(ArgAction::SetTrue)
-        .help("Only say whether it could start with these options; nothing is done")
+        .help("Validate the configuration and exit without changing anything")
 }
 
 pub(crate) fn is_check_only(matches: &ArgMatches) -> bool {

@@ -99,7 +99,7 @@ fn unknown(name: &str) -> String {
     let mut known: Vec<&str> = rows().map(|row| row.name).collect();
     known.sort_unstable();
     format!(
-        "the API server has no argument {name} here{}; it knows {}",
+        "unsupported API server argument {name}{}; supported: {}",
         hint.unwrap_or_default(),
         known.join(", ")
     )
@@ -119,7 +119,7 @@ pub(crate) fn review_version(value: &str) -> Result<String, String> {
 
 pub(crate) fn number<T: FromStr>(value: &str) -> Result<T, String> {
     let number = value.parse();
-    number.map_err(|_| "expected a number that is not negative".to_owned())
+    number.map_err(|_| "expected a non-negative integer".to_owned())
 }
 
 /// The tables as Markdown, for the README.
@@ -183,7 +183,7 @@ mod tests {
         let refused = apply(&mut settings, "service-cluster-ip-range", "").unwrap_err();
         assert!(
             refused.starts_with(
-                "the API server has no argument service-cluster-ip-range here (use --service-cidr); it knows "
+                "unsupported API server argument service-cluster-ip-range (use --service-cidr); supported: "
             ),
             "{refused}"
         );

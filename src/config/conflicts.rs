@@ -9,32 +9,26 @@ use crate::settings::{NODE_PREFIX_V4, NODE_PREFIX_V6, Settings, nth_address};
 /// Two values that exclude each other, both named, and what to do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
-    #[error(
-        "{first} and {second} overlap: pods, Services and machines need addresses of their own, so choose ranges \
-         that have none in common"
-    )]
+    #[error("{first} and {second} overlap: choose disjoint CIDRs for Pods and Services")]
     Overlap { first: String, second: String },
-    #[error(
-        "{first} and {second} are of one address family: give one range of each family at most"
-    )]
+    #[error("{first} and {second} have the same IP family: set at most one CIDR per family")]
     SameFamily { first: String, second: String },
-    #[error("{range} is smaller than the /{prefix} that each node gets of it: make it larger")]
+    #[error("{range} is smaller than the /{prefix} allocated to each node: use a larger CIDR")]
     TooSmall { range: String, prefix: u8 },
-    #[error("{address} lies outside of {range}: choose an address of that range")]
+    #[error("{address} is outside {range}: choose an address in that CIDR")]
     OutsideOf { address: String, range: String },
-    #[error("{address} is taken in {range} (by {holder}): choose another address of that range")]
+    #[error("{address} is reserved in {range} (for {holder}): choose another address in that CIDR")]
     Taken {
         address: String,
         range: String,
         holder: &'static str,
     },
     #[error(
-        "{range} has no tenth address for the cluster's DNS: make it larger, or give --cluster-dns"
+        "{range} has no tenth address for cluster DNS: use a larger CIDR, or set --cluster-dns"
     )]
     NoDns { range: String },
     #[error(
-        "{range} holds {address}, an address of this machine: pods and machines need addresses of their own, so choose \
-         another range"
+        "{range} contains {address}, an address of this host: choose a CIDR outside the host's networks"
     )]
     HoldsNode { range: String, address: IpAddr },
 }
@@ -128,9 +122,9 @@ fn of_dns_address(address: IpAddr, services: &[Given<'_>]) -> Option<Conflict> {
         });
     };
     let holder = if address == range.range.network() {
-        "the network itself"
+        "the network address"
     } else if nth_address(range.range, 1) == Some(address) {
-        "the Service kubernetes"
+        "the kubernetes Service"
     } else {
         return None;
     };
@@ -211,7 +205,7 @@ mod tests {
                 &[
                     "--cluster-cidr=10.42.0.0/16",
                     "--cluster-cidr=10.44.0.0/16",
-                    "one address family",
+                    "same IP family",
                 ],
             ),
             (
@@ -226,7 +220,7 @@ mod tests {
                 &["10.44.0.10"],
                 &[
                     "--cluster-dns=10.44.0.10",
-                    "outside of --service-cidr=10.43.0.0/16",
+                    "outside --service-cidr=10.43.0.0/16",
                 ],
             ),
             (
@@ -262,7 +256,7 @@ mod tests {
         assert_eq!(told.len(), 1);
         let text = told[0].to_string();
         assert!(
-            text.contains("--cluster-cidr=10.42.0.0/16 holds 10.42.7.8"),
+            text.contains("--cluster-cidr=10.42.0.0/16 contains 10.42.7.8"),
             "{text}"
         );
         assert!(with_machine(&settings, &["192.0.2.1".parse().unwrap()]).is_empty());

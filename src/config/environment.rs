@@ -33,7 +33,7 @@ pub fn unknown(names: impl Iterator<Item = String>) -> Vec<String> {
         .map(|name| {
             let near = known.iter().min_by_key(|other| distance(&name, other));
             let near = near.map(String::as_str).unwrap_or_default();
-            format!("the environment variable {name} means nothing to sampan; the nearest option is {near}")
+            format!("ignoring unknown environment variable {name}; did you mean {near}?")
         })
         .collect();
     told.sort();
@@ -81,9 +81,12 @@ mod tests {
         ];
         let told = unknown(names.iter().map(|&name| name.to_owned()));
         assert_eq!(told.len(), 2, "{told:?}");
-        assert!(told[0].ends_with("SAMPAN_CLUSTER_CIDRS means nothing to sampan; the nearest option is SAMPAN_CLUSTER_CIDR"), "{told:?}");
         assert!(
-            told[1].ends_with("the nearest option is SAMPAN_DATA_DIR"),
+            told[0].ends_with("SAMPAN_CLUSTER_CIDRS; did you mean SAMPAN_CLUSTER_CIDR?"),
+            "{told:?}"
+        );
+        assert!(
+            told[1].ends_with("did you mean SAMPAN_DATA_DIR?"),
             "{told:?}"
         );
     }

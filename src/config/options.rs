@@ -88,7 +88,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "DIR",
         Some("/var/lib/sampan"),
         Both,
-        "Folder that holds all state of this node",
+        "Directory for all state of this node",
         |s, v| {
             s.data_dir = data_dir(v)?;
             Ok(())
@@ -100,7 +100,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "TOKEN",
         None,
         Both,
-        "Shared secret with which nodes join; made at the first start of a server if not given",
+        "Shared secret that nodes join with; a server generates one if none is set",
         |s, v| {
             s.token = Some(non_empty(v)?);
             Ok(())
@@ -112,7 +112,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "FILE",
         None,
         Both,
-        "File that holds the token",
+        "File that contains the token",
         |s, v| {
             s.token_file = Some(PathBuf::from(non_empty(v)?));
             Ok(())
@@ -124,7 +124,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "URL",
         None,
         Agent,
-        "Server to join, for example https://192.168.1.10 (port 6443 unless one is given)",
+        "URL of the server to join, for example https://192.168.1.10 (default port: 6443)",
         |s, v| {
             s.server = Some(server_url(v)?);
             Ok(())
@@ -136,7 +136,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "IP",
         Some("0.0.0.0"),
         Server,
-        "Address that the API listens on",
+        "Address that the API server listens on",
         |s, v| {
             s.bind_addresses.push(any_address(v)?);
             Ok(())
@@ -148,7 +148,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "PORT",
         Some("6443"),
         Server,
-        "Port of the API, of joining and of everything between nodes",
+        "HTTPS port of the API server, which nodes also join through",
         |s, v| {
             s.https_listen_port = port(v)?;
             Ok(())
@@ -160,7 +160,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "IP",
         None,
         Server,
-        "Address that other machines reach the API at (default: the node's address)",
+        "API server address advertised to the cluster (default: the node IP)",
         |s, v| {
             s.advertise_addresses.push(reached_address(v)?);
             Ok(())
@@ -172,7 +172,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "NAME",
         None,
         Server,
-        "Further host name or address in the serving certificate",
+        "Additional host name or IP address (SAN) in the API server's certificate",
         |s, v| {
             s.tls_sans.push(subject_name(v)?);
             Ok(())
@@ -184,7 +184,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "DURATION",
         Some("365d"),
         Server,
-        "How long certificates are valid that the server signs; they are renewed in their last quarter",
+        "Validity of the certificates that the server signs; they are renewed in the last quarter of it",
         |s, v| {
             s.certificate_lifetime = lifetime(v)?;
             Ok(())
@@ -208,7 +208,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "IP",
         None,
         Both,
-        "Address of this node (default: the address of the default route, else the first one)",
+        "IP address of this node (default: the source address of the default route, else the first address)",
         |s, v| {
             s.node_ips.push(node_address(v)?);
             Ok(())
@@ -220,7 +220,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "KEY=VALUE",
         None,
         Both,
-        "Label that the node registers with",
+        "Label to register the node with",
         |s, v| {
             s.node_labels.push(key_value(v)?);
             Ok(())
@@ -232,7 +232,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "KEY=VALUE:EFFECT",
         None,
         Both,
-        "Taint that the node registers with",
+        "Taint to register the node with",
         |s, v| {
             s.node_taints.push(taint(v)?);
             Ok(())
@@ -244,7 +244,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "CIDR",
         Some("10.42.0.0/16"),
         Server,
-        "Range of Pod addresses",
+        "CIDR for Pod IPs",
         |s, v| {
             s.cluster_cidrs.push(net(v)?);
             Ok(())
@@ -256,7 +256,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "CIDR",
         Some("10.43.0.0/16"),
         Server,
-        "Range of Service addresses",
+        "CIDR for Service IPs",
         |s, v| {
             s.service_cidrs.push(net(v)?);
             Ok(())
@@ -268,7 +268,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "FROM-TO",
         Some("30000-32767"),
         Server,
-        "Ports for Services of type NodePort",
+        "Port range for NodePort Services",
         |s, v| {
             s.service_node_ports = port_range(v)?;
             Ok(())
@@ -280,7 +280,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "IP",
         None,
         Server,
-        "Address of the cluster's DNS Service (default: the tenth one of the Service range)",
+        "ClusterIP of the DNS Service (default: the tenth address of the Service CIDR)",
         |s, v| {
             s.cluster_dns.push(reached_address(v)?);
             Ok(())
@@ -304,7 +304,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "FILE",
         Some("/etc/sampan/sampan.yaml"),
         Server,
-        "Where the administrator's kubeconfig is written",
+        "Write the admin kubeconfig to this file",
         |s, v| set(&mut s.write_kubeconfig, v),
     ),
     row(
@@ -313,7 +313,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "MODE",
         Some("600"),
         Server,
-        "File mode of that kubeconfig",
+        "File mode of the admin kubeconfig",
         |s, v| {
             s.write_kubeconfig_mode = file_mode(v)?;
             Ok(())
@@ -325,7 +325,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "",
         Some("false"),
         Server,
-        "Run the control plane alone: no kubelet, no containers, no network changes, no root needed",
+        "Run only the control plane: no kubelet, containers or network changes, and no need for root",
         |s, v| {
             s.disable_agent = boolean(v)?;
             Ok(())
@@ -337,7 +337,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "",
         Some("false"),
         Server,
-        "Run without the scheduler",
+        "Disable the scheduler",
         |s, v| {
             s.disable_scheduler = boolean(v)?;
             Ok(())
@@ -349,7 +349,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "",
         Some("false"),
         Server,
-        "Run without the controllers",
+        "Disable the controller manager",
         |s, v| {
             s.disable_controller_manager = boolean(v)?;
             Ok(())
@@ -373,7 +373,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "SOCKET",
         None,
         Both,
-        "Socket of a container runtime that already runs (default: sampan runs its own containerd)",
+        "CRI socket of an external container runtime (default: sampan runs its own containerd)",
         |s, v| {
             s.container_runtime_endpoint = Some(socket_path(v)?);
             Ok(())
@@ -385,7 +385,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "FILE",
         Some("/etc/sampan/registries.yaml"),
         Both,
-        "Mirrors, certificates and logins of image registries, if the file is there",
+        "Registry configuration (mirrors, TLS, credentials); the file is optional",
         |s, v| {
             s.private_registry = PathBuf::from(non_empty(v)?);
             Ok(())
@@ -397,7 +397,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "IMAGE",
         None,
         Both,
-        "Sandbox image to use in place of the built-in one",
+        "Sandbox image to use instead of the built-in one",
         |s, v| {
             s.pause_image = Some(non_empty(v)?);
             Ok(())
@@ -409,7 +409,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "FILE",
         None,
         Both,
-        "Resolver configuration that Pods inherit and DNS forwards to (default: /etc/resolv.conf)",
+        "resolv.conf with the upstream resolvers for Pods and cluster DNS (default: /etc/resolv.conf)",
         |s, v| {
             s.resolv_conf = Some(PathBuf::from(non_empty(v)?));
             Ok(())
@@ -421,7 +421,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "NAME=VALUE",
         None,
         Both,
-        "Argument of the kubelet, under upstream's name",
+        "Kubelet argument, for example max-pods=200",
         |s, v| {
             s.kubelet_args.push(key_value(v)?);
             Ok(())
@@ -433,7 +433,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "NAME=VALUE",
         None,
         Server,
-        "Argument of the API server, under upstream's name, for example token-auth-file=FILE",
+        "API server argument, for example audit-log-path=FILE",
         |s, v| {
             let (name, value) = key_value(v)?;
             crate::apiserver::apply(s, &name, &value)
@@ -445,7 +445,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "NAME=VALUE",
         None,
         Server,
-        "Argument of the scheduler, under upstream's name: config=FILE, a `KubeSchedulerConfiguration`",
+        "Scheduler argument, for example config=FILE",
         |s, v| match key_value(v)? {
             (name, file) if name == "config" => {
                 s.scheduler_config = Some(PathBuf::from(non_empty(&file)?));
@@ -462,7 +462,7 @@ pub static OPTIONS: &[OptionRow] = &[
         "",
         Some("false"),
         Both,
-        "Log more",
+        "Enable debug logging",
         |s, v| {
             s.debug = boolean(v)?;
             Ok(())

@@ -31,7 +31,7 @@ const UNUSABLE: &[(&str, &str)] = &[
     ("224.0.0.0/4", "multicast"),
     ("240.0.0.0/4", "reserved"),
     ("::/127", "unspecified and loopback"),
-    ("::ffff:0:0/96", "IPv4 written as IPv6"),
+    ("::ffff:0:0/96", "IPv4-mapped IPv6"),
     ("fe80::/10", "link-local"),
     ("ff00::/8", "multicast"),
 ];
@@ -41,11 +41,11 @@ const API_PORT: u16 = 6443;
 
 /// Ports that the parts of a node and of a server listen on themselves.
 const OWN_PORTS: &[(u16, &str)] = &[
-    (10248, "the kubelet's health"),
-    (10249, "the service proxy"),
+    (10248, "the kubelet's health endpoint"),
+    (10249, "kube-proxy"),
     (10250, "the kubelet"),
-    (10256, "the service proxy"),
-    (10257, "the controllers"),
+    (10256, "kube-proxy"),
+    (10257, "the controller manager"),
     (10259, "the scheduler"),
 ];
 
@@ -70,7 +70,7 @@ pub(crate) fn data_dir(value: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(non_empty(value)?);
     match path.file_name() {
         Some(_) => Ok(path),
-        None => Err("expected a folder of its own, such as /var/lib/sampan".to_owned()),
+        None => Err("expected a dedicated directory, such as /var/lib/sampan".to_owned()),
     }
 }
 
@@ -90,19 +90,17 @@ pub(crate) fn reached_address(value: &str) -> Result<IpAddr, String> {
     let address: IpAddr = parse(value, "an IP address")?;
     let plain = address.to_canonical();
     let what = if plain.is_unspecified() {
-        "the address of no machine"
+        "the unspecified address"
     } else if plain.is_multicast() {
         "a multicast address"
     } else if plain == Ipv4Addr::BROADCAST {
         "the broadcast address"
     } else if plain != address {
-        return Err(format!("expected an IP address in plain form: {plain}"));
+        return Err(format!("expected an IP address in canonical form: {plain}"));
     } else {
         return Ok(address);
     };
-    Err(format!(
-        "this is {what}; expected an IP address of one machine"
-    ))
+    Err(format!("this is {what}; expected a unicast IP address"))
 }
 
 /// What other nodes and Pods reach a node by.
@@ -129,12 +127,12 @@ fn is_link_local(address: IpAddr) -> bool {
 
 /// A range for Pods or Services.
 pub(crate) fn net(value: &str) -> Result<IpNet, String> {
-    let range: IpNet = parse(value, "a range such as 10.42.0.0/16")?;
+    let range: IpNet = parse(value, "a CIDR such as 10.42.0.0/16")?;
     let host_bits = range.max_prefix_len() - range.prefix_len();
     if host_bits < FEWEST_HOST_BITS {
         let longest = range.max_prefix_len() - FEWEST_HOST_BITS;
         return Err(format!(
-            "the range leaves no room; expected a prefix of at most /{longest}"
+            "the CIDR is too small; expected a prefix length of at most /{longest}"
         ));
     }
     for (text, what) in UNUSABLE {
@@ -143,7 +141,7 @@ pub(crate) fn net(value: &str) -> Result<IpNet, String> {
         };
         if range.contains(&other.network()) || other.contains(&range.network()) {
             return Err(format!(
-                "it has addresses in common with {text} ({what}), which Pods and Services cannot have; expected a range \
+                "it overlaps {text} ({what}), which Pods and Services cannot use; expected a CIDR \
                  such as 10.42.0.0/16"
             ));
         }
@@ -161,7 +159,7 @@ pub(crate) fn port(value: &str) -> Result<u16, String> {
         Some((_, who)) => {
             let all: Vec<String> = OWN_PORTS.iter().map(|(own, _)| own.to_string()).collect();
             Err(format!(
-                "that is the port of {who}; expected another one than {}",
+                "this port is used by {who}; expected a port other than {}",
                 all.join(", ")
             ))
         }
@@ -169,7 +167,7 @@ pub(crate) fn port(value: &str) -> Result<u16, String> {
 }
 
 pub(crate) fn port_range(value: &str) -> Result<(u16, u16), String> {
-    const EXPECTED: &str = "expected a range of ports such as 30000-32767";
+    const EXPECTED: &str = "expected a port range such as 30000-32767";
     let expected = || EXPECTED.to_owned();
     let (first, last) = value.split_once('-').ok_or_else(expected)?;
     let number = |text: &str| text.parse::<u16>().map_err(|_| expected());
@@ -254,8 +252,8 @@ pub(crate) fn domain(value: &str) -> Result<String, String> {
         return Ok(value.to_owned());
     }
     Err(format!(
-        "expected a domain such as cluster.local: lower-case letters, digits and '-', with single dots between, at most \
-         {LONGEST_LABEL} characters between two dots and {LONGEST_DOMAIN} in all"
+        "expected a domain such as cluster.local: lower-case letters, digits and '-', at most {LONGEST_LABEL} \
+         characters per label and {LONGEST_DOMAIN} in total"
     ))
 }
 

@@ -19,7 +19,7 @@ pub enum Error {
         problem: String,
     },
     #[error(
-        "--kubelet-arg={name}: this kubelet has no such argument{hint}; it knows {}",
+        "--kubelet-arg={name}: unsupported kubelet argument{hint}; supported: {}",
         names().join(", ")
     )]
     Unknown { name: String, hint: String },
@@ -41,7 +41,7 @@ const ROWS: &[Row] = &[
     }),
     row("cluster-dns", |s, v| {
         let all: Result<Vec<_>, _> = words(v).map(|w| w.parse()).collect();
-        s.cluster_dns = all.map_err(|_| "not a list of addresses".to_owned())?;
+        s.cluster_dns = all.map_err(|_| "must be a list of IP addresses".to_owned())?;
         Ok(())
     }),
     row("cluster-domain", |s, v| {
@@ -73,7 +73,7 @@ const ROWS: &[Row] = &[
                 "imagefs.available" | "imagefs.inodesFree" => {}
                 other => {
                     return Err(format!(
-                        "{other:?} is none of memory.available, nodefs.available, nodefs.inodesFree, imagefs.available, imagefs.inodesFree"
+                        "{other:?} is not one of memory.available, nodefs.available, nodefs.inodesFree, imagefs.available, imagefs.inodesFree"
                     ));
                 }
             }
@@ -112,7 +112,7 @@ const ROWS: &[Row] = &[
     row("pod-logs-dir", |s, v| {
         s.pod_logs_dir = (!v.is_empty()).then(|| PathBuf::from(v));
         match &s.pod_logs_dir {
-            Some(path) if !path.is_absolute() => Err("must be an absolute path, or nothing".into()),
+            Some(path) if !path.is_absolute() => Err("must be an absolute path or empty".into()),
             _ => Ok(()),
         }
     }),
@@ -233,7 +233,7 @@ fn percent(text: &str) -> Result<u8, String> {
 
 fn quantity(text: &str) -> Result<Quantity, String> {
     text.parse::<Quantity>()
-        .map_err(|_| "not a quantity such as 10Mi".to_owned())
+        .map_err(|_| "must be a quantity such as 10Mi".to_owned())
 }
 
 /// `10%` or `100Mi`.
@@ -256,7 +256,7 @@ fn reserve(reserved: &mut Amounts, text: &str) -> Result<(), String> {
     for word in words(text) {
         let (name, value) = word.split_once('=').ok_or("must be NAME=QUANTITY,…")?;
         if !KNOWN.contains(&name) {
-            return Err(format!("{name:?} is none of {}", KNOWN.join(", ")));
+            return Err(format!("{name:?} is not one of {}", KNOWN.join(", ")));
         }
         let value = quantity(value)?;
         if value.milli_value() < 0 {
@@ -292,7 +292,7 @@ pub fn check_label(key: &str, value: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "a node may not give itself the label {key}; set it with `kubectl label node`"
+        "the kubelet is not allowed to set the label {key}; set it with `kubectl label node`"
     ))
 }
 
@@ -304,7 +304,7 @@ pub fn check_taint(key: &str, value: &str, effect: &str) -> Result<(), String> {
     if EFFECTS.contains(&effect) {
         return Ok(());
     }
-    Err(format!("{effect:?} is none of {}", EFFECTS.join(", ")))
+    Err(format!("{effect:?} is not one of {}", EFFECTS.join(", ")))
 }
 
 fn first(messages: Vec<String>) -> Result<(), String> {

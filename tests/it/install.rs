@@ -366,11 +366,11 @@ fn refusals(machine: &Machine, data: &str) -> usize {
         ),
         (
             &["--service-cidr=10.97.0.0/16", "--data-dir=/var/lib/new"],
-            "--service-cidr=10.97.0.0/16 holds 10.97.0.1, an address of this machine",
+            "--service-cidr=10.97.0.0/16 contains 10.97.0.1, an address of this host",
         ),
         (
             &["--kube-apiserver-arg=token-auth-flie=/x"],
-            "the API server has no argument token-auth-flie here",
+            "unsupported API server argument token-auth-flie",
         ),
         (&["--kubelet-arg=max-pods=x"], "--kubelet-arg=max-pods=x"),
         (
@@ -399,7 +399,7 @@ fn refusals(machine: &Machine, data: &str) -> usize {
     let mut check = machine.sampan(&["server", data, "--check"]);
     let checked = output(check.env("SAMPAN_DATADIR", "/x"));
     let told = String::from_utf8_lossy(&checked.stderr).into_owned();
-    let warning = "warning: the environment variable SAMPAN_DATADIR means nothing to sampan; the nearest option is SAMPAN_DATA_DIR";
+    let warning = "warning: ignoring unknown environment variable SAMPAN_DATADIR; did you mean SAMPAN_DATA_DIR?";
     assert!(checked.status.success() && told.contains(warning), "{told}");
     ROWS.len() + 3
 }

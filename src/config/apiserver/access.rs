@@ -44,7 +44,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "authorization-mode",
         value: "NAMES",
         default: Some("Node,RBAC"),
-        meaning: "Who decides what users may do, in this order: `Node`, `RBAC`, `Webhook`, `AlwaysAllow`, `AlwaysDeny`",
+        meaning: "Ordered list of authorizers: `Node`, `RBAC`, `Webhook`, `AlwaysAllow`, `AlwaysDeny`",
         apply: |a, v| {
             let names = v.split(',').map(|name| non_empty(name.trim()));
             a.access.modes = names.collect::<Result<_, _>>()?;
@@ -55,7 +55,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "authorization-config",
         value: "FILE",
         default: None,
-        meaning: "The same with any number of webhooks: an `AuthorizationConfiguration` of `apiserver.config.k8s.io/v1`, read again when it changes",
+        meaning: "`AuthorizationConfiguration` file (`apiserver.config.k8s.io/v1`), for any number of webhooks; reloaded when it changes",
         apply: |a, v| {
             a.access.configuration_file = file(v)?;
             Ok(())
@@ -65,7 +65,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "authorization-webhook-config-file",
         value: "FILE",
         default: None,
-        meaning: "Where the authorizer `Webhook` is: a kubeconfig",
+        meaning: "Kubeconfig of the `Webhook` authorizer",
         apply: |a, v| {
             a.access.webhook.kubeconfig = file(v)?;
             Ok(())
@@ -75,7 +75,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "authorization-webhook-version",
         value: "VERSION",
         default: Some("v1beta1"),
-        meaning: "Version of the `SubjectAccessReview` that it gets, `v1` or `v1beta1`",
+        meaning: "`SubjectAccessReview` version sent to the webhook: `v1` or `v1beta1`",
         apply: |a, v| {
             a.access.webhook.version = review_version(v)?;
             Ok(())
@@ -85,7 +85,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "authorization-webhook-cache-authorized-ttl",
         value: "DURATION",
         default: Some("5m0s"),
-        meaning: "How long it is remembered what it has allowed",
+        meaning: "How long the webhook's authorized responses are cached",
         apply: |a, v| {
             a.access.webhook.keep_allowed = duration(v)?;
             Ok(())
@@ -95,7 +95,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "authorization-webhook-cache-unauthorized-ttl",
         value: "DURATION",
         default: Some("30s"),
-        meaning: "How long it is remembered what it has not",
+        meaning: "How long the webhook's unauthorized responses are cached",
         apply: |a, v| {
             a.access.webhook.keep_others = duration(v)?;
             Ok(())

@@ -14,7 +14,7 @@ pub(super) const ROWS: &[Row] = &[Row {
     name: "admission-control-config-file",
     value: "FILE",
     default: None,
-    meaning: "Settings of admission plugins: an `AdmissionConfiguration`; of `PodSecurity`, the defaults and who is exempt; of `ResourceQuota`, what may only be had where a quota covers it",
+    meaning: "`AdmissionConfiguration` file: defaults and exemptions of `PodSecurity`, limited resources of `ResourceQuota`",
     apply: |a, v| {
         a.admission.configuration_file = file(v)?;
         Ok(())

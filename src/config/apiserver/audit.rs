@@ -152,7 +152,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "audit-policy-file",
         value: "FILE",
         default: None,
-        meaning: "What the audit log notes down: a `Policy` of `audit.k8s.io/v1`",
+        meaning: "Audit `Policy` file (`audit.k8s.io/v1`)",
         apply: |a, v| {
             a.audit.policy_file = file(v)?;
             Ok(())
@@ -162,7 +162,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "audit-log-path",
         value: "FILE",
         default: None,
-        meaning: "Where the audit log is written, one event a line; `-` is the standard output",
+        meaning: "Audit log file, one event per line; `-` is standard output",
         apply: |a, v| {
             a.audit.log_path = file(v)?;
             Ok(())
@@ -172,7 +172,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "audit-log-maxage",
         value: "DAYS",
         default: Some("366"),
-        meaning: "How long old audit logs are kept; 0 is for ever",
+        meaning: "Days to retain rotated audit logs; 0 is unlimited",
         apply: |a, v| {
             a.audit.max_age_days = number(v)?;
             Ok(())
@@ -182,7 +182,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "audit-log-maxbackup",
         value: "COUNT",
         default: Some("100"),
-        meaning: "How many old audit logs are kept; 0 is all",
+        meaning: "Number of rotated audit logs to retain; 0 is unlimited",
         apply: |a, v| {
             a.audit.max_backups = number(v)?;
             Ok(())
@@ -192,7 +192,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "audit-log-maxsize",
         value: "MEGABYTES",
         default: Some("100"),
-        meaning: "Size at which an audit log is put aside; 0 is never",
+        meaning: "Rotate the audit log at this size in MB; 0 disables rotation",
         apply: |a, v| {
             a.audit.max_megabytes = number(v)?;
             Ok(())
@@ -202,7 +202,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "audit-log-compress",
         value: "BOOL",
         default: Some("false"),
-        meaning: "Whether old audit logs are compressed with gzip",
+        meaning: "Compress rotated audit logs with gzip",
         apply: |a, v| {
             a.audit.compress = boolean(v)?;
             Ok(())
@@ -212,7 +212,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "audit-log-mode",
         value: "MODE",
         default: Some("blocking"),
-        meaning: "`blocking`: a request is answered when its event is written; `blocking-strict`: and refused if it cannot be; `batch`: it does not wait",
+        meaning: "`blocking` responds after the event is written; `blocking-strict` also fails the request if it cannot be written; `batch` writes asynchronously",
         apply: |a, v| {
             a.audit.mode = mode(v)?;
             Ok(())
@@ -222,7 +222,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "audit-log-batch-buffer-size",
         value: "COUNT",
         default: Some("10000"),
-        meaning: "Events that may wait to be written in mode `batch`; more are dropped, counted and told of",
+        meaning: "Events buffered in `batch` mode; further ones are dropped, counted and logged",
         apply: |a, v| {
             a.audit.buffer = number(v)?;
             Ok(())
@@ -232,7 +232,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "audit-log-truncate-enabled",
         value: "BOOL",
         default: Some("false"),
-        meaning: "Whether events that are too large lose their objects",
+        meaning: "Drop the request and response objects of oversized events",
         apply: |a, v| {
             a.audit.truncate = boolean(v)?;
             Ok(())
@@ -242,7 +242,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "audit-log-truncate-max-event-size",
         value: "BYTES",
         default: Some("102400"),
-        meaning: "What is too large then",
+        meaning: "Size above which an event is truncated",
         apply: |a, v| {
             a.audit.max_event_bytes = number(v)?;
             Ok(())
@@ -252,7 +252,7 @@ pub(super) const ROWS: &[Row] = &[
         "audit-webhook-config-file",
         "FILE",
         None,
-        "Somebody whom events are sent to as well: a kubeconfig that says where",
+        "Kubeconfig of the webhook that receives audit events",
         file,
         kubeconfig
     ),
@@ -260,14 +260,14 @@ pub(super) const ROWS: &[Row] = &[
         name: "audit-webhook-version",
         value: "VERSION",
         default: Some("audit.k8s.io/v1"),
-        meaning: "Version of the `EventList` that is sent; there is one",
+        meaning: "`EventList` version sent to the webhook; only the default exists",
         apply: |_, v| version(v),
     },
     webhook!(
         "audit-webhook-mode",
         "MODE",
         Some("batch"),
-        "As for the log; but no request waits for a webhook that does not answer, and `blocking-strict` refuses them then",
+        "Like `audit-log-mode`, but requests never wait for an unresponsive webhook; `blocking-strict` fails them instead",
         mode,
         mode
     ),
@@ -275,7 +275,7 @@ pub(super) const ROWS: &[Row] = &[
         "audit-webhook-initial-backoff",
         "DURATION",
         Some("10s"),
-        "After what time it is tried again if events could not be sent; there are five tries, each after half as long again",
+        "Delay before the first retry; there are five attempts, and the delay grows by half each time",
         duration,
         first_pause
     ),
@@ -283,7 +283,7 @@ pub(super) const ROWS: &[Row] = &[
         "audit-webhook-batch-buffer-size",
         "COUNT",
         Some("10000"),
-        "Events that may wait to be sent or tried again, or 32 MiB of them; more are dropped, counted and told of",
+        "Events buffered for sending or retrying (at most 32 MiB); further ones are dropped, counted and logged",
         positive,
         buffer
     ),
@@ -291,7 +291,7 @@ pub(super) const ROWS: &[Row] = &[
         "audit-webhook-batch-max-size",
         "COUNT",
         Some("400"),
-        "Events that are sent together at most",
+        "Max events per batch",
         positive,
         batch.events
     ),
@@ -299,7 +299,7 @@ pub(super) const ROWS: &[Row] = &[
         "audit-webhook-batch-max-wait",
         "DURATION",
         Some("30s"),
-        "How long an event waits for others to be sent with, in mode `batch`",
+        "Max time an event waits for its batch to fill in `batch` mode",
         duration,
         batch.patience
     ),
@@ -307,7 +307,7 @@ pub(super) const ROWS: &[Row] = &[
         "audit-webhook-batch-throttle-enable",
         "BOOL",
         Some("true"),
-        "Whether there is a limit to how often events are sent in mode `batch`",
+        "Rate-limit batches in `batch` mode",
         boolean,
         throttle
     ),
@@ -315,7 +315,7 @@ pub(super) const ROWS: &[Row] = &[
         "audit-webhook-batch-throttle-qps",
         "NUMBER",
         Some("10"),
-        "How many times a second then, over a longer time",
+        "Average batches per second when throttling",
         interval,
         interval
     ),
@@ -323,7 +323,7 @@ pub(super) const ROWS: &[Row] = &[
         "audit-webhook-batch-throttle-burst",
         "COUNT",
         Some("15"),
-        "How many times at once, after a rest",
+        "Max burst of batches when throttling",
         number,
         burst
     ),
@@ -331,7 +331,7 @@ pub(super) const ROWS: &[Row] = &[
         "audit-webhook-truncate-enabled",
         "BOOL",
         Some("false"),
-        "Whether events that are too large lose their objects",
+        "Drop the request and response objects of oversized events",
         boolean,
         truncate
     ),
@@ -339,7 +339,7 @@ pub(super) const ROWS: &[Row] = &[
         "audit-webhook-truncate-max-event-size",
         "BYTES",
         Some("102400"),
-        "What is too large then",
+        "Size above which an event is truncated",
         positive,
         max_event_bytes
     ),
@@ -347,7 +347,7 @@ pub(super) const ROWS: &[Row] = &[
         "audit-webhook-truncate-max-batch-size",
         "BYTES",
         Some("10485760"),
-        "Size above which events are sent apart",
+        "Size above which a batch is split",
         positive,
         batch.bytes
     ),

@@ -17,7 +17,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "encryption-provider-config",
         value: "FILE",
         default: None,
-        meaning: "What is encrypted at rest, and by which keys: an `EncryptionConfiguration`. What it does not mention stays as it is without it: Secrets encrypted with keys of our own, the rest plain",
+        meaning: "`EncryptionConfiguration` file; for resources it does not list, Secrets are encrypted with the built-in keys and others are not encrypted",
         apply: |a, v| {
             a.encryption.configuration_file = file(v)?;
             Ok(())
@@ -27,7 +27,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "encryption-provider-config-automatic-reload",
         value: "BOOL",
         default: Some("false"),
-        meaning: "Whether that file is read again when it changes",
+        meaning: "Reload the encryption configuration when it changes",
         apply: |a, v| {
             a.encryption.reload = boolean(v)?;
             Ok(())

@@ -8,7 +8,7 @@ pub(super) const ROWS: &[Row] = &[Row {
     name: "feature-gates",
     value: "NAME=true,…",
     default: None,
-    meaning: "Switches on MaxUnavailableStatefulSet, also for the controller; all other gates are as upstream's defaults",
+    meaning: "Feature gates; only `MaxUnavailableStatefulSet` can be set, and it also applies to the controller",
     apply: |arguments, value| {
         value
             .split(',')
@@ -19,7 +19,7 @@ pub(super) const ROWS: &[Row] = &[Row {
 fn switch(arguments: &mut Arguments, gate: &str) -> Result<(), String> {
     let expected = || {
         format!(
-            "expected NAME=true or NAME=false; no gate but {} can be switched",
+            "expected NAME=true or NAME=false; only these feature gates can be set: {}",
             KNOWN.join(", ")
         )
     };

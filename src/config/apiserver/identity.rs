@@ -100,7 +100,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "token-auth-file",
         value: "FILE",
         default: None,
-        meaning: "Lines of token, user, uid and groups, whose tokens are let in",
+        meaning: "CSV file of static bearer tokens: token, user, UID, groups",
         apply: |a, v| {
             a.identity.token_auth_file = file(v)?;
             Ok(())
@@ -110,7 +110,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "anonymous-auth",
         value: "BOOL",
         default: Some("true"),
-        meaning: "Whether requests without credentials are let in at all, as `system:anonymous`, who may do little",
+        meaning: "Authenticate requests without credentials as `system:anonymous`",
         apply: |a, v| {
             a.identity.anonymous = boolean(v)?;
             Ok(())
@@ -120,7 +120,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "enable-bootstrap-token-auth",
         value: "BOOL",
         default: Some("false"),
-        meaning: "Whether Secrets of type `bootstrap.kubernetes.io/token` in `kube-system` let newcomers in",
+        meaning: "Authenticate bootstrap tokens (Secrets of type `bootstrap.kubernetes.io/token` in `kube-system`)",
         apply: |a, v| {
             a.identity.bootstrap_tokens = boolean(v)?;
             Ok(())
@@ -130,7 +130,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "authentication-config",
         value: "FILE",
         default: None,
-        meaning: "Identity providers and their users: an `AuthenticationConfiguration` of `apiserver.config.k8s.io/v1`, read again when it changes",
+        meaning: "`AuthenticationConfiguration` file (`apiserver.config.k8s.io/v1`); reloaded when it changes",
         apply: |a, v| {
             a.identity.configuration_file = file(v)?;
             Ok(())
@@ -140,21 +140,21 @@ pub(super) const ROWS: &[Row] = &[
         "oidc-issuer-url",
         "URL",
         None,
-        "An identity provider (OpenID Connect) without such a file",
+        "URL of the OpenID Connect issuer",
         issuer_url
     ),
     text!(
         "oidc-client-id",
         "ID",
         None,
-        "For whom its tokens must be made",
+        "Client ID that ID tokens must be issued for",
         client_id
     ),
     Row {
         name: "oidc-ca-file",
         value: "FILE",
         default: None,
-        meaning: "Authority of its certificate, if this machine does not trust it",
+        meaning: "CA that signed the issuer's certificate (default: the host's trust store)",
         apply: |a, v| {
             a.identity.oidc.ca_file = file(v)?;
             Ok(())
@@ -164,35 +164,35 @@ pub(super) const ROWS: &[Row] = &[
         "oidc-username-claim",
         "CLAIM",
         Some("sub"),
-        "Claim that names the user",
+        "Claim to use as the user name",
         username_claim
     ),
     text!(
         "oidc-username-prefix",
         "TEXT",
         None,
-        "What stands before it; `-` is nothing; if not given, the issuer and `#`, except before `email`",
+        "Prefix for user names; `-` disables it (default: the issuer URL and `#`, except for the `email` claim)",
         username_prefix
     ),
     text!(
         "oidc-groups-claim",
         "CLAIM",
         None,
-        "Claim that names the user's groups",
+        "Claim to use as the user's groups",
         groups_claim
     ),
     text!(
         "oidc-groups-prefix",
         "TEXT",
         None,
-        "What stands before each",
+        "Prefix for group names",
         groups_prefix
     ),
     Row {
         name: "oidc-required-claim",
         value: "CLAIM=VALUE",
         default: None,
-        meaning: "Claim that tokens must have; may be repeated",
+        meaning: "Claim that ID tokens must contain; may be repeated",
         apply: |a, v| {
             let (claim, value) = key_value(v)?;
             a.identity.oidc.required_claims.insert(claim, value);
@@ -203,7 +203,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "oidc-signing-algs",
         value: "NAMES",
         default: Some("RS256"),
-        meaning: "Algorithms that it may sign with, separated by commas",
+        meaning: "Accepted signing algorithms, comma-separated",
         apply: |a, v| {
             let names = v.split(',').map(|name| non_empty(name.trim()));
             a.identity.oidc.signing_algorithms = names.collect::<Result<_, _>>()?;
@@ -214,7 +214,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "authentication-token-webhook-config-file",
         value: "FILE",
         default: None,
-        meaning: "Somebody who is asked whose a token is that nobody here knows: a kubeconfig that says where",
+        meaning: "Kubeconfig of the webhook that authenticates bearer tokens",
         apply: |a, v| {
             a.identity.webhook.kubeconfig = file(v)?;
             Ok(())
@@ -224,7 +224,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "authentication-token-webhook-version",
         value: "VERSION",
         default: Some("v1beta1"),
-        meaning: "Version of the `TokenReview` that is sent, `v1` or `v1beta1`",
+        meaning: "`TokenReview` version sent to the webhook: `v1` or `v1beta1`",
         apply: |a, v| {
             a.identity.webhook.version = review_version(v)?;
             Ok(())
@@ -234,7 +234,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "authentication-token-webhook-cache-ttl",
         value: "DURATION",
         default: Some("2m0s"),
-        meaning: "How long its answers are kept",
+        meaning: "How long the webhook's responses are cached",
         apply: |a, v| {
             a.identity.webhook.keep = duration(v)?;
             Ok(())

@@ -25,7 +25,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "enable-priority-and-fairness",
         value: "BOOL",
         default: Some("true"),
-        meaning: "Whether requests wait for their turn by FlowSchemas and PriorityLevelConfigurations",
+        meaning: "Queue requests by FlowSchemas and PriorityLevelConfigurations",
         apply: |a, v| {
             a.limits.fairness = boolean(v)?;
             Ok(())
@@ -35,7 +35,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "max-requests-inflight",
         value: "COUNT",
         default: Some("400"),
-        meaning: "Requests served at a time: with the next one, what the priority levels share; without them, those that read. 0 is no limit",
+        meaning: "Max concurrent read requests; with priority and fairness, both limits are summed and shared by the priority levels; 0 is unlimited",
         apply: |a, v| {
             a.limits.reads = number(v)?;
             Ok(())
@@ -45,7 +45,7 @@ pub(super) const ROWS: &[Row] = &[
         name: "max-mutating-requests-inflight",
         value: "COUNT",
         default: Some("200"),
-        meaning: "The same of requests that write",
+        meaning: "Max concurrent mutating requests; 0 is unlimited",
         apply: |a, v| {
             a.limits.writes = number(v)?;
             Ok(())

@@ -22,7 +22,9 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 
 fn read_text_within(path: &Path, limit: u64, patience: Duration) -> io::Result<String> {
     let bytes = read(path, limit, patience)?;
-    String::from_utf8(bytes).map_err(|_| refused("it is not valid UTF-8".to_owned()))
+    let text = String::from_utf8(bytes).map_err(|_| refused("it is not valid UTF-8".to_owned()))?;
+    // Windows editors add a byte order mark, which would become part of a token or of the first key.
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
 /// Like [`read_text`], of any content.

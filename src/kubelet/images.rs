@@ -9,6 +9,8 @@ use crate::config::security::ImageUser;
 use crate::events::container_reference;
 use crate::pod;
 use crate::runtime::images::Imported;
+use crate::runtime::registries::Registries;
+use crate::settings::Settings;
 use crate::text;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod, Secret};
@@ -42,6 +44,7 @@ pub struct Puller {
     client: Client,
     recorder: Recorder,
     slots: Arc<Semaphore>,
+    registries: Arc<Registries>,
     imported: watch::Receiver<Imported>,
 }
 
@@ -50,14 +53,15 @@ impl Puller {
         images: Images,
         client: Client,
         recorder: Recorder,
-        parallel_pulls: usize,
+        settings: &Settings,
         imported: watch::Receiver<Imported>,
     ) -> Self {
         Self {
             images,
             client,
             recorder,
-            slots: Arc::new(Semaphore::new(parallel_pulls)),
+            slots: Arc::new(Semaphore::new(settings.parallel_pulls)),
+            registries: Arc::clone(&settings.registries),
             imported,
         }
     }
@@ -89,6 +93,16 @@ impl Puller {
         let sandbox = PodSandboxConfig::default();
         self.get(pod, reference_to(pod), (asked, policy), &sandbox)
             .await
+    }
+
+    /// Pulls a missing sandbox image that needs the node's credentials; the runtime would pull it without them.
+    pub async fn ensure_private_sandbox_image(&self, image: &str) -> Result<(), sampan_cri::Error> {
+        let logins = self.registries.credentials(name::registry(image));
+        if !logins.is_empty() && self.look_for(image).await?.is_none() {
+            self.pull_with(image, &logins, &PodSandboxConfig::default())
+                .await?;
+        }
+        Ok(())
     }
 
     async fn get(
@@ -265,7 +279,9 @@ impl Puller {
             self.recorder
                 .warning(pod, "FailedToRetrieveImagePullSecret", message);
         }
-        credentials::for_image(&secrets, image)
+        let mut logins = credentials::for_image(&secrets, image);
+        logins.extend(self.registries.credentials(name::registry(image)));
+        logins
     }
 }
 

@@ -226,7 +226,7 @@ impl Kubelet {
             Images::new(self.parts.channel.clone()),
             client.clone(),
             self.recorder.clone(),
-            self.settings.parallel_pulls,
+            &self.settings,
             self.parts.imported.clone(),
         );
         Ok(Arc::new(Context {

@@ -51,9 +51,9 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether it stays like this until somebody installs or writes something else.
+    /// Whether it stays like this until the runtime is installed.
     pub fn needs_somebody(&self) -> bool {
-        matches!(self, Self::NotInstalled { .. } | Self::Registries { .. })
+        matches!(self, Self::NotInstalled { .. })
     }
 
     pub(crate) fn file(

@@ -1,10 +1,12 @@
 //! What the kubelet is told at start.
 
 use crate::qos::Amounts;
+use crate::runtime::registries::Registries;
 use k8s_openapi::api::core::v1::Taint;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Below these the node is under pressure, and what is below is not for pods.
@@ -50,6 +52,10 @@ pub struct Settings {
     pub hostname: String,
     /// The primary address first.
     pub node_ips: Vec<IpAddr>,
+    /// Reported in the node's status only.
+    pub external_ips: Vec<IpAddr>,
+    pub internal_dns_names: Vec<String>,
+    pub external_dns_names: Vec<String>,
     /// `<data-dir>/agent`.
     pub agent_dir: PathBuf,
     pub cluster_dns: Vec<IpAddr>,
@@ -72,6 +78,8 @@ pub struct Settings {
     /// What of the machine is not for pods.
     pub reserved: Amounts,
     pub parallel_pulls: usize,
+    /// For the credentials of image pulls.
+    pub registries: Arc<Registries>,
     /// How often the node is looked at.
     pub look_interval: Duration,
     pub image_gc: ImageGc,
@@ -100,6 +108,9 @@ impl Settings {
             hostname: node_name.clone(),
             node_name,
             node_ips: Vec::new(),
+            external_ips: Vec::new(),
+            internal_dns_names: Vec::new(),
+            external_dns_names: Vec::new(),
             static_pods: agent_dir.join("pod-manifests"),
             agent_dir,
             cluster_dns: Vec::new(),
@@ -114,6 +125,7 @@ impl Settings {
             unsafe_sysctls: Vec::new(),
             reserved: Amounts::new(),
             parallel_pulls: 3,
+            registries: Arc::default(),
             look_interval: Duration::from_secs(10),
             image_gc: ImageGc {
                 high_percent: 85,

@@ -1,6 +1,5 @@
 //! containerd's configuration, in the version 2 form that 1.6 to 2.x read.
 
-use super::registries::Login;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
@@ -21,8 +20,6 @@ pub struct ContainerdConfig {
     pub max_concurrent_downloads: u32,
     /// Without CAP_SYS_RESOURCE scores below our own are refused by the kernel.
     pub may_lower_oom_score: bool,
-    /// By registry.
-    pub logins: Vec<(String, Login)>,
 }
 
 /// Plug-ins that a node never uses; each costs memory or a warning at start.
@@ -61,9 +58,6 @@ pub fn render_config(config: &ContainerdConfig) -> String {
     toml.table("timeouts");
     for (what, limit) in PATIENCE {
         toml.text(&quote(&format!("io.containerd.timeout.{what}")), limit);
-    }
-    for (host, login) in &config.logins {
-        render_login(&mut toml, host, login);
     }
     toml.0
 }
@@ -106,20 +100,6 @@ fn render_runc(toml: &mut Toml, config: &ContainerdConfig) {
     toml.text("BinaryName", "runc");
     toml.path("Root", &config.state.join("runc"));
     toml.flag("SystemdCgroup", false);
-}
-
-fn render_login(toml: &mut Toml, host: &str, login: &Login) {
-    toml.table(&format!("{CRI}.registry.configs.{}.auth", quote(host)));
-    for (key, value) in [
-        ("username", &login.username),
-        ("password", &login.password),
-        ("auth", &login.auth),
-        ("identitytoken", &login.identity_token),
-    ] {
-        if !value.is_empty() {
-            toml.text(key, value);
-        }
-    }
 }
 
 const CRI: &str = "plugins.\"io.containerd.grpc.v1.cri\"";
@@ -204,7 +184,6 @@ mod tests {
             snapshotter: "overlayfs".to_owned(),
             max_concurrent_downloads: 3,
             may_lower_oom_score: false,
-            logins: Vec::new(),
         }
     }
 

@@ -1,59 +1,99 @@
-//! `registries.yaml`: mirrors of registries, their certificates and logins, as containerd wants them.
+//! `registries.yaml` in k3s's format: registry mirrors, TLS settings and credentials.
 //!
-//! The form is k3s's. Mirrors and certificates become one `hosts.toml` per registry below `certs.d`, logins go
-//! into containerd's own configuration. A `hosts.toml` that somebody else has put there is left alone.
+//! Mirrors and TLS settings become containerd's `hosts.toml` files ([`hosts`]). Credentials are passed with each pull,
+//! because containerd is dropping `registry.configs`.
+
+mod endpoint;
+mod hosts;
+#[cfg(test)]
+mod tests;
 
 use super::Error;
-use super::config::quote;
-use serde::Deserialize;
+use endpoint::{Endpoint, RegistryName, Rewrite};
+use sampan_cri::runtime::v1::AuthConfig;
+use serde::{Deserialize, Deserializer};
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
-use std::fs;
 use std::path::{Path, PathBuf};
 
-const MARK: &str = "# Written by sampan at every start.";
+const WILDCARD: &str = "*";
+const DOCKER_HUB: &str = "docker.io";
+/// The host that serves Docker Hub comes first.
+const DOCKER_HUB_NAMES: [&str; 3] = ["registry-1.docker.io", DOCKER_HUB, "index.docker.io"];
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Registries {
-    mirrors: BTreeMap<String, Mirror>,
-    configs: BTreeMap<String, Host>,
+    #[serde(deserialize_with = "entries")]
+    mirrors: BTreeMap<RegistryName, Mirror>,
+    #[serde(deserialize_with = "entries")]
+    configs: BTreeMap<RegistryName, HostConfig>,
+    /// `--disable-default-registry-endpoint`: a registry that has mirrors is never contacted itself.
+    #[serde(skip)]
+    pub mirrors_only: bool,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Mirror {
-    endpoint: Vec<String>,
+    endpoint: Option<Vec<Endpoint>>,
+    rewrite: Option<Rewrite>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct Host {
-    auth: Option<Login>,
+struct HostConfig {
+    auth: Option<Auth>,
     tls: Option<Tls>,
 }
 
-/// A login to a registry.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Login {
-    pub username: String,
-    pub password: String,
-    pub auth: String,
-    pub identity_token: String,
+struct Auth {
+    username: Option<String>,
+    password: Option<String>,
+    auth: Option<String>,
+    identity_token: Option<String>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+impl std::fmt::Debug for Auth {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Auth").finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Tls {
+    #[serde(deserialize_with = "optional_path")]
     ca_file: Option<PathBuf>,
+    #[serde(deserialize_with = "optional_path")]
     cert_file: Option<PathBuf>,
+    #[serde(deserialize_with = "optional_path")]
     key_file: Option<PathBuf>,
-    insecure_skip_verify: bool,
+    insecure_skip_verify: Option<bool>,
+}
+
+/// A map that may be null, as may each of its values.
+fn entries<'de, D, T>(deserializer: D) -> Result<BTreeMap<RegistryName, T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    let map = Option::<BTreeMap<RegistryName, Option<T>>>::deserialize(deserializer)?;
+    let entries = map.into_iter().flatten();
+    Ok(entries
+        .map(|(name, value)| (name, value.unwrap_or_default()))
+        .collect())
+}
+
+/// Templates write `""` for a file that is not set.
+fn optional_path<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>, D::Error> {
+    let path = Option::<String>::deserialize(deserializer)?;
+    Ok(path.filter(|path| !path.is_empty()).map(PathBuf::from))
 }
 
 impl Registries {
-    /// What the file says; without a file, nothing.
+    /// A missing file configures nothing.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let text = match sampan_util::file::read_text(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -68,200 +108,82 @@ impl Registries {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        if text
-            .lines()
-            .all(|line| line.trim().is_empty() || line.trim().starts_with('#'))
-        {
-            return Ok(Self::default());
-        }
-        serde_saphyr::from_str(text).map_err(|error| {
-            let text = error.to_string();
-            text.lines().next().unwrap_or_default().to_owned()
+        let parsed: Result<Option<Self>, _> = serde_saphyr::from_str(text);
+        // The excerpt could show a password.
+        let parsed = parsed.map_err(|error| error.without_snippet().to_string());
+        parsed.map(Option::unwrap_or_default).map_err(|problem| {
+            problem.replace(", set DuplicateKeyPolicy in Options if acceptable", "")
         })
     }
 
-    /// The logins, by registry.
-    pub fn logins(&self) -> impl Iterator<Item = (&str, &Login)> {
-        let all = self.configs.iter();
-        all.filter_map(|(host, config)| Some((host.as_str(), config.auth.as_ref()?)))
+    /// The credentials to try for an image of this registry, in the order of its endpoints. A pull request carries one
+    /// credential; its `server_address` keeps the runtime from sending it to the other endpoints.
+    pub fn credentials(&self, registry: &str) -> Vec<AuthConfig> {
+        let registry = if is_docker_hub(registry) {
+            DOCKER_HUB
+        } else {
+            registry
+        };
+        let entry = if self.has_entry(registry) {
+            registry
+        } else {
+            WILDCARD
+        };
+        let mut endpoints = self.mirror_endpoints(entry);
+        if endpoints.is_empty() || !self.mirrors_only {
+            endpoints.push(Endpoint::of_registry(registry));
+        }
+        let mut credentials = Vec::new();
+        for Endpoint { host, .. } in endpoints {
+            let Some(auth) = self.config(&host).and_then(|config| config.auth.as_ref()) else {
+                continue;
+            };
+            let credential = AuthConfig {
+                username: auth.username.clone().unwrap_or_default(),
+                password: auth.password.clone().unwrap_or_default(),
+                auth: auth.auth.clone().unwrap_or_default(),
+                identity_token: auth.identity_token.clone().unwrap_or_default(),
+                server_address: format!("https://{host}"),
+                ..AuthConfig::default()
+            };
+            if !credentials.contains(&credential) {
+                credentials.push(credential);
+            }
+        }
+        credentials
     }
 
-    /// `hosts.toml` by registry.
-    fn hosts(&self) -> BTreeMap<String, String> {
-        let secured = self.configs.iter().filter(|(_, c)| c.tls.is_some());
-        let names = self.mirrors.keys().chain(secured.map(|(name, _)| name));
-        names
-            .map(|name| {
-                let folder = if name == "*" { "_default" } else { name };
-                (folder.to_owned(), self.render(name))
-            })
+    /// Whether the registry gets a `hosts.toml` of its own, which hides the wildcard's.
+    fn has_entry(&self, registry: &str) -> bool {
+        let config = self.config(registry);
+        config.is_some_and(|config| config.auth.is_some() || config.tls.is_some())
+            || !self.mirror_endpoints(registry).is_empty()
+    }
+
+    /// The mirrors listed under exactly this name, with the rewrite applied.
+    fn mirror_endpoints(&self, registry: &str) -> Vec<Endpoint> {
+        let Some(mirror) = self.mirrors.get(registry) else {
+            return Vec::new();
+        };
+        let endpoints = mirror.endpoint.iter().flatten();
+        endpoints
+            .map(|endpoint| endpoint.rewritten(mirror.rewrite.as_ref()))
             .collect()
     }
 
-    fn render(&self, registry: &str) -> String {
-        let mut text = format!("{MARK}\n");
-        if registry != "*" {
-            // What is not a mirror's is asked of the registry itself.
-            let address = match registry {
-                "docker.io" => "registry-1.docker.io",
-                other => other,
-            };
-            line(&mut text, "server", &quote(&format!("https://{address}")));
-            self.tls(registry, &mut text);
+    fn config(&self, host: &str) -> Option<&HostConfig> {
+        if is_docker_hub(host) {
+            let mut names = DOCKER_HUB_NAMES.iter();
+            return names.find_map(|name| self.configs.get(*name));
         }
-        let endpoints = self.mirrors.get(registry).map(|m| m.endpoint.as_slice());
-        for endpoint in endpoints.unwrap_or_default() {
-            let (scheme, rest) = endpoint.split_once("://").unwrap_or(("https", endpoint));
-            let rest = rest.trim_end_matches('/');
-            let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-            let url = if path.is_empty() {
-                format!("{scheme}://{host}")
-            } else {
-                let path = path.trim_end_matches("/v2").trim_end_matches("v2");
-                format!("{scheme}://{host}/{}", join(path, "v2"))
-            };
-            let _written = write!(text, "\n[host.{}]\n", quote(&url));
-            line(&mut text, "capabilities", "[\"pull\", \"resolve\"]");
-            if !path.is_empty() {
-                line(&mut text, "override_path", "true");
-            }
-            self.tls(host, &mut text);
-        }
-        text
+        self.configs.get(host)
     }
 
-    fn tls(&self, host: &str, text: &mut String) {
-        let Some(tls) = self.configs.get(host).and_then(|c| c.tls.as_ref()) else {
-            return;
-        };
-        let path = |path: &Path| quote(&path.to_string_lossy());
-        if let Some(ca) = &tls.ca_file {
-            line(text, "ca", &path(ca));
-        }
-        match (&tls.cert_file, &tls.key_file) {
-            (Some(cert), Some(key)) => {
-                line(
-                    text,
-                    "client",
-                    &format!("[[{}, {}]]", path(cert), path(key)),
-                );
-            }
-            (Some(one), None) | (None, Some(one)) => line(text, "client", &path(one)),
-            (None, None) => {}
-        }
-        if tls.insecure_skip_verify {
-            line(text, "skip_verify", "true");
-        }
-    }
-
-    /// Brings `certs.d` in line.
-    pub fn write(&self, folder: &Path) -> Result<(), Error> {
-        let hosts = self.hosts();
-        let entries = fs::read_dir(folder).map_err(Error::file("read", folder))?;
-        for entry in entries.flatten() {
-            let file = entry.path().join("hosts.toml");
-            let name = entry.file_name().to_string_lossy().into_owned();
-            if !hosts.contains_key(&name) && is_ours(&file) {
-                fs::remove_file(&file).map_err(Error::file("remove", &file))?;
-            }
-        }
-        for (name, text) in hosts {
-            let folder = folder.join(&name);
-            let file = folder.join("hosts.toml");
-            if file.exists() && !is_ours(&file) {
-                tracing::warn!(file = %file.display(), "is not written by sampan and stays: what registries.yaml says of this registry has no effect");
-                continue;
-            }
-            fs::create_dir_all(&folder).map_err(Error::file("create", &folder))?;
-            fs::write(&file, text).map_err(Error::file("write", &file))?;
-        }
-        Ok(())
+    fn own_tls(&self, host: &str) -> Option<&Tls> {
+        self.config(host)?.tls.as_ref()
     }
 }
 
-fn join(path: &str, last: &str) -> String {
-    match path.trim_end_matches('/') {
-        "" => last.to_owned(),
-        path => format!("{path}/{last}"),
-    }
-}
-
-fn line(text: &mut String, key: &str, value: &str) {
-    // Writing to a String cannot fail.
-    let _written = writeln!(text, "{key} = {value}");
-}
-
-fn is_ours(file: &Path) -> bool {
-    fs::read_to_string(file).is_ok_and(|text| text.starts_with(MARK))
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    const FILE: &str = r#"
-mirrors:
-  docker.io:
-    endpoint: ["https://mirror.test:5000", "http://cache.test/hub"]
-  "*":
-    endpoint: ["https://all.test"]
-configs:
-  mirror.test:5000:
-    auth: {username: u, password: "p\"w"}
-    tls: {ca_file: /ca.crt, cert_file: /c.crt, key_file: /c.key}
-  own.test:
-    tls: {insecure_skip_verify: true}
-"#;
-
-    #[test]
-    fn mirrors_and_certificates_become_hosts() {
-        let registries = Registries::parse(FILE).unwrap();
-        let hosts = registries.hosts();
-        let names: Vec<&str> = hosts.keys().map(String::as_str).collect();
-        assert_eq!(
-            names,
-            ["_default", "docker.io", "mirror.test:5000", "own.test"]
-        );
-        assert_eq!(
-            hosts["docker.io"],
-            format!(
-                "{MARK}\nserver = \"https://registry-1.docker.io\"\n\
-                 \n[host.\"https://mirror.test:5000\"]\ncapabilities = [\"pull\", \"resolve\"]\nca = \"/ca.crt\"\nclient = [[\"/c.crt\", \"/c.key\"]]\n\
-                 \n[host.\"http://cache.test/hub/v2\"]\ncapabilities = [\"pull\", \"resolve\"]\noverride_path = true\n"
-            )
-        );
-        assert!(hosts["own.test"].contains("server = \"https://own.test\"\nskip_verify = true\n"));
-        assert!(!hosts["_default"].contains("server"));
-        let logins: Vec<(&str, &str)> = registries
-            .logins()
-            .map(|(host, login)| (host, login.password.as_str()))
-            .collect();
-        assert_eq!(logins, [("mirror.test:5000", "p\"w")]);
-    }
-
-    #[test]
-    fn what_is_not_known_is_refused() {
-        let problem =
-            Registries::parse("mirrors: {a: {endpoint: [], rewrite: {x: y}}}").unwrap_err();
-        assert!(problem.contains("rewrite"), "{problem}");
-        assert_eq!(
-            Registries::parse("# nothing\n").unwrap(),
-            Registries::default()
-        );
-    }
-
-    #[test]
-    fn files_of_others_stay_and_ours_go_with_their_reason() {
-        let dir = std::env::temp_dir().join(format!("sampan-certs-{}", rand::random::<u64>()));
-        fs::create_dir_all(dir.join("docker.io")).unwrap();
-        fs::write(dir.join("docker.io/hosts.toml"), "server = \"x\"\n").unwrap();
-        Registries::parse(FILE).unwrap().write(&dir).unwrap();
-        let read = |name: &str| fs::read_to_string(dir.join(name).join("hosts.toml")).ok();
-        assert_eq!(read("docker.io").unwrap(), "server = \"x\"\n");
-        assert!(read("own.test").unwrap().starts_with(MARK));
-        Registries::default().write(&dir).unwrap();
-        assert!(read("own.test").is_none() && read("docker.io").is_some());
-        fs::remove_dir_all(&dir).unwrap();
-    }
+fn is_docker_hub(host: &str) -> bool {
+    DOCKER_HUB_NAMES.contains(&host)
 }

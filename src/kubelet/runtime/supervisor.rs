@@ -16,6 +16,7 @@ use sampan_util::{Backoff, Shutdown};
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -39,6 +40,8 @@ pub struct RuntimeSettings {
     /// Mirrors, certificates and logins of registries, if the file is there.
     pub registries: Option<PathBuf>,
     pub max_concurrent_downloads: u32,
+    /// `--disable-default-registry-endpoint`.
+    pub mirrors_only: bool,
     pub debug: bool,
 }
 
@@ -52,6 +55,7 @@ impl RuntimeSettings {
             pause_image: None,
             registries: None,
             max_concurrent_downloads: 3,
+            mirrors_only: false,
             debug: false,
         }
     }
@@ -85,6 +89,8 @@ pub struct RuntimeHandle {
     pub pause_image: String,
     snapshotter: String,
     up: watch::Receiver<Up>,
+    /// What our containerd was configured with; empty for an external runtime.
+    pub registries: Arc<Registries>,
     supervision: Option<JoinHandle<()>>,
 }
 
@@ -153,6 +159,7 @@ async fn connect(settings: &RuntimeSettings, endpoint: &Path) -> Result<RuntimeH
             .unwrap_or_else(|| DEFAULT_SNAPSHOTTER.to_owned()),
         up,
         supervision: None,
+        registries: Arc::default(),
     })
 }
 
@@ -212,6 +219,7 @@ async fn supervise(
         snapshotter: plan.snapshotter.clone(),
         up: watch::channel(Ok(())).1,
         supervision: None,
+        registries: Arc::clone(&plan.registries),
     };
     let imported = tokio::select! {
         imported = import_pause(settings, &handle) => imported,
@@ -297,6 +305,7 @@ async fn keep(
 /// Everything needed to start a containerd, again and again.
 #[derive(Debug)]
 struct Plan {
+    registries: Arc<Registries>,
     launch: Launch,
     state: PathBuf,
     socket: PathBuf,
@@ -321,9 +330,9 @@ impl Plan {
             fs::create_dir_all(folder).map_err(Error::file("create", folder))?;
         }
         let registries = settings.registries.as_deref().map(Registries::read);
-        let registries = registries.transpose()?.unwrap_or_default();
+        let mut registries = registries.transpose()?.unwrap_or_default();
+        registries.mirrors_only = settings.mirrors_only;
         registries.write(&registry)?;
-        let logins = registries.logins();
         let pause_image = settings.pause_image.as_deref().unwrap_or(pause::NAME);
         let snapshotter = snapshotter(&root);
         let config = ContainerdConfig {
@@ -338,9 +347,6 @@ impl Plan {
             snapshotter: snapshotter.to_owned(),
             max_concurrent_downloads: settings.max_concurrent_downloads,
             may_lower_oom_score: may_lower_oom_score(),
-            logins: logins
-                .map(|(host, login)| (host.to_owned(), login.clone()))
-                .collect(),
         };
         let launch = Launch {
             binaries,
@@ -349,7 +355,6 @@ impl Plan {
             pid_file: home.join("containerd.pid"),
             level: if settings.debug { "info" } else { "warn" },
         };
-        // It may hold passwords.
         sampan_pki::files::write_atomic(
             &launch.config,
             render_config(&config).as_bytes(),
@@ -357,6 +362,7 @@ impl Plan {
         )
         .map_err(|error| Error::file("write", &launch.config)(std::io::Error::other(error)))?;
         Ok(Self {
+            registries: Arc::new(registries),
             launch,
             state,
             socket,

@@ -192,6 +192,14 @@ impl Scope {
         }
         self.prepare_host().await?;
         let config = sandbox_config(&self.context, &self.pod, &self.dirs, attempt)?;
+        if let Some(image) = &self.context.settings.pause_image {
+            let pulled = self
+                .context
+                .puller
+                .ensure_private_sandbox_image(image)
+                .await;
+            pulled.map_err(|error| format!("sandbox image: {}", text::grpc(&error)))?;
+        }
         let request = RunPodSandboxRequest {
             config: Some(config),
             runtime_handler: self.runtime_handler().await?,

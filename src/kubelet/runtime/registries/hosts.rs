@@ -1,0 +1,129 @@
+//! containerd's `certs.d/REGISTRY/hosts.toml` files. A file that Sampan did not write is left alone.
+
+use super::endpoint::Endpoint;
+use super::{DOCKER_HUB, Registries, Tls, WILDCARD, is_docker_hub};
+use crate::runtime::Error;
+use crate::runtime::config::quote;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+pub(super) const MARK: &str = "# Written by sampan at every start.";
+
+impl Registries {
+    /// Makes `certs.d` match the configuration.
+    pub fn write(&self, certs_dir: &Path) -> Result<(), Error> {
+        if self.config(WILDCARD).is_some_and(|c| c.auth.is_some()) {
+            tracing::warn!(
+                "ignoring auth under \"*\" in registries.yaml: it would be sent to every registry; name the host"
+            );
+        }
+        let files = self.hosts_files();
+        let entries = fs::read_dir(certs_dir).map_err(Error::file("read", certs_dir))?;
+        for entry in entries.flatten() {
+            let file = entry.path().join("hosts.toml");
+            let name = entry.file_name();
+            if !files.contains_key(&*name.to_string_lossy()) && is_ours(&file) {
+                fs::remove_file(&file).map_err(Error::file("remove", &file))?;
+                // Even an empty directory hides `_default`. One that holds the user's certificates stays.
+                fs::remove_dir(entry.path()).ok();
+            }
+        }
+        for (name, text) in files {
+            let directory = certs_dir.join(name);
+            let file = directory.join("hosts.toml");
+            if file.exists() && !is_ours(&file) {
+                tracing::warn!(file = %file.display(), "keeping a hand-written hosts.toml; it overrides this registry's mirrors and TLS settings in registries.yaml");
+                continue;
+            }
+            fs::create_dir_all(&directory).map_err(Error::file("create", &directory))?;
+            fs::write(&file, text).map_err(Error::file("write", &file))?;
+        }
+        Ok(())
+    }
+
+    /// The content of each file, by directory name.
+    pub(super) fn hosts_files(&self) -> BTreeMap<&str, String> {
+        let mirrored = self.mirrors.keys().map(|name| name.0.as_str());
+        let configured = self.configs.keys().map(|name| match name.0.as_str() {
+            name if is_docker_hub(name) => DOCKER_HUB,
+            name => name,
+        });
+        mirrored
+            .chain(configured)
+            .filter(|name| self.has_entry(name))
+            .map(|name| {
+                let directory = if name == WILDCARD { "_default" } else { name };
+                (directory, self.render(name))
+            })
+            .collect()
+    }
+
+    /// containerd tries the `[host]` tables in order, then the top-level `server`, which defaults to the registry itself.
+    fn render(&self, registry: &str) -> String {
+        let mut mirrors: Vec<Endpoint> = Vec::new();
+        for endpoint in self.mirror_endpoints(registry) {
+            // A table that appears twice is invalid TOML.
+            if !mirrors.iter().any(|m| self.url(m) == self.url(&endpoint)) {
+                mirrors.push(endpoint);
+            }
+        }
+        let origin = (registry != WILDCARD).then(|| Endpoint::of_registry(registry));
+        let is_origin =
+            |last: &Endpoint| origin.as_ref().map(|o| self.url(o)) == Some(self.url(last));
+        let last = mirrors.pop_if(|last| self.mirrors_only || is_origin(last));
+
+        let mut lines = vec![MARK.to_owned()];
+        match last.or(origin) {
+            Some(server) => {
+                lines.push(format!("server = {}", quote(&self.url(&server))));
+                lines.extend(self.settings(&server));
+            }
+            None => lines.extend(self.own_tls(WILDCARD).into_iter().flat_map(tls_lines)),
+        }
+        if mirrors.is_empty() {
+            // containerd 1.6 rejects a file without this table.
+            lines.push("\n[host]".to_owned());
+        }
+        for mirror in &mirrors {
+            lines.push(format!("\n[host.{}]", quote(&self.url(mirror))));
+            lines.push(r#"capabilities = ["pull", "resolve"]"#.to_owned());
+            lines.extend(self.settings(mirror));
+        }
+        lines.join("\n") + "\n"
+    }
+
+    fn url(&self, endpoint: &Endpoint) -> String {
+        let tls = self.own_tls(&endpoint.host);
+        endpoint.url(tls.is_some_and(|tls| tls.ca_file.is_some() || tls.cert_file.is_some()))
+    }
+
+    fn settings(&self, endpoint: &Endpoint) -> Vec<String> {
+        let mut lines = Vec::new();
+        if endpoint.path.is_some() {
+            lines.push("override_path = true".to_owned());
+        }
+        let tls = self.own_tls(&endpoint.host).or(self.own_tls(WILDCARD));
+        lines.extend(tls.into_iter().flat_map(tls_lines));
+        lines
+    }
+}
+
+fn tls_lines(tls: &Tls) -> Vec<String> {
+    let path = |path: &Path| quote(&path.to_string_lossy());
+    let mut lines = Vec::new();
+    lines.extend(tls.ca_file.as_ref().map(|ca| format!("ca = {}", path(ca))));
+    lines.extend(match (&tls.cert_file, &tls.key_file) {
+        (Some(cert), Some(key)) => Some(format!("client = [[{}, {}]]", path(cert), path(key))),
+        (Some(both), None) | (None, Some(both)) => Some(format!("client = {}", path(both))),
+        (None, None) => None,
+    });
+    if tls.insecure_skip_verify == Some(true) {
+        lines.push("skip_verify = true".to_owned());
+    }
+    lines
+}
+
+fn is_ours(file: &Path) -> bool {
+    fs::read_to_string(file).is_ok_and(|text| text.starts_with(MARK))
+}

@@ -2,6 +2,7 @@
 
 mod agent;
 mod check;
+mod completion;
 mod options;
 mod print;
 mod secrets_encrypt;
@@ -45,6 +46,10 @@ static COMMANDS: &[Subcommand] = &[
     Subcommand {
         cli: uninstall::cli,
         run: uninstall::run,
+    },
+    Subcommand {
+        cli: completion::cli,
+        run: completion::run,
     },
     Subcommand {
         cli: version::cli,

@@ -56,8 +56,8 @@
 //! | what a kind does differently | see the next table | |
 //! | a subresource or virtual resource with behaviour of its own | `src/apiserver/plain/<name>.rs` | the lists in `src/apiserver/plain.rs` |
 //! | a controller | `src/controllers/<name>.rs` | `CONTROLLERS` in `src/controllers/lib.rs`; its rights, a block of `src/apiserver/auth/bootstrap/policy.txt` |
-//! | a flag | – | its row in `src/config/options.rs` (flag, environment, file key and help follow) and its field in `src/config/settings.rs`; a test prints the table for the README |
-//! | an argument of the API server | – | its row and field in `src/config/apiserver/<area>.rs`; a test prints the table for the README |
+//! | a flag | – | its row in `src/config/options.rs` (flag, environment, file key and help follow) and its field in `src/config/settings.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
+//! | an argument of the API server | – | its row and field in `src/config/apiserver/<area>.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
 //! | a subcommand | `src/cli/<name>.rs` | `COMMANDS` in `src/cli/lib.rs` |
 //! | a scheduler plugin | `src/scheduler/plugins/<name>.rs` | `PLUGINS` in `src/scheduler/plugins.rs` |
 //! | an admission plugin | `src/apiserver/admission/<name>.rs` | the chain in `src/apiserver/admission.rs` |

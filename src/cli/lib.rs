@@ -5,6 +5,8 @@ mod check;
 mod completion;
 mod options;
 mod print;
+#[cfg(test)]
+mod reference;
 mod secrets_encrypt;
 mod server;
 mod status;

@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::Context;
-use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Arg, ArgAction, ArgMatches, Command};
-use sampan_config::{Arity, ConfigError, OPTIONS, OptionRow, Role, Settings, Sources};
+use clap::error::ErrorKind;
+use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
+use sampan_config::file::{self, ConfigFile};
+use sampan_config::{
+    Arity, ConfigError, OPTIONS, OptionRow, Role, Settings, Sources, k3s, options,
+};
 use sampan_daemon::uninstall;
-use sampan_util::file;
 
 use crate::print;
 
@@ -21,18 +22,20 @@ const SERVICE: &str = "/etc/sampan/arguments";
 
 /// A subcommand that takes every option of its role.
 pub(crate) fn command(name: &'static str, role: Role) -> Command {
-    let config = Arg::new(CONFIG)
-        .long(CONFIG)
+    let config = flag(CONFIG, Arity::One)
+        .action(ArgAction::Set)
         .value_name("FILE")
+        .value_hint(ValueHint::FilePath)
         .help(format!(
-            "YAML configuration file with these options as keys [env: {CONFIG_ENVIRONMENT}] [default: {CONFIG_DEFAULT}]"
+            "YAML configuration file with these options as keys; FILE.d/*.yaml is merged into it \
+             [env: {CONFIG_ENVIRONMENT}] [default: {CONFIG_DEFAULT}]"
         ));
-    Command::new(name).arg(config).args(
-        OPTIONS
-            .iter()
-            .filter(|row| row.role.covers(role))
-            .map(argument),
-    )
+    let own = OPTIONS.iter().filter(|row| row.role.covers(role));
+    let k3s = k3s::OPTIONS.iter().filter(|o| o.role.covers(role));
+    Command::new(name)
+        .arg(config)
+        .args(own.map(argument))
+        .args(k3s.map(|option| flag(option.rule.name, option.arity).hide(true)))
 }
 
 /// A subcommand that looks at what runs. It takes what a server takes, so that the options of a service can be handed to it as they
@@ -58,58 +61,83 @@ pub(crate) fn is_check_only(matches: &ArgMatches) -> bool {
     matches.get_flag(CHECK)
 }
 
-/// Warnings do not make options wrong.
-pub(crate) fn checked(result: anyhow::Result<()>) -> anyhow::Result<()> {
+/// Runs `--check`. Warnings do not make it fail.
+pub(crate) fn checked(
+    settings: Settings,
+    check: fn(Settings) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     for warning in sampan_daemon::environment_warnings() {
         print::warn(format_args!("warning: {warning}"));
     }
-    result
+    for notice in &settings.notices {
+        print::warn(format_args!("note: {notice}"));
+    }
+    check(settings)
 }
 
-fn argument(row: &'static OptionRow) -> Arg {
-    let text = match row.name {
-        "disable" => sampan_daemon::components::disable_help(),
-        _ => row.help.to_owned(),
-    };
-    let mut help = format!("{text} [env: {}]", row.environment());
-    if let Some(default) = row.default.filter(|_| row.arity != Arity::Switch) {
-        help.push_str(&format!(" [default: {default}]"));
-    }
-    let argument = Arg::new(row.name)
-        .long(row.name)
-        .help(help)
+fn flag(name: &'static str, arity: Arity) -> Arg {
+    let flag = Arg::new(name)
+        .long(name)
+        .short(options::short(name))
         .action(ArgAction::Append);
-    match row.arity {
-        Arity::Switch => argument
+    match arity {
+        Arity::Switch => flag
             .num_args(0..=1)
             .require_equals(true)
             .default_missing_value("true")
             .value_name("true|false"),
-        Arity::One | Arity::Many | Arity::List => argument.value_name(row.value),
+        // For `--kubelet-arg --max-pods=200`.
+        Arity::Many => flag.allow_hyphen_values(true),
+        Arity::One | Arity::List => flag,
     }
 }
 
-/// The settings of this process, from flags, environment and file.
+/// The daemon's component table knows what can be disabled.
+pub(crate) fn help(row: &OptionRow) -> String {
+    match row.name {
+        "disable" => sampan_daemon::components::disable_help(),
+        _ => row.help.to_owned(),
+    }
+}
+
+fn argument(row: &'static OptionRow) -> Arg {
+    let mut help = format!("{} [env: {}]", help(row), row.variables().join(", "));
+    if let Some(default) = row.default.filter(|_| row.arity != Arity::Switch) {
+        help.push_str(&format!(" [default: {default}]"));
+    }
+    let argument = flag(row.name, row.arity).help(help);
+    match row.value {
+        "" => argument,
+        "FILE" | "SOCKET" => argument
+            .value_name(row.value)
+            .value_hint(ValueHint::FilePath),
+        "DIR" => argument
+            .value_name(row.value)
+            .value_hint(ValueHint::DirPath),
+        _ => argument.value_name(row.value).value_hint(ValueHint::Other),
+    }
+}
+
+/// The settings of this process, from flags, environment and files.
 pub(crate) fn settings(matches: &ArgMatches, role: Role) -> anyhow::Result<Settings> {
-    let file = configuration_file(matches.get_one(CONFIG))?;
+    let files = configuration_files(matches.get_one(CONFIG))?;
     let flags = flags(matches, role);
-    sampan_config::resolve(role, &sources(&flags, file.as_deref())).map_err(all_of)
+    sampan_config::resolve(role, &sources(&flags, &files)).map_err(all_of)
 }
 
 fn flags(matches: &ArgMatches, role: Role) -> Vec<(String, String)> {
-    let rows = OPTIONS.iter().filter(|row| row.role.covers(role));
-    let given = rows.flat_map(|row| {
-        let values = matches.get_many::<String>(row.name).into_iter().flatten();
-        values.map(|value| (row.name.to_owned(), value.clone()))
+    let given = options::flags(role).flat_map(|(name, _)| {
+        let values = matches.get_many::<String>(name).into_iter().flatten();
+        values.map(move |value| (name.to_owned(), value.clone()))
     });
     given.collect()
 }
 
-fn sources<'a>(flags: &'a [(String, String)], file: Option<&'a str>) -> Sources<'a> {
+fn sources<'a>(flags: &'a [(String, String)], files: &'a [ConfigFile]) -> Sources<'a> {
     Sources {
         flags,
         environment: &|name| std::env::var(name).ok(),
-        file,
+        files,
     }
 }
 
@@ -132,14 +160,14 @@ impl Installation {
         let mut flags = flags(matches, Role::Server);
         let service = service(&flags);
         let config = matches.get_one(CONFIG).or(service.config.as_ref());
-        let file = configuration_file(config).unwrap_or_else(|error| {
-            problems.push(sampan_util::chain(&*error));
-            None
+        let files = configuration_files(config).unwrap_or_else(|error| {
+            problems.push(error.to_string());
+            Vec::new()
         });
         let given: Vec<String> = flags.iter().map(|(name, _)| name.clone()).collect();
         let kept = service.flags.into_iter();
         flags.extend(kept.filter(|(name, _)| !given.contains(name)));
-        let sources = sources(&flags, file.as_deref());
+        let sources = sources(&flags, &files);
         let (mut settings, errors) = sampan_config::resolve_leniently(Role::Server, &sources);
         let (said, found): (Vec<_>, Vec<_>) = errors.into_iter().partition(ConfigError::is_of_flag);
         if !said.is_empty() {
@@ -196,27 +224,17 @@ fn parse_service(words: &str) -> Option<Service> {
     })
 }
 
-/// The text of the configuration file. The default one may be missing, one that was named may not.
-fn configuration_file(flag: Option<&String>) -> anyhow::Result<Option<String>> {
+/// The configuration file and its drop-ins. The default file may be missing, one that was named may not.
+fn configuration_files(flag: Option<&String>) -> Result<Vec<ConfigFile>, ConfigError> {
     let named = flag
         .cloned()
         .or_else(|| std::env::var(CONFIG_ENVIRONMENT).ok());
     let path = named.as_deref().unwrap_or(CONFIG_DEFAULT);
-    match file::read_text(Path::new(path)) {
-        Ok(text) => Ok(Some(text)),
-        Err(error) if named.is_none() && error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => {
-            Err(error).with_context(|| format!("cannot read the configuration file {path}"))
-        }
-    }
+    file::read(Path::new(path), named.is_some())
 }
 
-/// Prints what clap has to say; a flag of another distribution gets advice in place of a guess.
+/// Prints clap's help, version or usage error.
 pub(crate) fn report(error: &clap::Error) -> ExitCode {
-    if let Some(advice) = foreign_advice(error) {
-        print::warn(format_args!("sampan: {advice}"));
-        return ExitCode::from(2);
-    }
     if error.print().is_err() {
         // Nobody listens: the exit code still tells.
         return ExitCode::from(2);
@@ -227,22 +245,32 @@ pub(crate) fn report(error: &clap::Error) -> ExitCode {
     }
 }
 
-fn foreign_advice(error: &clap::Error) -> Option<String> {
-    if error.kind() != ErrorKind::UnknownArgument {
-        return None;
-    }
-    let ContextValue::String(argument) = error.get(ContextKind::InvalidArg)? else {
-        return None;
-    };
-    let name = argument.trim_start_matches('-').split('=').next()?;
-    let advice = sampan_config::foreign::advice(name)?;
-    Some(format!("unknown option --{name}: {advice}"))
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn k3s_command_lines_are_parsed() {
+        let parse = |role, line: &str| {
+            let matches = command("sampan", role).try_get_matches_from(line.split(' '));
+            settings(&matches.unwrap(), role)
+        };
+        let line =
+            "sampan -c /dev/null -d /d -t secret -i 192.0.2.1 -v 2 --kubelet-arg --max-pods=9";
+        let server = parse(Role::Server, &format!("{line} -o /k --docker=false")).unwrap();
+        assert_eq!(server.data_dir, Path::new("/d"));
+        assert_eq!(server.write_kubeconfig, Path::new("/k"));
+        assert_eq!(server.token.as_deref(), Some("secret"));
+        assert_eq!(server.node_ips[0].to_string(), "192.0.2.1");
+        assert_eq!(server.kubelet_args, [("max-pods".into(), "9".into())]);
+        assert_eq!(server.notices.len(), 2, "{:?}", server.notices);
+        let agent = parse(Role::Agent, &format!("{line} -s https://a")).unwrap();
+        assert_eq!(agent.server.as_deref(), Some("https://a:6443"));
+        let error = parse(Role::Server, &format!("{line} --cluster-init")).unwrap_err();
+        let text = error.to_string();
+        assert!(text.starts_with("option --cluster-init (flag): "), "{text}");
+    }
 
     #[test]
     fn the_options_of_the_service_are_read_back() {

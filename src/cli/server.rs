@@ -12,7 +12,7 @@ pub(crate) fn cli() -> Command {
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let settings = crate::options::settings(matches, Role::Server)?;
     if crate::options::is_check_only(matches) {
-        return crate::options::checked(sampan_daemon::check_server(settings));
+        return crate::options::checked(settings, sampan_daemon::check_server);
     }
     sampan_daemon::run_server(settings)
 }

@@ -1,6 +1,6 @@
 //! Variables of the environment that look like options and are none: most likely a slip of the pen.
 
-use crate::options::OPTIONS;
+use crate::options::{OPTIONS, Role, flags};
 
 /// Variables that are read beside the options, by the executable or by the scripts around it.
 const OTHERS: &[&str] = &[
@@ -20,7 +20,7 @@ const FOREIGN: &[&str] = &["SAMPAN_TEST_", "SAMPAN_FUZZ_"];
 pub fn unknown(names: impl Iterator<Item = String>) -> Vec<String> {
     let known: Vec<String> = OPTIONS
         .iter()
-        .map(|row| row.environment())
+        .flat_map(|row| row.variables())
         .chain(OTHERS.iter().map(|&name| name.to_owned()))
         .collect();
     let is_unknown = |name: &String| {
@@ -43,9 +43,7 @@ pub fn unknown(names: impl Iterator<Item = String>) -> Vec<String> {
 /// The option that an unknown name is a slip of, if one is near.
 pub(crate) fn meant(name: &str) -> Option<String> {
     const NEAR: usize = 3;
-    let near = OPTIONS
-        .iter()
-        .map(|row| (distance(name, row.name), row.name));
+    let near = flags(Role::Server).map(|(known, _)| (distance(name, known), known));
     let (letters, near) = near.min()?;
     (letters <= NEAR && letters < name.len()).then(|| format!("did you mean --{near}?"))
 }

@@ -1,12 +1,15 @@
 //! Resolved, immutable settings and the one option table behind flags, environment, file and help.
 //!
 //! An option is one row of [`options::OPTIONS`]. The flag parser, the environment, the configuration
-//! file, the help text and the reference in the README iterate that table; none of them names an option.
+//! file, the help text and `docs/reference` iterate that table; none of them names an option. Options of k3s that
+//! are not implemented are in [`k3s`].
 
 pub mod apiserver;
+pub mod arguments;
 pub mod conflicts;
 pub mod environment;
-pub mod foreign;
+pub mod file;
+pub mod k3s;
 pub mod options;
 pub mod resolve;
 pub mod settings;

@@ -4,10 +4,11 @@ use std::path::PathBuf;
 
 use crate::settings::Settings;
 use crate::values::{
-    any_address, boolean, data_dir, domain, file_mode, key_value, lifetime, net, node_address,
-    node_name, non_empty, port, port_range, reached_address, server_url, set, socket_path,
-    subject_name, taint,
+    any_address, boolean, data_dir, domain, file_mode, host_name, key_value, lifetime, net,
+    node_address, node_name, non_empty, port, port_range, reached_address, server_url, set,
+    socket_path, subject_name, taint,
 };
+use crate::{arguments, k3s};
 
 /// Which subcommand takes an option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +43,8 @@ pub struct OptionRow {
     pub default: Option<&'static str>,
     pub role: Role,
     pub help: &'static str,
+    /// A second environment variable, named like k3s's.
+    pub alias: Option<&'static str>,
     /// Gives one value its meaning; the error says what was expected.
     pub apply: fn(&mut Settings, &str) -> Result<(), String>,
 }
@@ -50,6 +53,17 @@ impl OptionRow {
     /// `SAMPAN_DATA_DIR` for `data-dir`.
     pub fn environment(&self) -> String {
         format!("SAMPAN_{}", self.name.replace('-', "_").to_uppercase())
+    }
+
+    /// The variables that set this option, in order of precedence.
+    pub fn variables(&self) -> Vec<String> {
+        let alias = self.alias.map(str::to_owned);
+        [self.environment()].into_iter().chain(alias).collect()
+    }
+
+    const fn alias(mut self, variable: &'static str) -> Self {
+        self.alias = Some(variable);
+        self
     }
 }
 
@@ -69,12 +83,43 @@ const fn row(
         default,
         role,
         help,
+        alias: None,
         apply,
     }
 }
 
 pub fn find(name: &str) -> Option<&'static OptionRow> {
     OPTIONS.iter().find(|row| row.name == name)
+}
+
+/// Every option that the role accepts, including the k3s options that are ignored or refused.
+pub fn flags(role: Role) -> impl Iterator<Item = (&'static str, Arity)> {
+    let own = OPTIONS.iter().map(|row| (row.name, row.arity, row.role));
+    let k3s = k3s::OPTIONS.iter().map(|o| (o.rule.name, o.arity, o.role));
+    own.chain(k3s)
+        .filter(move |(.., owner)| owner.covers(role))
+        .map(|(name, arity, _)| (name, arity))
+}
+
+/// `None` if no role has this option.
+pub(crate) fn arity(name: &str) -> Option<Arity> {
+    let own = find(name).map(|row| row.arity);
+    own.or_else(|| k3s::find(name).map(|option| option.arity))
+}
+
+/// The one-letter form of a flag, as in k3s.
+pub fn short(name: &str) -> Option<char> {
+    Some(match name {
+        "config" => 'c',
+        "data-dir" => 'd',
+        "log" => 'l',
+        "node-ip" => 'i',
+        "server" => 's',
+        "token" => 't',
+        "v" => 'v',
+        "write-kubeconfig" => 'o',
+        _ => return None,
+    })
 }
 
 use Arity::{List, Many, One, Switch};
@@ -129,7 +174,8 @@ pub static OPTIONS: &[OptionRow] = &[
             s.server = Some(server_url(v)?);
             Ok(())
         },
-    ),
+    )
+    .alias("SAMPAN_URL"),
     row(
         "bind-address",
         List,
@@ -203,6 +249,18 @@ pub static OPTIONS: &[OptionRow] = &[
         },
     ),
     row(
+        "with-node-id",
+        Switch,
+        "",
+        Some("false"),
+        Both,
+        "Append a random ID to the node name, for hosts that share a name",
+        |s, v| {
+            s.with_node_id = boolean(v)?;
+            Ok(())
+        },
+    ),
+    row(
         "node-ip",
         List,
         "IP",
@@ -211,6 +269,54 @@ pub static OPTIONS: &[OptionRow] = &[
         "IP address of this node (default: the source address of the default route, else the first address)",
         |s, v| {
             s.node_ips.push(node_address(v)?);
+            Ok(())
+        },
+    ),
+    row(
+        "node-external-ip",
+        List,
+        "IP",
+        None,
+        Both,
+        "External IP address to report for this node; on a server it is also added to the API server's certificate",
+        |s, v| {
+            s.node_external_ips.push(node_address(v)?);
+            Ok(())
+        },
+    ),
+    row(
+        "node-internal-dns",
+        List,
+        "NAME",
+        None,
+        Both,
+        "Internal DNS name to report for this node",
+        |s, v| {
+            s.node_internal_dns.push(host_name(v)?);
+            Ok(())
+        },
+    ),
+    row(
+        "node-external-dns",
+        List,
+        "NAME",
+        None,
+        Both,
+        "External DNS name to report for this node",
+        |s, v| {
+            s.node_external_dns.push(host_name(v)?);
+            Ok(())
+        },
+    ),
+    row(
+        "flannel-iface",
+        One,
+        "INTERFACE",
+        None,
+        Both,
+        "Network interface whose address is the node IP, unless --node-ip is set",
+        |s, v| {
+            s.node_interface = Some(non_empty(v)?);
             Ok(())
         },
     ),
@@ -306,7 +412,8 @@ pub static OPTIONS: &[OptionRow] = &[
         Server,
         "Write the admin kubeconfig to this file",
         |s, v| set(&mut s.write_kubeconfig, v),
-    ),
+    )
+    .alias("SAMPAN_KUBECONFIG_OUTPUT"),
     row(
         "write-kubeconfig-mode",
         One,
@@ -318,7 +425,21 @@ pub static OPTIONS: &[OptionRow] = &[
             s.write_kubeconfig_mode = file_mode(v)?;
             Ok(())
         },
-    ),
+    )
+    .alias("SAMPAN_KUBECONFIG_MODE"),
+    row(
+        "write-kubeconfig-group",
+        One,
+        "GROUP",
+        None,
+        Server,
+        "Group (name or GID) that owns the admin kubeconfig; combine with mode 640",
+        |s, v| {
+            s.write_kubeconfig_group = Some(non_empty(v)?);
+            Ok(())
+        },
+    )
+    .alias("SAMPAN_KUBECONFIG_GROUP"),
     row(
         "disable-agent",
         Switch,
@@ -368,6 +489,19 @@ pub static OPTIONS: &[OptionRow] = &[
         },
     ),
     row(
+        "disable-kube-proxy",
+        Switch,
+        "",
+        Some("false"),
+        Both,
+        "The same as --disable=kube-proxy",
+        |s, v| {
+            s.disable
+                .extend(boolean(v)?.then(|| "kube-proxy".to_owned()));
+            Ok(())
+        },
+    ),
+    row(
         "container-runtime-endpoint",
         One,
         "SOCKET",
@@ -388,6 +522,18 @@ pub static OPTIONS: &[OptionRow] = &[
         "Registry configuration (mirrors, TLS, credentials); the file is optional",
         |s, v| {
             s.private_registry = PathBuf::from(non_empty(v)?);
+            Ok(())
+        },
+    ),
+    row(
+        "disable-default-registry-endpoint",
+        Switch,
+        "",
+        Some("false"),
+        Both,
+        "Do not fall back to a registry itself when its mirrors fail",
+        |s, v| {
+            s.disable_default_registry_endpoint = boolean(v)?;
             Ok(())
         },
     ),
@@ -422,10 +568,7 @@ pub static OPTIONS: &[OptionRow] = &[
         None,
         Both,
         "Kubelet argument, for example max-pods=200",
-        |s, v| {
-            s.kubelet_args.push(key_value(v)?);
-            Ok(())
-        },
+        arguments::kubelet,
     ),
     row(
         "kube-apiserver-arg",
@@ -434,10 +577,7 @@ pub static OPTIONS: &[OptionRow] = &[
         None,
         Server,
         "API server argument, for example audit-log-path=FILE",
-        |s, v| {
-            let (name, value) = key_value(v)?;
-            crate::apiserver::apply(s, &name, &value)
-        },
+        arguments::api_server,
     ),
     row(
         "kube-scheduler-arg",
@@ -446,15 +586,25 @@ pub static OPTIONS: &[OptionRow] = &[
         None,
         Server,
         "Scheduler argument, for example config=FILE",
-        |s, v| match key_value(v)? {
-            (name, file) if name == "config" => {
-                s.scheduler_config = Some(PathBuf::from(non_empty(&file)?));
-                Ok(())
-            }
-            (name, _) => Err(format!(
-                "the scheduler has no argument {name} here; it knows config"
-            )),
-        },
+        arguments::scheduler,
+    ),
+    row(
+        "kube-controller-manager-arg",
+        Many,
+        "NAME=VALUE",
+        None,
+        Server,
+        "Controller manager argument, for example bind-address=0.0.0.0",
+        arguments::controller_manager,
+    ),
+    row(
+        "kube-proxy-arg",
+        Many,
+        "NAME=VALUE",
+        None,
+        Both,
+        "kube-proxy argument, for example metrics-bind-address=0.0.0.0",
+        arguments::kube_proxy,
     ),
     row(
         "debug",
@@ -470,44 +620,10 @@ pub static OPTIONS: &[OptionRow] = &[
     ),
 ];
 
-/// The table as Markdown, for the README.
-pub fn reference() -> String {
-    let mut text = String::from("| option | for | default | meaning |\n|---|---|---|---|\n");
-    for row in OPTIONS {
-        let value = if row.value.is_empty() {
-            String::new()
-        } else {
-            format!("={}", row.value)
-        };
-        let role = match row.role {
-            Server => "server",
-            Agent => "agent",
-            Both => "both",
-        };
-        let default = row.default.filter(|_| row.arity != Switch);
-        let default = default.map(|text| format!("`{text}`")).unwrap_or_default();
-        text.push_str(&format!(
-            "| `--{}{value}` | {role} | {default} | {} |\n",
-            row.name, row.help
-        ));
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::collections::HashSet;
-
-    #[test]
-    fn the_readme_holds_the_reference() {
-        let readme = include_str!("../../README.md");
-        assert!(
-            readme.contains(&reference()),
-            "the option table of README.md should be:\n{}",
-            reference()
-        );
-    }
 
     #[test]
     fn names_are_unique_and_legal() {

@@ -1,23 +1,42 @@
-//! From what the user said (flags, environment, file) to what it means: done once, without I/O.
+//! Resolves flags, environment and configuration files into [`Settings`], without I/O.
 
 use std::collections::BTreeMap;
-
-use serde::Deserializer as _;
-use serde::de::{IgnoredAny, MapAccess, Visitor};
-use serde_json::Value;
+use std::fmt;
+use std::path::PathBuf;
 
 use crate::conflicts::{self, Conflict};
-use crate::foreign;
-use crate::options::{Arity, OPTIONS, OptionRow, Role};
+use crate::file::{self, ConfigFile, Entry};
+use crate::k3s::{self, K3sOption, Verdict};
+use crate::options::{self, Arity, OPTIONS, OptionRow, Role};
 use crate::settings::Settings;
+use crate::values::boolean;
 
-/// Where values come from, strongest first. The first source that mentions an option wins whole.
+/// Where values come from, in order of precedence. The first source that sets an option provides all of its values.
 pub struct Sources<'a> {
     /// In the order given; a switch has the value `true`.
     pub flags: &'a [(String, String)],
     pub environment: &'a dyn Fn(&str) -> Option<String>,
-    /// Text of the configuration file, if there is one.
-    pub file: Option<&'a str>,
+    /// The configuration file and its drop-ins, in the order they are merged.
+    pub files: &'a [ConfigFile],
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Origin {
+    Flag,
+    Environment,
+    File(PathBuf),
+    Default,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Flag => f.write_str("flag"),
+            Self::Environment => f.write_str("environment"),
+            Self::File(path) => write!(f, "configuration file {}", path.display()),
+            Self::Default => f.write_str("default"),
+        }
+    }
 }
 
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -25,55 +44,53 @@ pub enum ConfigError {
     #[error("unknown option --{name} ({origin}){}", advice.as_ref().map(|text| format!(": {text}")).unwrap_or_default())]
     Unknown {
         name: String,
-        origin: &'static str,
+        origin: Origin,
         advice: Option<String>,
     },
-    #[error("option --{name} is for `sampan {}`, not for this subcommand ({origin})", role_name(*owner))]
-    WrongRole {
-        name: String,
-        owner: Role,
-        origin: &'static str,
+    #[error("option --{name} ({origin}) only applies to `sampan server`")]
+    ServerOnly { name: String, origin: Origin },
+    #[error("option --{name} ({origin}): {remedy}")]
+    Refused {
+        name: &'static str,
+        origin: Origin,
+        remedy: &'static str,
     },
     #[error("option --{name} ({origin}): {value:?}: {expected}")]
     Value {
         name: &'static str,
-        origin: &'static str,
+        origin: Origin,
         value: String,
         expected: String,
     },
     #[error("option --{name} ({origin}) takes one value, got {count}")]
     TooMany {
         name: &'static str,
-        origin: &'static str,
+        origin: Origin,
         count: usize,
     },
     #[error(transparent)]
     Conflict(#[from] Conflict),
-    #[error("the configuration file is not a YAML mapping of options to values: {0}")]
-    File(String),
+    #[error("invalid configuration file {}: {problem}", path.display())]
+    File { path: PathBuf, problem: String },
+    #[error("cannot read the configuration file {}: {problem}", path.display())]
+    Unreadable { path: PathBuf, problem: String },
 }
 
 impl ConfigError {
-    /// Whether it was said to this very command, not in a file or in the environment.
+    /// Whether the error is in a command-line flag, rather than in a file or the environment.
     pub fn is_of_flag(&self) -> bool {
         match self {
             Self::Unknown { origin, .. }
-            | Self::WrongRole { origin, .. }
+            | Self::ServerOnly { origin, .. }
+            | Self::Refused { origin, .. }
             | Self::Value { origin, .. }
-            | Self::TooMany { origin, .. } => *origin == "flag",
-            Self::Conflict(_) | Self::File(_) => false,
+            | Self::TooMany { origin, .. } => *origin == Origin::Flag,
+            Self::Conflict(_) | Self::File { .. } | Self::Unreadable { .. } => false,
         }
     }
 }
 
-fn role_name(role: Role) -> &'static str {
-    match role {
-        Role::Agent => "agent",
-        Role::Server | Role::Both => "server",
-    }
-}
-
-/// All settings, or everything that is wrong with them.
+/// The settings, or every error in them.
 pub fn resolve(role: Role, sources: &Sources<'_>) -> Result<Settings, Vec<ConfigError>> {
     let (settings, mut errors) = read(role, sources);
     if errors.is_empty() && role == Role::Server {
@@ -87,217 +104,164 @@ pub fn resolve(role: Role, sources: &Sources<'_>) -> Result<Settings, Vec<Config
     }
 }
 
-/// For who only looks at what runs: what is wrong keeps its default, and is told. Options of the other subcommand are not
-/// wrong then: the file is theirs.
+/// For commands that inspect a node of either role: an invalid option keeps its default and is reported. `server` is not
+/// an error here, because the file may be an agent's.
 pub fn resolve_leniently(role: Role, sources: &Sources<'_>) -> (Settings, Vec<ConfigError>) {
     let (settings, mut errors) = read(role, sources);
-    errors.retain(|error| !matches!(error, ConfigError::WrongRole { .. }));
+    errors.retain(|error| !matches!(error, ConfigError::Refused { name: "server", .. }));
     (settings, errors)
 }
 
-/// What can be understood, and what cannot.
+type Values = Vec<(String, Origin)>;
+
+struct Resolver<'a> {
+    sources: &'a Sources<'a>,
+    file: BTreeMap<String, Entry<'a>>,
+    settings: Settings,
+    errors: Vec<ConfigError>,
+}
+
 fn read(role: Role, sources: &Sources<'_>) -> (Settings, Vec<ConfigError>) {
     let mut errors = Vec::new();
-    let file = sources
-        .file
-        .map(parse_file)
-        .unwrap_or_else(|| Ok(BTreeMap::new()));
-    let file = file.unwrap_or_else(|error| {
-        errors.push(error);
-        BTreeMap::new()
-    });
-    let flags = sources.flags.iter().map(|(name, _)| name);
-    check_names(role, flags, "flag", &mut errors);
-    check_names(role, file.keys(), "configuration file", &mut errors);
-    let mut settings = Settings::default();
-    for row in OPTIONS
-        .iter()
-        .filter(|row| row.role.covers(role) || row.default.is_some())
-    {
-        let (values, origin) = values_of(row, sources, &file);
-        let before = errors.len();
-        let mut changed = settings.clone();
-        apply_row(row, values, origin, &mut changed, &mut errors);
-        if errors.len() == before {
-            settings = changed;
-        } else if let Some(default) = row.default {
-            let values = vec![default.to_owned()];
-            apply_row(row, values, "default", &mut settings, &mut errors);
-        }
-    }
-    (settings, errors)
-}
-
-/// The name's row must exist and belong to the subcommand. A server accepts the agent's options too:
-/// it runs an agent.
-fn check_names<'a>(
-    role: Role,
-    names: impl Iterator<Item = &'a String>,
-    origin: &'static str,
-    errors: &mut Vec<ConfigError>,
-) {
-    for name in names {
-        match OPTIONS.iter().find(|row| row.name == name) {
-            None => errors.push(ConfigError::Unknown {
-                name: name.clone(),
-                origin,
-                advice: foreign::advice(name)
-                    .map(str::to_owned)
-                    .or_else(|| crate::environment::meant(name)),
-            }),
-            Some(row) if !row.role.covers(role) => errors.push(ConfigError::WrongRole {
-                name: name.clone(),
-                owner: row.role,
-                origin,
-            }),
-            Some(_) => {}
-        }
-    }
-}
-
-fn values_of(
-    row: &OptionRow,
-    sources: &Sources<'_>,
-    file: &BTreeMap<String, Vec<String>>,
-) -> (Vec<String>, &'static str) {
-    let flags: Vec<String> = sources
-        .flags
-        .iter()
-        .filter(|(name, _)| name == row.name)
-        .map(|(_, value)| value.clone())
-        .collect();
-    if !flags.is_empty() {
-        return (flags, "flag");
-    }
-    if let Some(value) = (sources.environment)(&row.environment()) {
-        // An empty variable is how some hand on that there is none.
-        let none = value.is_empty() && row.arity == Arity::List;
-        let values = if none { Vec::new() } else { vec![value] };
-        return (values, "environment");
-    }
-    if let Some(values) = file.get(row.name) {
-        return (values.clone(), "configuration file");
-    }
-    (
-        row.default.map(str::to_owned).into_iter().collect(),
-        "default",
-    )
-}
-
-fn apply_row(
-    row: &'static OptionRow,
-    values: Vec<String>,
-    origin: &'static str,
-    settings: &mut Settings,
-    errors: &mut Vec<ConfigError>,
-) {
-    if matches!(row.arity, Arity::One) && origin == "configuration file" && values.len() > 1 {
-        errors.push(ConfigError::TooMany {
-            name: row.name,
-            origin,
-            count: values.len(),
-        });
-        return;
-    }
-    let values = match row.arity {
-        // As everywhere, the last flag wins.
-        Arity::Switch | Arity::One => values.into_iter().next_back().into_iter().collect(),
-        Arity::Many => values,
-        Arity::List => values
-            .iter()
-            .flat_map(|value| value.split(','))
-            .map(|value| value.trim().to_owned())
-            .collect::<Vec<_>>(),
+    let mut resolver = Resolver {
+        sources,
+        file: file::merge(sources.files, &mut errors),
+        settings: Settings::default(),
+        errors,
     };
-    for value in values {
-        if let Err(expected) = (row.apply)(settings, &value) {
-            // A token is a secret: the message must not repeat it.
-            let value = if row.name == "token" {
-                "(hidden)".to_owned()
+    resolver.check_names(role);
+    for row in OPTIONS {
+        let is_set = row.role.covers(role) && resolver.apply_given(row);
+        if let Some(default) = row.default.filter(|_| !is_set) {
+            resolver.apply(row, vec![(default.to_owned(), Origin::Default)]);
+        }
+    }
+    for option in k3s::OPTIONS.iter().filter(|o| o.role.covers(role)) {
+        resolver.judge(option);
+    }
+    (resolver.settings, resolver.errors)
+}
+
+impl Resolver<'_> {
+    /// Every name must be an option of the role. An agent skips a server's keys, so that all nodes can share one file.
+    fn check_names(&mut self, role: Role) {
+        let flags = self.sources.flags.iter();
+        let flags = flags.map(|(name, _)| (name, Origin::Flag));
+        let keys = self.file.iter();
+        let keys = keys.map(|(name, entry)| (name, Origin::File(entry.path.to_owned())));
+        for (name, origin) in flags.chain(keys) {
+            if options::flags(role).any(|(known, _)| known == name) {
+                continue;
+            }
+            let name = name.clone();
+            if options::arity(&name).is_none() {
+                self.errors.push(ConfigError::Unknown {
+                    advice: crate::environment::meant(&name),
+                    name,
+                    origin,
+                });
+            } else if origin == Origin::Flag {
+                self.errors.push(ConfigError::ServerOnly { name, origin });
             } else {
-                value
-            };
-            errors.push(ConfigError::Value {
-                name: row.name,
-                origin,
-                value,
-                expected,
-            });
+                let notice = format!("ignoring option --{name}: it only applies to a server");
+                self.settings.note(notice);
+            }
         }
     }
-}
 
-fn parse_file(text: &str) -> Result<BTreeMap<String, Vec<String>>, ConfigError> {
-    if text
-        .lines()
-        .all(|line| line.trim().is_empty() || line.trim_start().starts_with('#'))
-    {
-        return Ok(BTreeMap::new());
-    }
-    let options = || serde_saphyr::options! { legacy_octal_numbers: false };
-    let refused = |error: serde_saphyr::Error| ConfigError::File(without_hints(&error.to_string()));
-    let document: Value = serde_saphyr::from_str_with_options(text, options()).map_err(refused)?;
-    let Value::Object(map) = &document else {
-        return Err(ConfigError::File("it holds something else".to_owned()));
-    };
-    if let Some((name, _)) = map.iter().find(|(_, value)| !is_plain(value)) {
-        return Err(ConfigError::File(format!(
-            "{name} holds neither a value nor a list of values"
-        )));
-    }
-    // Read again, as text: what YAML takes for a number (0644, 1.10) means here what was written.
-    let read = serde_saphyr::with_deserializer_from_str_with_options(text, options(), |yaml| {
-        yaml.deserialize_map(Texts(map))
-    });
-    read.map_err(refused)
-}
-
-/// The library also says what its callers could change in their programs.
-fn without_hints(text: &str) -> String {
-    let hints = [
-        ", set DuplicateKeyPolicy in Options if acceptable",
-        "; use Option<String>",
-    ];
-    hints
-        .iter()
-        .fold(text.to_owned(), |text, hint| text.replace(hint, ""))
-}
-
-/// A value, a list of values, or nothing.
-fn is_plain(value: &Value) -> bool {
-    match value {
-        Value::Object(_) => false,
-        Value::Array(items) => items
-            .iter()
-            .all(|item| !item.is_array() && !item.is_object() && !item.is_null()),
-        _ => true,
-    }
-}
-
-/// Reads every value as the text that stands in the file; what kind of value it is has been seen before.
-struct Texts<'a>(&'a serde_json::Map<String, Value>);
-
-impl<'de> Visitor<'de> for Texts<'_> {
-    type Value = BTreeMap<String, Vec<String>>;
-
-    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("options and their values")
+    /// The values of the first source that sets the option, with lists split.
+    fn values(&mut self, name: &'static str, arity: Arity, variables: &[String]) -> Values {
+        let flags = self.sources.flags.iter().filter(|(flag, _)| flag == name);
+        let flags: Values = flags.map(|(_, v)| (v.clone(), Origin::Flag)).collect();
+        let variable = variables.iter().find_map(|v| (self.sources.environment)(v));
+        let mut values = match (variable, self.file.get(name)) {
+            _ if !flags.is_empty() => flags,
+            // An empty variable is an empty list.
+            (Some(value), _) if value.is_empty() && arity == Arity::List => Vec::new(),
+            (Some(value), _) => vec![(value, Origin::Environment)],
+            (None, Some(entry)) if arity == Arity::One && entry.values.len() > 1 => {
+                self.errors.push(ConfigError::TooMany {
+                    name,
+                    origin: Origin::File(entry.path.to_owned()),
+                    count: entry.values.len(),
+                });
+                Vec::new()
+            }
+            (None, Some(entry)) => {
+                let values = entry.values.iter();
+                values
+                    .map(|(value, path)| (value.clone(), Origin::File(path.to_path_buf())))
+                    .collect()
+            }
+            (None, None) => Vec::new(),
+        };
+        match arity {
+            // The last flag wins.
+            Arity::Switch | Arity::One => values.pop().into_iter().collect(),
+            Arity::Many => values,
+            Arity::List => values
+                .iter()
+                .flat_map(|(list, origin)| {
+                    let items = list.split(',');
+                    items.map(|item| (item.trim().to_owned(), origin.clone()))
+                })
+                .collect(),
+        }
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
-        let mut all = BTreeMap::new();
-        while let Some(name) = entries.next_key::<String>()? {
-            let values = match self.0.get(&name) {
-                Some(Value::Array(_)) => entries.next_value()?,
-                Some(Value::Null) => {
-                    entries.next_value::<IgnoredAny>()?;
-                    Vec::new()
+    /// Returns whether the option is set and valid.
+    fn apply_given(&mut self, row: &'static OptionRow) -> bool {
+        let values = self.values(row.name, row.arity, &row.variables());
+        !values.is_empty() && self.apply(row, values)
+    }
+
+    /// Applies all values, or none if one is invalid.
+    fn apply(&mut self, row: &'static OptionRow, values: Values) -> bool {
+        let (mut changed, errors_before) = (self.settings.clone(), self.errors.len());
+        for (value, origin) in values {
+            if let Err(expected) = (row.apply)(&mut changed, &value) {
+                let is_secret = row.name == "token";
+                self.errors.push(ConfigError::Value {
+                    name: row.name,
+                    origin,
+                    value: if is_secret { "(hidden)".into() } else { value },
+                    expected,
+                });
+            }
+        }
+        let is_valid = self.errors.len() == errors_before;
+        if is_valid {
+            self.settings = changed;
+        }
+        is_valid
+    }
+
+    /// Messages leave out the value: several of these options hold passwords.
+    fn judge(&mut self, option: &'static K3sOption) {
+        let name = option.rule.name;
+        for (value, origin) in self.values(name, option.arity, &[]) {
+            if let (Arity::Switch, Err(expected)) = (option.arity, boolean(&value)) {
+                self.errors.push(ConfigError::Value {
+                    name,
+                    origin,
+                    value,
+                    expected,
+                });
+                continue;
+            }
+            match option.rule.verdict(&value) {
+                Verdict::Ignored(reason) => {
+                    let notice = format!("ignoring option --{name}: {reason}");
+                    self.settings.note(notice);
                 }
-                _ => vec![entries.next_value::<String>()?],
-            };
-            all.insert(name, values);
+                Verdict::Disables(component) => self.settings.disable.push(component.to_owned()),
+                Verdict::Refused(remedy) => self.errors.push(ConfigError::Refused {
+                    name,
+                    origin,
+                    remedy,
+                }),
+            }
         }
-        Ok(all)
     }
 }
 
@@ -306,6 +270,14 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::settings::nth_address;
+
+    fn files(text: Option<&str>) -> Vec<ConfigFile> {
+        let file = text.map(|text| ConfigFile {
+            path: "/c.yaml".into(),
+            text: text.to_owned(),
+        });
+        file.into_iter().collect()
+    }
 
     fn run(
         role: Role,
@@ -326,7 +298,7 @@ mod tests {
             &Sources {
                 flags: &flags,
                 environment: &|name| env.get(name).cloned(),
-                file,
+                files: &files(file),
             },
         )
     }
@@ -367,7 +339,7 @@ mod tests {
         let errors = run(
             Role::Agent,
             &[
-                ("flannel-backend", "none"),
+                ("node-nmae", "a"),
                 ("cluster-cidr", "1.2.3.0/24"),
                 ("node-ip", "x"),
             ],
@@ -377,8 +349,8 @@ mod tests {
         .unwrap_err();
         let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(texts.len(), 3, "{texts:?}");
-        assert!(texts[0].contains("unknown option --flannel-backend (flag): the pod network"));
-        assert!(texts[1].contains("is for `sampan server`"));
+        assert!(texts[0].contains("unknown option --node-nmae (flag): did you mean --node-name?"));
+        assert!(texts[1].contains("only applies to `sampan server`"));
         assert!(texts[2].contains("expected an IP address"));
     }
 
@@ -454,7 +426,7 @@ mod tests {
             );
             let told = told.unwrap_err();
             let text = told[0].to_string();
-            let start = format!("option --{name} (configuration file): {value:?}: ");
+            let start = format!("option --{name} (configuration file /c.yaml): {value:?}: ");
             assert!(text.starts_with(&start), "{text}");
             assert!(text.contains("expected"), "{text}");
             assert_eq!(told.len(), 1, "{told:?}");
@@ -468,7 +440,7 @@ mod tests {
             let sources = Sources {
                 flags: &[],
                 environment: &environment,
-                file: Some(file),
+                files: &files(Some(file)),
             };
             resolve_leniently(Role::Server, &sources)
         };
@@ -487,7 +459,7 @@ mod tests {
     fn a_file_that_is_no_mapping_is_refused() {
         assert!(matches!(
             run(Role::Server, &[], &[], Some("- a\n")).unwrap_err()[0],
-            ConfigError::File(_)
+            ConfigError::File { .. }
         ));
         assert!(run(Role::Server, &[], &[], Some("# nothing\n\n")).is_ok());
     }
@@ -498,12 +470,64 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_file_is_said_to_its_reader() {
-        for text in ["data-dir: /a\ndata-dir: /b\n", ": :\n"] {
-            let said = parse_file(text).unwrap_err().to_string();
-            for word in ["Option", "Policy"] {
-                assert!(!said.contains(word), "{said}");
-            }
+    fn an_empty_key_means_the_default() {
+        let file = "data-dir:\ncluster-cidr: []\nnode-ip: \"\"\ndatastore-endpoint: ''\n";
+        let settings = run(Role::Server, &[], &[], Some(file)).unwrap();
+        assert_eq!(settings.data_dir.to_str(), Some("/var/lib/sampan"));
+        assert_eq!(settings.cluster_cidrs[0].to_string(), "10.42.0.0/16");
+    }
+
+    #[test]
+    fn sampan_url_is_the_server_of_an_agent() {
+        let server = |env| run(Role::Agent, &[], env, None).unwrap().server.unwrap();
+        let env = [("SAMPAN_URL", "https://a"), ("SAMPAN_SERVER", "https://b")];
+        assert_eq!(server(&env[..1]), "https://a:6443");
+        assert_eq!(server(&env), "https://b:6443");
+    }
+
+    #[test]
+    fn a_usual_k3s_file_is_accepted_with_one_notice_per_ignored_key() {
+        let file = "disable: [traefik]\ndocker: no\nsecrets-encryption: TRUE\nflannel-backend: host-gw\n\
+                    etcd-arg: [a=1, b=2]\ndisable-kube-proxy: true\nv: 2\ndebug: True\n";
+        let settings = run(Role::Server, &[], &[], Some(file)).unwrap();
+        assert!(settings.debug);
+        assert_eq!(settings.disable, ["traefik", "kube-proxy"]);
+        let names = settings.notices.iter();
+        let names: Vec<_> = names.filter_map(|n| n.split([' ', ':']).nth(2)).collect();
+        let expected = "--etcd-arg --flannel-backend --secrets-encryption --docker --v";
+        assert_eq!(names.join(" "), expected);
+    }
+
+    #[test]
+    fn flannel_backend_none_disables_the_pod_network() {
+        let settings = run(Role::Server, &[("flannel-backend", "none")], &[], None).unwrap();
+        assert_eq!(settings.disable, ["network"]);
+    }
+
+    #[test]
+    fn harmful_k3s_options_are_refused_without_their_values() {
+        for (line, expected) in [
+            ("cluster-init: true", "join other nodes as agents"),
+            ("cluster-init: perhaps", "expected true or false"),
+            ("server: https://a:6443", "run `sampan agent`"),
+            ("datastore-endpoint: mysql://u:hunter2@db", "SQLite"),
+            ("agent-token: hunter2", "use --token"),
+            ("flannel-backend: wireguard-native", "not be encrypted"),
+            ("rootless: Yes", "needs root"),
+            ("kubelet-arg: hostname-override=x", "use --node-name"),
+        ] {
+            let errors = run(Role::Server, &[], &[], Some(line)).unwrap_err();
+            let text = errors[0].to_string();
+            assert!(text.contains(expected), "{text}");
+            assert!(!text.contains("hunter2"), "{text}");
         }
+    }
+
+    #[test]
+    fn an_agent_skips_the_server_keys_of_a_shared_file() {
+        let file = "server: https://a\ntls-san: [b]\ncluster-init: true\ndisable-agent: true\n";
+        let settings = run(Role::Agent, &[], &[], Some(file)).unwrap();
+        assert!(settings.tls_sans.is_empty() && !settings.disable_agent);
+        assert_eq!(settings.notices.len(), 3, "{:?}", settings.notices);
     }
 }

@@ -1,5 +1,6 @@
 //! What the options mean once they are resolved.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,7 +23,13 @@ pub struct Settings {
     pub tls_sans: Vec<String>,
     pub certificate_lifetime: Duration,
     pub node_name: Option<String>,
+    pub with_node_id: bool,
     pub node_ips: Vec<IpAddr>,
+    pub node_external_ips: Vec<IpAddr>,
+    pub node_internal_dns: Vec<String>,
+    pub node_external_dns: Vec<String>,
+    /// `--flannel-iface`.
+    pub node_interface: Option<String>,
     pub node_labels: Vec<(String, String)>,
     pub node_taints: Vec<Taint>,
     pub cluster_cidrs: Vec<IpNet>,
@@ -32,6 +39,7 @@ pub struct Settings {
     pub cluster_domain: String,
     pub write_kubeconfig: PathBuf,
     pub write_kubeconfig_mode: u32,
+    pub write_kubeconfig_group: Option<String>,
     pub disable_agent: bool,
     pub disable_scheduler: bool,
     pub disable_controller_manager: bool,
@@ -39,13 +47,19 @@ pub struct Settings {
     pub disable: Vec<String>,
     pub container_runtime_endpoint: Option<PathBuf>,
     pub private_registry: PathBuf,
+    pub disable_default_registry_endpoint: bool,
     pub pause_image: Option<String>,
     pub resolv_conf: Option<PathBuf>,
     pub kubelet_args: Vec<(String, String)>,
     pub apiserver: Arguments,
     /// How Pods are scheduled, if not as usual.
     pub scheduler_config: Option<PathBuf>,
+    pub node_monitor_grace_period: Option<Duration>,
+    /// Health and metrics endpoints that are to listen elsewhere than on loopback, by their default port.
+    pub health_addresses: BTreeMap<u16, SocketAddr>,
     pub debug: bool,
+    /// One line for each option that was accepted and has no effect; logged at start.
+    pub notices: Vec<String>,
 }
 
 /// Lengths of the prefixes that a node gets of the cluster's ranges.
@@ -72,6 +86,24 @@ impl std::fmt::Debug for Settings {
 }
 
 impl Settings {
+    /// Where the health endpoint with this default port listens. It stays reachable on loopback unless its port is moved.
+    pub fn health_listeners(&self, port: u16) -> Vec<SocketAddr> {
+        let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        match self.health_addresses.get(&port) {
+            None => vec![loopback],
+            Some(&set) if set.ip().is_unspecified() || set.port() != port || set == loopback => {
+                vec![set]
+            }
+            Some(&set) => vec![set, loopback],
+        }
+    }
+
+    pub(crate) fn note(&mut self, notice: String) {
+        if !self.notices.contains(&notice) {
+            self.notices.push(notice);
+        }
+    }
+
     pub fn server_dir(&self) -> PathBuf {
         self.data_dir.join("server")
     }

@@ -233,6 +233,13 @@ fn is_host_name(value: &str) -> bool {
     })
 }
 
+pub(crate) fn host_name(value: &str) -> Result<String, String> {
+    if is_host_name(value) {
+        return Ok(value.to_owned());
+    }
+    Err("expected a host name such as node-1.example.org".to_owned())
+}
+
 /// Whether a node can have this name.
 pub fn is_node_name(value: &str) -> bool {
     is_name(value, LONGEST_NODE_NAME, lower_or_digit)
@@ -293,9 +300,10 @@ pub(crate) fn duration(value: &str) -> Result<Duration, String> {
 }
 
 pub(crate) fn boolean(value: &str) -> Result<bool, String> {
-    match value {
-        "true" | "1" => Ok(true),
-        "false" | "0" => Ok(false),
+    // Go's spellings and YAML 1.1's, all of which k3s takes.
+    match value.to_ascii_lowercase().as_str() {
+        "true" | "t" | "1" | "yes" | "y" | "on" => Ok(true),
+        "false" | "f" | "0" | "no" | "n" | "off" => Ok(false),
         _ => Err("expected true or false".to_owned()),
     }
 }

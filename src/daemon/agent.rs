@@ -85,6 +85,10 @@ impl NodeHost {
 }
 
 impl Host for NodeHost {
+    fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
     fn parts(&self) -> &Parts {
         &self.parts
     }

@@ -113,6 +113,7 @@ fn names(settings: &Settings, node: Option<&NodeIdentity>) -> ServerNames {
     }
     ips.extend(crate::controlplane::advertised(settings, node));
     ips.extend(settings.bind_addresses.iter().copied());
+    ips.extend(&settings.node_external_ips);
     ips.extend(settings.kubernetes_service_address());
     if let Some(node) = node {
         dns_names.push(node.name.clone());
@@ -140,7 +141,8 @@ pub(crate) fn write_kubeconfig(settings: &Settings, pki: &ServerPki) -> anyhow::
             "the kubeconfig was not written: the file leads to another cluster, which runs; choose another place with --write-kubeconfig");
         return Ok(());
     }
-    match write(path, &text, settings.write_kubeconfig_mode) {
+    let group = crate::group::of_kubeconfig(settings)?;
+    match write(path, &text, settings.write_kubeconfig_mode, group) {
         Ok(()) => Ok(()),
         // Without root the default place cannot be written; the control plane works all the same.
         Err(error) if settings.disable_agent => {
@@ -191,11 +193,15 @@ pub(crate) fn is_disk_full(error: &anyhow::Error) -> bool {
     })
 }
 
-fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+fn write(path: &Path, text: &str, mode: u32, group: Option<u32>) -> anyhow::Result<()> {
     if let Some(folder) = path.parent() {
         std::fs::create_dir_all(folder).context("cannot make its folder")?;
     }
-    Ok(files::write_atomic(path, text.as_bytes(), mode)?)
+    files::write_atomic(path, text.as_bytes(), mode)?;
+    match group {
+        Some(_) => std::os::unix::fs::chown(path, None, group).context("cannot set its group"),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

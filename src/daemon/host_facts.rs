@@ -59,6 +59,16 @@ fn first_address() -> Option<IpAddr> {
     }
 }
 
+/// The address of one network interface, IPv4 first.
+pub(crate) fn interface_address(name: &str) -> anyhow::Result<IpAddr> {
+    let mut kernel = Connection::open()?;
+    let mut links = kernel.links()?;
+    links.retain(|link| link.name == name);
+    anyhow::ensure!(!links.is_empty(), "no such network interface");
+    choose_address(&links, &kernel.addresses()?)
+        .context("the interface is down or has no usable address")
+}
+
 /// All addresses of this machine.
 pub(crate) fn addresses() -> Result<Vec<IpAddr>, sampan_netlink::Error> {
     let all = Connection::open()?.addresses()?;

@@ -15,6 +15,7 @@ mod encryption;
 #[cfg(debug_assertions)]
 mod faults;
 mod files;
+mod group;
 mod host_facts;
 mod identity;
 mod logging;
@@ -46,6 +47,7 @@ pub fn check_server(settings: Settings) -> anyhow::Result<()> {
     let settings = prepared(settings)?;
     let node = preflight::server(&settings)?;
     if let Some(node) = &node {
+        preflight::registries(&settings)?;
         preflight::has_addresses(&node.ips)?;
     }
     preflight::has_port(&settings)
@@ -55,6 +57,7 @@ pub fn check_server(settings: Settings) -> anyhow::Result<()> {
 pub fn check_agent(settings: Settings) -> anyhow::Result<()> {
     let settings = prepared(settings)?;
     let node = preflight::agent(&settings)?;
+    preflight::registries(&settings)?;
     preflight::has_addresses(&node.ips)
 }
 
@@ -64,6 +67,13 @@ fn prepared(settings: Settings) -> anyhow::Result<Settings> {
     if let Some(token) = sampan_cluster::token::given(&settings)? {
         settings.token = Some(token);
         settings.token_file = None;
+    }
+    if let Some(interface) = &settings.node_interface
+        && settings.node_ips.is_empty()
+    {
+        let address = host_facts::interface_address(interface)
+            .with_context(|| format!("option --flannel-iface={interface}"))?;
+        settings.node_ips = vec![address];
     }
     Ok(settings)
 }
@@ -85,6 +95,9 @@ where
     logging::init(settings.debug);
     for warning in environment_warnings() {
         tracing::warn!("{warning}");
+    }
+    for notice in &settings.notices {
+        tracing::info!("{notice}");
     }
     sampan_net::install_crypto_provider();
     let settings = prepared(settings)?;

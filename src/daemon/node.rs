@@ -24,7 +24,12 @@ impl NodeIdentity {
         arguments::apply(&mut kubelet, &settings.kubelet_args)?;
         check_labels_and_taints(settings)?;
         let name = match &settings.node_name {
+            Some(name) if settings.with_node_id => with_id(name, noted_name(settings))?,
             Some(name) => name.clone(),
+            None if settings.with_node_id => match noted_name(settings) {
+                Some(noted) => noted,
+                None => with_id(&host_facts::node_name()?, None)?,
+            },
             None => name(noted_name(settings), host_facts::node_name())?,
         };
         let ips = if settings.node_ips.is_empty() {
@@ -57,6 +62,22 @@ fn name(noted: Option<String>, host: anyhow::Result<String>) -> anyhow::Result<S
         );
     }
     Ok(noted)
+}
+
+/// `NAME-ID` for `--with-node-id`. The node's certificate records the name, so the random ID survives restarts.
+fn with_id(name: &str, noted: Option<String>) -> anyhow::Result<String> {
+    let has_id = |noted: &String| {
+        noted.rsplit_once('-').is_some_and(|(base, id)| {
+            base == name && id.len() == 8 && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+        })
+    };
+    let noted = noted.filter(has_id);
+    let full = noted.unwrap_or_else(|| format!("{name}-{:08x}", rand::random::<u32>()));
+    anyhow::ensure!(
+        sampan_config::values::is_node_name(&full),
+        "option --with-node-id: the node name {full} is too long; set a shorter --node-name"
+    );
+    Ok(full)
 }
 
 /// The Node could not be made with others, and would be tried without end.
@@ -97,6 +118,15 @@ mod tests {
         settings.node_name = Some("given".to_owned());
         assert_eq!(NodeIdentity::of(&settings).unwrap().name, "given");
         std::fs::remove_dir_all(folder).unwrap();
+    }
+
+    #[test]
+    fn a_node_id_is_generated_once() {
+        let first = with_id("pi", None).unwrap();
+        assert!(first.starts_with("pi-") && first.len() == 11, "{first}");
+        assert_eq!(with_id("pi", Some(first.clone())).unwrap(), first);
+        assert!(with_id("new", Some(first)).unwrap().starts_with("new-"));
+        assert!(with_id(&"a".repeat(60), None).is_err());
     }
 
     #[test]

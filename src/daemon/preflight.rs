@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use anyhow::Context;
 use sampan_cluster::info;
 use sampan_config::{Settings, conflicts};
+use sampan_kubelet::runtime::registries::Registries;
 use sampan_pki::JoinToken;
 
 use crate::access;
@@ -32,6 +33,7 @@ pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>
     Disabled::of(settings)?;
     sampan_pki::files::refuse_other_than_file(&settings.write_kubeconfig)
         .context("option --write-kubeconfig: expected the path of a file, or of none")?;
+    crate::group::of_kubeconfig(settings)?;
     check_token(settings)?;
     controlplane::static_tokens(settings)?;
     audit::check(settings)?;
@@ -94,6 +96,14 @@ fn check_paths(settings: &Settings) -> anyhow::Result<()> {
         ),
         _ => Ok(()),
     }
+}
+
+/// Only for `--check`: at a start an invalid file holds up the container runtime, never the API server.
+pub(crate) fn registries(settings: &Settings) -> anyhow::Result<()> {
+    if settings.container_runtime_endpoint.is_none() {
+        Registries::read(&settings.private_registry)?;
+    }
+    Ok(())
 }
 
 /// Whether a token was given, which must be one.

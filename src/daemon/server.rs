@@ -38,6 +38,10 @@ pub(crate) struct ServerHost {
 }
 
 impl Host for ServerHost {
+    fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
     fn parts(&self) -> &Parts {
         &self.parts
     }

@@ -19,160 +19,253 @@ pub enum Error {
         problem: String,
     },
     #[error(
-        "--kubelet-arg={name}: unsupported kubelet argument{hint}; supported: {}",
+        "--kubelet-arg={name}: unsupported kubelet argument; supported: {}",
         names().join(", ")
     )]
-    Unknown { name: String, hint: String },
+    Unknown { name: String },
 }
 
-struct Row {
-    name: &'static str,
+pub struct Row {
+    pub name: &'static str,
+    /// Placeholder for the value in the reference.
+    pub value: &'static str,
+    pub default: Option<&'static str>,
+    pub meaning: &'static str,
     apply: fn(&mut Settings, &str) -> Result<(), String>,
 }
 
-const fn row(name: &'static str, apply: fn(&mut Settings, &str) -> Result<(), String>) -> Row {
-    Row { name, apply }
-}
-
-const ROWS: &[Row] = &[
-    row("allowed-unsafe-sysctls", |s, v| {
-        s.unsafe_sysctls.extend(words(v));
-        Ok(())
-    }),
-    row("cluster-dns", |s, v| {
-        let all: Result<Vec<_>, _> = words(v).map(|w| w.parse()).collect();
-        s.cluster_dns = all.map_err(|_| "must be a list of IP addresses".to_owned())?;
-        Ok(())
-    }),
-    row("cluster-domain", |s, v| {
-        let domain = v.trim_end_matches('.');
-        first(names::dns1123_subdomain(domain))?;
-        domain.clone_into(&mut s.cluster_domain);
-        Ok(())
-    }),
-    row("container-log-max-files", |s, v| {
-        s.log_max_files = at_least(v, 2)?;
-        Ok(())
-    }),
-    row("container-log-max-size", |s, v| {
-        s.log_max_bytes = u64::try_from(quantity(v)?.value()).unwrap_or_default();
-        if s.log_max_bytes == 0 {
-            return Err("must be above zero".to_owned());
-        }
-        Ok(())
-    }),
-    row("eviction-hard", |s, v| {
-        for word in words(v) {
-            let (signal, value) = word.split_once('<').ok_or("must be SIGNAL<QUANTITY,…")?;
-            let floor = floor(value)?;
-            match signal {
-                "memory.available" => s.floors.memory = floor,
-                "nodefs.available" => s.floors.disk = floor,
-                "nodefs.inodesFree" => s.floors.inodes = floor,
-                // Images lie on the node's file system here.
-                "imagefs.available" | "imagefs.inodesFree" => {}
-                other => {
-                    return Err(format!(
-                        "{other:?} is not one of memory.available, nodefs.available, nodefs.inodesFree, imagefs.available, imagefs.inodesFree"
-                    ));
+pub const ROWS: &[Row] = &[
+    Row {
+        name: "allowed-unsafe-sysctls",
+        value: "NAMES",
+        default: None,
+        meaning: "Unsafe sysctls that Pods may set, comma-separated; `net.*` matches a prefix",
+        apply: |s, v| {
+            s.unsafe_sysctls.extend(words(v));
+            Ok(())
+        },
+    },
+    Row {
+        name: "cluster-dns",
+        value: "IPS",
+        default: None,
+        meaning: "Name servers of Pods on this node (default: the cluster's DNS Service)",
+        apply: |s, v| {
+            let all: Result<Vec<_>, _> = words(v).map(|w| w.parse()).collect();
+            s.cluster_dns = all.map_err(|_| "must be a list of IP addresses".to_owned())?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "cluster-domain",
+        value: "DOMAIN",
+        default: None,
+        meaning: "Search domain of Pods on this node (default: the cluster's domain)",
+        apply: |s, v| {
+            let domain = v.trim_end_matches('.');
+            first(names::dns1123_subdomain(domain))?;
+            domain.clone_into(&mut s.cluster_domain);
+            Ok(())
+        },
+    },
+    Row {
+        name: "container-log-max-files",
+        value: "COUNT",
+        default: Some("5"),
+        meaning: "Log files retained per container, including the current one; at least 2",
+        apply: |s, v| {
+            s.log_max_files = at_least(v, 2)?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "container-log-max-size",
+        value: "QUANTITY",
+        default: Some("10Mi"),
+        meaning: "Rotate a container's log at this size",
+        apply: |s, v| {
+            s.log_max_bytes = u64::try_from(quantity(v)?.value()).unwrap_or_default();
+            if s.log_max_bytes == 0 {
+                return Err("must be above zero".to_owned());
+            }
+            Ok(())
+        },
+    },
+    Row {
+        name: "eviction-hard",
+        value: "SIGNAL<QUANTITY,…",
+        default: Some("memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%"),
+        meaning: "Hard eviction thresholds; `imagefs` signals are accepted and have no effect",
+        apply: |s, v| {
+            for word in words(v) {
+                let (signal, value) = word.split_once('<').ok_or("must be SIGNAL<QUANTITY,…")?;
+                let floor = floor(value)?;
+                match signal {
+                    "memory.available" => s.floors.memory = floor,
+                    "nodefs.available" => s.floors.disk = floor,
+                    "nodefs.inodesFree" => s.floors.inodes = floor,
+                    // Images lie on the node's file system here.
+                    "imagefs.available" | "imagefs.inodesFree" => {}
+                    other => {
+                        return Err(format!(
+                            "{other:?} is not one of memory.available, nodefs.available, nodefs.inodesFree, imagefs.available, imagefs.inodesFree"
+                        ));
+                    }
                 }
             }
-        }
-        Ok(())
-    }),
-    row("image-gc-high-threshold", |s, v| {
-        s.image_gc.high_percent = percent(v)?;
-        Ok(())
-    }),
-    row("image-gc-low-threshold", |s, v| {
-        s.image_gc.low_percent = percent(v)?;
-        Ok(())
-    }),
-    row("kube-reserved", |s, v| reserve(&mut s.reserved, v)),
-    row("max-pods", |s, v| {
-        s.max_pods = u32::try_from(at_least(v, 1)?).map_err(|_| "too large".to_owned())?;
-        Ok(())
-    }),
-    row("minimum-image-ttl-duration", |s, v| {
-        s.image_gc.minimum_age = duration(v)?;
-        Ok(())
-    }),
-    row("node-labels", |s, v| {
-        for word in words(v) {
-            let (key, value) = word.split_once('=').unwrap_or((&word, ""));
-            check_label(key, value)?;
-            s.labels.insert(key.to_owned(), value.to_owned());
-        }
-        Ok(())
-    }),
-    row("node-status-update-frequency", |s, v| {
-        s.look_interval = duration(v)?;
-        Ok(())
-    }),
-    row("pod-logs-dir", |s, v| {
-        s.pod_logs_dir = (!v.is_empty()).then(|| PathBuf::from(v));
-        match &s.pod_logs_dir {
-            Some(path) if !path.is_absolute() => Err("must be an absolute path or empty".into()),
-            _ => Ok(()),
-        }
-    }),
-    row("pod-manifest-path", |s, v| {
-        s.static_pods = PathBuf::from(v);
-        Ok(())
-    }),
-    row("register-with-taints", |s, v| {
-        let all: Result<Vec<Taint>, String> = words(v).map(|w| taint(&w)).collect();
-        s.taints.extend(all?);
-        Ok(())
-    }),
-    row("resolv-conf", |s, v| {
-        s.resolv_conf = (!v.is_empty()).then(|| PathBuf::from(v));
-        Ok(())
-    }),
-    row("serialize-image-pulls", |s, v| {
-        let one = v
-            .parse::<bool>()
-            .map_err(|_| "must be true or false".to_owned())?;
-        if one {
-            s.parallel_pulls = 1;
-        }
-        Ok(())
-    }),
-    row("max-parallel-image-pulls", |s, v| {
-        s.parallel_pulls = at_least(v, 1)?;
-        Ok(())
-    }),
-    row("system-reserved", |s, v| reserve(&mut s.reserved, v)),
-];
-
-/// Arguments of upstream's that are asked for elsewhere here, or that need no asking.
-const ELSEWHERE: &[(&str, &str)] = &[
-    ("address", "the kubelet listens on every address"),
-    ("config", "give the arguments one by one"),
-    (
-        "container-runtime-endpoint",
-        "use --container-runtime-endpoint",
-    ),
-    (
-        "fail-swap-on",
-        "a machine with swap is fine, so there is nothing to switch off",
-    ),
-    ("hostname-override", "use --node-name"),
-    (
-        "image-pull-progress-deadline",
-        "a pull goes on as long as bytes arrive",
-    ),
-    ("image-service-endpoint", "use --container-runtime-endpoint"),
-    ("kubeconfig", "use --server and --token"),
-    ("node-ip", "use --node-ip"),
-    ("pod-infra-container-image", "use --pause-image"),
-    ("root-dir", "use --data-dir"),
-    ("sync-frequency", "changes are acted upon when they happen"),
-    (
-        "file-check-frequency",
-        "changes are acted upon when they happen",
-    ),
-    ("v", "use --debug"),
+            Ok(())
+        },
+    },
+    Row {
+        name: "image-gc-high-threshold",
+        value: "PERCENT",
+        default: Some("85"),
+        meaning: "Disk usage above which unused images are removed",
+        apply: |s, v| {
+            s.image_gc.high_percent = percent(v)?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "image-gc-low-threshold",
+        value: "PERCENT",
+        default: Some("80"),
+        meaning: "Disk usage at which image garbage collection stops",
+        apply: |s, v| {
+            s.image_gc.low_percent = percent(v)?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "kube-reserved",
+        value: "NAME=QUANTITY,…",
+        default: None,
+        meaning: "`cpu`, `memory` and `ephemeral-storage` reserved for Kubernetes components",
+        apply: |s, v| reserve(&mut s.reserved, v),
+    },
+    Row {
+        name: "max-pods",
+        value: "COUNT",
+        default: Some("110"),
+        meaning: "Max Pods on this node",
+        apply: |s, v| {
+            s.max_pods = u32::try_from(at_least(v, 1)?).map_err(|_| "too large".to_owned())?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "minimum-image-ttl-duration",
+        value: "DURATION",
+        default: Some("2m"),
+        meaning: "Minimum age of an unused image before it is removed",
+        apply: |s, v| {
+            s.image_gc.minimum_age = duration(v)?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "node-labels",
+        value: "KEY=VALUE,…",
+        default: None,
+        meaning: "Labels to register the node with, like `--node-label`",
+        apply: |s, v| {
+            for word in words(v) {
+                let (key, value) = word.split_once('=').unwrap_or((&word, ""));
+                check_label(key, value)?;
+                s.labels.insert(key.to_owned(), value.to_owned());
+            }
+            Ok(())
+        },
+    },
+    Row {
+        name: "node-status-update-frequency",
+        value: "DURATION",
+        default: Some("10s"),
+        meaning: "How often the node's status is checked for changes",
+        apply: |s, v| {
+            s.look_interval = duration(v)?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "pod-logs-dir",
+        value: "DIR",
+        default: Some("/var/log/pods"),
+        meaning: "Where log collectors find container logs; empty disables it",
+        apply: |s, v| {
+            s.pod_logs_dir = (!v.is_empty()).then(|| PathBuf::from(v));
+            match &s.pod_logs_dir {
+                Some(path) if !path.is_absolute() => {
+                    Err("must be an absolute path or empty".into())
+                }
+                _ => Ok(()),
+            }
+        },
+    },
+    Row {
+        name: "pod-manifest-path",
+        value: "DIR",
+        default: None,
+        meaning: "Directory of static Pod manifests (default: `DATA-DIR/agent/pod-manifests`)",
+        apply: |s, v| {
+            s.static_pods = PathBuf::from(v);
+            Ok(())
+        },
+    },
+    Row {
+        name: "register-with-taints",
+        value: "KEY=VALUE:EFFECT,…",
+        default: None,
+        meaning: "Taints to register the node with, like `--node-taint`",
+        apply: |s, v| {
+            let all: Result<Vec<Taint>, String> = words(v).map(|w| taint(&w)).collect();
+            s.taints.extend(all?);
+            Ok(())
+        },
+    },
+    Row {
+        name: "resolv-conf",
+        value: "FILE",
+        default: None,
+        meaning: "resolv.conf for Pods that do not use cluster DNS (default: `--resolv-conf`); empty means none",
+        apply: |s, v| {
+            s.resolv_conf = (!v.is_empty()).then(|| PathBuf::from(v));
+            Ok(())
+        },
+    },
+    Row {
+        name: "serialize-image-pulls",
+        value: "BOOL",
+        default: Some("false"),
+        meaning: "Pull one image at a time",
+        apply: |s, v| {
+            let one = v
+                .to_ascii_lowercase()
+                .parse::<bool>()
+                .map_err(|_| "must be true or false".to_owned())?;
+            if one {
+                s.parallel_pulls = 1;
+            }
+            Ok(())
+        },
+    },
+    Row {
+        name: "max-parallel-image-pulls",
+        value: "COUNT",
+        default: Some("3"),
+        meaning: "Max concurrent image pulls",
+        apply: |s, v| {
+            s.parallel_pulls = at_least(v, 1)?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "system-reserved",
+        value: "NAME=QUANTITY,…",
+        default: None,
+        meaning: "`cpu`, `memory` and `ephemeral-storage` reserved for the host",
+        apply: |s, v| reserve(&mut s.reserved, v),
+    },
 ];
 
 /// Every name in the table, sorted.
@@ -187,11 +280,8 @@ pub fn apply(settings: &mut Settings, arguments: &[(String, String)]) -> Result<
     for (name, value) in arguments {
         let name = name.trim_start_matches('-');
         let Some(row) = ROWS.iter().find(|row| row.name == name) else {
-            let hint = ELSEWHERE.iter().find(|(other, _)| *other == name);
-            return Err(Error::Unknown {
-                name: name.to_owned(),
-                hint: hint.map_or(String::new(), |(_, hint)| format!(" ({hint})")),
-            });
+            let name = name.to_owned();
+            return Err(Error::Unknown { name });
         };
         (row.apply)(settings, value.trim()).map_err(|problem| Error::Value {
             name: name.to_owned(),
@@ -374,10 +464,6 @@ mod tests {
             text.contains("cgroups-per-qos") && text.contains("max-pods"),
             "{text}"
         );
-        let text = applied(&[("hostname-override", "x")])
-            .unwrap_err()
-            .to_string();
-        assert!(text.contains("use --node-name"), "{text}");
     }
 
     #[test]
@@ -428,17 +514,13 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_names_all() {
-        let readme = include_str!("../../README.md");
-        for name in names() {
-            assert!(readme.contains(&format!("`{name}`")), "{name}");
-        }
-    }
-
-    #[test]
-    fn the_lists_do_not_overlap() {
-        for (name, _) in ELSEWHERE {
-            assert!(ROWS.iter().all(|row| row.name != *name), "{name}");
+    fn documented_defaults_are_the_real_ones() {
+        let unchanged = format!("{:?}", Settings::for_test());
+        for row in ROWS {
+            if let Some(default) = row.default {
+                let settings = applied(&[(row.name, default)]).unwrap();
+                assert_eq!(format!("{settings:?}"), unchanged, "{}", row.name);
+            }
         }
     }
 }

@@ -379,7 +379,10 @@ fn config_file(data: &[u8]) {
         let sources = sampan_config::Sources {
             flags: &[],
             environment: &|_| None,
-            file: Some(&text),
+            files: &[sampan_config::file::ConfigFile {
+                path: "config.yaml".into(),
+                text: text.to_string(),
+            }],
         };
         let _ = sampan_config::resolve(role, &sources);
     }

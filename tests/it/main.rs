@@ -21,6 +21,7 @@ mod fuzz;
 mod identity;
 mod install;
 mod join;
+mod k3s;
 mod layers;
 mod licences;
 mod metrics;

@@ -1,6 +1,7 @@
 //! Features that upstream has switched off by default, and that work here.
 
 use super::{Arguments, Row};
+use crate::values::boolean;
 
 const KNOWN: &[&str] = &["MaxUnavailableStatefulSet"];
 
@@ -28,7 +29,7 @@ fn switch(arguments: &mut Arguments, gate: &str) -> Result<(), String> {
         .iter()
         .find(|known| **known == name)
         .ok_or_else(expected)?;
-    let on: bool = on.parse().map_err(|_| expected())?;
+    let on = boolean(on).map_err(|_| expected())?;
     arguments.features.retain(|other| other != name);
     arguments.features.extend(on.then_some(*name));
     Ok(())

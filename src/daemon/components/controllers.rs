@@ -61,6 +61,9 @@ fn settings(host: &ServerHost) -> sampan_controllers::Settings {
         kubelet_serving: pki.kubelet_ca.clone(),
         serving: pki.server_ca.clone(),
     });
+    if let Some(period) = host.settings.node_monitor_grace_period {
+        settings.node_grace_period = period;
+    }
     settings.token_signer = Some(pki.token_signer.clone());
     settings
 }

@@ -1,8 +1,7 @@
-//! Serves a component's health checks and metrics on its loopback ports.
+//! Serves a component's health checks and metrics on its ports: on loopback, unless a `bind-address` argument says otherwise.
 //!
 //! A port that another program holds is no reason to stop: the component works without it, and the log says so.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -17,6 +16,7 @@ use sampan_apiserver::http::negotiate::Negotiated;
 use sampan_apiserver::http::respond;
 use sampan_apiserver::metrics::{self, Extra};
 use sampan_apiserver::request::{Attributes, Authorizer};
+use sampan_config::Settings;
 use sampan_net::health::Health;
 use sampan_net::server::HTTP_PROTOCOLS;
 use sampan_net::{Peer, Server, ServerIdentity, routes};
@@ -36,6 +36,7 @@ pub(crate) struct Gate {
 /// Serves the pages that the component's table entry asks for, until shutdown.
 pub(super) async fn serve_standard(
     component: &Component,
+    settings: &Settings,
     health: Health,
     metrics: Option<Extra>,
     gate: Option<Gate>,
@@ -49,7 +50,7 @@ pub(super) async fn serve_standard(
                 Ok(tls) => {
                     let router = health.router().merge(metric_routes(health, metrics, gate));
                     let server = Server::new(Arc::new(router), Some(tls));
-                    serve(component, server, shutdown).await;
+                    serve(component, settings, server, shutdown).await;
                 }
                 Err(error) => {
                     tracing::warn!(component = component.name, %error, "cannot serve health checks and metrics");
@@ -59,17 +60,30 @@ pub(super) async fn serve_standard(
         // Without a gate nothing could authorize a request for metrics.
         (Some(Pages::Health { .. } | Pages::HealthAndMetrics { .. }), _) => {
             let router = health.router().fallback(async || routes::not_found());
-            serve(component, Server::new(Arc::new(router), None), shutdown).await;
+            serve(
+                component,
+                settings,
+                Server::new(Arc::new(router), None),
+                shutdown,
+            )
+            .await;
         }
     }
 }
 
 /// Serves on each of the component's ports that is free, and returns at shutdown.
-pub(super) async fn serve(component: &Component, server: Server, shutdown: Shutdown) {
+pub(super) async fn serve(
+    component: &Component,
+    settings: &Settings,
+    server: Server,
+    shutdown: Shutdown,
+) {
     let ports = component.health.as_ref().map_or(&[][..], |one| one.ports);
     let mut serving = Vec::new();
-    for &port in ports {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    for address in ports
+        .iter()
+        .flat_map(|&port| settings.health_listeners(port))
+    {
         match TcpListener::bind(address).await {
             Ok(listener) => serving.push(server.clone().serve(listener, shutdown.clone())),
             Err(error) => tracing::warn!(component = component.name, %address, %error,

@@ -40,11 +40,12 @@ pub(super) const COMPONENT: Component = Component {
 
 async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let node = &context.host;
-    let (client, settings) = (context.client().await?, settings(node)?);
+    let (client, mut settings) = (context.client().await?, settings(node)?);
     announce(client.clone(), settings.clone());
     let runtime = async {
         let runtime = node.runtime.started().await;
         let (channel, up) = (runtime.channel.clone(), runtime.up());
+        settings.registries = Arc::clone(&runtime.registries);
         drop(runtime);
         network::release_leaked_addresses(node, Runtime::new(channel.clone())).await;
         (channel, up)
@@ -80,6 +81,9 @@ fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
     let given = &node.settings;
     let mut settings = Settings::new(&node.identity.name, given.agent_dir());
     settings.node_ips = node.identity.ips.clone();
+    settings.external_ips = given.node_external_ips.clone();
+    settings.internal_dns_names = given.node_internal_dns.clone();
+    settings.external_dns_names = given.node_external_dns.clone();
     settings.cluster_dns = node.cluster_dns();
     settings.cluster_domain = node.cluster.cluster_domain.clone();
     settings.labels = given.node_labels.iter().cloned().collect();

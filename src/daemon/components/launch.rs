@@ -7,6 +7,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use sampan_apiserver::metrics::Extra;
 use sampan_client::Client;
+use sampan_config::Settings;
 use sampan_net::health::{Health, Scope};
 use sampan_util::watchdog::Watchdog;
 use sampan_util::{Parts, Shutdown};
@@ -19,6 +20,8 @@ use crate::server::ServerHost;
 
 /// What a server or a node provides to every component.
 pub(crate) trait Host: Send + Sync + 'static {
+    fn settings(&self) -> &Settings;
+
     fn parts(&self) -> &Parts;
 
     /// The control plane, for the components of a server.
@@ -162,7 +165,14 @@ async fn launch<H: Host>(
     }
     let gate = host.plane().map(|plane| plane.gate.clone());
     let stop = shutdown.child();
-    let pages = endpoint::serve_standard(component, health, metrics, gate, stop.clone());
+    let pages = endpoint::serve_standard(
+        component,
+        host.settings(),
+        health,
+        metrics,
+        gate,
+        stop.clone(),
+    );
     let supervised = host.parts().run(component.name, shutdown, run);
     let (result, ()) = tokio::join!(supervised.inspect(|_| stop.trigger()), pages);
     result

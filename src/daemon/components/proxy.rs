@@ -36,10 +36,11 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     Ok(Some(Instance::new(move |stop| {
         let (settings, journal) = (settings.clone(), context.host.journal.clone());
         let (informers, component) = (informers.scoped(stop.clone()), context.component);
+        let node = context.host.clone();
         async move {
             let health = sampan_proxy::Health::default();
             let server = Server::new(Arc::new(sampan_proxy::health::router(&health)), None);
-            let pages = endpoint::serve(component, server, stop.clone()).map(Ok);
+            let pages = endpoint::serve(component, &node.settings, server, stop.clone()).map(Ok);
             let run = sampan_proxy::run(settings, &informers, &journal, health, stop.clone());
             together(&stop, run.map(|end| end.context("service proxy")), pages).await
         }

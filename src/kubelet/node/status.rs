@@ -191,7 +191,13 @@ fn addresses(settings: &Settings) -> Vec<NodeAddress> {
         address,
     };
     let ips = settings.node_ips.iter();
+    let external_ips = settings.external_ips.iter();
+    let internal_names = settings.internal_dns_names.iter();
+    let external_names = settings.external_dns_names.iter();
     ips.map(|ip| row("InternalIP", ip.to_string()))
+        .chain(external_ips.map(|ip| row("ExternalIP", ip.to_string())))
+        .chain(internal_names.map(|name| row("InternalDNS", name.clone())))
+        .chain(external_names.map(|name| row("ExternalDNS", name.clone())))
         .chain([row("Hostname", settings.hostname.clone())])
         .collect()
 }

@@ -1,0 +1,157 @@
+//! Keeps the tables in `docs/` in line with the option tables.
+//!
+//! A generated table stands between `<!-- generated: NAME -->` and `<!-- end -->`; the text around it is written by hand.
+//! `SAMPAN_TEST_UPDATE_DOCS=1 cargo test -p sampan-cli reference` rewrites the tables.
+
+#![allow(clippy::unwrap_used)]
+
+use std::path::Path;
+
+use sampan_config::arguments::{self, Row};
+use sampan_config::k3s::{self, Rule, Verdict};
+use sampan_config::{Arity, OPTIONS, OptionRow, Role, apiserver, options};
+
+const UPDATE: &str = "SAMPAN_TEST_UPDATE_DOCS";
+/// Options that k3s does not have.
+const OURS_ONLY: &[&str] = &["certificate-lifetime"];
+
+/// Page, marker name and content of each generated table.
+#[rustfmt::skip]
+fn tables() -> Vec<(&'static str, &'static str, String)> {
+    let kubelet = sampan_kubelet::arguments::ROWS.iter();
+    let kubelet = kubelet.map(|row| argument(row.name, row.value, row.default, row.meaning));
+    vec![
+        ("reference/options.md", "options", option_table()),
+        ("reference/api-server.md", "arguments", argument_table(apiserver::rows())),
+        ("reference/api-server.md", "unsupported", rule_table(k3s::API_SERVER, "")),
+        ("reference/kubelet.md", "arguments", table(ARGUMENT_HEADER, kubelet)),
+        ("reference/kubelet.md", "unsupported", rule_table(k3s::KUBELET, "")),
+        ("reference/scheduler.md", "arguments", argument_table(arguments::SCHEDULER)),
+        ("reference/scheduler.md", "unsupported", rule_table(k3s::SCHEDULER, "")),
+        ("reference/controller-manager.md", "arguments", argument_table(arguments::CONTROLLER_MANAGER)),
+        ("reference/controller-manager.md", "unsupported", rule_table(k3s::CONTROLLER_MANAGER, "")),
+        ("reference/kube-proxy.md", "arguments", argument_table(arguments::KUBE_PROXY)),
+        ("reference/kube-proxy.md", "unsupported", rule_table(k3s::KUBE_PROXY, "")),
+        ("migrating-from-k3s.md", "implemented", implemented_k3s_flags()),
+        ("migrating-from-k3s.md", "unsupported", rule_table(k3s::OPTIONS.iter().map(|o| &o.rule), "--")),
+    ]
+}
+
+fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let rows = rows.map(|cells| format!("| {} |\n", cells.join(" | ")));
+    let (header, rule) = (header.join(" | "), "---|".repeat(N));
+    format!("| {header} |\n|{rule}\n{}", rows.collect::<String>())
+}
+
+fn code(text: Option<&str>) -> String {
+    text.map(|text| format!("`{text}`")).unwrap_or_default()
+}
+
+fn option_table() -> String {
+    let header = ["option", "role", "default", "description"];
+    table(header, OPTIONS.iter().map(option))
+}
+
+fn option(row: &OptionRow) -> [String; 4] {
+    let short = options::short(row.name).map(|letter| format!(", `-{letter}`"));
+    let flag = format!("--{} {}", row.name, row.value);
+    let role = match row.role {
+        Role::Server => "server",
+        Role::Agent => "agent",
+        Role::Both => "both",
+    };
+    let mut help = crate::options::help(row);
+    help.push_str(match row.arity {
+        Arity::Many => ". Repeatable",
+        Arity::List => ". Repeatable or comma-separated",
+        Arity::One | Arity::Switch => "",
+    });
+    help.extend(row.alias.map(|alias| format!(". Also `{alias}`")));
+    [
+        format!("`{}`{}", flag.trim_end(), short.unwrap_or_default()),
+        role.to_owned(),
+        code(row.default.filter(|_| row.arity != Arity::Switch)),
+        help,
+    ]
+}
+
+const ARGUMENT_HEADER: [&str; 3] = ["argument", "default", "description"];
+
+fn argument(name: &str, value: &str, default: Option<&str>, meaning: &str) -> [String; 3] {
+    let usage = format!("`{name}={value}`");
+    [usage, code(default), meaning.to_owned()]
+}
+
+fn argument_table<T: 'static>(rows: impl IntoIterator<Item = &'static Row<T>>) -> String {
+    let rows = rows.into_iter();
+    let rows = rows.map(|row| argument(row.name, row.value, row.default, row.meaning));
+    table(ARGUMENT_HEADER, rows)
+}
+
+fn implemented_k3s_flags() -> String {
+    let names = OPTIONS.iter().map(|row| row.name);
+    let names = names.filter(|name| !OURS_ONLY.contains(name));
+    let flags: Vec<String> = names.map(|name| format!("`--{name}`")).collect();
+    let lines: Vec<String> = flags.chunks(5).map(|line| line.join(", ")).collect();
+    format!("{}.\n", lines.join(",\n"))
+}
+
+/// Neighbours with the same verdict share a line.
+fn rule_table(rules: impl IntoIterator<Item = &'static Rule>, prefix: &str) -> String {
+    let mut lines: Vec<(String, Verdict)> = Vec::new();
+    for rule in rules {
+        // The page says once that a switch which is off is always accepted.
+        let is_off = |value: &str| prefix == "--" && value == "false";
+        let cases = rule.cases.iter().filter(|(value, _)| !is_off(value));
+        let name = format!("{prefix}{}", rule.name);
+        let mut all: Vec<_> = cases
+            .map(|(value, verdict)| (format!("`{name}={value}`"), *verdict))
+            .collect();
+        let rest = if all.is_empty() {
+            ""
+        } else {
+            " (other values)"
+        };
+        all.push((format!("`{name}`{rest}"), rule.otherwise));
+        for (name, verdict) in all {
+            match lines.last_mut() {
+                Some((names, last)) if *last == verdict => names.push_str(&format!(", {name}")),
+                _ => lines.push((name, verdict)),
+            }
+        }
+    }
+    let rows = lines.into_iter().map(|(names, verdict)| match verdict {
+        Verdict::Ignored(reason) => [names, "accepted".into(), reason.into()],
+        Verdict::Refused(remedy) => [names, "refused".into(), remedy.into()],
+        Verdict::Disables(name) => [names, "works".into(), format!("`--disable={name}`")],
+    });
+    table(["name", "result", "reason or remedy"], rows)
+}
+
+#[test]
+fn generated_tables_are_current() {
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    for (page, name, content) in tables() {
+        let path = docs.join(page);
+        let text = std::fs::read_to_string(&path).unwrap();
+        let begin = format!("<!-- generated: {name} -->\n");
+        let (before, rest) = text.split_once(&begin).expect(page);
+        let (_, after) = rest.split_once("<!-- end -->").expect(page);
+        let current = format!("{before}{begin}\n{content}\n<!-- end -->{after}");
+        if std::env::var_os(UPDATE).is_some() {
+            std::fs::write(&path, current).unwrap();
+        } else {
+            assert!(
+                text == current,
+                "docs/{page} is out of date: run `{UPDATE}=1 cargo test -p sampan-cli reference`"
+            );
+        }
+    }
+}
+
+#[test]
+fn no_rule_hides_a_kubelet_argument() {
+    for name in sampan_kubelet::arguments::names() {
+        assert!(!k3s::KUBELET.iter().any(|r| r.matches(name)), "{name}");
+    }
+}

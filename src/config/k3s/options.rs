@@ -1,0 +1,160 @@
+//! The k3s flags that have no row in [`crate::options::OPTIONS`].
+
+use super::Verdict::{Disables, Ignored, Refused};
+use super::{K3sOption, Rule, Verdict};
+use crate::options::Arity::{self, Many, One, Switch};
+use crate::options::Role::{self, Both, Server};
+
+const fn option(name: &'static str, arity: Arity, role: Role, otherwise: Verdict) -> K3sOption {
+    let cases: &[_] = match (arity, otherwise) {
+        (Switch, Refused(_)) => &[("false", Ignored("it is off by default"))],
+        _ => &[],
+    };
+    K3sOption {
+        rule: Rule {
+            name,
+            cases,
+            otherwise,
+        },
+        arity,
+        role,
+    }
+}
+
+impl K3sOption {
+    const fn except(mut self, cases: &'static [(&'static str, Verdict)]) -> Self {
+        self.rule.cases = cases;
+        self
+    }
+}
+
+const ONE_SERVER: Verdict = Refused(
+    "only one server, with SQLite, is supported; remove the option and join other nodes as agents",
+);
+const NO_EXTERNAL_DATASTORE: Verdict =
+    Refused("external datastores are not supported; remove the option to use the built-in SQLite");
+const DATASTORE_DETAIL: Verdict = Ignored("it only applies to an external datastore");
+const NO_ETCD: Verdict = Ignored("there is no etcd");
+const NO_SNAPSHOTS: Verdict = Refused(
+    "no snapshots would be taken; remove the option, and back up DATA-DIR/server while the server is stopped",
+);
+const NO_RESTORE: Verdict = Refused(
+    "there is no etcd to reset; to restore, stop the server and put a backup of DATA-DIR/server in place",
+);
+const S3_DETAIL: Verdict = Ignored("it only applies to etcd-s3");
+const NO_AGENT_TOKEN: Verdict = Refused(
+    "a separate agent token is not supported; use --token, or `sampan token create` for tokens that expire",
+);
+const NO_FLANNEL: Verdict =
+    Refused("the pod network is not flannel; remove the option, or use --disable=network");
+const NO_CLOUD_CONTROLLER: Verdict = Ignored("there is no cloud controller manager");
+const NO_HELM: Verdict = Ignored("there is no Helm controller");
+const NO_LOAD_BALANCER: Verdict = Ignored("agents connect to the API server directly");
+const NO_CREDENTIAL_PROVIDERS: Verdict = Refused(
+    "credential provider plugins are not supported; use imagePullSecrets or registries.yaml",
+);
+const NO_VPN: Verdict =
+    Refused("VPN integration is not supported; nodes must share a network segment");
+const NO_SYSTEM_IMAGES: Verdict = Ignored("no system images are pulled");
+const VERBOSITY: Verdict = Ignored("set the log level with --debug or SAMPAN_LOG");
+const STDERR: Verdict = Ignored("logs go to standard error, which the service manager collects");
+const ONE_PORT: Verdict = Refused("the API server has one port; use --https-listen-port");
+
+#[rustfmt::skip]
+pub static OPTIONS: &[K3sOption] = &[
+    // Cluster and datastore
+    option("server", One, Server, Refused("only one server is supported; run `sampan agent` to join it")),
+    option("agent-token", One, Server, NO_AGENT_TOKEN),
+    option("agent-token-file", One, Server, NO_AGENT_TOKEN),
+    option("cluster-init", Switch, Server, ONE_SERVER),
+    option("cluster-reset", Switch, Server, NO_RESTORE),
+    option("cluster-reset-restore-path", One, Server, NO_RESTORE),
+    option("disable-apiserver", Switch, Server, ONE_SERVER),
+    option("disable-etcd", Switch, Server, ONE_SERVER),
+    option("datastore-endpoint", One, Server, NO_EXTERNAL_DATASTORE),
+    option("datastore-cafile", One, Server, DATASTORE_DETAIL),
+    option("datastore-certfile", One, Server, DATASTORE_DETAIL),
+    option("datastore-keyfile", One, Server, DATASTORE_DETAIL),
+    option("kine-tls", Switch, Server, Ignored("the datastore runs in the API server's process")),
+    option("etcd-arg", Many, Server, NO_ETCD),
+    option("etcd-expose-metrics", Switch, Server, NO_ETCD),
+    option("etcd-disable-snapshots", Switch, Server, NO_ETCD),
+    option("etcd-snapshot-compress", Switch, Server, NO_ETCD),
+    option("etcd-snapshot-name", One, Server, NO_ETCD),
+    option("etcd-snapshot-reconcile-interval", One, Server, NO_ETCD),
+    option("etcd-snapshot-schedule-cron", One, Server, NO_SNAPSHOTS),
+    option("etcd-snapshot-retention", One, Server, NO_SNAPSHOTS),
+    option("etcd-snapshot-dir", One, Server, NO_SNAPSHOTS),
+    option("etcd-s3", Switch, Server, NO_SNAPSHOTS),
+    option("etcd-s3-endpoint", One, Server, S3_DETAIL),
+    option("etcd-s3-endpoint-ca", One, Server, S3_DETAIL),
+    option("etcd-s3-skip-ssl-verify", Switch, Server, S3_DETAIL),
+    option("etcd-s3-access-key", One, Server, S3_DETAIL),
+    option("etcd-s3-secret-key", One, Server, S3_DETAIL),
+    option("etcd-s3-session-token", One, Server, S3_DETAIL),
+    option("etcd-s3-bucket", One, Server, S3_DETAIL),
+    option("etcd-s3-bucket-lookup-type", One, Server, S3_DETAIL),
+    option("etcd-s3-region", One, Server, S3_DETAIL),
+    option("etcd-s3-folder", One, Server, S3_DETAIL),
+    option("etcd-s3-retention", One, Server, S3_DETAIL),
+    option("etcd-s3-proxy", One, Server, S3_DETAIL),
+    option("etcd-s3-config-secret", One, Server, S3_DETAIL),
+    option("etcd-s3-insecure", Switch, Server, S3_DETAIL),
+    option("etcd-s3-timeout", One, Server, S3_DETAIL),
+    // Listeners
+    option("advertise-port", One, Server, ONE_PORT).except(&[("0", Ignored("the listen port is advertised"))]),
+    option("supervisor-port", One, Server, ONE_PORT),
+    option("apiserver-port", One, Server, ONE_PORT),
+    option("apiserver-bind-address", One, Server, Refused("use --bind-address")),
+    option("tls-san-security", Switch, Server, Ignored("clients never add names to the certificate; list them in --tls-san")),
+    option("lb-server-port", One, Both, NO_LOAD_BALANCER),
+    option("disable-apiserver-lb", Switch, Both, NO_LOAD_BALANCER),
+    option("egress-selector-mode", One, Server, Ignored("there is no tunnel: the server connects to kubelets and Pods directly")),
+    // Pod network
+    option("flannel-backend", One, Server, Refused("traffic between nodes would not be encrypted; use host-gw or vxlan on a trusted network, or none with a CNI plugin that encrypts"))
+        .except(&[
+            ("host-gw", Ignored("the built-in pod network uses host routes")),
+            ("vxlan", Ignored("the built-in pod network uses host routes, so nodes must share a network segment")),
+            ("none", Disables("network")),
+        ]),
+    option("flannel-ipv6-masq", Switch, Server, Ignored("IPv6 traffic that leaves the cluster is always masqueraded")),
+    option("flannel-external-ip", Switch, Server, Refused("Pod traffic is routed to node IPs; remove the option, and set --node-ip to an address on the shared network segment")),
+    option("flannel-conf", One, Both, NO_FLANNEL),
+    option("flannel-cni-conf", One, Both, NO_FLANNEL),
+    option("vpn-auth", One, Both, NO_VPN),
+    option("vpn-auth-file", One, Both, NO_VPN),
+    option("disable-network-policy", Switch, Server, Ignored("NetworkPolicies are stored but never enforced")),
+    // Secrets
+    option("secrets-encryption", Switch, Server, Ignored("Secrets are always encrypted at rest")),
+    option("secrets-encryption-provider", One, Server, Ignored("Secrets are always encrypted at rest; to choose the provider, use --kube-apiserver-arg=encryption-provider-config=FILE")),
+    // Packaged components
+    option("disable-cloud-controller", Switch, Server, NO_CLOUD_CONTROLLER),
+    option("kube-cloud-controller-manager-arg", Many, Server, NO_CLOUD_CONTROLLER),
+    option("disable-helm-controller", Switch, Server, NO_HELM),
+    option("helm-job-image", One, Server, NO_HELM),
+    option("helm-controller-arg", Many, Server, NO_HELM),
+    option("servicelb-namespace", One, Server, Ignored("there is no ServiceLB")),
+    option("default-local-storage-path", One, Server, Ignored("there is no local-path provisioner")),
+    option("embedded-registry", Switch, Server, Ignored("there is no embedded registry mirror: each node pulls its own images")),
+    option("supervisor-metrics", Switch, Server, Ignored("the API server always serves /metrics")),
+    option("system-default-registry", One, Both, NO_SYSTEM_IMAGES),
+    option("airgap-extra-registry", Many, Both, NO_SYSTEM_IMAGES),
+    // Container runtime and host
+    option("docker", Switch, Both, Refused("cri-dockerd is not included; remove the option to use containerd, or use --container-runtime-endpoint")),
+    option("default-runtime", One, Both, Refused("the built-in containerd only has runc; configure the runtime in your own containerd and use --container-runtime-endpoint"))
+        .except(&[("runc", Ignored("runc is the default"))]),
+    option("nonroot-devices", Switch, Both, Ignored("there are no device plugins")),
+    option("image-service-endpoint", One, Both, Refused("a separate image service is not supported; use --container-runtime-endpoint alone")),
+    option("image-credential-provider-bin-dir", One, Both, NO_CREDENTIAL_PROVIDERS),
+    option("image-credential-provider-config", One, Both, NO_CREDENTIAL_PROVIDERS),
+    option("prefer-bundled-bin", Switch, Both, Ignored("no host tools are bundled")),
+    option("protect-kernel-defaults", Switch, Both, Ignored("the kubelet neither changes nor checks the kernel's memory and panic settings")),
+    option("rootless", Switch, Both, Refused("a node needs root; remove the option, or run only the control plane with --disable-agent")),
+    option("selinux", Switch, Both, Refused("containers would not be confined by SELinux; remove the option to run without it")),
+    // Logging
+    option("v", One, Both, VERBOSITY),
+    option("vmodule", One, Both, VERBOSITY),
+    option("log", One, Both, STDERR),
+    option("alsologtostderr", Switch, Both, STDERR),
+    option("enable-pprof", Switch, Both, Ignored("there is no pprof endpoint")),
+];

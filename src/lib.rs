@@ -54,7 +54,7 @@
 //! | a component | `src/daemon/components/<name>.rs`: its `Component` (role, identity and permissions, bootstrap objects, health ports) and `start`; larger logic goes into a crate of layer 4, listed in the workspace | `COMPONENTS` in `src/daemon/components.rs`; `--disable`, its help, RBAC, supervision, `/readyz`, `status` and `check` follow |
 //! | a kind | – | its row in `src/api/registry/builtin.rs`, its fields as a paragraph of `src/api/data/types.txt`, its texts for `kubectl explain` by its name in `src/apiserver/build.rs`; tests ask for a sample in `tests/it/data/objects.json` |
 //! | what a kind does differently | see the next table | |
-//! | a subresource or virtual resource with behaviour of its own | `src/apiserver/plain/<name>.rs` | the lists in `src/apiserver/plain.rs` |
+//! | a subresource or virtual resource with behaviour of its own | `src/apiserver/subresources/<name>.rs` | the lists in `src/apiserver/subresources.rs` |
 //! | a controller | `src/controllers/<name>.rs` | `CONTROLLERS` in `src/controllers/lib.rs`; its rights, a block of `src/apiserver/auth/bootstrap/policy.txt` |
 //! | a flag | – | its row in `src/config/options.rs` (flag, environment, file key and help follow) and its field in `src/config/settings.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
 //! | an argument of the API server | – | its row and field in `src/config/apiserver/<area>.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
@@ -75,6 +75,6 @@
 //! | validation | `RULES` in `src/api/validate/rules.rs` |
 //! | columns of `kubectl get` | `src/api/table/<area>.rs` |
 //! | a second served version | `src/api/convert.rs` |
-//! | priority of a new group in discovery | `src/apiserver/discovery/priority.rs` |
+//! | priority of a new group in discovery | `src/apiserver/aggregation/priority.rs` |
 //!
 //! Decision records are in `docs/decisions/`.

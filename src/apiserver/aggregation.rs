@@ -2,7 +2,7 @@
 //!
 //! An APIService that names a Service stands for such a version ([`table`]). [`check`] asks each of them now and then and keeps
 //! its condition; what it finds out becomes rows of the registry, so that garbage collection and the deletion of
-//! namespaces see their objects. Requests by HTTP go through [`proxy`], those of components in this process through
+//! namespaces see their objects. Requests by HTTP go through `http::aggregated`, those of components in this process through
 //! [`remote`]. [`registration`] makes the APIServices of what is served here. Upstream counterpart: kube-aggregator.
 
 use std::collections::{BTreeMap, HashMap};
@@ -28,9 +28,9 @@ use crate::services::{self, Services};
 
 mod availability;
 pub(crate) mod check;
-mod identity;
+pub(crate) mod identity;
 pub(crate) mod openapi;
-pub(crate) mod proxy;
+pub(crate) mod priority;
 pub mod registration;
 mod remote;
 pub(crate) mod table;
@@ -83,7 +83,7 @@ impl View {
 /// Everything that passes requests on; shared by the front and the pipeline.
 pub struct Aggregation {
     core: Arc<Core>,
-    services: Arc<Services>,
+    pub(crate) services: Arc<Services>,
     /// What other API servers know us by.
     identity: RwLock<Identity>,
     table: RwLock<Arc<Table>>,
@@ -272,12 +272,12 @@ impl Aggregation {
     }
 
     /// A request could not be passed on: the server may be lost.
-    fn doubt(&self, name: &str) {
+    pub(crate) fn doubt(&self, name: &str) {
         self.queue.add(name.to_owned());
     }
 
     /// The client for a server that is believed so.
-    fn client(&self, backend: &Backend) -> Result<HttpClient, ClientError> {
+    pub(crate) fn client(&self, backend: &Backend) -> Result<HttpClient, ClientError> {
         let same_trust = |one: &Backend| {
             one.authorities == backend.authorities && one.unchecked == backend.unchecked
         };

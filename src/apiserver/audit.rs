@@ -19,12 +19,11 @@ use sampan_api::UserInfo;
 use sampan_api::time::format_micro;
 use sampan_util::metrics::family::Family;
 
-use crate::request::Attributes;
+use crate::auth::authorizer::Attributes;
 
 pub mod event;
 pub mod file;
 pub mod log;
-pub(crate) mod pipeline;
 pub mod policy;
 pub mod queue;
 pub mod record;

@@ -7,6 +7,7 @@
 pub mod authentication;
 pub mod authenticator;
 pub mod authorization;
+pub mod authorizer;
 pub mod bootstrap;
 pub mod bootstrap_token;
 pub mod impersonation;

@@ -5,7 +5,7 @@
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::http::decode::yaml_to_json;
+use crate::yaml::yaml_to_json;
 
 /// The document of a YAML or JSON text, if it is of this kind in one of these versions of its group.
 pub fn document(text: &str, kind: &str, versions: &[&str]) -> Result<Value, String> {

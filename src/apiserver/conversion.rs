@@ -13,7 +13,7 @@ use sampan_api::{Reason, ResourceDef, Status, custom};
 use sampan_util::metrics::series::{Counter, Histogram};
 use serde_json::Value;
 
-use crate::registry::write::new_uid;
+use crate::uid::new_uid;
 use crate::webhook::{Place, Webhooks};
 
 mod known;

@@ -10,10 +10,7 @@ use sampan_api::registry::{ServedVersion, Snapshot, SubresourceDef};
 use sampan_api::resource::{Verb, api_version, compare_versions};
 use serde_json::{Map, Value, json};
 
-mod priority;
-
-pub use priority::{group_priority, version_priority};
-
+use crate::aggregation::priority::{group_priority, version_priority};
 use crate::aggregation::{Found, View};
 
 /// A group with its versions, most preferred first.

@@ -2,7 +2,7 @@
 //!
 //! Secrets are sealed with keys of our own ([`Keyring`]), bound to the place that they are stored at. An
 //! `EncryptionConfiguration` ([`Rules`]) says otherwise, for any resource. A sealed value begins with the name of its key
-//! and a plain one with `{`, so all forms can stand side by side while keys and rules change ([`Rotation`]).
+//! and a plain one with `{`, so all forms can stand side by side while keys and rules change ([`crate::rotation`]).
 //! Upstream: `apiserver/pkg/storage/value`.
 
 use std::borrow::Cow;
@@ -16,12 +16,10 @@ mod cipher;
 mod configuration;
 mod keyring;
 mod kms;
-mod rotation;
 
 use cipher::{Cipher, Kind};
 pub use configuration::Rules;
 pub use keyring::Keyring;
-pub use rotation::{KeyUse, Progress, Rotation, State};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -93,9 +91,9 @@ fn place_of(key: &str) -> (&str, &str) {
 }
 
 /// A key and how it is used.
-struct Key {
-    kind: Kind,
-    name: Box<str>,
+pub(crate) struct Key {
+    pub(crate) kind: Kind,
+    pub(crate) name: Box<str>,
     /// What its values begin with.
     prefix: Box<[u8]>,
     cipher: Box<dyn Cipher>,
@@ -137,7 +135,7 @@ impl Key {
 /// All keys, and what they are for. Without any, values stay plain.
 #[derive(Default, Clone)]
 pub struct Keys {
-    own: Arc<Keyring>,
+    pub(crate) own: Arc<Keyring>,
     rules: Arc<Rules>,
     random: Option<SystemRandom>,
     bears_loss: bool,
@@ -169,14 +167,14 @@ impl Keys {
         self.bears_loss
     }
 
-    fn with_own(&self, own: Keyring) -> Self {
+    pub(crate) fn with_own(&self, own: Keyring) -> Self {
         Self {
             own: Arc::new(own),
             ..self.clone()
         }
     }
 
-    fn with_rules(&self, rules: Rules) -> Self {
+    pub(crate) fn with_rules(&self, rules: Rules) -> Self {
         Self {
             rules: Arc::new(rules),
             ..self.clone()
@@ -234,17 +232,17 @@ impl Keys {
         }
     }
 
-    fn all(&self) -> impl Iterator<Item = &Key> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Key> {
         self.own.keys().iter().chain(self.rules.keys())
     }
 
     /// The key that a value is sealed with, among all.
-    fn position(&self, value: &[u8]) -> Option<usize> {
+    pub(crate) fn position(&self, value: &[u8]) -> Option<usize> {
         self.all().position(|one| value.starts_with(&one.prefix))
     }
 
     /// Whether new values of some resource are sealed with it.
-    fn is_active(&self, key: &Key) -> bool {
+    pub(crate) fn is_active(&self, key: &Key) -> bool {
         let first = |rule: &configuration::Rule| {
             let keys = rule.providers.first().and_then(Option::as_ref);
             keys.and_then(|keys| keys.first())
@@ -256,7 +254,7 @@ impl Keys {
 }
 
 /// Provider and name of the key that a value is sealed with.
-fn id_of(value: &[u8]) -> Option<String> {
+pub(crate) fn id_of(value: &[u8]) -> Option<String> {
     let kinds = [
         Kind::Own,
         Kind::AesCbc,

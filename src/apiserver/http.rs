@@ -21,35 +21,37 @@ use sampan_net::{Body, Handler, Peer, Server, TakenBy, holding};
 use sampan_util::Shutdown;
 use tokio::net::TcpListener;
 
-use crate::aggregation::{Aggregation, View, proxy};
+use crate::aggregation::{Aggregation, View};
 use crate::audit::policy::{Level, Stage};
 use crate::audit::{Auditor, Record};
 use crate::auth::measures::MEASURES;
 use crate::auth::notes::Notes;
 use crate::auth::{Authenticator, impersonation, union};
-use crate::encryption::Rotation;
 use crate::fairness::Class;
 use crate::metrics::{Answered, Metrics};
-use crate::registry::write::new_uid;
-use crate::request::{self, Attributes, Authorizer, Pipeline, ResourceAttributes};
+use crate::request::elsewhere::Elsewhere;
+use crate::request::{self, Attributes, Authorizer, Pipeline, ResourceAttributes, permit};
+use crate::rotation::Rotation;
 use crate::streams::Relay;
+use crate::uid::new_uid;
 use sampan_net::health::Health;
 
+mod aggregated;
 mod audited;
 pub mod deadline;
 pub mod decode;
-pub(crate) mod elsewhere;
 pub mod fixed;
 pub mod labels;
 mod listed;
 pub(crate) mod messages;
 pub mod negotiate;
+mod openapi;
 pub mod path;
 pub mod query;
-mod repetition;
 pub mod resource;
 pub mod respond;
 pub mod routes;
+mod streams;
 pub mod table;
 pub mod turn;
 pub mod warning;
@@ -59,7 +61,6 @@ mod wire;
 #[cfg(test)]
 mod tests;
 
-use elsewhere::Elsewhere;
 use negotiate::{Negotiated, Offer};
 use path::PathInfo;
 use query::Query;
@@ -345,11 +346,11 @@ impl Front {
         {
             // The other server has turns of its own.
             drop(turn);
-            return Ok(Box::pin(proxy::answer(all, one, request, &context)).await);
+            return Ok(Box::pin(aggregated::answer(all, one, request, &context)).await);
         }
         if context.info.is_resource {
             let (turn, lasts) = (Arc::new(turn), arrival.long_running);
-            let answer = turn::hold(&turn, resource::answer(&self, request, context)).await?;
+            let answer = permit::hold(&turn, resource::answer(&self, request, context)).await?;
             Ok(match lasts {
                 true => answer,
                 false => turn::keep(turn, answer),

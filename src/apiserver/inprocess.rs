@@ -7,9 +7,11 @@ use futures_util::future::BoxFuture;
 use sampan_api::{Status, UserInfo};
 use sampan_client::{Error, List, Request, Transport, WatchStream};
 
+use crate::audit::Auditor;
 use crate::audit::policy::Level;
-use crate::audit::{Auditor, pipeline};
 use crate::request::{ApiRequest, Pipeline, Reply};
+
+mod audit;
 
 /// Belongs to one identity.
 pub struct InProcess<P> {
@@ -30,7 +32,7 @@ impl<P: Pipeline> InProcess<P> {
     fn ask(&self, request: Request) -> BoxFuture<'static, Result<Reply, Status>> {
         let name = program_of(&self.user.username);
         let auditor = self.auditor.as_ref();
-        let record = auditor.map(|auditor| pipeline::begin(auditor, &self.user, &request, name));
+        let record = auditor.map(|auditor| audit::begin(auditor, &self.user, &request, name));
         let record = record.unwrap_or_default();
         let answer = self.pipeline.handle(ApiRequest {
             user: self.user.clone(),
@@ -45,7 +47,7 @@ impl<P: Pipeline> InProcess<P> {
         }
         Box::pin(async move {
             record.received().await?;
-            pipeline::answered(record, answer.await).await
+            audit::answered(record, answer.await).await
         })
     }
 }
@@ -102,7 +104,7 @@ impl<P: Pipeline> Transport for InProcess<P> {
 }
 
 /// A list as one document (the answer to deleting a collection).
-pub(crate) fn render(kind: &str, api_version: &str, list: &List) -> Bytes {
+fn render(kind: &str, api_version: &str, list: &List) -> Bytes {
     let mut text = format!(
         "{{\"kind\":{kind:?},\"apiVersion\":{api_version:?},\"metadata\":{{\"resourceVersion\":{:?}}},\"items\":[",
         list.resource_version

@@ -1,4 +1,7 @@
 //! The API server: filters, generic registry, admission, watch cache, discovery, subresources.
+//!
+//! Imports between the top-level modules run one way, in the order that `tests/it/layers.rs` lists: helpers, then `auth` and
+//! `audit`, `request`, the `registry`, what plugs into it, and at the top `http` and the assembly in `server`.
 
 pub mod admission;
 mod again;
@@ -12,16 +15,24 @@ pub(crate) mod configuration;
 pub mod conversion;
 pub(crate) mod custom;
 pub mod discovery;
+mod duration;
 pub mod encryption;
 pub mod fairness;
 pub mod http;
 pub mod inprocess;
+mod limits;
+mod metadata;
 pub mod metrics;
 pub mod openapi;
-pub mod plain;
 pub mod registry;
 pub mod request;
+pub mod rotation;
+pub mod server;
 pub mod services;
 pub mod streams;
+pub mod subresources;
+mod uid;
+mod url;
 pub mod version;
 pub mod webhook;
+pub mod yaml;

@@ -8,6 +8,7 @@
 
 mod admit;
 mod ages;
+mod audit;
 pub mod cache;
 pub mod call;
 pub mod codec;
@@ -17,7 +18,6 @@ mod form;
 mod generate;
 pub mod hooks;
 pub mod map;
-pub mod metadata;
 pub mod object;
 mod owners;
 pub mod patching;

@@ -1,7 +1,7 @@
 //! How this server reaches Services: webhooks and extension API servers are named by them.
 //!
 //! Addresses of Services mean something only where a service proxy runs, so one of the endpoints is dialed instead,
-//! as the watch cache knows them. Whoever sends a request names the Service as the host, in the form of [`host`]: that is also
+//! as the watch cache knows them. Whoever sends a request names the Service as the host, in the form of [`crate::url::service_host`]: that is also
 //! the name that its certificate is checked against. Upstream counterpart: the aggregator's service resolvers.
 
 use std::io;
@@ -22,11 +22,6 @@ const OWN: (&str, &str, u16) = ("default", "kubernetes", 443);
 /// The Service that an EndpointSlice belongs to.
 pub fn service_of(slice: &Value) -> &str {
     meta::text(slice, &["metadata", "labels", SERVICE_NAME])
-}
-
-/// `NAME.NAMESPACE.svc`: what a URL names a Service by.
-pub fn host(namespace: &str, name: &str) -> String {
-    format!("{name}.{namespace}.svc")
 }
 
 /// A host and a port that can be connected to.
@@ -165,7 +160,10 @@ mod tests {
 
     #[test]
     fn hosts() {
-        assert_eq!(host("kube-system", "metrics"), "metrics.kube-system.svc");
+        assert_eq!(
+            crate::url::service_host("kube-system", "metrics"),
+            "metrics.kube-system.svc"
+        );
         assert_eq!(parse_host("a.b.svc"), Some(("b", "a")));
         for other in ["a.b.c.svc", "a.svc", "example.com", "10.0.0.1"] {
             assert_eq!(parse_host(other), None, "{other}");

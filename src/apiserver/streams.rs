@@ -8,29 +8,23 @@
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
-use http::{Method, Request, Response};
-use hyper::body::Incoming;
+use http::Request;
+use http_body_util::{BodyExt as _, Limited};
 use sampan_api::{ResourceDef, Status};
 use sampan_net::client::ClientError;
-use sampan_net::{Body, ClientConfig, ClientTls, Dialer, HttpClient, Trust};
+use sampan_net::{ClientConfig, ClientTls, Dialer, HttpClient, Trust};
 use sampan_pki::Identity;
+use serde_json::Value;
 
-use connect::Wanted;
+use crate::auth::ObjectSource;
 
-use crate::auth::{ObjectSource, union};
-use crate::http::{Context, Front};
-use crate::registry::server::{method_not_allowed, no_such_resource};
-use crate::request::{Attributes, ResourceAttributes};
-
-mod connect;
 pub(crate) mod forward;
 pub mod links;
-mod location;
-mod log;
-mod proxy;
-mod session;
-mod subpath;
+pub(crate) mod location;
 pub(crate) mod upgrade;
+
+/// The largest response of a kubelet that is read into memory.
+const MAX_ANSWER: usize = 16 << 20;
 
 /// What the relay is made of.
 pub struct RelayConfig {
@@ -49,19 +43,19 @@ pub struct RelayConfig {
 /// Reaches kubelets, pods and services.
 pub struct Relay {
     objects: Arc<dyn ObjectSource>,
-    own_node: Option<String>,
+    pub(crate) own_node: Option<String>,
     dialer: Arc<dyn Dialer>,
     kubelets: RwLock<Kubelets>,
     /// For pods and services, whose certificates nobody knows.
-    backends: HttpClient,
+    pub(crate) backends: HttpClient,
 }
 
 /// Clients with the identity that kubelets know; exchanged with it.
 #[derive(Clone)]
-struct Kubelets {
-    checked: HttpClient,
+pub(crate) struct Kubelets {
+    pub(crate) checked: HttpClient,
     /// For kubelets whose certificate shall not be checked (an option of logs).
-    unchecked: HttpClient,
+    pub(crate) unchecked: HttpClient,
 }
 
 fn client(
@@ -102,15 +96,44 @@ impl Relay {
         Ok(())
     }
 
-    fn kubelets(&self) -> Kubelets {
+    pub(crate) fn kubelets(&self) -> Kubelets {
         let kubelets = self.kubelets.read();
         kubelets.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn object(&self, resource: &str, namespace: &str, name: &str) -> Result<Bytes, Status> {
+    pub(crate) fn object(
+        &self,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Bytes, Status> {
         self.objects
             .object("", resource, namespace, name)
             .ok_or_else(|| Status::not_found("", resource, name))
+    }
+
+    /// `https://host:port` of a node's kubelet.
+    pub(crate) fn kubelet_url(&self, node: &str) -> Result<String, Status> {
+        let object = self.object("nodes", "", node)?;
+        let object: Value = serde_json::from_slice(&object).map_err(Status::internal)?;
+        let (host, port) = location::kubelet(&object)?;
+        Ok(format!("https://{}", location::join_host_port(&host, port)))
+    }
+
+    /// What a node's kubelet answers to a GET.
+    pub(crate) async fn ask_kubelet(&self, node: &str, path: &str) -> Result<Bytes, Status> {
+        let url = format!("{}{path}", self.kubelet_url(node)?);
+        let mut request = Request::new(sampan_net::empty());
+        *request.uri_mut() = upgrade::url(&url)?;
+        let answer = self.kubelets().checked.send(request).await;
+        let answer = answer.map_err(|error| Status::internal(format!("Get {url:?}: {error}")))?;
+        let code = answer.status();
+        if !code.is_success() {
+            return Err(Status::internal(format!("Get {url:?}: {code}")));
+        }
+        let body = Limited::new(answer.into_body(), MAX_ANSWER).collect().await;
+        let body = body.map_err(|error| Status::internal(format!("Get {url:?}: {error}")))?;
+        Ok(body.to_bytes())
     }
 }
 
@@ -128,16 +151,6 @@ impl Kubelets {
     }
 }
 
-const PROXIED: &[Method] = &[
-    Method::GET,
-    Method::POST,
-    Method::PUT,
-    Method::PATCH,
-    Method::DELETE,
-    Method::HEAD,
-    Method::OPTIONS,
-];
-
 /// Whether the subresource is answered here.
 pub fn is_stream(def: &ResourceDef, subresource: &str) -> bool {
     def.group().is_empty()
@@ -146,69 +159,4 @@ pub fn is_stream(def: &ResourceDef, subresource: &str) -> bool {
             ("Pod", "attach" | "exec" | "log" | "portforward" | "proxy")
                 | ("Node" | "Service", "proxy")
         )
-}
-
-pub(crate) async fn answer(
-    front: &Arc<Front>,
-    mut request: Request<Incoming>,
-    context: &Context,
-    def: &ResourceDef,
-) -> Result<Response<Body>, Status> {
-    let info = &context.info;
-    let relay = &front.config.relay;
-    if info.resource != "nodes" && info.namespace.is_empty() {
-        return Err(no_such_resource());
-    }
-    let connects = info.subresource == "proxy"
-        || (info.rest.is_empty() && matches!(*request.method(), Method::GET | Method::POST));
-    let sub = def.subresource(&info.subresource);
-    let kind = sub.and_then(|sub| sub.kind.as_ref());
-    let wanted = match kind.filter(|_| connects) {
-        Some(kind) => connect::admit(front, context, kind).await?,
-        None => Wanted::default(),
-    };
-    if info.subresource == "proxy" {
-        if !PROXIED.contains(request.method()) {
-            return Err(method_not_allowed());
-        }
-        return proxy::answer(relay, request, context, wanted.path).await;
-    }
-    if !info.rest.is_empty() {
-        return Err(no_such_resource());
-    }
-    match info.subresource.as_str() {
-        "log" if request.method() == Method::GET => log::answer(relay, &mut request, context).await,
-        "log" => Err(method_not_allowed()),
-        _ if !matches!(*request.method(), Method::GET | Method::POST) => Err(method_not_allowed()),
-        _ => {
-            may_create(front, context, request.method())?;
-            session::answer(relay, request, context, &wanted.options).await
-        }
-    }
-}
-
-/// A session opened by a GET (as WebSockets are) changes as much as one opened by a POST.
-fn may_create(front: &Front, context: &Context, method: &Method) -> Result<(), Status> {
-    if *method != Method::GET {
-        return Ok(());
-    }
-    let info = &context.info;
-    union::check(
-        &*front.config.authorizer,
-        &Attributes {
-            user: &context.user,
-            verb: "create",
-            path: "",
-            resource: Some(ResourceAttributes {
-                group: &info.group,
-                version: &info.version,
-                resource: &info.resource,
-                subresource: &info.subresource,
-                namespace: &info.namespace,
-                name: &info.name,
-                field_selector: "",
-                label_selector: "",
-            }),
-        },
-    )
 }

@@ -20,17 +20,18 @@ use sampan_apiserver::auth::{
     bootstrap,
 };
 use sampan_apiserver::conversion::Converter;
-use sampan_apiserver::encryption::Rotation;
 use sampan_apiserver::fairness::Fairness;
 use sampan_apiserver::http::{ApiFront, FrontConfig, InFlight, Limits};
 use sampan_apiserver::metrics::{Extra, Metrics};
 use sampan_apiserver::registry::hooks::Hooks;
 use sampan_apiserver::registry::server::{ApiServer, Core};
 use sampan_apiserver::request::Authorizer;
+use sampan_apiserver::rotation::Rotation;
+use sampan_apiserver::server::{BackgroundTasks, assemble};
 use sampan_apiserver::services::Services;
 use sampan_apiserver::streams::{Relay, RelayConfig};
 use sampan_apiserver::webhook::Webhooks;
-use sampan_apiserver::{admission, plain};
+use sampan_apiserver::{admission, subresources};
 use sampan_client::Client;
 use sampan_cluster::info::ClusterInfo;
 use sampan_config::Settings;
@@ -117,7 +118,7 @@ impl ControlPlane {
             .add("etcd", Scope::LiveAndReady, store_check(store.clone()));
         parts::expose(parts, &front.health, &front.metrics);
         front.metrics.add_extra(store_size(store.clone()));
-        let server = front.server.clone();
+        let (server, tasks) = (front.server.clone(), front.tasks.clone());
         let metrics = Arc::clone(&front.metrics);
         let webhooks = Arc::clone(&front.webhooks);
         let auditor = front.server.auditor().cloned();
@@ -147,7 +148,7 @@ impl ControlPlane {
             common: watch::Sender::new(common_objects(settings, &advertise)),
             serving: serving.into(),
         };
-        plane.server.start_background(shutdown);
+        tasks.start(&plane.aggregation, shutdown);
         plane.prepare(settings, &advertise).await?;
         let (server, common) = (plane.server.clone(), plane.common.subscribe());
         let keeping = sampan_apiserver::bootstrap::keep(server, common, shutdown.clone());
@@ -270,6 +271,7 @@ struct Given<'a> {
 /// The API server before it listens.
 struct Front {
     server: ApiServer,
+    tasks: BackgroundTasks,
     health: Health,
     metrics: Arc<Metrics>,
     webhooks: Arc<Webhooks>,
@@ -315,20 +317,20 @@ impl Front {
                 configuration: crate::admission::configuration(settings)?,
             }),
             converter: converter.clone(),
-            subresources: plain::subresources(authenticator.service_accounts().cloned()),
-            virtuals: plain::virtuals(
+            subresources: subresources::subresources(authenticator.service_accounts().cloned()),
+            virtuals: subresources::virtuals(
                 rbac.clone(),
                 authenticator.clone(),
                 health.clone(),
                 Arc::clone(given.relay),
             ),
             reserves: vec![Arc::new(service_reserve(settings, &core))],
-            aggregation: Some(Arc::clone(&aggregation)),
+            delegate: Some(aggregation.clone()),
             auditor: auditor.clone(),
         };
         let metrics = Arc::new(Metrics::default());
         let limits = limits(settings, &*core, &metrics);
-        let server = ApiServer::new(core, authorizer.clone(), hooks);
+        let (server, tasks) = assemble(core, authorizer.clone(), hooks);
         let plugins = server.admission().clone();
         metrics.add_extra(Arc::new(move |out: &mut String| plugins.measure(out)));
         metrics.add_extra(Arc::new(move |out: &mut String| converter.measure(out)));
@@ -337,6 +339,7 @@ impl Front {
         }
         Ok(Self {
             server,
+            tasks,
             health,
             metrics,
             webhooks,

@@ -4,8 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context;
-use sampan_apiserver::encryption::{Keyring, Keys, Rotation, Rules};
+use sampan_apiserver::encryption::{Keyring, Keys, Rules};
 use sampan_apiserver::registry::server::Core;
+use sampan_apiserver::rotation::Rotation;
 use sampan_config::Settings;
 use sampan_store::SqliteStore;
 use sampan_util::{Shutdown, file};

@@ -204,7 +204,7 @@ fn apply(data: &[u8]) {
     let Some((live, config)) = two(data) else {
         return;
     };
-    let Ok(text) = decode::yaml_to_json(config) else {
+    let Ok(text) = sampan_apiserver::yaml::yaml_to_json(config) else {
         return;
     };
     let Ok(config) = serde_json::from_slice(&text) else {
@@ -529,7 +529,7 @@ fn page(data: &[u8]) {
 
 fn lines(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
-    let _ = sampan_apiserver::http::deadline::parse(&text);
-    let _ = sampan_apiserver::plain::parse_node_metrics(&text);
     let _ = sampan_dns::forward::parse_resolv_conf(text.as_bytes());
+    let _ = sampan_apiserver::http::deadline::of_request(Some(&text));
+    let _ = sampan_apiserver::subresources::parse_node_metrics(&text);
 }

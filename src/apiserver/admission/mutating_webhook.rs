@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use super::Parts;
 use super::form::{Forms, Unfit, take_back};
 use super::webhook::{Answer, Hook, Hooks, Kind, Measures, Refusal};
-use crate::http::elsewhere;
 use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
+use crate::request::elsewhere;
 
 const NAME: &str = "MutatingAdmissionWebhook";
 

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::Parts;
 use super::webhook::{Answer, Hook, Hooks, Kind, Measures, Question, Refusal};
-use crate::http::elsewhere;
 use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
+use crate::request::elsewhere;
 
 /// Where audit annotations of these webhooks stand.
 const AUDIT: &str = "validating.webhook.admission.k8s.io/";

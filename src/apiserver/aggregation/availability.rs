@@ -55,7 +55,7 @@ pub fn before_asking(
 pub fn shown_url(backend: &Backend, service: Option<&Value>, path: &str) -> String {
     let address = service.map_or("", |service| meta::text(service, &["spec", "clusterIP"]));
     let host = match address {
-        "" | "None" => services::host(&backend.namespace, &backend.name),
+        "" | "None" => crate::url::service_host(&backend.namespace, &backend.name),
         address if address.contains(':') => format!("[{address}]"),
         address => address.to_owned(),
     };

@@ -13,7 +13,16 @@ use serde_json::Value;
 use super::check::fetch;
 use super::table::{Backend, Registered};
 use super::{Aggregation, lock};
-pub(crate) use crate::openapi::Swagger;
+
+/// The document of another API server.
+#[derive(Debug, Clone)]
+pub(crate) struct Swagger {
+    /// Only paths that begin so are taken.
+    pub(crate) prefix: String,
+    /// Changes with the text.
+    pub(crate) tag: String,
+    pub(crate) text: Bytes,
+}
 
 /// The last answers, in case that a server does not give one now.
 #[derive(Default)]

@@ -12,10 +12,10 @@ use sampan_client::{Body, Request};
 use sampan_util::Shutdown;
 use serde_json::{Value, json};
 
+use super::priority::{group_priority, version_priority};
 use super::table::{MANAGED, Managed, Registered, Table};
 use super::{Aggregation, GROUP, KIND};
 use crate::again::RETRY;
-use crate::discovery::{group_priority, version_priority};
 use crate::registry::server::ApiServer;
 use crate::request::{ApiRequest, Pipeline as _};
 

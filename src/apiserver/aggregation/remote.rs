@@ -2,25 +2,31 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use sampan_api::{GroupVersionResource, Reason, Status, UserInfo, Verb};
 use sampan_client::{Credentials, Error, HttpsTransport, Transport as _};
 use sampan_net::Dialer;
 
 use super::table::Registered;
 use super::{Aggregation, identity, lock};
+use crate::registry::hooks::Delegate;
 use crate::registry::server::no_such_resource;
 use crate::request::{ApiRequest, Reply};
 
-impl Aggregation {
-    /// Whether another server has this version.
-    pub(crate) fn has(&self, resource: &GroupVersionResource) -> bool {
+impl Delegate for Aggregation {
+    fn serves(&self, resource: &GroupVersionResource) -> bool {
         let table = self.table();
         let one = table.of_version(&resource.group, &resource.version);
         one.is_some_and(|one| one.backend.is_some())
     }
 
-    /// Passes a request of the pipeline on.
-    pub(crate) async fn handle(&self, request: ApiRequest) -> Result<Reply, Status> {
+    fn handle(&self, request: ApiRequest) -> BoxFuture<'_, Result<Reply, Status>> {
+        Box::pin(self.send(request))
+    }
+}
+
+impl Aggregation {
+    async fn send(&self, request: ApiRequest) -> Result<Reply, Status> {
         let resource = &request.request.target.resource;
         let table = self.table();
         let one = table.of_version(&resource.group, &resource.version);

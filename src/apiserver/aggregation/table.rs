@@ -9,7 +9,7 @@ use sampan_api::meta::{boolean, get, integer, items, text};
 use sampan_net::Trust;
 use serde_json::Value;
 
-use crate::http::path::root;
+use crate::url::root;
 
 /// Tells that an APIService comes and goes with what is served here.
 pub const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
@@ -68,7 +68,7 @@ impl Backend {
 
     /// `https://NAME.NAMESPACE.svc:PORT`
     pub fn url(&self) -> String {
-        let host = crate::services::host(&self.namespace, &self.name);
+        let host = crate::url::service_host(&self.namespace, &self.name);
         format!("https://{host}:{}", self.port)
     }
 }

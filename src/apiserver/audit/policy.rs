@@ -7,8 +7,8 @@ use sampan_api::names;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::auth::authorizer::{Attributes, ResourceAttributes};
 use crate::configuration;
-use crate::request::{Attributes, ResourceAttributes};
 
 /// How much is noted down of a request; each level holds those before it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]

@@ -13,7 +13,7 @@ use super::Auditor;
 use super::event::{AuthenticationMetadata, Event, ObjectRef, ResponseStatus, noted, noted_text};
 use super::policy::{Decision, Level, Stage};
 use super::queue::Receipt;
-use crate::request::Decision as Authorization;
+use crate::auth::authorizer::Decision as Authorization;
 
 /// Cheap to copy, and does nothing if the request is not audited.
 #[derive(Clone, Default)]

@@ -413,7 +413,7 @@ pub(super) fn with_prefix(headers: &HeaderMap, prefix: &str) -> Vec<(String, Str
             let start = name.as_str().get(..prefix.len())?;
             let same = start.eq_ignore_ascii_case(prefix);
             let key = name.as_str().get(prefix.len()..).filter(|_| same)?;
-            let key = crate::http::path::percent_decode(key).into_owned();
+            let key = crate::url::percent_decode(key).into_owned();
             Some((key, str::from_utf8(value.as_bytes()).ok()?.to_owned()))
         })
         .collect()

@@ -258,7 +258,7 @@ fn time(value: &str, path: &Path<'_>, errors: &mut ErrorList) -> Duration {
         errors.required(path, "");
         return Duration::ZERO;
     }
-    match crate::http::deadline::parse(value) {
+    match crate::duration::parse(value) {
         Ok(nanos) if nanos > 0 => Duration::from_nanos(nanos.unsigned_abs()),
         Ok(_) => {
             errors.invalid(path, value, "must be > 0s");

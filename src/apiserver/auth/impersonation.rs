@@ -13,7 +13,7 @@ use sampan_api::{Status, UserInfo, names};
 
 use super::authenticator::{all, text, with_prefix};
 use super::union;
-use crate::request::{Attributes, Authorizer, ResourceAttributes};
+use crate::auth::authorizer::{Attributes, Authorizer, ResourceAttributes};
 
 const GROUP: &str = "authentication.k8s.io";
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
@@ -365,7 +365,7 @@ mod tests {
     use http::HeaderValue;
 
     use super::*;
-    use crate::request::Decision;
+    use crate::auth::authorizer::Decision;
 
     /// Allows what is listed: verb, group and resource, name.
     struct Only(&'static [(&'static str, &'static str, &'static str)]);

@@ -12,7 +12,7 @@ use sampan_util::metrics::series;
 
 use super::authenticator::Refused;
 use super::legacy_token::Kind;
-use crate::request::Decision;
+use crate::auth::authorizer::Decision;
 
 /// Doubling from a millisecond.
 const TIMES: &[f64; 15] = &[

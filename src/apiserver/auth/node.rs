@@ -9,7 +9,7 @@ use sampan_api::FieldSelector;
 
 use super::rbac::Rule;
 use super::source::ObjectSource;
-use crate::request::{Attributes, Authorizer, Decision, ResourceAttributes};
+use crate::auth::authorizer::{Attributes, Authorizer, Decision, ResourceAttributes};
 
 mod graph;
 mod references;

@@ -12,7 +12,7 @@ use sampan_api::user::well_known;
 use serde::{Deserialize, Serialize};
 
 use super::source::{ObjectChange, ObjectSource};
-use crate::request::{Attributes, Authorizer, Decision, ResourceAttributes};
+use crate::auth::authorizer::{Attributes, Authorizer, Decision, ResourceAttributes};
 
 pub mod escalation;
 

@@ -7,7 +7,7 @@ use sampan_api::Status;
 use sampan_api::status::Details;
 use sampan_api::user::well_known;
 
-use crate::request::{self, Attributes, Authorizer, Decision};
+use crate::auth::authorizer::{self, Attributes, Authorizer, Decision};
 
 /// Members of `system:masters` may do everything, whatever the roles say.
 pub struct Masters;
@@ -80,7 +80,7 @@ impl Authorizer for Union {
             let answer = async {
                 let mut reasons = Reasons::default();
                 for one in &self.0 {
-                    let decision = request::decide(&**one, attributes).await;
+                    let decision = authorizer::decide(&**one, attributes).await;
                     if let Some(decided) = reasons.hear(decision) {
                         return decided;
                     }
@@ -118,7 +118,7 @@ impl Authorizer for Exchangeable {
         let current = self.current();
         let asks = current.ask(attributes).is_some();
         asks.then(|| {
-            let answer = async move { request::decide(&*current, attributes).await };
+            let answer = async move { authorizer::decide(&*current, attributes).await };
             Box::pin(answer) as BoxFuture<'a, Decision>
         })
     }
@@ -179,7 +179,7 @@ mod tests {
     use sampan_api::UserInfo;
 
     use super::*;
-    use crate::request::ResourceAttributes;
+    use crate::auth::authorizer::ResourceAttributes;
 
     #[test]
     fn refusals_are_worded_like_upstream() {

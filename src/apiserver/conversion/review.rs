@@ -6,7 +6,7 @@ use sampan_api::meta::{self, at, get, items, text};
 use sampan_api::registry::ServedVersion;
 use serde_json::{Value, json};
 
-use crate::registry::metadata;
+use crate::metadata;
 
 const GROUP: &str = "apiextensions.k8s.io";
 const KIND: &str = "ConversionReview";

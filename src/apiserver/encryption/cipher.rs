@@ -30,7 +30,7 @@ pub(super) trait Cipher: Send + Sync {
 
 /// Which cipher a provider stands for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// Our own: AES-256-GCM with the key file.
     Own,
     AesCbc,
@@ -53,7 +53,7 @@ impl Kind {
     }
 
     /// How people call it.
-    pub(super) const fn title(self) -> &'static str {
+    pub(crate) const fn title(self) -> &'static str {
         match self {
             Self::Own | Self::AesGcm => "AES-GCM",
             Self::AesCbc => "AES-CBC",

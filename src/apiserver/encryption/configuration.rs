@@ -13,7 +13,7 @@ use super::cipher::Kind;
 use super::kms::Kms;
 use super::{Key, Place};
 use crate::configuration;
-use crate::http::deadline;
+use crate::duration;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -205,7 +205,7 @@ impl Plugin {
         if self.timeout.is_empty() {
             return Ok(Duration::from_secs(3));
         }
-        match deadline::parse(&self.timeout)? {
+        match duration::parse(&self.timeout)? {
             nanos if nanos > 0 => Ok(Duration::from_nanos(nanos.unsigned_abs())),
             _ => Err("timeout should be a positive value".to_owned()),
         }

@@ -48,13 +48,13 @@ impl Keyring {
     }
 
     /// The same with a new key in front, on disk before it is used.
-    pub(super) fn with_new_key(&self) -> Result<Self, Error> {
+    pub(crate) fn with_new_key(&self) -> Result<Self, Error> {
         let text = format!("{}{}", new_line()?, self.text()?);
         Self::write(&text, self.path.clone())
     }
 
     /// The first key alone.
-    pub(super) fn without_old_keys(&self) -> Result<Self, Error> {
+    pub(crate) fn without_old_keys(&self) -> Result<Self, Error> {
         let text = self.text()?;
         let first = text.lines().find(|line| !line.trim().is_empty());
         Self::write(
@@ -67,7 +67,7 @@ impl Keyring {
         self.keys.first()
     }
 
-    pub(super) fn keys(&self) -> &[Key] {
+    pub(crate) fn keys(&self) -> &[Key] {
         &self.keys
     }
 

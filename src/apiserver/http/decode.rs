@@ -14,10 +14,8 @@ use sampan_api::{Reason, Registry, Status};
 use serde_json::Value;
 
 use super::negotiate::MediaType;
-use super::repetition;
-
-/// Upstream's limit.
-pub const MAX_BODY_BYTES: usize = 3 * 1024 * 1024;
+use crate::limits::MAX_BODY_BYTES;
+use crate::yaml::{repeated_keys, yaml_to_json};
 
 /// A body as a tree, and what strict field validation would say of its text.
 #[derive(Debug)]
@@ -518,52 +516,6 @@ fn json_fault(error: &serde_json::Error) -> String {
     } else {
         format!("invalid character in the text: {error}")
     }
-}
-
-/// The first document of a YAML text as JSON text.
-pub fn yaml_to_json(text: &[u8]) -> Result<Bytes, String> {
-    let text = std::str::from_utf8(text).map_err(|error| error.to_string())?;
-    let mut options = serde_saphyr::Options::default();
-    options.legacy_octal_numbers = true;
-    options.duplicate_keys = serde_saphyr::DuplicateKeyPolicy::LastWins;
-    // Aliases may not make more of a text than a body can be.
-    if let Some(budget) = &mut options.budget {
-        budget.max_total_scalar_bytes = MAX_BODY_BYTES;
-    }
-    let value: Value =
-        serde_saphyr::from_str_with_options(first_document(text), options).map_err(|error| {
-            error
-                .to_string()
-                .lines()
-                .next()
-                .unwrap_or_default()
-                .to_owned()
-        })?;
-    Ok(Bytes::from(value.to_string()))
-}
-
-/// What is told of keys that a map of the document has twice.
-pub fn repeated_keys(text: &[u8]) -> Vec<String> {
-    std::str::from_utf8(text).map_or_else(
-        |_| Vec::new(),
-        |text| repetition::repeated_keys(first_document(text)),
-    )
-}
-
-/// Everything before the second document; a leading marker is no document.
-fn first_document(text: &str) -> &str {
-    let mut seen_content = false;
-    let mut start = 0;
-    for line in text.split_inclusive('\n') {
-        let marker = line.trim_end() == "---";
-        if marker && seen_content {
-            return &text[..start];
-        }
-        let trimmed = line.trim();
-        seen_content |= !(marker || trimmed.is_empty() || trimmed.starts_with('#'));
-        start += line.len();
-    }
-    text
 }
 
 #[cfg(test)]

@@ -16,11 +16,11 @@ use serde_json::{Value, json};
 use super::negotiate::{self, MediaType, Negotiated, Offer};
 use super::respond::{self, Form};
 use super::routes::{self, Page};
-use super::{Context, Front};
+use super::{Context, Front, openapi};
 use crate::aggregation::View;
-use crate::encryption::Rotation;
 use crate::registry::server::{method_not_allowed, no_such_resource};
-use crate::{discovery, openapi, version};
+use crate::rotation::Rotation;
+use crate::{discovery, version};
 
 /// Documents made for one state of the rows.
 #[derive(Default)]

@@ -3,11 +3,10 @@
 //! Authorization decides on the outcome, so it follows upstream's request-info rules to the letter,
 //! also for paths that lead nowhere.
 
-use std::borrow::Cow;
-
 use http::Method;
 
 use super::query::Query;
+use crate::url::percent_decode;
 
 /// A request as authorization sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -135,55 +134,6 @@ fn split(path: &str) -> Vec<&str> {
         return Vec::new();
     }
     path.split('/').collect()
-}
-
-/// `/apis/GROUP/VERSION`, or `/api/VERSION` for the core group.
-pub fn root(group: &str, version: &str) -> String {
-    match group {
-        "" => format!("/api/{version}"),
-        group => format!("/apis/{group}/{version}"),
-    }
-}
-
-/// Percent-encodes everything but letters, digits and `also`.
-pub fn percent_encode(text: &str, also: &[u8]) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || also.contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
-}
-
-/// `%41` becomes `A`; what is no valid escape stays.
-pub fn percent_decode(text: &str) -> Cow<'_, str> {
-    if !text.contains('%') {
-        return Cow::Borrowed(text);
-    }
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut index = 0;
-    while index < bytes.len() {
-        let escaped = (bytes[index] == b'%')
-            .then(|| bytes.get(index + 1..index + 3))
-            .flatten()
-            .and_then(|digits| std::str::from_utf8(digits).ok())
-            .and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        match escaped {
-            Some(byte) => {
-                out.push(byte);
-                index += 3;
-            }
-            None => {
-                out.push(bytes[index]);
-                index += 1;
-            }
-        }
-    }
-    Cow::Owned(String::from_utf8_lossy(&out).into_owned())
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use sampan_api::{Options, Status};
 
-use super::path::{as_bool, percent_decode};
+use super::path::as_bool;
+use crate::url::percent_decode;
 
 /// The longest timeout that is told apart, in seconds: a hundred years.
 const MAX_TIMEOUT: u64 = 100 * 366 * 86_400;

@@ -28,7 +28,7 @@ use crate::audit::event::ResponseStatus;
 use crate::audit::policy::Level;
 use crate::registry::server::{method_not_allowed, no_such_resource};
 use crate::request::{ApiRequest, LARGE_BYTES, Reply};
-use crate::streams;
+use crate::streams::is_stream;
 
 /// How long whoever watches may take to take what there is.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -52,8 +52,8 @@ pub(super) async fn answer(
         }
         return Err(no_such_resource());
     };
-    if streams::is_stream(&place.def, &info.subresource) {
-        return Box::pin(streams::answer(front, request, &context, &place.def)).await;
+    if is_stream(&place.def, &info.subresource) {
+        return Box::pin(super::streams::answer(front, request, &context, &place.def)).await;
     }
     if !info.rest.is_empty() {
         return Err(no_such_resource());
@@ -385,7 +385,7 @@ fn parse(
             let patch = patch_type(headers, place)?;
             let tree = decode::decode_patch(bytes, patch)?;
             let errors = match patch {
-                PatchType::Apply => decode::repeated_keys(bytes),
+                PatchType::Apply => crate::yaml::repeated_keys(bytes),
                 PatchType::Json => {
                     let mut errors = strict_errors(bytes, None);
                     errors

@@ -273,7 +273,7 @@ async fn every_sort_of_wrong_request() {
         let (code, _) = fixture.alice(method.clone(), path, body).await;
         assert_eq!(code, expected, "{method} {path}");
     }
-    let large = format!("\"{}\"", "x".repeat(super::decode::MAX_BODY_BYTES));
+    let large = format!("\"{}\"", "x".repeat(crate::limits::MAX_BODY_BYTES));
     let (code, body) = fixture.alice(Method::POST, MAPS, &large).await;
     assert_eq!(
         (code, &body["reason"]),

@@ -3,7 +3,6 @@
 //! A write goes on when the front does not wait for it any more (`?timeout=`, a client that hangs up). If its turn were
 //! free then, a client could have any number of writes running at a time.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -15,9 +14,9 @@ use sampan_api::{Reason, Status};
 use sampan_net::{Body, holding};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{Arrival, Findings, Front, elsewhere};
+use super::{Arrival, Findings, Front};
 use crate::fairness::{Fairness, Seat};
-use crate::request::Attributes;
+use crate::request::{Attributes, elsewhere};
 
 /// How many requests are served at a time.
 pub enum Limits {
@@ -54,19 +53,6 @@ pub(super) enum Turn {
     Free,
 }
 
-tokio::task_local! {
-    /// Of the request that the current task works on.
-    static TURN: Arc<Turn>;
-}
-
-/// The future, with a turn that [`detach`] finds.
-pub(super) fn hold<F: Future>(
-    turn: &Arc<Turn>,
-    future: F,
-) -> impl Future<Output = F::Output> + use<F> {
-    TURN.scope(Arc::clone(turn), future)
-}
-
 /// A body up to this size goes to its connection at once.
 const SMALL_BYTES: u64 = 64 * 1024;
 
@@ -78,18 +64,6 @@ pub(super) fn keep(turn: Arc<Turn>, response: Response<Body>) -> Response<Body> 
         return response;
     }
     response.map(|body| holding(body, turn))
-}
-
-/// The future for a task of its own: it keeps the turn that is held here until it has ended.
-pub(crate) fn detach<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    // What does not come by way of the front has no turn.
-    let turn = TURN.try_with(Arc::clone).ok();
-    let future = elsewhere::current().within(future);
-    async move {
-        let output = future.await;
-        drop(turn);
-        output
-    }
 }
 
 impl Front {
@@ -169,6 +143,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
+    use crate::request::permit::{detach, hold};
 
     /// What a write does: it goes on in a task of its own.
     async fn write(end: oneshot::Receiver<()>) {

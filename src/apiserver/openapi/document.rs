@@ -8,7 +8,7 @@ use super::binary::{self, Kind};
 use super::{Flavor, parameters};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+pub(crate) enum Form {
     Json,
     Binary,
 }

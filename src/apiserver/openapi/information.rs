@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::definitions::Definitions;
 use super::operation::{self, JSON, Operation, PROTOBUF, YAML};
 use super::paths::{camel_group, camel_version, capitalized, tag};
-use crate::http::path::root;
+use crate::url::root;
 
 const DOCUMENT: &[&str] = &[JSON, YAML, PROTOBUF];
 

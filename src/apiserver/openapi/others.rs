@@ -2,21 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use serde_json::Value;
 
 use super::definitions::Definitions;
 use super::document::Section;
-
-/// The document of another API server.
-#[derive(Debug, Clone)]
-pub(crate) struct Swagger {
-    /// Only paths that begin so are taken.
-    pub(crate) prefix: String,
-    /// Changes with the text.
-    pub(crate) tag: String,
-    pub(crate) text: Bytes,
-}
+use crate::aggregation::openapi::Swagger;
 
 const TYPES: &str = "#/definitions/";
 const PARAMETERS: &str = "#/parameters/";

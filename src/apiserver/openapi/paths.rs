@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use super::definitions::Definitions;
 use super::operation::{self, JSON, Operation, PROTOBUF, Sent, YAML};
 use super::parameters;
-use crate::http::path::root;
 use crate::streams;
+use crate::url::root;
 
 type Names = &'static [&'static str];
 

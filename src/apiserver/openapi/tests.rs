@@ -2,6 +2,8 @@
 
 use sampan_api::Registry;
 
+use std::sync::Arc;
+
 use super::*;
 
 /// Every reference leads somewhere.

@@ -14,7 +14,7 @@ use super::cache::Bucket;
 use super::hooks::Held;
 use super::server::ApiServer;
 use crate::audit::Record;
-use crate::http::deadline;
+use crate::limits::MAX_TIMEOUT;
 use crate::request::{self, ApiRequest, Attributes, Decision, ResourceAttributes, enforced};
 
 pub struct Call {
@@ -79,7 +79,7 @@ impl Call {
     ) -> Self {
         Self {
             now: server.core().now(),
-            deadline: Instant::now() + deadline::LONGEST,
+            deadline: Instant::now() + MAX_TIMEOUT,
             server,
             user: request.user,
             user_agent: request.user_agent,

@@ -7,12 +7,11 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use sampan_api::registry::ServedVersion;
-use sampan_api::{Options, ResourceDef, Status, UserInfo, Verb};
+use sampan_api::{GroupVersionResource, Options, ResourceDef, Status, UserInfo, Verb};
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::server::ApiServer;
-use crate::aggregation::Aggregation;
 use crate::audit::Auditor;
 use crate::conversion::Converter;
 use crate::request::{ApiRequest, Reply};
@@ -283,6 +282,14 @@ pub trait Reservation: Send {
     fn keep(self: Box<Self>, server: &ApiServer) -> BoxFuture<'static, ()>;
 }
 
+/// Passes in-process requests on to other API servers.
+pub trait Delegate: Send + Sync + 'static {
+    /// Whether another server serves this resource's group version.
+    fn serves(&self, resource: &GroupVersionResource) -> bool;
+
+    fn handle(&self, request: ApiRequest) -> BoxFuture<'_, Result<Reply, Status>>;
+}
+
 /// Everything that plugs in.
 #[derive(Default)]
 pub struct Hooks {
@@ -293,7 +300,7 @@ pub struct Hooks {
     pub virtuals: Vec<Arc<dyn Virtual>>,
     pub reserves: Vec<Arc<dyn Reserve>>,
     /// What other API servers have.
-    pub aggregation: Option<Arc<Aggregation>>,
+    pub delegate: Option<Arc<dyn Delegate>>,
     /// Shared with admission, which looks at custom resources in the versions that it is asked about.
     pub converter: Arc<Converter>,
     /// Notes down what actors inside this process do.

@@ -8,8 +8,9 @@ use sampan_api::{Reason, Status, managed, meta};
 use serde_json::Value;
 
 use super::call::Call;
+use super::codec;
 use super::write::{Source, timestamp};
-use super::{codec, metadata};
+use crate::metadata;
 
 /// Changes `object`, a tree in the request's version.
 pub fn apply(

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -14,29 +13,27 @@ use sampan_api::resource::GroupVersionResource;
 use sampan_api::{Reason, Registry, ResourceDef, Status, Target, UserInfo, Verb, meta};
 use sampan_client::{Body, Request, Transport};
 use sampan_store::{RangeQuery, Store, StoreFuture};
-use sampan_util::shutdown::Shutdown;
 use sampan_util::task;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use super::audit;
 use super::cache::Cache;
 use super::call::{self, Call};
 use super::codec;
-use super::expiry;
 use super::hooks::{
-    AdmissionRequest, Chain, Hooks, Operation, Repeat, Reserve, Subresource, Virtual,
+    AdmissionRequest, Chain, Delegate, Hooks, Operation, Repeat, Reserve, Subresource, Virtual,
 };
 use super::object::Object;
 use super::storage::{Lost, StorageCodec};
 use super::verbs;
-use crate::aggregation::{Aggregation, check, registration};
-use crate::audit::{self, Auditor};
+use crate::audit::Auditor;
 use crate::auth::{ChangeHandler, ObjectSource};
 use crate::conversion::Converter;
 use crate::encryption::Keys;
-use crate::http::{deadline, turn};
 use crate::inprocess::InProcess;
-use crate::request::{ApiRequest, Authorizer, Connection, LARGE_BYTES, Pipeline, Reply};
+use crate::limits::MAX_TIMEOUT;
+use crate::request::{ApiRequest, Authorizer, Connection, LARGE_BYTES, Pipeline, Reply, permit};
 
 /// The state everything else stands on: rows, store, cache.
 pub struct Core {
@@ -183,9 +180,6 @@ impl ObjectSource for Core {
     }
 }
 
-/// How long objects of volatile rows stay after they were last written.
-const EVENT_TTL: Duration = Duration::from_secs(3_600);
-
 /// Group and plural of subresources that any custom resource may have.
 pub const ANY: &str = "*";
 
@@ -201,8 +195,7 @@ struct Inner {
     reserves: HashMap<(String, String), Arc<dyn Reserve>>,
     converter: Arc<Converter>,
     auditor: Option<Arc<Auditor>>,
-    definitions: Arc<crate::custom::Changes>,
-    aggregation: Option<Arc<Aggregation>>,
+    delegate: Option<Arc<dyn Delegate>>,
 }
 
 /// The pipeline; cheap to clone.
@@ -212,7 +205,8 @@ pub struct ApiServer {
 }
 
 impl ApiServer {
-    pub fn new(core: Arc<Core>, authorizer: Arc<dyn Authorizer>, hooks: Hooks) -> Self {
+    /// The pipeline alone; [`crate::server::assemble`] makes a whole server.
+    pub(crate) fn new(core: Arc<Core>, authorizer: Arc<dyn Authorizer>, hooks: Hooks) -> Self {
         let mut subresources = HashMap::new();
         for hook in hooks.subresources {
             for (group, plural, name) in hook.serves() {
@@ -234,11 +228,9 @@ impl ApiServer {
                 ((group.to_owned(), plural.to_owned()), hook)
             })
             .collect();
-        let definitions = Arc::new(crate::custom::follow(&core));
         Self {
             inner: Arc::new(Inner {
-                definitions,
-                aggregation: hooks.aggregation,
+                delegate: hooks.delegate,
                 core,
                 authorizer,
                 admission: hooks.admission,
@@ -285,34 +277,6 @@ impl ApiServer {
         self.inner.auditor.as_ref()
     }
 
-    /// Starts what runs beside requests: objects of volatile rows expire.
-    pub fn start_background(&self, shutdown: &Shutdown) {
-        let definitions = self.inner.definitions.clone();
-        let work = crate::custom::run(self.clone(), definitions, shutdown.clone());
-        drop(task::spawn("custom resource definitions", work));
-        let work = crate::conditions::run(self.clone(), shutdown.clone());
-        drop(task::spawn("conditions", work));
-        let work = crate::allocate::repair::run(self.clone(), shutdown.clone());
-        drop(task::spawn("ip address repair", work));
-        if let Some(all) = &self.inner.aggregation {
-            let work = check::run(self.clone(), all.clone(), shutdown.clone());
-            drop(task::spawn("aggregation", work));
-            let work = registration::run(self.clone(), all.clone(), shutdown.clone());
-            drop(task::spawn("api service registration", work));
-        }
-        for def in self.core().registry.snapshot().rows() {
-            if def.volatile && def.is_stored() {
-                let work = expiry::run(
-                    self.core().clone(),
-                    def.clone(),
-                    EVENT_TTL,
-                    shutdown.clone(),
-                );
-                drop(task::spawn("expiry", work));
-            }
-        }
-    }
-
     /// What an actor inside this process reaches the API with.
     pub fn transport(&self, user: UserInfo) -> Arc<dyn Transport> {
         Arc::new(InProcess::new(self.clone(), self.auditor().cloned(), user))
@@ -330,14 +294,14 @@ impl ApiServer {
         let resource = &target.resource;
         // What is stored here is ours. Of the rest some servers have more than they tell of, such as external metrics.
         if self.row_of(resource).is_none_or(|row| !row.is_stored())
-            && let Some(all) = &self.inner.aggregation
-            && all.has(resource)
+            && let Some(delegate) = &self.inner.delegate
+            && delegate.serves(resource)
         {
-            return all.handle(request).await;
+            return delegate.handle(request).await;
         }
         let (def, version) = self.resolve(resource)?;
         check_place(&def, verb, target)?;
-        audit::pipeline::note_body(&request, &def);
+        audit::note_body(&request, &def);
         let subresource = target.subresource.clone().unwrap_or_default();
         if subresource.is_empty() {
             if let Some(hook) = self.virtual_of(&def) {
@@ -502,7 +466,7 @@ impl Pipeline for ApiServer {
             let work = AssertUnwindSafe(work).catch_unwind();
             return Box::pin(async move { work.await.unwrap_or_else(|_| failed()) });
         }
-        let work = turn::detach(async move {
+        let work = permit::detach(async move {
             match is_heavy {
                 true => task::aside(work).await,
                 false => work.await,
@@ -546,7 +510,7 @@ async fn connect(server: ApiServer, connection: Connection) -> Result<Value, Sta
         options: &options,
         dry_run: false,
         now: server.core().now(),
-        deadline: Instant::now() + deadline::LONGEST,
+        deadline: Instant::now() + MAX_TIMEOUT,
         warnings: Vec::new(),
         annotations: Vec::new(),
         repeat: Repeat::default(),

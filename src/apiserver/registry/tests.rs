@@ -53,7 +53,7 @@ fn open(directory: PathBuf, hooks: impl FnOnce(&Core) -> Hooks) -> Bed {
     let keys = Keyring::load_or_create(&directory.join("cred")).unwrap();
     let core = Core::open(Arc::new(store), Arc::new(Registry::builtin()), keys).unwrap();
     let hooks = hooks(&core);
-    let server = ApiServer::new(core, Arc::new(AllowAll), hooks);
+    let (server, _) = crate::server::assemble(core, Arc::new(AllowAll), hooks);
     let client = server.transport(UserInfo::authenticated("system:tester", &[]));
     Bed {
         directory,

@@ -12,13 +12,14 @@ use sampan_store::{Change, Class, Error as StoreError, Expect, Key, Mutation, Re
 use serde_json::Value;
 
 use super::call::Call;
+use super::codec;
 use super::generate::generate_name;
-pub(crate) use super::generate::new_uid;
 pub use super::generate::timestamp;
 use super::hooks::{Operation, Reservation};
 use super::object::{Object, splice};
 use super::server::no_such_resource;
-use super::{codec, metadata};
+use crate::metadata;
+use crate::uid::new_uid;
 
 /// Names tried for `generateName` before giving up.
 const NAMES: usize = 8;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use sampan_api::{Reason, Status, meta};
 use serde_json::Value;
 
-use crate::http::path::percent_encode;
+use crate::url::percent_encode;
 
 const KUBELET_PORT: u16 = 10250;
 

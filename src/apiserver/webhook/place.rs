@@ -8,7 +8,7 @@ use sampan_api::meta::{get, integer, text};
 use serde_json::Value;
 
 use super::Failure;
-use crate::services;
+use crate::url::service_host;
 
 /// `clientConfig` of a webhook: a URL, or a Service and a path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,7 +27,7 @@ impl Place {
         let url = if service.is_null() {
             clean(text(config, &["url"]))
         } else {
-            let host = services::host(text(service, &["namespace"]), text(service, &["name"]));
+            let host = service_host(text(service, &["namespace"]), text(service, &["name"]));
             let port = integer(service, &["port"]).unwrap_or(443);
             clean(&format!(
                 "https://{host}:{port}/{}",

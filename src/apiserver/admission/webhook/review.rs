@@ -7,7 +7,7 @@ use sampan_api::meta::{boolean, entries, get, items, text};
 use sampan_api::schema::json_type;
 use serde_json::{Value, json};
 
-use crate::registry::write::new_uid;
+use crate::uid::new_uid;
 
 const GROUP: &str = "admission.k8s.io";
 const KIND: &str = "AdmissionReview";

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use sampan_api::{Registry, UserInfo};
 
 use super::policies;
+use crate::auth::authorizer::{Attributes, Authorizer, Decision, ResourceAttributes};
 use crate::auth::rbac::{GROUP, Rbac};
 use crate::auth::{ChangeHandler, ObjectChange, ObjectSource};
-use crate::request::{Attributes, Authorizer, Decision, ResourceAttributes};
 
 /// A cluster that holds the default roles and bindings.
 struct Defaults;

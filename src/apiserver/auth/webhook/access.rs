@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use super::Asked;
 use super::answers::{Answers, Hash, hash};
+use crate::auth::authorizer::{Attributes, Authorizer, Decision, ResourceAttributes};
 use crate::auth::measures::{Answer, MEASURES};
-use crate::request::{Attributes, Authorizer, Decision, ResourceAttributes};
 
 /// What one condition may cost.
 const BUDGET: u64 = 1_000_000;

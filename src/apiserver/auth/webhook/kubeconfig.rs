@@ -8,7 +8,7 @@ use sampan_net::Trust;
 use sampan_pki::Identity;
 use serde_json::Value;
 
-use crate::http::decode::yaml_to_json;
+use crate::yaml::yaml_to_json;
 
 /// The current context of a kubeconfig.
 #[derive(Debug)]

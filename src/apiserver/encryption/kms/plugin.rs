@@ -21,7 +21,7 @@ use super::wire::{
     DecryptRequest, DecryptResponse, EncryptRequest, EncryptResponse, EncryptedObject, SEED,
     StatusRequest, StatusResponse,
 };
-use crate::registry::write::new_uid;
+use crate::uid::new_uid;
 
 /// How often a plugin that is well is asked for its key, and one that is not.
 const EVERY: Duration = Duration::from_secs(60);

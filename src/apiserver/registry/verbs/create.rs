@@ -4,7 +4,8 @@ use sampan_api::Status;
 use sampan_api::field::{ErrorList, Path};
 
 use super::super::call::Call;
-use super::super::{codec, metadata};
+use super::super::codec;
+use crate::metadata;
 use crate::request::Reply;
 
 pub async fn run(mut call: Call) -> Result<Reply, Status> {

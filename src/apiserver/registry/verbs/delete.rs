@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 
 use super::super::call::Call;
 use super::super::codec;
-use super::super::metadata::{self, FOREGROUND, ORPHAN};
 use super::super::object::Object;
 use super::super::write::{store_failed, timestamp};
 use super::create::dry_run;
+use crate::metadata::{self, FOREGROUND, ORPHAN};
 use crate::request::Reply;
 
 /// Races lost before a deletion gives up.

@@ -4,9 +4,10 @@ use sampan_api::Status;
 use serde_json::Value;
 
 use super::super::call::Call;
+use super::super::codec;
 use super::super::write::Source;
-use super::super::{codec, metadata};
 use super::create::validate_options;
+use crate::metadata;
 use crate::request::Reply;
 
 pub async fn run(mut call: Call) -> Result<Reply, Status> {

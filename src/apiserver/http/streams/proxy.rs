@@ -7,10 +7,11 @@ use sampan_api::Status;
 use sampan_net::{Body, HttpClient, empty};
 use serde_json::Value;
 
-use super::forward::{self, Destination};
-use super::links::Origin;
-use super::{Relay, location, subpath, upgrade};
+use super::subpath;
 use crate::http::Context;
+use crate::streams::forward::{self, Destination};
+use crate::streams::links::Origin;
+use crate::streams::{Relay, location, upgrade};
 
 /// `changed` is the path behind `/proxy` if it shall be another one than the client's.
 pub(super) async fn answer(

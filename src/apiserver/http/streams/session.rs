@@ -1,17 +1,15 @@
 //! exec, attach and port-forward: upgraded connections, relayed to the pod's kubelet.
 
-use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
-use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use sampan_api::{Status, meta};
 use sampan_net::{Body, websocket};
 use serde_json::Value;
 
-use super::forward::Destination;
-use super::location::{self, encode, join_host_port};
-use super::{Relay, upgrade};
 use crate::http::Context;
+use crate::streams::forward::Destination;
+use crate::streams::location::{self, encode};
+use crate::streams::{Relay, upgrade};
 
 /// Port-forwarding as newer clients ask for it.
 const TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
@@ -65,35 +63,6 @@ fn asks_for_tunnel(headers: &HeaderMap) -> bool {
         && websocket::offered_protocols(headers)
             .iter()
             .any(|protocol| protocol == TUNNEL_PROTOCOL)
-}
-
-/// What a kubelet may answer at once.
-const MAX_ANSWER: usize = 16 << 20;
-
-impl Relay {
-    /// `https://host:port` of a node's kubelet.
-    pub(super) fn kubelet_url(&self, node: &str) -> Result<String, Status> {
-        let object = self.object("nodes", "", node)?;
-        let object: Value = serde_json::from_slice(&object).map_err(Status::internal)?;
-        let (host, port) = location::kubelet(&object)?;
-        Ok(format!("https://{}", join_host_port(&host, port)))
-    }
-
-    /// What a node's kubelet answers to a GET.
-    pub(crate) async fn ask_kubelet(&self, node: &str, path: &str) -> Result<Bytes, Status> {
-        let url = format!("{}{path}", self.kubelet_url(node)?);
-        let mut request = Request::new(sampan_net::empty());
-        *request.uri_mut() = upgrade::url(&url)?;
-        let answer = self.kubelets().checked.send(request).await;
-        let answer = answer.map_err(|error| Status::internal(format!("Get {url:?}: {error}")))?;
-        let code = answer.status();
-        if !code.is_success() {
-            return Err(Status::internal(format!("Get {url:?}: {code}")));
-        }
-        let body = Limited::new(answer.into_body(), MAX_ANSWER).collect().await;
-        let body = body.map_err(|error| Status::internal(format!("Get {url:?}: {error}")))?;
-        Ok(body.to_bytes())
-    }
 }
 
 /// The kubelet's path for a subresource.

@@ -1,61 +1,22 @@
-//! What is noted down below HTTP: the body of every request, and all of one that an actor inside this process makes.
+//! Audit records of requests that components make inside this process.
 
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use futures_util::stream;
 use jiff::Timestamp;
-use sampan_api::{ResourceDef, Status, UserInfo, Verb};
+use sampan_api::{Status, UserInfo};
 use sampan_client::https::render;
-use sampan_client::{Body, Request, WatchStream};
+use sampan_client::{Request, WatchStream};
 
-use super::event::ResponseStatus;
-use super::policy::{Level, Stage};
-use super::{Auditor, Received, Record};
-use crate::inprocess;
-use crate::registry::codec;
-use crate::registry::write::new_uid;
-use crate::request::{ApiRequest, Attributes, Reply, ResourceAttributes};
-
-/// What upstream's log calls the body of a deletion.
-const DELETE_OPTIONS: [(&str, &str); 2] = [
-    ("kind", "DeleteOptions"),
-    ("apiVersion", "meta.k8s.io/__internal"),
-];
-
-/// Of a request whose resource is known.
-pub(crate) fn note_body(request: &ApiRequest, def: &ResourceDef) {
-    let record = &request.record;
-    if record.level() == Level::None {
-        return;
-    }
-    match &request.request.body {
-        Body::None => {}
-        Body::Object(object) => {
-            let writes = matches!(request.request.verb, Verb::Create | Verb::Update);
-            if writes {
-                record.sends(object);
-            }
-            let whole = writes && request.request.target.subresource.is_none();
-            record.request_object(|| {
-                let mut shown = object.clone();
-                if whole {
-                    codec::default(def, &mut shown);
-                    codec::fill(def, &mut shown);
-                } else if !writes {
-                    for (key, value) in DELETE_OPTIONS {
-                        shown[key] = value.into();
-                    }
-                }
-                shown
-            });
-        }
-        Body::Patch(_, patch) => record.request_object(|| patch.clone()),
-    }
-}
+use crate::audit::event::ResponseStatus;
+use crate::audit::policy::{Level, Stage};
+use crate::audit::{Auditor, Received, Record};
+use crate::request::{Attributes, Reply, ResourceAttributes};
+use crate::uid::new_uid;
 
 /// The record of a request by an actor inside this process.
-pub(crate) fn begin(
+pub(super) fn begin(
     auditor: &Arc<Auditor>,
     user: &Arc<UserInfo>,
     request: &Request,
@@ -93,7 +54,7 @@ pub(crate) fn begin(
 }
 
 /// Notes the answer down; a watch keeps its record until it has ended.
-pub(crate) async fn answered(
+pub(super) async fn answered(
     record: Record,
     answer: Result<Reply, Status>,
 ) -> Result<Reply, Status> {
@@ -110,7 +71,7 @@ pub(crate) async fn answered(
         }) => {
             record.response_status(ResponseStatus::of_code(200));
             if record.level() == Level::RequestResponse {
-                record.response_object(&inprocess::render(kind, api_version, list));
+                record.response_object(&super::render(kind, api_version, list));
             }
         }
         Ok(Reply::Watch(_)) => record.response_status(ResponseStatus::of_code(200)),

@@ -1,6 +1,7 @@
 //! The path behind `/proxy` as the backend gets it. Pure.
 
-use crate::http::path::{PathInfo, percent_encode};
+use crate::http::path::PathInfo;
+use crate::url::percent_encode;
 
 /// Decoded and cleaned, with the slash at its end that the client wrote; empty if nothing stands behind `proxy`.
 pub fn of(info: &PathInfo) -> String {

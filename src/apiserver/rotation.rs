@@ -13,7 +13,7 @@ use sampan_store::{Change, Class, Expect, Mutation, RangeQuery, Record, StoreFut
 use serde::Serialize;
 use tokio::sync::{Mutex, watch};
 
-use super::{Error, Keys, Rules, id_of};
+use crate::encryption::{Error, Keys, Rules, id_of};
 use crate::registry::server::Core;
 
 /// Records that are read at a time.

@@ -10,11 +10,11 @@ use sampan_api::{Reason, Status, meta};
 use sampan_net::{Body, empty};
 use serde_json::Value;
 
-use super::location::{self, encode};
-use super::{Relay, upgrade};
 use crate::http::Context;
 use crate::http::messages::{Form, Upgrade};
 use crate::http::query::Query;
+use crate::streams::location::{self, encode};
+use crate::streams::{Relay, upgrade};
 
 /// How much of a kubelet's complaint is passed on.
 const MAX_COMPLAINT: usize = 4096;

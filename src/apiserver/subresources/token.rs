@@ -214,5 +214,5 @@ fn node_reference(plain: &Plain, name: &str) -> Reference {
 }
 
 fn uuid() -> String {
-    crate::registry::write::new_uid()
+    crate::uid::new_uid()
 }

@@ -8,9 +8,9 @@ use hyper::body::Incoming;
 use sampan_api::Status;
 use sampan_net::Body;
 
-use super::table::{Backend, Registered};
-use super::{Aggregation, identity};
-use crate::http::{Context, respond};
+use super::{Context, respond};
+use crate::aggregation::table::{Backend, Registered};
+use crate::aggregation::{Aggregation, identity};
 use crate::streams::forward::{self, Destination};
 use crate::streams::links::Origin;
 use crate::streams::upgrade;
@@ -28,7 +28,7 @@ fn unavailable() -> Response<Body> {
     refuse(StatusCode::SERVICE_UNAVAILABLE, "service unavailable")
 }
 
-pub(crate) async fn answer(
+pub(super) async fn answer(
     all: &Aggregation,
     one: Arc<Registered>,
     request: Request<Incoming>,

@@ -1,0 +1,176 @@
+//! `/openapi/v2` and `/openapi/v3`: content negotiation and caching of the documents.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, EXPIRES, IF_NONE_MATCH, LOCATION, VARY};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use sampan_api::Status;
+use sampan_api::registry::Snapshot;
+use sampan_net::{Body, empty, full};
+
+use super::{Context, Front, negotiate, respond};
+use crate::openapi::{Flavor, Form, document_v2, document_v3, hash, index, tags, url};
+
+/// Media types of the binary forms; the first of each pair is how it is answered.
+const BINARY: [[&str; 2]; 2] = [
+    [
+        "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
+        "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
+    ],
+    [
+        "application/com.github.proto-openapi.spec.v3.v1.0+protobuf",
+        "application/com.github.proto-openapi.spec.v3@v1.0+protobuf",
+    ],
+];
+const JSON: &str = "application/json";
+
+/// How long a document may be kept that was asked for by its hash.
+const A_YEAR: jiff::SignedDuration = jiff::SignedDuration::from_hours(365 * 24);
+
+/// Answers a path below `/openapi`.
+pub(super) async fn answer(
+    front: &Front,
+    path: &[&str],
+    headers: &HeaderMap,
+    context: &Context,
+) -> Result<Response<Body>, Status> {
+    let rows = front.config.registry.snapshot();
+    match path {
+        ["v2"] => whole(front, rows, headers).await,
+        ["v3"] => {
+            let index = index(&rows, &front.others()).to_string();
+            let tag = hash(&index);
+            Ok(match is_known(headers, &tag) {
+                true => not_modified(&tag),
+                false => tagged(index.into(), JSON, &tag),
+            })
+        }
+        ["v3", key @ ..] => of_key(&rows, &key.join("/"), headers, context).await,
+        _ => Ok(respond::page_not_found()),
+    }
+}
+
+/// The first form that both sides know, with its media type.
+fn form(headers: &HeaderMap, flavor: Flavor) -> Option<(Form, &'static str)> {
+    let header = negotiate::accept_header(headers);
+    let header = match header.trim() {
+        "" => "*/*",
+        header => header,
+    };
+    let binary = BINARY[usize::from(flavor == Flavor::V3)];
+    negotiate::parse_accept(header)
+        .iter()
+        .find_map(|clause| match clause {
+            clause if clause.matches(JSON) => Some((Form::Json, JSON)),
+            clause if binary.iter().any(|media| clause.matches(media)) => {
+                Some((Form::Binary, binary[0]))
+            }
+            _ => None,
+        })
+}
+
+fn not_acceptable() -> Response<Body> {
+    let mut response = Response::new(empty());
+    *response.status_mut() = StatusCode::NOT_ACCEPTABLE;
+    response
+}
+
+/// Making a document takes long enough to be in the way of others.
+async fn make(
+    work: impl FnOnce() -> Option<Bytes> + Send + 'static,
+) -> Result<Option<Bytes>, Status> {
+    let made = tokio::task::spawn_blocking(work).await;
+    made.map_err(|_| Status::internal("the document could not be made"))
+}
+
+async fn whole(
+    front: &Front,
+    rows: Arc<Snapshot>,
+    headers: &HeaderMap,
+) -> Result<Response<Body>, Status> {
+    let Some((form, media)) = form(headers, Flavor::V2) else {
+        return Ok(not_acceptable());
+    };
+    let view = front.others();
+    let others = match &front.config.aggregation {
+        Some(all) => all.swagger().await,
+        None => Vec::new(),
+    };
+    let of_others: Vec<&str> = others.iter().map(|other| other.tag.as_str()).collect();
+    let tag = hash(&format!("v2 {} {of_others:?}", index(&rows, &view)));
+    if is_known(headers, &tag) {
+        return Ok(not_modified(&tag));
+    }
+    let document = make(move || Some(document_v2(&rows, form, &others))).await?;
+    Ok(tagged(document.unwrap_or_default(), media, &tag))
+}
+
+async fn of_key(
+    rows: &Arc<Snapshot>,
+    key: &str,
+    headers: &HeaderMap,
+    context: &Context,
+) -> Result<Response<Body>, Status> {
+    let Some(tag) = tags(rows).remove(key) else {
+        return Ok(respond::page_not_found());
+    };
+    let Some((form, media)) = form(headers, Flavor::V3) else {
+        return Ok(not_acceptable());
+    };
+    let asked = context.query.first("hash").filter(|hash| !hash.is_empty());
+    if asked.is_some_and(|asked| asked != tag) {
+        return Ok(moved(&url(key, &tag)));
+    }
+    if is_known(headers, &tag) {
+        return Ok(not_modified(&tag));
+    }
+    let (rows, key) = (Arc::clone(rows), key.to_owned());
+    let document = make(move || document_v3(&rows, &key, form)).await?;
+    let mut response = tagged(document.unwrap_or_default(), media, &tag);
+    if asked.is_some() {
+        respond::set(&mut response, CACHE_CONTROL, "public, immutable");
+        let end = (jiff::Timestamp::now() + A_YEAR).strftime("%a, %d %b %Y %H:%M:%S GMT");
+        if let Ok(value) = HeaderValue::from_str(&end.to_string()) {
+            response.headers_mut().insert(EXPIRES, value);
+        }
+    }
+    Ok(response)
+}
+
+fn is_known(headers: &HeaderMap, tag: &str) -> bool {
+    headers
+        .get(IF_NONE_MATCH)
+        .and_then(|value| value.to_str().ok())
+        .is_some_and(|value| value.contains(tag))
+}
+
+fn set_tag(response: &mut Response<Body>, tag: &str) {
+    if let Ok(value) = HeaderValue::from_str(&format!("\"{tag}\"")) {
+        response.headers_mut().insert(ETAG, value);
+    }
+}
+
+fn not_modified(tag: &str) -> Response<Body> {
+    let mut response = Response::new(empty());
+    *response.status_mut() = StatusCode::NOT_MODIFIED;
+    set_tag(&mut response, tag);
+    response
+}
+
+fn moved(to: &str) -> Response<Body> {
+    let mut response = Response::new(empty());
+    *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
+    if let Ok(value) = HeaderValue::from_str(to) {
+        response.headers_mut().insert(LOCATION, value);
+    }
+    response
+}
+
+fn tagged(document: Bytes, media: &'static str, tag: &str) -> Response<Body> {
+    let mut response = Response::new(full(document));
+    respond::set(&mut response, CONTENT_TYPE, media);
+    respond::set(&mut response, VARY, "Accept");
+    set_tag(&mut response, tag);
+    response
+}

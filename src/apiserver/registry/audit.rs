@@ -1,0 +1,45 @@
+//! Adds the body of a request to its audit record.
+
+use sampan_api::{ResourceDef, Verb};
+use sampan_client::Body;
+
+use super::codec;
+use crate::audit::policy::Level;
+use crate::request::ApiRequest;
+
+/// What upstream's log calls the body of a deletion.
+const DELETE_OPTIONS: [(&str, &str); 2] = [
+    ("kind", "DeleteOptions"),
+    ("apiVersion", "meta.k8s.io/__internal"),
+];
+
+/// Of a request whose resource is known.
+pub(super) fn note_body(request: &ApiRequest, def: &ResourceDef) {
+    let record = &request.record;
+    if record.level() == Level::None {
+        return;
+    }
+    match &request.request.body {
+        Body::None => {}
+        Body::Object(object) => {
+            let writes = matches!(request.request.verb, Verb::Create | Verb::Update);
+            if writes {
+                record.sends(object);
+            }
+            let whole = writes && request.request.target.subresource.is_none();
+            record.request_object(|| {
+                let mut shown = object.clone();
+                if whole {
+                    codec::default(def, &mut shown);
+                    codec::fill(def, &mut shown);
+                } else if !writes {
+                    for (key, value) in DELETE_OPTIONS {
+                        shown[key] = value.into();
+                    }
+                }
+                shown
+            });
+        }
+        Body::Patch(_, patch) => record.request_object(|| patch.clone()),
+    }
+}

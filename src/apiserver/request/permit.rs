@@ -1,0 +1,31 @@
+//! Keeps a request's concurrency permit for as long as work for it runs, also after the client has gone.
+
+use std::future::Future;
+use std::sync::Arc;
+
+use super::elsewhere;
+
+tokio::task_local! {
+    /// Of the request that the current task works on.
+    static PERMIT: Arc<dyn Send + Sync>;
+}
+
+/// Runs the future with a permit that [`detach`] finds.
+pub(crate) fn hold<P: Send + Sync + 'static, F: Future>(
+    permit: &Arc<P>,
+    future: F,
+) -> impl Future<Output = F::Output> + use<P, F> {
+    PERMIT.scope(permit.clone(), future)
+}
+
+/// Prepares a future for a task of its own: it keeps the current permit until it ends.
+pub(crate) fn detach<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    // In-process requests have no permit.
+    let permit = PERMIT.try_with(Arc::clone).ok();
+    let future = elsewhere::current().within(future);
+    async move {
+        let output = future.await;
+        drop(permit);
+        output
+    }
+}

@@ -1,0 +1,61 @@
+//! Assembles an API server and starts the tasks that run beside its requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sampan_util::{Shutdown, task};
+
+use crate::aggregation::{Aggregation, check, registration};
+use crate::registry::expiry;
+use crate::registry::hooks::Hooks;
+use crate::registry::server::{ApiServer, Core};
+use crate::request::Authorizer;
+use crate::{allocate, conditions, custom};
+
+/// How long objects of volatile resources (Events) are retained after their last write.
+const EVENT_TTL: Duration = Duration::from_secs(3_600);
+
+/// A server that serves the built-in resources and those of all stored CRDs, and its tasks, not yet started.
+pub fn assemble(
+    core: Arc<Core>,
+    authorizer: Arc<dyn Authorizer>,
+    hooks: Hooks,
+) -> (ApiServer, BackgroundTasks) {
+    let crd_changes = Arc::new(custom::follow(&core));
+    let server = ApiServer::new(core, authorizer, hooks);
+    let tasks = BackgroundTasks {
+        server: server.clone(),
+        crd_changes,
+    };
+    (server, tasks)
+}
+
+/// The controllers that are part of the API server.
+#[derive(Clone)]
+pub struct BackgroundTasks {
+    server: ApiServer,
+    crd_changes: Arc<custom::Changes>,
+}
+
+impl BackgroundTasks {
+    pub fn start(self, aggregation: &Arc<Aggregation>, shutdown: &Shutdown) {
+        let server = &self.server;
+        let work = custom::run(server.clone(), self.crd_changes, shutdown.clone());
+        drop(task::spawn("custom resource definitions", work));
+        let work = conditions::run(server.clone(), shutdown.clone());
+        drop(task::spawn("conditions", work));
+        let work = allocate::repair::run(server.clone(), shutdown.clone());
+        drop(task::spawn("ip address repair", work));
+        let work = check::run(server.clone(), aggregation.clone(), shutdown.clone());
+        drop(task::spawn("aggregation", work));
+        let work = registration::run(server.clone(), aggregation.clone(), shutdown.clone());
+        drop(task::spawn("api service registration", work));
+        let core = server.core();
+        for def in core.registry.snapshot().rows() {
+            if def.volatile && def.is_stored() {
+                let work = expiry::run(core.clone(), def.clone(), EVENT_TTL, shutdown.clone());
+                drop(task::spawn("expiry", work));
+            }
+        }
+    }
+}

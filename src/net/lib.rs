@@ -13,6 +13,7 @@ pub mod io;
 mod listen;
 mod patience;
 pub mod relay;
+pub mod reverse_proxy;
 pub mod routes;
 pub mod server;
 pub mod spdy;

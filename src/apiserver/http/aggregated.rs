@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use sampan_api::Status;
-use sampan_net::Body;
+use sampan_net::{Body, reverse_proxy};
 
 use super::{Context, respond};
 use crate::aggregation::table::{Backend, Registered};
@@ -94,7 +94,7 @@ async fn pass_on(
         extra,
     };
     let from = context.peer.address.ip();
-    if upgrade::wants_upgrade(request.headers()) {
+    if reverse_proxy::wants_upgrade(request.headers()) {
         return upgrade::relay_upgrade(&client, request, from, to).await;
     }
     forward::forward(&client, request, from, to).await

@@ -1,4 +1,4 @@
-//! Passing a request on to another server, and its answer back, as a reverse proxy does.
+//! What the API server adds to [`sampan_net::reverse_proxy`]: credentials stay here, and links lead back through the proxy.
 
 use std::io::Write as _;
 use std::net::IpAddr;
@@ -13,24 +13,11 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use sampan_api::{Reason, Status};
+use sampan_net::reverse_proxy::{self, Backend};
 use sampan_net::{Body, BoxError, HttpClient, client, stream_body};
 
 use super::links::{Origin, Page};
 use crate::auth::authenticator::is_token_protocol;
-
-/// Headers that belong to one connection, and those that are for us alone.
-const DROPPED: &[&str] = &[
-    "authorization",
-    "connection",
-    "keep-alive",
-    "proxy-authenticate",
-    "proxy-authorization",
-    "proxy-connection",
-    "te",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
-];
 
 /// Who may read an answer in a browser is for us to say.
 const OF_ORIGINS: &[&str] = &[
@@ -40,7 +27,6 @@ const OF_ORIGINS: &[&str] = &[
     "access-control-allow-origin",
 ];
 
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
 /// A compressed page is unpacked in pieces of this size: what comes out of one may be a thousand times larger.
@@ -64,49 +50,33 @@ impl Destination {
             extra: HeaderMap::new(),
         }
     }
-}
 
-/// The headers of a request as its destination gets them.
-pub fn request_headers(all: &HeaderMap, from: IpAddr, to: &Destination) -> HeaderMap {
-    let mut out = headers(all);
-    add_client(&mut out, from);
-    // Without one it is told its own name.
-    out.remove(HOST);
-    if let Ok(host) = HeaderValue::from_str(&to.origin.asked)
-        && !host.is_empty()
-    {
-        out.insert(HOST, host);
-    }
-    out.extend(to.extra.clone());
-    out
-}
-
-/// The headers that are passed on.
-fn headers(headers: &HeaderMap) -> HeaderMap {
-    let of_connection: Vec<String> = headers
-        .get_all(http::header::CONNECTION)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .map(|name| name.trim().to_ascii_lowercase())
-        .collect();
-    let mut out = HeaderMap::with_capacity(headers.len());
-    for (name, value) in headers {
-        let name_text = name.as_str();
-        let own = DROPPED.contains(&name_text)
-            || of_connection.iter().any(|one| one == name_text)
-            || name_text.starts_with("impersonate-")
-            || name_text.starts_with("x-remote-");
-        if own {
-            continue;
+    pub(super) fn split(self) -> (Backend, Origin) {
+        let (url, mut headers) = (self.url, self.extra);
+        if let Ok(host) = HeaderValue::from_str(&self.origin.asked)
+            && !host.is_empty()
+        {
+            headers.insert(HOST, host);
         }
+        (Backend { url, headers }, self.origin)
+    }
+}
+
+/// Removes the headers that carry or assert an identity.
+pub(super) fn remove_credentials(headers: &mut HeaderMap) {
+    for (name, value) in &std::mem::take(headers) {
+        let text = name.as_str();
         if name == SEC_WEBSOCKET_PROTOCOL {
-            out.extend(without_token(value).map(|value| (name.clone(), value)));
-        } else {
-            out.append(name, value.clone());
+            if let Some(value) = without_token(value) {
+                headers.append(name, value);
+            }
+        } else if text != "authorization"
+            && !text.starts_with("impersonate-")
+            && !text.starts_with("x-remote-")
+        {
+            headers.append(name, value.clone());
         }
     }
-    out
 }
 
 /// Subprotocols without the one in which browsers hide their token; `None` if no other is there.
@@ -115,28 +85,6 @@ fn without_token(protocols: &HeaderValue) -> Option<HeaderValue> {
     let kept: Vec<&str> = protocols.filter(|one| !is_token_protocol(one)).collect();
     let kept = HeaderValue::from_str(&kept.join(", ")).ok()?;
     (!kept.is_empty()).then_some(kept)
-}
-
-/// The host that the client asked for.
-pub fn host(request: &Request<Incoming>) -> String {
-    let header = request.headers().get(HOST);
-    let header = header.and_then(|host| host.to_str().ok());
-    let authority = request.uri().authority().map(http::uri::Authority::as_str);
-    header.or(authority).unwrap_or_default().to_owned()
-}
-
-/// The client's address behind those that proxies before us have told.
-fn add_client(headers: &mut HeaderMap, address: IpAddr) {
-    let mut all: Vec<String> = headers
-        .get_all(&FORWARDED_FOR)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .map(str::to_owned)
-        .collect();
-    all.push(address.to_canonical().to_string());
-    if let Ok(value) = HeaderValue::from_str(&all.join(", ")) {
-        headers.insert(FORWARDED_FOR, value);
-    }
 }
 
 fn unreachable(error: &client::ClientError) -> Status {
@@ -150,39 +98,30 @@ fn unreachable(error: &client::ClientError) -> Status {
 /// Sends an ordinary request and streams the answer back, with links that lead here again.
 pub async fn forward(
     client: &HttpClient,
-    request: Request<Incoming>,
+    mut request: Request<Incoming>,
     from: IpAddr,
     to: Destination,
 ) -> Result<Response<Body>, Status> {
-    let (parts, body) = request.into_parts();
-    let mut out = Request::new(body.map_err(Into::into).boxed_unsync());
-    *out.headers_mut() = request_headers(&parts.headers, from, &to);
-    if let Ok(path) = HeaderValue::from_str(parts.uri.path()) {
-        out.headers_mut().insert(FORWARDED_URI, path);
+    remove_credentials(request.headers_mut());
+    let (mut backend, origin) = to.split();
+    if let Ok(path) = HeaderValue::from_str(request.uri().path()) {
+        backend.headers.insert(FORWARDED_URI, path);
     }
-    *out.method_mut() = parts.method;
-    *out.uri_mut() = to.url;
-    let answer = client
-        .send(out)
-        .await
-        .map_err(|error| unreachable(&error))?;
-    Ok(lead_back(answer, to.origin))
+    let response = reverse_proxy::forward(client, request, from, backend).await;
+    let response = response.map_err(|error| unreachable(&error))?;
+    Ok(lead_back(sanitized(response), origin))
 }
 
-/// The backend's answer as ours.
-pub fn streamed(answer: Response<Incoming>) -> Response<Body> {
-    let (parts, body) = answer.into_parts();
-    let mut response = Response::new(body.map_err(Into::into).boxed_unsync());
-    *response.status_mut() = parts.status;
-    *response.headers_mut() = headers(&parts.headers);
+/// A backend's response without the headers that only the API server may send.
+pub(super) fn sanitized(mut response: Response<Body>) -> Response<Body> {
+    remove_credentials(response.headers_mut());
     for name in OF_ORIGINS {
         response.headers_mut().remove(*name);
     }
     response
 }
 
-fn lead_back(answer: Response<Incoming>, origin: Origin) -> Response<Body> {
-    let mut response = streamed(answer);
+fn lead_back(mut response: Response<Body>, origin: Origin) -> Response<Body> {
     let text = |name: HeaderName| {
         let value = response.headers().get(name)?;
         Some(value.to_str().ok()?.to_owned())
@@ -296,15 +235,18 @@ mod tests {
         headers
     }
 
+    fn headers(all: &HeaderMap) -> HeaderMap {
+        let mut left = all.clone();
+        remove_credentials(&mut left);
+        left
+    }
+
     #[test]
     fn credentials_stay_here() {
         let all = map(&[
             ("authorization", "Bearer x"),
             ("impersonate-user", "y"),
             ("x-remote-group", "system:masters"),
-            ("connection", "keep-alive, Upgrade, X-Mine"),
-            ("x-mine", "1"),
-            ("upgrade", "SPDY/3.1"),
             ("x-stream-protocol-version", "v4.channel.k8s.io"),
         ]);
         let out = headers(&all);
@@ -332,13 +274,6 @@ mod tests {
         let out = headers(&map(&[(protocol, "a"), (protocol, token), (protocol, "b")]));
         let all: Vec<_> = out.get_all(protocol).iter().collect();
         assert_eq!(all, ["a", "b"]);
-    }
-
-    #[test]
-    fn clients_are_told_in_a_row() {
-        let mut headers = map(&[("x-forwarded-for", "192.0.2.1")]);
-        add_client(&mut headers, "::ffff:10.0.0.1".parse().unwrap());
-        assert_eq!(headers["x-forwarded-for"], "192.0.2.1, 10.0.0.1");
     }
 
     #[tokio::test]

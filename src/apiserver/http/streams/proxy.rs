@@ -4,7 +4,7 @@ use http::header::LOCATION;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use sampan_api::Status;
-use sampan_net::{Body, HttpClient, empty};
+use sampan_net::{Body, HttpClient, empty, reverse_proxy};
 use serde_json::Value;
 
 use super::subpath;
@@ -32,7 +32,7 @@ pub(super) async fn answer(
         None => subpath::of(&context.info),
     };
     let target = upgrade::url(&format!("{base}{}{query}", subpath::encode(&path)))?;
-    let wants_upgrade = upgrade::wants_upgrade(request.headers());
+    let wants_upgrade = reverse_proxy::wants_upgrade(request.headers());
     if path.is_empty() && matches!(*request.method(), Method::GET | Method::HEAD) && !wants_upgrade
     {
         return Ok(redirect(&format!("{raw_path}/{query}")));
@@ -41,7 +41,7 @@ pub(super) async fn answer(
     let to = Destination {
         origin: Origin {
             backend: authority.unwrap_or_default(),
-            asked: forward::host(&request),
+            asked: reverse_proxy::host(&request).to_owned(),
             prefix: prefix(&raw_path).to_owned(),
         },
         ..Destination::new(target)

@@ -3,7 +3,7 @@
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
 use sampan_api::{Status, meta};
-use sampan_net::{Body, websocket};
+use sampan_net::{Body, reverse_proxy, websocket};
 use serde_json::Value;
 
 use crate::http::Context;
@@ -39,7 +39,7 @@ pub(super) async fn answer(
     let path = kubelet_path(&info.subresource, &info.namespace, &info.name, &container);
     let query = kubelet_query(&info.subresource, options);
     let target = upgrade::url(&format!("{}{path}?{query}", relay.kubelet_url(node)?))?;
-    if !upgrade::wants_upgrade(request.headers()) {
+    if !reverse_proxy::wants_upgrade(request.headers()) {
         return Err(Status::bad_request("Upgrade request required"));
     }
     if is_forward && asks_for_tunnel(request.headers()) {

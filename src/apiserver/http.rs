@@ -1,7 +1,7 @@
 //! The HTTP front: from a connection to a request of the pipeline, and back.
 //!
 //! The order of the filters stands in [`Front::handle`] and [`Front::answer`]: deadline, authentication, audit, impersonation,
-//! fairness, authorization, dispatch. Everything that is no resource is a row of [`fixed`]; everything that is
+//! fairness, authorization, dispatch. Everything that is no resource is discovery or one of the [`routes`]; everything that is
 //! one is looked up in the registry by [`resource`]. No kind is named here but by streams.
 
 use std::panic::AssertUnwindSafe;
@@ -40,7 +40,8 @@ mod aggregated;
 mod audited;
 pub mod deadline;
 pub mod decode;
-pub mod fixed;
+mod discovery;
+mod fixed;
 pub mod labels;
 mod listed;
 pub(crate) mod messages;
@@ -64,6 +65,7 @@ mod tests;
 use negotiate::{Negotiated, Offer};
 use path::PathInfo;
 use query::Query;
+use routes::Routes;
 pub use turn::{InFlight, Limits};
 
 /// Everything the front needs.
@@ -96,7 +98,8 @@ pub struct ApiFront(Arc<Front>);
 
 pub(crate) struct Front {
     pub(crate) config: FrontConfig,
-    pub(crate) documents: fixed::Documents,
+    pub(crate) documents: discovery::Documents,
+    routes: Routes,
     recent: Arc<wire::Recent>,
     coalescer: Arc<watch::Coalescer>,
     listed: Arc<listed::Listed>,
@@ -171,7 +174,8 @@ pub(crate) struct Context {
 impl ApiFront {
     pub fn new(config: FrontConfig) -> Self {
         Self(Arc::new(Front {
-            documents: fixed::Documents::default(),
+            documents: discovery::Documents::default(),
+            routes: Routes::new(&config),
             recent: Arc::default(),
             coalescer: Arc::default(),
             listed: Arc::default(),
@@ -296,11 +300,8 @@ impl Front {
         arrival: Arrival,
         findings: &Findings,
     ) -> Result<Response<Body>, Status> {
-        if let Some(routes::Page::Authorities) =
-            routes::public(request.method(), &arrival.info.path)
-        {
-            let text = self.config.authorities_pem.clone();
-            return Ok(respond::text_response(http::StatusCode::OK, text));
+        if Routes::is_public(request.method(), &arrival.info.path) {
+            return Box::pin(self.routes.public(request, &arrival.info.path)).await;
         }
         let user = self.authenticate(&request, &arrival, findings).await?;
         let record = self.record(&user, &request, &arrival);
@@ -356,8 +357,10 @@ impl Front {
                 false => turn::keep(turn, answer),
             })
         } else {
-            let (parts, _) = request.into_parts();
-            Box::pin(fixed::answer(&self, &parts, &context)).await
+            match discovery::answer(&self, request.method(), request.headers(), &context) {
+                Some(answer) => answer,
+                None => Box::pin(Routes::authorized(&self, request, context)).await,
+            }
         }
     }
 

@@ -127,7 +127,8 @@ pub fn as_bool(value: &str) -> bool {
     !(value.eq_ignore_ascii_case("false") || value == "0")
 }
 
-fn split(path: &str) -> Vec<&str> {
+/// The segments of a path. One trailing slash is ignored; other empty segments count.
+pub(super) fn split(path: &str) -> Vec<&str> {
     let path = path.strip_prefix('/').unwrap_or(path);
     let path = path.strip_suffix('/').unwrap_or(path);
     if path.is_empty() {

@@ -1,115 +1,142 @@
-//! The paths that are no resources, and who gets to them. Paths of resources come from the resource table, and all of them
-//! are [`Access::Authorized`].
+//! The fixed routes, served by axum. `/api` and `/apis` are not among them: they follow the resource table.
+//!
+//! Authorization decides on the percent-decoded path, while axum matches a URI as it is written. So the router never sees
+//! the client's spelling: [`Routes::authorized`] gives it a URI made from the very path that was authorized.
 
-use http::Method;
+use std::sync::Arc;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Access {
-    /// A GET of exactly this path is answered before credentials are looked at.
-    Public,
-    /// The user, who may be `system:anonymous`, is authenticated, and an authorizer has to allow the request.
-    Authorized,
-}
+use axum::Router;
+use axum::response::IntoResponse;
+use axum::routing::{MethodRouter, any, get};
+use http::{Method, Request, Response, StatusCode, Uri};
+use hyper::body::Incoming;
+use sampan_api::Status;
+use sampan_net::{Body, routes};
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Page {
-    Index,
-    Authorities,
-    Health,
-    Version,
-    CoreVersions,
-    CoreResources,
-    Groups,
-    Group,
-    Resources,
-    OpenApi,
-    Metrics,
-    HealthMetrics,
-    Issuer,
-    KeySet,
-    Encryption,
-    Rotation,
-}
+use super::{Context, Front, FrontConfig, fixed};
+use crate::url::percent_encode;
 
-/// `*` stands for one part of a path, `**` for all that follow, or none.
-pub const ROUTES: &[(&str, Access, Page)] = {
-    use Access::{Authorized, Public};
-    &[
-        ("/", Authorized, Page::Index),
-        // Who wants to join has no credentials that mean anything before it trusts us.
-        ("/cacerts", Public, Page::Authorities),
-        ("/healthz/**", Authorized, Page::Health),
-        ("/livez/**", Authorized, Page::Health),
-        ("/readyz/**", Authorized, Page::Health),
-        ("/version", Authorized, Page::Version),
-        ("/api", Authorized, Page::CoreVersions),
-        ("/api/*", Authorized, Page::CoreResources),
-        ("/apis", Authorized, Page::Groups),
-        ("/apis/*", Authorized, Page::Group),
-        ("/apis/*/*", Authorized, Page::Resources),
-        ("/openapi/**", Authorized, Page::OpenApi),
-        ("/metrics", Authorized, Page::Metrics),
-        ("/metrics/slis", Authorized, Page::HealthMetrics),
-        (
-            "/.well-known/openid-configuration",
-            Authorized,
-            Page::Issuer,
-        ),
-        ("/openid/v1/jwks", Authorized, Page::KeySet),
-        ("/sampan/v1/encryption", Authorized, Page::Encryption),
-        ("/sampan/v1/encryption/rotation", Authorized, Page::Rotation),
+/// The only request that is served before authentication: a joining node cannot send its token before it trusts the server.
+const CA_CERTIFICATES: &str = "/cacerts";
+
+/// The routes behind authentication and authorization, besides the health checks. Handlers check the method themselves,
+/// because upstream answers most of these paths for any method.
+fn table() -> [(&'static str, MethodRouter); 9] {
+    [
+        ("/", any(fixed::index)),
+        ("/version", any(fixed::version)),
+        ("/openapi/{*document}", any(fixed::openapi)),
+        ("/metrics", any(fixed::metrics)),
+        ("/metrics/slis", any(fixed::health_metrics)),
+        ("/.well-known/openid-configuration", any(fixed::issuer)),
+        ("/openid/v1/jwks", any(fixed::jwks)),
+        ("/sampan/v1/encryption", any(fixed::encryption)),
+        ("/sampan/v1/encryption/rotation", any(fixed::rotation)),
     ]
-};
-
-/// The page that is shown without a look at who asks.
-pub(super) fn public(method: &Method, path: &str) -> Option<Page> {
-    let mut routes = ROUTES.iter();
-    let route =
-        routes.find(|(pattern, access, _)| *access == Access::Public && *pattern == path)?;
-    (method == Method::GET).then_some(route.2)
 }
 
-/// The page of an authorized request, and the parts of the path that stand where its route has stars.
-pub(super) fn authorized(path: &str) -> Option<(Page, Vec<&str>)> {
-    let parts = split(path);
-    ROUTES
-        .iter()
-        .filter(|(_, access, _)| *access == Access::Authorized)
-        .find_map(|(pattern, _, page)| Some((*page, captures(pattern, &parts)?)))
+/// The patterns of the routes above, for tests of who may use them.
+pub fn patterns() -> impl Iterator<Item = &'static str> {
+    table().into_iter().map(|(pattern, _)| pattern)
 }
 
-fn captures<'p>(pattern: &str, parts: &[&'p str]) -> Option<Vec<&'p str>> {
-    let (mut parts, mut found) = (parts.iter().copied(), Vec::new());
-    for wanted in split(pattern) {
-        match wanted {
-            "**" => found.extend(parts.by_ref()),
-            "*" => found.push(parts.next()?),
-            _ if parts.next()? != wanted => return None,
-            _ => {}
+/// A request that has passed the filters; handlers get it as an extension.
+pub(super) struct Authorized {
+    pub(super) front: Arc<Front>,
+    pub(super) context: Context,
+}
+
+/// A handler's error. It travels back through axum as an extension, because the filters encode errors.
+pub(super) struct Failure(Status);
+
+impl From<Status> for Failure {
+    fn from(status: Status) -> Self {
+        Self(status)
+    }
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> axum::response::Response {
+        (StatusCode::INTERNAL_SERVER_ERROR, axum::Extension(self.0)).into_response()
+    }
+}
+
+pub(super) struct Routes {
+    public: Router,
+    authorized: Router,
+}
+
+impl Routes {
+    pub(super) fn new(config: &FrontConfig) -> Self {
+        let pem = config.authorities_pem.clone();
+        let certificates = get(move || async move { routes::text(StatusCode::OK, pem) });
+        let mut authorized = config.health.router();
+        for (pattern, handler) in table() {
+            // As upstream does, accept one trailing slash.
+            if !pattern.ends_with(['/', '}']) {
+                authorized = authorized.route(&format!("{pattern}/"), handler.clone());
+            }
+            authorized = authorized.route(pattern, handler);
+        }
+        Self {
+            public: Router::new().route(CA_CERTIFICATES, certificates),
+            authorized: authorized.fallback(|| async { routes::not_found() }),
         }
     }
-    parts.next().is_none().then_some(found)
+
+    pub(super) fn is_public(method: &Method, path: &str) -> bool {
+        path == CA_CERTIFICATES && method == Method::GET
+    }
+
+    /// Serves a request for which [`Routes::is_public`] holds.
+    pub(super) async fn public(
+        &self,
+        request: Request<Incoming>,
+        path: &str,
+    ) -> Result<Response<Body>, Status> {
+        dispatch(&self.public, request, path).await
+    }
+
+    pub(super) async fn authorized(
+        front: &Arc<Front>,
+        mut request: Request<Incoming>,
+        context: Context,
+    ) -> Result<Response<Body>, Status> {
+        let call = Arc::new(Authorized {
+            front: Arc::clone(front),
+            context,
+        });
+        request.extensions_mut().insert(Arc::clone(&call));
+        dispatch(&front.routes.authorized, request, &call.context.info.path).await
+    }
 }
 
-/// The parts of a path; a slash at its end is allowed, empty parts are not.
-fn split(path: &str) -> Vec<&str> {
-    let inner = path.strip_prefix('/').unwrap_or(path);
-    let inner = inner.strip_suffix('/').unwrap_or(inner);
-    if inner.is_empty() {
-        return if path.len() > 1 { vec![""] } else { Vec::new() };
+async fn dispatch(
+    router: &Router,
+    mut request: Request<Incoming>,
+    path: &str,
+) -> Result<Response<Body>, Status> {
+    let Some(uri) = canonical(path, request.uri()) else {
+        return Ok(routes::not_found());
+    };
+    *request.uri_mut() = uri;
+    let mut response = routes::call(router.clone(), request).await;
+    match response.extensions_mut().remove::<Status>() {
+        Some(status) => Err(status),
+        None => Ok(response),
     }
-    inner.split('/').collect()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn paths_are_split() {
-        assert_eq!(split("/"), Vec::<&str>::new());
-        assert_eq!(split("/api/"), ["api"]);
-        assert_eq!(split("//api/v1"), ["", "api", "v1"]);
-        assert_eq!(split("//"), [""]);
+/// The one spelling of a decoded path: it decodes to that path again, and escapes nothing that a route's pattern holds.
+fn canonical(path: &str, received: &Uri) -> Option<Uri> {
+    if !path.starts_with('/') {
+        return None;
     }
+    let mut text = percent_encode(path, b"/-._~:");
+    if let Some(query) = received.query() {
+        text.extend(["?", query]);
+    }
+    let mut parts = received.clone().into_parts();
+    parts.path_and_query = Some(text.parse().ok()?);
+    Uri::from_parts(parts).ok()
 }

@@ -73,7 +73,8 @@ struct OnlyAlice;
 
 impl Authorizer for OnlyAlice {
     fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
-        if attributes.user.username == "alice" || attributes.path == "/healthz" {
+        let is_health = attributes.path == "/healthz" || attributes.path.starts_with("/livez/");
+        if attributes.user.username == "alice" || is_health {
             Decision::Allow(String::new())
         } else {
             Decision::NoOpinion(String::new())
@@ -209,6 +210,54 @@ async fn who_may_and_who_may_not() {
             .unwrap()
             .contains("BEGIN CERTIFICATE")
     );
+    assert!(fixture.notes.0.lock().unwrap().is_empty());
+    fixture.shutdown.trigger();
+}
+
+/// Bob may read `/healthz` and `/livez/*` only: no spelling gets him another handler, and every spelling of a path gets
+/// Alice that path's handler.
+#[tokio::test]
+async fn routing_and_authorization_read_a_path_alike() {
+    let fixture = Fixture::start().await;
+    for (path, for_alice, for_bob) in [
+        ("/healthz", 200, 200),
+        ("/%68ealthz", 200, 200),
+        ("/healthz/", 404, 403),
+        ("//healthz", 404, 403),
+        ("/%2568ealthz", 404, 403),
+        ("/healthz%3Fverbose", 404, 403),
+        ("/livez/ping", 200, 200),
+        ("/livez%2Fping", 200, 200),
+        ("/livez//ping", 404, 404),
+        ("/livez/ping/", 404, 404),
+        ("/livez/ping%3F", 404, 404),
+        ("/livez/ping%23", 404, 404),
+        ("/livez/%FF%00", 404, 404),
+        ("/livez/../metrics", 404, 404),
+        ("/livez/%2e%2e/metrics", 404, 404),
+        ("/livez/..%2Fapi/v1/namespaces/a/configmaps/c", 404, 404),
+        ("/metrics", 200, 403),
+        ("/metrics/", 200, 403),
+        ("/metrics//", 404, 403),
+        ("/m%65trics%2Fslis", 200, 403),
+        ("/./metrics", 404, 403),
+        ("/version/", 200, 403),
+        ("/openapi%2fv3/", 200, 403),
+        ("/%61pi/v1", 200, 403),
+        ("//api/v1", 404, 403),
+        ("/", 200, 403),
+        ("//", 404, 403),
+        ("/cacerts", 200, 200),
+        ("/c%61certs", 200, 200),
+        ("/cacerts/", 404, 403),
+        ("/cacerts/../metrics", 404, 403),
+    ] {
+        let bob = [("authorization", "Bearer bob")];
+        let bob = fixture.ask(Method::GET, path, &bob, "").await.0.as_u16();
+        let alice = fixture.alice(Method::GET, path, "").await.0;
+        assert_eq!((alice, bob), (for_alice, for_bob), "{path}");
+    }
+    assert_eq!(fixture.ask(Method::POST, "/cacerts", &[], "").await.0, 403);
     assert!(fixture.notes.0.lock().unwrap().is_empty());
     fixture.shutdown.trigger();
 }

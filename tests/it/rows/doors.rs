@@ -217,8 +217,8 @@ fn other_routes(admin: &Api) -> Vec<Route> {
     let openapi: Value = serde_json::from_str(&text("/openapi/v3")).unwrap();
     let documents = openapi["paths"].as_object().unwrap().keys();
     paths.extend(documents.map(|path| format!("/openapi/v3/{path}")));
-    for (pattern, ..) in sampan_apiserver::http::routes::ROUTES {
-        paths.extend(["", "/x"].map(|rest| pattern.replace("/**", rest).replace('*', "v1")));
+    for pattern in sampan_apiserver::http::routes::patterns() {
+        paths.insert(pattern.replace("{*document}", "x"));
     }
     paths.extend(ELSEWHERE.iter().map(|path| (*path).to_owned()));
     let mut routes = Vec::new();
@@ -236,6 +236,7 @@ const ELSEWHERE: &[&str] = &[
     "/apis/",
     "/apis/apps",
     "/apis/nothing",
+    "/apis/nothing/v1",
     "/cacerts",
     "/cacerts/",
     "/cacerts/client",

@@ -15,7 +15,6 @@ pub(crate) mod configuration;
 pub mod conversion;
 pub(crate) mod custom;
 pub mod discovery;
-mod duration;
 pub mod encryption;
 pub mod fairness;
 pub mod http;

@@ -4,7 +4,6 @@
 //! the business of those who ask. Services are reached through their endpoints ([`crate::services`]). Upstream
 //! counterpart: `apiserver/pkg/util/webhook`.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -14,6 +13,7 @@ use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use sampan_net::{Body, ClientConfig, ClientTls, Dialer, HttpClient, Trust, full};
+use sampan_util::lru::Lru;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -38,7 +38,7 @@ pub struct Webhooks {
     preparing: AtomicUsize,
     dialer: Arc<dyn Dialer>,
     /// By the authorities that are trusted; empty for those of the machine.
-    clients: Mutex<HashMap<String, (HttpClient, Instant)>>,
+    clients: Mutex<Lru<String, HttpClient>>,
 }
 
 impl Webhooks {
@@ -47,7 +47,7 @@ impl Webhooks {
         Self {
             preparing: AtomicUsize::new(0),
             dialer,
-            clients: Mutex::default(),
+            clients: Mutex::new(Lru::new(CLIENTS)),
         }
     }
 
@@ -82,10 +82,8 @@ impl Webhooks {
     }
 
     fn client(&self, authorities: &str) -> Result<HttpClient, Failure> {
-        let now = Instant::now();
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((client, used)) = clients.get_mut(authorities) {
-            *used = now;
+        if let Some(client) = clients.get(authorities) {
             return Ok(client.clone());
         }
         let trust = if authorities.is_empty() {
@@ -103,13 +101,7 @@ impl Webhooks {
             http2: false,
         })
         .map_err(|_| Failure::unsent())?;
-        if clients.len() >= CLIENTS {
-            let oldest = clients.iter().min_by_key(|(_, (_, used))| *used);
-            if let Some(oldest) = oldest.map(|(key, _)| key.clone()) {
-                clients.remove(&oldest);
-            }
-        }
-        clients.insert(authorities.to_owned(), (client.clone(), now));
+        clients.insert(authorities.to_owned(), client.clone());
         Ok(client)
     }
 }

@@ -3,7 +3,7 @@
 use http::{HeaderMap, HeaderName, HeaderValue};
 use sampan_api::UserInfo;
 
-use crate::url::percent_encode;
+use crate::url::{HEADER_NAME, percent_encode};
 
 const USER: HeaderName = HeaderName::from_static("x-remote-user");
 const UID: HeaderName = HeaderName::from_static("x-remote-uid");
@@ -38,7 +38,7 @@ pub fn headers(user: &UserInfo) -> HeaderMap {
 
 /// Keys have characters that names of headers may not have.
 fn escape(key: &str) -> String {
-    percent_encode(key, b"!#$&'*+-.^_`|~")
+    percent_encode(key, HEADER_NAME)
 }
 
 #[cfg(test)]

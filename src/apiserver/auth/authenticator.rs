@@ -3,7 +3,6 @@
 //! What this server knows is answered from memory; only tokens that none of it knows are shown to others
 //! ([`TokenAuthenticator`]), who may have to ask somebody.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::SystemTime;
 
@@ -16,6 +15,7 @@ use sampan_api::UserInfo;
 use sampan_net::websocket::is_websocket;
 use sampan_net::{CertificateChecker, Peer};
 use sampan_pki::CertificateInfo;
+use sampan_util::lru::Lru;
 
 use super::bootstrap_token::BootstrapTokens;
 use super::legacy_token::LegacyTokens;
@@ -83,7 +83,7 @@ pub enum Refused {
     Wrong(String),
 }
 
-type KnownUsers = HashMap<[u8; 32], (Arc<UserInfo>, SystemTime)>;
+type KnownUsers = Lru<[u8; 32], (Arc<UserInfo>, SystemTime)>;
 
 /// What may change while the server runs.
 #[derive(Default)]
@@ -115,7 +115,7 @@ impl Authenticator {
             legacy_tokens: None,
             bootstrap_tokens: None,
             configured: RwLock::default(),
-            known: Mutex::default(),
+            known: Mutex::new(Lru::new(CACHE_SIZE)),
         }
     }
 
@@ -279,7 +279,7 @@ impl Authenticator {
     }
 
     fn known_user(&self, hash: &[u8; 32], now: SystemTime) -> Option<Arc<UserInfo>> {
-        let known = self.known();
+        let mut known = self.known();
         let (user, until) = known.get(hash)?;
         let left = until.duration_since(now).ok()?;
         MEASURES.certificate(left);
@@ -307,11 +307,8 @@ impl Authenticator {
         let left = info.not_after.duration_since(now);
         MEASURES.certificate(left.unwrap_or_default());
         let user = Arc::new(user_of(&info));
-        let mut known = self.known();
-        if known.len() >= CACHE_SIZE {
-            known.clear();
-        }
-        known.insert(hash, (Arc::clone(&user), info.not_after));
+        self.known()
+            .insert(hash, (Arc::clone(&user), info.not_after));
         Ok(user)
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sampan_api::field::{ErrorList, Path};
 use sampan_api::names;
+use sampan_duration::{Syntax, parse_nanos};
 use serde::Deserialize;
 
 use super::webhook::access::{self, AccessSettings};
@@ -258,14 +259,14 @@ fn time(value: &str, path: &Path<'_>, errors: &mut ErrorList) -> Duration {
         errors.required(path, "");
         return Duration::ZERO;
     }
-    match crate::duration::parse(value) {
+    match parse_nanos(value, Syntax::Go) {
         Ok(nanos) if nanos > 0 => Duration::from_nanos(nanos.unsigned_abs()),
         Ok(_) => {
             errors.invalid(path, value, "must be > 0s");
             Duration::ZERO
         }
         Err(why) => {
-            errors.invalid(path, value, why);
+            errors.invalid(path, value, why.to_string());
             Duration::ZERO
         }
     }

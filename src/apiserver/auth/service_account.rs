@@ -1,11 +1,11 @@
 //! Service-account tokens: made for the TokenRequest API, checked against live objects.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use sampan_api::{Meta, UserInfo};
 use sampan_pki::{TokenSigner, TokenVerifier};
+use sampan_util::lru::Lru;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -86,7 +86,7 @@ pub struct Authenticated {
     pub audiences: Vec<String>,
 }
 
-type Verified = HashMap<[u8; 32], Arc<Claims>>;
+type Verified = Lru<[u8; 32], Arc<Claims>>;
 
 /// Makes and checks service-account tokens.
 pub struct ServiceAccountTokens {
@@ -113,7 +113,7 @@ impl ServiceAccountTokens {
             issuer: issuer.to_owned(),
             audiences: vec![issuer.to_owned()],
             source,
-            verified: Mutex::default(),
+            verified: Mutex::new(Lru::new(CACHE_SIZE)),
         }
     }
 
@@ -226,11 +226,7 @@ impl ServiceAccountTokens {
         let claims = self.check_signature(token);
         MEASURES.new_token(claims.is_ok());
         let claims = claims?;
-        let mut verified = self.verified();
-        if verified.len() >= CACHE_SIZE {
-            verified.clear();
-        }
-        verified.insert(key, Arc::clone(&claims));
+        self.verified().insert(key, Arc::clone(&claims));
         Ok(claims)
     }
 
@@ -362,6 +358,8 @@ mod tests {
     use bytes::Bytes;
     use sampan_pki::PrivateKey;
 
+    use std::collections::HashMap;
+
     use super::*;
     use crate::auth::ChangeHandler;
 
@@ -403,7 +401,8 @@ mod tests {
         assert!(tokens.check_signature("a.b.c").is_err());
         drop(held);
         assert!(tokens.verify("a.b.c").is_err());
-        assert!(tokens.verified().is_empty());
+        let key = ring::digest::digest(&ring::digest::SHA256, b"a.b.c");
+        assert!(tokens.verified().get(key.as_ref()).is_none());
     }
 
     #[test]

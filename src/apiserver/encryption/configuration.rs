@@ -7,13 +7,13 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sampan_api::field::{ErrorList, Path};
+use sampan_duration::{Syntax, parse_nanos};
 use serde::Deserialize;
 
 use super::cipher::Kind;
 use super::kms::Kms;
 use super::{Key, Place};
 use crate::configuration;
-use crate::duration;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -205,7 +205,7 @@ impl Plugin {
         if self.timeout.is_empty() {
             return Ok(Duration::from_secs(3));
         }
-        match duration::parse(&self.timeout)? {
+        match parse_nanos(&self.timeout, Syntax::Go).map_err(|why| why.to_string())? {
             nanos if nanos > 0 => Ok(Duration::from_nanos(nanos.unsigned_abs())),
             _ => Err("timeout should be a positive value".to_owned()),
         }

@@ -3,7 +3,6 @@
 //! Values are stored as upstream stores them. The plugin is asked when a seed is seen for the first time, and every so
 //! often whether it has a new key ([`plugin`]).
 
-use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -12,6 +11,7 @@ use prost::Message as _;
 use ring::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk};
 use ring::rand::SystemRandom;
+use sampan_util::lru::Lru;
 
 use super::cipher::{Cipher, Kind, Own, fresh};
 use wire::{EncryptedObject, SEED};
@@ -36,7 +36,7 @@ pub(super) struct Kms {
     /// Started when it is needed: who only checks a configuration asks nobody.
     plugin: OnceLock<Result<Plugin, String>>,
     /// By the header of the values that they belong to.
-    opened: Mutex<HashMap<Vec<u8>, Arc<Vec<u8>>>>,
+    opened: Mutex<Lru<Vec<u8>, Arc<Vec<u8>>>>,
 }
 
 impl Kms {
@@ -46,7 +46,7 @@ impl Kms {
             socket,
             patience,
             plugin: OnceLock::new(),
-            opened: Mutex::default(),
+            opened: Mutex::new(Lru::new(MOST_SEEDS)),
         }
     }
 
@@ -63,16 +63,13 @@ impl Kms {
 
     fn keep(&self, header: Vec<u8>, secret: Arc<Vec<u8>>) {
         let mut all = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
-        if all.len() >= MOST_SEEDS {
-            all.clear();
-        }
         all.insert(header, secret);
     }
 
     /// The seed or key of values with this header.
     fn secret(&self, header: EncryptedObject) -> Result<Arc<Vec<u8>>, String> {
         let encoded = header.encode_to_vec();
-        let known = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(secret) = known.get(&encoded) {
             return Ok(Arc::clone(secret));
         }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use sampan_api::Status;
+use sampan_duration::{Syntax, parse_nanos};
 
-use crate::duration::parse;
 use crate::limits::MAX_TIMEOUT;
 
 /// The time for a request whose client wrote `asked`. Nothing, nothing positive and more than there is mean all there is.
@@ -13,7 +13,7 @@ pub fn of_request(asked: Option<&str>) -> Result<Duration, Status> {
     if asked.is_empty() {
         return Ok(MAX_TIMEOUT);
     }
-    let nanos = parse(asked).map_err(|why| {
+    let nanos = parse_nanos(asked, Syntax::Go).map_err(|why| {
         Status::bad_request(format!(
             "invalid timeout specified in the request URL - {why}"
         ))

@@ -3,7 +3,6 @@
 use sampan_api::{Options, Status};
 
 use super::path::as_bool;
-use crate::url::percent_decode;
 
 /// The longest timeout that is told apart, in seconds: a hundred years.
 const MAX_TIMEOUT: u64 = 100 * 366 * 86_400;
@@ -14,14 +13,9 @@ pub struct Query(Vec<(String, String)>);
 
 impl Query {
     pub fn parse(text: &str) -> Self {
-        let decode = |part: &str| percent_decode(&part.replace('+', " ")).into_owned();
         Self(
-            text.split('&')
-                .filter(|pair| !pair.is_empty())
-                .map(|pair| {
-                    let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-                    (decode(key), decode(value))
-                })
+            form_urlencoded::parse(text.as_bytes())
+                .into_owned()
                 .collect(),
         )
     }

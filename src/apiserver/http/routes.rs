@@ -14,7 +14,7 @@ use sampan_api::Status;
 use sampan_net::{Body, routes};
 
 use super::{Context, Front, FrontConfig, fixed};
-use crate::url::percent_encode;
+use crate::url::{PATH, percent_encode};
 
 /// The only request that is served before authentication: a joining node cannot send its token before it trusts the server.
 const CA_CERTIFICATES: &str = "/cacerts";
@@ -132,7 +132,7 @@ fn canonical(path: &str, received: &Uri) -> Option<Uri> {
     if !path.starts_with('/') {
         return None;
     }
-    let mut text = percent_encode(path, b"/-._~:");
+    let mut text = percent_encode(path, PATH);
     if let Some(query) = received.query() {
         text.extend(["?", query]);
     }

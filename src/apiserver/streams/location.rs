@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use sampan_api::{Reason, Status, meta};
 use serde_json::Value;
 
-use crate::url::percent_encode;
+use crate::url::{COMPONENT, percent_encode};
 
 const KUBELET_PORT: u16 = 10250;
 
@@ -249,7 +249,7 @@ fn is_of_pod(address: &Value, namespace: &str, pod: &dyn Fn(&str) -> Option<Valu
 
 /// Percent-encodes what is put into a query or a path segment.
 pub fn encode(text: &str) -> String {
-    percent_encode(text, b"-_.~")
+    percent_encode(text, COMPONENT)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use sampan_net::HttpClient;
 use sampan_pki::jwk::Unverified;
+use sampan_util::lru::Lru;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -18,7 +19,7 @@ const MOST: usize = 32;
 pub struct Sources {
     claim: String,
     client: HttpClient,
-    issuers: Mutex<HashMap<String, Arc<Keys>>>,
+    issuers: Mutex<Lru<String, Arc<Keys>>>,
 }
 
 /// Where a claim is.
@@ -34,7 +35,7 @@ impl Sources {
         Self {
             claim: claim.to_owned(),
             client,
-            issuers: Mutex::default(),
+            issuers: Mutex::new(Lru::new(MOST)),
         }
     }
 
@@ -79,12 +80,8 @@ impl Sources {
 
     fn keys(&self, issuer: &str) -> Arc<Keys> {
         let mut all = self.issuers.lock().unwrap_or_else(PoisonError::into_inner);
-        if all.len() >= MOST && !all.contains_key(issuer) {
-            all.clear();
-        }
-        let keys = all.entry(issuer.to_owned());
         let new = || Arc::new(Keys::new(self.client.clone(), issuer, ""));
-        Arc::clone(keys.or_insert_with(new))
+        Arc::clone(all.get_or_insert_with(issuer.to_owned(), new))
     }
 }
 

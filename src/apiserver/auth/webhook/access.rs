@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::Asked;
-use super::answers::{Answers, Hash, hash};
+use super::answers::{Answers, CAPACITY, Hash, hash};
 use crate::auth::authorizer::{Attributes, Authorizer, Decision, ResourceAttributes};
 use crate::auth::measures::{Answer, MEASURES};
 
@@ -70,7 +70,7 @@ impl AccessWebhook {
             conditions: conditions.collect::<Result<_, _>>()?,
             asked,
             settings,
-            answers: Answers::new(),
+            answers: Answers::new(CAPACITY),
             runtime: Handle::current(),
             waiting: Semaphore::new(MOST_WAITING),
         })
@@ -235,7 +235,7 @@ impl AccessWebhook {
             Decision::Allow(_) => self.settings.keep_allowed,
             _ => self.settings.keep_others,
         };
-        self.answers.keep(question.hash, decision.clone(), time);
+        self.answers.insert(question.hash, decision.clone(), time);
         decision
     }
 }

@@ -7,7 +7,7 @@ use sampan_api::UserInfo;
 use serde_json::{Value, json};
 
 use super::Asked;
-use super::answers::{Answers, hash};
+use super::answers::{Answers, CAPACITY, hash};
 use crate::auth::authenticator::{Known, TokenAuthenticator};
 use crate::auth::measures::MEASURES;
 
@@ -27,7 +27,7 @@ impl TokenWebhook {
             asked,
             version: version.to_owned(),
             keep,
-            answers: Answers::new(),
+            answers: Answers::new(CAPACITY),
         }
     }
 
@@ -49,7 +49,7 @@ impl TokenWebhook {
         MEASURES.new_token(answer.is_ok());
         let answer = answer.map_err(|why| format!("webhook: {why}"))?;
         let found = read(&answer["status"], audiences)?;
-        self.answers.keep(question, found.clone(), self.keep);
+        self.answers.insert(question, found.clone(), self.keep);
         Ok(found)
     }
 }

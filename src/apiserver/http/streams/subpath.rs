@@ -1,7 +1,7 @@
 //! The path behind `/proxy` as the backend gets it. Pure.
 
 use crate::http::path::PathInfo;
-use crate::url::percent_encode;
+use crate::url::{PATH, percent_encode};
 
 /// Decoded and cleaned, with the slash at its end that the client wrote; empty if nothing stands behind `proxy`.
 pub fn of(info: &PathInfo) -> String {
@@ -47,7 +47,7 @@ fn clean(parts: &[String]) -> String {
 
 /// Percent-encodes what may not stand in the path of a URL.
 pub fn encode(path: &str) -> String {
-    percent_encode(path, b"-_.~$&+,/:;=@")
+    percent_encode(path, PATH)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The layer table of the architecture page, held by `cargo metadata`: a crate reaches only what its row allows.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
@@ -168,4 +169,114 @@ fn the_fake_api_server_is_only_in_tests() {
             "{name} enables sampan-client/testing"
         );
     }
+}
+
+/// The top-level modules of the API server, lowest first. Each may import only those before it.
+const APISERVER_MODULES: &[&str] = &[
+    "again",
+    "limits",
+    "metadata",
+    "uid",
+    "url",
+    "version",
+    "yaml",
+    "configuration",
+    "auth",
+    "audit",
+    "metrics",
+    "request",
+    "inprocess",
+    "encryption",
+    "webhook",
+    "conversion",
+    "registry",
+    "admission",
+    "allocate",
+    "bootstrap",
+    "conditions",
+    "custom",
+    "fairness",
+    "rotation",
+    "services",
+    "aggregation",
+    "streams",
+    "discovery",
+    "openapi",
+    "subresources",
+    "http",
+    "server",
+];
+
+/// The source files of a module, without those of its tests.
+fn source_files(file: &Path) -> Vec<PathBuf> {
+    let children = std::fs::read_dir(file.with_extension("")).into_iter();
+    let children = children.flatten().map(|entry| entry.unwrap().path());
+    children
+        .filter(|child| child.extension().is_some_and(|extension| extension == "rs"))
+        .filter(|child| !child.ends_with("tests.rs"))
+        .flat_map(|child| source_files(&child))
+        .chain([file.to_owned()])
+        .collect()
+}
+
+/// The top-level modules that a file names outside comments and its test module. `depth` is 1 for a top-level module.
+fn imported_modules(source: &str, depth: usize) -> BTreeSet<String> {
+    let source = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let lines = source.lines().map(str::trim);
+    let code: String = lines.filter(|line| !line.starts_with("//")).collect();
+    let code = code.replace(&"super::".repeat(depth), "crate::");
+    let mut modules = BTreeSet::new();
+    for path in code.split("crate::").skip(1) {
+        // One name, or the first name of each item in `{a, b::{c, d}}`.
+        let (mut braces, mut starts_item) = (0, true);
+        for (at, character) in path.char_indices() {
+            match character {
+                '{' => braces += 1,
+                '}' => braces -= 1,
+                ',' => starts_item = braces == 1,
+                ' ' => {}
+                _ if std::mem::take(&mut starts_item) => {
+                    let mut words = path[at..].split(|c: char| !c.is_alphanumeric() && c != '_');
+                    modules.extend(words.next().map(str::to_owned));
+                }
+                _ => {}
+            }
+            if braces == 0 {
+                break;
+            }
+        }
+    }
+    modules
+}
+
+#[test]
+fn imports_are_found_however_they_are_written() {
+    let source = "//! [`crate::no`]\nuse crate::{a, b::{no, no},\n c};\nuse super::no;\n\
+        use super::super::d::no;\nfn f() { crate::e::no(); }\n#[cfg(test)]\nmod tests { use crate::no; }";
+    let found = Vec::from_iter(imported_modules(source, 2));
+    assert_eq!(found, ["a", "b", "c", "d", "e"]);
+}
+
+#[test]
+fn imports_inside_the_api_server_run_one_way() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/apiserver");
+    let lib = std::fs::read_to_string(root.join("lib.rs")).unwrap();
+    let declared: BTreeSet<&str> = lib
+        .lines()
+        .filter_map(|line| line.split_once("mod ")?.1.strip_suffix(';'))
+        .collect();
+    assert_eq!(declared, APISERVER_MODULES.iter().copied().collect());
+    let mut wrong = Vec::new();
+    for (index, module) in APISERVER_MODULES.iter().enumerate() {
+        for file in source_files(&root.join(format!("{module}.rs"))) {
+            let name = file.strip_prefix(&root).unwrap();
+            let source = std::fs::read_to_string(&file).unwrap();
+            for used in imported_modules(&source, name.components().count()) {
+                if !APISERVER_MODULES[..=index].contains(&used.as_str()) {
+                    wrong.push(format!("{} imports {used}", name.display()));
+                }
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
 }

@@ -116,7 +116,7 @@ impl Auditor {
             let line = whole.as_ref();
             match line.and_then(|line| event.within(line, *most_bytes)) {
                 Some(line) => receipt.join(queue.write(line)),
-                None => queue.lose(Loss::TooLarge, "they are too large"),
+                None => queue.lose(Loss::TooLarge, "the events are too large"),
             }
         }
         receipt
@@ -162,18 +162,18 @@ impl Auditor {
             .collect();
         counter(
             "event_total",
-            "Events that were to be written.",
+            "Audit events generated.",
             &one(read(&self.events)),
         );
-        counter("error_total", "Events that were not written.", &lost);
         counter(
-            "level_total",
-            "Requests by the level of their events.",
-            &levels,
+            "error_total",
+            "Audit events that a backend failed to write.",
+            &lost,
         );
+        counter("level_total", "Requests by audit level.", &levels);
         counter(
             "requests_rejected_total",
-            "Requests refused because their event could not be written.",
+            "Requests rejected because their audit event could not be written.",
             &one(read(&self.rejected)),
         );
     }

@@ -94,13 +94,13 @@ pub async fn keep(server: ApiServer, settings: watch::Receiver<Settings>, shutdo
                 match ensure(&server, &wanted).await {
                     Ok(()) => break,
                     Err(status) => {
-                        tracing::warn!(%status, "the Service of the API is gone and cannot be made again yet");
+                        tracing::warn!(%status, "failed to recreate the kubernetes Service; retrying");
                     }
                 }
                 tokio::time::sleep(RETRY.delay(failures)).await;
                 failures += 1;
             }
-            tracing::info!("the Service of the API was deleted and is back");
+            tracing::info!("recreated the deleted kubernetes Service");
         }
     };
     tokio::select! {

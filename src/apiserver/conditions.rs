@@ -148,7 +148,7 @@ pub(crate) async fn run(server: ApiServer, shutdown: Shutdown) {
         }
         for (index, name) in todo {
             if let Err(status) = look_at(&server, &KEPT[index], name.clone()).await {
-                tracing::warn!(kind = KEPT[index].kind, %status, "cannot write a condition");
+                tracing::warn!(kind = KEPT[index].kind, %status, "failed to update a status condition");
                 again.add((index, name));
             }
         }

@@ -63,12 +63,12 @@ impl Converter {
             ),
             took: Histogram::new(
                 "apiserver_conversion_webhook_duration_seconds",
-                "[ALPHA] How long conversion webhooks took.",
+                "[ALPHA] Conversion webhook latency in seconds.",
                 BOUNDS,
             ),
             by_definition: Histogram::new(
                 "apiserver_crd_conversion_webhook_duration_seconds",
-                "[ALPHA] How long conversions took, by definition and versions.",
+                "[ALPHA] Conversion latency in seconds, by CRD and versions.",
                 BOUNDS_OF_DEFINITION,
             ),
         }
@@ -175,7 +175,8 @@ impl Converter {
         let review = Review::new(webhook, to, new_uid())
             .ok_or_else(|| wrong("no supported conversion review versions".to_owned()))?;
         let webhooks = self.webhooks.as_ref();
-        let webhooks = webhooks.ok_or_else(|| wrong("webhooks are not called here".to_owned()))?;
+        let webhooks =
+            webhooks.ok_or_else(|| wrong("no webhook client is configured".to_owned()))?;
         let place = Place::of(get(webhook, "clientConfig"));
         let question = review.question(sent);
         let answer = webhooks.ask(&place, &question, PATIENCE).await;

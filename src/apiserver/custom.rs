@@ -195,7 +195,7 @@ impl Keeper {
         for definition in definitions {
             if let Err(status) = self.name(&definition).await {
                 let name = text(&definition, &["metadata", "name"]).to_owned();
-                tracing::error!(definition = name, %status, "cannot write a definition");
+                tracing::error!(definition = name, %status, "failed to update CRD status");
                 failed.push(name);
             }
         }
@@ -305,7 +305,7 @@ impl Keeper {
             match self.release(name, row.as_ref()).await {
                 Ok(()) => races += 1,
                 Err(status) => {
-                    tracing::error!(definition = name, %status, "cannot let a definition go");
+                    tracing::error!(definition = name, %status, "failed to remove the finalizer of a CRD");
                     races = RACES;
                 }
             }
@@ -330,7 +330,7 @@ impl Keeper {
         if told != definition
             && let Err(status) = self.write(told, Some("status")).await
         {
-            tracing::warn!(definition = name, %status, "cannot write how far a definition is emptied");
+            tracing::warn!(definition = name, %status, "failed to update CRD status while deleting its resources");
         }
     }
 
@@ -344,7 +344,7 @@ impl Keeper {
                 return true;
             }
             if let Err(status) = self.delete_all(row).await {
-                tracing::warn!(definition = name, %status, "cannot delete a custom resource");
+                tracing::warn!(definition = name, %status, "failed to delete a custom resource");
             }
             if bucket.is_empty() {
                 return true;

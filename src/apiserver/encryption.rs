@@ -28,15 +28,15 @@ pub enum Error {
         path: PathBuf,
         source: std::io::Error,
     },
-    #[error("{path}: line {line} is no encryption key (ID BASE64)")]
+    #[error("{path}: line {line} is not an encryption key (expected: ID BASE64)")]
     Malformed { path: PathBuf, line: usize },
-    #[error("the value is sealed with key {id}, which is given nowhere")]
+    #[error("the value is encrypted with key {id}, which is not configured")]
     UnknownKey { id: String },
-    #[error("the sealed value cannot be opened: it was changed, or moved to another key")]
+    #[error("decryption failed: the value was modified, or moved to another storage key")]
     Open,
-    #[error("the value cannot be sealed")]
+    #[error("encryption failed")]
     Seal,
-    #[error("no randomness from the system")]
+    #[error("the system's random number generator failed")]
     Random,
 }
 
@@ -356,11 +356,11 @@ mod tests {
         };
         assert_eq!(
             told(b"sampan:enc:v1:y:abc"),
-            "the value is sealed with key \"y\" (AES-GCM), which is given nowhere"
+            "the value is encrypted with key \"y\" (AES-GCM), which is not configured"
         );
         assert_eq!(
             told(b"k8s:enc:aescbc:v1:one:abc"),
-            "the value is sealed with key \"one\" (AES-CBC), which is given nowhere"
+            "the value is encrypted with key \"one\" (AES-CBC), which is not configured"
         );
         assert!(told(b"k8s:enc:kms:v2:one:abc").contains("key \"one\" (KMS)"));
         assert!(told(b"k8s:enc:kms:v1:one:abc").contains("key of provider kms"));

@@ -202,7 +202,7 @@ impl Fairness {
         let fraction = levels.map(|state| lock(&state.demand).fraction);
         let fraction = fraction.fold(0.0, f64::max);
         let name = "apiserver_flowcontrol_seat_fair_frac";
-        let help = "The part of its wish that each level gets.";
+        let help = "Fraction of its target that each priority level gets.";
         Family::new(out, name, "gauge", help).series("", fraction);
     }
 }
@@ -212,47 +212,47 @@ type LevelFigure = (&'static str, &'static str, fn(&LevelState) -> f64);
 const LEVEL_FIGURES: &[LevelFigure] = &[
     (
         "apiserver_flowcontrol_nominal_limit_seats",
-        "Seats that a level is configured to have.",
+        "Nominal seats of a priority level.",
         |state| state.bounds.nominal as f64,
     ),
     (
         "apiserver_flowcontrol_lower_limit_seats",
-        "Seats that a level does not lend.",
+        "Lower limit of a priority level's seats.",
         |state| state.bounds.least as f64,
     ),
     (
         "apiserver_flowcontrol_upper_limit_seats",
-        "Seats that a level has at most with what it borrows.",
+        "Upper limit of a priority level's seats, with borrowing.",
         |state| state.bounds.most as f64,
     ),
     (
         "apiserver_flowcontrol_current_limit_seats",
-        "Seats that a level has now.",
+        "Current limit of a priority level's seats.",
         |state| state.level.figures().2 as f64,
     ),
     (
         "apiserver_flowcontrol_demand_seats_high_watermark",
-        "Most seats wanted at a time during the last period.",
+        "High watermark of seat demand in the last period.",
         |state| lock(&state.demand).shown.most,
     ),
     (
         "apiserver_flowcontrol_demand_seats_average",
-        "Seats wanted during the last period, weighed by time.",
+        "Time-weighted average of seat demand in the last period.",
         |state| lock(&state.demand).shown.average,
     ),
     (
         "apiserver_flowcontrol_demand_seats_stdev",
-        "Standard deviation of the seats wanted during the last period.",
+        "Standard deviation of seat demand in the last period.",
         |state| lock(&state.demand).shown.deviation,
     ),
     (
         "apiserver_flowcontrol_demand_seats_smoothed",
-        "Seats wanted, falling slowly.",
+        "Smoothed seat demand.",
         |state| lock(&state.demand).smoothed,
     ),
     (
         "apiserver_flowcontrol_target_seats",
-        "Seats that lending aims at.",
+        "Target seats of a priority level.",
         |state| lock(&state.demand).target,
     ),
 ];
@@ -261,7 +261,7 @@ fn apply<T: DeserializeOwned>(all: &mut BTreeMap<String, T>, change: &ObjectChan
     let read = |object: &bytes::Bytes| {
         let read = serde_json::from_slice(object);
         read.inspect_err(|error| {
-            tracing::error!(name = change.name, %error, "an object of flow control cannot be read");
+            tracing::error!(name = change.name, %error, "failed to decode a flow control object");
         })
         .ok()
     };

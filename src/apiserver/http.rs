@@ -285,8 +285,8 @@ impl Front {
             return response;
         }
         self.config.metrics.count_panic();
-        tracing::error!("a request ended in a panic");
-        let status = Status::internal("the server has a bug");
+        tracing::error!("request handler panicked");
+        let status = Status::internal("the request handler panicked");
         if let Some(record) = findings.record.get() {
             record.refused(&status);
             record.end(Stage::Panic).await;

@@ -62,7 +62,7 @@ fn program_of(username: &str) -> &str {
 }
 
 fn unexpected() -> Error {
-    Error::Malformed("the answer is of another kind than the request asks for".to_owned())
+    Error::Malformed("the response type does not match the request".to_owned())
 }
 
 impl<P: Pipeline> Transport for InProcess<P> {

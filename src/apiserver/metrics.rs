@@ -256,7 +256,7 @@ impl Metrics {
             }
         }
         let name = "apiserver_request_terminations_total";
-        let help = "[ALPHA] Requests that the server refused to protect itself, or gave up.";
+        let help = "[ALPHA] Requests that the server rejected in self-defence or timed out.";
         let mut family = Family::new(out, name, "counter", help);
         for (labels, _, series) in &all {
             for (code, count) in &series.terminated {
@@ -271,13 +271,13 @@ impl Metrics {
             series.times.write(&mut family, &labels, TIMES);
         }
         let name = "apiserver_request_sli_duration_seconds";
-        let help = "[ALPHA] The same without waiting for a turn and for webhooks.";
+        let help = "[ALPHA] Response latency without time spent in queues and webhooks.";
         let mut family = Family::new(out, name, "histogram", help);
         for (labels, _, series) in &all {
             series.own_times.write(&mut family, labels, OWN_TIMES);
         }
         let name = "apiserver_response_sizes";
-        let help = "[STABLE] Bytes of answers to those who read.";
+        let help = "[STABLE] Response sizes of read requests in bytes.";
         let mut family = Family::new(out, name, "histogram", help);
         for (labels, _, series) in &all {
             series.sizes.write(&mut family, labels, SIZES);
@@ -291,12 +291,12 @@ impl Metrics {
     }
 
     fn render_resources(&self, out: &mut String) {
-        let help = "[STABLE] What is deprecated and was asked for.";
+        let help = "[STABLE] Deprecated APIs that have been requested.";
         let mut family = Family::new(out, "apiserver_requested_deprecated_apis", "gauge", help);
         for labels in locked(&self.deprecated).iter() {
             family.series(labels, 1);
         }
-        let help = "[ALPHA] Events sent to those who watch.";
+        let help = "[ALPHA] Events sent to watch clients.";
         let mut family = Family::new(out, "apiserver_watch_events_total", "counter", help);
         for (labels, count) in locked(&self.watch_events).iter() {
             family.series(labels, count.load(Ordering::Relaxed));
@@ -305,14 +305,14 @@ impl Metrics {
 
     fn render_totals(&self, out: &mut String) {
         let read = |gauge: &AtomicI64| gauge.load(Ordering::Relaxed);
-        let help = "[STABLE] Requests being answered now.";
+        let help = "[STABLE] Requests in flight.";
         let mut family = Family::new(out, "apiserver_current_inflight_requests", "gauge", help);
         family.series("request_kind=\"readOnly\"", read(&self.running_read_only));
         family.series("request_kind=\"mutating\"", read(&self.running_mutating));
-        let help = "Events that were not written because too many waited.";
+        let help = "Events dropped because the queue was full.";
         Family::new(out, "sampan_events_dropped_total", "counter", help)
             .series("", sampan_client::recorder::dropped());
-        let help = "Requests that ended in a bug of the server.";
+        let help = "Requests whose handler panicked.";
         Family::new(out, "apiserver_request_panics_total", "counter", help)
             .series("", read(&self.panics));
     }
@@ -391,7 +391,7 @@ fn render_build(out: &mut String) {
     ]
     .map(|(label, key)| format!("{label}={}", version[key]))
     .join(",");
-    let help = "[BETA] What was built, as /version says it.";
+    let help = "[BETA] Build information, as in /version.";
     Family::new(out, "kubernetes_build_info", "gauge", help).series(&labels, 1);
 }
 

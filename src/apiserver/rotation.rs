@@ -31,7 +31,9 @@ pub enum Failure {
     Keys(#[from] Error),
     #[error("{0}")]
     Unreadable(String),
-    #[error("{count} objects, such as {example}, are sealed with key {key}, which would be gone")]
+    #[error(
+        "{count} objects, such as {example}, are still encrypted with key {key}, which would be removed"
+    )]
     StillUsed {
         key: String,
         example: String,
@@ -128,10 +130,14 @@ impl Rotation {
             });
             let (objects, seconds) = (own.progress.borrow().objects, started.elapsed());
             match result {
-                Ok(()) => tracing::info!(objects, ?seconds, "all objects are encrypted as wanted"),
+                Ok(()) => tracing::info!(objects, ?seconds, "re-encryption finished"),
                 Err(error) => {
                     let error = sampan_util::chain(&error);
-                    tracing::error!(error, objects, "old encryption keys stay in use");
+                    tracing::error!(
+                        error,
+                        objects,
+                        "key rotation failed; the old keys stay in use"
+                    );
                 }
             }
         }));

@@ -97,7 +97,7 @@ impl Plain {
     fn body(&mut self, group: &str, version: &str, kind: &str) -> Result<Value, Status> {
         let Body::Object(mut object) = std::mem::replace(&mut self.call.body, Body::None) else {
             return Err(Status::bad_request(
-                "the request needs an object in its body",
+                "the request body must contain an object",
             ));
         };
         let api_version = sampan_api::resource::api_version(group, version);

@@ -165,7 +165,7 @@ async fn read(response: Response<Incoming>) -> Result<Value, Failure> {
     let body = Limited::new(response.into_body(), LONGEST_ANSWER);
     let body = body.collect().await.map_err(|error| {
         Failure::unreachable(if error.is::<LengthLimitError>() {
-            format!("the answer is longer than {LONGEST_ANSWER} bytes")
+            format!("the response is larger than {LONGEST_ANSWER} bytes")
         } else {
             format!(
                 "unexpected error when reading response body. Please retry. Original error: {error}"
@@ -188,7 +188,7 @@ async fn read(response: Response<Incoming>) -> Result<Value, Failure> {
     };
     match serde_json::from_slice(&body) {
         Ok(answer @ Value::Object(_)) => Ok(answer),
-        Ok(_) => Err(wrong("json: it is no object".to_owned())),
+        Ok(_) => Err(wrong("json: not an object".to_owned())),
         Err(error) => Err(wrong(format!("json: {error}"))),
     }
 }

@@ -198,7 +198,7 @@ fn a_configuration_of_upstreams_says_what_is_encrypted() {
     // A key that is still needed cannot be taken out, neither now nor later.
     write(&file, &[CBC]);
     eventually("the server says what needs the key", || {
-        let told = plane.sampan.tail().contains("which would be gone");
+        let told = plane.sampan.tail().contains("which would be removed");
         told.then_some(()).ok_or(plane.sampan.tail())
     });
     run(&mut plane.sampan.kubectl("get configmap one"));

@@ -55,7 +55,7 @@ impl Configuration {
                     all.pod_security = pod_security::Configuration::parse(&text).map_err(place)?;
                 }
                 "ResourceQuota" => all.limited = limited(&text).map_err(place)?,
-                _ => return Err(place("it takes no configuration here".to_owned())),
+                _ => return Err(place("this plugin takes no configuration".to_owned())),
             }
         }
         Ok(all)
@@ -129,7 +129,7 @@ mod tests {
         );
         assert_eq!(
             read("{name: Sails, configuration: {}}").unwrap_err(),
-            "plugin Sails: it takes no configuration here"
+            "plugin Sails: this plugin takes no configuration"
         );
     }
 }

@@ -32,7 +32,7 @@ impl Admission for NodeNames {
         if all.into_iter().flatten().all(is_node_name) {
             return Ok(());
         }
-        let why = format!("{KEEPER} writes Secrets of type {SECRET_TYPE} alone");
+        let why = format!("only {KEEPER} may write Secrets of type {SECRET_TYPE}");
         Err(forbidden(request, &why))
     }
 }

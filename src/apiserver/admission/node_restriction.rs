@@ -490,7 +490,7 @@ fn signing_request(node: &str, request: &AdmissionRequest<'_>) -> Verdict {
         .decode(text(&request.object, &["spec", "request"]))
         .ok()
         .and_then(|bytes| String::from_utf8(bytes).ok())
-        .ok_or_else(|| "unable to parse csr: it is no PEM text".to_owned())
+        .ok_or_else(|| "unable to parse csr: not PEM-encoded".to_owned())
         .and_then(|pem| {
             CertificateRequest::from_pem(&pem)
                 .map_err(|error| format!("unable to parse csr: {error}"))

@@ -99,7 +99,7 @@ impl ResourceQuota {
         self.ledger.refund(request.namespace, &charged).await;
         Err(Status::new(
             Reason::Conflict,
-            "the quotas of the namespace change too often",
+            "too many conflicts while updating the namespace's resource quotas",
         ))
     }
 }

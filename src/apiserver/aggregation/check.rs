@@ -55,7 +55,7 @@ async fn work(server: ApiServer, aggregation: Arc<Aggregation>) {
                 }
             }
             Err(error) => {
-                tracing::debug!(name, %error, "an API service is not available");
+                tracing::debug!(name, %error, "APIService is unavailable");
                 queue.add_rate_limited(name.clone());
             }
         }

@@ -122,7 +122,7 @@ pub(crate) async fn run(server: ApiServer, aggregation: Arc<Aggregation>, shutdo
     loop {
         let done = reconcile(&server, &aggregation, Managed::Always).await;
         if let Err(status) = &done {
-            tracing::warn!(%status, "cannot write an APIService");
+            tracing::warn!(%status, "failed to update APIService");
         }
         tokio::select! {
             () = shutdown.wait() => return,

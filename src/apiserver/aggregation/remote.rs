@@ -72,7 +72,7 @@ impl Aggregation {
 
     fn transport(&self, one: &Registered, user: &UserInfo) -> Result<HttpsTransport, Error> {
         let Some(backend) = &one.backend else {
-            return Err(Error::Unreachable("it is served here".to_owned()));
+            return Err(Error::Unreachable("the APIService is local".to_owned()));
         };
         let headers = identity::headers(user);
         let key = (one.name.clone(), format!("{headers:?}"));

@@ -70,7 +70,7 @@ pub async fn delete(client: &Client, name: &str) -> Result<(), Error> {
 pub async fn delete_all(client: &Client, addresses: &[IpAddr]) {
     for address in addresses {
         if let Err(error) = delete(client, &address.to_string()).await {
-            tracing::warn!(%address, %error, "cannot delete the IPAddress of a Service that is gone");
+            tracing::warn!(%address, %error, "failed to delete the IPAddress of a deleted Service");
         }
     }
 }

@@ -287,7 +287,7 @@ pub(crate) async fn run(server: ApiServer, shutdown: Shutdown) {
             Ok(Some(after)) => queue.add_after(key.clone(), after),
             Err(error) => {
                 let again = queue.add_rate_limited(key.clone());
-                tracing::warn!(?key, %error, ?again, "cannot put an IPAddress right");
+                tracing::warn!(?key, %error, ?again, "failed to repair IPAddress");
             }
         }
         queue.done(&key);
@@ -320,7 +320,7 @@ async fn look_at(
     let mut again = None;
     for finding in findings {
         if let Some((reason, message)) = finding.event {
-            tracing::warn!(reason, %message, "a ClusterIP and its IPAddress do not fit");
+            tracing::warn!(reason, %message, "ClusterIP and IPAddress are inconsistent");
             recorder.record(reference_to(&object), true, reason, message);
         }
         match finding.repair {

@@ -85,7 +85,7 @@ impl LogFile {
         let work = move || {
             let _alone = tidying.lock().unwrap_or_else(PoisonError::into_inner);
             if let Err(error) = thin_out(&path, &limits, now) {
-                tracing::warn!(%error, path = %path.display(), "old audit logs could not be seen to");
+                tracing::warn!(%error, path = %path.display(), "failed to clean up old audit logs");
             }
         };
         // Compressing a full file takes seconds, which nobody must wait for.

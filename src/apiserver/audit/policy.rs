@@ -132,7 +132,7 @@ impl Policy {
             return Err(errors.aggregate());
         }
         if fields.rules.is_empty() {
-            return Err("it has no rules".to_owned());
+            return Err("the policy has no rules".to_owned());
         }
         Ok((Self::of(fields), unknown))
     }
@@ -489,7 +489,7 @@ rules:
             ))
         };
         for (rest, expected) in [
-            ("", "it has no rules"),
+            ("", "the policy has no rules"),
             ("rules: [{users: [a]}]", "rules[0].level: Required value"),
             (
                 "rules: [{level: All}]",

@@ -176,7 +176,7 @@ impl Queue {
         if self.counts.has(self.room) {
             self.send(line, waits.then_some(written));
         } else {
-            self.lose(Loss::NoRoom, "too many wait to be written");
+            self.lose(Loss::NoRoom, "the audit queue is full");
         }
         Receipt(if waits {
             vec![(self.mode, receipt)]
@@ -201,7 +201,7 @@ impl Queue {
         if self.entries.send(Entry { line, written }).is_err() {
             self.counts.gone(events, bytes);
             self.counts
-                .lose(events, Loss::Failed, "their writer has ended");
+                .lose(events, Loss::Failed, "the audit writer has stopped");
         }
     }
 

@@ -265,7 +265,7 @@ impl Sender {
         let over = |(_, until): &mut (_, Instant)| is_idle || *until <= now;
         if let Some((who, _)) = self.leaving.take_if(over) {
             if !is_idle {
-                tracing::warn!("the audit webhook has not got its last events");
+                tracing::warn!("failed to flush the last events to the audit webhook");
             }
             self.outbox.in_haste = false;
             tell(who, is_idle);
@@ -291,12 +291,12 @@ impl Sender {
         let Err(why) = result else {
             counts.gone(parcel.events, parcel.bytes);
             if was_away {
-                tracing::info!("the audit webhook takes events again");
+                tracing::info!("the audit webhook accepts events again");
             }
             return;
         };
         if !was_away {
-            tracing::warn!(why, "the audit webhook does not take events");
+            tracing::warn!(why, "failed to send events to the audit webhook");
             self.outbox.release();
         }
         if parcel.tries < TRIES {

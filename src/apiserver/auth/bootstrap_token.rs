@@ -27,7 +27,7 @@ impl BootstrapTokens {
         let object: Value = serde_json::from_slice(&object).ok()?;
         let found = user(&object, id, secret, now);
         found
-            .inspect_err(|why| tracing::info!(name, why, "a bootstrap token was refused"))
+            .inspect_err(|why| tracing::info!(name, why, "rejected a bootstrap token"))
             .ok()
     }
 }
@@ -54,25 +54,25 @@ fn user(object: &Value, id: &str, secret: &str, now: SystemTime) -> Result<UserI
         hash(one).as_ref() == hash(other).as_ref()
     };
     if object["type"] != KIND || !object["metadata"]["deletionTimestamp"].is_null() {
-        return Err("its Secret is of another type, or being deleted".to_owned());
+        return Err("its Secret has the wrong type or is being deleted".to_owned());
     }
     if !same(&data("token-secret"), secret) || data("token-id") != id {
-        return Err("its Secret holds another token".to_owned());
+        return Err("it does not match its Secret".to_owned());
     }
     let expiration = data("expiration");
     if !expiration.is_empty() {
         let until = time::parse(&expiration).map(SystemTime::from);
         if until.is_none_or(|until| until <= now) {
-            return Err(format!("it was good until {expiration:?}"));
+            return Err(format!("it expired at {expiration:?}"));
         }
     }
     if data("usage-bootstrap-authentication") != "true" {
-        return Err("it is not for authentication".to_owned());
+        return Err("usage-bootstrap-authentication is not true".to_owned());
     }
     let extra = data("auth-extra-groups");
     let mut groups: Vec<&str> = extra.split(',').filter(|group| !group.is_empty()).collect();
     if let Some(wrong) = groups.iter().find(|group| !is_group(group)) {
-        return Err(format!("{wrong:?} is no group of bootstrappers"));
+        return Err(format!("{wrong:?} is not a system:bootstrappers group"));
     }
     groups.sort_unstable();
     groups.dedup();

@@ -125,7 +125,7 @@ impl LegacyTokens {
             .take();
         let Some(mut noted) = noted else { return };
         if let Err(error) = begin(&*transport).await {
-            tracing::warn!(%error, "unused tokens of service accounts will not be found");
+            tracing::warn!(%error, "failed to enable tracking of legacy service account tokens");
         }
         loop {
             let last = tokio::select! {
@@ -137,7 +137,7 @@ impl LegacyTokens {
                 let Use {
                     namespace, name, ..
                 } = &last;
-                tracing::warn!(%error, namespace, name, "cannot note down that a token was used");
+                tracing::warn!(%error, namespace, name, "failed to record the use of a legacy token");
             }
         }
     }

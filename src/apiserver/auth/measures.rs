@@ -58,24 +58,30 @@ const OTHER: usize = 6;
 
 /// What is counted of the tokens of service accounts.
 const ACCOUNTS: [(&str, &str); 6] = [
-    ("legacy_tokens", "Uses of tokens that stand in Secrets."),
+    (
+        "legacy_tokens",
+        "Uses of Secret-based service account tokens.",
+    ),
     (
         "legacy_auto_token_uses",
-        "Of those, uses of tokens that came with their account.",
+        "Uses of auto-generated Secret-based tokens.",
     ),
     (
         "legacy_manual_token_uses",
-        "Of those, uses of tokens that somebody asked for.",
+        "Uses of manually created Secret-based tokens.",
     ),
     (
         "invalid_legacy_auto_token_uses",
-        "Tries to use such a token after it was marked as invalid.",
+        "Attempts to use an invalidated Secret-based token.",
     ),
     (
         "stale_tokens",
-        "Uses of tokens that should have been renewed.",
+        "Uses of stale projected service account tokens.",
     ),
-    ("valid_tokens", "Uses of tokens before that time."),
+    (
+        "valid_tokens",
+        "Uses of valid projected service account tokens.",
+    ),
 ];
 
 /// Of the whole process.
@@ -137,30 +143,30 @@ impl Measures {
             certificates: Histogram::new(LIVES),
             issuers: series::Histogram::new(
                 "apiserver_authentication_jwt_authenticator_latency_seconds",
-                "[ALPHA] How long it took to look at tokens of other issuers.",
+                "[ALPHA] JWT authenticator latency in seconds.",
                 TOKENS,
             ),
             accounts: [const { AtomicU64::new(0) }; 6],
             known_tokens: series::Counter::new(
                 "authentication_token_cache_request_total",
-                "[ALPHA] Tokens by whether they had been looked at before.",
+                "[ALPHA] Token cache lookups, by hit or miss.",
             ),
             fetched_tokens: series::Counter::new(
                 "authentication_token_cache_fetch_total",
-                "[ALPHA] Tokens that had not been, by whether that could be done.",
+                "[ALPHA] Token verifications after a cache miss, by status.",
             ),
             webhooks: series::Counter::new(
                 "apiserver_authorization_webhook_evaluations_total",
-                "[ALPHA] Questions to authorization webhooks.",
+                "[ALPHA] Requests to authorization webhooks.",
             ),
             webhook_times: series::Histogram::new(
                 "apiserver_authorization_webhook_duration_seconds",
-                "[ALPHA] How long authorization webhooks took.",
+                "[ALPHA] Authorization webhook latency in seconds.",
                 WEBHOOKS,
             ),
             open_webhooks: series::Counter::new(
                 "apiserver_authorization_webhook_evaluations_fail_open_total",
-                "[ALPHA] Requests left to others because an authorization webhook could not be asked.",
+                "[ALPHA] Authorization webhook calls that failed open.",
             ),
         }
     }
@@ -255,25 +261,25 @@ impl Measures {
             out,
             [
                 "authentication_attempts",
-                "[ALPHA] Requests by whether it was found out who makes them.",
+                "[ALPHA] Authentication attempts, by result.",
             ],
             [
                 "authentication_duration_seconds",
-                "[ALPHA] How long that took.",
+                "[ALPHA] Authentication latency in seconds.",
             ],
         );
         self.authorizations.measure(
             out,
             [
                 "authorization_attempts_total",
-                "[ALPHA] Requests by whether they may be made.",
+                "[ALPHA] Authorization attempts, by result.",
             ],
             [
                 "authorization_duration_seconds",
-                "[ALPHA] How long it took to decide that.",
+                "[ALPHA] Authorization latency in seconds.",
             ],
         );
-        let help = "[ALPHA] Requests by user, as far as that is told.";
+        let help = "[ALPHA] Authenticated requests, by username.";
         let mut family = Family::new(out, "authenticated_user_requests", "counter", help);
         for (name, count) in USERS.iter().zip(&self.users) {
             let count = count.load(Ordering::Relaxed);
@@ -282,7 +288,7 @@ impl Measures {
             }
         }
         let name = "apiserver_client_certificate_expiration_seconds";
-        let help = "[ALPHA] How long the certificates are still good that clients show.";
+        let help = "[ALPHA] Remaining validity of client certificates in seconds.";
         Family::new(out, name, "histogram", help).histogram("", &self.certificates);
         for ((name, help), count) in ACCOUNTS.iter().zip(&self.accounts) {
             let name = format!("serviceaccount_{name}_total");

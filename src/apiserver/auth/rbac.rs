@@ -278,7 +278,7 @@ fn read_object<T: serde::de::DeserializeOwned>(
     serde_json::from_slice(object)
         .inspect_err(|error| {
             tracing::error!(namespace = change.namespace, name = change.name, %error,
-                "a {what} cannot be read; it grants nothing");
+                "failed to decode a {what}; it grants no permissions");
         })
         .ok()
 }

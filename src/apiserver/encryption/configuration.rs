@@ -222,7 +222,7 @@ impl Plugin {
         match self.api_version.as_str() {
             "v2" => {}
             "" | "v1" => {
-                let why = "KMSv1 is deprecated and not known here. Use KMSv2 instead";
+                let why = "KMSv1 is deprecated and not supported. Use KMSv2 instead";
                 errors.forbidden(&path.child("apiVersion"), why);
             }
             other => {

@@ -86,7 +86,7 @@ impl Kms {
         plain: &[u8],
     ) -> Result<Vec<u8>, String> {
         let current = self.plugin()?.current()?;
-        let failed = || "no randomness from the system".to_owned();
+        let failed = || "the system's random number generator failed".to_owned();
         let info = fresh::<INFO>(random).ok_or_else(failed)?;
         let key = derive(&current.seed, &info).ok_or_else(failed)?;
         let sealed = key.seal(random, context, plain).ok_or_else(failed)?;
@@ -122,14 +122,14 @@ impl Cipher for Arc<Kms> {
     fn seal(&self, random: &SystemRandom, context: &[u8], plain: &[u8]) -> Option<Vec<u8>> {
         let sealed = self.try_seal(random, context, plain);
         let told = |why: &String| {
-            tracing::error!(provider = self.name, why, "a KMS plugin is needed to write");
+            tracing::error!(provider = self.name, why, "KMS plugin failed to encrypt");
         };
         sealed.inspect_err(told).ok()
     }
 
     fn open(&self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
         let told = |why: &String| {
-            tracing::error!(provider = self.name, why, "a KMS plugin is needed to read");
+            tracing::error!(provider = self.name, why, "KMS plugin failed to decrypt");
         };
         let opened = self.try_open(context, sealed);
         opened.inspect_err(told).ok().flatten()

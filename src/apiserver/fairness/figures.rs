@@ -99,31 +99,31 @@ const FIGURES: &[Figure] = &[
     Figure {
         name: "apiserver_flowcontrol_dispatched_requests_total",
         kind: "counter",
-        help: "Requests that got their turn.",
+        help: "Requests dispatched.",
         of: |flow| &flow.dispatched,
     },
     Figure {
         name: "apiserver_flowcontrol_current_executing_requests",
         kind: "gauge",
-        help: "Requests that run; of a watch, its beginning.",
+        help: "Requests executing; a watch counts while it starts.",
         of: |flow| &flow.running,
     },
     Figure {
         name: "apiserver_flowcontrol_current_executing_seats",
         kind: "gauge",
-        help: "Seats that running requests take.",
+        help: "Seats occupied by executing requests.",
         of: |flow| &flow.running_seats,
     },
     Figure {
         name: "apiserver_flowcontrol_current_inqueue_requests",
         kind: "gauge",
-        help: "Requests that wait for their turn.",
+        help: "Requests in queues.",
         of: |flow| &flow.waiting,
     },
     Figure {
         name: "apiserver_flowcontrol_current_inqueue_seats",
         kind: "gauge",
-        help: "Seats that waiting requests want.",
+        help: "Seats requested by queued requests.",
         of: |flow| &flow.waiting_seats,
     },
 ];
@@ -145,7 +145,7 @@ pub(super) fn render(flows: &[(&str, &str, &Flow)], out: &mut String) {
         }
     }
     let name = "apiserver_flowcontrol_rejected_requests_total";
-    let mut family = Family::new(out, name, "counter", "Requests that were turned away.");
+    let mut family = Family::new(out, name, "counter", "Requests rejected.");
     for (labels, flow) in all() {
         for (reason, count) in REASONS.iter().zip(&flow.rejected) {
             if read(count) > 0 {
@@ -154,7 +154,12 @@ pub(super) fn render(flows: &[(&str, &str, &Flow)], out: &mut String) {
         }
     }
     let name = "apiserver_flowcontrol_request_wait_duration_seconds";
-    let mut family = Family::new(out, name, "histogram", "How long requests waited.");
+    let mut family = Family::new(
+        out,
+        name,
+        "histogram",
+        "Time that requests spent in a queue, in seconds.",
+    );
     for (labels, flow) in all() {
         for (came, waits) in ["true", "false"].iter().zip(&flow.waits) {
             if waits.count() > 0 {
@@ -163,7 +168,12 @@ pub(super) fn render(flows: &[(&str, &str, &Flow)], out: &mut String) {
         }
     }
     let name = "apiserver_flowcontrol_request_execution_seconds";
-    let mut family = Family::new(out, name, "histogram", "How long requests ran.");
+    let mut family = Family::new(
+        out,
+        name,
+        "histogram",
+        "Execution time of requests in seconds.",
+    );
     for (labels, flow) in all().filter(|(_, flow)| flow.runs.count() > 0) {
         family.histogram(labels, &flow.runs);
     }

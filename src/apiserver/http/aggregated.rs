@@ -42,7 +42,7 @@ pub(super) async fn answer(
         .services
         .resolve(&backend.namespace, &backend.name, port);
     if let Err(status) = found {
-        tracing::info!(service = one.name, %status, "an API service cannot be reached");
+        tracing::info!(service = one.name, %status, "failed to reach the backend of an APIService");
         return unavailable();
     }
     let work = pass_on(all, backend, request, context);

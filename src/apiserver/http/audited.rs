@@ -80,7 +80,7 @@ pub(super) async fn note_object(record: &Record, response: Result<Response<Body>
     };
     match response.into_body().collect().await {
         Ok(body) => record.response_object(&trimmed(&body.to_bytes())),
-        Err(error) => tracing::warn!(%error, "an answer could not be noted down"),
+        Err(error) => tracing::warn!(%error, "failed to record the response in the audit log"),
     }
 }
 

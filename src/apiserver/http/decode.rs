@@ -33,7 +33,7 @@ pub async fn read_body(body: Incoming) -> Result<Bytes, Status> {
             format!("Request entity too large: limit is {MAX_BODY_BYTES}"),
         )),
         Err(error) => Err(Status::bad_request(format!(
-            "the request's body cannot be read: {error}"
+            "failed to read the request body: {error}"
         ))),
     }
 }

@@ -98,7 +98,7 @@ pub(super) async fn rotation(Extension(call): Extension<Arc<Authorized>>, method
         return Err(method_not_allowed().into());
     }
     if method == Method::POST && !rotation.begin(true) {
-        let message = "a rotation is under way; ask again for a new key when it has ended";
+        let message = "a key rotation is in progress; try again when it has finished";
         return Err(Status::new(Reason::Conflict, message).into());
     }
     as_json(&rotation.progress(ROTATION_WAIT).await)

@@ -79,7 +79,7 @@ impl Upgrade {
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = sent {
-                tracing::debug!(%error, "messages could not be sent");
+                tracing::debug!(%error, "failed to send WebSocket messages");
             }
             drop(self.held);
         }));

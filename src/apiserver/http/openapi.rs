@@ -81,7 +81,7 @@ async fn make(
     work: impl FnOnce() -> Option<Bytes> + Send + 'static,
 ) -> Result<Option<Bytes>, Status> {
     let made = tokio::task::spawn_blocking(work).await;
-    made.map_err(|_| Status::internal("the document could not be made"))
+    made.map_err(|_| Status::internal("failed to build the OpenAPI document"))
 }
 
 async fn whole(

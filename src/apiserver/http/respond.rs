@@ -356,7 +356,7 @@ fn render(code: u16, document: Bytes, form: &Form) -> Response<Body> {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
         match encoder.write_all(&body).and_then(|()| encoder.finish()) {
             Ok(compressed) => body = compressed.into(),
-            Err(error) => tracing::warn!(%error, "cannot compress an answer"),
+            Err(error) => tracing::warn!(%error, "failed to compress a response"),
         }
     }
     let mut response = Response::new(full(body));

@@ -19,7 +19,7 @@ impl Descriptions {
     pub(super) fn unpack() -> Self {
         let mut text = String::new();
         if let Err(error) = DeflateDecoder::new(PACKED).read_to_string(&mut text) {
-            tracing::error!(%error, "the descriptions of types cannot be read");
+            tracing::error!(%error, "failed to decompress the OpenAPI descriptions");
             text.clear();
         }
         let mut types: Vec<Range<usize>> = Vec::new();

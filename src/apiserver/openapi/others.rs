@@ -15,7 +15,10 @@ impl Definitions {
     /// Adds the other server's paths, and the types that they lead to. Types that we know by the same name are the same.
     pub(super) fn add_others(&mut self, other: &Swagger, paths: &mut Section) {
         let Ok(mut document) = serde_json::from_slice::<Value>(&other.text) else {
-            tracing::info!(prefix = other.prefix, "its OpenAPI document cannot be read");
+            tracing::info!(
+                prefix = other.prefix,
+                "failed to parse the OpenAPI document of an APIService"
+            );
             return;
         };
         let parameters = document["parameters"].take();

@@ -492,7 +492,7 @@ fn read(
         .map_err(|error| codec.report(key, &error))
         .ok()?;
     let selectable = Selectable::of_bytes(&plain, fields)
-        .map_err(|error| tracing::error!(%key, %error, "cannot read a stored object"))
+        .map_err(|error| tracing::error!(%key, %error, "failed to decode a stored object"))
         .ok()?;
     Some(Object {
         key: key.clone(),

@@ -16,7 +16,7 @@ use super::object::{encode, resplice, splice};
 pub fn decode(call: &mut Call) -> Result<Value, Status> {
     let Body::Object(mut object) = std::mem::replace(&mut call.body, Body::None) else {
         return Err(Status::bad_request(
-            "the request needs an object in its body",
+            "the request body must contain an object",
         ));
     };
     if object.is_null() {

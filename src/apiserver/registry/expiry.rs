@@ -151,7 +151,7 @@ async fn expire(core: &Core, bucket: &Bucket, queue: &mut Queue) {
         if let Err(error) = core.store.commit(mutation).await
             && !matches!(error, sampan_store::Error::RevisionMismatch { .. })
         {
-            tracing::warn!(%error, "cannot remove an expired object");
+            tracing::warn!(%error, "failed to delete an expired object");
             queue.put(key, now + RETRY, revision);
             return;
         }

@@ -175,7 +175,7 @@ impl ObjectSource for Core {
     fn subscribe(&self, group: &str, resource: &str, handler: ChangeHandler) {
         match self.row(group, resource) {
             Some(def) => self.cache.bucket(&def).observe(handler),
-            None => tracing::error!(group, resource, "no such resource to follow"),
+            None => tracing::error!(group, resource, "cannot subscribe to an unknown resource"),
         }
     }
 }
@@ -459,7 +459,7 @@ impl Pipeline for ApiServer {
         // In a place of its own at once: it is large, and what is made of it here would move it again and again.
         let work = Box::pin(self.clone().run(request));
         let failed = || {
-            tracing::error!("a request ended by a panic");
+            tracing::error!("request handler panicked");
             Err(Status::internal("the request could not be completed"))
         };
         if read_only {
@@ -485,7 +485,7 @@ impl Pipeline for ApiServer {
         let work = AssertUnwindSafe(connect(self.clone(), connection)).catch_unwind();
         Box::pin(async move {
             work.await.unwrap_or_else(|_| {
-                tracing::error!("a connection ended by a panic");
+                tracing::error!("admission of a connection panicked");
                 Err(Status::internal("the request could not be completed"))
             })
         })

@@ -44,7 +44,7 @@ impl From<Keys> for KeysInUse {
 /// Objects that no key was found for while the store was read.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
-    "{key} and {others} other objects cannot be read: {why}. Put the key back (into server/cred/encryption-keys below the data directory, or the file of encryption-provider-config); the objects are still there, nothing was changed. If the key is lost for good, make an empty file server/cred/start-without-lost-objects: the server starts as if they were not there"
+    "{key} and {others} other objects cannot be read: {why}. Restore the key (in server/cred/encryption-keys under the data directory, or in the encryption-provider-config file); nothing was changed. If the key is lost for good, create an empty file server/cred/start-without-lost-objects to start without these objects"
 )]
 pub struct Lost {
     pub key: Key,
@@ -115,7 +115,7 @@ impl StorageCodec {
 
     /// An object could not be read while the store was loaded.
     pub fn report(&self, key: &Key, error: &Error) {
-        tracing::error!(%key, %error, "cannot decrypt a stored object");
+        tracing::error!(%key, %error, "failed to decrypt a stored object");
         // What a disk has damaged is found by the store: this one has another key.
         let Error::Encryption(_) = error else {
             return;

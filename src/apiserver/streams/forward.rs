@@ -88,7 +88,7 @@ fn without_token(protocols: &HeaderValue) -> Option<HeaderValue> {
 }
 
 fn unreachable(error: &client::ClientError) -> Status {
-    tracing::info!(%error, "a backend cannot be reached");
+    tracing::info!(%error, "failed to reach a proxy backend");
     Status::new(
         Reason::ServiceUnavailable,
         format!("error trying to reach service: {error}"),

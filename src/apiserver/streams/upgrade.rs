@@ -14,11 +14,11 @@ use crate::metrics::Running;
 
 pub fn url(text: &str) -> Result<Uri, Status> {
     text.parse()
-        .map_err(|error| Status::internal(format!("cannot make a URL of {text:?}: {error}")))
+        .map_err(|error| Status::internal(format!("invalid URL {text:?}: {error}")))
 }
 
 fn dialing(error: &client::ClientError) -> Status {
-    tracing::info!(%error, "a kubelet cannot be reached");
+    tracing::info!(%error, "failed to reach a kubelet");
     Status::internal(format!("error dialing backend: {error}"))
 }
 

@@ -86,7 +86,7 @@ fn change(plain: &mut Plain) -> Result<Change, Status> {
     }
     match std::mem::replace(&mut plain.call.body, Body::None) {
         Body::Patch(kind, patch) => Ok(Change::Patch(kind, patch)),
-        _ => Err(Status::bad_request("the request needs a patch in its body")),
+        _ => Err(Status::bad_request("the request body must contain a patch")),
     }
 }
 
@@ -248,7 +248,7 @@ impl Source for Rescale {
 
 fn patched(kind: PatchType, mut scale: Value, patch: &Value) -> Result<Value, Status> {
     let Some(schema) = schema::of_kind(GROUP, "v1", "Scale") else {
-        return Err(Status::internal("the scale has no type"));
+        return Err(Status::internal("the Scale schema is missing"));
     };
     match kind {
         PatchType::Json => patch::apply_json(&mut scale, patch),

@@ -130,7 +130,7 @@ impl Ledger {
                     Ok(true) => break,
                     Ok(false) => {}
                     Err(error) => {
-                        tracing::warn!(namespace, %error, "a quota keeps what a failed write was charged for until it is counted again");
+                        tracing::warn!(namespace, %error, "failed to release quota after a failed write; usage stays too high until the next resync");
                         break;
                     }
                 }

@@ -28,29 +28,29 @@ impl Default for Measures {
         Self {
             took: Histogram::new(
                 "apiserver_admission_webhook_admission_duration_seconds",
-                "[STABLE] How long webhooks took, by name, operation and phase.",
+                "[STABLE] Admission webhook latency in seconds, by name, operation and type.",
                 ASKED,
             ),
             requests: Counter::new(
                 "apiserver_admission_webhook_request_total",
-                "[ALPHA] Requests that webhooks were asked about, by name and answer.",
+                "[ALPHA] Admission webhook requests, by name and response code.",
             ),
             rejections: Counter::new(
                 "apiserver_admission_webhook_rejection_count",
-                "[ALPHA] Requests that webhooks refused, by name and cause.",
+                "[ALPHA] Admission webhook rejections, by name and error type.",
             ),
             open: Counter::new(
                 "apiserver_admission_webhook_fail_open_count",
-                "[ALPHA] Requests that went on although a webhook could not be asked.",
+                "[ALPHA] Admission webhook calls that failed open.",
             ),
             looked: Histogram::new(
                 "apiserver_admission_match_condition_evaluation_seconds",
-                "[ALPHA] How long match conditions took.",
+                "[ALPHA] Match condition evaluation latency in seconds.",
                 LOOKED,
             ),
             exclusions: Counter::new(
                 "apiserver_admission_match_condition_exclusions_total",
-                "[ALPHA] Requests that match conditions left out.",
+                "[ALPHA] Requests excluded by match conditions.",
             ),
             faults: Counter::new(
                 "apiserver_admission_match_condition_evaluation_errors_total",

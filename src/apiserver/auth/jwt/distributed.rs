@@ -66,7 +66,7 @@ impl Sources {
         };
         let found = Unverified::parse(text.trim()).map_err(|error| unreadable(&error))?;
         let issuer = found.claims["iss"].as_str();
-        let issuer = issuer.ok_or_else(|| unreadable(&"it names none"))?;
+        let issuer = issuer.ok_or_else(|| unreadable(&"the token has no issuer"))?;
         let wrong = |why| format!("verify distributed claim token: {why}");
         check(&found).map_err(wrong)?;
         self.keys(issuer).verify(&found).await.map_err(wrong)?;

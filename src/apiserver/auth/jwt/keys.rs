@@ -84,7 +84,8 @@ impl Keys {
             None => self.discover().await?,
         };
         let document = self.get(&url).await?;
-        let keys = KeySet::parse(&document).ok_or_else(|| format!("{url} holds no key set"))?;
+        let keys = KeySet::parse(&document)
+            .ok_or_else(|| format!("{url} did not return a JSON Web Key Set"))?;
         *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
         fetching.keys_url = Some(url);
         Ok(())
@@ -136,5 +137,5 @@ pub(super) async fn get(
         Ok(body.to_bytes())
     };
     let answer = tokio::time::timeout(PATIENCE, exchange).await;
-    answer.unwrap_or_else(|_| Err(wrong(url, &"no answer in time")))
+    answer.unwrap_or_else(|_| Err(wrong(url, &"request timed out")))
 }

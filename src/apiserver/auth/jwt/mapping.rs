@@ -123,7 +123,7 @@ impl Rules {
                 }
                 Ok(format!("{prefix}{value}"))
             }
-            Source::Nothing => Err("oidc: no claim makes a username".to_owned()),
+            Source::Nothing => Err("oidc: no username claim is configured".to_owned()),
         }
     }
 
@@ -137,9 +137,7 @@ impl Rules {
                     one => one.as_str().map(|one| vec![one]),
                 };
                 let found = found.ok_or_else(|| {
-                    format!(
-                        "oidc: parse groups claim {name:?}: it is neither text nor a list of texts"
-                    )
+                    format!("oidc: parse groups claim {name:?}: not a string or a list of strings")
                 })?;
                 Ok(found.iter().map(|one| format!("{prefix}{one}")).collect())
             }
@@ -208,7 +206,7 @@ fn claim_text(claims: &Value, name: &str) -> Result<String, String> {
         Some(value) => value
             .as_str()
             .map(str::to_owned)
-            .ok_or_else(|| "it is no text".to_owned()),
+            .ok_or_else(|| "not a string".to_owned()),
     }
 }
 

@@ -80,7 +80,7 @@ impl AccessWebhook {
         tracing::warn!(
             webhook = self.settings.name,
             why,
-            "an authorizer cannot be asked"
+            "failed to call the authorization webhook"
         );
         match self.settings.deny_on_failure {
             true => Decision::Deny(why.to_owned()),
@@ -248,7 +248,9 @@ impl Authorizer for AccessWebhook {
         };
         let Ok(_place) = self.waiting.try_acquire() else {
             // Whatever the policy for failures: anybody can bring this one about.
-            return Decision::Deny("too many wait for the answers of an authorizer".to_owned());
+            return Decision::Deny(
+                "too many pending requests to the authorization webhook".to_owned(),
+            );
         };
         let asking = self.find(question);
         tokio::task::block_in_place(|| self.runtime.block_on(asking))

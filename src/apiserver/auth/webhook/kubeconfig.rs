@@ -91,7 +91,7 @@ impl Files<'_> {
             let bytes = STANDARD
                 .decode(data)
                 .map_err(|_| format!("{key}-data is not base64"))?;
-            let text = String::from_utf8(bytes).map_err(|_| format!("{key}-data is no text"))?;
+            let text = String::from_utf8(bytes).map_err(|_| format!("{key}-data is not UTF-8"))?;
             return Ok(Some(text));
         }
         let path = holder[key].as_str().filter(|path| !path.is_empty());

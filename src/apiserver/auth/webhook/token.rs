@@ -62,7 +62,7 @@ fn read(status: &Value, audiences: &[String]) -> Result<Option<Known>, String> {
         };
     }
     let user: UserInfo = serde_json::from_value(status["user"].clone())
-        .map_err(|error| format!("webhook: its user cannot be read: {error}"))?;
+        .map_err(|error| format!("webhook: invalid user in the response: {error}"))?;
     let said = status["audiences"].as_array().filter(|all| !all.is_empty());
     let said = said.map(|all| {
         let all = all.iter().filter_map(Value::as_str).map(str::to_owned);

@@ -80,7 +80,7 @@ impl Plugin {
 
     fn ask<T>(&self, ask: impl FnOnce(mpsc::SyncSender<T>) -> Ask) -> Result<T, String> {
         let (back, answer) = mpsc::sync_channel(1);
-        let gone = || "its thread has ended".to_owned();
+        let gone = || "the KMS client has stopped".to_owned();
         self.asks.send(ask(back)).map_err(|_| gone())?;
         answer.recv().map_err(|_| gone())
     }
@@ -95,10 +95,10 @@ impl Plugin {
         if self.known().is_none() {
             self.ask(Ask::Current)?;
         }
-        let current = self.known().ok_or("it has not answered")??;
+        let current = self.known().ok_or("the plugin has not responded")??;
         match current.until > Instant::now() {
             true => Ok(current),
-            false => Err("its key has not been confirmed for too long".to_owned()),
+            false => Err("the plugin's key ID has not been confirmed for too long".to_owned()),
         }
     }
 
@@ -167,7 +167,7 @@ impl Worker {
         match found {
             Ok(new) => *current = Some(Ok(new)),
             Err(why) => {
-                tracing::warn!(provider = self.name, why, "a KMS plugin is not well");
+                tracing::warn!(provider = self.name, why, "KMS plugin is unhealthy");
                 // A key that was confirmed holds for a while.
                 if !matches!(*current, Some(Ok(_))) {
                     *current = Some(Err(why));
@@ -198,7 +198,7 @@ impl Worker {
         }
         let mut seed = [0; 32];
         let filled = SystemRandom::new().fill(&mut seed);
-        filled.map_err(|_| "no randomness from the system")?;
+        filled.map_err(|_| "the system's random number generator failed")?;
         let question = EncryptRequest {
             plaintext: seed.to_vec(),
             uid: new_uid(),
@@ -213,7 +213,9 @@ impl Worker {
         };
         header.check()?;
         if header.key_id != status.key_id {
-            return Err("it seals with another key than it says".to_owned());
+            return Err(
+                "the plugin encrypted with a different key ID than its status reports".to_owned(),
+            );
         }
         Ok(Current {
             seed,
@@ -251,7 +253,7 @@ impl Worker {
         let last = Instant::now() + FIRST_ANSWER;
         loop {
             let answer = timeout(self.patience, call(channel, method, question.clone())).await;
-            let answer = answer.unwrap_or_else(|_| Err("no answer in time".to_owned()));
+            let answer = answer.unwrap_or_else(|_| Err("request timed out".to_owned()));
             if answer.is_ok() || self.was_there || Instant::now() >= last {
                 self.was_there = true;
                 return answer.map_err(|why| format!("{method}: {why}"));

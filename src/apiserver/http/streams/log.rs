@@ -80,7 +80,7 @@ async fn fetch(relay: &Relay, context: &Context) -> Result<Response<Body>, Statu
         &kubelets.checked
     };
     let answer = client.send(request).await.map_err(|error| {
-        tracing::info!(node, %error, "cannot fetch a log");
+        tracing::info!(node, %error, "failed to fetch a container log");
         Status::internal(format!("Get {url:?}: {error}"))
     })?;
     if !answer.status().is_success() {

@@ -17,7 +17,7 @@ use crate::request::Reply;
 
 pub async fn run(mut call: Call) -> Result<Reply, Status> {
     let Body::Patch(kind, patch) = std::mem::replace(&mut call.body, Body::None) else {
-        return Err(Status::bad_request("the request needs a patch in its body"));
+        return Err(Status::bad_request("the request body must contain a patch"));
     };
     check_options(&call, kind)?;
     let written = if kind == PatchType::Apply {

@@ -115,11 +115,11 @@ impl Looks {
         let answer = match tokio::time::timeout(PATIENCE, asked).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(status)) => {
-                tracing::info!(node, %status, "a node does not tell what it uses");
+                tracing::info!(node, %status, "failed to fetch resource metrics from a node");
                 return None;
             }
             Err(_) => {
-                tracing::info!(node, "a node does not tell in time what it uses");
+                tracing::info!(node, "timed out fetching resource metrics from a node");
                 return None;
             }
         };

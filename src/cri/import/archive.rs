@@ -2,16 +2,20 @@
 
 use super::Error;
 use super::bundle::Data;
+use ruzstd::decoding::StreamingDecoder;
+use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tar::EntryType;
 
-const BLOCK: u64 = 512;
-/// Long names and extended headers are small; anything else is an attack or damage.
-const EXTENSION_LIMIT: u64 = 1 << 20;
+/// Max size of one member's headers, long names and PAX records included: `tar` reads them into memory.
+const MAX_HEADER_BYTES: u64 = 1 << 20;
 
 /// An open archive. Blobs taken out of it keep the file open.
 #[derive(Debug)]
@@ -39,12 +43,13 @@ impl Archive {
         };
         let file = File::open(path).map_err(read_error)?;
         let file = expanded(file, scratch).map_err(read_error)?;
-        let members = scan(&file).map_err(|source| match source.kind() {
-            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => Error::Malformed {
+        // `tar` has no error kinds of its own: whatever the OS did not report is a problem with the content.
+        let members = scan(&file).map_err(|source| match source.raw_os_error() {
+            None => Error::Malformed {
                 path: path.to_owned(),
                 problem: source.to_string(),
             },
-            _ => read_error(source),
+            Some(_) => read_error(source),
         })?;
         Ok(Self {
             file: Arc::new(file),
@@ -78,164 +83,109 @@ fn expanded(file: File, scratch: &Path) -> io::Result<File> {
     let read = file.read_at(&mut magic, 0)?;
     match &magic[..read] {
         [0x1f, 0x8b, ..] => {
-            let mut decoder = flate2::read::MultiGzDecoder::new(&file);
-            spill(&mut decoder, scratch)
+            let mut output = unnamed_file(scratch)?;
+            io::copy(&mut flate2::read::MultiGzDecoder::new(&file), &mut output)?;
+            Ok(output)
         }
-        [0x28, 0xb5, 0x2f, 0xfd] => {
-            let mut decoder =
-                ruzstd::decoding::StreamingDecoder::new(&file).map_err(io::Error::other)?;
-            spill(&mut decoder, scratch)
+        // A zstd frame, or a skippable frame as `pzstd` writes first.
+        [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
+            let mut output = unnamed_file(scratch)?;
+            decompress_zstd(BufReader::new(&file), &mut output)?;
+            Ok(output)
         }
         _ => Ok(file),
     }
 }
 
-fn spill(reader: &mut dyn Read, scratch: &Path) -> io::Result<File> {
-    let path = scratch.join(format!(".expand-{}-{:p}", std::process::id(), &reader));
-    let mut file = File::options()
+/// Decodes every frame; `StreamingDecoder` stops after one.
+fn decompress_zstd(mut input: impl BufRead, output: &mut File) -> io::Result<()> {
+    while !input.fill_buf()?.is_empty() {
+        let skip = match StreamingDecoder::new(&mut input) {
+            Ok(mut frame) => {
+                io::copy(&mut frame, output)?;
+                continue;
+            }
+            Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
+                length,
+                ..
+            })) => length,
+            Err(error) => return Err(io::Error::other(error)),
+        };
+        io::copy(&mut input.by_ref().take(skip.into()), &mut io::sink())?;
+    }
+    Ok(())
+}
+
+fn unnamed_file(directory: &Path) -> io::Result<File> {
+    static COUNTER: AtomicU64 = AtomicU64::new(0);
+    let number = COUNTER.fetch_add(1, Ordering::Relaxed);
+    let path = directory.join(format!(".expand-{}-{number}", std::process::id()));
+    let file = File::options()
         .read(true)
         .write(true)
         .create_new(true)
         .open(&path)?;
     std::fs::remove_file(&path)?;
-    io::copy(reader, &mut file)?;
     Ok(file)
 }
 
-fn scan(file: &File) -> io::Result<BTreeMap<String, Member>> {
-    let mut members = BTreeMap::new();
-    let mut position = 0;
-    let mut long_name: Option<String> = None;
-    let mut long_link: Option<String> = None;
+/// Indexes the members without reading their content.
+fn scan(mut file: &File) -> io::Result<BTreeMap<String, Member>> {
+    file.rewind()?;
     let end = file.metadata()?.len();
-    while position + BLOCK <= end {
-        let mut header = [0; BLOCK as usize];
-        file.read_exact_at(&mut header, position)?;
-        if header.iter().all(|byte| *byte == 0) {
-            break;
+    let budget = Cell::new(MAX_HEADER_BYTES);
+    let mut archive = tar::Archive::new(HeaderReader {
+        file,
+        budget: &budget,
+    });
+    let mut members = BTreeMap::new();
+    for entry in archive.entries_with_seek()? {
+        let entry = entry?;
+        budget.set(MAX_HEADER_BYTES);
+        let name = clean(&String::from_utf8_lossy(&entry.path_bytes()));
+        let (offset, size) = (entry.raw_file_position(), entry.size());
+        let kind = entry.header().entry_type();
+        // Seeking past the end succeeds, so `tar` does not notice a truncated member.
+        if !kind.is_gnu_sparse() && offset.saturating_add(size) > end {
+            return Err(invalid(format!("member {name} is truncated")));
         }
-        let entry = Header::parse(&header)?;
-        let body = position + BLOCK;
-        if body + entry.size > end {
-            return Err(invalid(format!("member {} is cut off", entry.name)));
-        }
-        position = body + entry.size.div_ceil(BLOCK) * BLOCK;
-        match entry.kind {
-            b'L' => long_name = Some(text(&extension(file, body, entry.size)?)),
-            b'K' => long_link = Some(text(&extension(file, body, entry.size)?)),
-            b'x' => {
-                let records = extension(file, body, entry.size)?;
-                long_name = pax_value(&records, "path").or(long_name);
-                long_link = pax_value(&records, "linkpath").or(long_link);
-            }
-            kind => {
-                let name = clean(&long_name.take().unwrap_or(entry.name));
-                let link = long_link.take().unwrap_or(entry.link);
-                let member = match kind {
-                    b'0' | 0 | b'7' => Member::File {
-                        offset: body,
-                        size: entry.size,
-                    },
-                    b'1' => Member::Link(clean(&link)),
-                    b'2' => Member::Link(resolve(&name, &link)),
-                    _ => continue,
-                };
-                members.insert(name, member);
-            }
-        }
+        let link = entry.link_name_bytes().unwrap_or_default();
+        let link = String::from_utf8_lossy(&link);
+        let member = match kind {
+            EntryType::Regular | EntryType::Continuous => Member::File { offset, size },
+            EntryType::Link => Member::Link(clean(&link)),
+            EntryType::Symlink => Member::Link(resolve(&name, &link)),
+            _ => continue,
+        };
+        members.insert(name, member);
     }
     Ok(members)
 }
 
-struct Header {
-    name: String,
-    link: String,
-    size: u64,
-    kind: u8,
+/// Fails once `budget` bytes have been read. Seeking is free.
+struct HeaderReader<'a> {
+    file: &'a File,
+    budget: &'a Cell<u64>,
 }
 
-impl Header {
-    fn parse(block: &[u8; BLOCK as usize]) -> io::Result<Self> {
-        let sum: u64 = block
-            .iter()
-            .enumerate()
-            .map(|(at, byte)| {
-                u64::from(if (148..156).contains(&at) {
-                    b' '
-                } else {
-                    *byte
-                })
-            })
-            .sum();
-        if number(&block[148..156]) != Some(sum) {
-            return Err(invalid(
-                "not a tar archive (bad header checksum)".to_owned(),
-            ));
+impl Read for HeaderReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let left = self.budget.get();
+        if left == 0 {
+            return Err(invalid(format!(
+                "a member's headers are larger than {MAX_HEADER_BYTES} bytes"
+            )));
         }
-        let mut name = text(&block[..100]);
-        let prefix = text(&block[345..500]);
-        if &block[257..262] == b"ustar" && block[262] == 0 && !prefix.is_empty() {
-            name = format!("{prefix}/{name}");
-        }
-        let size = number(&block[124..136])
-            .ok_or_else(|| invalid(format!("member {name} has no valid size")))?;
-        Ok(Self {
-            name,
-            link: text(&block[157..257]),
-            size,
-            kind: block[156],
-        })
+        let count = self.file.take(left).read(buffer)?;
+        self.budget.set(left - count as u64);
+        Ok(count)
     }
 }
 
-/// Octal digits, or GNU's binary form for what does not fit them.
-fn number(field: &[u8]) -> Option<u64> {
-    if let Some(first) = field.first().filter(|first| **first & 0x80 != 0) {
-        let mut value = u64::from(first & 0x3f);
-        for byte in &field[1..] {
-            value = value.checked_mul(256)? + u64::from(*byte);
-        }
-        return Some(value);
+impl Seek for HeaderReader<'_> {
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        self.file.seek(position)
     }
-    let text = text(field);
-    let digits = text.trim();
-    if digits.is_empty() {
-        return Some(0);
-    }
-    u64::from_str_radix(digits, 8).ok()
-}
-
-fn text(field: &[u8]) -> String {
-    let end = field
-        .iter()
-        .position(|byte| *byte == 0)
-        .unwrap_or(field.len());
-    String::from_utf8_lossy(&field[..end]).into_owned()
-}
-
-fn extension(file: &File, offset: u64, size: u64) -> io::Result<Vec<u8>> {
-    if size > EXTENSION_LIMIT {
-        return Err(invalid(format!("extended header of {size} bytes")));
-    }
-    let mut body = vec![0; size as usize];
-    file.read_exact_at(&mut body, offset)?;
-    Ok(body)
-}
-
-/// Records of a pax header are `LENGTH KEY=VALUE\n`.
-fn pax_value(mut records: &[u8], key: &str) -> Option<String> {
-    let mut found = None;
-    while !records.is_empty() {
-        let space = records.iter().position(|byte| *byte == b' ')?;
-        let length: usize = std::str::from_utf8(&records[..space]).ok()?.parse().ok()?;
-        let record = records.get(space + 1..length.checked_sub(1)?)?;
-        let (name, value) = record.split_at(record.iter().position(|byte| *byte == b'=')?);
-        if name == key.as_bytes() {
-            found = Some(String::from_utf8_lossy(&value[1..]).into_owned());
-        }
-        records = &records[length..];
-    }
-    found
 }
 
 /// `./a//b/` is `a/b`; steps upward are resolved and never leave the archive.
@@ -276,23 +226,110 @@ mod tests {
         assert_eq!(resolve("a/layer.tar", "../b/layer.tar"), "b/layer.tar");
     }
 
-    #[test]
-    fn pax_records() {
-        let records = b"19 path=a/long/name\n11 size=12\n";
-        // The first length is one short of the record: damaged records give nothing.
-        assert_eq!(pax_value(records, "path"), None);
-        let records = b"20 path=a/long/name\n11 size=12\n";
-        assert_eq!(pax_value(records, "path").as_deref(), Some("a/long/name"));
-        assert_eq!(pax_value(records, "size").as_deref(), Some("12"));
+    fn append(builder: &mut tar::Builder<Vec<u8>>, name: &str, header_size: u64, content: &[u8]) {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(header_size);
+        builder.append_data(&mut header, name, content).unwrap();
+    }
+
+    /// Members `first` (1,000 bytes) and `last`.
+    fn sample() -> Vec<u8> {
+        let mut builder = tar::Builder::new(Vec::new());
+        append(&mut builder, "first", 1000, &[7; 1000]);
+        append(&mut builder, "last", 3, b"end");
+        builder.into_inner().unwrap()
+    }
+
+    fn open(name: &str, content: &[u8]) -> Result<Archive, Error> {
+        let scratch = std::env::temp_dir();
+        let path = scratch.join(format!("sampan-archive-{}-{name}", std::process::id()));
+        std::fs::write(&path, content).unwrap();
+        let archive = Archive::open(&path, &scratch);
+        std::fs::remove_file(&path).unwrap();
+        archive
+    }
+
+    fn assert_is_sample(archive: &Archive) {
+        let content = |name| archive.get(name).unwrap().read_all(1000).unwrap();
+        assert_eq!(content("first")[..], [7; 1000]);
+        assert_eq!(content("last"), "end");
+    }
+
+    fn problem(result: Result<Archive, Error>) -> String {
+        match result {
+            Err(Error::Malformed { problem, .. }) => problem,
+            other => panic!("{other:?}"),
+        }
     }
 
     #[test]
-    fn octal_and_binary_sizes() {
-        assert_eq!(number(b"0000644\0"), Some(0o644));
+    fn every_zstd_frame_is_read() {
+        use ruzstd::encoding::{CompressionLevel, compress_to_vec};
+        let skippable = b"\x50\x2a\x4d\x18\x02\0\0\0ab";
+        for prefix in [&b""[..], skippable] {
+            let mut compressed = Vec::new();
+            for chunk in sample().chunks(700) {
+                compressed.extend_from_slice(prefix);
+                compressed.extend(compress_to_vec(chunk, CompressionLevel::Fastest));
+            }
+            assert_is_sample(&open("frames.tar.zst", &compressed).unwrap());
+            assert!(open("cut.tar.zst", &compressed[..compressed.len() - 6]).is_err());
+        }
+    }
+
+    #[test]
+    fn every_gzip_member_is_read() {
+        let mut compressed = Vec::new();
+        for chunk in sample().chunks(700) {
+            let mut encoder = flate2::read::GzEncoder::new(chunk, flate2::Compression::fast());
+            encoder.read_to_end(&mut compressed).unwrap();
+        }
+        assert_is_sample(&open("members.tar.gz", &compressed).unwrap());
+    }
+
+    #[test]
+    fn pax_size_and_path_override_the_header() {
+        let mut builder = tar::Builder::new(Vec::new());
+        let records = [("size", &b"1000"[..]), ("path", &b"./first"[..])];
+        builder.append_pax_extensions(records).unwrap();
+        append(&mut builder, "short", 0, &[7; 1000]);
+        append(&mut builder, "last", 3, b"end");
+        assert_is_sample(&open("pax.tar", &builder.into_inner().unwrap()).unwrap());
+    }
+
+    #[test]
+    fn a_wrong_size_is_an_error() {
+        // The last one wraps around to the member's own header if added unchecked.
+        for size in [100, 1 << 20, 1 << 62, u64::MAX - 511] {
+            let mut builder = tar::Builder::new(Vec::new());
+            append(&mut builder, "first", size, &[7; 1000]);
+            let result = open("size.tar", &builder.into_inner().unwrap());
+            assert!(
+                matches!(result, Err(Error::Malformed { .. })),
+                "{size}: {result:?}"
+            );
+        }
         assert_eq!(
-            number(&[0x80, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0]),
-            Some(2 << 32)
+            problem(open("cut.tar", &sample()[..900])),
+            "member first is truncated"
         );
-        assert_eq!(number(b"zzz"), None);
+    }
+
+    #[test]
+    fn the_header_limit_applies_to_each_member() {
+        let archive = |members: usize, length: usize| {
+            let mut builder = tar::Builder::new(Vec::new());
+            for _ in 0..members {
+                append(&mut builder, &"n".repeat(length), 0, b"");
+            }
+            open("names.tar", &builder.into_inner().unwrap())
+        };
+        assert!(
+            archive(3, 500_000)
+                .unwrap()
+                .get(&"n".repeat(500_000))
+                .is_some()
+        );
+        assert!(problem(archive(1, 2 << 20)).contains("headers are larger than"));
     }
 }

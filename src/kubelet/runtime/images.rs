@@ -27,8 +27,13 @@ pub struct ImageFolder {
     importer: Importer,
     watcher: FileWatcher,
     seen: BTreeMap<String, Seen>,
+    /// Skipped files that have been logged.
+    skipped: Skipped,
     imported: watch::Sender<Imported>,
 }
+
+/// File names, and why each is not imported.
+type Skipped = BTreeSet<(String, &'static str)>;
 
 /// Names of all images that came from archives; `None` until all archives have been looked at once.
 pub type Imported = Option<BTreeSet<String>>;
@@ -60,6 +65,7 @@ impl ImageFolder {
             importer,
             watcher,
             seen,
+            skipped: Skipped::new(),
             imported,
         }
     }
@@ -79,7 +85,10 @@ impl ImageFolder {
     /// Imports what is new and whole; returns after which time to look again at what is not.
     async fn look(&mut self, names: &Names, now: SystemTime) -> Result<Option<Duration>, Error> {
         std::fs::create_dir_all(&self.folder).map_err(Error::file("create", &self.folder))?;
-        let archives = list(&self.folder).map_err(Error::file("read", &self.folder))?;
+        let (archives, skipped) = list(&self.folder).map_err(Error::file("read", &self.folder))?;
+        for (file, reason) in newly_skipped(&mut self.skipped, skipped, &names.writing) {
+            tracing::warn!(file, reason, "skipping a file in the images directory");
+        }
         let mut again = None;
         for (name, archive) in archives {
             let known = self.seen.get(&name);
@@ -256,30 +265,60 @@ impl Archive {
     }
 }
 
-fn list(folder: &Path) -> std::io::Result<BTreeMap<String, Archive>> {
-    let mut archives = BTreeMap::new();
+/// The skipped files that have not been logged yet. A file that is still being written is judged later.
+fn newly_skipped(
+    logged: &mut Skipped,
+    mut current: Skipped,
+    writing: &BTreeSet<String>,
+) -> Skipped {
+    current.retain(|file| logged.contains(file) || !writing.contains(&file.0));
+    let new = &current - &*logged;
+    *logged = current;
+    new
+}
+
+/// Hidden files are left out silently: copy tools use them as temporary files.
+fn list(folder: &Path) -> std::io::Result<(BTreeMap<String, Archive>, Skipped)> {
+    let (mut archives, mut skipped) = (BTreeMap::new(), Skipped::new());
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
-        let Ok(name) = entry.file_name().into_string() else {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with('.') {
             continue;
-        };
-        let wanted = !name.starts_with('.') && ENDINGS.iter().any(|ending| name.ends_with(ending));
-        let Ok(meta) = std::fs::metadata(entry.path()) else {
-            continue;
-        };
-        if wanted && meta.is_file() && meta.len() > 0 {
-            let nanos = i128::from(meta.mtime()) * 1_000_000_000 + i128::from(meta.mtime_nsec());
-            let seconds = u64::try_from(meta.ctime()).unwrap_or_default();
-            let fraction = u32::try_from(meta.ctime_nsec()).unwrap_or_default();
-            let archive = Archive {
-                size: meta.len(),
-                modified_nanos: nanos,
-                touched: Duration::new(seconds, fraction),
-            };
-            archives.insert(name, archive);
+        }
+        match inspect(&entry) {
+            Ok(archive) => {
+                archives.insert(name, archive);
+            }
+            Err(reason) => {
+                skipped.insert((name, reason));
+            }
         }
     }
-    Ok(archives)
+    Ok((archives, skipped))
+}
+
+/// The archive, or why the file is skipped.
+fn inspect(entry: &std::fs::DirEntry) -> Result<Archive, &'static str> {
+    let name = entry.file_name().to_ascii_lowercase();
+    let name = name.to_str().ok_or("its name is not valid UTF-8")?;
+    let meta = std::fs::metadata(entry.path()).map_err(|_| "it cannot be accessed")?;
+    if !meta.is_file() {
+        return Err("it is not a regular file");
+    }
+    if !ENDINGS.iter().any(|ending| name.ends_with(ending)) {
+        return Err("its name does not end in .tar, .tar.gz, .tgz, .tar.zst, .tzst or .tar.zstd");
+    }
+    if meta.len() == 0 {
+        return Err("it is empty");
+    }
+    let seconds = u64::try_from(meta.ctime()).unwrap_or_default();
+    let fraction = u32::try_from(meta.ctime_nsec()).unwrap_or_default();
+    Ok(Archive {
+        size: meta.len(),
+        modified_nanos: i128::from(meta.mtime()) * 1_000_000_000 + i128::from(meta.mtime_nsec()),
+        touched: Duration::new(seconds, fraction),
+    })
 }
 
 #[cfg(test)]
@@ -321,14 +360,33 @@ mod tests {
         for (name, body) in [
             ("a.tar", "x"),
             ("b.tar.zst", "x"),
+            ("C.TAR.Gz", "x"),
             (".hidden.tar", "x"),
             ("notes.txt", "x"),
             ("empty.tar", ""),
         ] {
             std::fs::write(folder.join(name), body).unwrap();
         }
-        let names: Vec<String> = list(&folder).unwrap().into_keys().collect();
-        assert_eq!(names, ["a.tar", "b.tar.zst"]);
+        let (archives, skipped) = list(&folder).unwrap();
+        let names: Vec<String> = archives.into_keys().collect();
+        assert_eq!(names, ["C.TAR.Gz", "a.tar", "b.tar.zst"]);
+        let skipped: Vec<String> = skipped.into_iter().map(|(name, _)| name).collect();
+        assert_eq!(skipped, ["empty.tar", "notes.txt"]);
         std::fs::remove_dir_all(&folder).unwrap();
+    }
+
+    #[test]
+    fn a_skipped_file_is_logged_once() {
+        let file = Skipped::from([("a.tar".to_owned(), "it is empty")]);
+        let (idle, writing) = (BTreeSet::new(), BTreeSet::from(["a.tar".to_owned()]));
+        let mut logged = Skipped::new();
+        let mut count =
+            |current: &Skipped, writing| newly_skipped(&mut logged, current.clone(), writing).len();
+        assert_eq!(count(&file, &writing), 0);
+        assert_eq!(count(&file, &idle), 1);
+        assert_eq!(count(&file, &writing) + count(&file, &idle), 0);
+        // Removed and put back.
+        assert_eq!(count(&Skipped::new(), &idle), 0);
+        assert_eq!(count(&file, &idle), 1);
     }
 }

@@ -1,55 +1,94 @@
-//! As much of WebSocket (RFC 6455) as a byte tunnel needs: the server's handshake, and binary frames
-//! seen as a byte stream.
+//! The server side of WebSocket on `tokio-tungstenite`: the handshake, our limits, and messages seen as a byte stream.
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use bytes::{Buf as _, BytesMut};
+use bytes::Bytes;
+use futures_util::{FutureExt as _, SinkExt as _, StreamExt as _};
 use http::header::{
     CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE,
 };
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
-use ring::digest;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::error::ProtocolError;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::io::{Body, empty};
 
-const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-/// Frames of relays are small; a larger one is an attack on our memory.
-const MAX_FRAME: u64 = 1024 * 1024;
+/// Max size of a frame from a client.
+const MAX_FRAME: usize = 1 << 20;
+/// Max size of a fragmented message from a client; it is reassembled in memory.
+const MAX_MESSAGE: usize = 8 << 20;
+const READ_BUFFER: usize = 16 * 1024;
+/// tungstenite queues pongs without limit, so after this many pings we read on only once they are written.
+const MAX_QUEUED_PONGS: usize = 128;
 
-/// Answers to pings that may wait to be written.
-const MAX_ANSWERS: usize = 16 * 1024;
-
-pub(crate) const CONTINUATION: u8 = 0;
-pub(crate) const TEXT: u8 = 1;
-pub(crate) const BINARY: u8 = 2;
-pub(crate) const CLOSE: u8 = 8;
-pub(crate) const PING: u8 = 9;
-pub(crate) const PONG: u8 = 10;
-
-/// Normal closure.
-pub(crate) const NORMAL: u16 = 1000;
-/// The other side broke the rules.
-const PROTOCOL_ERROR: u16 = 1002;
-/// A frame is larger than we take.
-const TOO_BIG: u16 = 1009;
-
-/// What a client did that the standard forbids, and the code to close with.
-#[derive(Debug, thiserror::Error)]
-#[error("{what}")]
-pub(crate) struct Violation {
-    code: u16,
-    what: &'static str,
+/// The server's end of an upgraded connection.
+pub(crate) fn open<T: AsyncRead + AsyncWrite + Unpin>(stream: T) -> WebSocketStream<T> {
+    let config = WebSocketConfig::default()
+        .read_buffer_size(READ_BUFFER)
+        .write_buffer_size(0)
+        .max_frame_size(Some(MAX_FRAME))
+        .max_message_size(Some(MAX_MESSAGE));
+    WebSocketStream::from_raw_socket(stream, Role::Server, Some(config))
+        .now_or_never()
+        .expect("without a handshake there is nothing to wait for")
 }
 
-/// The code to close with if this was a client's violation.
-pub fn violation(error: &io::Error) -> Option<u16> {
-    let inner = error.get_ref()?.downcast_ref::<Violation>()?;
-    Some(inner.code)
+/// What a read from the client yielded.
+pub(crate) enum Received {
+    Data(Bytes),
+    /// tungstenite has queued the pong.
+    Ping,
+    Pong,
+    /// The client closed the connection; tungstenite has queued the reply, if one is due.
+    Closed,
+    /// The client broke the protocol or a limit: close with this code.
+    Violation(CloseCode),
+}
+
+impl Received {
+    pub(crate) fn classify(next: Option<Result<Message, Error>>) -> io::Result<Self> {
+        let error = match next {
+            None | Some(Ok(Message::Close(_))) => return Ok(Self::Closed),
+            Some(Ok(Message::Ping(_))) => return Ok(Self::Ping),
+            Some(Ok(Message::Pong(_))) => return Ok(Self::Pong),
+            Some(Ok(message)) => return Ok(Self::Data(message.into_data())),
+            Some(Err(error)) => error,
+        };
+        let code = match error {
+            Error::Protocol(ProtocolError::ResetWithoutClosingHandshake) => {
+                return Ok(Self::Closed);
+            }
+            Error::Protocol(_) => CloseCode::Protocol,
+            Error::Capacity(_) => CloseCode::Size,
+            Error::Utf8(_) => CloseCode::Invalid,
+            other => return Err(io_error(other)),
+        };
+        tracing::debug!(%error, "WebSocket protocol violation");
+        Ok(Self::Violation(code))
+    }
+}
+
+pub(crate) fn close_message(code: CloseCode) -> Message {
+    Message::Close(Some(CloseFrame {
+        code,
+        reason: "".into(),
+    }))
+}
+
+/// Errors other than I/O errors mean that the connection is closed or closing.
+pub(crate) fn io_error(error: Error) -> io::Error {
+    match error {
+        Error::Io(error) => error,
+        other => io::Error::new(io::ErrorKind::BrokenPipe, other),
+    }
 }
 
 /// Whether the request asks for an upgrade to WebSocket.
@@ -74,17 +113,13 @@ pub fn offered_protocols(headers: &HeaderMap) -> Vec<String> {
 
 /// The answer that accepts the upgrade; `None` if the request has no key.
 pub fn accept(headers: &HeaderMap, protocol: Option<&str>) -> Option<Response<Body>> {
-    let key = headers.get(SEC_WEBSOCKET_KEY)?.to_str().ok()?;
-    let proof = digest::digest(
-        &digest::SHA1_FOR_LEGACY_USE_ONLY,
-        format!("{key}{GUID}").as_bytes(),
-    );
+    let proof = derive_accept_key(headers.get(SEC_WEBSOCKET_KEY)?.as_bytes());
     let mut response = Response::new(empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let fields = response.headers_mut();
     fields.insert(UPGRADE, HeaderValue::from_static("websocket"));
     fields.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    let proof = HeaderValue::from_str(&STANDARD.encode(proof)).ok()?;
+    let proof = HeaderValue::from_str(&proof).ok()?;
     fields.insert(SEC_WEBSOCKET_ACCEPT, proof);
     if let Some(protocol) = protocol {
         let value = HeaderValue::from_str(protocol).ok()?;
@@ -93,231 +128,50 @@ pub fn accept(headers: &HeaderMap, protocol: Option<&str>) -> Option<Response<Bo
     Some(response)
 }
 
-/// The server's end of a WebSocket, read and written as plain bytes: what arrives in data frames is
-/// read, each write becomes one binary frame.
+/// The server's end of a WebSocket as a byte stream: reads return the content of messages, and each write becomes one
+/// message. One task must drive both directions.
 pub struct ByteTunnel<T> {
-    inner: T,
-    /// What was read and not yet understood.
-    input: BytesMut,
-    /// What is left of the frame being read, and how it is masked.
-    frame: Option<Payload>,
-    /// Encoded frames that are not yet written.
-    output: BytesMut,
-    ended: bool,
-    close_sent: bool,
-    /// A message in parts has begun and not ended.
-    in_parts: bool,
-    /// What is written goes into frames of this kind.
-    kind: u8,
+    socket: WebSocketStream<T>,
+    /// The unread rest of the last message.
+    unread: Bytes,
+    queued_pongs: usize,
+    read_closed: bool,
+    write_closed: bool,
+    kind: Data,
 }
 
-/// What follows a frame's header.
-pub(crate) struct Payload {
-    pub(crate) remaining: u64,
-    pub(crate) mask: [u8; 4],
-    position: usize,
-    is_data: bool,
-    /// Ends its message.
-    pub(crate) last: bool,
-    pub(crate) opcode: u8,
-    /// Content of control frames (at most 125 bytes).
-    control: Vec<u8>,
-}
-
-impl<T> ByteTunnel<T> {
+impl<T: AsyncRead + AsyncWrite + Unpin> ByteTunnel<T> {
     pub fn new(inner: T) -> Self {
         Self {
-            inner,
-            input: BytesMut::with_capacity(4096),
-            frame: None,
-            output: BytesMut::new(),
-            ended: false,
-            close_sent: false,
-            in_parts: false,
-            kind: BINARY,
+            socket: open(inner),
+            unread: Bytes::new(),
+            queued_pongs: 0,
+            read_closed: false,
+            write_closed: false,
+            kind: Data::Binary,
         }
     }
 
-    /// What is written is text.
+    /// Writes text messages instead of binary ones.
     #[must_use]
     pub fn of_text(mut self) -> Self {
-        self.kind = TEXT;
+        self.kind = Data::Text;
         self
     }
 
-    /// The next frame begins, if all of its header is there.
-    fn begin_frame(&mut self) -> io::Result<bool> {
-        let Some((length, payload)) = parse_header(&self.input)? else {
-            return Ok(false);
-        };
-        if payload.is_data {
-            check_order(payload.opcode, self.in_parts)?;
-            self.in_parts = !payload.last;
+    /// Queues a close frame, once.
+    fn queue_close(&mut self, code: CloseCode) -> io::Result<()> {
+        if std::mem::replace(&mut self.write_closed, true) {
+            return Ok(());
         }
-        self.input.advance(length);
-        self.frame = Some(payload);
-        Ok(true)
+        self.socket
+            .start_send_unpin(close_message(code))
+            .map_err(io_error)
     }
 
-    /// Says goodbye, once; nothing is said or heard after it.
-    fn end(&mut self, code: u16) {
-        self.ended = true;
-        if !self.close_sent {
-            self.close_sent = true;
-            encode(&mut self.output, CLOSE, &code.to_be_bytes());
-        }
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.socket.poll_flush_unpin(cx).map_err(io_error)
     }
-
-    /// Takes payload out of `input`; true if `buf` got some or the stream has ended.
-    fn decode(&mut self, buf: &mut ReadBuf<'_>) -> io::Result<bool> {
-        loop {
-            if self.frame.is_none() && !self.begin_frame()? {
-                return Ok(false);
-            }
-            let Some(frame) = &mut self.frame else {
-                return Ok(false);
-            };
-            let room = if frame.is_data {
-                buf.remaining()
-            } else {
-                usize::MAX
-            };
-            let available = (self.input.len() as u64).min(frame.remaining);
-            let take = usize::try_from(available).unwrap_or(usize::MAX).min(room);
-            if take == 0 && frame.remaining > 0 {
-                return Ok(false);
-            }
-            let mut chunk = self.input.split_to(take);
-            for byte in chunk.iter_mut() {
-                *byte ^= frame.mask[frame.position % 4];
-                frame.position += 1;
-            }
-            frame.remaining -= take as u64;
-            let (is_data, finished) = (frame.is_data, frame.remaining == 0);
-            if is_data {
-                buf.put_slice(&chunk);
-            } else {
-                frame.control.extend_from_slice(&chunk);
-            }
-            if finished && let Some(frame) = self.frame.take() {
-                self.finish(&frame)?;
-            }
-            if self.ended || (is_data && take > 0) {
-                return Ok(true);
-            }
-        }
-    }
-
-    /// Reacts to control frames.
-    fn finish(&mut self, frame: &Payload) -> io::Result<()> {
-        match frame.opcode {
-            CLOSE => self.end(close_code(&frame.control)?),
-            // Who does not read its answers need not get all of them.
-            PING if self.output.len() < MAX_ANSWERS => {
-                encode(&mut self.output, PONG, &frame.control);
-            }
-            _ => {}
-        }
-        Ok(())
-    }
-}
-
-/// What a client's goodbye is answered with.
-pub(crate) fn close_code(content: &[u8]) -> io::Result<u16> {
-    let code = match content {
-        [] => return Ok(NORMAL),
-        [high, low, ..] => u16::from_be_bytes([*high, *low]),
-        [_] => return Err(invalid("half a code closes the connection")),
-    };
-    match code {
-        1000..=1003 | 1007..=1014 | 3000..=4999 => Ok(code),
-        _ => Err(invalid("a code closes the connection that none may send")),
-    }
-}
-
-/// Parts follow a beginning, and a beginning follows an end.
-pub(crate) fn check_order(opcode: u8, in_parts: bool) -> io::Result<()> {
-    if (opcode == CONTINUATION) == in_parts {
-        Ok(())
-    } else {
-        Err(invalid("a part of a message is out of place"))
-    }
-}
-
-/// The header's length and what follows it; `None` if it is not complete.
-pub(crate) fn parse_header(input: &[u8]) -> io::Result<Option<(usize, Payload)>> {
-    let &[first, second, ..] = input else {
-        return Ok(None);
-    };
-    let opcode = first & 0x0f;
-    let last = first & 0x80 != 0;
-    let is_data = matches!(opcode, CONTINUATION | TEXT | BINARY);
-    if first & 0x70 != 0 {
-        return Err(invalid("a frame uses an extension that was not agreed on"));
-    }
-    if !is_data && !matches!(opcode, CLOSE | PING | PONG) {
-        return Err(invalid("a frame is of no known kind"));
-    }
-    if second & 0x80 == 0 {
-        return Err(invalid("a client's frame is not masked"));
-    }
-    if !is_data && (!last || second & 0x7f > 125) {
-        return Err(invalid("a control frame is in parts or too large"));
-    }
-    let extra = match second & 0x7f {
-        126 => 2,
-        127 => 8,
-        _ => 0,
-    };
-    let Some(mask) = input.get(2 + extra..6 + extra) else {
-        return Ok(None);
-    };
-    let remaining = match extra {
-        0 => u64::from(second & 0x7f),
-        _ => input[2..2 + extra]
-            .iter()
-            .fold(0, |number, byte| number << 8 | u64::from(*byte)),
-    };
-    if remaining > MAX_FRAME {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            Violation {
-                code: TOO_BIG,
-                what: "a frame is too large",
-            },
-        ));
-    }
-    let payload = Payload {
-        remaining,
-        mask: [mask[0], mask[1], mask[2], mask[3]],
-        position: 0,
-        is_data,
-        last,
-        opcode,
-        control: Vec::new(),
-    };
-    Ok(Some((6 + extra, payload)))
-}
-
-pub(crate) fn encode(output: &mut BytesMut, opcode: u8, content: &[u8]) {
-    output.extend_from_slice(&[0x80 | opcode]);
-    match content.len() {
-        length @ 0..=125 => output.extend_from_slice(&[length as u8]),
-        length @ 126..=0xffff => {
-            output.extend_from_slice(&[126]);
-            output.extend_from_slice(&(length as u16).to_be_bytes());
-        }
-        length => {
-            output.extend_from_slice(&[127]);
-            output.extend_from_slice(&(length as u64).to_be_bytes());
-        }
-    }
-    output.extend_from_slice(content);
-}
-
-pub(crate) fn invalid(what: &'static str) -> io::Error {
-    let code = PROTOCOL_ERROR;
-    io::Error::new(io::ErrorKind::InvalidData, Violation { code, what })
 }
 
 impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for ByteTunnel<T> {
@@ -326,54 +180,28 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for ByteTunnel<T> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        loop {
-            let done = this.ended || this.decode_or_end(buf)?;
-            // A tunnel is one task's, so that whoever waits to write is woken by this as well.
-            if let Poll::Ready(Err(error)) = this.poll_drain(cx) {
-                return Poll::Ready(Err(error));
+        while self.unread.is_empty() && !self.read_closed {
+            if self.queued_pongs >= MAX_QUEUED_PONGS {
+                ready!(self.poll_drain(cx))?;
+                self.queued_pongs = 0;
             }
-            if done {
-                return Poll::Ready(Ok(()));
-            }
-            let mut space = [0_u8; 8192];
-            let mut chunk = ReadBuf::new(&mut space);
-            match Pin::new(&mut this.inner).poll_read(cx, &mut chunk) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(result) => result?,
-            }
-            if chunk.filled().is_empty() {
-                this.ended = true;
-            }
-            this.input.extend_from_slice(chunk.filled());
-        }
-    }
-}
-
-impl<T: AsyncRead + AsyncWrite + Unpin> ByteTunnel<T> {
-    /// A client that breaks the rules is told so, and is not listened to any more.
-    fn decode_or_end(&mut self, buf: &mut ReadBuf<'_>) -> io::Result<bool> {
-        match self.decode(buf) {
-            Err(error) => match violation(&error) {
-                Some(code) => {
-                    tracing::debug!(%error, "a WebSocket client broke the rules");
-                    self.end(code);
-                    Ok(true)
+            match Received::classify(ready!(self.socket.poll_next_unpin(cx)))? {
+                Received::Data(content) => self.unread = content,
+                Received::Ping => self.queued_pongs += 1,
+                Received::Pong => {}
+                Received::Closed => {
+                    (self.read_closed, self.write_closed) = (true, true);
+                    // Best effort: a client that does not read must not delay the end of the stream.
+                    let _ = self.poll_drain(cx);
                 }
-                None => Err(error),
-            },
-            decoded => decoded,
-        }
-    }
-
-    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.output.is_empty() {
-            match Pin::new(&mut self.inner).poll_write(cx, &self.output) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                Poll::Ready(written) => self.output.advance(written?),
+                Received::Violation(code) => {
+                    self.read_closed = true;
+                    self.queue_close(code)?;
+                }
             }
         }
+        let count = self.unread.len().min(buf.remaining());
+        buf.put_slice(&self.unread.split_to(count));
         Poll::Ready(Ok(()))
     }
 }
@@ -384,37 +212,21 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ByteTunnel<T> {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match self.poll_drain(cx) {
-            Poll::Ready(Ok(())) => {}
-            other => return other.map_ok(|()| 0),
-        }
-        if self.close_sent {
-            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
-        }
-        let kind = self.kind;
-        encode(&mut self.output, kind, buf);
-        match self.poll_drain(cx) {
-            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
-            _ => Poll::Ready(Ok(buf.len())),
-        }
+        ready!(self.socket.poll_ready_unpin(cx)).map_err(io_error)?;
+        // A raw frame, because `Message::Text` would refuse a log line that is not UTF-8.
+        let frame = Frame::message(Bytes::copy_from_slice(buf), OpCode::Data(self.kind), true);
+        let sent = self.socket.start_send_unpin(Message::Frame(frame));
+        Poll::Ready(sent.map(|()| buf.len()).map_err(io_error))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.poll_drain(cx) {
-            Poll::Ready(Ok(())) => Pin::new(&mut self.inner).poll_flush(cx),
-            other => other,
-        }
+        self.poll_drain(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.close_sent {
-            self.close_sent = true;
-            encode(&mut self.output, CLOSE, &NORMAL.to_be_bytes());
-        }
-        match self.poll_drain(cx) {
-            Poll::Ready(Ok(())) => Pin::new(&mut self.inner).poll_shutdown(cx),
-            other => other,
-        }
+        self.queue_close(CloseCode::Normal)?;
+        ready!(self.poll_drain(cx))?;
+        Pin::new(self.socket.get_mut()).poll_shutdown(cx)
     }
 }
 
@@ -424,6 +236,10 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
     use super::*;
+
+    const BINARY: u8 = 2;
+    const CLOSE: u8 = 8;
+    const PING: u8 = 9;
 
     fn masked(opcode: u8, content: &[u8]) -> Vec<u8> {
         let mask = [1, 2, 3, 4];
@@ -471,22 +287,53 @@ mod tests {
         assert_eq!(answer, [0x8a, 1, b'p']);
     }
 
-    #[tokio::test]
-    async fn answers_to_pings_do_not_fill_the_memory() {
+    #[tokio::test(start_paused = true)]
+    async fn unread_pongs_apply_backpressure() {
         // The client sends pings and reads nothing.
         let (mut client, server) = duplex(1024);
         let mut tunnel = ByteTunnel::new(server);
         let ping = masked(PING, &[0; 125]);
+        let mut sent = 0;
         let flood = async {
-            for _ in 0..10_000 {
+            while sent < 10_000 {
                 client.write_all(&ping).await.unwrap();
+                sent += 1;
             }
-            client.write_all(&masked(BINARY, b"x")).await.unwrap();
         };
-        let (_, read) = tokio::join!(flood, tunnel.read_u8());
-        assert_eq!(read.unwrap(), b'x');
-        let waiting = tunnel.output.len();
-        assert!(waiting < 2 * MAX_ANSWERS, "{waiting}");
+        let both = async { tokio::join!(flood, tunnel.read_u8()) };
+        tokio::time::timeout(std::time::Duration::from_secs(5), both)
+            .await
+            .unwrap_err();
+        assert!(
+            (MAX_QUEUED_PONGS..3 * MAX_QUEUED_PONGS).contains(&sent),
+            "{sent}"
+        );
+    }
+
+    #[tokio::test]
+    async fn frames_and_messages_have_size_limits() {
+        let frame = |first: u8, size: usize| {
+            let mut frame = vec![first, 0xff];
+            frame.extend((size as u64).to_be_bytes());
+            frame.resize(frame.len() + 4 + size, 0);
+            frame
+        };
+        let message = |tail: usize| {
+            let middle = frame(0x00, MAX_FRAME).repeat(MAX_MESSAGE / MAX_FRAME - 1);
+            [frame(0x02, MAX_FRAME), middle, frame(0x80, tail)].concat()
+        };
+        let too_big = &b"\x88\x02\x03\xf1"[..];
+        for (sent, length, reply) in [
+            (message(0), MAX_MESSAGE, &b""[..]),
+            (message(1), 0, too_big),
+            (frame(0x82, MAX_FRAME + 1), 0, too_big),
+        ] {
+            let (mut read, mut written) = (Vec::new(), Vec::new());
+            let mut tunnel = ByteTunnel::new(tokio::io::join(&sent[..], &mut written));
+            tunnel.read_to_end(&mut read).await.unwrap();
+            drop(tunnel);
+            assert_eq!((read.len(), &written[..]), (length, reply));
+        }
     }
 
     /// What the tunnel understood of what a client said, and what it answered by itself.
@@ -520,7 +367,7 @@ mod tests {
 
     #[tokio::test]
     async fn who_breaks_the_rules_is_told_so() {
-        let long = [0x89, 0xfe, 0, 126, 0, 0, 0, 0].to_vec();
+        let long = [&[0x89, 0xfe, 0, 126][..], &[0; 130]].concat();
         let huge = [0x82, 0xff, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0].to_vec();
         let rows = [
             ("no mask", vec![0x82, 1, 0], 1002),
@@ -541,6 +388,7 @@ mod tests {
             ),
             ("half a code", masked(CLOSE, &[3]), 1002),
             ("a code none may send", masked(CLOSE, &[3, 237]), 1002),
+            ("text that is not UTF-8", with_first(0x81, b"\xff"), 1007),
             ("huge", huge, 1009),
         ];
         for (what, said, code) in rows {
@@ -548,32 +396,36 @@ mod tests {
             let (heard, answer) = conversation(&said).await;
             assert_eq!(heard, b"before", "{what}");
             let [high, low] = u16::to_be_bytes(code);
-            assert_eq!(answer, [0x88, 2, high, low], "{what}");
+            assert_eq!(
+                (answer[0], answer[2], answer[3]),
+                (0x88, high, low),
+                "{what}"
+            );
         }
     }
 
     #[tokio::test]
-    async fn a_goodbye_is_answered_and_half_a_message_before_it_counts() {
-        for (goodbye, answered) in [
-            (masked(CLOSE, b""), [3, 232]),
-            (masked(CLOSE, &[3, 233, b'b', b'y', b'e']), [3, 233]),
-        ] {
-            let said = [with_first(0x02, b"half"), goodbye].concat();
-            let (heard, answer) = conversation(&said).await;
-            assert_eq!(heard, b"half");
-            assert_eq!(answer, [0x88, 2, answered[0], answered[1]]);
+    async fn a_close_is_echoed_and_complete_messages_before_it_are_read() {
+        for close in [&b""[..], &[3, 233]] {
+            let parts = [
+                with_first(0x02, b"who"),
+                with_first(0x80, b"le"),
+                with_first(0x02, b"half"),
+            ];
+            let (heard, answer) =
+                conversation(&[parts.concat(), masked(CLOSE, close)].concat()).await;
+            assert_eq!(heard, b"whole");
+            assert_eq!(answer, [&[0x88, close.len() as u8][..], close].concat());
         }
-        // The connection ends within a frame.
-        let (mut client, server) = duplex(64);
-        client
-            .write_all(&masked(BINARY, b"whole")[..9])
-            .await
-            .unwrap();
-        drop(client);
+    }
+
+    #[tokio::test]
+    async fn a_connection_cut_within_a_frame_is_the_end_of_the_stream() {
+        let sent = [&masked(BINARY, b"whole")[..], &masked(BINARY, b"half")[..8]].concat();
+        let mut tunnel = ByteTunnel::new(tokio::io::join(&sent[..], tokio::io::sink()));
         let mut heard = Vec::new();
-        let mut tunnel = ByteTunnel::new(server);
         tunnel.read_to_end(&mut heard).await.unwrap();
-        assert_eq!(heard, b"who");
+        assert_eq!(heard, b"whole");
     }
 
     #[test]

@@ -10,7 +10,6 @@ use bytes::BytesMut;
 use http::header::{self, HeaderName};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri};
 use hyper::body::Incoming;
-use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use sampan_net::relay::{ASK, finish};
 use sampan_net::{channels, empty, spdy, websocket};
@@ -88,12 +87,13 @@ pub(super) async fn serve(
         let runtime = hyper::upgrade::on(&mut answer);
         let result = match futures_util::future::try_join(client, runtime).await {
             Ok((client, runtime)) => {
-                let (mut client, runtime): (Wire, Wire) =
-                    (TokioIo::new(client), TokioIo::new(runtime));
-                if protocol == OLDER_PROTOCOL {
-                    greet(&mut client, streams).await.ok();
-                }
-                translate(client, runtime, streams).await
+                translate(
+                    TokioIo::new(client),
+                    TokioIo::new(runtime),
+                    streams,
+                    protocol,
+                )
+                .await
             }
             Err(error) => Err(io::Error::other(error)),
         };
@@ -104,29 +104,24 @@ pub(super) async fn serve(
     Ok(accepted)
 }
 
-type Wire = TokioIo<Upgraded>;
-
-/// Clients of the older protocol learn by an empty message on the first output that the session has begun.
-async fn greet<C: AsyncWrite + Unpin>(client: &mut C, streams: Streams) -> io::Result<()> {
+/// The channel on which clients of the older protocol expect an empty message when the session begins.
+fn greeting_channel(streams: Streams) -> u8 {
     let outputs = [(streams.stdout, STDOUT), (streams.stderr, STDERR)];
     let first = outputs.into_iter().find(|(wanted, _)| *wanted);
-    let mut output = BytesMut::new();
-    channels::data(
-        &mut output,
-        first.map_or(STATUS, |(_, channel)| channel),
-        &[],
-    );
-    client.write_all(&output).await?;
-    client.flush().await
+    first.map_or(STATUS, |(_, channel)| channel)
 }
 
 /// Hands everything on until the command has ended or the client is gone.
-async fn translate<C, R>(client: C, runtime: R, streams: Streams) -> io::Result<()>
+async fn translate<C, R>(client: C, runtime: R, streams: Streams, protocol: &str) -> io::Result<()>
 where
-    C: AsyncRead + AsyncWrite,
+    C: AsyncRead + AsyncWrite + Unpin,
     R: AsyncRead + AsyncWrite,
 {
-    let (from_client, to_client) = split(client);
+    let (mut client, mut to_client) = channels::split(client);
+    if protocol == OLDER_PROTOCOL {
+        // Even if the client is gone, the runtime must get its streams and see them closed.
+        to_client.data(greeting_channel(streams), &[]).await.ok();
+    }
     let (from_runtime, mut to_runtime) = split(runtime);
     let mut encoder = spdy::Encoder::default();
     let mut output = BytesMut::new();
@@ -143,7 +138,6 @@ where
         to_client: Mutex::new(to_client),
         to_runtime: Mutex::new(to_runtime),
     };
-    let mut client = channels::Reader::new(from_client);
     let mut runtime = FromRuntime {
         reader: spdy::Reader::new(from_runtime),
         answered: 0,
@@ -164,40 +158,20 @@ where
             finish(to_runtime, runtime.reader.into_inner()).await;
         }
     };
-    let client_rest = say_goodbye(&ended, to_client, client.into_inner());
+    let client_rest = to_client.close(client, matches!(ended, Ended::ByRuntime { complete: true }));
     tokio::join!(runtime_rest, client_rest);
     match ended {
-        Ended::ByClient(result) => result.map(|_| ()),
+        Ended::ByClient(result) => result,
         Ended::ByRuntime { .. } => Ok(()),
     }
 }
 
 /// How a session came to its end.
 enum Ended {
-    /// The client said goodbye with this code, or is gone, or broke the rules.
-    ByClient(io::Result<Option<u16>>),
+    /// The client closed the connection, is gone, or broke the protocol.
+    ByClient(io::Result<()>),
     /// The runtime has said all; whether the command's status was among it.
     ByRuntime { complete: bool },
-}
-
-/// The last message to a client that can be told one.
-async fn say_goodbye<C>(ended: &Ended, mut to: WriteHalf<C>, from: ReadHalf<C>)
-where
-    C: AsyncRead + AsyncWrite,
-{
-    let mut output = BytesMut::new();
-    match ended {
-        Ended::ByRuntime { complete } => channels::close(&mut output, *complete),
-        Ended::ByClient(Ok(Some(code))) => channels::goodbye(&mut output, *code),
-        Ended::ByClient(Ok(None)) => return,
-        Ended::ByClient(Err(error)) => match websocket::violation(error) {
-            Some(code) => channels::goodbye(&mut output, code),
-            None => return,
-        },
-    }
-    if to.write_all(&output).await.is_ok() {
-        finish(to, from).await;
-    }
 }
 
 /// What the runtime says, and for how many streams it has answered.
@@ -238,13 +212,13 @@ impl<R: AsyncRead> FromRuntime<R> {
 struct Ends<C, R> {
     /// Channels and their streams.
     opened: Vec<(u8, u32)>,
-    to_client: Mutex<WriteHalf<C>>,
+    to_client: Mutex<channels::Writer<C>>,
     to_runtime: Mutex<WriteHalf<R>>,
 }
 
 impl<C, R> Ends<C, R>
 where
-    C: AsyncRead + AsyncWrite,
+    C: AsyncRead + AsyncWrite + Unpin,
     R: AsyncRead + AsyncWrite,
 {
     /// The stream of a channel that the client may write to.
@@ -263,8 +237,8 @@ where
         opened.next().map(|(channel, _)| *channel)
     }
 
-    /// Until the client says goodbye (with this code) or is gone.
-    async fn up(&self, client: &mut channels::Reader<ReadHalf<C>>) -> io::Result<Option<u16>> {
+    /// Until the client closes the connection or is gone.
+    async fn up(&self, client: &mut channels::Reader<C>) -> io::Result<()> {
         let mut output = BytesMut::new();
         while let Some(message) = client.next().await? {
             match message {
@@ -278,21 +252,14 @@ where
                         spdy::end(&mut output, stream);
                     }
                 }
-                channels::Message::Ping(content) => {
-                    let mut answer = BytesMut::new();
-                    channels::pong(&mut answer, &content);
-                    let mut to_client = self.to_client.lock().await;
-                    to_client.write_all(&answer).await?;
-                    to_client.flush().await?;
-                }
-                channels::Message::Close(code) => return Ok(Some(code)),
+                channels::Message::Ping => self.to_client.lock().await.flush().await?,
             }
             if !output.is_empty() {
                 self.give(&output).await?;
                 output.clear();
             }
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Writes to the runtime. A command may take its input late or never, and meanwhile the client is not read, so
@@ -307,14 +274,11 @@ where
             to_runtime.flush().await.ok();
         };
         let ask = async {
-            let mut question = BytesMut::new();
-            channels::ping(&mut question);
             loop {
                 tokio::time::sleep(ASK).await;
                 // Output that is being written asks as well.
                 if let Ok(mut to_client) = self.to_client.try_lock() {
-                    to_client.write_all(&question).await?;
-                    to_client.flush().await?;
+                    to_client.ping().await?;
                 }
             }
         };
@@ -345,11 +309,7 @@ where
                         continue;
                     };
                     complete |= channel == STATUS;
-                    let mut output = BytesMut::with_capacity(content.len() + 16);
-                    channels::data(&mut output, channel, &content);
-                    let mut to_client = self.to_client.lock().await;
-                    to_client.write_all(&output).await?;
-                    to_client.flush().await?;
+                    self.to_client.lock().await.data(channel, &content).await?;
                 }
                 // Who is busy with input has not lost the connection: that much the answer would say.
                 spdy::Frame::Ping { frame } => {
@@ -397,7 +357,7 @@ mod tests {
     fn session(streams: Streams) -> (DuplexStream, DuplexStream) {
         let (client, ours) = duplex(65_536);
         let (theirs, runtime) = duplex(65_536);
-        tokio::spawn(translate(ours, theirs, streams));
+        tokio::spawn(translate(ours, theirs, streams, channels::PROTOCOL));
         (client, runtime)
     }
 
@@ -430,8 +390,11 @@ mod tests {
             ..ALL
         };
         for (streams, channel) in [(ALL, STDOUT), (errors, STDERR)] {
-            let mut output = Vec::new();
-            greet(&mut output, streams).await.unwrap();
+            let (mut client, ours) = duplex(1024);
+            let (theirs, _runtime) = duplex(1024);
+            tokio::spawn(translate(ours, theirs, streams, OLDER_PROTOCOL));
+            let mut output = [0; 3];
+            client.read_exact(&mut output).await.unwrap();
             assert_eq!(output, [0x82, 1, channel]);
         }
     }
@@ -550,8 +513,7 @@ mod tests {
             let (from, mut to) = split(runtime);
             let mut from = spdy::Reader::new(from);
             answer_streams(&mut to, 4).await;
-            // The beginning of a message whose end never comes.
-            client.write_all(&masked_as(0x02, b"\0half")).await.unwrap();
+            client.write_all(&masked(b"\0last")).await.unwrap();
             client.write_all(&goodbye).await.unwrap();
             let mut answer = [0; 4];
             client.read_exact(&mut answer).await.unwrap();
@@ -563,7 +525,7 @@ mod tests {
             else {
                 panic!("no input");
             };
-            assert_eq!(content, "half");
+            assert_eq!(content, "last");
             assert_eq!(from.next().await.unwrap(), None);
             drop(to);
             assert_eq!(client.read(&mut answer).await.unwrap(), 0);
@@ -574,7 +536,7 @@ mod tests {
     async fn input_that_nobody_takes_does_not_keep_a_client_that_is_gone() {
         let (mut client, ours) = duplex(1024);
         let (theirs, runtime) = duplex(1024);
-        let session = tokio::spawn(translate(ours, theirs, ALL));
+        let session = tokio::spawn(translate(ours, theirs, ALL, channels::PROTOCOL));
         let (from, mut to) = split(runtime);
         answer_streams(&mut to, 4).await;
         let typed = [b"\0".as_slice(), &[b'x'; 100]].concat();

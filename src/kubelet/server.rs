@@ -1,8 +1,9 @@
 //! The kubelet's HTTPS server on port 10250.
 //!
-//! [`route`] says what a path means and which right it needs, [`access`] who asks and whether they may, [`logs`]
-//! reads container logs, [`stream`] relays exec, attach and port-forward to the runtime ([`channels`] translates the
-//! newest protocol), [`stats`] and [`metrics`] report figures. Pods are looked up through [`Lookup`]: the server knows nothing of the workers behind it.
+//! [`route`] has the routes and the permission each path needs, [`access`] authenticates and authorizes, [`logs`] reads
+//! container logs, [`stream`] relays exec, attach and port-forward to the runtime ([`channels`] translates WebSocket
+//! channels), [`stats`] and [`metrics`] report usage. Pods are found through [`Lookup`]: the server knows nothing of the
+//! workers behind it.
 
 pub mod access;
 mod channels;
@@ -10,7 +11,7 @@ pub mod logs;
 pub mod metrics;
 mod node_logs;
 mod query;
-pub mod route;
+mod route;
 pub mod stats;
 mod stream;
 
@@ -19,14 +20,11 @@ pub use access::Access;
 use crate::cgroup::Cgroups;
 use crate::lookup::{Lookup, LookupError};
 use crate::machine::MachineInfo;
-use futures_util::future::BoxFuture;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use hyper::body::Incoming;
-use query::Query;
-use route::{CHECKS, Route};
+use axum::response::IntoResponse;
+use http::{HeaderValue, Method, Response, StatusCode, header};
 use sampan_cri::{Images, Runtime};
 use sampan_net::server::HTTP_PROTOCOLS;
-use sampan_net::{Body, Handler, Peer, Server, ServerIdentity, full};
+use sampan_net::{Body, Server, ServerIdentity, full};
 use sampan_util::inotify::FileWatcher;
 use sampan_util::{Checked, Shutdown};
 use std::path::PathBuf;
@@ -64,12 +62,12 @@ pub async fn serve(
     shutdown: Shutdown,
 ) -> Result<(), sampan_net::tls::TlsError> {
     let tls = sampan_net::tls::server_config(identity, HTTP_PROTOCOLS)?;
-    let handler = KubeletHandler(Arc::new(Context {
+    let router = route::router(Arc::new(Context {
         stats: stats::Collector::default(),
         backend: stream::Backend::new(),
         state,
     }));
-    Server::new(Arc::new(handler), Some(tls))
+    Server::new(Arc::new(router), Some(tls))
         .serve(listener, shutdown)
         .await;
     Ok(())
@@ -80,24 +78,6 @@ pub(crate) struct Context {
     pub state: ServerState,
     pub stats: stats::Collector,
     pub backend: stream::Backend,
-}
-
-struct KubeletHandler(Arc<Context>);
-
-impl Handler for KubeletHandler {
-    fn handle(
-        &self,
-        request: Request<Incoming>,
-        peer: Arc<Peer>,
-    ) -> BoxFuture<'static, Response<Body>> {
-        let context = Arc::clone(&self.0);
-        Box::pin(async move {
-            context
-                .answer(request, &peer)
-                .await
-                .unwrap_or_else(Failure::into_response)
-        })
-    }
 }
 
 /// An answer that is not what was asked for; its text goes to the client.
@@ -114,9 +94,11 @@ impl Failure {
             message: message.into(),
         }
     }
+}
 
-    fn into_response(self) -> Response<Body> {
-        text(self.code, self.message)
+impl IntoResponse for Failure {
+    fn into_response(self) -> axum::response::Response {
+        text(self.code, self.message).into_response()
     }
 }
 
@@ -142,80 +124,6 @@ impl From<sampan_cri::Error> for Failure {
 }
 
 pub(crate) type Answer = Result<Response<Body>, Failure>;
-
-impl Context {
-    async fn answer(self: Arc<Self>, request: Request<Incoming>, peer: &Peer) -> Answer {
-        let path = request.uri().path().to_owned();
-        let access = &self.state.access;
-        access
-            .check(peer, request.headers(), request.method(), &path)
-            .await?;
-        let route = Route::parse(&path);
-        if !route.allows(request.method()) {
-            return Err(Failure::new(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "405: Method Not Allowed",
-            ));
-        }
-        let query = Query::parse(request.uri().query().unwrap_or_default());
-        match route {
-            Route::Healthz => {
-                let checked = &self.state.checked;
-                for name in CHECKS {
-                    checked.observe(name, "healthz", true);
-                }
-                Ok(text(StatusCode::OK, "ok".to_owned()))
-            }
-            Route::Check => Ok(text(StatusCode::OK, "ok".to_owned())),
-            Route::Pods => Ok(json(&self.pod_list(|_| true))),
-            Route::RunningPods => Ok(json(&self.pod_list(is_running))),
-            Route::ContainerLogs(target) => logs::answer(&self.state, &target, &query).await,
-            Route::Exec(target) => self.exec(request, &target, &query).await,
-            Route::Attach(target) => self.attach(request, &target, &query).await,
-            Route::PortForward(target) => self.port_forward(request, &target, &query).await,
-            Route::Run(target) => self.run(&target, &query).await,
-            Route::StatsSummary => Ok(json(&self.stats.summary(&self.state).await?)),
-            Route::Metrics => Ok(exposition(metrics::own(&self.state))),
-            Route::MetricsResource => {
-                let figures = self.stats.collect(&self.state).await?;
-                Ok(exposition(metrics::resource(&figures)))
-            }
-            Route::MetricsCadvisor => {
-                let figures = self.stats.collect(&self.state).await?;
-                Ok(exposition(metrics::cadvisor(&figures, &self.state.machine)))
-            }
-            Route::MetricsSlis => Ok(exposition(self.state.checked.render())),
-            Route::MetricsProbes => Ok(exposition(String::new())),
-            Route::Configz => {
-                let document = serde_json::json!({"kubeletconfig": self.state.config});
-                Ok(json(&document))
-            }
-            Route::Logs(parts) => node_logs::answer(node_logs::FOLDER, parts, &path).await,
-            Route::Disabled(name) => Err(Failure::new(
-                StatusCode::METHOD_NOT_ALLOWED,
-                format!("{name} endpoint is disabled."),
-            )),
-            Route::Unknown => Err(Failure::new(StatusCode::NOT_FOUND, "404: Page Not Found")),
-        }
-    }
-
-    fn pod_list(
-        &self,
-        wanted: impl Fn(&k8s_openapi::api::core::v1::Pod) -> bool,
-    ) -> serde_json::Value {
-        let pods = self.state.lookup.pods();
-        let items: Vec<_> = pods
-            .iter()
-            .map(Arc::as_ref)
-            .filter(|pod| wanted(pod))
-            .collect();
-        serde_json::json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
-    }
-}
-
-fn is_running(pod: &k8s_openapi::api::core::v1::Pod) -> bool {
-    crate::pod::phase(pod) == "Running"
-}
 
 pub(crate) fn text(code: StatusCode, message: String) -> Response<Body> {
     respond(code, "text/plain; charset=utf-8", message)

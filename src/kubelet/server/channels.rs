@@ -9,7 +9,6 @@ use super::{Answer, Failure};
 use bytes::BytesMut;
 use http::header::{self, HeaderName};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri};
-use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use sampan_net::relay::{ASK, finish};
 use sampan_net::{channels, empty, spdy, websocket};
@@ -57,7 +56,7 @@ fn roles(streams: Streams) -> impl Iterator<Item = (u8, &'static str)> {
 /// Asks the runtime for the streams, and joins the client's channels to them.
 pub(super) async fn serve(
     backend: &Backend,
-    mut request: Request<Incoming>,
+    mut request: Request<axum::body::Body>,
     address: Uri,
     streams: Streams,
     protocol: &'static str,

@@ -5,7 +5,7 @@
 
 use super::{Answer, Failure, respond, text};
 use http::{HeaderValue, Response, StatusCode, header};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use sampan_net::stream_body;
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -24,9 +24,9 @@ enum Found {
     File(File, u64),
 }
 
-/// `path` is the request's; `parts` are what stands behind `/logs`.
-pub(super) async fn answer(folder: &'static str, parts: Vec<String>, path: &str) -> Answer {
-    let wanted = parts.join("/");
+/// `path` is the request's raw path, `/logs` or below it.
+pub(super) async fn answer(folder: &'static str, path: &str) -> Answer {
+    let wanted = relative_path(path);
     let looking = tokio::task::spawn_blocking(move || find(Path::new(folder), &wanted));
     let found = match looking.await {
         Ok(found) => found.map_err(refusal)?,
@@ -55,6 +55,18 @@ pub(super) async fn answer(folder: &'static str, parts: Vec<String>, path: &str)
             Ok(response)
         }
     }
+}
+
+/// The decoded part after `/logs`. [`find`] refuses what is absolute or has `..`, however it was spelled.
+fn relative_path(path: &str) -> String {
+    let segments: Vec<&str> = path
+        .split('/')
+        .filter(|part| !part.is_empty())
+        .skip(1)
+        .collect();
+    percent_decode_str(&segments.join("/"))
+        .decode_utf8_lossy()
+        .into_owned()
 }
 
 fn refusal(error: io::Error) -> Failure {
@@ -139,6 +151,17 @@ mod tests {
     use super::*;
     use std::io::Read;
     use std::os::unix::fs::symlink;
+
+    #[test]
+    fn encoded_paths_stay_below_the_directory() {
+        assert_eq!(relative_path("/logs/a%20b+c//d/"), "a b+c/d");
+        let directory = std::env::temp_dir();
+        find(&directory, &relative_path("/logs/")).unwrap();
+        for path in ["/logs/..", "/logs/%2e%2e/", "/logs/..%2F", "/logs/%2F"] {
+            let error = find(&directory, &relative_path(path)).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::NotFound, "{path}");
+        }
+    }
 
     #[test]
     fn logs_are_found_and_nothing_outside_of_them() {

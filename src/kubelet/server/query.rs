@@ -1,5 +1,9 @@
 //! Query strings.
 
+use axum::extract::FromRequestParts;
+use http::request::Parts;
+use std::convert::Infallible;
+
 /// Decoded pairs in their order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Query(Vec<(String, String)>);
@@ -35,11 +39,12 @@ impl Query {
     }
 }
 
-/// One part of a path.
-pub(crate) fn decode_part(text: &str) -> String {
-    percent_encoding::percent_decode_str(text)
-        .decode_utf8_lossy()
-        .into_owned()
+impl<S: Sync> FromRequestParts<S> for Query {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(Self::parse(parts.uri.query().unwrap_or_default()))
+    }
 }
 
 #[cfg(test)]

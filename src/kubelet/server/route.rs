@@ -1,118 +1,242 @@
-//! What a path means, and the right that it needs.
+//! The kubelet API's routes, and the permission that a path needs.
+//!
+//! The router and [`subresources`] both see the raw path. Neither decodes escapes nor collapses `//` or `..`, so no
+//! spelling of a path reaches one route with the permission of another.
 
-use super::query::decode_part;
-use http::Method;
+use super::query::Query;
+use super::{Answer, Context, Failure, exposition, json, logs, metrics, node_logs, text};
+use axum::extract::{Path, Request, State};
+use axum::middleware::{self, Next};
+use axum::response::Response;
+use axum::routing::{MethodRouter, any, get, post};
+use axum::{Extension, Router};
+use http::{StatusCode, Uri};
+use k8s_openapi::api::core::v1::Pod;
+use sampan_net::Peer;
+use serde::Deserialize;
+use std::sync::Arc;
 
 /// A container, or a pod where the container is empty.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Target {
     pub namespace: String,
     pub pod: String,
     pub uid: Option<String>,
+    #[serde(default)]
     pub container: String,
 }
 
-/// Who can answer at all is well in each of these.
-pub const CHECKS: [&str; 3] = ["ping", "log", "syncloop"];
+/// The health checks under `/healthz`.
+const CHECKS: [&str; 3] = ["ping", "log", "syncloop"];
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Route {
-    Healthz,
-    /// One health check, which is told and not counted.
-    Check,
-    Pods,
-    RunningPods,
-    ContainerLogs(Target),
-    Exec(Target),
-    Attach(Target),
-    PortForward(Target),
-    Run(Target),
-    StatsSummary,
-    Metrics,
-    MetricsResource,
-    MetricsCadvisor,
-    MetricsProbes,
-    MetricsSlis,
-    Configz,
-    /// The parts of the path behind it.
-    Logs(Vec<String>),
-    /// Known and switched off.
-    Disabled(&'static str),
-    Unknown,
+type Shared = State<Arc<Context>>;
+
+// What may follow a route's prefix. Every route also takes a trailing slash.
+const NOTHING: &[&str] = &[""];
+const CHECK: &[&str] = &["/{check}"];
+const POD: &[&str] = &["/{namespace}/{pod}", "/{namespace}/{pod}/{uid}"];
+const CONTAINER: &[&str] = &[
+    "/{namespace}/{pod}/{container}",
+    "/{namespace}/{pod}/{uid}/{container}",
+];
+const ANYTHING: &[&str] = &["", "/{*rest}"];
+
+/// A prefix, what may follow it, and the handlers.
+type Route<S> = (&'static str, &'static [&'static str], MethodRouter<S>);
+
+fn routes() -> Vec<Route<Arc<Context>>> {
+    let disabled = |name: &'static str| {
+        any(move || async move {
+            let message = format!("{name} endpoint is disabled.");
+            Failure::new(StatusCode::METHOD_NOT_ALLOWED, message)
+        })
+    };
+    // Without a handler of its own, HEAD would start a session like GET.
+    let stream = || axum::routing::head(method_not_allowed);
+    vec![
+        ("/healthz", NOTHING, get(healthz)),
+        ("/healthz", CHECK, get(health_check)),
+        ("/pods", NOTHING, get(pods)),
+        ("/runningpods", NOTHING, get(running_pods)),
+        ("/configz", NOTHING, get(configz)),
+        ("/containerLogs", CONTAINER, get(container_logs)),
+        ("/exec", CONTAINER, stream().get(exec).post(exec)),
+        ("/attach", CONTAINER, stream().get(attach).post(attach)),
+        (
+            "/portForward",
+            POD,
+            stream().get(port_forward).post(port_forward),
+        ),
+        ("/run", CONTAINER, post(run)),
+        ("/stats/summary", NOTHING, get(summary)),
+        ("/metrics", NOTHING, get(own_metrics)),
+        ("/metrics/resource", NOTHING, get(resource_metrics)),
+        ("/metrics/cadvisor", NOTHING, get(cadvisor_metrics)),
+        ("/metrics/slis", NOTHING, get(sli_metrics)),
+        (
+            "/metrics/probes",
+            NOTHING,
+            get(|| async { exposition(String::new()) }),
+        ),
+        ("/logs", ANYTHING, get(node_log)),
+        ("/debug", ANYTHING, disabled("debug")),
+        ("/checkpoint", ANYTHING, disabled("checkpoint")),
+    ]
 }
 
-impl Route {
-    pub fn parse(path: &str) -> Self {
-        let parts: Vec<String> = path
-            .split('/')
-            .filter(|part| !part.is_empty())
-            .map(decode_part)
-            .collect();
-        let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
-        match parts.as_slice() {
-            ["healthz"] => Self::Healthz,
-            ["healthz", check] if CHECKS.contains(check) => Self::Check,
-            ["pods"] => Self::Pods,
-            ["runningpods"] => Self::RunningPods,
-            ["containerLogs", rest @ ..] => {
-                container(rest).map_or(Self::Unknown, Self::ContainerLogs)
+/// Every request is authorized first, including those that end in 404 or 405.
+pub(super) fn router(context: Arc<Context>) -> Router {
+    mount(routes())
+        .layer(middleware::from_fn_with_state(
+            Arc::clone(&context),
+            authorize,
+        ))
+        .with_state(context)
+}
+
+fn mount<S: Clone + Send + Sync + 'static>(routes: Vec<Route<S>>) -> Router<S> {
+    let mut router = Router::new();
+    for (prefix, suffixes, handlers) in routes {
+        for suffix in suffixes {
+            router = router.route(&format!("{prefix}{suffix}"), handlers.clone());
+            if !suffix.contains('*') {
+                router = router.route(&format!("{prefix}{suffix}/"), handlers.clone());
             }
-            ["exec", rest @ ..] => container(rest).map_or(Self::Unknown, Self::Exec),
-            ["attach", rest @ ..] => container(rest).map_or(Self::Unknown, Self::Attach),
-            ["run", rest @ ..] => container(rest).map_or(Self::Unknown, Self::Run),
-            ["portForward", rest @ ..] => pod(rest).map_or(Self::Unknown, Self::PortForward),
-            ["stats", "summary"] => Self::StatsSummary,
-            ["metrics"] => Self::Metrics,
-            ["metrics", "resource"] => Self::MetricsResource,
-            ["metrics", "cadvisor"] => Self::MetricsCadvisor,
-            ["metrics", "slis"] => Self::MetricsSlis,
-            ["metrics", "probes"] => Self::MetricsProbes,
-            ["configz"] => Self::Configz,
-            ["logs", rest @ ..] => Self::Logs(rest.iter().map(|part| (*part).to_owned()).collect()),
-            ["debug", ..] => Self::Disabled("debug"),
-            ["checkpoint", ..] => Self::Disabled("checkpoint"),
-            _ => Self::Unknown,
         }
     }
+    router
+        .method_not_allowed_fallback(method_not_allowed)
+        .fallback(|| async { not_found() })
+}
 
-    pub fn allows(&self, method: &Method) -> bool {
-        match self {
-            Self::Exec(_) | Self::Attach(_) | Self::PortForward(_) => {
-                method == Method::GET || method == Method::POST
-            }
-            Self::Run(_) => method == Method::POST,
-            Self::Unknown | Self::Disabled(_) => true,
-            _ => method == Method::GET || method == Method::HEAD,
-        }
+async fn authorize(
+    State(context): Shared,
+    Extension(peer): Extension<Arc<Peer>>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Failure> {
+    let (parts, body) = request.into_parts();
+    let access = &context.state.access;
+    access
+        .check(&peer, &parts.headers, &parts.method, parts.uri.path())
+        .await?;
+    Ok(next.run(Request::from_parts(parts, body)).await)
+}
+
+async fn method_not_allowed() -> Failure {
+    Failure::new(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed")
+}
+
+fn not_found() -> Failure {
+    Failure::new(StatusCode::NOT_FOUND, "404: Page Not Found")
+}
+
+async fn healthz(State(context): Shared) -> Answer {
+    for name in CHECKS {
+        context.state.checked.observe(name, "healthz", true);
     }
+    Ok(text(StatusCode::OK, "ok".to_owned()))
 }
 
-fn container(parts: &[&str]) -> Option<Target> {
-    let (namespace, pod, uid, container) = match parts {
-        [namespace, pod, container] => (namespace, pod, None, container),
-        [namespace, pod, uid, container] => (namespace, pod, Some(uid), container),
-        _ => return None,
-    };
-    Some(Target {
-        namespace: (*namespace).to_owned(),
-        pod: (*pod).to_owned(),
-        uid: uid.map(|uid| (*uid).to_owned()),
-        container: (*container).to_owned(),
-    })
+async fn health_check(Path(check): Path<String>) -> Answer {
+    if !CHECKS.contains(&check.as_str()) {
+        return Err(not_found());
+    }
+    Ok(text(StatusCode::OK, "ok".to_owned()))
 }
 
-fn pod(parts: &[&str]) -> Option<Target> {
-    let (namespace, pod, uid) = match parts {
-        [namespace, pod] => (namespace, pod, None),
-        [namespace, pod, uid] => (namespace, pod, Some(uid)),
-        _ => return None,
-    };
-    Some(Target {
-        namespace: (*namespace).to_owned(),
-        pod: (*pod).to_owned(),
-        uid: uid.map(|uid| (*uid).to_owned()),
-        container: String::new(),
-    })
+async fn pods(State(context): Shared) -> Answer {
+    Ok(json(&pod_list(&context, |_| true)))
+}
+
+async fn running_pods(State(context): Shared) -> Answer {
+    Ok(json(&pod_list(&context, |pod| {
+        crate::pod::phase(pod) == "Running"
+    })))
+}
+
+fn pod_list(context: &Context, wanted: impl Fn(&Pod) -> bool) -> serde_json::Value {
+    let pods = context.state.lookup.pods();
+    let items: Vec<_> = pods
+        .iter()
+        .map(Arc::as_ref)
+        .filter(|pod| wanted(pod))
+        .collect();
+    serde_json::json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
+}
+
+async fn configz(State(context): Shared) -> Answer {
+    Ok(json(
+        &serde_json::json!({"kubeletconfig": context.state.config}),
+    ))
+}
+
+async fn container_logs(
+    State(context): Shared,
+    Path(target): Path<Target>,
+    query: Query,
+) -> Answer {
+    logs::answer(&context.state, &target, &query).await
+}
+
+async fn exec(
+    State(context): Shared,
+    Path(target): Path<Target>,
+    query: Query,
+    request: Request,
+) -> Answer {
+    context.exec(request, &target, &query).await
+}
+
+async fn attach(
+    State(context): Shared,
+    Path(target): Path<Target>,
+    query: Query,
+    request: Request,
+) -> Answer {
+    context.attach(request, &target, &query).await
+}
+
+async fn port_forward(
+    State(context): Shared,
+    Path(target): Path<Target>,
+    query: Query,
+    request: Request,
+) -> Answer {
+    context.port_forward(request, &target, &query).await
+}
+
+async fn run(State(context): Shared, Path(target): Path<Target>, query: Query) -> Answer {
+    context.run(&target, &query).await
+}
+
+async fn summary(State(context): Shared) -> Answer {
+    Ok(json(&context.stats.summary(&context.state).await?))
+}
+
+async fn own_metrics(State(context): Shared) -> Answer {
+    Ok(exposition(metrics::own(&context.state)))
+}
+
+async fn resource_metrics(State(context): Shared) -> Answer {
+    let usage = context.stats.collect(&context.state).await?;
+    Ok(exposition(metrics::resource(&usage)))
+}
+
+async fn cadvisor_metrics(State(context): Shared) -> Answer {
+    let usage = context.stats.collect(&context.state).await?;
+    Ok(exposition(metrics::cadvisor(
+        &usage,
+        &context.state.machine,
+    )))
+}
+
+async fn sli_metrics(State(context): Shared) -> Answer {
+    Ok(exposition(context.state.checked.render()))
+}
+
+async fn node_log(uri: Uri) -> Answer {
+    node_logs::answer(node_logs::FOLDER, uri.path()).await
 }
 
 /// Subresources of the node of which one must be allowed: the finest first, `proxy` for everything without its own.
@@ -147,30 +271,94 @@ pub fn subresources(path: &str) -> Vec<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+    use http_body_util::BodyExt as _;
 
-    #[test]
-    fn paths_and_their_targets() {
-        let target = |uid: Option<&str>, container: &str| Target {
-            namespace: "ns".to_owned(),
-            pod: "p".to_owned(),
-            uid: uid.map(str::to_owned),
-            container: container.to_owned(),
+    /// The body of the response to GET, or `None` for a 404.
+    async fn fetch(router: &Router, path: &str) -> Option<String> {
+        let request = http::Request::get(path).body(sampan_net::empty()).unwrap();
+        let response = sampan_net::routes::call(router.clone(), request).await;
+        if response.status() == StatusCode::NOT_FOUND {
+            return None;
+        }
+        let body = response.into_body().collect().await.unwrap().to_bytes();
+        Some(String::from_utf8(body.to_vec()).unwrap())
+    }
+
+    /// The real paths, with handlers that return their prefix.
+    fn echo_router() -> Router {
+        let echo = |(prefix, suffixes, _): Route<Arc<Context>>| -> Route<()> {
+            (prefix, suffixes, get(move || async move { prefix }))
         };
-        for (path, route) in [
-            ("/exec/ns/p/c", Route::Exec(target(None, "c"))),
-            ("/exec/ns/p/u/c", Route::Exec(target(Some("u"), "c"))),
-            ("/portForward/ns/p", Route::PortForward(target(None, ""))),
-            ("/runningpods/", Route::RunningPods),
-            ("/metrics/cadvisor", Route::MetricsCadvisor),
-            ("/metrics/slis", Route::MetricsSlis),
-            ("/healthz/log", Route::Check),
-            ("/healthz/other", Route::Unknown),
-            ("/containerLogs/ns", Route::Unknown),
-            ("/logs/a%20b", Route::Logs(vec!["a b".to_owned()])),
-            ("/debug/pprof/", Route::Disabled("debug")),
+        mount(routes().into_iter().map(echo).collect())
+    }
+
+    #[tokio::test]
+    async fn paths_are_matched_as_written() {
+        let router = echo_router();
+        for (path, expected) in [
+            ("/runningpods/", Some("/runningpods")),
+            ("/metrics/cadvisor/", Some("/metrics/cadvisor")),
+            ("/exec/ns/p/c/", Some("/exec")),
+            ("/debug/pprof/", Some("/debug")),
+            ("/logs/", Some("/logs")),
+            ("/logs/../exec/ns/p/c", Some("/logs")),
+            ("/containerLogs/ns", None),
+            ("//pods", None),
+            ("/%70ods", None),
+            ("/stats%2Fsummary", None),
+            ("/metrics/../exec/ns/p/c", None),
+            ("/metrics/%2e%2e/pods", None),
         ] {
-            assert_eq!(Route::parse(path), route);
+            assert_eq!(fetch(&router, path).await.as_deref(), expected, "{path}");
+        }
+    }
+
+    #[tokio::test]
+    async fn no_spelling_reaches_a_route_with_the_permission_of_another() {
+        let router = echo_router();
+        let prefixes: Vec<&str> = routes().into_iter().map(|route| route.0).collect();
+        let mut reached = std::collections::BTreeSet::new();
+        for first in prefixes.iter().chain(&["", "/%6cogs", "/%6Detrics"]) {
+            for joint in ["", "/", "/..", "/%2e%2e", "%2F..", "/."] {
+                for second in prefixes.iter().chain(&[""]) {
+                    for tail in ["/", "/ns/p/c"] {
+                        let path = format!("{first}{joint}{second}{tail}");
+                        if !path.starts_with('/') {
+                            continue;
+                        }
+                        if let Some(prefix) = fetch(&router, &path).await {
+                            assert_eq!(subresources(&path), subresources(&prefix), "{path}");
+                            reached.insert(prefix);
+                        }
+                    }
+                }
+            }
+        }
+        assert!(
+            prefixes.iter().all(|prefix| reached.contains(*prefix)),
+            "{reached:?}"
+        );
+    }
+
+    #[tokio::test]
+    async fn targets_are_decoded_per_segment() {
+        let echo = get(|Path(target): Path<Target>| async move {
+            format!(
+                "{} {} {:?} {}",
+                target.namespace, target.pod, target.uid, target.container
+            )
+        });
+        let router: Router = mount(vec![("/c", CONTAINER, echo.clone()), ("/p", POD, echo)]);
+        for (path, expected) in [
+            ("/c/ns/p/c", "ns p None c"),
+            ("/c/ns/p/u/c/", "ns p Some(\"u\") c"),
+            ("/c/n%73/a%2Fb/c+", "ns a/b None c+"),
+            ("/p/ns/p", "ns p None "),
+            ("/p/ns/p/u", "ns p Some(\"u\") "),
+        ] {
+            assert_eq!(fetch(&router, path).await.unwrap(), expected);
         }
     }
 

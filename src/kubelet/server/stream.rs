@@ -96,7 +96,7 @@ impl Streams {
 impl Context {
     pub(super) async fn exec(
         &self,
-        request: Request<Incoming>,
+        request: Request<axum::body::Body>,
         target: &Target,
         query: &Query,
     ) -> Answer {
@@ -115,7 +115,7 @@ impl Context {
 
     pub(super) async fn attach(
         &self,
-        request: Request<Incoming>,
+        request: Request<axum::body::Body>,
         target: &Target,
         query: &Query,
     ) -> Answer {
@@ -134,7 +134,7 @@ impl Context {
 
     pub(super) async fn port_forward(
         &self,
-        request: Request<Incoming>,
+        request: Request<axum::body::Body>,
         target: &Target,
         query: &Query,
     ) -> Answer {
@@ -179,7 +179,12 @@ impl Context {
     }
 
     /// Exec and attach, by whichever protocol the client asks for.
-    async fn session(&self, request: Request<Incoming>, url: &str, streams: Streams) -> Answer {
+    async fn session(
+        &self,
+        request: Request<axum::body::Body>,
+        url: &str,
+        streams: Streams,
+    ) -> Answer {
         if let Some(protocol) = channels::wanted(request.headers()) {
             let address = parse_address(url)?;
             return channels::serve(&self.backend, request, address, streams, protocol).await;
@@ -188,7 +193,7 @@ impl Context {
     }
 
     /// Asks the runtime's server for the upgrade that the client asked us for, and joins the two.
-    async fn relay(&self, mut request: Request<Incoming>, url: &str) -> Answer {
+    async fn relay(&self, mut request: Request<axum::body::Body>, url: &str) -> Answer {
         if !request.headers().contains_key(header::UPGRADE) {
             return Err(Failure::new(
                 StatusCode::BAD_REQUEST,

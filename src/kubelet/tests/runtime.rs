@@ -596,6 +596,13 @@ async fn server_shows_logs_runs_commands_and_counts() {
         .unwrap();
     let answer = served.client(None).send(anonymous).await.unwrap();
     assert_eq!(answer.status(), 401);
+    // Authentication comes before 404 and 405.
+    for (path, status) in [("//pods", 404), ("/run/default/serve/main", 405)] {
+        let anonymous = http::Request::get(served.url(path)).body(empty()).unwrap();
+        let answer = served.client(None).send(anonymous).await.unwrap();
+        assert_eq!(answer.status(), 401, "{path}");
+        assert_eq!(served.get(path).await.0, status, "{path}");
+    }
     assert_eq!(served.get("/healthz").await, (200, "ok".to_owned()));
     let (_, checked) = served.get("/metrics/slis").await;
     assert!(checked.contains(r#"{name="syncloop",type="healthz"} 1"#));

@@ -27,7 +27,7 @@ pub enum Error {
     },
     #[error("malformed image archive {}: {problem}", path.display())]
     Malformed { path: PathBuf, problem: String },
-    #[error("{} holds no image for this machine ({os}/{architecture}) under a usable name", path.display(), os = "linux", architecture = oci::host_architecture())]
+    #[error("{} contains no tagged image for {os}/{architecture}", path.display(), os = "linux", architecture = oci::host_architecture())]
     NoImage { path: PathBuf },
     #[error("layer {digest} unpacked to {actual} instead of {expected}")]
     LayerDigest {
@@ -35,7 +35,7 @@ pub enum Error {
         expected: String,
         actual: String,
     },
-    #[error("the runtime does not show image {name} after its import")]
+    #[error("the container runtime does not list image {name} after its import")]
     NotVisible { name: String },
     #[error("containerd: {0}")]
     Runtime(#[from] crate::Error),

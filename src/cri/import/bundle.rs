@@ -77,7 +77,7 @@ impl Data {
         if self.size() > limit {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("{} bytes where at most {limit} are expected", self.size()),
+                format!("size of {} bytes exceeds the limit of {limit}", self.size()),
             ));
         }
         self.read_at(0, limit as usize)

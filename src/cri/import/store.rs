@@ -56,7 +56,7 @@ impl Importer {
             sync: false,
         };
         if let Err(status) = self.containerd.leases().delete(release).await {
-            tracing::warn!(%status, "cannot release the lease of an image import; it expires by itself");
+            tracing::warn!(%status, "failed to release the image import lease; it will expire");
         }
         result
     }
@@ -170,7 +170,10 @@ impl Importer {
             return Err(crate::Error::Call {
                 call: "content info",
                 code: Code::NotFound,
-                message: format!("blob {} is neither in the archive nor known", blob.digest),
+                message: format!(
+                    "blob {} is neither in the archive nor in the content store",
+                    blob.digest
+                ),
             }
             .into());
         };

@@ -40,7 +40,7 @@ pub(super) async fn layers(
                 key,
             };
             if let Err(status) = containerd.snapshots().remove(request).await {
-                tracing::debug!(%status, "cannot remove a half-made snapshot; its lease ends");
+                tracing::debug!(%status, "failed to remove an incomplete snapshot; it is deleted when its lease expires");
             }
         }
         made?;

@@ -120,7 +120,7 @@ impl Access {
         let status = match self.client.create(&review).await {
             Ok(review) => review.status.unwrap_or_default(),
             Err(error) => {
-                tracing::warn!(%error, "cannot have a token reviewed");
+                tracing::warn!(%error, "TokenReview request failed");
                 return None;
             }
         };
@@ -181,7 +181,7 @@ impl Access {
                 Ok(allowed)
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot have access reviewed");
+                tracing::warn!(%error, "SubjectAccessReview request failed");
                 Err(Failure::new(
                     StatusCode::INTERNAL_SERVER_ERROR,
                     format!(
@@ -203,7 +203,7 @@ fn user_of(certificate: &[u8]) -> Option<Arc<UserInfo>> {
         }
         Ok(_) => None,
         Err(error) => {
-            tracing::debug!(%error, "client certificate cannot be read");
+            tracing::debug!(%error, "failed to parse the client certificate");
             None
         }
     }

@@ -78,7 +78,10 @@ pub(super) async fn serve(
     );
     let mut answer = backend.send(onward).await?;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-        let problem = format!("the runtime refuses the streams: {}", answer.status());
+        let problem = format!(
+            "the container runtime refused the stream upgrade: {}",
+            answer.status()
+        );
         return Err(Failure::new(StatusCode::BAD_GATEWAY, problem));
     }
     tokio::spawn(sampan_util::task::contain("channels", async move {
@@ -97,7 +100,7 @@ pub(super) async fn serve(
             Err(error) => Err(io::Error::other(error)),
         };
         if let Err(error) = result {
-            tracing::debug!(%error, "a session broke");
+            tracing::debug!(%error, "streaming session failed");
         }
     }));
     Ok(accepted)
@@ -202,7 +205,9 @@ impl<R: AsyncRead> FromRuntime<R> {
             }
         };
         if tokio::time::timeout(ANSWER, answers).await.is_err() {
-            tracing::warn!("the runtime does not answer for the streams of a session");
+            tracing::warn!(
+                "timed out waiting for the container runtime to acknowledge a session's streams"
+            );
         }
     }
 }
@@ -268,7 +273,7 @@ where
             let mut to_runtime = self.to_runtime.lock().await;
             // A command that ended takes no more; what is left to say comes from it.
             if to_runtime.write_all(input).await.is_err() {
-                tracing::debug!("input came after the end");
+                tracing::debug!("dropping input received after the command exited");
             }
             to_runtime.flush().await.ok();
         };
@@ -296,7 +301,7 @@ where
                 Ok(None) => break,
                 // What was said before counts.
                 Err(error) => {
-                    tracing::debug!(%error, "the runtime broke a session off");
+                    tracing::debug!(%error, "the container runtime aborted a streaming session");
                     break;
                 }
             };

@@ -241,7 +241,7 @@ async fn networks(state: &ServerState) -> HashMap<String, (u64, u64)> {
     let listed = match state.runtime.list_pod_sandbox_stats(request).await {
         Ok(listed) => listed.stats,
         Err(error) => {
-            tracing::debug!(%error, "no network figures of pods");
+            tracing::debug!(%error, "failed to collect pod network stats");
             return HashMap::new();
         }
     };
@@ -258,7 +258,7 @@ async fn images(state: &ServerState) -> (Option<u64>, Option<Disk>) {
     let reply = match state.images.image_fs_info(ImageFsInfoRequest {}).await {
         Ok(reply) => reply,
         Err(error) => {
-            tracing::debug!(%error, "no figures of the image file system");
+            tracing::debug!(%error, "failed to collect image filesystem stats");
             return (None, None);
         }
     };

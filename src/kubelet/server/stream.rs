@@ -223,7 +223,7 @@ impl Context {
                 Ok((client, runtime)) => {
                     relay::relay(TokioIo::new(client), TokioIo::new(runtime)).await;
                 }
-                Err(error) => tracing::debug!(%error, "a stream was not upgraded"),
+                Err(error) => tracing::debug!(%error, "stream upgrade failed"),
             }
         }));
         Ok(switch)
@@ -232,7 +232,7 @@ impl Context {
 
 fn parse_address(url: &str) -> Result<Uri, Failure> {
     url.parse().map_err(|_| {
-        let problem = format!("the runtime named {url:?} as streaming address");
+        let problem = format!("the container runtime returned an invalid streaming URL {url:?}");
         Failure::new(StatusCode::INTERNAL_SERVER_ERROR, problem)
     })
 }

@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn syntax_errors_name_the_line_and_quote_no_value() {
-        for rest in ["token: again\n", "node-name: \"open\n", "\ttls-san: a\n"] {
+        for rest in ["token: again\n", "node-name: \"open\n", "tls-san: a: b\n"] {
             let error = parse(&format!("token: hunter2\n{rest}")).unwrap_err();
             assert!(error.contains("line 2"), "{error}");
             for word in ["Option", "Policy", "hunter2"] {

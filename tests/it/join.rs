@@ -201,7 +201,7 @@ fn components_tell_their_health_on_loopback() {
     let log = std::fs::read_to_string(&server.log).unwrap();
     let taken = log.lines().find(|line| line.contains("127.0.0.1:10259"));
     assert!(
-        taken.is_some_and(|line| line.contains("another program has its port")),
+        taken.is_some_and(|line| line.contains("cannot listen on the health port")),
         "{log}"
     );
     drop(other);

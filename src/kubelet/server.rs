@@ -25,8 +25,8 @@ use http::{HeaderValue, Method, Response, StatusCode, header};
 use sampan_cri::{Images, Runtime};
 use sampan_net::server::HTTP_PROTOCOLS;
 use sampan_net::{Body, Server, ServerIdentity, full};
+use sampan_util::Shutdown;
 use sampan_util::inotify::FileWatcher;
-use sampan_util::{Checked, Shutdown};
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -47,8 +47,8 @@ pub struct ServerState {
     pub config: serde_json::Value,
     /// Appended to `/metrics`, in the text form of Prometheus.
     pub metrics: Vec<MetricSource>,
-    /// How health checks went, here and at the port for health alone.
-    pub checked: Checked,
+    /// The same checks as on the loopback health port.
+    pub health: sampan_net::health::Health,
 }
 
 /// Adds families to `/metrics`.

@@ -38,6 +38,8 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
         "network",
     ];
     wait_for_components(&cluster, &all);
+    let health = cluster.kubectl("get --raw /api/v1/nodes/b/proxy/healthz?verbose");
+    assert!(health.contains("[+]syncloop ok"), "{health}");
     for name in ["dns", "network"] {
         let certificate = cluster
             .agent

@@ -14,6 +14,7 @@ use sampan_kubelet::runtime::supervisor::Up;
 use sampan_kubelet::server::{self, Access, ServerState};
 use sampan_kubelet::{Kubelet, Settings};
 use sampan_net::CertificateChecker;
+use sampan_net::health::Scope;
 use sampan_util::{Shutdown, task};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -42,6 +43,10 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let node = &context.host;
     let (client, mut settings) = (context.client().await?, settings(node)?);
     announce(client.clone(), settings.clone());
+    // Upstream has this check and monitoring asks for it; our log has no state that could fail.
+    context
+        .health
+        .add("log", Scope::LiveAndReady, Arc::new(|| Ok(())));
     let runtime = async {
         let runtime = node.runtime.started().await;
         let (channel, up) = (runtime.channel.clone(), runtime.up());
@@ -184,7 +189,7 @@ impl PreparedKubelet {
             data_dir: self.settings.agent_dir.clone(),
             config: serde_json::json!({}),
             metrics: vec![Arc::new(move |text| parts::measure(&parts, text))],
-            checked: self.context.health.checked().clone(),
+            health: self.context.health.clone(),
         })
     }
 }

@@ -4,7 +4,7 @@
 //! spelling of a path reaches one route with the permission of another.
 
 use super::query::Query;
-use super::{Answer, Context, Failure, exposition, json, logs, metrics, node_logs, text};
+use super::{Answer, Context, Failure, exposition, json, logs, metrics, node_logs};
 use axum::extract::{Path, Request, State};
 use axum::middleware::{self, Next};
 use axum::response::Response;
@@ -25,9 +25,6 @@ pub struct Target {
     #[serde(default)]
     pub container: String,
 }
-
-/// The health checks under `/healthz`.
-const CHECKS: [&str; 3] = ["ping", "log", "syncloop"];
 
 type Shared = State<Arc<Context>>;
 
@@ -55,7 +52,7 @@ fn routes() -> Vec<Route<Arc<Context>>> {
     let stream = || axum::routing::head(method_not_allowed);
     vec![
         ("/healthz", NOTHING, get(healthz)),
-        ("/healthz", CHECK, get(health_check)),
+        ("/healthz", CHECK, get(healthz)),
         ("/pods", NOTHING, get(pods)),
         ("/runningpods", NOTHING, get(running_pods)),
         ("/configz", NOTHING, get(configz)),
@@ -131,18 +128,10 @@ fn not_found() -> Failure {
     Failure::new(StatusCode::NOT_FOUND, "404: Page Not Found")
 }
 
-async fn healthz(State(context): Shared) -> Answer {
-    for name in CHECKS {
-        context.state.checked.observe(name, "healthz", true);
-    }
-    Ok(text(StatusCode::OK, "ok".to_owned()))
-}
-
-async fn health_check(Path(check): Path<String>) -> Answer {
-    if !CHECKS.contains(&check.as_str()) {
-        return Err(not_found());
-    }
-    Ok(text(StatusCode::OK, "ok".to_owned()))
+async fn healthz(State(context): Shared, uri: Uri) -> Answer {
+    let (path, query) = (uri.path().trim_end_matches('/'), uri.query());
+    let response = context.state.health.answer(path, query.unwrap_or_default());
+    response.ok_or_else(not_found)
 }
 
 async fn pods(State(context): Shared) -> Answer {
@@ -232,7 +221,7 @@ async fn cadvisor_metrics(State(context): Shared) -> Answer {
 }
 
 async fn sli_metrics(State(context): Shared) -> Answer {
-    Ok(exposition(context.state.checked.render()))
+    Ok(exposition(context.state.health.checked().render()))
 }
 
 async fn node_log(uri: Uri) -> Answer {

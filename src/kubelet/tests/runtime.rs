@@ -482,7 +482,7 @@ impl Served {
             data_dir: node.dir.clone(),
             config: serde_json::json!({"kind": "KubeletConfiguration"}),
             metrics: Vec::new(),
-            checked: Default::default(),
+            health: sampan_net::health::Health::new(),
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -605,7 +605,7 @@ async fn server_shows_logs_runs_commands_and_counts() {
     }
     assert_eq!(served.get("/healthz").await, (200, "ok".to_owned()));
     let (_, checked) = served.get("/metrics/slis").await;
-    assert!(checked.contains(r#"{name="syncloop",type="healthz"} 1"#));
+    assert!(checked.contains(r#"{name="ping",type="healthz"} 1"#));
 
     // A command with input and an exit code.
     let client = served.client(Some(&["system:masters"]));

@@ -15,6 +15,7 @@ mod rows;
 mod sum;
 #[cfg(test)]
 mod tests;
+mod vfs;
 mod writer;
 
 pub use handle::SqliteStore;

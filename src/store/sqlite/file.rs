@@ -187,7 +187,7 @@ pub(super) fn connect(
     }
     let connection = match &options.vfs {
         Some(vfs) => Connection::open_with_flags_and_vfs(path, flags, vfs.as_str())?,
-        None => Connection::open_with_flags(path, flags)?,
+        None => Connection::open_with_flags_and_vfs(path, flags, super::vfs::name())?,
     };
     connection.busy_timeout(BUSY_TIMEOUT)?;
     // What is written back, and when, is the writer's decision: not into a database whose log was cut.

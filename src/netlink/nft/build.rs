@@ -331,8 +331,8 @@ pub fn masquerade() -> Expr {
 }
 
 /// `reject` (port unreachable): allowed in input, forward and output.
-pub fn reject() -> Expr {
-    Expr::Reject(RejectWith::PortUnreachable)
+pub fn reject(family: Family) -> Expr {
+    Expr::Reject(RejectWith::PortUnreachable(family))
 }
 
 /// `reject with tcp reset`: unlike an ICMP error this also ends a connection attempt whose first

@@ -61,8 +61,8 @@ pub enum NatKind {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RejectWith {
-    /// ICMP (or ICMPv6) port unreachable.
-    PortUnreachable,
+    /// ICMP (or ICMPv6) port unreachable, in a table of this family.
+    PortUnreachable(Family),
     TcpReset,
 }
 
@@ -328,9 +328,16 @@ impl Expr {
             }
             Self::Reject(with) => match with {
                 RejectWith::TcpReset => w.be32(1, 1),
-                RejectWith::PortUnreachable => {
-                    w.be32(1, 2);
-                    w.u8(2, 1);
+                RejectWith::PortUnreachable(family) => {
+                    // Only `inet` tables have the family-independent type 2. In the others Linux 5.10 refuses it,
+                    // and later kernels accept it and drop the packet without a reply.
+                    let (kind, code) = match family {
+                        Family::Ip => (0, 3),
+                        Family::Ip6 => (0, 4),
+                        Family::Inet => (2, 1),
+                    };
+                    w.be32(1, kind);
+                    w.u8(2, code);
                 }
             },
             Self::Immediate { to, data } => {

@@ -217,7 +217,7 @@ fn kernel_takes_every_expression() {
                             burst: 5,
                         },
                         Expr::Counter,
-                        build::reject(),
+                        build::reject(Family::Ip),
                     ]),
                 Rule::new().verdict(Verdict::Return),
                 Rule::new().verdict(Verdict::Drop),

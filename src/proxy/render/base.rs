@@ -136,14 +136,14 @@ pub fn render_base(node: &Node) -> Ruleset {
     rules.chain(FIREWALL_CHECK, regular(vec![look_up(node, FIREWALL_IPS)]));
     let node_ports = Rule::new().with(to_node_port(node, NO_ENDPOINT_NODE_PORTS));
     rules.chain(NODE_PORTS_CHECK, regular(vec![node_ports]));
-    rules.chain(REJECT, regular(refusal()));
+    rules.chain(REJECT, regular(refusal(node.family)));
     rules
 }
 
-fn refusal() -> Vec<Rule> {
+fn refusal(family: Family) -> Vec<Rule> {
     vec![
         Rule::new().with(protocol(TCP)).with([reset()]),
-        Rule::new().with([reject()]),
+        Rule::new().with([reject(family)]),
     ]
 }
 

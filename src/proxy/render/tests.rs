@@ -332,6 +332,17 @@ fn what_nobody_serves_is_refused_at_once() {
 }
 
 #[test]
+fn udp_to_a_service_without_endpoints_gets_port_unreachable() {
+    let lab = Lab::new();
+    let spec = json!({"ports": [{"port": 53, "protocol": "UDP"}]});
+    lab.apply(&render(&[service(spec)], &slices("UDP", 53, &[]), &node()));
+    let socket = lab.udp_client("10.43.0.10:53");
+    socket.send(b"?").unwrap();
+    let error = socket.recv(&mut [0; 8]).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
+}
+
+#[test]
 fn load_balancer_addresses_admit_only_the_listed() {
     let lab = Lab::new();
     let object = |range: &str| {

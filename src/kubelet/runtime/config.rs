@@ -1,5 +1,6 @@
 //! containerd's configuration, in the version 2 form that 1.6 to 2.x read.
 
+use sampan_cri::import::oci;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
@@ -42,7 +43,9 @@ pub fn render_config(config: &ContainerdConfig) -> String {
     if config.may_lower_oom_score {
         toml.line("oom_score = -999");
     }
-    toml.strings("disabled_plugins", &DISABLED);
+    let chosen = format!("io.containerd.snapshotter.v1.{}", config.snapshotter);
+    let disabled: Vec<&str> = DISABLED.into_iter().filter(|id| *id != chosen).collect();
+    toml.strings("disabled_plugins", &disabled);
 
     render_service(&mut toml, config);
     render_cri(&mut toml, config);
@@ -70,6 +73,16 @@ fn render_service(toml: &mut Toml, config: &ContainerdConfig) {
 
     toml.table("plugins.\"io.containerd.internal.v1.opt\"");
     toml.path("path", &config.opt);
+
+    // On by default since containerd 2.0, with a socket outside our directories.
+    toml.table("plugins.\"io.containerd.nri.v1.nri\"");
+    toml.flag("disable", true);
+
+    // containerd 2.1 pulls through the transfer service, which unpacks only for the snapshotters listed here.
+    toml.table("[plugins.\"io.containerd.transfer.v1.local\".unpack_config]");
+    toml.text("platform", &format!("linux/{}", oci::host_architecture()));
+    toml.text("snapshotter", &config.snapshotter);
+    toml.text("differ", "walking");
 }
 
 fn render_cri(toml: &mut Toml, config: &ContainerdConfig) {
@@ -180,7 +193,7 @@ mod tests {
             cni_bin: "/d/cni/bin".into(),
             cni_conf: "/d/cni/\"conf\"".into(),
             registry: "/d/certs.d".into(),
-            sandbox_image: "sampan.io/pause:1".to_owned(),
+            sandbox_image: "localhost/pause:1".to_owned(),
             snapshotter: "overlayfs".to_owned(),
             max_concurrent_downloads: 3,
             may_lower_oom_score: false,
@@ -198,6 +211,18 @@ mod tests {
         });
         assert!(text.contains("restrict_oom_score_adj = false\n"));
         assert!(text.contains("oom_score = -999"));
+    }
+
+    #[test]
+    fn the_chosen_snapshotter_is_enabled_and_unpacked_for() {
+        let text = render_config(&ContainerdConfig {
+            snapshotter: "btrfs".to_owned(),
+            ..config()
+        });
+        assert!(!text.contains("snapshotter.v1.btrfs") && text.contains("snapshotter.v1.zfs"));
+        let unpack = text.split_once(".unpack_config]]\n").map(|(_, rest)| rest);
+        let second_key = unpack.and_then(|table| table.lines().nth(1));
+        assert_eq!(second_key, Some("snapshotter = \"btrfs\""));
     }
 
     #[test]

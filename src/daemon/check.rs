@@ -123,7 +123,8 @@ fn runtime(settings: &Settings) -> Vec<String> {
 
 fn control_groups(settings: &Settings) -> Vec<String> {
     match Cgroups::detect(&settings.agent_dir()) {
-        Ok(_) => Vec::new(),
+        Ok(cgroups) if cgroups.hierarchy().has_controller("memory") => Vec::new(),
+        Ok(_) => vec!["the memory cgroup is disabled".to_owned()],
         Err(error) => vec![error.to_string()],
     }
 }

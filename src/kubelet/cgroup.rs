@@ -3,10 +3,12 @@
 //! Everything lies under a parent named after the data directory, so that two nodes on one kernel do not meet:
 //! `/sampan-<id>/kubepods/{,burstable/,besteffort/}pod<uid>`. The runtime makes the containers' own cgroups below a
 //! pod's. [`driver`] writes files, [`resources`] computes what to write from a pod, [`usage`] reads figures back.
+//! With the systemd driver each level is a slice, named as systemd requires.
 
 pub mod driver;
 pub mod kernel_log;
 pub mod resources;
+mod systemd;
 pub mod usage;
 
 pub use driver::{Hierarchy, Version};
@@ -21,15 +23,14 @@ use std::path::{Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error(
-        "no cgroup hierarchy with the controllers {missing:?} is mounted: mount cgroup2 on /sys/fs/cgroup"
-    )]
-    NotMounted { missing: Vec<&'static str> },
-    #[error(
-        "the kernel has the cgroup controllers {missing:?} switched off, so no container with such a limit can start: \
-         on a Raspberry Pi add `cgroup_enable=memory` to the line in /boot/firmware/cmdline.txt and reboot"
-    )]
-    SwitchedOff { missing: Vec<&'static str> },
+    #[error("no cgroup file system with the cpu controller is mounted")]
+    NotMounted,
+    #[error("systemd refused {method} for {slice}: {reason}")]
+    Systemd {
+        method: &'static str,
+        slice: String,
+        reason: String,
+    },
     #[error("cannot {action} {}", path.display())]
     File {
         action: &'static str,
@@ -39,10 +40,37 @@ pub enum Error {
     },
 }
 
+/// Who manages the containers' cgroups; the kubelet must use the same driver as the runtime.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Driver {
+    Cgroupfs,
+    Systemd,
+}
+
+impl Driver {
+    fn child(self, parent: &str, name: &str) -> String {
+        match self {
+            Self::Cgroupfs => format!("{parent}/{name}"),
+            Self::Systemd => systemd::child(parent, name),
+        }
+    }
+
+    /// The inverse of [`Self::child`], from the directory's name.
+    fn name(self, directory: &str) -> String {
+        match self {
+            Self::Cgroupfs => directory.to_owned(),
+            Self::Systemd => systemd::name(directory),
+        }
+    }
+}
+
 /// The cgroups of one node. Calls write to the kernel and return quickly, save [`Cgroups::remove_pod`].
 #[derive(Debug, Clone)]
 pub struct Cgroups {
     hierarchy: Hierarchy,
+    driver: Driver,
+    /// The top cgroup, which holds everything of this node.
+    top: String,
     kubepods: String,
 }
 
@@ -68,8 +96,38 @@ impl Cgroups {
         let id = &digest.trim_start_matches("sha256:")[..12];
         Self {
             hierarchy,
+            driver: Driver::Cgroupfs,
+            top: format!("/sampan-{id}"),
             kubepods: format!("/sampan-{id}/kubepods"),
         }
+    }
+
+    /// The same cgroups under the names that a runtime with this driver expects.
+    #[must_use]
+    pub fn with_driver(self, driver: Driver) -> Self {
+        let top = driver.child("", &self.driver.name(self.top.trim_start_matches('/')));
+        Self {
+            kubepods: driver.child(&top, "kubepods"),
+            top,
+            driver,
+            ..self
+        }
+    }
+
+    /// Creates a cgroup if it is missing and sets its limits.
+    fn apply(&self, path: &str, resources: &Resources) -> Result<(), Error> {
+        if self.driver == Driver::Systemd {
+            systemd::apply(path, resources)?;
+        }
+        self.hierarchy.create(path)?;
+        self.hierarchy.apply(path, resources)
+    }
+
+    fn remove(&self, path: &str) -> Result<(), Error> {
+        if self.driver == Driver::Systemd {
+            systemd::stop(path)?;
+        }
+        self.hierarchy.remove(path)
     }
 
     pub fn version(&self) -> Version {
@@ -84,26 +142,22 @@ impl Cgroups {
     /// Where pods of a class (`Guaranteed`, `Burstable`, `BestEffort`) lie.
     pub fn class_path(&self, class: &str) -> String {
         match CLASS_FOLDERS.iter().find(|(name, _)| *name == class) {
-            Some((_, folder)) => format!("{}/{folder}", self.kubepods),
+            Some((_, folder)) => self.driver.child(&self.kubepods, folder),
             None => self.kubepods.clone(),
         }
     }
 
     /// A pod's cgroup; what the sandbox's configuration calls the parent.
     pub fn pod_path(&self, class: &str, uid: &str) -> String {
-        format!("{}/pod{uid}", self.class_path(class))
+        self.driver
+            .child(&self.class_path(class), &format!("pod{uid}"))
     }
 
     /// Makes the cgroups that hold pods; `node` bounds all pods together.
     pub fn prepare_node(&self, node: &Resources) -> Result<(), Error> {
-        self.hierarchy.create(&self.kubepods)?;
-        for (class, _) in CLASS_FOLDERS {
-            self.hierarchy.create(&self.class_path(class))?;
-        }
+        self.apply(&self.kubepods, &self.without_kills(node))?;
         self.set_class_shares(qos::BEST_EFFORT, resources::MIN_SHARES)?;
-        self.weigh_burstable()?;
-        self.hierarchy
-            .apply(&self.kubepods, &self.without_kills(node))
+        self.weigh_burstable()
     }
 
     /// A limit below what pods use already would end some of them, and they run on across our restarts.
@@ -115,7 +169,7 @@ impl Cgroups {
             tracing::warn!(
                 used,
                 limit,
-                "pods use memory that is reserved; they are not bounded before the next start"
+                "Pods already use more than the allocatable memory; that limit is not enforced until the next start"
             );
             node.memory_limit = None;
         }
@@ -139,14 +193,12 @@ impl Cgroups {
             cpu_shares: Some(cpu_shares),
             ..Resources::default()
         };
-        self.hierarchy.apply(&self.class_path(class), &weight)
+        self.apply(&self.class_path(class), &weight)
     }
 
     /// Makes a pod's cgroup, or changes its limits.
     pub fn apply_pod(&self, class: &str, uid: &str, resources: &Resources) -> Result<(), Error> {
-        let path = self.pod_path(class, uid);
-        self.hierarchy.create(&path)?;
-        self.hierarchy.apply(&path, resources)?;
+        self.apply(&self.pod_path(class, uid), resources)?;
         self.class_changed(class)
     }
 
@@ -154,7 +206,7 @@ impl Cgroups {
     /// Blocks until the processes are gone.
     pub fn remove_pod(&self, uid: &str) -> Result<(), Error> {
         for (class, _) in self.pods().iter().filter(|(_, other)| other == uid) {
-            self.hierarchy.remove(&self.pod_path(class, uid))?;
+            self.remove(&self.pod_path(class, uid))?;
             self.class_changed(class)?;
         }
         Ok(())
@@ -172,7 +224,7 @@ impl Cgroups {
         let mut pods = BTreeSet::new();
         for class in [qos::GUARANTEED, qos::BURSTABLE, qos::BEST_EFFORT] {
             for name in self.hierarchy.children(&self.class_path(class)) {
-                if let Some(uid) = name.strip_prefix("pod") {
+                if let Some(uid) = self.driver.name(&name).strip_prefix("pod") {
                     pods.insert((class, uid.to_owned()));
                 }
             }
@@ -182,8 +234,7 @@ impl Cgroups {
 
     /// The folders that hold everything of this node, also what the runtime makes where we set nothing.
     pub fn folders(&self) -> Vec<PathBuf> {
-        let parent = self.kubepods.trim_end_matches("/kubepods");
-        let parent = parent.trim_start_matches('/');
+        let parent = self.top.trim_start_matches('/');
         match &self.hierarchy {
             Hierarchy::V1 { mounts } => mounts.iter().map(|m| m.path.join(parent)).collect(),
             Hierarchy::V2 { root } => vec![root.join(parent)],
@@ -192,8 +243,7 @@ impl Cgroups {
 
     /// Removes everything of this node, for an uninstall or a test.
     pub fn remove_all(&self) -> Result<(), Error> {
-        let parent = self.kubepods.trim_end_matches("/kubepods");
-        self.hierarchy.remove(parent)
+        self.remove(&self.top)
     }
 
     /// Figures of a cgroup by its path; `/` is the whole machine's.
@@ -205,7 +255,10 @@ impl Cgroups {
     /// now, and that of its pod counts in version 2 only, and all of its containers.
     pub fn lacked_memory(&self, pod_path: &str, container_id: &str) -> Option<bool> {
         let kills = |path: &str| usage::out_of_memory(&self.hierarchy, path);
-        if let Some(kills) = kills(&format!("{pod_path}/{container_id}")) {
+        // With systemd the runtime adds a prefix of its own and `.scope`.
+        let children = self.hierarchy.children(pod_path);
+        let mut own = children.iter().filter(|name| name.contains(container_id));
+        if let Some(kills) = own.find_map(|name| kills(&format!("{pod_path}/{name}"))) {
             return Some(kills > 0);
         }
         let is_exact = self.version() == Version::V2 && kills(pod_path) == Some(0);
@@ -231,6 +284,25 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use std::fs;
+
+    #[test]
+    fn pods_are_slices_with_the_systemd_driver() {
+        let root = std::env::temp_dir().join(format!("sampan-slices-{}", std::process::id()));
+        let plain = Cgroups::new(Hierarchy::V2 { root: root.clone() }, Path::new("/d/agent"));
+        let top = plain.top.replace('-', "_");
+        let cgroups = plain.with_driver(Driver::Systemd);
+        let path = cgroups.pod_path(qos::BURSTABLE, "a-1");
+        assert_eq!(
+            path,
+            format!(
+                "{top}.slice{top}-kubepods.slice{top}-kubepods-burstable.slice{top}-kubepods-burstable-poda_1.slice"
+            )
+        );
+        fs::create_dir_all(root.join(&path[1..])).unwrap();
+        let found = BTreeSet::from([(qos::BURSTABLE, "a-1".to_owned())]);
+        assert_eq!(cgroups.pods(), found);
+        fs::remove_dir_all(&root).unwrap();
+    }
 
     #[test]
     fn pods_of_unknown_class_leave_no_cgroup() {

@@ -10,11 +10,13 @@ use crate::log_folders::LogLinks;
 use crate::objects::ObjectCache;
 use crate::relist::Relister;
 use crate::resolv::{HostFile, Names};
+use crate::runtime::{self, info, pause};
 use crate::settings::Settings;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
 use sampan_client::{Client, Lister, Recorder};
-use sampan_cri::Runtime;
+use sampan_cri::import::Importer;
+use sampan_cri::{Channel, Images, Runtime};
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -26,6 +28,7 @@ pub struct Context {
     pub node_name: String,
     pub client: Client,
     pub recorder: Recorder,
+    pub channel: Channel,
     pub runtime: Runtime,
     pub puller: Puller,
     pub image_volumes: ImageVolumes,
@@ -49,6 +52,16 @@ pub struct Context {
 impl Context {
     pub fn network_ready(&self) -> bool {
         self.network.borrow().is_ok()
+    }
+
+    /// Imports the built-in sandbox image again if it was removed; the runtime would try to pull it.
+    pub async fn ensure_sandbox_image(&self) -> Result<(), runtime::Error> {
+        // Set exactly when sandboxes run the built-in image.
+        if !self.settings.pause_confines_itself {
+            return Ok(());
+        }
+        let snapshotter = info::snapshotter(&Images::new(self.channel.clone())).await?;
+        Ok(pause::ensure(&Importer::new(self.channel.clone(), &snapshotter)).await?)
     }
 
     /// What each container's cgroup gets beside its limits.

@@ -236,10 +236,11 @@ impl Kubelet {
             recorder: self.recorder.clone(),
             image_volumes: ImageVolumes {
                 containerd: Containerd::new(self.parts.channel.clone()),
-                runtime: runtime.clone(),
+                images: Images::new(self.parts.channel.clone()),
                 puller: puller.clone(),
             },
             puller,
+            channel: self.parts.channel.clone(),
             handlers: Handlers::new(runtime.clone())?,
             objects: ObjectCache::new(client.clone(), shutdown.clone()),
             services: self.parts.informers.lister::<Service>(),

@@ -7,6 +7,7 @@
 pub mod binaries;
 pub mod config;
 pub mod images;
+pub(crate) mod info;
 mod log;
 pub mod pause;
 mod process;

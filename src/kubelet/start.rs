@@ -195,7 +195,7 @@ impl Sequence {
         })?;
         let mounts = self.mounts(container, &environment).await?;
         let seccomp_dir = context.dirs.seccomp.to_string_lossy();
-        container::render(container::Inputs {
+        let config = container::render(container::Inputs {
             pod: &self.pod,
             container,
             restart_count,
@@ -209,7 +209,19 @@ impl Sequence {
             },
             node_memory: context.node_memory,
             cgroup_files: context.container_files(),
-        })
+        })?;
+        let mut limits = config.linux.iter().flat_map(|linux| &linux.resources);
+        let mut cgroups = context.cgroups.iter();
+        if limits.any(|limits| limits.memory_limit_in_bytes > 0)
+            && cgroups.any(|cgroups| !cgroups.hierarchy().has_controller("memory"))
+        {
+            return Err(
+                "cannot enforce the memory limit: the memory cgroup is disabled on this node; \
+                        `sampan check` on the node shows how to enable it"
+                    .to_owned(),
+            );
+        }
+        Ok(config)
     }
 
     /// For programs that collect logs; nobody waits for it.

@@ -33,7 +33,6 @@ pub struct Mount {
 
 /// In version 1 our cgroups are made only where we set or read something.
 const USED: [&str; 5] = ["cpu", "cpuacct", "cpuset", "memory", "pids"];
-const NEEDED: [&str; 2] = ["cpu", "memory"];
 /// What a version 2 cgroup passes on to its children, as far as the kernel has it.
 const DELEGATED: [&str; 6] = ["cpu", "cpuset", "memory", "pids", "io", "hugetlb"];
 
@@ -51,16 +50,16 @@ impl Hierarchy {
     pub fn detect() -> Result<Self, Error> {
         let path = Path::new(mountinfo::PATH);
         let text = fs::read(path).map_err(file_error("read", path))?;
-        let found = Self::from_mountinfo(text)?;
-        if let Self::V2 { root } = &found {
-            let file = root.join("cgroup.controllers");
-            let text = fs::read_to_string(&file).map_err(file_error("read", &file))?;
-            let missing = switched_off(&text);
-            if !missing.is_empty() {
-                return Err(Error::SwitchedOff { missing });
-            }
+        Self::from_mountinfo(text)
+    }
+
+    /// Whether limits of this controller can be set. Raspberry Pi OS boots without `memory`.
+    pub fn has_controller(&self, name: &str) -> bool {
+        match self {
+            Self::V1 { mounts } => mounts.iter().any(|mount| mount.has(name)),
+            Self::V2 { root } => fs::read_to_string(root.join("cgroup.controllers"))
+                .is_ok_and(|text| text.split_whitespace().any(|one| one == name)),
         }
-        Ok(found)
     }
 
     pub(super) fn from_mountinfo(text: impl AsRef<[u8]>) -> Result<Self, Error> {
@@ -81,14 +80,10 @@ impl Hierarchy {
         if let Some(root) = v2.iter().find(|path| *path == main) {
             return Ok(Self::V2 { root: root.clone() });
         }
-        let missing: Vec<&'static str> = NEEDED
-            .into_iter()
-            .filter(|name| !v1.iter().any(|mount| mount.has(name)))
-            .collect();
-        if !missing.is_empty() {
+        if !v1.iter().any(|mount| mount.has("cpu")) {
             return match v2.into_iter().next() {
                 Some(root) if v1.is_empty() => Ok(Self::V2 { root }),
-                _ => Err(Error::NotMounted { missing }),
+                _ => Err(Error::NotMounted),
             };
         }
         v1.extend(v2.into_iter().map(|path| Mount {
@@ -148,7 +143,7 @@ impl Hierarchy {
                 continue;
             };
             let file = folder.join(&setting.file);
-            if setting.optional && !file.exists() {
+            if !file.exists() && (setting.optional || !self.has_controller(setting.controller)) {
                 continue;
             }
             fs::write(&file, &setting.value).map_err(file_error("write", &file))?;
@@ -292,7 +287,7 @@ fn delegate(folder: &Path) -> Result<(), Error> {
         if available.split_whitespace().any(|own| own == name)
             && let Err(error) = fs::write(&control, format!("+{name}"))
         {
-            tracing::debug!(controller = name, folder = %folder.display(), %error, "controller cannot be passed on");
+            tracing::debug!(controller = name, folder = %folder.display(), %error, "failed to enable a cgroup controller");
         }
     }
     Ok(())
@@ -392,12 +387,6 @@ pub(super) fn settings(version: Version, resources: &Resources) -> Vec<Setting> 
     list
 }
 
-/// What is needed and not among these controllers of a version 2 hierarchy.
-fn switched_off(controllers: &str) -> Vec<&'static str> {
-    let has = |name: &&str| controllers.split_whitespace().any(|one| one == *name);
-    NEEDED.into_iter().filter(|name| !has(name)).collect()
-}
-
 fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
     let path = path.to_owned();
     move |source| Error::File {
@@ -439,9 +428,27 @@ mod tests {
     }
 
     #[test]
-    fn a_controller_that_is_switched_off_is_named() {
-        assert_eq!(switched_off("cpuset cpu io pids\n"), ["memory"]);
-        assert!(switched_off("cpuset cpu io memory pids\n").is_empty());
+    fn cpu_limits_are_set_without_the_memory_controller() {
+        let root = std::env::temp_dir().join(format!("sampan-no-memory-{}", std::process::id()));
+        fs::create_dir_all(root.join("pod")).unwrap();
+        fs::write(root.join("cgroup.controllers"), "cpuset cpu io pids\n").unwrap();
+        fs::write(root.join("pod/cpu.max"), "max 100000").unwrap();
+        let hierarchy = Hierarchy::V2 { root: root.clone() };
+        assert!(hierarchy.has_controller("cpu") && !hierarchy.has_controller("memory"));
+        let limits = Resources {
+            cpu_quota: Some(50_000),
+            memory_limit: Some(1 << 20),
+            ..Resources::default()
+        };
+        hierarchy.apply("/pod", &limits).unwrap();
+        let cpu = fs::read_to_string(root.join("pod/cpu.max")).unwrap();
+        assert_eq!(cpu, "50000 100000");
+        assert!(!root.join("pod/memory.max").exists());
+        fs::remove_dir_all(&root).unwrap();
+
+        let lines = SEPARATE.lines().filter(|line| !line.contains("memory"));
+        let v1 = Hierarchy::from_mountinfo(lines.collect::<Vec<_>>().join("\n")).unwrap();
+        assert!(v1.has_controller("cpu") && !v1.has_controller("memory"));
     }
 
     fn texts(version: Version, resources: &Resources) -> Vec<String> {

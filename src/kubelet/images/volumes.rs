@@ -6,16 +6,16 @@
 
 use super::Puller;
 use crate::pod;
-use crate::runtime::supervisor;
+use crate::runtime::info;
 use crate::text;
 use k8s_openapi::api::core::v1::{ImageVolumeSource, Pod};
 use sampan_cri::containerd::types::Mount;
-use sampan_cri::{Containerd, Runtime};
+use sampan_cri::{Containerd, Images};
 
 #[derive(Clone)]
 pub struct ImageVolumes {
     pub containerd: Containerd,
-    pub runtime: Runtime,
+    pub images: Images,
     pub puller: Puller,
 }
 
@@ -32,7 +32,7 @@ impl ImageVolumes {
         source: &ImageVolumeSource,
     ) -> Result<Vec<Mount>, String> {
         let failed = |error: sampan_cri::Error| text::grpc(&error);
-        let snapshotter = supervisor::snapshotter_of(&self.runtime).await;
+        let snapshotter = info::snapshotter(&self.images).await.map_err(failed)?;
         let key = key(pod::uid(pod), volume);
         // A volume is looked at again whenever something of the pod changes; its image is got once.
         let known = self.containerd.view(&snapshotter, &key).await;
@@ -56,7 +56,8 @@ impl ImageVolumes {
         if volumes.is_empty() {
             return Ok(());
         }
-        let snapshotter = supervisor::snapshotter_of(&self.runtime).await;
+        let snapshotter = info::snapshotter(&self.images).await;
+        let snapshotter = snapshotter.map_err(|error| text::grpc(&error))?;
         for volume in volumes {
             let key = key(uid, volume);
             let removed = self.containerd.remove_view(&snapshotter, &key).await;

@@ -6,10 +6,28 @@
 //! (`docs/decisions/0130-sandbox-seccomp.md`).
 
 use bytes::Bytes;
-use sampan_cri::import::{Bundle, oci};
+use sampan_cri::import::{self, Bundle, Importer, oci};
 
-/// The image's name unless `--pause-image` says otherwise; workloads name it too, so it stays when the program changes.
-pub const NAME: &str = "sampan.io/pause:1";
+/// The image's name unless `--pause-image` says otherwise. Below `localhost`, so that a runtime that misses the image
+/// cannot pull somebody else's.
+pub const NAME: &str = "localhost/sampan/pause:1";
+/// A second name of the same image, which existing workloads may use.
+const ALIAS: &str = "sampan.io/pause:1";
+
+/// Imports the image unless the runtime has it under both names.
+pub async fn ensure(importer: &Importer) -> Result<(), import::Error> {
+    // Pods that start together would otherwise all import it.
+    static IMPORTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let Some(bundle) = bundle() else {
+        tracing::warn!("no built-in sandbox image for this architecture; set --pause-image");
+        return Ok(());
+    };
+    let _permit = IMPORTING.lock().await;
+    if !importer.has_exactly(&bundle).await? {
+        importer.import(&bundle).await?;
+    }
+    Ok(())
+}
 
 /// The image for this machine; `None` on an architecture that has no program here.
 pub fn bundle() -> Option<Bundle> {
@@ -26,7 +44,11 @@ pub fn bundle() -> Option<Bundle> {
         },
         "rootfs": {"type": "layers", "diff_ids": [oci::digest(&layer)]},
     });
-    Some(Bundle::from_memory(NAME, layer, &config))
+    let mut bundle = Bundle::from_memory(NAME, layer, &config);
+    let mut alias = bundle.images.first()?.clone();
+    alias.name = ALIAS.to_owned();
+    bundle.images.push(alias);
+    Some(bundle)
 }
 
 const BASE: u64 = 0x40_0000;

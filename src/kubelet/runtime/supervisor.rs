@@ -5,11 +5,13 @@
 
 use super::binaries;
 use super::config::{ContainerdConfig, render_config};
+use super::info::{self, DEFAULT_SNAPSHOTTER};
 use super::process::{self, Launch, Process};
 use super::registries::Registries;
 use super::{Error, pause};
+use crate::cgroup::Driver;
 use sampan_cri::import::{Importer, oci};
-use sampan_cri::runtime::v1::{StatusRequest, VersionRequest};
+use sampan_cri::runtime::v1::VersionRequest;
 use sampan_cri::{Channel, Containerd, Images, Runtime};
 use sampan_util::inotify::{FileWatch, FileWatcher};
 use sampan_util::{Backoff, Shutdown};
@@ -24,7 +26,6 @@ use tokio::task::JoinHandle;
 const START_DEADLINE: Duration = Duration::from_secs(60);
 /// A run that lasted so long makes earlier failures forgotten.
 const STABLE: Duration = Duration::from_secs(60);
-const DEFAULT_SNAPSHOTTER: &str = "overlayfs";
 
 #[derive(Debug, Clone)]
 pub struct RuntimeSettings {
@@ -39,6 +40,8 @@ pub struct RuntimeSettings {
     pub pause_image: Option<String>,
     /// Mirrors, certificates and logins of registries, if the file is there.
     pub registries: Option<PathBuf>,
+    /// `--snapshotter`; `None` picks one that works on the data directory's file system.
+    pub snapshotter: Option<String>,
     pub max_concurrent_downloads: u32,
     /// `--disable-default-registry-endpoint`.
     pub mirrors_only: bool,
@@ -54,6 +57,7 @@ impl RuntimeSettings {
             endpoint: None,
             pause_image: None,
             registries: None,
+            snapshotter: None,
             max_concurrent_downloads: 3,
             mirrors_only: false,
             debug: false,
@@ -85,8 +89,7 @@ pub type Up = Result<(), String>;
 pub struct RuntimeHandle {
     pub channel: Channel,
     pub socket: PathBuf,
-    /// For pods' sandboxes; images of this name must never be collected.
-    pub pause_image: String,
+    pub cgroup_driver: Driver,
     snapshotter: String,
     up: watch::Receiver<Up>,
     /// What our containerd was configured with; empty for an external runtime.
@@ -133,69 +136,27 @@ pub async fn start(
     shutdown: &Shutdown,
 ) -> Result<RuntimeHandle, Error> {
     match &settings.endpoint {
-        Some(endpoint) => connect(settings, endpoint).await,
+        Some(endpoint) => connect(endpoint).await,
         None => supervise(settings, watcher, shutdown).await,
     }
 }
 
-async fn connect(settings: &RuntimeSettings, endpoint: &Path) -> Result<RuntimeHandle, Error> {
+async fn connect(endpoint: &Path) -> Result<RuntimeHandle, Error> {
     let text = endpoint.to_string_lossy();
     let socket = PathBuf::from(text.strip_prefix("unix://").unwrap_or(&text));
     let channel = sampan_cri::connect(&socket).await?;
     let runtime = Runtime::new(channel.clone());
     runtime.version(VersionRequest::default()).await?;
-    let told = Told::ask(&runtime).await;
     let (_, up) = watch::channel(Ok(()));
     Ok(RuntimeHandle {
+        cgroup_driver: info::cgroup_driver(&runtime).await?,
+        snapshotter: info::snapshotter(&Images::new(channel.clone())).await?,
         channel,
         socket,
-        pause_image: settings
-            .pause_image
-            .clone()
-            .or(told.sandbox_image)
-            .unwrap_or_else(|| pause::NAME.to_owned()),
-        snapshotter: told
-            .snapshotter
-            .unwrap_or_else(|| DEFAULT_SNAPSHOTTER.to_owned()),
         up,
         supervision: None,
         registries: Arc::default(),
     })
-}
-
-/// What containerd says about its configuration (CRI-O says nothing, which is fine).
-#[derive(Debug, Default)]
-struct Told {
-    snapshotter: Option<String>,
-    sandbox_image: Option<String>,
-}
-
-impl Told {
-    async fn ask(runtime: &Runtime) -> Self {
-        let request = StatusRequest { verbose: true };
-        let info = match runtime.status(request).await {
-            Ok(reply) => reply.info,
-            Err(_) => return Self::default(),
-        };
-        let config: serde_json::Value = info
-            .get("config")
-            .and_then(|text| serde_json::from_str(text).ok())
-            .unwrap_or_default();
-        let text = |pointer: &str| {
-            let value = config.pointer(pointer)?.as_str()?;
-            Some(value.to_owned())
-        };
-        Self {
-            snapshotter: text("/containerd/snapshotter"),
-            sandbox_image: text("/sandboxImage"),
-        }
-    }
-}
-
-/// Where the runtime keeps the layers of images.
-pub(crate) async fn snapshotter_of(runtime: &Runtime) -> String {
-    let told = Told::ask(runtime).await.snapshotter;
-    told.unwrap_or_else(|| DEFAULT_SNAPSHOTTER.to_owned())
 }
 
 async fn supervise(
@@ -215,7 +176,7 @@ async fn supervise(
     let handle = RuntimeHandle {
         channel: channel.clone(),
         socket: plan.socket.clone(),
-        pause_image: plan.pause_image.clone(),
+        cgroup_driver: Driver::Cgroupfs,
         snapshotter: plan.snapshotter.clone(),
         up: watch::channel(Ok(())).1,
         supervision: None,
@@ -243,15 +204,7 @@ async fn import_pause(settings: &RuntimeSettings, handle: &RuntimeHandle) -> Res
     if settings.pause_image.is_some() {
         return Ok(());
     }
-    let Some(bundle) = pause::bundle() else {
-        tracing::warn!("no sandbox image for this architecture: give one with --pause-image");
-        return Ok(());
-    };
-    let importer = handle.importer();
-    if !importer.has_exactly(&bundle).await? {
-        importer.import(&bundle).await?;
-    }
-    Ok(())
+    Ok(pause::ensure(&handle.importer()).await?)
 }
 
 /// The loop of supervision: waits for the end of one process, starts the next.
@@ -309,7 +262,6 @@ struct Plan {
     launch: Launch,
     state: PathBuf,
     socket: PathBuf,
-    pause_image: String,
     snapshotter: String,
 }
 
@@ -334,7 +286,8 @@ impl Plan {
         registries.mirrors_only = settings.mirrors_only;
         registries.write(&registry)?;
         let pause_image = settings.pause_image.as_deref().unwrap_or(pause::NAME);
-        let snapshotter = snapshotter(&root);
+        let chosen = settings.snapshotter.as_deref();
+        let snapshotter = chosen.unwrap_or_else(|| snapshotter(&root));
         let config = ContainerdConfig {
             root,
             state: state.clone(),
@@ -366,7 +319,6 @@ impl Plan {
             launch,
             state,
             socket,
-            pause_image: pause_image.to_owned(),
             snapshotter: snapshotter.to_owned(),
         })
     }

@@ -191,6 +191,8 @@ impl Scope {
                 .map_err(|e| text::grpc(&e))?;
         }
         self.prepare_host().await?;
+        let image = self.context.ensure_sandbox_image().await;
+        image.map_err(|error| format!("sandbox image: {}", sampan_util::chain(&error)))?;
         let config = sandbox_config(&self.context, &self.pod, &self.dirs, attempt)?;
         if let Some(image) = &self.context.settings.pause_image {
             let pulled = self

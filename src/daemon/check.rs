@@ -134,7 +134,7 @@ fn forwarding_chains(settings: &Settings) -> Vec<String> {
     if crate::components::Disabled::in_effect(settings).contains("network") {
         return Vec::new();
     }
-    match forwarding::obstacles(&cluster_cidrs(settings)) {
+    match forwarding::Firewall::read().map(|rules| rules.obstacles(&cluster_cidrs(settings))) {
         Ok(obstacles) => obstacles.iter().map(ToString::to_string).collect(),
         Err(error) => {
             let is_root = rustix::process::geteuid().is_root();

@@ -158,6 +158,15 @@ impl Forwarder {
     }
 }
 
+/// Whether a resolver works: it answers a query for the root's name servers, and not with a server failure, as a local
+/// stub does whose own upstream is dead.
+pub async fn probe(server: SocketAddr) -> bool {
+    const ROOT_NS: [u8; 17] = [0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+    const SERVER_FAILURE: u8 = 2;
+    let reply = tokio::time::timeout(PATIENCE, exchange(server, &ROOT_NS, Via::Udp)).await;
+    matches!(reply, Ok(Ok(reply)) if reply.get(3).is_some_and(|flags| flags & 0xf != SERVER_FAILURE))
+}
+
 pub fn parse_resolv_conf(content: &[u8]) -> Vec<SocketAddr> {
     let servers = sampan_util::resolv_conf::ResolvConf::parse(content).servers;
     servers

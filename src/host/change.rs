@@ -41,6 +41,13 @@ pub enum Change {
         name: String,
         namespace: u64,
     },
+    /// Rules added to another program's table. Inverse: delete the rules with this comment.
+    NftRules {
+        family: String,
+        table: String,
+        comment: String,
+        namespace: u64,
+    },
     /// Inverse: unmount.
     Mount { target: PathBuf },
     /// A control group directory. Inverse: remove it and its (empty) children.
@@ -71,6 +78,7 @@ impl Change {
             Self::Link { namespace, .. }
             | Self::Address { namespace, .. }
             | Self::Route { namespace, .. }
+            | Self::NftRules { namespace, .. }
             | Self::NftTable { namespace, .. } => Some(*namespace),
             _ => None,
         }
@@ -105,6 +113,12 @@ impl fmt::Display for Change {
                 Ok(())
             }
             Self::NftTable { family, name, .. } => write!(f, "nftables table {family} {name}"),
+            Self::NftRules {
+                family,
+                table,
+                comment,
+                ..
+            } => write!(f, "rules {comment:?} in nftables table {family} {table}"),
             Self::Mount { target } => write!(f, "mount at {}", target.display()),
             Self::Cgroup { path } => write!(f, "cgroup {}", path.display()),
             Self::Controllers { path, passed_on } => {

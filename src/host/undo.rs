@@ -141,6 +141,7 @@ fn undo(change: &Change, network: &dyn NetworkUndo) -> Outcome {
         Change::Link { .. }
         | Change::Address { .. }
         | Change::Route { .. }
+        | Change::NftRules { .. }
         | Change::NftTable { .. } => network.undo(change),
         Change::Mount { target } => unmount(target),
         Change::Cgroup { path } => remove_cgroup(path).map_err(|e| e.to_string()),

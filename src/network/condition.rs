@@ -1,5 +1,6 @@
-//! The node's condition `PodNetworkObstructed`: what keeps packets of pods from their way, such as rules of Docker, ufw or
-//! firewalld, with the command that helps. A node that never had such trouble does not have the condition.
+//! Publishes node conditions that report trouble. A node that never had the trouble does not have the condition.
+//!
+//! `PodNetworkObstructed` names what drops Pod traffic, such as rules of ufw or firewalld, and the command that helps.
 
 use std::time::Duration;
 
@@ -8,13 +9,22 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_client::{Client, Lister, Patch};
 use sampan_util::{Backoff, Shutdown};
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use crate::Health;
 
-const CONDITION: &str = "PodNetworkObstructed";
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 
-/// Keeps the condition of the node `name` true to `health` until shutdown; `client` may write that node's status.
+/// What a condition should say. An empty message means that all is well.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Condition {
+    pub kind: &'static str,
+    pub status: bool,
+    pub reason: &'static str,
+    pub message: String,
+}
+
+/// Keeps `PodNetworkObstructed` of the node `name` true to `health` until shutdown; `client` may write that node's status.
 pub async fn publish(
     client: Client,
     nodes: Lister<Node>,
@@ -22,25 +32,51 @@ pub async fn publish(
     health: Health,
     shutdown: Shutdown,
 ) {
+    let obstructed = async {
+        // Before the network has been checked, no complaint is no good news.
+        health
+            .wait_until(|state| state.ready || !state.complaints.is_empty())
+            .await;
+        follow(&client, &nodes, &name, health.subscribe(), |state| {
+            let status = !state.complaints.is_empty();
+            Condition {
+                kind: "PodNetworkObstructed",
+                status,
+                reason: if status {
+                    "ObstacleFound"
+                } else {
+                    "NoObstacle"
+                },
+                message: state.complaints.join("\n"),
+            }
+        })
+        .await;
+    };
     tokio::select! {
         biased;
         () = shutdown.wait() => {}
-        () = follow(&client, &nodes, &name, &health) => {}
+        () = obstructed => {}
     }
 }
 
-async fn follow(client: &Client, nodes: &Lister<Node>, name: &str, health: &Health) {
-    // Before the network has been looked at, no complaint is no good news.
-    health
-        .wait_until(|state| state.ready || !state.complaints.is_empty())
-        .await;
-    let (mut states, mut failures) = (health.subscribe(), 0);
+/// Patches the node whenever it differs from `condition` of the latest state; returns when the sender is gone.
+pub async fn follow<T>(
+    client: &Client,
+    nodes: &Lister<Node>,
+    name: &str,
+    mut states: watch::Receiver<T>,
+    condition: impl Fn(&T) -> Condition,
+) {
+    let mut failures = 0;
     loop {
-        let message = states.borrow_and_update().complaints.join("\n");
+        let current = condition(&states.borrow_and_update());
         let wanted =
-            |nodes: &Lister<Node>| plan(&*nodes.get(None, name)?, &message, Timestamp::now());
+            |nodes: &Lister<Node>| plan(&*nodes.get(None, name)?, &current, Timestamp::now());
         tokio::select! {
-            _ = states.changed() => continue,
+            changed = states.changed() => match changed {
+                Ok(()) => continue,
+                Err(_) => return,
+            },
             () = nodes.wait_until(|nodes| wanted(nodes).is_some()) => {}
         }
         let Some(condition) = wanted(nodes) else {
@@ -56,7 +92,7 @@ async fn follow(client: &Client, nodes: &Lister<Node>, name: &str, health: &Heal
                 nodes.wait_for(version.parse().unwrap_or_default()).await;
             }
             Err(error) => {
-                tracing::debug!(%error, "cannot write the node's condition {CONDITION}");
+                tracing::debug!(%error, condition = current.kind, "failed to update the node condition");
                 tokio::time::sleep(RETRY.delay(failures)).await;
                 failures += 1;
             }
@@ -64,13 +100,19 @@ async fn follow(client: &Client, nodes: &Lister<Node>, name: &str, health: &Heal
     }
 }
 
-/// What to merge into the node's conditions, unless they say `message` already; an empty one means that all is well.
-fn plan(node: &Node, message: &str, now: Timestamp) -> Option<Value> {
+/// What to merge into the node's conditions, unless they have the message already.
+fn plan(node: &Node, wanted: &Condition, now: Timestamp) -> Option<Value> {
+    let Condition {
+        kind,
+        reason,
+        message,
+        ..
+    } = wanted;
     let mut conditions = node
         .status
         .iter()
         .flat_map(|status| status.conditions.iter().flatten());
-    let shown = conditions.find(|condition| condition.type_ == CONDITION);
+    let shown = conditions.find(|condition| condition.type_ == *kind);
     if shown
         .and_then(|shown| shown.message.as_deref())
         .unwrap_or_default()
@@ -78,13 +120,10 @@ fn plan(node: &Node, message: &str, now: Timestamp) -> Option<Value> {
     {
         return None;
     }
-    let (status, reason) = match message {
-        "" => ("False", "NoObstacle"),
-        _ => ("True", "ObstacleFound"),
-    };
+    let status = if wanted.status { "True" } else { "False" };
     let now = format!("{now:.0}");
     let mut condition = json!({
-        "type": CONDITION, "status": status, "reason": reason, "message": message, "lastHeartbeatTime": now,
+        "type": kind, "status": status, "reason": reason, "message": message, "lastHeartbeatTime": now,
     });
     if shown.is_none_or(|shown| shown.status != status) {
         condition["lastTransitionTime"] = now.into();

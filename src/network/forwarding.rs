@@ -1,52 +1,53 @@
-//! Whether another program's rules drop what pods send.
+//! Finds the rules of other programs (Docker, ufw, firewalld) that drop Pod traffic or close the cluster's ports.
 //!
-//! Docker, ufw and firewalld drop forwarded packets, the latter two also what comes to this machine, which is where pods
-//! find DNS and the API. We never change others' rules; we say what stands in the way and how to let pods through.
+//! [`packet`] simulates a packet's way through a chain, [`remedy`] words the command that lets it pass, [`legacy`] reads
+//! iptables-legacy, and [`accept`] adds our own rules to the one chain where we do so.
+
+pub mod accept;
+pub mod legacy;
+mod packet;
+mod remedy;
 
 use std::fmt;
 
 use ipnet::IpNet;
-use sampan_netlink::nft::{ChainInfo, Condition, Connection, Family, RuleInfo, Verdict};
+use sampan_netlink::nft::{ChainInfo, Connection, Family, RuleInfo};
+
+pub use packet::Uplink;
+use packet::{Packet, Side};
+use remedy::Program;
 
 const HOOK_INPUT: u32 = 1;
 pub(crate) const HOOK_FORWARD: u32 = 2;
-/// The kernel allows no deeper jumps.
-const DEEPEST: usize = 16;
 
-/// Where pods' packets come by: the hook, which address of theirs is a pod's, and what it is when they are dropped.
-struct Place {
-    hook: u32,
+/// A hook that Pod traffic passes: which of a packet's addresses is a Pod's, and the symptom of a drop.
+struct Hook {
+    number: u32,
     sides: &'static [Side],
     symptom: &'static str,
 }
 
-static PLACES: &[Place] = &[
-    Place {
-        hook: HOOK_INPUT,
+static HOOKS: &[Hook] = &[
+    Hook {
+        number: HOOK_INPUT,
         sides: &[Side::Source],
-        symptom: "drops what pods send to this machine; if they do not reach DNS or the API",
+        symptom: "drops traffic from Pods to this node, such as DNS and API requests",
     },
-    Place {
-        hook: HOOK_FORWARD,
+    Hook {
+        number: HOOK_FORWARD,
         sides: &[Side::Source, Side::Destination],
-        symptom: "drops forwarded packets; if pods do not reach each other or the outside",
+        symptom: "drops forwarded Pod traffic",
     },
 ];
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Side {
-    Source,
-    Destination,
-}
-
-/// A chain that drops pods' packets.
+/// A chain that drops traffic which the cluster needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Obstacle {
     pub family: String,
     pub table: String,
     pub chain: String,
-    symptom: &'static str,
-    /// What lets pods through.
+    symptom: String,
+    /// Shell commands that let the traffic pass.
     pub commands: Vec<String>,
 }
 
@@ -54,7 +55,7 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "chain {} {} {} {}, run: {}",
+            "chain {} {} {} {}; run: {}",
             self.family,
             self.table,
             self.chain,
@@ -64,191 +65,85 @@ impl fmt::Display for Obstacle {
     }
 }
 
-/// All obstacles in the calling thread's network namespace.
-pub fn obstacles(cluster_cidrs: &[IpNet]) -> Result<Vec<Obstacle>, sampan_netlink::Error> {
-    let mut kernel = Connection::open()?;
-    Ok(find(&kernel.chains()?, &kernel.rules()?, cluster_cidrs))
-}
-
-/// Whether one of our parts made a table.
+/// Whether one of our components made a table.
 pub(crate) fn is_ours(table: &str) -> bool {
     table.starts_with("sampan-")
 }
 
-fn find(chains: &[ChainInfo], rules: &[RuleInfo], cluster_cidrs: &[IpNet]) -> Vec<Obstacle> {
-    let look = |chain: &ChainInfo| {
-        let place = PLACES.iter().find(|place| chain.hook == Some(place.hook))?;
-        let family = Family::from_number(chain.family)?;
-        let program = Program::of(chain, family, chains);
-        let fits = |cidr: &&IpNet| family == Family::Inet || family == version(cidr);
-        let mut commands = Vec::new();
-        for cidr in cluster_cidrs.iter().filter(fits) {
-            let sides = place.sides.iter().copied();
-            for side in sides.filter(|side| program.looks_at(*side)) {
-                let fate = Packet { side, cidr }.fate(chain, rules, DEEPEST);
-                if fate == Fate::Dropped || (fate == Fate::Open && chain.drops) {
-                    commands.push(program.command(chain, side, cidr));
-                }
+/// A snapshot of other programs' chains and rules.
+#[derive(Debug, Clone, Default)]
+pub struct Firewall {
+    chains: Vec<ChainInfo>,
+    rules: Vec<RuleInfo>,
+    is_legacy: bool,
+}
+
+impl Firewall {
+    /// Reads nf_tables in the calling thread's network namespace. Our own tables, which may be large, are skipped.
+    pub fn read() -> Result<Self, sampan_netlink::Error> {
+        let mut kernel = Connection::open()?;
+        let mut firewall = Self::default();
+        let mut tables = kernel.tables()?;
+        tables.retain(|table| !is_ours(&table.name));
+        if !tables.is_empty() {
+            firewall.chains = kernel.chains()?;
+            firewall.chains.retain(|chain| !is_ours(&chain.table));
+        }
+        for table in tables {
+            firewall.rules.extend(kernel.rules_of(&table)?);
+        }
+        Ok(firewall)
+    }
+
+    /// Chains that drop Pod traffic.
+    pub fn obstacles(&self, cluster_cidrs: &[IpNet]) -> Vec<Obstacle> {
+        let find = |chain: &ChainInfo| {
+            let hook = HOOKS.iter().find(|hook| chain.hook == Some(hook.number))?;
+            let program = Program::of(chain, self);
+            let mut packets = Vec::new();
+            for cidr in cluster_cidrs {
+                let sides = hook.sides.iter().filter(|side| program.filters_by(**side));
+                packets.extend(sides.map(|side| Packet::Pod(*side, *cidr)));
             }
-        }
-        if commands.is_empty() {
-            return None;
-        }
-        commands.extend(program.last_command());
-        Some(Obstacle {
+            packets.retain(|packet| packet.is_dropped(chain, &self.rules));
+            self.obstacle(chain, hook.symptom.to_owned(), &packets)
+        };
+        self.chains.iter().filter_map(find).collect()
+    }
+
+    /// Chains that keep the other machines of the local network from these TCP ports.
+    pub fn closed_ports(&self, uplink: &Uplink, ports: &[u16]) -> Vec<Obstacle> {
+        let find = |chain: &ChainInfo| {
+            let packet = |port: &u16| Packet::Neighbour(uplink, *port);
+            let is_closed = |port: &&u16| packet(port).is_dropped(chain, &self.rules);
+            let closed: Vec<&u16> = ports.iter().filter(is_closed).collect();
+            let names: Vec<String> = closed.iter().map(|port| format!("{port}/tcp")).collect();
+            let packets: Vec<Packet<'_>> = closed.into_iter().map(packet).collect();
+            let symptom = format!("blocks {} for other nodes", names.join(" and "));
+            self.obstacle(chain, symptom, &packets)
+        };
+        let input = |chain: &&ChainInfo| chain.hook == Some(HOOK_INPUT);
+        self.chains.iter().filter(input).filter_map(find).collect()
+    }
+
+    fn obstacle(
+        &self,
+        chain: &ChainInfo,
+        symptom: String,
+        dropped: &[Packet<'_>],
+    ) -> Option<Obstacle> {
+        let family = Family::from_number(chain.family)?;
+        let program = Program::of(chain, self);
+        let commands = dropped
+            .iter()
+            .map(|packet| program.command(chain, family, packet));
+        (!dropped.is_empty()).then(|| Obstacle {
             family: family.as_str().to_owned(),
             table: chain.table.clone(),
             chain: chain.name.clone(),
-            symptom: place.symptom,
-            commands,
+            symptom,
+            commands: commands.chain(program.last_command()).collect(),
         })
-    };
-    let of_others = chains.iter().filter(|chain| !is_ours(&chain.table));
-    of_others.filter_map(look).collect()
-}
-
-fn version(cidr: &IpNet) -> Family {
-    match cidr {
-        IpNet::V4(_) => Family::Ip,
-        IpNet::V6(_) => Family::Ip6,
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    Accepted,
-    Dropped,
-    /// The chain leaves it to its caller, or to its policy.
-    Open,
-}
-
-/// The first packet of a connection, of which no more is known than one address.
-struct Packet<'a> {
-    side: Side,
-    cidr: &'a IpNet,
-}
-
-impl Packet<'_> {
-    /// Rules that may apply or not decide nothing here: what they accept (answers, a port) is not all that pods need.
-    fn fate(&self, chain: &ChainInfo, rules: &[RuleInfo], depth: usize) -> Fate {
-        let follow = |to: &String| match depth.checked_sub(1) {
-            Some(depth) => {
-                let name = to.clone();
-                self.fate(
-                    &ChainInfo {
-                        name,
-                        ..chain.clone()
-                    },
-                    rules,
-                    depth,
-                )
-            }
-            None => Fate::Open,
-        };
-        // Some packets may have gone back before: then a drop is not for all that came.
-        let mut may_be_gone = false;
-        for rule in rules.iter().filter(|rule| rule.is_of(chain)) {
-            let Some(verdict) = &rule.verdict else {
-                continue;
-            };
-            let fate = match (self.meets(rule), verdict) {
-                (Some(true), Verdict::Accept) => Fate::Accepted,
-                (Some(true), Verdict::Drop) => Fate::Dropped,
-                (Some(true), Verdict::Return) => return Fate::Open,
-                (Some(true), Verdict::Goto(to)) => return follow(to),
-                (Some(true), Verdict::Jump(to)) => follow(to),
-                (None, Verdict::Return) => {
-                    may_be_gone = true;
-                    Fate::Open
-                }
-                _ => Fate::Open,
-            };
-            match fate {
-                Fate::Open => {}
-                Fate::Dropped if may_be_gone => return Fate::Open,
-                decided => return decided,
-            }
-        }
-        Fate::Open
-    }
-
-    /// `None`: it depends.
-    fn meets(&self, rule: &RuleInfo) -> Option<bool> {
-        let about =
-            |network: &IpNet| match (network.contains(self.cidr), self.cidr.contains(network)) {
-                (true, _) => Some(true),
-                (false, true) => None,
-                (false, false) => Some(false),
-            };
-        let one = |condition: &Condition| match condition {
-            Condition::Source(network) if self.side == Side::Source => about(network),
-            Condition::Destination(network) if self.side == Side::Destination => about(network),
-            Condition::Version(family) => Some(*family == version(self.cidr)),
-            _ => None,
-        };
-        let all: Vec<Option<bool>> = rule.conditions.iter().map(one).collect();
-        if all.contains(&Some(false)) {
-            return Some(false);
-        }
-        (!all.contains(&None)).then_some(true)
-    }
-}
-
-/// Whose command changes a chain: what another one puts there is gone after the next start of its owner.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Program {
-    Firewalld,
-    Ufw,
-    Iptables,
-    Nft,
-}
-
-impl Program {
-    fn of(chain: &ChainInfo, family: Family, chains: &[ChainInfo]) -> Self {
-        let beside = |c: &ChainInfo| (c.family, &c.table) == (chain.family, &chain.table);
-        let is_ufws = |c: &ChainInfo| c.name.starts_with("ufw-") || c.name.starts_with("ufw6-");
-        if chain.table == "firewalld" {
-            Self::Firewalld
-        } else if family == Family::Inet
-            || chain.table != "filter"
-            || !["INPUT", "FORWARD"].contains(&chain.name.as_str())
-        {
-            Self::Nft
-        } else if chains.iter().any(|c| beside(c) && is_ufws(c)) {
-            Self::Ufw
-        } else {
-            Self::Iptables
-        }
-    }
-
-    /// firewalld lets in by the source, and answers by their connection.
-    fn looks_at(self, side: Side) -> bool {
-        self != Self::Firewalld || side == Side::Source
-    }
-
-    fn command(self, chain: &ChainInfo, side: Side, cidr: &IpNet) -> String {
-        let six = if cidr.addr().is_ipv6() { "6" } else { "" };
-        let ChainInfo { table, name, .. } = chain;
-        let [word, letter, address] = match side {
-            Side::Source => ["from", "s", "saddr"],
-            Side::Destination => ["to", "d", "daddr"],
-        };
-        match self {
-            Self::Firewalld => {
-                format!("firewall-cmd --permanent --zone=trusted --add-source={cidr}")
-            }
-            Self::Ufw if chain.hook == Some(HOOK_INPUT) => format!("ufw allow from {cidr}"),
-            Self::Ufw => format!("ufw route allow {word} {cidr}"),
-            Self::Iptables => format!("ip{six}tables -I {name} -{letter} {cidr} -j ACCEPT"),
-            Self::Nft => {
-                let family = Family::from_number(chain.family).map_or("inet", Family::as_str);
-                format!("nft insert rule {family} {table} {name} ip{six} {address} {cidr} accept")
-            }
-        }
-    }
-
-    fn last_command(self) -> Option<String> {
-        (self == Self::Firewalld).then(|| "firewall-cmd --reload".to_owned())
     }
 }
 
@@ -256,6 +151,7 @@ impl Program {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use sampan_netlink::nft::{Condition, Verdict};
 
     const IP: u8 = 2;
     const INET: u8 = 1;
@@ -270,7 +166,7 @@ mod tests {
         }
     }
 
-    /// `CHAIN [from CIDR|to CIDR|if]… VERDICT [CHAIN]`
+    /// `CHAIN [from CIDR|to CIDR|port N|on LINK|udp|if]… VERDICT [CHAIN]`
     fn rule(family: u8, table: &str, text: &str) -> RuleInfo {
         let mut words = text.split(' ');
         let chain = words.next().unwrap().to_owned();
@@ -281,6 +177,12 @@ mod tests {
             match word {
                 "from" => conditions.push(Condition::Source(next().parse().unwrap())),
                 "to" => conditions.push(Condition::Destination(next().parse().unwrap())),
+                "port" => {
+                    let port = next().parse().unwrap();
+                    conditions.push(Condition::Ports(vec![port..=port]));
+                }
+                "on" => conditions.push(Condition::Interface(next().to_owned())),
+                "udp" => conditions.push(Condition::Protocol(17)),
                 "if" => conditions.push(Condition::Other),
                 "accept" => break Verdict::Accept,
                 "drop" => break Verdict::Drop,
@@ -296,12 +198,21 @@ mod tests {
             chain,
             conditions,
             verdict: Some(verdict),
+            ..RuleInfo::default()
+        }
+    }
+
+    fn firewall(chains: &[ChainInfo], rules: &[RuleInfo]) -> Firewall {
+        Firewall {
+            chains: chains.to_vec(),
+            rules: rules.to_vec(),
+            is_legacy: false,
         }
     }
 
     fn commands(chains: &[ChainInfo], rules: &[RuleInfo]) -> Vec<String> {
         let cidrs = ["10.42.0.0/16", "fd00::/64"].map(|cidr| cidr.parse().unwrap());
-        let found = find(chains, rules, &cidrs);
+        let found = firewall(chains, rules).obstacles(&cidrs);
         found.into_iter().flat_map(|o| o.commands).collect()
     }
 
@@ -313,7 +224,6 @@ mod tests {
             chain(IP, "filter", "OUTPUT", Some(3), true),
             chain(IP, "other", "forward", Some(2), false),
             chain(IP, "fw", "in", Some(1), true),
-            chain(INET, "sampan-proxy", "forward", Some(2), true),
         ];
         let expected = [
             "iptables -I FORWARD -s 10.42.0.0/16 -j ACCEPT",
@@ -393,6 +303,55 @@ mod tests {
             "firewall-cmd --reload",
         ];
         assert_eq!(commands(&chains, &rules), expected);
+    }
+
+    #[test]
+    fn a_port_is_open_if_some_neighbour_reaches_it() {
+        let chains = [
+            chain(IP, "filter", "INPUT", Some(1), true),
+            chain(IP, "filter", "ufw-user-input", None, false),
+        ];
+        let uplink = Uplink {
+            name: "eth0".to_owned(),
+            address: "192.168.1.7/24".parse().unwrap(),
+        };
+        let both = ["ufw allow 6443/tcp", "ufw allow 10250/tcp"];
+        for (added, expected) in [
+            ("INPUT from 10.42.0.0/16 accept", &both[..]),
+            ("INPUT on docker0 accept", &both),
+            ("INPUT udp port 6443 accept", &both),
+            ("INPUT port 6443 accept", &both[1..]),
+            ("INPUT port 6443 if accept", &both[1..]),
+            ("INPUT from 192.168.1.8/32 port 10250 accept", &both[..1]),
+            ("INPUT from 192.168.0.0/16 accept", &[]),
+            ("INPUT on eth* accept", &[]),
+        ] {
+            let usual = [
+                "INPUT on lo accept",
+                "INPUT if accept",
+                "INPUT from 192.168.1.9/32 drop",
+            ];
+            let rules = usual.into_iter().chain([added]);
+            let rules: Vec<RuleInfo> = rules.map(|text| rule(IP, "filter", text)).collect();
+            let found = firewall(&chains, &rules).closed_ports(&uplink, &[6443, 10250]);
+            let commands: Vec<String> = found.into_iter().flat_map(|o| o.commands).collect();
+            assert_eq!(commands, expected, "{added}");
+        }
+    }
+
+    #[test]
+    fn our_accept_rules_override_dockers_policy_and_no_explicit_rule() {
+        let cidrs = ["10.42.0.0/16".parse().unwrap()];
+        let forward = chain(IP, "filter", "FORWARD", Some(2), true);
+        let left = |chains: &[ChainInfo], rules: &[RuleInfo]| {
+            let planned = firewall(chains, rules).with_accept_rules(&cidrs);
+            planned.obstacles(&cidrs).len()
+        };
+        let docker = std::slice::from_ref(&forward);
+        assert_eq!(left(docker, &[]), 0);
+        assert_eq!(left(docker, &[rule(IP, "filter", "FORWARD drop")]), 1);
+        let ufw = chain(IP, "filter", "ufw-user-forward", None, false);
+        assert_eq!(left(&[forward, ufw], &[]), 1);
     }
 
     #[test]

@@ -30,7 +30,7 @@ mod watch;
 
 pub use claim::{Claim, ClaimError, claim};
 pub use install::install;
-pub use run::{Error, Health, Network, run};
+pub use run::{Error, Health, Network, known_nodes, run};
 pub use settings::{Paths, Settings};
 pub use undo::HostNetwork;
 

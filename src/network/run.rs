@@ -14,11 +14,12 @@ use tokio::sync::{Notify, watch};
 use crate::apply::{Links, Refused, Tables};
 use crate::attach::NodeSide;
 use crate::cni::{self, Server};
+use crate::forwarding::{Firewall, accept};
 use crate::ipam::{self, Ipam, replace_file};
 use crate::plan::{NodeFacts, NodePlan, plan_node};
-use crate::settings::Settings;
+use crate::settings::{Paths, Settings};
 use crate::watch::Watch;
-use crate::{apply, forwarding, install};
+use crate::{apply, install};
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 /// Between attempts at routes that the kernel has refused, if nothing changes meanwhile that might help.
@@ -57,6 +58,8 @@ pub struct State {
     pub gateways: Vec<std::net::IpAddr>,
     /// What stands in the way, for people.
     pub complaints: Vec<String>,
+    /// Why the last attempt to set up the network failed.
+    pub error: Option<String>,
 }
 
 impl Default for Health {
@@ -264,6 +267,7 @@ impl Follower<'_> {
                 }
                 Wake::Tables => {
                     if let Some(plan) = &self.applied {
+                        accept_pod_traffic(self.journal, plan);
                         complain(self.health, complaints(plan, &self.refused));
                     }
                     let intact = self.server.tables_are_intact();
@@ -380,6 +384,7 @@ async fn execute(
     let (settings, journal) = (settings.clone(), journal.clone());
     let (server, plan) = (server.clone(), plan.clone());
     let task = tokio::task::spawn_blocking(move || {
+        accept_pod_traffic(&journal, &plan);
         let mut links = Links::open(&journal)?;
         let refused = links.apply(&plan)?;
         let mtu = match settings.mtu {
@@ -404,6 +409,13 @@ async fn execute(
     task.await?
 }
 
+/// A failure does not stop the network: the chain is then reported as an obstacle.
+fn accept_pod_traffic(journal: &Journal, plan: &NodePlan) {
+    if let Err(error) = accept::ensure(journal, &plan.cluster_cidrs) {
+        tracing::warn!(%error, "failed to add accept rules to the iptables FORWARD chain");
+    }
+}
+
 fn report(health: &Health, plan: &NodePlan, result: &Result<Outcome, Error>) {
     match result {
         Ok(outcome) => {
@@ -413,21 +425,25 @@ fn report(health: &Health, plan: &NodePlan, result: &Result<Outcome, Error>) {
             tracing::info!(ranges = ?plan.pod_cidrs, peers = plan.peers.len(), "pod network in place");
             health.0.send_modify(|state| {
                 state.ready = true;
+                state.error = None;
                 state.gateways = plan.gateways.clone();
             });
         }
         Err(error) => {
             tracing::error!(%error, "cannot set up the pod network");
-            health
-                .0
-                .send_modify(|state| state.complaints = vec![error.to_string()]);
+            health.0.send_modify(|state| {
+                state.complaints = vec![error.to_string()];
+                state.error = Some(error.to_string());
+            });
         }
     }
 }
 
 /// What stands in the way of a network that is in place.
 fn complaints(plan: &NodePlan, refused: &[Refused]) -> Vec<String> {
-    let obstacles = forwarding::obstacles(&plan.cluster_cidrs).unwrap_or_default();
+    let obstacles = Firewall::read()
+        .unwrap_or_default()
+        .obstacles(&plan.cluster_cidrs);
     let refused = refused.iter().map(|refused| refused.reason.clone());
     refused
         .chain(obstacles.iter().map(ToString::to_string))
@@ -446,9 +462,12 @@ fn complain(health: &Health, texts: Vec<String>) {
 
 /// What the cluster looked like when the API was last seen.
 fn read_last(settings: &Settings) -> Option<NodePlan> {
-    let bytes = fs::read(settings.paths.last_node()).ok()?;
-    let facts: Vec<NodeFacts> = serde_json::from_slice(&bytes).ok()?;
-    plan_node(settings, &facts)
+    plan_node(settings, &known_nodes(&settings.paths)?)
+}
+
+/// The cluster's nodes as last seen in the API.
+pub fn known_nodes(paths: &Paths) -> Option<Vec<NodeFacts>> {
+    serde_json::from_slice(&fs::read(paths.last_node()).ok()?).ok()
 }
 
 /// Losing this costs only a start without the API.

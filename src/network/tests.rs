@@ -551,3 +551,46 @@ fn forwarding_stays_on_for_others() {
     namespace.run(work).unwrap();
     std::fs::remove_dir_all(dir).unwrap();
 }
+
+#[test]
+fn accept_rules_in_a_foreign_chain_are_added_once_and_undone() {
+    let namespace = Namespace::create().expect("this test needs root");
+    let dir = lab::scratch("accept");
+    let shell = |script: &str| {
+        let output = std::process::Command::new("sh")
+            .args(["-ec", script])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let work = || {
+        const LIST: &str = "iptables-nft -S FORWARD; ip6tables-nft -S FORWARD";
+        shell(
+            "iptables-nft -P FORWARD DROP; iptables-nft -A FORWARD -i docker0 -j ACCEPT; ip6tables-nft -P FORWARD DROP",
+        );
+        let before = shell(LIST);
+        let cidrs = ["10.42.0.0/16", "fd00:42::/56"].map(|cidr| cidr.parse().unwrap());
+        let ensure =
+            |journal: &Journal| crate::forwarding::accept::ensure(journal, &cidrs).unwrap();
+        ensure(&Journal::open(dir.join("first-boot")).unwrap());
+        let after = shell(LIST);
+        let last =
+            r#"-A FORWARD -d fd00:42::/56 -m comment --comment "sampan pod traffic" -j ACCEPT"#;
+        assert_eq!(
+            (after.lines().count(), after.lines().last()),
+            (7, Some(last)),
+            "{after}"
+        );
+
+        // As iptables-persistent does across a reboot; the comment then has another encoding.
+        shell("iptables-nft-save | iptables-nft-restore");
+        let journal = Journal::open(dir.join("second-boot")).unwrap();
+        ensure(&journal);
+        assert_eq!(shell(LIST), after);
+        journal.undo_all(&HostNetwork, false).unwrap();
+        assert_eq!(shell(LIST), before);
+    };
+    namespace.run(work).unwrap();
+    std::fs::remove_dir_all(dir).unwrap();
+}

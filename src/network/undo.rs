@@ -6,7 +6,7 @@ use sampan_netlink::nft::{self, ChainInfo, Family, RuleInfo, Table};
 use sampan_netlink::route::{Address, Connection, Link, Route};
 use sampan_netlink::{Error, IpNet};
 
-use crate::forwarding::{HOOK_FORWARD, is_ours};
+use crate::forwarding::{HOOK_FORWARD, accept, is_ours};
 use crate::settings::ROUTE_PROTOCOL;
 
 /// The calling thread's network namespace.
@@ -44,7 +44,8 @@ fn carrier(links: &[Link]) -> Option<String> {
 fn forwarding_chain(chains: &[ChainInfo], rules: &[RuleInfo]) -> Option<String> {
     let of_others = chains.iter().filter(|chain| !is_ours(&chain.table));
     let mut forwarding = of_others.filter(|chain| chain.hook == Some(HOOK_FORWARD));
-    let found = forwarding.find(|chain| rules.iter().any(|rule| rule.is_of(chain)))?;
+    let foreign = || rules.iter().filter(|rule| !accept::is_ours(rule));
+    let found = forwarding.find(|chain| foreign().any(|rule| rule.is_of(chain)))?;
     Some(format!("the chain {} {}", found.table, found.name))
 }
 
@@ -58,12 +59,22 @@ fn undo(change: &Change) -> Result<(), Error> {
             ..
         } => undo_route(destination, gateway.as_deref()),
         Change::NftTable { family, name, .. } => {
-            let family = Family::parse(family)
-                .ok_or_else(|| Error::Invalid(format!("unknown address family {family:?}")))?;
-            nft::Connection::open()?.delete_table(&Table::new(family, name.clone()))
+            nft::Connection::open()?.delete_table(&parse_table(family, name)?)
         }
+        Change::NftRules {
+            family,
+            table,
+            comment,
+            ..
+        } => accept::remove(&parse_table(family, table)?, comment),
         other => Err(Error::Invalid(format!("{other} is no network change"))),
     }
+}
+
+fn parse_table(family: &str, name: &str) -> Result<Table, Error> {
+    let family = Family::parse(family)
+        .ok_or_else(|| Error::Invalid(format!("unknown address family {family:?}")))?;
+    Ok(Table::new(family, name))
 }
 
 fn undo_address(link: &str, address: &str) -> Result<(), Error> {

@@ -59,6 +59,10 @@ pub enum Command {
         chain: String,
         rule: Rule,
     },
+    DeleteRule {
+        chain: String,
+        handle: u64,
+    },
     AddSet {
         name: String,
         set: Set,
@@ -93,6 +97,7 @@ impl fmt::Display for Command {
                 let comment = rule.comment.as_deref().unwrap_or("no comment");
                 write!(f, "add rule to {chain} ({comment})")
             }
+            Self::DeleteRule { chain, handle } => write!(f, "delete rule {handle} of {chain}"),
             Self::AddSet { name, .. } => write!(f, "add set {name}"),
             Self::DeleteSet { name } => write!(f, "delete set {name}"),
             Self::AddElements { set, elements } => {
@@ -253,6 +258,11 @@ impl Encoder<'_> {
                 w.string(3, name);
             }),
             Command::AddRule { chain, rule } => self.rule(index, chain, rule),
+            Command::DeleteRule { chain, handle } => self.message(index, DEL_RULE, 0, |w| {
+                w.string(1, table);
+                w.string(2, chain);
+                w.be64(3, *handle);
+            }),
             Command::AddSet { name, set } => self.message(index, NEW_SET, CREATE, |w| {
                 encode_set(w, table, name, set);
             }),

@@ -144,6 +144,26 @@ impl Connection {
         Ok(all)
     }
 
+    /// The rules of one table, each chain's in their order.
+    pub fn rules_of(&mut self, table: &Table) -> Result<Vec<RuleInfo>, Error> {
+        let mut all = Vec::new();
+        self.socket.dump(
+            message_type(GET_RULE),
+            || format!("list rules of {}", table.name),
+            |w| {
+                w.raw(&[table.family.number(), 0, 0, 0]);
+                w.string(1, &table.name);
+            },
+            |message| {
+                // Old kernels list the rules of all tables.
+                if mentions(message, &table.name) {
+                    all.push(RuleInfo::read(message));
+                }
+            },
+        )?;
+        Ok(all)
+    }
+
     /// Names of a table's sets and maps; nothing where there is no such table.
     pub fn sets(&mut self, table: &Table) -> Result<Vec<String>, Error> {
         let mut all = Vec::new();

@@ -1,13 +1,14 @@
-//! What a rule does that somebody else has written, as far as addresses and verdicts go.
+//! What a rule does that somebody else has written, as far as addresses, ports and verdicts go.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
 
 use super::connection::FAMILY_HEADER;
 use super::expr::{CompareOp, MetaKey, PayloadBase, VERDICT_REGISTER};
 use super::{ChainInfo, Family, Verdict};
-use crate::message::{Attributes, Message, be32_of, string_of};
+use crate::message::{Attributes, Message, be16_of, be32_of, be64_of, string_of};
 
 /// What a packet must be for a rule to act.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,16 +17,26 @@ pub enum Condition {
     Destination(IpNet),
     /// Of IPv4 or of IPv6; only where a table holds both.
     Version(Family),
+    /// The transport protocol's number.
+    Protocol(u8),
+    /// The destination port is in one of these ranges.
+    Ports(Vec<RangeInclusive<u16>>),
+    /// The destination port is in a set, which is not read.
+    PortSet,
+    /// The input interface's name; a trailing `*` matches any rest.
+    Interface(String),
     /// Something else.
     Other,
 }
 
 /// A rule of any chain on this machine.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RuleInfo {
     pub family: u8,
     pub table: String,
     pub chain: String,
+    pub handle: u64,
+    pub comment: Option<String>,
     pub conditions: Vec<Condition>,
     /// Rejecting is dropping. `None`: it counts, logs, marks, or looks its verdict up.
     pub verdict: Option<Verdict>,
@@ -52,6 +63,8 @@ impl RuleInfo {
             family,
             table: attributes.find(1).map(string_of).unwrap_or_default(),
             chain: attributes.find(2).map(string_of).unwrap_or_default(),
+            handle: attributes.find(3).map_or(0, be64_of),
+            comment: attributes.find(7).and_then(comment).or(reader.comment),
             conditions: reader.conditions,
             verdict: reader.verdict,
         }
@@ -62,6 +75,9 @@ impl RuleInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 enum Loaded {
     Version,
+    Protocol,
+    Port,
+    Interface,
     Address {
         is_source: bool,
         mask: Option<Vec<u8>>,
@@ -74,6 +90,7 @@ enum Loaded {
 struct Reader {
     version: Option<Family>,
     loaded: Loaded,
+    comment: Option<String>,
     conditions: Vec<Condition>,
     verdict: Option<Verdict>,
 }
@@ -83,10 +100,7 @@ impl Reader {
         let number = |kind| data.find(kind).map(be32_of);
         match name {
             "payload" => self.loaded = self.payload(number(2), number(3)),
-            "meta" if number(2) == Some(MetaKey::NetworkFamily as u32) => {
-                self.loaded = Loaded::Version;
-            }
-            "meta" => self.loaded = Loaded::Other,
+            "meta" => self.loaded = meta(number(2)),
             "bitwise" => {
                 if let Loaded::Address { mask, .. } = &mut self.loaded {
                     *mask = data.nested(4).find(1).map(<[u8]>::to_vec);
@@ -94,10 +108,15 @@ impl Reader {
             }
             "cmp" => {
                 let value = data.nested(3).find(1).unwrap_or_default();
-                let is_equal = number(2) == Some(CompareOp::Equal as u32);
-                let condition = self.compared(value).filter(|_| is_equal);
+                let condition = self.compared(number(2), value);
                 self.conditions.push(condition.unwrap_or(Condition::Other));
             }
+            "range" if self.loaded == Loaded::Port && number(2) == Some(0) => {
+                let port = |kind| data.nested(kind).find(1).map_or(0, be16_of);
+                self.conditions
+                    .push(Condition::Ports(vec![port(3)..=port(4)]));
+            }
+            "lookup" if self.loaded == Loaded::Port => self.conditions.push(Condition::PortSet),
             "immediate" if number(1) == Some(VERDICT_REGISTER) => {
                 self.verdict = verdict(data.nested(2).nested(2));
             }
@@ -107,7 +126,15 @@ impl Reader {
                 let is_reject = data.find(1).map(string_of).as_deref() == Some("REJECT");
                 self.verdict = is_reject.then_some(Verdict::Drop);
             }
-            "match" if data.find(1).map(string_of).as_deref() == Some("comment") => {}
+            "match" => {
+                let info = data.find(3).unwrap_or_default();
+                match data.find(1).map(string_of).unwrap_or_default().as_str() {
+                    "comment" => self.comment = Some(string_of(info)),
+                    name => self
+                        .conditions
+                        .push(xtables_ports(name, info).unwrap_or(Condition::Other)),
+                }
+            }
             "counter" | "immediate" | "log" => {}
             _ => {
                 self.loaded = Loaded::Other;
@@ -117,23 +144,39 @@ impl Reader {
     }
 
     fn payload(&self, base: Option<u32>, offset: Option<u32>) -> Loaded {
+        if (base, offset) == (Some(PayloadBase::Transport as u32), Some(2)) {
+            return Loaded::Port;
+        }
+        if base != Some(PayloadBase::Network as u32) {
+            return Loaded::Other;
+        }
         let is_source = match (self.version, offset) {
+            (Some(Family::Ip), Some(9)) | (Some(Family::Ip6), Some(6)) => return Loaded::Protocol,
             (Some(Family::Ip), Some(12)) | (Some(Family::Ip6), Some(8)) => true,
             (Some(Family::Ip), Some(16)) | (Some(Family::Ip6), Some(24)) => false,
             _ => return Loaded::Other,
         };
-        if base != Some(PayloadBase::Network as u32) {
-            return Loaded::Other;
-        }
         Loaded::Address {
             is_source,
             mask: None,
         }
     }
 
-    fn compared(&mut self, value: &[u8]) -> Option<Condition> {
+    fn compared(&mut self, operator: Option<u32>, value: &[u8]) -> Option<Condition> {
+        let is = |wanted: CompareOp| operator == Some(wanted as u32);
+        let ports = |range| Some(Condition::Ports(vec![range]));
         match &self.loaded {
+            Loaded::Port if is(CompareOp::GreaterOrEqual) => ports(be16_of(value)..=u16::MAX),
+            Loaded::Port if is(CompareOp::LessOrEqual) => ports(0..=be16_of(value)),
+            _ if !is(CompareOp::Equal) => None,
             Loaded::Other => None,
+            Loaded::Port => ports(be16_of(value)..=be16_of(value)),
+            Loaded::Protocol => value.first().copied().map(Condition::Protocol),
+            // A comparison without the terminating zero is one of a prefix.
+            Loaded::Interface => {
+                let rest = if value.contains(&0) { "" } else { "*" };
+                Some(Condition::Interface(string_of(value) + rest))
+            }
             Loaded::Version => {
                 let version = Family::from_number(*value.first()?)?;
                 self.version = Some(version);
@@ -148,6 +191,50 @@ impl Reader {
             }
         }
     }
+}
+
+fn meta(key: Option<u32>) -> Loaded {
+    let known = [
+        (MetaKey::NetworkFamily, Loaded::Version),
+        (MetaKey::TransportProtocol, Loaded::Protocol),
+        (MetaKey::InputInterface, Loaded::Interface),
+    ];
+    let found = known.into_iter().find(|(one, _)| key == Some(*one as u32));
+    found.map(|(_, loaded)| loaded).unwrap_or_default()
+}
+
+/// The comment in a rule's user data: type 0, length, text.
+fn comment(data: &[u8]) -> Option<String> {
+    match data {
+        [0, _, text @ ..] => Some(string_of(text)),
+        _ => None,
+    }
+}
+
+/// Destination ports of the iptables matches `tcp` (`struct xt_tcp`) and `multiport` (`struct xt_multiport_v1`).
+fn xtables_ports(name: &str, info: &[u8]) -> Option<Condition> {
+    const DESTINATION: u8 = 1;
+    let port = |at: usize| Some(u16::from_ne_bytes([*info.get(at)?, *info.get(at + 1)?]));
+    let mut ranges = Vec::new();
+    match name {
+        "tcp" if info.get(11) == Some(&0) => {
+            ranges.push(port(4)?..=port(6)?);
+            // A match of flags or source ports alone.
+            if ranges[0] == (0..=u16::MAX) {
+                return None;
+            }
+        }
+        "multiport" if info.first() == Some(&DESTINATION) && info.get(47) == Some(&0) => {
+            let mut index = 0;
+            while index < usize::from(*info.get(1)?) {
+                let last = index + usize::from(*info.get(32 + index)? != 0);
+                ranges.push(port(2 + 2 * index)?..=port(2 + 2 * last)?);
+                index = last + 1;
+            }
+        }
+        _ => return None,
+    }
+    Some(Condition::Ports(ranges))
 }
 
 /// Of a range that ends between two bytes only those before are compared, without a mask.

@@ -1,0 +1,155 @@
+//! Simulates what a chain does with the first packet of a connection, of which only some fields are known.
+
+use ipnet::IpNet;
+use sampan_netlink::nft::build::TCP;
+use sampan_netlink::nft::{ChainInfo, Condition, Family, RuleInfo, Verdict};
+
+use crate::settings::family_of;
+
+/// The kernel allows no deeper jumps.
+const MAX_DEPTH: usize = 16;
+
+/// Which address of a packet is a Pod's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    Source,
+    Destination,
+}
+
+/// The interface that holds the node's address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Uplink {
+    pub name: String,
+    /// The node's address with the prefix length of its network.
+    pub address: IpNet,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Packet<'a> {
+    /// Any packet from or to any Pod of this range.
+    Pod(Side, IpNet),
+    /// A TCP packet from some machine of the local network to a port of this node.
+    Neighbour(&'a Uplink, u16),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fate {
+    Accepted,
+    Dropped,
+    /// The chain leaves it to its caller, or to its policy.
+    Open,
+}
+
+impl Packet<'_> {
+    pub(super) fn family(&self) -> Family {
+        match self {
+            Self::Pod(_, cidr) => family_of(cidr.addr()),
+            Self::Neighbour(uplink, _) => family_of(uplink.address.addr()),
+        }
+    }
+
+    pub(super) fn is_dropped(&self, chain: &ChainInfo, rules: &[RuleInfo]) -> bool {
+        match self.fate(chain, rules) {
+            Fate::Accepted => false,
+            Fate::Dropped => true,
+            Fate::Open => chain.drops,
+        }
+    }
+
+    /// What the rules of a base chain decide; a chain of the other address family lets it pass.
+    pub(super) fn fate(&self, chain: &ChainInfo, rules: &[RuleInfo]) -> Fate {
+        let family = Family::from_number(chain.family);
+        match family == Some(Family::Inet) || family == Some(self.family()) {
+            true => self.walk(chain, rules, MAX_DEPTH),
+            false => Fate::Accepted,
+        }
+    }
+
+    /// Rules that may or may not apply decide nothing: what they accept (replies, ICMP) is not all that is needed.
+    fn walk(&self, chain: &ChainInfo, rules: &[RuleInfo], depth: usize) -> Fate {
+        let follow = |to: &String| match depth.checked_sub(1) {
+            Some(depth) => {
+                let target = ChainInfo {
+                    name: to.clone(),
+                    ..chain.clone()
+                };
+                self.walk(&target, rules, depth)
+            }
+            None => Fate::Open,
+        };
+        // Some packets may have returned earlier: then a drop does not hit all of them.
+        let mut may_have_returned = false;
+        for rule in rules.iter().filter(|rule| rule.is_of(chain)) {
+            let Some(verdict) = &rule.verdict else {
+                continue;
+            };
+            let fate = match (self.matches(rule), verdict) {
+                (Some(true), Verdict::Accept) => Fate::Accepted,
+                (Some(true), Verdict::Drop) => Fate::Dropped,
+                (Some(true), Verdict::Return) => return Fate::Open,
+                (Some(true), Verdict::Goto(to)) => return follow(to),
+                (Some(true), Verdict::Jump(to)) => follow(to),
+                (None, Verdict::Accept) if self.is_meant_by(rule) => Fate::Accepted,
+                (None, Verdict::Return) => {
+                    may_have_returned = true;
+                    Fate::Open
+                }
+                _ => Fate::Open,
+            };
+            match fate {
+                Fate::Open => {}
+                Fate::Dropped if may_have_returned => return Fate::Open,
+                decided => return decided,
+            }
+        }
+        Fate::Open
+    }
+
+    /// Whether a rule that may apply opens the port: it names ports, or depends on nothing but the neighbour's address.
+    fn is_meant_by(&self, rule: &RuleInfo) -> bool {
+        let names_ports = |one: &Condition| matches!(one, Condition::Ports(_) | Condition::PortSet);
+        matches!(self, Self::Neighbour(..))
+            && (rule.conditions.iter().any(names_ports)
+                || !rule.conditions.contains(&Condition::Other))
+    }
+
+    /// `None`: it depends on a field that is not known.
+    fn matches(&self, rule: &RuleInfo) -> Option<bool> {
+        let all: Vec<Option<bool>> = rule.conditions.iter().map(|one| self.meets(one)).collect();
+        if all.contains(&Some(false)) {
+            return Some(false);
+        }
+        (!all.contains(&None)).then_some(true)
+    }
+
+    fn meets(&self, condition: &Condition) -> Option<bool> {
+        let within = |ours: &IpNet, network: &IpNet| match network.contains(ours) {
+            false if ours.contains(network) => None,
+            contained => Some(contained),
+        };
+        match (self, condition) {
+            (_, Condition::Version(family)) => Some(*family == self.family()),
+            (Self::Pod(Side::Source, cidr), Condition::Source(network))
+            | (Self::Pod(Side::Destination, cidr), Condition::Destination(network)) => {
+                within(cidr, network)
+            }
+            (Self::Neighbour(uplink, _), Condition::Source(network)) => {
+                within(&uplink.address, network)
+            }
+            (Self::Neighbour(uplink, _), Condition::Destination(network)) => {
+                Some(network.contains(&uplink.address.addr()))
+            }
+            (Self::Neighbour(uplink, _), Condition::Interface(name)) => {
+                Some(match name.strip_suffix('*') {
+                    Some(prefix) => uplink.name.starts_with(prefix),
+                    None => uplink.name == *name,
+                })
+            }
+            (Self::Neighbour(..), Condition::Protocol(number)) => Some(*number == TCP),
+            (Self::Neighbour(_, port), Condition::Ports(ranges)) => {
+                Some(ranges.iter().any(|range| range.contains(port)))
+            }
+            _ => None,
+        }
+    }
+}

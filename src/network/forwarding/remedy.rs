@@ -1,0 +1,92 @@
+//! The command that lets a dropped packet pass, in the terms of the program that owns the chain.
+
+use sampan_netlink::nft::{ChainInfo, Family};
+
+use super::packet::{Packet, Side};
+use super::{Firewall, HOOK_INPUT};
+
+/// The owner of a chain. A rule added with another tool is lost when the owner reloads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Program {
+    Firewalld,
+    Ufw,
+    Iptables,
+    IptablesLegacy,
+    Nft,
+}
+
+impl Program {
+    pub(super) fn of(chain: &ChainInfo, firewall: &Firewall) -> Self {
+        let beside = |c: &&ChainInfo| (c.family, &c.table) == (chain.family, &chain.table);
+        let has = |prefix: &str| {
+            firewall
+                .chains
+                .iter()
+                .filter(beside)
+                .any(|c| c.name.starts_with(prefix))
+        };
+        if chain.table == "firewalld" || has("INPUT_ZONES") {
+            Self::Firewalld
+        } else if Family::from_number(chain.family) == Some(Family::Inet)
+            || chain.table != "filter"
+            || !["INPUT", "FORWARD"].contains(&chain.name.as_str())
+        {
+            Self::Nft
+        } else if has("ufw-") || has("ufw6-") {
+            Self::Ufw
+        } else if firewall.is_legacy {
+            Self::IptablesLegacy
+        } else {
+            Self::Iptables
+        }
+    }
+
+    /// firewalld accepts by source address, and replies by their connection.
+    pub(super) fn filters_by(self, side: Side) -> bool {
+        self != Self::Firewalld || side == Side::Source
+    }
+
+    pub(super) fn command(self, chain: &ChainInfo, family: Family, packet: &Packet<'_>) -> String {
+        let six = if packet.family() == Family::Ip6 {
+            "6"
+        } else {
+            ""
+        };
+        let [firewalld, ufw, iptables, nft] = match packet {
+            Packet::Pod(side, cidr) => {
+                let [word, letter, address] = match side {
+                    Side::Source => ["from", "s", "saddr"],
+                    Side::Destination => ["to", "d", "daddr"],
+                };
+                [
+                    format!("--zone=trusted --add-source={cidr}"),
+                    format!("{word} {cidr}"),
+                    format!("-{letter} {cidr}"),
+                    format!("ip{six} {address} {cidr}"),
+                ]
+            }
+            Packet::Neighbour(_, port) => [
+                format!("--add-port={port}/tcp"),
+                format!("{port}/tcp"),
+                format!("-p tcp --dport {port}"),
+                format!("tcp dport {port}"),
+            ],
+        };
+        let ChainInfo { table, name, .. } = chain;
+        match self {
+            Self::Firewalld => format!("firewall-cmd --permanent {firewalld}"),
+            Self::Ufw if chain.hook == Some(HOOK_INPUT) => format!("ufw allow {ufw}"),
+            Self::Ufw => format!("ufw route allow {ufw}"),
+            Self::Iptables => format!("ip{six}tables -I {name} {iptables} -j ACCEPT"),
+            Self::IptablesLegacy => format!("ip{six}tables-legacy -I {name} {iptables} -j ACCEPT"),
+            Self::Nft => format!(
+                "nft insert rule {} {table} {name} {nft} accept",
+                family.as_str()
+            ),
+        }
+    }
+
+    pub(super) fn last_command(self) -> Option<String> {
+        (self == Self::Firewalld).then(|| "firewall-cmd --reload".to_owned())
+    }
+}

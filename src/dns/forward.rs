@@ -39,9 +39,9 @@ pub enum Upstreams {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    #[error("there is no resolver to ask")]
+    #[error("no upstream resolver is configured")]
     NoUpstream,
-    #[error("too many queries are being relayed")]
+    #[error("too many concurrent upstream queries")]
     Busy,
     #[error("no resolver answered")]
     NoAnswer,
@@ -96,7 +96,7 @@ impl Forwarder {
                     return Some(reply);
                 }
                 Ok(Err(error)) => tracing::debug!(%server, %error, "a resolver failed"),
-                Err(_) => tracing::debug!(%server, "a resolver took too long"),
+                Err(_) => tracing::debug!(%server, "an upstream resolver timed out"),
             }
             self.note(*server, true);
         }

@@ -42,7 +42,7 @@ pub struct Settings {
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("`{domain}` is no domain name: {reason}")]
+    #[error("`{domain}` is not a valid domain name: {reason}")]
     Domain { domain: String, reason: String },
 }
 

@@ -274,7 +274,7 @@ pub async fn free_port(addresses: &[IpAddr]) -> u16 {
         }
         let other = try_bind(SocketAddr::new(*address, 0)).await;
         if let Ok(port) = other.and_then(|(socket, _)| Ok(socket.local_addr()?.port())) {
-            tracing::info!(%address, port, "something else answers DNS queries at port 53 of this machine: ours are answered at another");
+            tracing::info!(%address, port, "port 53 is in use by another program; cluster DNS listens on a different port");
             return port;
         }
     }

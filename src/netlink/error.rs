@@ -19,9 +19,9 @@ pub enum Error {
     #[error("network namespace {path}: {source}")]
     Namespace { path: String, source: io::Error },
     /// The kernel dropped answers because our buffer was full; the outcome is not known.
-    #[error("the kernel's answers overran the receive buffer")]
+    #[error("netlink responses overran the receive buffer")]
     Overrun,
-    #[error("unexpected answer from the kernel: {0}")]
+    #[error("unexpected netlink response: {0}")]
     Malformed(&'static str),
     #[error("no link named {0}")]
     NoSuchLink(String),

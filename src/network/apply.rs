@@ -329,7 +329,7 @@ impl Tables {
                 }
                 if let Err(error) = self.kernel.commit(&change.main) {
                     // Somebody has changed or removed the table: put it in place as a whole.
-                    tracing::warn!(%error, "nftables table {TABLE_NAME} was not as we left it");
+                    tracing::warn!(%error, "nftables table {TABLE_NAME} was changed by another program; replacing it");
                     self.kernel.commit(&wanted.replace(&table))?;
                 }
             }

@@ -53,7 +53,7 @@ pub fn attach(
     if result.is_err()
         && let Err(error) = detach(&allocation.host_link, journal)
     {
-        tracing::warn!(link = %allocation.host_link, %error, "cannot remove a half-made link");
+        tracing::warn!(link = %allocation.host_link, %error, "failed to remove a partly configured interface");
     }
     Ok(result?)
 }

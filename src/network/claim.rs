@@ -18,7 +18,7 @@ pub enum ClaimError {
         "another sampan already runs a node on this machine; stop that one, or start this server with --disable-agent"
     )]
     Taken,
-    #[error("cannot find out whether another sampan runs a node on this machine: {0}")]
+    #[error("cannot check whether another sampan runs a node on this machine: {0}")]
     Socket(io::Error),
 }
 

@@ -81,11 +81,11 @@ pub struct Allocation {
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("no free address in {0}: every one belongs to a pod")]
+    #[error("no free address in {0}: all are allocated to Pods")]
     Full(IpNet),
-    #[error("the node has no pod range yet")]
+    #[error("the node has no Pod CIDR yet")]
     NoRange,
-    #[error("{sandbox:?} and {interface:?} cannot name an attachment")]
+    #[error("invalid sandbox ID {sandbox:?} or interface name {interface:?}")]
     IllegalName { sandbox: String, interface: String },
     #[error("cannot {what} {path}: {source}")]
     File {
@@ -240,7 +240,7 @@ impl Ipam {
         if self.directory.is_dir() {
             return Ok(());
         }
-        tracing::warn!(path = %self.directory.display(), "the files of pods' addresses are gone; writing them anew");
+        tracing::warn!(path = %self.directory.display(), "the Pod IP allocation files are missing; recreating them");
         fs::create_dir_all(&self.directory).map_err(fail("create", &self.directory))?;
         self.allocations.values().try_for_each(|a| self.write(a))
     }

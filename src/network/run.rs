@@ -35,14 +35,14 @@ pub enum Error {
     Addresses(#[from] ipam::Error),
     #[error(transparent)]
     Install(#[from] install::Error),
-    #[error("cannot serve the network plugin at {path}: {source}")]
+    #[error("cannot serve the CNI plugin at {path}: {source}")]
     Socket {
         path: String,
         source: std::io::Error,
     },
-    #[error("cannot release the addresses of sandboxes that are gone: {0}")]
+    #[error("failed to release the IPs of deleted sandboxes: {0}")]
     Release(String),
-    #[error("the network could not be set up: {0}")]
+    #[error("pod network setup failed: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
 
@@ -340,10 +340,10 @@ impl Follower<'_> {
         match intact {
             Ok(true) => return None,
             Ok(false) => {
-                tracing::info!("another program has changed the pod network; putting it back");
+                tracing::info!("another program changed the pod network; restoring it");
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot see whether the pod network is in place; putting it there anew");
+                tracing::warn!(%error, "failed to verify the pod network; applying it again");
             }
         }
         self.applied.take()
@@ -397,7 +397,7 @@ async fn execute(
         };
         server.set_node(&plan, side)?;
         if let Err(failure) = server.release_dead() {
-            tracing::warn!(error = %failure, "cannot release the addresses of sandboxes that are gone");
+            tracing::warn!(error = %failure, "failed to release the IPs of deleted sandboxes");
         }
         let unconnected = server.reconnect_pods().err();
         install::install(&settings.paths, &settings.executable)?;
@@ -422,7 +422,7 @@ fn report(health: &Health, plan: &NodePlan, result: &Result<Outcome, Error>) {
             let mut texts = complaints(plan, &outcome.refused);
             texts.extend(outcome.unconnected.clone());
             complain(health, texts);
-            tracing::info!(ranges = ?plan.pod_cidrs, peers = plan.peers.len(), "pod network in place");
+            tracing::info!(ranges = ?plan.pod_cidrs, peers = plan.peers.len(), "pod network configured");
             health.0.send_modify(|state| {
                 state.ready = true;
                 state.error = None;
@@ -482,6 +482,6 @@ fn write_last(settings: &Settings, facts: &[NodeFacts]) {
             replace_file(&path, &bytes)
         });
     if let Err(error) = written {
-        tracing::warn!(path = %path.display(), %error, "cannot note the cluster's nodes");
+        tracing::warn!(path = %path.display(), %error, "failed to cache the node list");
     }
 }

@@ -71,7 +71,7 @@ fn read_request() -> Result<Request, Failure> {
         serde_json::from_slice(&input).map_err(|error| {
             Failure::new(
                 code::DECODING,
-                format!("the configuration is no JSON: {error}"),
+                format!("the configuration is not valid JSON: {error}"),
             )
         })?
     };

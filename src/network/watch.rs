@@ -28,7 +28,7 @@ impl Watch {
         let open = |protocol, groups: &[Group]| {
             Monitor::open(protocol, groups)
                 .inspect_err(|error| {
-                    tracing::warn!(%error, "cannot watch for other programs' changes of the network");
+                    tracing::warn!(%error, "failed to subscribe to netlink events");
                 })
                 .ok()
         };

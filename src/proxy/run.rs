@@ -36,7 +36,7 @@ pub enum Error {
     Kernel(#[from] sampan_netlink::Error),
     #[error(transparent)]
     Journal(#[from] sampan_host::Error),
-    #[error("the rules could not be computed: {0}")]
+    #[error("failed to compute the Service rules: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
 
@@ -124,7 +124,7 @@ impl Loop {
                 (started.elapsed() * REST_PER_WORK).min(LONGEST_REST)
             }
             Err(error) => {
-                tracing::error!(%error, "cannot update the service rules; the old ones stay");
+                tracing::error!(%error, "failed to sync the Service rules; keeping the previous ones");
                 self.health.failed();
                 self.pending.add_all();
                 self.failures += 1;
@@ -138,7 +138,7 @@ impl Loop {
         let intact = self.with_kernel(Kernel::is_intact).await;
         if !matches!(intact, Ok(true)) {
             tracing::warn!(
-                "another program has changed or removed our nftables table; putting it back"
+                "another program changed or removed the proxy's nftables table; restoring it"
             );
             self.pending.add_all();
         }
@@ -181,7 +181,7 @@ fn open_monitor() -> Option<Monitor> {
     match Monitor::open(Protocol::Netfilter, &[Group::Nftables]) {
         Ok(monitor) => Some(monitor),
         Err(error) => {
-            tracing::warn!(%error, "cannot watch for other programs' changes of nftables");
+            tracing::warn!(%error, "failed to subscribe to nftables events");
             None
         }
     }

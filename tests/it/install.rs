@@ -335,7 +335,7 @@ fn tour(machine: &Machine, kubeconfig: &str) -> String {
     assert_eq!(about("images imported"), 1, "{log}");
     assert_eq!(about("cannot import"), 0, "{log}");
     assert_eq!(
-        about("another program has changed the pod network"),
+        about("another program changed the pod network"),
         0,
         "{log}"
     );

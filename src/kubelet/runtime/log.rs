@@ -17,7 +17,7 @@ pub(super) async fn copy(mut from: impl AsyncRead + Unpin, path: PathBuf) {
             Ok(0) => return,
             Ok(read) => read,
             Err(error) => {
-                tracing::warn!(%error, "cannot read the runtime's output any more");
+                tracing::warn!(%error, "failed to read containerd's output");
                 return;
             }
         };

@@ -52,7 +52,7 @@ impl Process {
             .map_err(Error::Spawn)?;
         // Only the next run after a kill -9 wants it, and then mostly in vain: a full disk is no reason to go without.
         if let Err(error) = fs::write(&launch.pid_file, pid.to_string()) {
-            tracing::warn!(path = %launch.pid_file.display(), %error, "cannot note the number of containerd's process");
+            tracing::warn!(path = %launch.pid_file.display(), %error, "failed to write containerd's pid file");
         }
         Ok(Self { pid, exited })
     }
@@ -61,7 +61,10 @@ impl Process {
     pub async fn stop(mut self) {
         signal(self.pid, rustix::process::Signal::TERM);
         if tokio::time::timeout(GRACE, &mut self.exited).await.is_err() {
-            tracing::warn!(pid = self.pid, "containerd does not end, killing it");
+            tracing::warn!(
+                pid = self.pid,
+                "containerd did not exit in time; killing it"
+            );
             signal(self.pid, rustix::process::Signal::KILL);
             // Only a process stuck in the kernel survives this; it would not be helped by waiting.
             drop(tokio::time::timeout(GRACE, self.exited).await);
@@ -132,7 +135,7 @@ pub(super) async fn end_leftover(pid_file: &Path, config: &Path) -> Result<(), E
     let Some(pid) = leftover(pid_file, config) else {
         return Ok(());
     };
-    tracing::info!(pid, "ending the containerd of an earlier run");
+    tracing::info!(pid, "stopping a containerd left from a previous run");
     for (sent, grace) in [
         (rustix::process::Signal::TERM, GRACE),
         (rustix::process::Signal::KILL, GRACE),

@@ -124,7 +124,7 @@ impl RuntimeHandle {
         if let Some(supervision) = self.supervision.take()
             && let Err(error) = supervision.await
         {
-            tracing::error!(%error, "the supervision of containerd failed");
+            tracing::error!(%error, "the containerd supervisor failed");
         }
     }
 }
@@ -246,7 +246,7 @@ async fn keep(
                 started = plan.start(&sockets) => match started {
                     Ok((process, _)) => break process,
                     Err(error) => {
-                        tell(Err(format!("it does not start: {error}")));
+                        tell(Err(format!("failed to start: {error}")));
                     }
                 },
             }

@@ -70,7 +70,7 @@ impl Server {
         state.ipam.set_ranges(&plan.pod_cidrs);
         let unrecorded = attach::find_unrecorded(state.ipam.all())?;
         if !unrecorded.is_empty() {
-            tracing::warn!(addresses = ?unrecorded, "pods have addresses of which nothing is written down");
+            tracing::warn!(addresses = ?unrecorded, "found Pod IPs without an allocation record");
         }
         state.ipam.set_unrecorded(unrecorded);
         state.refresh_tables(&self.0.families, plan)?;
@@ -105,7 +105,7 @@ impl Server {
         };
         let count = attach::reconnect(&allocations, &side)?;
         if count > 0 {
-            tracing::info!(count, "routes of pods had gone and are back");
+            tracing::info!(count, "restored missing Pod routes");
         }
         Ok(())
     }
@@ -116,7 +116,7 @@ impl Server {
             Ok(value) => Reply::Result(value),
             Err(failure) => {
                 tracing::warn!(command = %request.command, sandbox = %request.container_id,
-                               error = %failure, "network call failed");
+                               error = %failure, "CNI request failed");
                 Reply::Error(failure)
             }
         }
@@ -189,8 +189,9 @@ impl Server {
             return Err(Failure::new(code::TRY_AGAIN, NOT_READY));
         };
         if let Some(port) = own::taken(&port_mappings, &plan.node_addresses) {
-            let text =
-                format!("host port {port} is the node's own: its API or kubelet listens there");
+            let text = format!(
+                "host port {port} is reserved: the node's API server or kubelet listens on it"
+            );
             return Err(Failure::new(code::INVALID_CONFIG, text));
         }
         let describe = |addresses| Allocation {
@@ -252,7 +253,7 @@ impl Server {
             return;
         }
         if let Err(error) = forget_udp_flows(&ports) {
-            tracing::warn!(%error, "cannot forget UDP flows to host ports");
+            tracing::warn!(%error, "failed to delete conntrack entries of UDP host ports");
         }
     }
 
@@ -260,7 +261,7 @@ impl Server {
         let attachment = attachment_of(request)?;
         let known = self.state().ipam.get(&attachment).cloned();
         let Some(allocation) = known else {
-            let text = format!("nothing is known of sandbox {}", attachment.sandbox);
+            let text = format!("unknown sandbox {}", attachment.sandbox);
             return Err(Failure::new(code::UNKNOWN_CONTAINER, text));
         };
         attach::check(&allocation).map_err(failed)?;
@@ -302,14 +303,14 @@ impl Server {
         };
         for allocation in &gone {
             tracing::info!(sandbox = %allocation.attachment.sandbox, pod = %allocation.pod,
-                           addresses = ?allocation.addresses, "releasing the addresses of a sandbox that is gone");
+                           addresses = ?allocation.addresses, "releasing the IPs of a deleted sandbox");
             self.tear_down(allocation)?;
         }
         Ok(gone.len())
     }
 }
 
-const NOT_READY: &str = "the pod network is not ready: the node has no pod range yet";
+const NOT_READY: &str = "the pod network is not ready: the node has no Pod CIDR yet";
 
 impl State {
     fn refresh(&mut self, families: &[Family]) -> Result<(), crate::apply::Error> {
@@ -419,7 +420,7 @@ pub async fn serve(server: Server, path: &Path, shutdown: Shutdown) -> io::Resul
             Ok(accepted) => accepted,
             Err(error) => {
                 // Out of descriptors, most likely: a later call may find one.
-                tracing::warn!(%error, "cannot accept a network call");
+                tracing::warn!(%error, "failed to accept a CNI connection");
                 tokio::select! {
                     () = tokio::time::sleep(REST) => continue,
                     () = shutdown.wait() => return Ok(()),

@@ -109,7 +109,7 @@ impl Kernel {
         state.left = None;
         self.connection.commit(&batch)?;
         state.left = self.connection.fingerprint(&state.table)?;
-        tracing::debug!(table = %state.table.name, chains = whole.chains.len(), "service rules in place");
+        tracing::debug!(table = %state.table.name, chains = whole.chains.len(), "Service rules synced");
         Ok(())
     }
 
@@ -158,8 +158,8 @@ impl Kernel {
         });
         match conntrack::clean(&mut self.conntrack, node.family, services, &here) {
             Ok(0) => {}
-            Ok(count) => tracing::debug!(count, "stale UDP flows forgotten"),
-            Err(error) => tracing::warn!(%error, "cannot forget stale UDP flows"),
+            Ok(count) => tracing::debug!(count, "deleted stale UDP conntrack entries"),
+            Err(error) => tracing::warn!(%error, "failed to delete stale UDP conntrack entries"),
         }
     }
 }

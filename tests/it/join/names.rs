@@ -86,7 +86,7 @@ fn a_node_name_belongs_to_the_machine_that_joined_first() {
     let next = another(&cluster, "b", "next");
     cluster.wait_ready("b");
     let logs = [log(&cluster.server), log(&cluster.agent), log(&next)];
-    let wrong = "another program has changed the pod network";
+    let wrong = "another program changed the pod network";
     assert!(!logs.iter().any(|text| text.contains(wrong)), "{logs:?}");
     println!(
         "node names: 2 newcomers with a name that is taken (a server's and an agent's) refused after {refused:.1?} s; \

@@ -342,7 +342,7 @@ pub fn render_process(out: &mut String) {
         Family::new(out, name, kind, help).series("", value);
     };
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // Behind the parenthesised name: state is field 3, utime 14, stime 15, rss 24.
+    // Behind the parenthesised name: state is field 3, utime 14, stime 15.
     let fields: Vec<f64> = stat
         .rsplit_once(')')
         .map(|(_, rest)| {
@@ -353,7 +353,12 @@ pub fn render_process(out: &mut String) {
         .unwrap_or_default();
     let field = |number: usize| fields.get(number - 3).copied().unwrap_or_default();
     const TICKS: f64 = 100.0;
-    const PAGE: f64 = 4096.0;
+    // In kB, unlike the field of `stat`, which counts pages: those have 16 KiB on a Raspberry Pi 5.
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let resident = status.lines().find_map(|line| {
+        let kilobytes = line.strip_prefix("VmRSS:")?.trim_end_matches("kB");
+        kilobytes.trim().parse::<f64>().ok()
+    });
     gauge(
         "process_cpu_seconds_total",
         "counter",
@@ -364,7 +369,7 @@ pub fn render_process(out: &mut String) {
         "process_resident_memory_bytes",
         "gauge",
         "Resident memory in bytes.",
-        field(24) * PAGE,
+        resident.unwrap_or_default() * 1024.0,
     );
     let open = std::fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count());
     gauge(

@@ -2,20 +2,26 @@
 
 use clap::{ArgMatches, Command};
 
+use sampan_daemon::check::{self, Probes};
+
 use crate::options::{Installation, looking_command};
 use crate::print;
 
-/// Options that what is looked for depends on.
+/// The options that the checks depend on.
 const OWN: &[&str] = &[
     "data-dir",
     "cluster-cidr",
     "container-runtime-endpoint",
     "disable",
+    "disable-agent",
+    "https-listen-port",
+    "resolv-conf",
 ];
 
 pub(crate) fn cli() -> Command {
-    looking_command("check", OWN)
-        .about("Look for what keeps a node from working on this machine; nothing is changed")
+    looking_command("check", OWN).about(
+        "Check this machine for problems that keep Pods from running, and print the remedies",
+    )
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
@@ -23,16 +29,18 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     for problem in &problems {
         print::say(format_args!("problem: settings: {problem}"));
     }
-    let mut problems = problems.len();
-    for finding in sampan_daemon::check::run(&settings) {
-        if finding.problems.is_empty() {
-            print::say(format_args!("ok: {}", finding.subject));
-        }
-        for problem in &finding.problems {
-            problems += 1;
-            print::say(format_args!("problem: {}: {problem}", finding.subject));
-        }
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let probes = runtime.block_on(Probes::run(&settings));
+    // A lookup of the server's name may still hang.
+    runtime.shutdown_background();
+    let report = check::run(&settings, &probes);
+    for subject in &report.passed {
+        print::say(format_args!("ok: {subject}"));
     }
+    report.findings.iter().for_each(print::say);
+    let problems = problems.len() + report.errors().count();
     if problems > 0 {
         let plural = if problems == 1 { "" } else { "s" };
         anyhow::bail!("{problems} problem{plural}");

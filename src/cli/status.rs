@@ -7,6 +7,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::{Client, Credentials, HttpsTransport, ListParams};
 use sampan_config::Settings;
+use sampan_daemon::check::{self, Probes};
 use sampan_net::{TcpDialer, Trust};
 use sampan_pki::Identity;
 
@@ -24,12 +25,12 @@ const OWN: &[&str] = &[
 
 pub(crate) fn cli() -> Command {
     looking_command("status", OWN)
-        .about("Tell whether server and node of this machine are ready, and the other nodes; on an agent, whether its node is")
+        .about("Show whether the server and the nodes are ready, and what `sampan check` finds on this machine")
         .arg(
             Arg::new(QUIET)
                 .long(QUIET)
                 .action(ArgAction::SetTrue)
-                .help("Print nothing; the exit code tells"),
+                .help("Print nothing; only set the exit code"),
         )
 }
 
@@ -39,19 +40,38 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     for problem in problems.iter().filter(|_| !is_quiet) {
         print::warn(format_args!("sampan: warning: {problem}"));
     }
-    if let Some(problem) = sampan_daemon::check::stopped(&settings) {
-        anyhow::bail!(problem);
-    }
-    if let Some(problem) = sampan_daemon::check::waiting(&settings) {
+    if let Some(problem) = check::stopped(&settings) {
         anyhow::bail!(problem);
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let (health, nodes) = runtime.block_on(ask(&settings))?;
+    let ready = runtime.block_on(show_readiness(&settings, is_quiet));
+    // Scripts poll until the node is ready. They should not wait for probes, which can only add warnings then.
+    let probes = match ready.is_ok() && !is_quiet {
+        true => runtime.block_on(Probes::run(&settings)),
+        false => Probes::default(),
+    };
+    let checked = check::run(&settings, &probes);
+    if !is_quiet {
+        checked.findings.iter().for_each(print::say);
+    }
+    ready?;
+    match checked.errors().next() {
+        Some(first) => anyhow::bail!("the check of this machine failed: {}", first.subject),
+        None => Ok(()),
+    }
+}
+
+/// Fails unless the server and this machine's node are ready.
+async fn show_readiness(settings: &Settings, is_quiet: bool) -> anyhow::Result<()> {
+    if let Some(problem) = check::waiting(settings) {
+        anyhow::bail!(problem);
+    }
+    let (health, nodes) = ask(settings).await?;
     let own = Own {
-        name: sampan_daemon::check::node_name(&settings),
-        since: sampan_daemon::check::running_since(&settings),
+        name: check::node_name(settings),
+        since: check::running_since(settings),
     };
     let report = Report::of(&health, &nodes, &own);
     if !is_quiet {
@@ -120,7 +140,7 @@ impl Asker {
         }
         Ok(Self {
             servers: serde_json::from_str(&read("servers.json")?)?,
-            node: sampan_daemon::check::node_name(settings),
+            node: check::node_name(settings),
             is_agent,
             identity,
             authority,

@@ -4,6 +4,7 @@
 //! To add a component, write a file below `components/` that defines its [`Component`], and list it in [`COMPONENTS`].
 
 mod certificates;
+mod checks;
 mod controllers;
 mod disable;
 mod dns;
@@ -42,6 +43,7 @@ static COMPONENTS: &[Component] = &[
     network::COMPONENT,
     proxy::COMPONENT,
     dns::COMPONENT,
+    checks::COMPONENT,
 ];
 
 pub(crate) struct Component {

@@ -105,6 +105,7 @@ where
     for note in components::Disabled::notes(&settings) {
         tracing::info!("{note}");
     }
+    check::log_clock(&settings);
     process::raise_file_limit();
     process::stay_when_memory_runs_out();
     let data_dir = settings.data_dir.clone();

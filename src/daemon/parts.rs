@@ -94,6 +94,27 @@ pub(crate) fn record_failures(parts: &Parts, client: Client, node: Option<&str>)
     });
 }
 
+/// Reports a component as failed for as long as its state holds an error. For components that retry by themselves
+/// instead of exiting. Never returns.
+pub(crate) async fn report_errors<T>(
+    parts: &Parts,
+    name: &'static str,
+    mut states: tokio::sync::watch::Receiver<T>,
+    error_of: impl Fn(&T) -> Option<String>,
+) -> std::convert::Infallible {
+    let mut reported = None;
+    loop {
+        let error = error_of(&states.borrow_and_update());
+        if error != reported {
+            parts.tell(name, error.clone().map_or(Ok(()), Err));
+            reported = error;
+        }
+        if states.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
 /// Keeps [`FAILING`] in the data directory true.
 pub(crate) fn follow(parts: &Parts, data_dir: &Path, shutdown: &Shutdown) -> anyhow::Result<()> {
     let (mut reports, path) = (parts.follow(), data_dir.join(FAILING));

@@ -95,6 +95,10 @@ impl Firewall {
         Ok(firewall)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.chains.is_empty()
+    }
+
     /// Chains that drop Pod traffic.
     pub fn obstacles(&self, cluster_cidrs: &[IpNet]) -> Vec<Obstacle> {
         let find = |chain: &ChainInfo| {

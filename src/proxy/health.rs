@@ -47,6 +47,8 @@ pub struct State {
     pub last_sync: Option<Instant>,
     /// Since when the kernel has been refusing the rules.
     pub failing_since: Option<Instant>,
+    /// Why the rules are not loaded, once a retry has failed too.
+    pub error: Option<String>,
     pub syncs: u64,
     pub failures: u64,
     /// The node is being taken out of service: load balancers should look elsewhere.
@@ -75,6 +77,10 @@ impl Health {
         self.0.borrow().clone()
     }
 
+    pub fn subscribe(&self) -> watch::Receiver<State> {
+        self.0.subscribe()
+    }
+
     /// Returns once the rules are in place.
     pub async fn synced(&self) {
         self.wait_until(|state| state.synced).await;
@@ -97,13 +103,16 @@ impl Health {
             state.syncs += 1;
             state.last_sync = Some(Instant::now());
             state.failing_since = None;
+            state.error = None;
             state.checks = checks;
         });
     }
 
-    pub(crate) fn failed(&self) {
+    pub(crate) fn failed(&self, error: String) {
         self.0.send_modify(|state| {
             state.failures += 1;
+            // A single failure is usually a race with another program's change.
+            state.error = state.failing_since.map(|_| error);
             state.failing_since.get_or_insert_with(Instant::now);
         });
     }
@@ -286,7 +295,7 @@ mod tests {
         assert_eq!(status("/healthz").await, "503");
         health.succeeded(Checks::default());
         assert_eq!(status("/healthz").await, "200");
-        health.failed();
+        health.failed(String::new());
         assert_eq!(status("/livez").await, "200", "one failure is no illness");
         health.set_leaving(true);
         assert_eq!(status("/healthz").await, "503");

@@ -31,7 +31,7 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_s
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(
-        "cannot speak to nf_tables: {0}; the service proxy needs root (CAP_NET_ADMIN) and a kernel with nf_tables"
+        "{0}; the service proxy needs root (CAP_NET_ADMIN) and the kernel modules of nftables (nft_nat, nft_masq, nft_ct, nft_fib, nft_numgen, nft_reject)"
     )]
     Kernel(#[from] sampan_netlink::Error),
     #[error(transparent)]
@@ -125,7 +125,8 @@ impl Loop {
             }
             Err(error) => {
                 tracing::error!(%error, "failed to sync the Service rules; keeping the previous ones");
-                self.health.failed();
+                self.health
+                    .failed(format!("failed to load the Service rules: {error}"));
                 self.pending.add_all();
                 self.failures += 1;
                 RETRY.delay(self.failures - 1)

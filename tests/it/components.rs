@@ -30,6 +30,7 @@ fn wait_for_components(cluster: &Cluster, expected: &[&str]) {
 fn components_have_their_own_identities_and_follow_the_servers_disable() {
     let mut cluster = Cluster::start("comp");
     let all = [
+        "checks",
         "containerd",
         "dns",
         "images",
@@ -77,7 +78,7 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
     // The agent is not restarted, and DNS outlives the pod network.
     cluster.server.terminate();
     cluster.start_server_with(&["--disable=network,traefik"]);
-    wait_for_components(&cluster, &all[..5]);
+    wait_for_components(&cluster, &all[..6]);
     let address = &cluster.nodes[1].address;
     eventually("DNS listens on the node's address", || {
         let slice = "get endpointslice -n kube-system kube-dns-b -o jsonpath={.endpoints[0].addresses[0]}:{.ports[0].port}";

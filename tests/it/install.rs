@@ -334,11 +334,7 @@ fn tour(machine: &Machine, kubeconfig: &str) -> String {
     let about = |text: &str| log.lines().filter(|line| line.contains(text)).count();
     assert_eq!(about("images imported"), 1, "{log}");
     assert_eq!(about("cannot import"), 0, "{log}");
-    assert_eq!(
-        about("another program changed the pod network"),
-        0,
-        "{log}"
-    );
+    assert_eq!(about("another program changed the pod network"), 0, "{log}");
     kubectl("delete service/web deployment/web --wait=true");
     machine.shell("rm /var/lib/web.tar");
     answer.trim().to_owned()
@@ -626,7 +622,7 @@ fn check_names_the_command_that_lets_pods_through() {
         "{}",
         String::from_utf8_lossy(&clean.stdout)
     );
-    machine.shell("nft add table ip filter; nft add chain ip filter FORWARD '{ type filter hook forward priority 0; policy drop; }'");
+    machine.shell("nft add table ip filter; nft add chain ip filter FORWARD '{ type filter hook forward priority 0; policy drop; }'; nft add rule ip filter FORWARD drop");
     let told = check();
     let text = String::from_utf8_lossy(&told.stdout).into_owned();
     assert!(!told.status.success());

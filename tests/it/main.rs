@@ -6,6 +6,7 @@ mod access;
 mod admission;
 mod aggregation;
 mod audit;
+mod check;
 mod churn;
 mod clients;
 mod compat;

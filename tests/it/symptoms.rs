@@ -172,7 +172,7 @@ fn told(cluster: &Cluster, node: &str, part: &str, why: &str) {
     check.args(["check", "--data-dir"]);
     let found = output(check.arg(&process(cluster, node).data_dir));
     let text = String::from_utf8_lossy(&found.stdout);
-    let start = format!("problem: parts that run: {part}: {why}");
+    let start = format!("problem: components: {part}: {why}");
     assert!(
         text.lines().any(|line| line.starts_with(&start)),
         "sampan check: {text}"
@@ -291,7 +291,12 @@ fn proxy_down(scene: &mut Scene) -> String {
     told(&scene.cluster, "a", "kube-proxy", DOWN);
     let mut status = scene.cluster.nodes[0].command(env!("CARGO_BIN_EXE_sampan"));
     status.args(["status", "--data-dir"]);
-    let status = run(status.arg(&scene.cluster.server.data_dir));
+    let status = output(status.arg(&scene.cluster.server.data_dir));
+    assert!(
+        !status.status.success(),
+        "a node without its proxy is not well"
+    );
+    let status = String::from_utf8_lossy(&status.stdout);
     let line = format!("server: kube-proxy failed: {DOWN}");
     assert!(status.lines().any(|one| one == line), "{status}");
     told(&scene.cluster, "b", "kube-proxy", DOWN);

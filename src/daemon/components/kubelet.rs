@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Taint;
 use sampan_client::{Client, Informers};
 use sampan_cri::{Channel, Images, Runtime};
 use sampan_host::Change;
-use sampan_kubelet::cgroup::Cgroups;
+use sampan_kubelet::cgroup::{Cgroups, Driver};
 use sampan_kubelet::lookup::Lookup;
 use sampan_kubelet::machine::MachineInfo;
 use sampan_kubelet::runtime::supervisor::Up;
@@ -51,15 +51,16 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         let runtime = node.runtime.started().await;
         let (channel, up) = (runtime.channel.clone(), runtime.up());
         settings.registries = Arc::clone(&runtime.registries);
+        let driver = runtime.cgroup_driver;
         drop(runtime);
         network::release_leaked_addresses(node, Runtime::new(channel.clone())).await;
-        (channel, up)
+        (channel, up, driver)
     };
-    let Some((channel, runtime_up)) = context.wait_for(runtime).await else {
+    let Some((channel, runtime_up, driver)) = context.wait_for(runtime).await else {
         return Ok(None);
     };
     let prepared = Arc::new(PreparedKubelet {
-        cgroups: cgroups(node)?,
+        cgroups: cgroups(node, driver)?,
         context,
         settings,
         client,
@@ -111,9 +112,9 @@ fn taint(given: &sampan_config::settings::Taint) -> Taint {
 }
 
 /// The cgroups of Pods, recorded in the host journal before any is created.
-fn cgroups(node: &NodeHost) -> anyhow::Result<Option<Cgroups>> {
+fn cgroups(node: &NodeHost, driver: Driver) -> anyhow::Result<Option<Cgroups>> {
     let cgroups = match Cgroups::detect(&node.settings.agent_dir()) {
-        Ok(cgroups) => cgroups,
+        Ok(cgroups) => cgroups.with_driver(driver),
         Err(error) => {
             tracing::warn!(%error, "Pods run without cgroups of their own");
             return Ok(None);

@@ -12,6 +12,7 @@ use sampan_util::task;
 
 use super::{Component, Context, Disable, Grant, Identity, Instance, Role};
 use crate::agent::NodeHost;
+use crate::parts::report_errors;
 
 pub(super) const COMPONENT: Component = Component {
     name: "network",
@@ -50,9 +51,15 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     Ok(Some(Instance::new(move |stop| {
         let (network, health) = (network.clone(), node.network_health.clone());
         let informers = informers.scoped(stop.clone());
+        let parts = node.parts.clone();
         async move {
-            let run = network.run(&informers, health, stop);
-            run.await.context("pod network")
+            let errors = report_errors(&parts, COMPONENT.name, health.subscribe(), |state| {
+                state.error.clone()
+            });
+            tokio::select! {
+                result = network.run(&informers, health, stop) => result.context("pod network"),
+                never = errors => match never {},
+            }
         }
     })))
 }

@@ -11,6 +11,7 @@ use super::launch::together;
 use super::{Component, Context, Disable, HealthEndpoint, Identity, Instance, Pages, Role};
 use super::{endpoint, network};
 use crate::agent::NodeHost;
+use crate::parts::report_errors;
 
 pub(super) const COMPONENT: Component = Component {
     name: "kube-proxy",
@@ -41,8 +42,14 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
             let health = sampan_proxy::Health::default();
             let server = Server::new(Arc::new(sampan_proxy::health::router(&health)), None);
             let pages = endpoint::serve(component, &node.settings, server, stop.clone()).map(Ok);
+            let errors = report_errors(&node.parts, COMPONENT.name, health.subscribe(), |state| {
+                state.error.clone()
+            });
             let run = sampan_proxy::run(settings, &informers, &journal, health, stop.clone());
-            together(&stop, run.map(|end| end.context("service proxy")), pages).await
+            tokio::select! {
+                result = together(&stop, run.map(|end| end.context("service proxy")), pages) => result,
+                never = errors => match never {},
+            }
         }
     })))
 }

@@ -1,0 +1,283 @@
+//! Reads what the rules judge. Sends no packet and writes nothing.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use ipnet::IpNet;
+use sampan_config::Settings;
+use sampan_kubelet::cgroup::Hierarchy;
+use sampan_kubelet::runtime::binaries;
+use sampan_netlink::route::Connection;
+use sampan_network::forwarding::{Firewall, Obstacle, Uplink, legacy};
+use sampan_network::plan::NodeFacts;
+use sampan_network::settings::{NODE_LINK, ROUTE_PROTOCOL};
+use sampan_pki::CertificateInfo;
+
+use super::{Probes, boot};
+use crate::components::Disabled;
+use crate::host_facts;
+
+pub(super) const KUBELET_PORT: u16 = 10250;
+
+#[derive(Debug, Default)]
+pub(super) struct Facts {
+    pub(super) data_dir: PathBuf,
+    /// `None` if sampan has never run on the data directory.
+    pub(super) is_running: Option<bool>,
+    pub(super) waiting: Option<String>,
+    pub(super) failing_components: Vec<String>,
+    pub(super) clock: Clock,
+    /// `None` on a server without a node.
+    pub(super) node: Option<Node>,
+    /// `None` where the built-in pod network does not run.
+    pub(super) network: Option<Network>,
+    pub(super) nftables: Filter,
+    pub(super) legacy: Filter,
+    pub(super) probes: Probes,
+}
+
+/// Both in whole seconds since 1970.
+#[derive(Debug, Default)]
+pub(super) struct Clock {
+    pub(super) now: i64,
+    /// From when on all of this machine's certificates are valid.
+    pub(super) valid_from: i64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Node {
+    pub(super) runtime_error: Option<String>,
+    /// `None` if no cgroups are mounted.
+    pub(super) missing_controllers: Option<Vec<&'static str>>,
+    /// Controllers that the kernel has enabled, but that are not in a mounted version 1 hierarchy.
+    pub(super) unmounted_controllers: Vec<&'static str>,
+    pub(super) command_line_location: String,
+    pub(super) is_root_private: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Network {
+    /// Forwarding sysctls that the running network needs and that are 0.
+    pub(super) forwarding_off: Vec<&'static str>,
+    /// Names of the nodes to whose Pods the running network has no route.
+    pub(super) unrouted_nodes: Vec<String>,
+}
+
+/// What one of the kernel's two packet filters blocks.
+#[derive(Debug, Default)]
+pub(super) struct Filter {
+    pub(super) read_error: Option<String>,
+    pub(super) obstacles: Vec<Obstacle>,
+    pub(super) closed_ports: Vec<Obstacle>,
+}
+
+impl Facts {
+    pub(super) fn gather(settings: &Settings, probes: Probes) -> Self {
+        let is_running = crate::process::is_running(&settings.data_dir);
+        let has_node = !settings.disable_agent;
+        let has_network = has_node && !Disabled::in_effect(settings).contains("network");
+        let cidrs = match has_network {
+            true => cluster_cidrs(settings),
+            false => Vec::new(),
+        };
+        let is_up = is_running == Some(true) && has_link(NODE_LINK);
+        // The network adds its accept rules when it starts.
+        let nftables = Firewall::read().map(|firewall| match is_up {
+            true => firewall,
+            false => firewall.with_accept_rules(&cidrs),
+        });
+        Self {
+            data_dir: settings.data_dir.clone(),
+            is_running,
+            waiting: super::waiting(settings),
+            failing_components: crate::parts::read_failing(&settings.data_dir),
+            clock: Clock::read(settings),
+            node: has_node.then(|| Node::read(settings)),
+            network: (has_network && is_up).then(|| Network::read(settings, &cidrs)),
+            nftables: Filter::of(nftables, settings, &cidrs),
+            legacy: Filter::of(legacy::read(), settings, &cidrs),
+            probes,
+        }
+    }
+}
+
+impl Clock {
+    pub(super) fn read(settings: &Settings) -> Self {
+        let seconds = |time: SystemTime| {
+            let since = time
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default();
+            i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
+        };
+        let certificates = [
+            settings.server_dir().join("tls/server-ca.crt"),
+            settings.server_dir().join("tls/client-admin.crt"),
+            settings.agent_dir().join("tls/server-ca.crt"),
+            settings.agent_dir().join("tls/client-kubelet.crt"),
+        ];
+        let not_before = |path: &PathBuf| {
+            let info = CertificateInfo::from_pem(&fs::read_to_string(path).ok()?).ok()?;
+            Some(info.not_before)
+        };
+        // No certificate is issued earlier than this, also of those that this machine does not have yet.
+        let earliest = sampan_util::clock::plausible_now();
+        let valid_from = certificates
+            .iter()
+            .filter_map(not_before)
+            .fold(earliest, SystemTime::max);
+        Self {
+            valid_from: seconds(valid_from),
+            now: seconds(SystemTime::now()),
+        }
+    }
+}
+
+impl Node {
+    fn read(settings: &Settings) -> Self {
+        let hierarchy = Hierarchy::detect().ok();
+        let missing = hierarchy.as_ref().map(|hierarchy| {
+            let needed = ["cpu", "memory"].into_iter();
+            needed
+                .filter(|name| !hierarchy.has_controller(name))
+                .collect::<Vec<_>>()
+        });
+        let mut unmounted = Vec::new();
+        if let (Some(Hierarchy::V1 { .. }), Some(missing)) = (&hierarchy, &missing) {
+            let known = fs::read_to_string("/proc/cgroups").unwrap_or_default();
+            let is_enabled = |name: &&str| {
+                let mut lines = known.lines();
+                lines.any(|line| line.split('\t').next() == Some(*name) && line.ends_with("\t1"))
+            };
+            unmounted.extend(missing.iter().copied().filter(is_enabled));
+        }
+        let mounts = sampan_util::mountinfo::read().unwrap_or_default();
+        let root = mounts
+            .iter()
+            .rfind(|mount| mount.mount_point == Path::new("/"));
+        Self {
+            runtime_error: runtime_error(settings),
+            missing_controllers: missing,
+            unmounted_controllers: unmounted,
+            command_line_location: boot::command_line_location(Path::exists),
+            is_root_private: root.is_some_and(|root| !root.is_shared),
+        }
+    }
+}
+
+fn runtime_error(settings: &Settings) -> Option<String> {
+    if let Some(socket) = &settings.container_runtime_endpoint {
+        let text = socket.to_string_lossy();
+        let path = text.strip_prefix("unix://").unwrap_or(&text);
+        let error = fs::metadata(path).err()?;
+        return Some(format!("{path}: {error}; start that runtime"));
+    }
+    let path = std::env::var("PATH").unwrap_or_default();
+    let found = binaries::find(&settings.agent_dir().join("bin"), &path);
+    found.err().map(|error| error.to_string())
+}
+
+impl Network {
+    fn read(settings: &Settings, cidrs: &[IpNet]) -> Self {
+        let keys = cidrs.iter().map(|cidr| match cidr {
+            IpNet::V4(_) => "net.ipv4.ip_forward",
+            IpNet::V6(_) => "net.ipv6.conf.all.forwarding",
+        });
+        let is_off = |key: &&str| sampan_host::sysctl::read(key).is_ok_and(|value| value == "0");
+        let mut unrouted = other_nodes(settings);
+        if !unrouted.is_empty() {
+            let routes = Connection::open().and_then(|mut kernel| kernel.routes());
+            let routes = routes.unwrap_or_default();
+            let is_routed = |cidr: &IpNet| {
+                let mut ours = routes
+                    .iter()
+                    .filter(|route| route.protocol == ROUTE_PROTOCOL);
+                ours.any(|route| route.destination == *cidr)
+            };
+            unrouted
+                .retain(|node| !node.pod_cidrs.is_empty() && !node.pod_cidrs.iter().any(is_routed));
+        }
+        Self {
+            forwarding_off: keys.filter(is_off).collect(),
+            unrouted_nodes: unrouted.into_iter().map(|node| node.name).collect(),
+        }
+    }
+}
+
+impl Filter {
+    fn of(firewall: Result<Firewall, impl ToString>, settings: &Settings, cidrs: &[IpNet]) -> Self {
+        let firewall = match firewall {
+            Ok(firewall) => firewall,
+            Err(error) => {
+                return Self {
+                    read_error: Some(error.to_string()),
+                    ..Self::default()
+                };
+            }
+        };
+        let api = (!is_agent(settings)).then_some(settings.https_listen_port);
+        let kubelet = (!settings.disable_agent).then_some(KUBELET_PORT);
+        let ports: Vec<u16> = api.into_iter().chain(kubelet).collect();
+        let uplink = (!firewall.is_empty()).then(|| uplink(settings)).flatten();
+        Self {
+            read_error: None,
+            obstacles: firewall.obstacles(cidrs),
+            closed_ports: uplink
+                .map_or_else(Vec::new, |uplink| firewall.closed_ports(&uplink, &ports)),
+        }
+    }
+}
+
+pub(super) fn is_agent(settings: &Settings) -> bool {
+    let has_joined = settings.agent_dir().join("tls").exists();
+    (has_joined || settings.server.is_some()) && !settings.server_dir().exists()
+}
+
+/// The other nodes that have an address, as the pod network last saw them.
+pub(super) fn other_nodes(settings: &Settings) -> Vec<NodeFacts> {
+    let paths = sampan_network::Paths::new(&settings.agent_dir());
+    let mut nodes = sampan_network::known_nodes(&paths).unwrap_or_default();
+    let own = super::node_name(settings);
+    nodes.retain(|node| Some(&node.name) != own.as_ref() && !node.addresses.is_empty());
+    nodes
+}
+
+fn has_link(name: &str) -> bool {
+    let link = Connection::open().and_then(|mut kernel| kernel.find_link(name));
+    link.is_ok_and(|link| link.is_some())
+}
+
+fn uplink(settings: &Settings) -> Option<Uplink> {
+    let ip = settings
+        .node_ips
+        .first()
+        .copied()
+        .or_else(host_facts::node_address)?;
+    let mut kernel = Connection::open().ok()?;
+    let address = kernel
+        .addresses()
+        .ok()?
+        .into_iter()
+        .find(|one| one.network.addr() == ip)?;
+    let link = kernel
+        .links()
+        .ok()?
+        .into_iter()
+        .find(|link| link.index == address.link)?;
+    Some(Uplink {
+        name: link.name,
+        address: address.network,
+    })
+}
+
+/// The cluster's ranges if this machine has joined one, else those of the settings.
+fn cluster_cidrs(settings: &Settings) -> Vec<IpNet> {
+    let cache = settings.agent_dir().join(crate::agent::CLUSTER_FILE);
+    match sampan_cluster::info::kept_before(&cache) {
+        Some(info) => {
+            let ranges = info.cluster_cidrs.iter();
+            ranges.filter_map(|range| range.parse().ok()).collect()
+        }
+        None => settings.cluster_cidrs.clone(),
+    }
+}

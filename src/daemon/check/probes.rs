@@ -1,0 +1,159 @@
+//! The checks that send packets: to an agent's servers, to the other nodes and to the upstream resolvers.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use sampan_config::Settings;
+use sampan_dns::forward;
+use tokio::net::{TcpStream, ToSocketAddrs};
+use tokio::time::Instant;
+
+use super::facts::{self, KUBELET_PORT};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Keeps the traffic of a large cluster from growing with the square of its size.
+const MAX_NODES: usize = 32;
+
+/// How long a running node relies on a good and on a bad result.
+const NODES_TTL: [Duration; 2] = [Duration::from_secs(300), Duration::ZERO];
+const RESOLVERS_TTL: [Duration; 2] = [Duration::from_secs(3600), Duration::from_secs(300)];
+
+/// `None` stands for a probe that was not made; the default sends nothing.
+#[derive(Debug, Clone, Default)]
+pub struct Probes {
+    pub(super) servers: Option<Vec<Probe>>,
+    pub(super) nodes: Option<Vec<Probe>>,
+    pub(super) resolvers: Option<Resolvers>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Probe {
+    pub(super) target: String,
+    pub(super) error: Option<String>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Resolvers {
+    pub(super) file: PathBuf,
+    pub(super) all: Vec<SocketAddr>,
+    pub(super) dead: Vec<SocketAddr>,
+}
+
+impl Probes {
+    /// Makes all probes at once; takes about two seconds if something does not answer.
+    pub async fn run(settings: &Settings) -> Self {
+        let (servers, nodes, resolvers) = tokio::join!(
+            servers(settings),
+            nodes(settings),
+            Resolvers::read(settings).probe()
+        );
+        Self {
+            servers,
+            nodes,
+            resolvers: (!settings.disable_agent).then_some(resolvers),
+        }
+    }
+}
+
+/// Repeats the probes of a running node as their results expire. It leaves out the servers: a result could be published
+/// only once they are reachable again.
+#[derive(Default)]
+pub(crate) struct ProbeSchedule {
+    latest: Probes,
+    nodes_due: Option<Instant>,
+    resolvers_due: Option<Instant>,
+}
+
+impl ProbeSchedule {
+    pub(crate) async fn refresh(&mut self, settings: &Settings) -> Probes {
+        let now = Instant::now();
+        let is_due = |at: Option<Instant>| at.is_none_or(|at| at <= now);
+        if is_due(self.nodes_due) {
+            self.latest.nodes = nodes(settings).await;
+            let failed = self
+                .latest
+                .nodes
+                .iter()
+                .flatten()
+                .any(|probe| probe.error.is_some());
+            self.nodes_due = Some(now + NODES_TTL[usize::from(failed)]);
+        }
+        let listed = Resolvers::read(settings);
+        let is_same = self
+            .latest
+            .resolvers
+            .as_ref()
+            .is_some_and(|old| old.all == listed.all);
+        if is_due(self.resolvers_due) || !is_same {
+            let probed = listed.probe().await;
+            self.resolvers_due = Some(now + RESOLVERS_TTL[usize::from(!probed.dead.is_empty())]);
+            self.latest.resolvers = Some(probed);
+        }
+        self.latest.clone()
+    }
+}
+
+async fn connect(target: String, address: impl ToSocketAddrs) -> Probe {
+    let error = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+        Ok(connected) => connected.err().map(|error| error.to_string()),
+        Err(_) => Some("timed out".to_owned()),
+    };
+    Probe { target, error }
+}
+
+async fn servers(settings: &Settings) -> Option<Vec<Probe>> {
+    if !facts::is_agent(settings) {
+        return None;
+    }
+    let known = std::fs::read(settings.agent_dir().join("tls/servers.json")).unwrap_or_default();
+    let urls: Vec<String> = serde_json::from_slice(&known)
+        .unwrap_or_else(|_| settings.server.iter().cloned().collect());
+    let probe = |url: String| {
+        let uri: http::Uri = url.parse().ok()?;
+        let address = format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(443));
+        Some(connect(url, address))
+    };
+    let probes = join_all(urls.into_iter().filter_map(probe)).await;
+    (!probes.is_empty()).then_some(probes)
+}
+
+async fn nodes(settings: &Settings) -> Option<Vec<Probe>> {
+    let others = facts::other_nodes(settings).into_iter().take(MAX_NODES);
+    let probes = others.filter_map(|node| {
+        let address = SocketAddr::new(*node.addresses.first()?, KUBELET_PORT);
+        Some(connect(format!("{} at {address}", node.name), address))
+    });
+    let probes = join_all(probes).await;
+    (!probes.is_empty()).then_some(probes)
+}
+
+impl Resolvers {
+    /// Empty on a server without a node, where no Pod needs them.
+    fn read(settings: &Settings) -> Self {
+        if settings.disable_agent {
+            return Self::default();
+        }
+        let file = settings
+            .resolv_conf
+            .as_deref()
+            .unwrap_or(Path::new("/etc/resolv.conf"));
+        let content = sampan_util::file::read_bytes(file).unwrap_or_default();
+        Self {
+            file: file.to_owned(),
+            all: forward::parse_resolv_conf(&content),
+            dead: Vec::new(),
+        }
+    }
+
+    async fn probe(mut self) -> Self {
+        let alive = join_all(self.all.iter().map(|server| forward::probe(*server))).await;
+        let results = self.all.iter().zip(alive);
+        self.dead = results
+            .filter(|(_, alive)| !alive)
+            .map(|(server, _)| *server)
+            .collect();
+        self
+    }
+}

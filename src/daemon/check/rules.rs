@@ -1,0 +1,389 @@
+//! The table of checks. A message changes only when the fault does, so that the node condition is not rewritten.
+
+use std::path::Path;
+
+use k8s_openapi::jiff::Timestamp;
+
+use super::Severity::{self, Error, Warning};
+use super::facts::{Clock, Facts, Filter};
+use super::probes::Probe;
+use super::{Finding, Report};
+
+/// The findings; `None` if the check does not apply to this machine.
+type Outcome = Option<Vec<(Severity, String)>>;
+type Rule = fn(&Facts) -> Outcome;
+
+static CHECKS: &[(&str, Rule)] = &[
+    ("process", process),
+    ("clock", |facts| Some(all(Error, late_clock(&facts.clock)))),
+    ("cluster membership", |facts| {
+        Some(all(Error, &facts.waiting))
+    }),
+    ("server", server),
+    ("components", components),
+    ("container runtime", |facts| {
+        Some(all(Error, &facts.node.as_ref()?.runtime_error))
+    }),
+    ("cgroups", cgroups),
+    ("mount propagation", mount_propagation),
+    ("IP forwarding", forwarding),
+    ("firewall", firewall),
+    ("iptables-legacy", legacy),
+    ("other nodes", other_nodes),
+    ("upstream DNS", resolvers),
+];
+
+pub(super) fn evaluate(facts: &Facts) -> Report {
+    let mut report = Report::default();
+    for (subject, rule) in CHECKS {
+        let Some(findings) = rule(facts) else {
+            continue;
+        };
+        if findings.is_empty() {
+            report.passed.push(subject);
+        }
+        let finding = |(severity, message)| Finding {
+            subject,
+            severity,
+            message,
+        };
+        report.findings.extend(findings.into_iter().map(finding));
+    }
+    report
+}
+
+fn all(
+    severity: Severity,
+    messages: impl IntoIterator<Item = impl ToString>,
+) -> Vec<(Severity, String)> {
+    let messages = messages.into_iter();
+    messages
+        .map(|message| (severity, message.to_string()))
+        .collect()
+}
+
+pub(super) fn not_running(data_dir: &Path) -> String {
+    format!(
+        "sampan does not run on {}: start its service (systemctl start sampan; without systemd, run install.sh again, which keeps all options)",
+        data_dir.display()
+    )
+}
+
+fn process(facts: &Facts) -> Outcome {
+    let is_stopped = !facts.is_running?;
+    Some(all(Error, is_stopped.then(|| not_running(&facts.data_dir))))
+}
+
+pub(super) fn late_clock(clock: &Clock) -> Option<String> {
+    (clock.now < clock.valid_from).then(|| {
+        let valid_from = Timestamp::from_second(clock.valid_from).unwrap_or(Timestamp::MAX);
+        format!(
+            "the system clock is behind: the cluster's certificates are not valid before {valid_from}, so TLS connections \
+             fail. Check `date`, then enable NTP (timedatectl set-ntp true) or set the time with `date -s`"
+        )
+    })
+}
+
+fn failed(probe: &Probe) -> Option<String> {
+    Some(format!(
+        "cannot reach {}: {}",
+        probe.target,
+        probe.error.as_ref()?
+    ))
+}
+
+fn server(facts: &Facts) -> Outcome {
+    let servers = facts.probes.servers.as_ref()?;
+    let one_answers = servers.iter().any(|probe| probe.error.is_none());
+    let remedy =
+        |text| format!("{text}; check that the server is running, and run `sampan check` there");
+    let severity = if one_answers { Warning } else { Error };
+    Some(all(severity, servers.iter().filter_map(failed).map(remedy)))
+}
+
+/// This is also where a service proxy shows whose rules the kernel refuses.
+fn components(facts: &Facts) -> Outcome {
+    let remedy = |line| format!("{line}; sampan keeps retrying, and its log has the details");
+    let failing = facts.failing_components.iter().map(remedy);
+    facts.is_running?.then(|| all(Error, failing))
+}
+
+fn cgroups(facts: &Facts) -> Outcome {
+    let node = facts.node.as_ref()?;
+    let Some(missing) = &node.missing_controllers else {
+        let remedy = "no cgroups are mounted, so no container can start. With OpenRC: rc-update add cgroups boot && \
+                      rc-service cgroups start. Otherwise: mount -t cgroup2 none /sys/fs/cgroup, and add it to /etc/fstab";
+        return Some(all(Error, [remedy]));
+    };
+    let remedy = |name: &&str| match node.unmounted_controllers.contains(name) {
+        true => format!(
+            "the {name} cgroup is not mounted, so {name} limits cannot be enforced: \
+             mkdir -p /sys/fs/cgroup/{name} && mount -t cgroup -o {name} none /sys/fs/cgroup/{name}"
+        ),
+        false => format!(
+            "the {name} cgroup is disabled, so {name} limits cannot be enforced. Add `cgroup_enable={name}` to {}, \
+             remove `cgroup_disable={name}` if it is there, and reboot",
+            node.command_line_location
+        ),
+    };
+    Some(all(Error, missing.iter().map(remedy)))
+}
+
+/// Only a warning: the kubelet makes its own directory shared, so all other Pods run.
+fn mount_propagation(facts: &Facts) -> Outcome {
+    let remedy = "/ is not a shared mount, so Pods that set mountPropagation on a hostPath volume (CSI drivers, \
+                  node-exporter) cannot start. Make it one at every boot: mount --make-rshared /";
+    Some(all(
+        Warning,
+        facts.node.as_ref()?.is_root_private.then_some(remedy),
+    ))
+}
+
+fn forwarding(facts: &Facts) -> Outcome {
+    let remedy = |key| {
+        format!(
+            "{key} is 0, so Pods reach neither each other nor Services. Remove that setting from /etc/sysctl.conf and \
+             /etc/sysctl.d, then run: sysctl -w {key}=1"
+        )
+    };
+    Some(all(
+        Error,
+        facts.network.as_ref()?.forwarding_off.iter().map(remedy),
+    ))
+}
+
+/// Closed ports only warn: a single node works without them.
+fn blocked(filter: &Filter) -> Vec<(Severity, String)> {
+    [
+        all(Error, &filter.obstacles),
+        all(Warning, &filter.closed_ports),
+    ]
+    .concat()
+}
+
+fn firewall(facts: &Facts) -> Outcome {
+    let Some(error) = &facts.nftables.read_error else {
+        return Some(blocked(&facts.nftables));
+    };
+    let remedy = format!(
+        "cannot read the nftables rules: {error}; this needs root (sudo) and a kernel with nf_tables"
+    );
+    let severity = if facts.node.is_some() { Error } else { Warning };
+    Some(all(severity, [remedy]))
+}
+
+fn legacy(facts: &Facts) -> Outcome {
+    let mut findings = blocked(&facts.legacy);
+    if !findings.is_empty() {
+        let advice = "sampan adds no rules to iptables-legacy, and rules added by hand are lost at reboot. Beside Docker, \
+                      switch to iptables-nft (update-alternatives --set iptables /usr/sbin/iptables-nft) and reboot";
+        findings.extend(all(Warning, [advice]));
+    }
+    findings.extend(all(Warning, &facts.legacy.read_error));
+    Some(findings)
+}
+
+fn other_nodes(facts: &Facts) -> Outcome {
+    let unrouted = facts
+        .network
+        .iter()
+        .flat_map(|network| &network.unrouted_nodes);
+    let unrouted = unrouted.map(|name| {
+        format!("no route to the Pods of {name}; nodes must be on the same layer 2 network")
+    });
+    let unreachable = facts.probes.nodes.iter().flatten().filter_map(failed);
+    let unreachable = unreachable
+        .map(|text| format!("{text}; check that it is running, and run `sampan check` there"));
+    let findings = all(Warning, unrouted.chain(unreachable));
+    (facts.probes.nodes.is_some() || !findings.is_empty()).then_some(findings)
+}
+
+fn resolvers(facts: &Facts) -> Outcome {
+    let resolvers = facts.probes.resolvers.as_ref()?;
+    let file = resolvers.file.display();
+    let dead: Vec<String> = resolvers
+        .dead
+        .iter()
+        .map(|server| server.ip().to_string())
+        .collect();
+    let dead = dead.join(", ");
+    let problem = match (resolvers.all.len(), resolvers.dead.len()) {
+        (0, _) => format!("{file} lists no name server, so Pods cannot resolve external names"),
+        (_, 0) => return Some(Vec::new()),
+        (listed, failed) if listed == failed => {
+            format!(
+                "no name server of {file} works ({dead}), so Pods cannot resolve external names"
+            )
+        }
+        _ => format!("some name servers of {file} do not work ({dead}), which delays lookups"),
+    };
+    let remedy = format!(
+        "{problem}. Fix that file or set --resolv-conf; on an air-gapped machine, ignore this"
+    );
+    Some(all(Warning, [remedy]))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::super::facts::{Network, Node};
+    use super::super::probes::Resolvers;
+    use super::*;
+
+    fn probe(error: Option<&str>) -> Probe {
+        Probe {
+            target: "b".to_owned(),
+            error: error.map(str::to_owned),
+        }
+    }
+
+    fn healthy() -> Facts {
+        let mut facts = Facts {
+            is_running: Some(true),
+            node: Some(Node {
+                missing_controllers: Some(Vec::new()),
+                command_line_location: "/boot/cmdline.txt".to_owned(),
+                ..Node::default()
+            }),
+            network: Some(Network::default()),
+            ..Facts::default()
+        };
+        facts.probes.servers = Some(vec![probe(None)]);
+        facts.probes.nodes = Some(vec![probe(None)]);
+        facts.probes.resolvers = Some(Resolvers {
+            all: vec!["192.0.2.53:53".parse().unwrap()],
+            ..Resolvers::default()
+        });
+        facts
+    }
+
+    fn node(facts: &mut Facts) -> &mut Node {
+        facts.node.as_mut().unwrap()
+    }
+
+    #[test]
+    fn a_healthy_node_passes_every_check() {
+        let report = evaluate(&healthy());
+        assert_eq!(
+            (report.passed.len(), report.findings),
+            (CHECKS.len(), vec![])
+        );
+    }
+
+    #[test]
+    fn checks_that_do_not_apply_do_not_pass() {
+        let report = evaluate(&Facts::default());
+        let expected = ["clock", "cluster membership", "firewall", "iptables-legacy"];
+        assert_eq!(
+            (report.passed, report.findings),
+            (expected.to_vec(), vec![])
+        );
+    }
+
+    #[test]
+    fn each_fault_is_one_finding_with_its_severity_and_remedy() {
+        type Fault = fn(&mut Facts);
+        let rows: &[(Fault, &str, &str)] = &[
+            (
+                |f| f.is_running = Some(false),
+                "problem: process",
+                "systemctl start",
+            ),
+            (
+                |f| f.clock.valid_from = 86_400,
+                "problem: clock",
+                "1970-01-02T00:00:00Z",
+            ),
+            (
+                |f| f.failing_components.push("kube-proxy: refused".into()),
+                "problem: components",
+                "kube-proxy: refused",
+            ),
+            (
+                |f| node(f).missing_controllers = None,
+                "problem: cgroups",
+                "mount -t cgroup2",
+            ),
+            (
+                |f| node(f).missing_controllers = Some(vec!["memory"]),
+                "problem: cgroups",
+                "`cgroup_enable=memory` to /boot/cmdline.txt",
+            ),
+            (
+                |f| {
+                    node(f).missing_controllers = Some(vec!["memory"]);
+                    node(f).unmounted_controllers.push("memory");
+                },
+                "problem: cgroups",
+                "mount -t cgroup -o memory",
+            ),
+            (
+                |f| node(f).is_root_private = true,
+                "warning: mount propagation",
+                "--make-rshared",
+            ),
+            (
+                |f| f.network.as_mut().unwrap().forwarding_off.push("key"),
+                "problem: IP forwarding",
+                "sysctl -w key=1",
+            ),
+            (
+                |f| f.nftables.read_error = Some("denied".into()),
+                "problem: firewall",
+                "sudo",
+            ),
+            (
+                |f| f.legacy.read_error = Some("no tool".into()),
+                "warning: iptables-legacy",
+                "no tool",
+            ),
+            (
+                |f| f.probes.servers = Some(vec![probe(Some("refused"))]),
+                "problem: server",
+                "b: refused",
+            ),
+            (
+                |f| f.probes.servers = Some(vec![probe(Some("refused")), probe(None)]),
+                "warning: server",
+                "b: refused",
+            ),
+            (
+                |f| f.probes.nodes = Some(vec![probe(Some("timed out"))]),
+                "warning: other nodes",
+                "b: timed out",
+            ),
+            (
+                |f| f.network.as_mut().unwrap().unrouted_nodes.push("c".into()),
+                "warning: other nodes",
+                "Pods of c",
+            ),
+            (
+                |f| f.probes.resolvers = Some(Resolvers::default()),
+                "warning: upstream DNS",
+                "lists no name server",
+            ),
+            (
+                |f| {
+                    let resolvers = f.probes.resolvers.as_mut().unwrap();
+                    resolvers.dead = resolvers.all.clone();
+                },
+                "warning: upstream DNS",
+                "works (192.0.2.53)",
+            ),
+        ];
+        for (fault, start, remedy) in rows {
+            let mut facts = healthy();
+            fault(&mut facts);
+            let report = evaluate(&facts);
+            let lines: Vec<String> = report.findings.iter().map(ToString::to_string).collect();
+            assert!(
+                matches!(&lines[..], [line] if line.starts_with(start) && line.contains(remedy)),
+                "{start}, {remedy}: {lines:?}"
+            );
+            assert_eq!(
+                report.errors().count(),
+                usize::from(start.starts_with("problem"))
+            );
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Runs the checks of `sampan check` periodically, logs new findings and publishes them as a node condition.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use sampan_client::{Informers, ListParams};
+use sampan_network::condition::{self, Condition};
+use sampan_util::Shutdown;
+use tokio::sync::watch;
+
+use super::{Component, Context, Disable, Identity, Instance, Role};
+use crate::agent::NodeHost;
+use crate::check::{self, ProbeSchedule, Report, Severity};
+
+pub(super) const COMPONENT: Component = Component {
+    name: "checks",
+    role: Role::EveryNode(|context| Box::pin(start(context))),
+    identity: Identity::Node,
+    disable: Disable::Never,
+    bootstrap: None,
+    health: None,
+};
+
+const INTERVAL: Duration = Duration::from_secs(30);
+/// Lets components start, and a burst of changes pass, before the next check.
+const SETTLE: Duration = Duration::from_secs(2);
+
+async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
+    let client = context.client().await?;
+    Ok(Some(Instance::new(move |stop: Shutdown| {
+        let (node, client) = (context.host.clone(), client.clone());
+        async move {
+            let name = &node.identity.name;
+            let informers = Informers::new(client.clone(), stop.clone());
+            let own = ListParams::fields(format!("metadata.name={name}"));
+            let nodes = informers.lister_with::<Node>(None, own);
+            let (sender, mut reports) = watch::channel(Report::default());
+            let publish = async {
+                // Until the first check has run, no finding is no good news.
+                if reports.changed().await.is_ok() {
+                    condition::follow(&client, &nodes, name, reports, condition_of).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = stop.wait() => Ok(()),
+                result = keep_checking(&node, &sender) => result,
+                () = publish => Ok(()),
+            }
+        }
+    })))
+}
+
+async fn keep_checking(node: &NodeHost, reports: &watch::Sender<Report>) -> anyhow::Result<()> {
+    let (mut components, mut network) = (node.parts.follow(), node.network_health.subscribe());
+    let mut schedule = ProbeSchedule::default();
+    tokio::time::sleep(SETTLE).await;
+    loop {
+        components.mark_unchanged();
+        network.mark_unchanged();
+        let (settings, probes) = (
+            node.settings.clone(),
+            schedule.refresh(&node.settings).await,
+        );
+        let report = tokio::task::spawn_blocking(move || check::run(&settings, &probes)).await?;
+        log_new_findings(&reports.borrow(), &report);
+        reports.send_replace(report);
+        tokio::select! {
+            () = tokio::time::sleep(INTERVAL) => {}
+            Ok(()) = components.changed() => tokio::time::sleep(SETTLE).await,
+            Ok(()) = network.changed() => tokio::time::sleep(SETTLE).await,
+        }
+    }
+}
+
+fn log_new_findings(old: &Report, new: &Report) {
+    for finding in new
+        .findings
+        .iter()
+        .filter(|one| !old.findings.contains(one))
+    {
+        let (check, message) = (finding.subject, &finding.message);
+        match finding.severity {
+            Severity::Error => tracing::error!(check, "{message}"),
+            Severity::Warning => tracing::warn!(check, "{message}"),
+        }
+    }
+}
+
+fn condition_of(report: &Report) -> Condition {
+    let status = report.errors().next().is_some();
+    let lines: Vec<String> = report.findings.iter().map(ToString::to_string).collect();
+    Condition {
+        kind: "NodeCheckFailed",
+        status,
+        reason: match (status, lines.is_empty()) {
+            (true, _) => "ProblemFound",
+            (false, false) => "WarningsOnly",
+            (false, true) => "AllChecksPassed",
+        },
+        message: lines.join("\n"),
+    }
+}

@@ -1,0 +1,1 @@
+eval "$(sampan completion bash)"

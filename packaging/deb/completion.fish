@@ -1,0 +1,1 @@
+sampan completion fish | source

@@ -1,0 +1,3 @@
+#compdef sampan
+eval "$(sampan completion zsh)"
+_sampan "$@"

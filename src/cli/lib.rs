@@ -3,6 +3,7 @@
 mod agent;
 mod check;
 mod completion;
+mod install;
 mod options;
 mod print;
 #[cfg(test)]
@@ -10,6 +11,7 @@ mod reference;
 mod secrets_encrypt;
 mod server;
 mod status;
+mod tools;
 mod uninstall;
 mod version;
 
@@ -44,6 +46,22 @@ static COMMANDS: &[Subcommand] = &[
     Subcommand {
         cli: secrets_encrypt::cli,
         run: secrets_encrypt::run,
+    },
+    Subcommand {
+        cli: || tools::KUBECTL.cli(),
+        run: |matches| tools::KUBECTL.run(matches),
+    },
+    Subcommand {
+        cli: || tools::CTR.cli(),
+        run: |matches| tools::CTR.run(matches),
+    },
+    Subcommand {
+        cli: || tools::CRICTL.cli(),
+        run: |matches| tools::CRICTL.run(matches),
+    },
+    Subcommand {
+        cli: install::cli,
+        run: install::run,
     },
     Subcommand {
         cli: uninstall::cli,

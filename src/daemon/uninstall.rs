@@ -14,17 +14,14 @@ mod purge;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use sampan_installer::Manifest;
+pub use sampan_installer::manifest::{DEFAULT_DATA_DIR, MANIFEST as INSTALLED};
 
-/// What the installer noted: one line for each thing it made.
-pub const INSTALLED: &str = "/etc/sampan/installed";
-
-/// Where install.sh has put the data, if it has installed sampan here.
+/// The data directory of the installed service, if there is one.
 pub fn installed_data_dir() -> Option<PathBuf> {
-    let installed = observe::Installed::read().ok().flatten()?;
+    let installed = Manifest::read().ok().flatten()?;
     Some(installed.data_dir)
 }
-/// Where data lies if nobody says otherwise.
-pub const DEFAULT_DATA_DIR: &str = "/var/lib/sampan";
 
 #[derive(Debug, Clone, Default)]
 pub struct Request {
@@ -81,7 +78,7 @@ pub fn run(request: &Request, say: &mut dyn FnMut(String)) -> anyhow::Result<()>
     if !rustix::process::geteuid().is_root() {
         anyhow::bail!("only root sees and may undo what sampan did here: run it with sudo");
     }
-    let installed = observe::Installed::read()?;
+    let installed = Manifest::read()?;
     let data_dir = request
         .data_dir
         .clone()

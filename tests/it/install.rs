@@ -1,185 +1,12 @@
 //! `install.sh` and `sampan uninstall`, on machines made of namespaces: own network, own /etc, /run, /usr/local, /var.
 
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+mod piped;
 
+use std::path::Path;
+use std::process::Command;
+
+use crate::support::machine::{Ended, Machine, difference, fails};
 use crate::support::{Scratch, attempt, eventually, output, run, tools};
-
-/// Makes the machine; whoever holds this process holds the machine.
-const MACHINE: &str = r#"
-set -e
-upper=$1
-# What other tests, and Pods of any node on this machine, have mounted comes and goes with them.
-cut -d' ' -f2 /proc/self/mounts | grep -e ^/run/sampan/ -e ^/run/netns/ -e ^/tmp/st -e '/pods\b' -e '/containers$' | sort -r |
-    while read -r mount; do umount -l "$mount" 2>/dev/null || true; done
-mount -t tmpfs sampan-test "$upper"
-for place in etc usr/local; do
-    mkdir -p "$upper/$place/upper" "$upper/$place/work"
-    mount -t overlay overlay -o "lowerdir=/$place,upperdir=$upper/$place/upper,workdir=$upper/$place/work" "/$place"
-done
-for place in /run /var/lib /var/log; do mount -t tmpfs sampan-test "$place"; done
-ip link set lo up
-ip link add eth0 type veth peer name eth0p
-ip addr add 10.97.0.1/24 dev eth0
-ip link set eth0 up
-ip link set eth0p up
-echo ready
-exec sleep infinity
-"#;
-/// Everything about the machine that an uninstall has to bring back.
-const PICTURE: &str = r#"
-for place in /etc /usr/local /run /var/lib /var/log; do find "$place" -xdev -printf '%p %y %m\n'; done | sort
-cut -d' ' -f2,3 /proc/self/mounts | sort
-ip -o link show | cut -d' ' -f2
-ip -o addr show | tr -s ' ' | cut -d' ' -f2-4
-ip route
-nft list ruleset
-cat /proc/sys/net/ipv4/ip_forward
-ls -d /sys/fs/cgroup/*/sampan-"$1" /sys/fs/cgroup/sampan-"$1" 2>/dev/null || true
-own=$(readlink /proc/self/ns/net)
-for process in /proc/[0-9]*; do
-    [ "$(readlink "$process/ns/net")" != "$own" ] || tr '\0' ' ' <"$process/cmdline" | cut -c1-60
-done | grep -v -e '^sh -c' -e '^nsenter' -e '^cut' -e '^tr' -e '^sort' -e '^grep' | sort
-"#;
-
-struct Machine {
-    holder: Child,
-    scratch: Scratch,
-    data_dir: String,
-    /// Where `install.sh` is called.
-    source: String,
-}
-
-impl Machine {
-    fn new(name: &str) -> Self {
-        let scratch = Scratch::new(name);
-        let mut holder = Command::new("unshare")
-            .args([
-                "--mount",
-                "--net",
-                "--propagation",
-                "private",
-                "sh",
-                "-c",
-                MACHINE,
-                "machine",
-            ])
-            .arg(scratch.path())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let mut ready = [0; 6];
-        let stdout = holder.stdout.as_mut().unwrap();
-        std::io::Read::read_exact(stdout, &mut ready).unwrap();
-        let data_dir = format!("/var/lib/sampan-{}-{name}", std::process::id());
-        Self {
-            holder,
-            scratch,
-            data_dir,
-            source: env!("CARGO_MANIFEST_DIR").to_owned(),
-        }
-    }
-
-    /// Calls the script from a folder that holds nothing but it and what it installs.
-    fn without_a_clone(&mut self) {
-        let alone = "/var/lib/alone";
-        self.shell(&format!(
-            "mkdir {alone} && cp -r {0}/install.sh {0}/packaging {alone}",
-            self.source
-        ));
-        self.source = alone.to_owned();
-    }
-
-    fn command(&self, program: &str) -> Command {
-        let mut command = Command::new("nsenter");
-        command
-            .arg(format!("--target={}", self.holder.id()))
-            .args(["--mount", "--net", "--", program])
-            .env_remove("SAMPAN_TEST_TOOLS")
-            .env_remove("SAMPAN_TEST_LONG");
-        command
-    }
-
-    fn shell(&self, line: &str) -> String {
-        run(self.command("sh").args(["-c", line]))
-    }
-
-    fn install(&self, options: &[&str]) -> Command {
-        let mut command = self.command("sh");
-        command
-            .arg(format!("{}/install.sh", self.source))
-            .args(options)
-            .env("SAMPAN_BINARY", env!("CARGO_BIN_EXE_sampan"));
-        command
-    }
-
-    fn sampan(&self, arguments: &[&str]) -> Command {
-        let mut command = self.command("sampan");
-        command.args(arguments);
-        command
-    }
-
-    fn kubectl(&self, kubeconfig: &str, arguments: &str) -> Command {
-        let kubectl = tools().join("bin/kubectl").display().to_string();
-        let mut command = self.command(&kubectl);
-        command
-            .env("KUBECONFIG", kubeconfig)
-            .env("HOME", "/var/lib")
-            .args(arguments.split_whitespace());
-        command
-    }
-
-    fn picture(&self) -> Vec<String> {
-        let digest = self.shell(&format!("printf %s {}/agent | sha256sum", self.data_dir));
-        let text = run(self
-            .command("sh")
-            .args(["-c", PICTURE, "picture", &digest[..12]]));
-        text.lines().map(str::to_owned).collect()
-    }
-
-    /// Programs that write down how they were called, in front of the real ones.
-    fn fake(&self, name: &str, script: &str) {
-        let text = format!("#!/bin/sh\necho \"{name} $*\" >>/var/log/calls\n{script}\n");
-        let file = self.scratch.path().join("fake");
-        std::fs::write(&file, text).unwrap();
-        let target = format!("/usr/local/bin/{name}");
-        let content = std::fs::File::open(&file).unwrap();
-        let line = format!("cat >{target} && chmod 755 {target}");
-        run(self.command("sh").args(["-c", &line]).stdin(content));
-    }
-
-    fn calls(&self) -> Vec<String> {
-        let text = self.shell("cat /var/log/calls 2>/dev/null; : >/var/log/calls");
-        let calls = text.lines().filter(|line| !line.starts_with("journalctl "));
-        calls.map(str::to_owned).collect()
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        // What a failed test left; on a machine that is clean it does nothing.
-        let taken_off = self
-            .command(env!("CARGO_BIN_EXE_sampan"))
-            .args(["uninstall", "--purge", "--data-dir", &self.data_dir])
-            .output();
-        if !std::thread::panicking() {
-            assert!(taken_off.unwrap().status.success());
-        }
-        let _killed = self.holder.kill();
-        let _waited = self.holder.wait();
-    }
-}
-
-/// Lines of one that the other has not.
-fn difference(before: &[String], after: &[String]) -> Vec<String> {
-    let only = |sign: char, these: &[String], those: &[String]| {
-        let missing = these.iter().filter(|line| !those.contains(line));
-        missing
-            .map(|line| format!("{sign}{line}"))
-            .collect::<Vec<_>>()
-    };
-    [only('-', before, after), only('+', after, before)].concat()
-}
 
 const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: p}, spec: {terminationGracePeriodSeconds: 0, \
     containers: [{name: main, image: 'sampan.io/pause:1', imagePullPolicy: Never}]}}";
@@ -247,7 +74,7 @@ fn installs_upgrades_and_leaves_without_an_init_system() {
     let base = ["server", &data, "--write-kubeconfig", kubeconfig];
     let told = fails(&mut machine.install(&[&base[..], &["--bind-address=10.97.0.99"]].concat()));
     assert!(
-        told.contains("it has ended: cannot listen on 10.97.0.99:6443"),
+        told.contains("the service exited: cannot listen on 10.97.0.99:6443"),
         "{told}"
     );
     let told = fails(
@@ -261,7 +88,7 @@ fn installs_upgrades_and_leaves_without_an_init_system() {
     machine.shell("cp /run/sampan.pid /run/kept.pid; rm /run/sampan.pid");
     let told = fails(&mut machine.install(&[]));
     assert!(
-        told.contains("it has ended: another sampan already runs"),
+        told.contains("the service exited: another sampan already runs"),
         "{told}"
     );
     machine.shell("mv /run/kept.pid /run/sampan.pid");
@@ -340,14 +167,6 @@ fn tour(machine: &Machine, kubeconfig: &str) -> String {
     answer.trim().to_owned()
 }
 
-/// What a command that must fail says of it.
-fn fails(command: &mut Command) -> String {
-    let failed = output(command);
-    let told = String::from_utf8_lossy(&failed.stderr).into_owned();
-    assert!(!failed.status.success(), "{command:?} should fail: {told}");
-    told
-}
-
 /// Calls that are refused before anything is done: the process goes on, and so does every file. Returns how many.
 fn refusals(machine: &Machine, data: &str) -> usize {
     const ROWS: &[(&[&str], &str)] = &[
@@ -369,13 +188,10 @@ fn refusals(machine: &Machine, data: &str) -> usize {
             "unsupported API server argument token-auth-flie",
         ),
         (&["--kubelet-arg=max-pods=x"], "--kubelet-arg=max-pods=x"),
-        (
-            &["--clutser-cidr=10.44.0.0/16"],
-            "unknown option --clutser-cidr",
-        ),
+        (&["--clutser-cidr=10.44.0.0/16"], "--clutser-cidr"),
         (&["--flannel-backend", "vxlan"], "needs no back end"),
-        (&["surplus"], "unknown option surplus"),
-        (&["--tls-san"], "--tls-san needs a value"),
+        (&["surplus"], "surplus"),
+        (&["--tls-san"], "a value is required for '--tls-san"),
     ];
     let picture = "md5sum /etc/sampan/* /usr/local/bin/sampan; cat /run/sampan.pid; kill -0 $(cat /run/sampan.pid)";
     let before = machine.shell(picture);
@@ -540,11 +356,7 @@ fn packages_come_from_the_distribution_and_none_is_removed() {
     };
     // Neither a runtime nor a package manager of the machine's own.
     for name in ["containerd", "runc", "apt-get", "rc-service"] {
-        let found = machine.shell(&format!("command -v {name} || true"));
-        for path in found.lines().map(PathBuf::from) {
-            let path = std::fs::canonicalize(&path).unwrap_or(path);
-            machine.shell(&format!("mount --bind /dev/null {}", path.display()));
-        }
+        machine.hide(name);
     }
     let failed = output(&mut skip(&machine));
     assert!(String::from_utf8_lossy(&failed.stderr).contains("cannot install containerd runc"));
@@ -592,17 +404,22 @@ fn packages_come_from_the_distribution_and_none_is_removed() {
 }
 
 #[test]
-fn the_scripts_are_posix_shell() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    for script in [
+fn the_scripts_pass_shellcheck() {
+    let scripts = [
         "install.sh",
+        "packaging/release",
+        "packaging/deb/postinst",
+        "packaging/deb/prerm",
         "packaging/sampan.openrc",
         "packaging/web-image.sh",
+        "tests/fresh",
         "tests/run",
         "tests/tools/need",
-    ] {
-        run(Command::new("dash").arg("-n").arg(root.join(script)));
-    }
+        "tests/vm/guest",
+        "tests/vm/run",
+    ];
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    run(Command::new("shellcheck").args(scripts).current_dir(root));
 }
 
 #[test]
@@ -811,9 +628,9 @@ fn installs_an_agent() {
     // A first start that fails: what comes next is an agent all the same.
     let options = ["agent", url, &data, "--node-name=i", "--token"];
     let told = fails(&mut machine.install(&[&options[..], &["wrong"]].concat()));
-    assert!(told.contains("it has ended: the server"), "{told}");
+    assert!(told.contains("the service exited: the server"), "{told}");
     let told = fails(&mut machine.install(&[]));
-    assert!(told.contains("it has ended: the server"), "{told}");
+    assert!(told.contains("the service exited: the server"), "{told}");
     let said = run(&mut machine.install(&[&options[..], &[token.trim()]].concat()));
     assert!(said.contains("the agent runs"), "{said}");
     let nodes = run(&mut machine.kubectl(&format!("{folder}/kubeconfig"), "get nodes"));
@@ -877,14 +694,4 @@ fn installs_an_agent() {
          with 1 Pod going on, 3 calls that would make it a server refused, purged; {} facts as before",
         before.len()
     );
-}
-
-/// A process that ends with the test.
-struct Ended(Child);
-
-impl Drop for Ended {
-    fn drop(&mut self) {
-        let _killed = self.0.kill();
-        let _waited = self.0.wait();
-    }
 }

@@ -34,6 +34,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("netlink", &["util"]),
     ("cri", &["util"]),
     ("host", &["util"]),
+    ("installer", &["util", "config"]),
     ("net", &["util", "pki"]),
     ("store", &["util"]),
     ("client", &["api", "util", "net", "pki"]),

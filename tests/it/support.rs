@@ -4,6 +4,7 @@ pub mod cluster;
 pub mod http;
 pub mod image;
 pub mod load;
+pub mod machine;
 pub mod netns;
 pub mod process;
 pub mod registry;

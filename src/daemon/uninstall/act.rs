@@ -7,9 +7,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use sampan_host::{Change, Journal, Outcome};
+use sampan_installer::{Manager, SYSTEMD_UNIT};
 use sampan_network::HostNetwork;
 
-use super::observe::{Found, Manager};
+use super::observe::Found;
 use super::plan::Step;
 use super::processes;
 use super::purge::purge;
@@ -18,7 +19,6 @@ use super::purge::purge;
 /// in the runtime's own records, and neither the runtime nor the API is there to be asked by now.
 const CONTAINER_GRACE: Duration = Duration::from_secs(20);
 const SAMPAN_GRACE: Duration = Duration::from_secs(40);
-const UNIT: &str = "/etc/systemd/system/sampan.service";
 
 /// What became of a step.
 enum Result {
@@ -151,7 +151,7 @@ fn all_ended(ended: bool) -> Result {
 /// The manager must forget the service, or it starts it again. A manager that does not know it is content.
 fn stop_service(manager: Manager) -> Result {
     let commands: &[&[&str]] = match manager {
-        Manager::Systemd if !Path::new(UNIT).exists() => &[],
+        Manager::Systemd if !Path::new(SYSTEMD_UNIT).exists() => &[],
         Manager::Systemd => &[&["systemctl", "disable", "--now", "sampan"]],
         Manager::OpenRc => &[
             &["rc-service", "--ifstarted", "sampan", "stop"],
@@ -264,7 +264,7 @@ fn remove_file(path: &Path) -> Result {
 
 /// systemd keeps a unit in memory whose file is gone.
 fn reload(path: &Path) -> Result {
-    if path == Path::new(UNIT)
+    if path == Path::new(SYSTEMD_UNIT)
         && let Err(error) = Command::new("systemctl").arg("daemon-reload").output()
     {
         tracing::debug!(%error, "systemctl does not run");

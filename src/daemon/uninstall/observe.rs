@@ -1,82 +1,23 @@
 //! What there is of sampan on this machine.
 
 use std::fs::{self, File, TryLockError};
-use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
 use sampan_host::{Change, Journal};
+use sampan_installer::Manifest;
 use sampan_kubelet::cgroup::Cgroups;
 use sampan_kubelet::dirs::Dirs;
 use sampan_kubelet::runtime::supervisor::RuntimeSettings;
 
-use super::INSTALLED;
 use super::processes::{self, Process};
 use crate::agent::results;
-
-/// Who starts and stops the service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Manager {
-    Systemd,
-    OpenRc,
-    /// A background process.
-    None,
-}
-
-/// The installer's list.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Installed {
-    pub(super) manager: Manager,
-    pub(super) data_dir: PathBuf,
-    pub(super) files: Vec<PathBuf>,
-    pub(super) directories: Vec<PathBuf>,
-    pub(super) packages: Vec<String>,
-}
-
-impl Installed {
-    pub(super) fn read() -> anyhow::Result<Option<Self>> {
-        match fs::read_to_string(INSTALLED) {
-            Ok(text) => Ok(Some(Self::parse(&text))),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error).with_context(|| format!("cannot read {INSTALLED}")),
-        }
-    }
-
-    /// Lines of a word and a value; a word that is not known is from a newer installer and no harm.
-    fn parse(text: &str) -> Self {
-        let mut list = Self {
-            manager: Manager::None,
-            data_dir: super::DEFAULT_DATA_DIR.into(),
-            files: Vec::new(),
-            directories: Vec::new(),
-            packages: Vec::new(),
-        };
-        for (word, value) in text.lines().filter_map(|line| line.split_once(' ')) {
-            match word {
-                "service" => {
-                    list.manager = match value {
-                        "systemd" => Manager::Systemd,
-                        "openrc" => Manager::OpenRc,
-                        _ => Manager::None,
-                    };
-                }
-                "data-dir" => list.data_dir = value.into(),
-                "file" => list.files.push(value.into()),
-                "directory" => list.directories.push(value.into()),
-                "package" => list.packages.push(value.to_owned()),
-                _ => {}
-            }
-        }
-        list
-    }
-}
 
 /// Everything that was found.
 #[derive(Debug)]
 pub(super) struct Found {
     pub(super) data_dir: PathBuf,
-    pub(super) installed: Option<Installed>,
+    pub(super) installed: Option<Manifest>,
     /// The process that works on the data directory.
     pub(super) sampan: Option<i32>,
     /// containerd without its sampan.
@@ -104,7 +45,7 @@ impl Found {
     }
 }
 
-pub(super) fn look(data_dir: &Path, installed: Option<Installed>) -> anyhow::Result<Found> {
+pub(super) fn look(data_dir: &Path, installed: Option<Manifest>) -> anyhow::Result<Found> {
     let agent_dir = data_dir.join("agent");
     let runtime = runtime_settings(data_dir);
     let config = runtime.containerd_dir().join("config.toml");
@@ -269,16 +210,6 @@ fn network_results(state: &Path) -> Vec<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_installers_list_is_read() {
-        let text = "service systemd\ndata-dir /srv/s\nfile /usr/local/bin/sampan\nfuture thing\npackage runc\n";
-        let list = Installed::parse(text);
-        assert_eq!(list.manager, Manager::Systemd);
-        assert_eq!(list.data_dir, Path::new("/srv/s"));
-        assert_eq!(list.files, [Path::new("/usr/local/bin/sampan")]);
-        assert_eq!(list.packages, ["runc"]);
-    }
 
     #[test]
     fn a_runtime_is_found_where_the_data_was_before() {

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use sampan_host::Change;
+use sampan_installer::Manager;
 
 use super::INSTALLED;
-use super::observe::{Found, Manager, Place};
+use super::observe::{Found, Place};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
@@ -119,9 +120,9 @@ fn data(found: &Found, purge: bool) -> Option<Step> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::uninstall::observe::Installed;
     use crate::uninstall::processes::Process;
     use sampan_host::Journal;
+    use sampan_installer::Manifest;
 
     fn found() -> Found {
         Found {
@@ -167,7 +168,7 @@ mod tests {
         journal.record(made("/first")).unwrap();
         journal.record(made("/second")).unwrap();
         let all = Found {
-            installed: Some(Installed {
+            installed: Some(Manifest {
                 manager: Manager::Systemd,
                 data_dir: "/d".into(),
                 files: vec!["/bin/sampan".into(), "/etc/unit".into()],

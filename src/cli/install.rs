@@ -1,0 +1,213 @@
+//! `sampan install`: installs or upgrades the service and waits until the node works.
+
+use std::path::Path;
+
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command};
+use sampan_config::{Role, Settings};
+use sampan_installer::arguments::{Flag, parse_role, role_name};
+use sampan_installer::environment::{self, Variables};
+use sampan_installer::plan::{self, Request};
+use sampan_installer::{Error, Outcome, Previous, Refusal};
+
+use crate::{options, print};
+
+const WORDS: &str = "OPTIONS";
+const DETAILS: &str = "\
+The options of the previous installation are kept unless given again; --NAME= removes one.
+
+Environment:
+  SAMPAN_URL, SAMPAN_TOKEN  Install an agent that joins this server
+  SAMPAN_BIN_DIR            Directory for the executable [default: as before, else /usr/local/bin]
+  SAMPAN_SKIP_START=1       Install without starting
+  Other SAMPAN_* variables, HTTP_PROXY, HTTPS_PROXY and NO_PROXY are passed to the service.";
+
+pub(crate) fn cli() -> Command {
+    // Which options are valid depends on the role, which may come from the previous installation.
+    let words = Arg::new(WORDS)
+        .num_args(0..)
+        .allow_hyphen_values(true)
+        .trailing_var_arg(true)
+        .help("The role (default: as before, else server), then options of `sampan server` or `sampan agent`");
+    Command::new("install")
+        .about("Install or upgrade this executable as a service, start it and wait until the node is ready")
+        .override_usage("sampan install [server|agent] [OPTIONS]")
+        .after_help(DETAILS)
+        .arg(words)
+}
+
+pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    let words = matches.get_many::<String>(WORDS).into_iter().flatten();
+    let mut words: Vec<&str> = words.map(String::as_str).collect();
+    let named = words.first().and_then(|word| parse_role(word));
+    words.drain(..usize::from(named.is_some()));
+    if words.iter().any(|word| matches!(*word, "-h" | "--help")) {
+        print::say(command(named.unwrap_or(Role::Server)).render_help());
+        return Ok(());
+    }
+    Ok(install(named, &words)?)
+}
+
+fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> {
+    let previous = Previous::read()?;
+    let caller = environment::current();
+    let has_server_flag = words
+        .iter()
+        .any(|word| word.split('=').next() == Some("--server"));
+    let role = plan::role(named, has_server_flag, &caller, &previous)?;
+    let stored = previous.arguments.as_ref().map(|stored| &stored.flags[..]);
+    let request = request(role, words, stored.unwrap_or_default())?;
+    let config = plan::merge(role, request, &caller, &previous)?;
+    let mut report = |line: String| print::say(format_args!("sampan: {line}"));
+    if !config.inherited.is_empty() {
+        let flags: Vec<String> = config.inherited.iter().map(Flag::to_string).collect();
+        report(format!(
+            "options as before: {} {}",
+            role_name(role),
+            flags.join(" ")
+        ));
+    }
+
+    adopt_environment(&config.environment);
+    let matches = parse(role, &config.arguments.words()[1..])?;
+    let settings = options::settings(&matches, role)
+        .map_err(|error| Refusal::InvalidOptions(sampan_util::chain(&*error)))?;
+    match sampan_installer::install(config, &settings, &caller, &previous, &mut report)? {
+        Outcome::NotStarted => report("installed, not started".to_owned()),
+        Outcome::Ready => report(next_steps(role, &settings)),
+    }
+    Ok(())
+}
+
+/// Replaces the `SAMPAN_*` variables of this process with `variables`, so that options resolve as in the service.
+pub(crate) fn adopt_environment(variables: &Variables) {
+    let stale = environment::current().into_keys();
+    for name in stale.filter(|name| name.starts_with("SAMPAN_")) {
+        // SAFETY: the subcommands that call this have started no thread.
+        unsafe { std::env::remove_var(name) };
+    }
+    for (name, value) in variables
+        .iter()
+        .filter(|(name, _)| name.starts_with("SAMPAN_"))
+    {
+        // SAFETY: as above.
+        unsafe { std::env::set_var(name, value) };
+    }
+}
+
+fn command(role: Role) -> Command {
+    options::command("install", role)
+        .no_binary_name(true)
+        .override_usage(format!("sampan install {} [OPTIONS]", role_name(role)))
+        .after_help(DETAILS)
+}
+
+fn parse(role: Role, words: &[impl AsRef<str>]) -> Result<ArgMatches, Refusal> {
+    let parsed = command(role).try_get_matches_from(words.iter().map(AsRef::as_ref));
+    parsed.map_err(|error| {
+        options::report(&error);
+        Refusal::InvalidOptions(match error.kind() {
+            ErrorKind::UnknownArgument => "unknown option".to_owned(),
+            _ => "invalid options".to_owned(),
+        })
+    })
+}
+
+/// The given options under their canonical names, in the order given.
+fn request(role: Role, words: &[&str], stored: &[Flag]) -> Result<Request, Refusal> {
+    let command = command(role);
+    let removable = |word: &str| {
+        let name = word.strip_prefix("--")?.strip_suffix('=')?;
+        let known = command.get_arguments().filter_map(Arg::get_long);
+        let mut names = known.chain(stored.iter().map(|flag| flag.name.as_str()));
+        names.any(|known| known == name).then(|| name.to_owned())
+    };
+    let removed = words.iter().filter_map(|word| removable(word)).collect();
+    let rest: Vec<&&str> = words
+        .iter()
+        .filter(|word| removable(word).is_none())
+        .collect();
+    let matches = parse(role, &rest)?;
+    let mut flags = Vec::new();
+    for argument in command.get_arguments() {
+        let id = argument.get_id().as_str();
+        if matches.value_source(id) == Some(ValueSource::CommandLine) {
+            let indices = matches.indices_of(id).into_iter().flatten();
+            let values = matches.get_raw(id).into_iter().flatten();
+            flags.extend(indices.zip(values.map(|value| flag(argument, &value.to_string_lossy()))));
+        }
+    }
+    flags.sort_by_key(|(index, _)| *index);
+    let flags = flags.into_iter().map(|(_, flag)| flag).collect();
+    Ok(Request { flags, removed })
+}
+
+fn flag(argument: &Arg, value: &str) -> Flag {
+    let name = argument.get_long().unwrap_or_default();
+    let is_switch = !argument.get_action().takes_values()
+        || argument
+            .get_num_args()
+            .is_some_and(|count| count.min_values() == 0);
+    if is_switch && value == "true" {
+        return Flag::new(name, None);
+    }
+    // The service does not run in the caller's working directory.
+    let kinds = argument.get_value_names().unwrap_or_default();
+    let is_path = kinds
+        .iter()
+        .any(|kind| matches!(kind.as_str(), "FILE" | "DIR"));
+    match std::path::absolute(value) {
+        Ok(path) if is_path && Path::new(value).is_relative() => Flag::new(name, path.to_str()),
+        _ => Flag::new(name, Some(value)),
+    }
+}
+
+fn next_steps(role: Role, settings: &Settings) -> String {
+    if role == Role::Agent {
+        return "ready: the agent runs and has joined. On the server: sudo sampan kubectl get nodes".to_owned();
+    }
+    let kubeconfig = settings.write_kubeconfig.display();
+    format!(
+        "ready.
+
+Use the cluster:
+  sudo sampan kubectl get nodes
+With other tools, as root:
+  export KUBECONFIG={kubeconfig}
+As another user:
+  mkdir -p ~/.kube && (umask 077; sudo cat {kubeconfig} >~/.kube/sampan) && export KUBECONFIG=~/.kube/sampan
+Add a node by running the installer there with the token from {token}:
+  SAMPAN_URL=https://THIS-MACHINE:{port} SAMPAN_TOKEN=TOKEN
+Uninstall:
+  sudo sampan uninstall",
+        token = settings.server_dir().join("node-token").display(),
+        port = settings.https_listen_port,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn options_become_canonical_flags() {
+        let words = "--tls-san a --debug --node-name= --gone= --kubelet-arg=x= --data-dir d --disable-agent=false";
+        let words: Vec<&str> = words.split(' ').collect();
+        let request = request(Role::Server, &words, &[Flag::new("gone", None)]).unwrap();
+        let flags: Vec<String> = request.flags.iter().map(Flag::to_string).collect();
+        let here = std::env::current_dir().unwrap();
+        let expected = format!(
+            "--tls-san=a --debug --kubelet-arg=x= --data-dir={}/d --disable-agent=false",
+            here.display()
+        );
+        assert_eq!(flags.join(" "), expected);
+        assert_eq!(request.removed, ["node-name", "gone"]);
+    }
+
+    #[test]
+    fn removing_an_unknown_option_is_refused() {
+        assert!(request(Role::Server, &["--node-nmae="], &[]).is_err());
+    }
+}

@@ -1,0 +1,121 @@
+//! `sampan kubectl`, `sampan ctr` and `sampan crictl`: run the real tool against this node.
+
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use clap::{Arg, ArgMatches, Command, value_parser};
+use sampan_config::Settings;
+use sampan_installer::{environment, programs};
+use sampan_kubelet::runtime::supervisor::RuntimeSettings;
+
+use crate::options::{Installation, looking_command};
+use crate::print;
+
+const ARGUMENTS: &str = "ARGUMENTS";
+
+pub(crate) struct Tool {
+    name: &'static str,
+    about: &'static str,
+    how_to_get: &'static str,
+    /// Variables that point the tool at this node. Those the user has set take precedence, as do the tool's flags.
+    defaults: fn(&Settings) -> Vec<(&'static str, OsString)>,
+}
+
+pub(crate) const KUBECTL: Tool = Tool {
+    name: "kubectl",
+    about: "Run kubectl with this server's kubeconfig",
+    how_to_get: "run install.sh again with network access, or see https://kubernetes.io/docs/tasks/tools/",
+    defaults: |settings| {
+        let path = &settings.write_kubeconfig;
+        if let (None, Err(error)) = (std::env::var_os("KUBECONFIG"), std::fs::File::open(path)) {
+            print::warn(format_args!(
+                "sampan: warning: cannot read {}: {error}; run this on a server with sudo, or set KUBECONFIG",
+                path.display()
+            ));
+        }
+        vec![("KUBECONFIG", path.into())]
+    },
+};
+
+pub(crate) const CTR: Tool = Tool {
+    name: "ctr",
+    about: "Run ctr against this node's containerd, in the namespace k8s.io",
+    how_to_get: "it is in your distribution's package containerd (containerd-ctr on Alpine and openSUSE)",
+    defaults: |settings| {
+        vec![
+            ("CONTAINERD_ADDRESS", runtime_socket(settings).into()),
+            ("CONTAINERD_NAMESPACE", "k8s.io".into()),
+        ]
+    },
+};
+
+pub(crate) const CRICTL: Tool = Tool {
+    name: "crictl",
+    about: "Run crictl against this node's container runtime",
+    how_to_get: "install the package cri-tools, or see https://github.com/kubernetes-sigs/cri-tools/releases",
+    defaults: |settings| {
+        let endpoint = format!("unix://{}", runtime_socket(settings).display());
+        vec![
+            ("CONTAINER_RUNTIME_ENDPOINT", endpoint.clone().into()),
+            ("IMAGE_SERVICE_ENDPOINT", endpoint.into()),
+        ]
+    },
+};
+
+impl Tool {
+    pub(crate) fn cli(&self) -> Command {
+        let arguments = Arg::new(ARGUMENTS)
+            .num_args(0..)
+            .allow_hyphen_values(true)
+            .trailing_var_arg(true)
+            .value_parser(value_parser!(OsString))
+            .help("Passed to the tool unchanged");
+        Command::new(self.name)
+            .about(self.about)
+            .disable_help_flag(true)
+            .arg(arguments)
+    }
+
+    /// Replaces this process with the tool, so it returns only an error.
+    pub(crate) fn run(&self, matches: &ArgMatches) -> anyhow::Result<()> {
+        // The installer puts kubectl next to sampan, which need not be on PATH.
+        let own = std::env::current_exe().unwrap_or_default();
+        let program = programs::find(self.name, own.parent())
+            .with_context(|| format!("{} is not installed: {}", self.name, self.how_to_get))?;
+        let mut command = std::process::Command::new(&program);
+        command.args(
+            matches
+                .get_many::<OsString>(ARGUMENTS)
+                .into_iter()
+                .flatten(),
+        );
+        for (name, value) in (self.defaults)(&node_settings()?) {
+            if std::env::var_os(name).is_none_or(|set| set.is_empty()) {
+                command.env(name, value);
+            }
+        }
+        // The service's token is not for the tool or its plugins.
+        command.env_remove("SAMPAN_TOKEN");
+        Err(command.exec()).with_context(|| format!("cannot run {}", program.display()))
+    }
+}
+
+/// The settings of the installed service, as far as this user may read them, under the caller's own variables.
+fn node_settings() -> anyhow::Result<Settings> {
+    let mut variables = environment::installed().unwrap_or_default();
+    variables.extend(environment::current());
+    crate::install::adopt_environment(&variables);
+    let matches = looking_command("tool", &[]).try_get_matches_from(["tool"])?;
+    Ok(Installation::of(&matches)?.settings)
+}
+
+fn runtime_socket(settings: &Settings) -> PathBuf {
+    if let Some(endpoint) = &settings.container_runtime_endpoint {
+        let text = endpoint.to_string_lossy();
+        return Path::new(text.strip_prefix("unix://").unwrap_or(&text)).to_owned();
+    }
+    let runtime = RuntimeSettings::new(settings.agent_dir(), PathBuf::new(), PathBuf::new());
+    runtime.state_dir().join("containerd.sock")
+}

@@ -1,0 +1,122 @@
+//! The service's command line, stored one word per line so that the next run can start from it.
+
+use std::fmt;
+
+use sampan_config::Role;
+
+pub(crate) const ARGUMENTS_FILE: &str = "/etc/sampan/arguments";
+
+/// One option. A switch has no value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Flag {
+    pub name: String,
+    pub value: Option<String>,
+}
+
+impl Flag {
+    pub fn new(name: &str, value: Option<&str>) -> Self {
+        Self {
+            name: name.to_owned(),
+            value: value.map(str::to_owned),
+        }
+    }
+
+    /// Options such as `--kubelet-arg` hold arguments of a component, which are replaced one by one.
+    pub(crate) fn component_argument(&self) -> Option<&str> {
+        let value = self.value.as_deref().filter(|_| self.is_for_component())?;
+        value.trim_start_matches('-').split('=').next()
+    }
+
+    fn is_for_component(&self) -> bool {
+        self.name.ends_with("-arg")
+    }
+}
+
+impl fmt::Display for Flag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.value {
+            Some(value) => write!(f, "--{}={value}", self.name),
+            None => write!(f, "--{}", self.name),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Arguments {
+    pub role: Role,
+    pub flags: Vec<Flag>,
+}
+
+pub fn role_name(role: Role) -> &'static str {
+    match role {
+        Role::Agent => "agent",
+        Role::Server | Role::Both => "server",
+    }
+}
+
+pub fn parse_role(word: &str) -> Option<Role> {
+    [Role::Server, Role::Agent]
+        .into_iter()
+        .find(|role| role_name(*role) == word)
+}
+
+impl Arguments {
+    /// Does not consult the option table, so that an option which is no longer valid can still be removed with
+    /// `--NAME=`. A value may be on the line after its option. `None` if the first line is not a role.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let mut lines = text.lines().filter(|line| !line.is_empty());
+        let role = parse_role(lines.next()?.trim())?;
+        let mut flags: Vec<Flag> = Vec::new();
+        for line in lines {
+            let open = flags.last_mut().filter(|flag| flag.value.is_none());
+            match open {
+                Some(flag) if flag.is_for_component() || !line.starts_with("--") => {
+                    flag.value = Some(line.to_owned());
+                }
+                _ => {
+                    let option = line.trim_start_matches('-');
+                    flags.push(match option.split_once('=') {
+                        Some((name, value)) => Flag::new(name, Some(value)),
+                        None => Flag::new(option, None),
+                    });
+                }
+            }
+        }
+        Some(Self { role, flags })
+    }
+
+    /// The role, then the options.
+    pub fn words(&self) -> Vec<String> {
+        let flags = self.flags.iter().map(Flag::to_string);
+        let role = role_name(self.role).to_owned();
+        std::iter::once(role).chain(flags).collect()
+    }
+
+    pub(crate) fn render(&self) -> String {
+        self.words().join("\n") + "\n"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn values_on_their_own_line_are_joined() {
+        let text = "agent\r\n--tls-san\r\na b\r\n--debug\r\n--kubelet-arg\r\n--max-pods=3\r\n--node-label=x=y\r\n";
+        let arguments = Arguments::parse(text).unwrap();
+        let rendered = arguments.render();
+        assert_eq!(
+            rendered,
+            "agent\n--tls-san=a b\n--debug\n--kubelet-arg=--max-pods=3\n--node-label=x=y\n"
+        );
+        assert_eq!(Arguments::parse(&rendered), Some(arguments));
+    }
+
+    #[test]
+    fn a_file_without_a_role_is_not_guessed_at() {
+        assert_eq!(Arguments::parse(""), None);
+        assert_eq!(Arguments::parse("--server=https://a\n"), None);
+    }
+}

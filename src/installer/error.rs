@@ -1,0 +1,90 @@
+//! Why an installation is refused or fails.
+
+use std::io;
+use std::path::PathBuf;
+
+/// A request that is rejected before anything is changed.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+pub enum Refusal {
+    #[error("installing needs root: run it with sudo")]
+    NotRoot,
+    #[error("variables of k3s are set, which Sampan does not read: {}", .0.join("; "))]
+    K3sVariables(Vec<String>),
+    #[error("this machine is installed as {0}: run `sampan uninstall` before changing its role")]
+    RoleChange(&'static str),
+    #[error(
+        "this machine is an agent, but its options are unknown: give `agent --server https://SERVER:6443`"
+    )]
+    UnknownAgent,
+    #[error("a server to join is given, but no role: give `agent` first, or set SAMPAN_URL")]
+    NoRole,
+    #[error("SAMPAN_URL makes an agent, but the role is server: unset it")]
+    UrlOnServer,
+    #[error(
+        "an agent needs --server https://SERVER:6443 (or SAMPAN_URL) and a token from that server"
+    )]
+    NoServer,
+    #[error("{0} contains a line break: put the value into /etc/sampan/config.yaml")]
+    LineBreak(String),
+    #[error("{0}")]
+    InvalidOptions(String),
+    #[error(
+        "this machine's cluster is in {old}, and {new} would be another one: give --data-dir={old}, or run `sampan uninstall` first (it keeps the data)"
+    )]
+    DataDirChange { old: PathBuf, new: PathBuf },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{0}; nothing was done")]
+    Refused(Refusal),
+    #[error("cannot {action} {path}")]
+    Io {
+        action: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
+    #[error("`{command}` failed: {output}")]
+    Command { command: String, output: String },
+    #[error("cannot install {packages}: {reason}; install them manually and run this again")]
+    Packages { packages: String, reason: String },
+    #[error(
+        "installing {packages} would remove {removed}: install them manually, or use the existing runtime with --container-runtime-endpoint"
+    )]
+    PackageConflict { packages: String, removed: String },
+    #[error("the running sampan (pid {0}) does not stop")]
+    StillRunning(i32),
+    #[error("the service exited: {reason}\nThe end of its log:\n{log}")]
+    Exited { reason: String, log: String },
+    #[error(
+        "the node is not ready after {seconds} s: {reason}\nThe service keeps trying; see `sampan status` and `sampan check`. The end of its log:\n{log}"
+    )]
+    Timeout {
+        seconds: u64,
+        reason: String,
+        log: String,
+    },
+    #[error(
+        "the service is installed, but this node cannot run Pods:\n{0}\nFix this, then run `sampan install` again."
+    )]
+    Check(String),
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+impl Error {
+    pub(crate) fn io(
+        action: &'static str,
+        path: impl Into<PathBuf>,
+    ) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Io {
+            action,
+            path: path.into(),
+            source,
+        }
+    }
+}

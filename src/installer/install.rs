@@ -1,0 +1,230 @@
+//! The steps of an installation, in order. Everything that can be refused is refused before the first change.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use sampan_config::{Role, Settings};
+
+use crate::arguments::{ARGUMENTS_FILE, Arguments};
+use crate::environment::{self, ENVIRONMENT_FILE, Variables};
+use crate::files::{self, PRIVATE};
+use crate::plan::{Destination, ServiceConfig};
+use crate::programs::capture;
+use crate::wait::Node;
+use crate::{Error, Manager, Manifest, Refusal, Report, packages, proxy, templates};
+
+/// What an earlier installation left.
+#[derive(Default)]
+pub struct Previous {
+    pub arguments: Option<Arguments>,
+    pub(crate) environment: Variables,
+    pub(crate) manifest: Option<Manifest>,
+    /// The installed data directory is that of an agent.
+    pub(crate) has_agent_data: bool,
+}
+
+impl Previous {
+    pub fn read() -> Result<Self, Error> {
+        if !rustix::process::geteuid().is_root() {
+            return Err(Refusal::NotRoot.into());
+        }
+        let manifest = Manifest::read()?;
+        let has_agent_data = manifest.as_ref().is_some_and(|Manifest { data_dir, .. }| {
+            data_dir.join("agent/tls/server-ca.crt").exists() && !data_dir.join("server").exists()
+        });
+        Ok(Self {
+            arguments: files::read(ARGUMENTS_FILE)?.and_then(|text| Arguments::parse(&text)),
+            environment: environment::installed()?,
+            manifest,
+            has_agent_data,
+        })
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    Ready,
+    /// `SAMPAN_SKIP_START` is set.
+    NotStarted,
+}
+
+/// Installs the running executable as a service. `settings` is what `config` resolves to, and `caller` holds the
+/// installer's own variables. The environment of this process must be that of the service: child processes inherit it.
+pub fn install(
+    mut config: ServiceConfig,
+    settings: &Settings,
+    caller: &Variables,
+    previous: &Previous,
+    report: Report,
+) -> Result<Outcome, Error> {
+    let absolute = |path: &Path| std::path::absolute(path).map_err(Error::io("resolve", path));
+    let path_in = |name: &str| {
+        caller
+            .get(name)
+            .filter(|value| !value.is_empty())
+            .map(Path::new)
+    };
+    let running = std::env::current_exe().map_err(Error::io("resolve", "/proc/self/exe"))?;
+    let data_dir = absolute(&settings.data_dir)?;
+    validate(&running, &config.arguments, settings, report)?;
+    refuse_data_dir_change(previous, &data_dir)?;
+
+    let mut manifest = previous.manifest.clone().unwrap_or_default();
+    if settings.container_runtime_endpoint.is_none() && !settings.disable_agent {
+        let added = packages::ensure_runtime(&data_dir.join("agent/bin"), report)?;
+        manifest.packages.extend(added);
+    }
+    let manager = Manager::detect();
+    (manifest.manager, manifest.data_dir) = (manager, data_dir.clone());
+    let bin_dir = path_in(environment::BIN_DIR).map(absolute).transpose()?;
+    let destination = Destination::choose(&running, bin_dir.as_deref(), &manifest);
+    let kubectl = path_in(environment::KUBECTL_BINARY);
+    install_files(
+        &running,
+        kubectl,
+        &destination,
+        &config.arguments,
+        &mut manifest,
+        report,
+    )?;
+    proxy::exempt_cluster(
+        &mut config.environment,
+        settings,
+        &joined_cluster(&data_dir),
+    );
+    store(&config.arguments, &config.environment)?;
+    manager.enable()?;
+    if manager == Manager::None {
+        report("found neither systemd nor OpenRC: sampan runs in the background and does not start at boot".into());
+    }
+    if caller
+        .get(environment::SKIP_START)
+        .is_some_and(|value| value == "1" || value == "true")
+    {
+        return Ok(Outcome::NotStarted);
+    }
+
+    let node = Node::before_start(&destination.executable, &data_dir);
+    let mut service = Command::new(&destination.executable);
+    service
+        .args(config.arguments.words())
+        .envs(&config.environment);
+    let mut started = manager.restart(service)?;
+    report(format!(
+        "waiting for the node to be ready (log: {})",
+        manager.log_location()
+    ));
+    let result = node.wait_until_working(&mut started, report);
+    match (&result, &previous.arguments) {
+        // The next run starts from the options that last worked. A first installation keeps its own, and so its role.
+        (Err(Error::Exited { .. }), Some(arguments)) => store(arguments, &previous.environment)?,
+        (Ok(()), _) => remove_other_executables(&destination.executable, manifest)?,
+        _ => {}
+    }
+    result.map(|()| Outcome::Ready)
+}
+
+/// Runs `sampan ROLE --check`, so that a running service is not stopped for options that cannot start.
+fn validate(
+    running: &Path,
+    arguments: &Arguments,
+    settings: &Settings,
+    report: Report,
+) -> Result<(), Refusal> {
+    if arguments.role == Role::Agent && settings.server.is_none() {
+        return Err(Refusal::NoServer);
+    }
+    let checked = capture(Command::new(running).args(arguments.words()).arg("--check"));
+    let unprefixed = |line: &str| line.trim_start_matches(crate::service::FATAL).to_owned();
+    let warnings = checked.map_err(|output| Refusal::InvalidOptions(unprefixed(&output)))?;
+    warnings.lines().map(unprefixed).for_each(report);
+    Ok(())
+}
+
+/// Another data directory is another cluster, and the containers of the old one would be left unmanaged.
+fn refuse_data_dir_change(previous: &Previous, new: &Path) -> Result<(), Refusal> {
+    let Some(old) = previous
+        .manifest
+        .as_ref()
+        .map(|manifest| &manifest.data_dir)
+    else {
+        return Ok(());
+    };
+    let is_in_use = old.join("server").is_dir() || old.join("agent").is_dir();
+    if is_in_use && !files::is_same(old, new) {
+        return Err(Refusal::DataDirChange {
+            old: old.clone(),
+            new: new.to_owned(),
+        });
+    }
+    Ok(())
+}
+
+/// Lists the files in the manifest before it writes them, so that an interrupted installation can be uninstalled.
+fn install_files(
+    running: &Path,
+    kubectl: Option<&Path>,
+    destination: &Destination,
+    arguments: &Arguments,
+    manifest: &mut Manifest,
+    report: Report,
+) -> Result<(), Error> {
+    let executable = &destination.executable;
+    let mut copies = Vec::new();
+    if !destination.is_packaged {
+        manifest.files.insert(0, executable.clone());
+        let created = executable.ancestors().skip(1).filter(|dir| !dir.exists());
+        manifest.directories.extend(created.map(Path::to_owned));
+    }
+    if !files::is_same(running, executable) {
+        copies.push((running, executable.clone()));
+    }
+    if let Some(kubectl) = kubectl.filter(|_| !destination.kubectl().exists()) {
+        manifest.files.push(destination.kubectl());
+        copies.push((kubectl, destination.kubectl()));
+    }
+    let service_files = templates::render(manifest.manager, executable, arguments);
+    let paths = service_files.iter().map(|file| file.path);
+    let paths = paths.chain(manifest.manager.runtime_files().iter().copied());
+    let paths = paths.chain([ENVIRONMENT_FILE, ARGUMENTS_FILE]);
+    manifest.files.extend(paths.map(PathBuf::from));
+    manifest.directories.push("/etc/sampan".into());
+    manifest.write()?;
+
+    for (from, to) in copies {
+        report(format!("installing {}", to.display()));
+        files::copy_executable(from, &to)?;
+    }
+    service_files
+        .iter()
+        .try_for_each(|file| files::write(file.path, file.mode, file.text.as_bytes()))
+}
+
+fn store(arguments: &Arguments, variables: &Variables) -> Result<(), Error> {
+    files::write(
+        ENVIRONMENT_FILE,
+        PRIVATE,
+        environment::render(variables).as_bytes(),
+    )?;
+    files::write(ARGUMENTS_FILE, PRIVATE, arguments.render().as_bytes())
+}
+
+/// The cluster's settings as this node last received them; null before it has joined.
+fn joined_cluster(data_dir: &Path) -> serde_json::Value {
+    let bytes = std::fs::read(data_dir.join("agent/cluster.json")).unwrap_or_default();
+    serde_json::from_slice(&bytes).unwrap_or_default()
+}
+
+/// A copy that we installed elsewhere before could hide the current one on `PATH`.
+fn remove_other_executables(current: &Path, mut manifest: Manifest) -> Result<(), Error> {
+    let others = manifest
+        .executables()
+        .filter(|path| !files::is_same(path, current));
+    let mut removed: Vec<PathBuf> = others.map(Path::to_owned).collect();
+    removed.retain(|path| std::fs::remove_file(path).is_ok());
+    if removed.is_empty() {
+        return Ok(());
+    }
+    manifest.files.retain(|path| !removed.contains(path));
+    manifest.write()
+}

@@ -1,0 +1,28 @@
+//! `sampan install`: turns the running executable into a service of this machine.
+//!
+//! [`plan`] merges the request with the previous installation and is pure. [`install`] validates the result, installs
+//! packages and files, starts the service and waits until the node works. The [`Manifest`] lists what `sampan uninstall`
+//! removes.
+
+pub mod arguments;
+pub mod environment;
+mod error;
+mod files;
+mod install;
+mod k3s;
+pub mod manifest;
+mod packages;
+pub mod plan;
+pub mod programs;
+mod proxy;
+mod service;
+mod templates;
+mod wait;
+
+pub use error::{Error, Refusal};
+pub use install::{Outcome, Previous, install};
+pub use manifest::{Manager, Manifest};
+pub use templates::SYSTEMD_UNIT;
+
+/// Receives one line of progress for the user.
+pub type Report<'a> = &'a mut dyn FnMut(String);

@@ -1,0 +1,88 @@
+//! Installs the container runtime from the distribution, without ever removing a package.
+
+use std::path::Path;
+
+use crate::programs::{self, capture, command};
+use crate::{Error, Report};
+
+/// Program and package have the same name in every supported distribution.
+const RUNTIME: [&str; 2] = ["containerd", "runc"];
+
+struct PackageManager {
+    name: &'static str,
+    refresh: Option<&'static str>,
+    /// Prints `Remv NAME` for each package that an installation would remove.
+    simulate: Option<&'static str>,
+    install: &'static str,
+}
+
+const fn plain(name: &'static str, install: &'static str) -> PackageManager {
+    PackageManager {
+        name,
+        refresh: None,
+        simulate: None,
+        install,
+    }
+}
+
+const MANAGERS: &[PackageManager] = &[
+    PackageManager {
+        name: "apt-get",
+        refresh: Some("update -qq"),
+        simulate: Some("install -s --no-install-recommends"),
+        install: "install -y -qq --no-install-recommends --no-remove",
+    },
+    plain("apk", "add --quiet"),
+    plain(
+        "dnf",
+        "install -y -q --setopt=clean_requirements_on_remove=False",
+    ),
+    plain("pacman", "-S --noconfirm --needed"),
+    plain("zypper", "--non-interactive install --no-recommends"),
+];
+
+/// Installs what is missing of the runtime and returns those packages. The node also looks for it in `private_bin`.
+pub(crate) fn ensure_runtime(private_bin: &Path, report: Report) -> Result<Vec<String>, Error> {
+    let missing: Vec<String> = RUNTIME
+        .into_iter()
+        .filter(|name| programs::find(name, Some(private_bin)).is_none())
+        .map(str::to_owned)
+        .collect();
+    if missing.is_empty() {
+        return Ok(missing);
+    }
+    let packages = missing.join(" ");
+    let failed = |reason: String| Error::Packages {
+        packages: packages.clone(),
+        reason,
+    };
+    let manager = MANAGERS
+        .iter()
+        .find(|manager| programs::find(manager.name, None).is_some())
+        .ok_or_else(|| failed("found none of apt, apk, dnf, pacman and zypper".to_owned()))?;
+    let run = |arguments: &str, packages: &[String]| {
+        let mut command = command(&format!("{} {arguments}", manager.name));
+        capture(
+            command
+                .args(packages)
+                .env("DEBIAN_FRONTEND", "noninteractive"),
+        )
+    };
+    report(format!("installing {packages} with {}", manager.name));
+    if let Some(Err(output)) = manager.refresh.map(|refresh| run(refresh, &[])) {
+        // One broken repository fails the refresh, and may not be the one we need.
+        report(format!(
+            "warning: cannot refresh the package lists: {output}"
+        ));
+    }
+    if let Some(Ok(output)) = manager.simulate.map(|simulate| run(simulate, &missing)) {
+        let lines = output.lines().filter_map(|line| line.strip_prefix("Remv "));
+        let removed: Vec<&str> = lines.filter_map(|line| line.split(' ').next()).collect();
+        if !removed.is_empty() {
+            let removed = removed.join(" ");
+            return Err(Error::PackageConflict { packages, removed });
+        }
+    }
+    run(manager.install, &missing).map_err(failed)?;
+    Ok(missing)
+}

@@ -1,0 +1,53 @@
+//! Finding and running other programs.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::Error;
+
+/// Searched after `PATH`, which often lacks the `sbin` directories.
+const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Looks for an executable on `PATH`, in the system directories, and last in `extra`.
+pub fn find(name: &str, extra: Option<&Path>) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path)
+        .chain(std::env::split_paths(SYSTEM_PATH))
+        .chain(extra.map(Path::to_owned))
+        .filter(|directory| directory.is_absolute())
+        .map(|directory| directory.join(name))
+        .find(|path| {
+            let metadata = path.metadata();
+            metadata.is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+        })
+}
+
+/// A command from a line of plain words.
+pub(crate) fn command(line: &str) -> Command {
+    let mut words = line.split(' ');
+    let name = words.next().unwrap_or_default();
+    let mut command = Command::new(find(name, None).unwrap_or_else(|| name.into()));
+    command.args(words);
+    command
+}
+
+/// Runs a command without standard input. Both variants hold everything it printed.
+pub(crate) fn capture(command: &mut Command) -> Result<String, String> {
+    let output = command.output().map_err(|error| error.to_string())?;
+    let text = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8_lossy(&text).trim_end().to_owned();
+    match output.status.success() {
+        true => Ok(text),
+        false if text.is_empty() => Err(output.status.to_string()),
+        false => Err(text),
+    }
+}
+
+pub(crate) fn run(line: &str) -> Result<(), Error> {
+    let result = capture(&mut command(line)).map(drop);
+    result.map_err(|output| Error::Command {
+        command: line.to_owned(),
+        output,
+    })
+}

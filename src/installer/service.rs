@@ -1,0 +1,173 @@
+//! Enables and starts the service, and reads its log.
+
+use std::fs::{self, File};
+use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant, SystemTime};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::programs::{self, capture, command, run};
+use crate::{Error, Manager, files};
+
+const LOG_FILE: &str = "/var/log/sampan.log";
+const PID_FILE: &str = "/run/sampan.pid";
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
+/// The executable prints a fatal error with this prefix; log lines start with a time.
+pub(crate) const FATAL: &str = "sampan: ";
+
+impl Manager {
+    pub(crate) fn detect() -> Self {
+        if Path::new("/run/systemd/system").is_dir() {
+            Self::Systemd
+        } else if programs::find("rc-service", None).is_some() {
+            Self::OpenRc
+        } else {
+            Self::None
+        }
+    }
+
+    /// Files that the running service creates.
+    pub(crate) fn runtime_files(self) -> &'static [&'static str] {
+        match self {
+            Self::Systemd => &[],
+            Self::OpenRc | Self::None => &[LOG_FILE, "/var/log/sampan.log.1", PID_FILE],
+        }
+    }
+
+    pub(crate) fn log_location(self) -> &'static str {
+        match self {
+            Self::Systemd => "journalctl -u sampan",
+            Self::OpenRc | Self::None => LOG_FILE,
+        }
+    }
+
+    /// Makes the service start at boot.
+    pub(crate) fn enable(self) -> Result<(), Error> {
+        let commands: &[&str] = match self {
+            Self::Systemd => &["systemctl daemon-reload", "systemctl enable --quiet sampan"],
+            Self::OpenRc => &["rc-update -q add sampan default"],
+            Self::None => &[],
+        };
+        commands.iter().copied().try_for_each(run)
+    }
+
+    /// Restarts the service without waiting for it. `service` is run only if there is no service manager.
+    pub(crate) fn restart(self, service: Command) -> Result<Started, Error> {
+        let mut started = Started {
+            manager: self,
+            at: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(),
+            log_offset: fs::metadata(LOG_FILE).map_or(0, |log| log.len()),
+            child: None,
+        };
+        match self {
+            Self::Systemd => run("systemctl restart --no-block sampan")?,
+            Self::OpenRc => run("rc-service sampan restart")?,
+            Self::None => {
+                stop_background()?;
+                started.child = Some(start_background(service)?);
+            }
+        }
+        Ok(started)
+    }
+}
+
+/// One start of the service.
+pub(crate) struct Started {
+    manager: Manager,
+    at: Duration,
+    log_offset: u64,
+    child: Option<Child>,
+}
+
+impl Started {
+    /// A service manager restarts the service, so there it counts as exited after the second fatal error.
+    pub(crate) fn has_exited(&mut self) -> bool {
+        match &mut self.child {
+            Some(child) => !matches!(child.try_wait(), Ok(None)),
+            None => {
+                self.log()
+                    .lines()
+                    .filter(|line| line.starts_with(FATAL))
+                    .count()
+                    >= 2
+            }
+        }
+    }
+
+    /// What was logged since the start; empty if the log cannot be read.
+    pub(crate) fn log(&self) -> String {
+        if self.manager == Manager::Systemd {
+            let since = self.at.as_secs();
+            let line = format!("journalctl -u sampan --since @{since} --no-pager -o cat");
+            return capture(&mut command(&line)).unwrap_or_default();
+        }
+        let read = |mut file: File| {
+            // A file that has become shorter was rotated.
+            if file.metadata()?.len() >= self.log_offset {
+                file.seek(SeekFrom::Start(self.log_offset))?;
+            }
+            let mut bytes = Vec::new();
+            file.read_to_end(&mut bytes).map(|_| bytes)
+        };
+        let bytes = File::open(LOG_FILE).and_then(read).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+}
+
+fn start_background(mut service: Command) -> Result<Child, Error> {
+    let log = || {
+        let mut options = File::options();
+        options.create(true).append(true).mode(files::PUBLIC);
+        options.open(LOG_FILE).map_err(Error::io("write", LOG_FILE))
+    };
+    service.stdin(Stdio::null()).stdout(log()?).stderr(log()?);
+    // SAFETY: the closure makes one system call and does not allocate.
+    unsafe {
+        service.pre_exec(|| Ok(rustix::process::setsid().map(drop)?));
+    }
+    let child = service.spawn();
+    let child = child.map_err(Error::io("start", service.get_program()))?;
+    files::write(
+        PID_FILE,
+        files::PUBLIC,
+        format!("{}\n", child.id()).as_bytes(),
+    )?;
+    Ok(child)
+}
+
+fn stop_background() -> Result<(), Error> {
+    let text = files::read(PID_FILE)?.unwrap_or_default();
+    let Some(pid) = text.trim().parse().ok().filter(|pid| *pid > 0) else {
+        return Ok(());
+    };
+    // The pid may have been reused. A zombie has no command line.
+    let is_sampan = || {
+        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let mut words = line.split(|byte| *byte == 0);
+        words
+            .next()
+            .is_some_and(|program| program.ends_with(b"sampan"))
+            && matches!(words.next(), Some(b"server" | b"agent"))
+    };
+    if !is_sampan() {
+        return Ok(());
+    }
+    if Pid::from_raw(pid).is_none_or(|pid| kill_process(pid, Signal::TERM).is_err()) {
+        return Ok(());
+    }
+    // Its command line goes before its files are closed, and the data directory's lock is one of those.
+    let has_threads = || fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|all| all.count() > 1);
+    let has_files = || fs::read_dir(format!("/proc/{pid}/fd")).is_ok_and(|all| all.count() > 0);
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while has_threads() || has_files() {
+        if Instant::now() > deadline {
+            return Err(Error::StillRunning(pid));
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Ok(())
+}

@@ -1,0 +1,95 @@
+//! The files that define the service, for each service manager.
+
+use std::path::Path;
+
+use crate::Manager;
+use crate::arguments::{Arguments, role_name};
+use crate::files::{EXECUTABLE, PRIVATE};
+
+pub const SYSTEMD_UNIT: &str = "/etc/systemd/system/sampan.service";
+
+pub(crate) struct ServiceFile {
+    pub(crate) path: &'static str,
+    pub(crate) mode: u32,
+    pub(crate) text: String,
+}
+
+pub(crate) fn render(
+    manager: Manager,
+    executable: &Path,
+    arguments: &Arguments,
+) -> Vec<ServiceFile> {
+    let file = |path, mode, text| ServiceFile { path, mode, text };
+    let executable = executable.to_string_lossy();
+    let role = role_name(arguments.role);
+    let options = |quote: fn(&str) -> String| -> String {
+        let words = arguments.flags.iter().map(|flag| quote(&flag.to_string()));
+        words.map(|word| format!(" {word}")).collect()
+    };
+    match manager {
+        Manager::Systemd => {
+            let program = systemd_quote(&executable);
+            let command = format!("{program} {role}{}", options(systemd_quote));
+            let unit = include_str!("../../packaging/sampan.service");
+            vec![file(
+                SYSTEMD_UNIT,
+                PRIVATE,
+                unit.replace("@COMMAND@", &command),
+            )]
+        }
+        Manager::OpenRc => {
+            let script = include_str!("../../packaging/sampan.openrc");
+            // Quoted twice: OpenRC sources this file, then evaluates the options.
+            let settings = format!(
+                "SAMPAN_BIN={}\nSAMPAN_ROLE={role}\nSAMPAN_OPTIONS={}\n",
+                shell_quote(&executable),
+                shell_quote(&options(shell_quote))
+            );
+            vec![
+                file("/etc/init.d/sampan", EXECUTABLE, script.to_owned()),
+                file("/etc/conf.d/sampan", PRIVATE, settings),
+            ]
+        }
+        Manager::None => Vec::new(),
+    }
+}
+
+fn shell_quote(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+fn systemd_quote(word: &str) -> String {
+    let escaped = word.replace('\\', r"\\").replace('"', "\\\"");
+    format!("\"{}\"", escaped.replace('%', "%%").replace('$', "$$"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    const ODD: &str = r#"--node-label=a"b $HOME %n 'c' \"#;
+
+    fn rendered(manager: Manager) -> Vec<ServiceFile> {
+        let arguments = Arguments::parse(&format!("agent\n--debug\n{ODD}\n")).unwrap();
+        render(manager, Path::new("/opt/my bin/sampan"), &arguments)
+    }
+
+    #[test]
+    fn systemd_expands_nothing_in_an_option() {
+        let expected = r#"ExecStart="/opt/my bin/sampan" agent "--debug" "--node-label=a\"b $$HOME %%n 'c' \\""#;
+        let unit = &rendered(Manager::Systemd)[0].text;
+        assert!(unit.lines().any(|line| line == expected), "{unit}");
+    }
+
+    #[test]
+    fn openrc_expands_nothing_in_an_option() {
+        let settings = &rendered(Manager::OpenRc)[1].text;
+        let script = format!(
+            "{settings}eval \"set -- $SAMPAN_OPTIONS\"; printf '%s\\n' \"$SAMPAN_BIN\" \"$@\""
+        );
+        let mut shell = std::process::Command::new("sh");
+        let printed = crate::programs::capture(shell.args(["-c", &script])).unwrap();
+        assert_eq!(printed, format!("/opt/my bin/sampan\n--debug\n{ODD}"));
+    }
+}

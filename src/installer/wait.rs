@@ -1,0 +1,190 @@
+//! Waits until the started service works, by running `sampan status` and `sampan check` as the user would.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use crate::programs::capture;
+use crate::service::{FATAL, Started};
+use crate::{Error, Report};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a node that is not ready is diagnosed.
+const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(5);
+/// A check may fail while components start, so an error counts only after this many failures in a row.
+const CHECK_ATTEMPTS: u32 = 3;
+const LOG_LINES: usize = 15;
+
+pub(crate) struct Node<'a> {
+    executable: &'a Path,
+    data_dir: &'a Path,
+    /// The process being replaced, which may answer for a while.
+    old_process: Option<String>,
+}
+
+impl<'a> Node<'a> {
+    pub(crate) fn before_start(executable: &'a Path, data_dir: &'a Path) -> Self {
+        Self {
+            executable,
+            data_dir,
+            old_process: lock_holder(data_dir),
+        }
+    }
+
+    pub(crate) fn wait_until_working(
+        &self,
+        started: &mut Started,
+        report: Report,
+    ) -> Result<(), Error> {
+        self.wait_until_ready(started, report)?;
+        let mut checked = self.check();
+        for _ in 1..CHECK_ATTEMPTS {
+            if checked.is_err() {
+                sleep(Duration::from_secs(1));
+                checked = self.check();
+            }
+        }
+        let warnings = checked.map_err(Error::Check)?;
+        warnings.lines().map(str::to_owned).for_each(report);
+        Ok(())
+    }
+
+    fn wait_until_ready(&self, started: &mut Started, report: Report) -> Result<(), Error> {
+        let mut deadline = Instant::now() + TIMEOUT;
+        let mut next_diagnosis = Instant::now() + DIAGNOSIS_INTERVAL;
+        let (mut last_diagnosis, mut failed_checks) = (String::new(), 0);
+        while let Err(status) = self.status() {
+            if started.has_exited() {
+                let log = started.log();
+                let reason = fatal_error(&log).unwrap_or("it logged no error").to_owned();
+                return Err(Error::Exited {
+                    reason,
+                    log: tail(&log),
+                });
+            }
+            let reason = fatal_error(&status).unwrap_or(&status).to_owned();
+            // That takes as long as the administrator takes.
+            if reason.contains("approv") {
+                deadline = Instant::now() + TIMEOUT;
+            }
+            if Instant::now() >= deadline {
+                let (seconds, log) = (TIMEOUT.as_secs(), tail(&started.log()));
+                return Err(Error::Timeout {
+                    seconds,
+                    reason,
+                    log,
+                });
+            }
+            if Instant::now() >= next_diagnosis {
+                let errors = self.check().err();
+                // Until the API answers, a slow start or a server that is down looks like a broken node.
+                let api_answers = status.lines().any(|line| line.starts_with("server: "));
+                failed_checks = if errors.is_some() && api_answers {
+                    failed_checks + 1
+                } else {
+                    0
+                };
+                let errors = errors.unwrap_or_default();
+                if failed_checks >= CHECK_ATTEMPTS {
+                    return Err(Error::Check(errors));
+                }
+                let diagnosis = diagnosis(&reason, &errors);
+                if diagnosis != last_diagnosis {
+                    report(diagnosis.clone());
+                }
+                (last_diagnosis, next_diagnosis) = (diagnosis, Instant::now() + DIAGNOSIS_INTERVAL);
+            }
+            sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Succeeds only if one and the same new process held the data directory before and after the query.
+    fn status(&self) -> Result<(), String> {
+        let process = lock_holder(self.data_dir);
+        if process.is_none() || process == self.old_process {
+            return Err("the service has not started yet".to_owned());
+        }
+        self.run("status")?;
+        match lock_holder(self.data_dir) == process {
+            true => Ok(()),
+            false => Err("the service has restarted".to_owned()),
+        }
+    }
+
+    /// Warnings, or errors and warnings.
+    fn check(&self) -> Result<String, String> {
+        let checked = self.run("check");
+        checked
+            .map(|text| findings(&text))
+            .map_err(|text| findings(&text))
+    }
+
+    /// Both subcommands read the service's flags from the arguments file, and inherit its environment from us.
+    fn run(&self, subcommand: &str) -> Result<String, String> {
+        let mut command = Command::new(self.executable);
+        capture(command.args([subcommand, "--data-dir"]).arg(self.data_dir))
+    }
+}
+
+/// The pid and start time of the process that last locked the data directory, if it still exists.
+fn lock_holder(data_dir: &Path) -> Option<String> {
+    let lock = fs::read_to_string(data_dir.join("lock")).ok()?;
+    let pid: u32 = lock.trim().parse().ok()?;
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let start_time = stat.rsplit_once(") ")?.1.split(' ').nth(19)?;
+    Some(format!("{pid}:{start_time}"))
+}
+
+fn fatal_error(output: &str) -> Option<&str> {
+    output
+        .lines()
+        .rev()
+        .find_map(|line| line.strip_prefix(FATAL))
+}
+
+/// The output of `sampan check` without the checks that passed and the closing count.
+fn findings(output: &str) -> String {
+    let is_finding = |line: &&str| !line.starts_with("ok: ") && !line.starts_with(FATAL);
+    let lines: Vec<&str> = output.lines().filter(is_finding).collect();
+    match lines.is_empty() {
+        true => fatal_error(output).unwrap_or_default().to_owned(),
+        false => lines.join("\n"),
+    }
+}
+
+fn diagnosis(reason: &str, errors: &str) -> String {
+    let further = errors.lines().filter(|line| !line.contains(reason));
+    further.fold(format!("still waiting: {reason}"), |text, line| {
+        format!("{text}\n  {line}")
+    })
+}
+
+fn tail(log: &str) -> String {
+    let skipped = log.lines().count().saturating_sub(LOG_LINES);
+    let lines: Vec<String> = log
+        .lines()
+        .skip(skipped)
+        .map(|line| format!("  {line}"))
+        .collect();
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_findings_are_shown_and_none_twice() {
+        let output = "ok: process\nproblem: cluster: not joined\nproblem: cgroups: do this\nsampan: 2 problems";
+        assert_eq!(
+            diagnosis("not joined", &findings(output)),
+            "still waiting: not joined\n  problem: cgroups: do this"
+        );
+        assert_eq!(findings("ok: process"), "");
+        assert_eq!(findings("sampan: cannot read it"), "cannot read it");
+    }
+}

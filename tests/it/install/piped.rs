@@ -1,0 +1,248 @@
+//! `curl | sh` from a directory made by `packaging/release`, and the tools that come with it.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::support::machine::{Machine, WEB_URL, difference, fails};
+use crate::support::{Scratch, output, run, tools};
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+const ARCH: &str = if cfg!(target_arch = "aarch64") {
+    "arm64"
+} else {
+    "amd64"
+};
+/// Stands in for the executable where only the script is under test.
+const STUB: &str = r#"#!/bin/sh
+case $1 in
+version) echo "sampan 0 (Kubernetes v1.36)" ;;
+install) echo "ran: $* stdin=$(cat) token=${SAMPAN_TOKEN:-} proxy=${https_proxy:-} kubectl=$(cat "${SAMPAN_KUBECTL_BINARY:-/dev/null}")" ;;
+esac
+"#;
+
+fn release(out: &Path, options: &[String]) {
+    run(Command::new(format!("{ROOT}/packaging/release"))
+        .args(["--url", WEB_URL, "--compression=1", "--out"])
+        .arg(out)
+        .args(options));
+}
+
+fn shell_in(directory: &Path, line: &str) -> String {
+    run(Command::new("sh")
+        .args(["-ec", line])
+        .current_dir(directory))
+}
+
+/// Runs a shell line on the machine, with the installer's kubectl step on.
+fn typed(machine: &Machine, line: &str) -> Command {
+    let mut command = machine.command("sh");
+    command.args(["-c", line]).env_remove("SAMPAN_SKIP_KUBECTL");
+    command
+}
+
+fn piped(machine: &Machine, options: &str) -> Command {
+    typed(
+        machine,
+        &format!("curl -sfL {WEB_URL}/install.sh | sh -s - {options}"),
+    )
+}
+
+#[test]
+fn a_release_installs_upgrades_and_leaves_nothing() {
+    let scratch = Scratch::new("rel");
+    let (binary, web) = (scratch.path().join("sampan"), scratch.path().join("web"));
+    // Symbols are most of a debug executable, and compressing them takes time.
+    run(Command::new("strip")
+        .arg("-o")
+        .arg(&binary)
+        .arg(env!("CARGO_BIN_EXE_sampan")));
+    let options = [
+        format!("--binary={ARCH}={}", binary.display()),
+        format!("--kubectl={ARCH}={}/bin/kubectl", tools().display()),
+    ];
+    release(&web, &options);
+
+    let machine = Machine::new("piped");
+    machine.hide("kubectl");
+    machine.shell("mkdir /run/tmp && mount -t tmpfs -o noexec tmp /run/tmp");
+    let before = machine.picture();
+    let server = machine.serve(&web);
+    let install = |options: &str| {
+        let mut command = piped(&machine, options);
+        command.env("TMPDIR", "/run/tmp");
+        command
+    };
+    let told = fails(install("").env("K3S_URL", "https://10.97.0.1:6443"));
+    assert!(told.contains("use SAMPAN_URL instead of K3S_URL"), "{told}");
+    machine.shell("test ! -e /etc/sampan && test ! -e /usr/local/bin/sampan");
+
+    let options = format!("--data-dir={} --node-name=i", machine.data_dir);
+    run(install(&options).env("https_proxy", "http://127.0.0.1:9"));
+    let sampan = |line: &str| {
+        let mut command = machine.sampan(&line.split(' ').collect::<Vec<_>>());
+        // kubectl writes its cache below HOME.
+        run(command.env("HOME", "/var/lib").env_remove("KUBECONFIG"))
+    };
+    assert!(sampan("kubectl get nodes").contains(" Ready"));
+    assert!(sampan("ctr images list --quiet").contains("pause"));
+    let environment = machine.shell("tr '\\0' '\\n' </proc/$(cat /run/sampan.pid)/environ");
+    for line in [
+        "HTTPS_PROXY=http://127.0.0.1:9",
+        "NO_PROXY=localhost,127.0.0.1,10.42.0.0/16,10.43.0.0/16,.svc,.cluster.local",
+    ] {
+        assert!(
+            environment.lines().any(|found| found == line),
+            "{environment}"
+        );
+    }
+
+    let state = "cat /run/sampan.pid; ls -Ail /usr/local/bin /etc/sampan; ls -A /run/tmp";
+    let running = machine.shell(state);
+    let asset = format!("sampan-linux-{ARCH}.gz");
+    shell_in(&web, &format!("cp {asset} intact"));
+    for damage in [
+        format!("printf damage | dd of={asset} bs=1 seek=4096 conv=notrunc status=none"),
+        format!("head -c 100000 intact >{asset}"),
+        format!("rm {asset}"),
+    ] {
+        shell_in(&web, &damage);
+        let told = fails(&mut install(""));
+        assert!(told.contains("nothing was done"), "{damage}: {told}");
+        assert_eq!(machine.shell(state), running, "{damage}");
+    }
+    shell_in(&web, &format!("mv intact {asset}"));
+
+    let pid = machine.shell("cat /run/sampan.pid");
+    let said = run(&mut install(""));
+    assert!(
+        said.contains("options as before: server --data-dir="),
+        "{said}"
+    );
+    assert_ne!(machine.shell("cat /run/sampan.pid"), pid);
+    assert!(sampan("kubectl get node i").contains(" Ready"));
+
+    sampan("uninstall --purge");
+    drop(server);
+    machine.shell("rm -rf /var/lib/.kube");
+    let left = difference(&before, &machine.picture());
+    assert!(left.is_empty(), "left after a purge: {left:#?}");
+}
+
+/// A release of [`STUB`] for both architectures, in `web` below the returned directory.
+fn stub_release() -> Scratch {
+    let scratch = Scratch::new("stub");
+    let stub = scratch.path().join("stub");
+    std::fs::write(&stub, STUB).unwrap();
+    let options = ["amd64", "arm64"].map(|arch| format!("--binary={arch}={}", stub.display()));
+    release(&scratch.path().join("web"), &options);
+    scratch
+}
+
+#[test]
+fn a_release_is_complete_without_running_its_executables() {
+    let scratch = stub_release();
+    let web = scratch.path().join("web");
+    let verified = shell_in(&web, "sha256sum --check SHA256SUMS");
+    assert_eq!(verified.lines().count(), 6, "{verified}");
+    for arch in ["amd64", "arm64"] {
+        let deb = format!("sampan_{}_{arch}.deb", env!("CARGO_PKG_VERSION"));
+        let listed = shell_in(
+            &web,
+            &format!("dpkg-deb --field {deb} Architecture; dpkg-deb --contents {deb}"),
+        );
+        for part in [
+            arch,
+            "bin/sampan",
+            "sampan.1.gz",
+            "completions/sampan",
+            "copyright",
+        ] {
+            assert!(listed.contains(part), "{part}: {listed}");
+        }
+    }
+}
+
+#[test]
+fn the_script_hands_over_whole_or_not_at_all() {
+    let scratch = stub_release();
+    let web = scratch.path().join("web");
+    let machine = Machine::new("script");
+    machine.hide("kubectl");
+    let _server = machine.serve(&web);
+    let directory = web.display();
+
+    // Cut at every byte of the last lines, and at every 97th before them.
+    let cuts = format!(
+        "size=$(wc -c <{directory}/install.sh); for length in $(seq 1 97 $size) $(seq $((size - 200)) $((size - 2))); do \
+         head -c $length {directory}/install.sh | sh -s - agent 2>/dev/null; done; true"
+    );
+    assert_eq!(run(&mut typed(&machine, &cuts)), "");
+
+    let without = output(&mut piped(&machine, "agent"));
+    let (said, told) = (
+        String::from_utf8_lossy(&without.stdout),
+        String::from_utf8_lossy(&without.stderr),
+    );
+    assert!(
+        without.status.success() && told.contains("warning: cannot download and verify kubectl"),
+        "{told}"
+    );
+    assert!(
+        said.ends_with("ran: install agent stdin= token= proxy= kubectl=\n"),
+        "{said}"
+    );
+
+    let site = format!("kubernetes/v1.36.2/bin/linux/{ARCH}");
+    shell_in(
+        &web,
+        &format!(
+            "mkdir -p {site}; printf v1.36.2 >kubernetes/stable-1.36.txt; cd {site}; \
+             echo official >kubectl; sha256sum kubectl | head -c 64 >kubectl.sha256"
+        ),
+    );
+    assert!(run(&mut piped(&machine, "")).ends_with("kubectl=official\n"));
+    machine.hide("curl");
+    let by_wget = format!("wget -qO- {WEB_URL}/install.sh | sh -");
+    assert!(run(&mut typed(&machine, &by_wget)).ends_with("kubectl=official\n"));
+    shell_in(&web, &format!("echo changed >{site}/kubectl"));
+    assert!(run(&mut typed(&machine, &by_wget)).ends_with("kubectl=\n"));
+
+    // From a copy of the release, as a user whose sudo clears the environment.
+    machine.hide("wget");
+    machine.fake("id", "echo 1000");
+    machine.fake("sudo", "exec env -i PATH=\"$PATH\" \"$@\"");
+    let mut command = machine.command("sh");
+    command.arg(web.join("install.sh")).arg("--node-label=a b");
+    command
+        .env("SAMPAN_TOKEN", "it's $ecret")
+        .env("https_proxy", "p");
+    let said = run(&mut command);
+    assert_eq!(
+        said,
+        "ran: install --node-label=a b stdin= token=it's $ecret proxy=p kubectl=\n"
+    );
+    let calls = machine.calls().join("\n");
+    assert!(
+        calls.contains("sudo ") && !calls.contains("ecret"),
+        "{calls}"
+    );
+}
+
+#[test]
+fn a_tool_is_pointed_at_this_node_or_its_source_is_named() {
+    let machine = Machine::new("tools");
+    let crictl = || {
+        let mut command = machine.command(env!("CARGO_BIN_EXE_sampan"));
+        command.args(["crictl", "--help", "ps", "--", "-a"]);
+        command.env("SAMPAN_CONTAINER_RUNTIME_ENDPOINT", "unix:///run/crio.sock");
+        command
+    };
+    machine.hide("crictl");
+    let told = fails(&mut crictl());
+    assert!(told.contains("install the package cri-tools"), "{told}");
+    machine.shell("umount /usr/local/bin/crictl 2>/dev/null || true");
+    machine.fake("crictl", "echo $CONTAINER_RUNTIME_ENDPOINT $*; exit 7");
+    let ran = output(&mut crictl());
+    assert_eq!(ran.status.code(), Some(7));
+    assert_eq!(ran.stdout, b"unix:///run/crio.sock --help ps -- -a\n");
+}

@@ -18,15 +18,15 @@ const PATH: &str = "/sampan/v1/encryption";
 
 pub(crate) fn cli() -> Command {
     looking_command("secrets-encrypt", OWN)
-        .about("Tell which keys encrypt what is stored, or change them while the server serves")
+        .about("Show or rotate the encryption keys")
         .arg(
             Arg::new(ACTION)
                 .required(true)
                 .value_parser([STATUS, ROTATE, "rotate", "reencrypt"])
                 .hide_possible_values(true)
                 .help(
-                    "status: the keys, and how many objects each encrypts; rotate-keys: make a new key, encrypt all objects \
-                     anew, and remove the old keys",
+                    "status: list the keys and how many objects each encrypts; rotate-keys: create a key, re-encrypt all \
+                     objects and remove the old keys",
                 ),
         )
 }
@@ -39,7 +39,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let asker = Asker::of(&settings)?;
     anyhow::ensure!(
         !asker.is_agent(),
-        "this machine is an agent: the keys are the server's, so run this there"
+        "this machine is an agent: run this on the server"
     );
     let transport = asker.transport("sampan-secrets-encrypt")?;
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -58,7 +58,7 @@ async fn ask(transport: &HttpsTransport, method: &str, path: &str) -> anyhow::Re
     let method = method.parse()?;
     let path = format!("{PATH}{path}");
     let answer = transport.raw(method, &path, "application/json", Vec::new().into());
-    let answer = answer.await.context("the server did not answer")?;
+    let answer = answer.await.context("the request to the server failed")?;
     Ok(serde_json::from_slice(&answer)?)
 }
 
@@ -77,7 +77,7 @@ async fn rotate(transport: &HttpsTransport) -> anyhow::Result<()> {
     print::say(encrypted(&progress));
     match progress["error"].as_str() {
         None => Ok(()),
-        Some(error) => anyhow::bail!("old keys stay in use: {error}"),
+        Some(error) => anyhow::bail!("rotation failed, the old keys remain in use: {error}"),
     }
 }
 
@@ -89,7 +89,7 @@ fn encrypted(progress: &Value) -> String {
         true => format!(" ({:.0} objects/s)", objects as f64 / seconds),
         false => String::new(),
     };
-    format!("{objects} objects encrypted anew in {seconds:.1} s{rate}")
+    format!("{objects} objects re-encrypted in {seconds:.1} s{rate}")
 }
 
 /// The keys as a table, and what is left to do.
@@ -100,10 +100,10 @@ fn report(state: &Value) -> Vec<String> {
     };
     let outdated = state["outdated"].as_u64().unwrap_or_default();
     let stage = match (&state["rotation"]["running"], outdated) {
-        (Value::Bool(true), _) => "a rotation is under way".to_owned(),
-        (_, 0) => "all objects are encrypted as wanted".to_owned(),
+        (Value::Bool(true), _) => "a rotation is in progress".to_owned(),
+        (_, 0) => "all objects use the current encryption configuration".to_owned(),
         (_, some) => format!(
-            "{some} objects are from before the keys changed; `sampan secrets-encrypt {ROTATE}` encrypts them anew"
+            "{some} objects use an older encryption configuration; `sampan secrets-encrypt {ROTATE}` re-encrypts them"
         ),
     };
     let mut lines = vec![stage, String::new()];
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(
             report(&state),
             [
-                "3 objects are from before the keys changed; `sampan secrets-encrypt rotate-keys` encrypts them anew",
+                "3 objects use an older encryption configuration; `sampan secrets-encrypt rotate-keys` re-encrypts them",
                 "",
                 "ACTIVE  TYPE                NAME        OBJECTS",
                 "*       AES-GCM             0a1b2c3d    12",
@@ -152,7 +152,7 @@ mod tests {
         let progress = json!({"objects": 5000, "seconds": 2.5});
         assert_eq!(
             encrypted(&progress),
-            "5000 objects encrypted anew in 2.5 s (2000 objects/s)"
+            "5000 objects re-encrypted in 2.5 s (2000 objects/s)"
         );
     }
 }

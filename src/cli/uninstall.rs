@@ -17,8 +17,8 @@ pub(crate) fn cli() -> Command {
             .help(help)
     };
     Command::new("uninstall")
-        .about("Stop sampan and its containers and take back every change to this machine; data is kept")
-        .arg(switch(DRY_RUN, "Say what would be done, and do nothing"))
+        .about("Stop sampan and its containers and revert every change to this machine; the data directory is kept")
+        .arg(switch(DRY_RUN, "Print the steps without performing them"))
         .arg(switch(
             PURGE,
             "Remove the data directory too: the cluster's objects, images, volumes",
@@ -27,7 +27,7 @@ pub(crate) fn cli() -> Command {
             Arg::new(DATA_DIR)
                 .long(DATA_DIR)
                 .value_name("DIR")
-                .help("Folder that holds all state of this node [env: SAMPAN_DATA_DIR] [default: as installed, else /var/lib/sampan]"),
+                .help("Directory that holds all state of this node [env: SAMPAN_DATA_DIR] [default: as installed, else /var/lib/sampan]"),
         )
 }
 

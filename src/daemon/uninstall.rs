@@ -37,11 +37,11 @@ pub struct Request {
 /// start them again.
 pub(crate) fn end_containers(data_dir: &Path) {
     let ended = observe::look(data_dir, None).and_then(|found| {
-        tracing::info!(shims = found.shims.len(), "ending all containers");
+        tracing::info!(shims = found.shims.len(), "stopping all containers");
         act::end_containers(&found).map_err(anyhow::Error::msg)
     });
     if let Err(error) = ended {
-        tracing::warn!("containers are left to the machine's end: {error:#}");
+        tracing::warn!("cannot stop the containers before shutdown: {error:#}");
     }
 }
 
@@ -54,20 +54,20 @@ pub(crate) fn leave_earlier_places(data_dir: &Path) -> anyhow::Result<()> {
     }
     if let Some(place) = places.iter().find(|place| place.is_in_use()) {
         anyhow::bail!(
-            "another sampan runs the Pods of {}, on a copy or under another path (its runtime is at {}): stop it first",
+            "another sampan is running the Pods of {} from a copy or another path (its runtime is at {}): stop it first",
             data_dir.display(),
             place.state.display()
         );
     }
-    tracing::info!(path = %data_dir.display(), "the data has been moved: Pods end where it was, and start anew");
+    tracing::info!(path = %data_dir.display(), "the data directory has moved; restarting its Pods");
     let found = observe::look_at(&places, data_dir, journal);
     let steps = plan::leave(&found, &places);
     let failures = act::execute(&found, &steps, 0, &mut |line| tracing::info!("{line}"))
-        .context("Pods still run from where the data was before")?;
+        .context("Pods are still running from the previous data directory")?;
     if failures > 0 {
         tracing::warn!(
             failures,
-            "something is left of the data's earlier place; the next start tries again"
+            "cleanup of the previous data directory is incomplete; retrying at the next start"
         );
     }
     Ok(())
@@ -76,7 +76,7 @@ pub(crate) fn leave_earlier_places(data_dir: &Path) -> anyhow::Result<()> {
 /// Does it, telling each step to `say`. An error means that something is left; running it again goes on.
 pub fn run(request: &Request, say: &mut dyn FnMut(String)) -> anyhow::Result<()> {
     if !rustix::process::geteuid().is_root() {
-        anyhow::bail!("only root sees and may undo what sampan did here: run it with sudo");
+        anyhow::bail!("uninstalling needs root: run it with sudo");
     }
     let installed = Manifest::read()?;
     let data_dir = request
@@ -92,7 +92,7 @@ pub fn run(request: &Request, say: &mut dyn FnMut(String)) -> anyhow::Result<()>
     let steps = plan::plan(&found, request.purge);
     if steps.is_empty() {
         say(format!(
-            "nothing of sampan is on this machine (data directory {})",
+            "sampan is not installed on this machine (data directory {})",
             data_dir.display()
         ));
         return Ok(());
@@ -113,9 +113,7 @@ pub fn run(request: &Request, say: &mut dyn FnMut(String)) -> anyhow::Result<()>
     drop(lock);
     if failures > 0 {
         let purge = if request.purge { " --purge" } else { "" };
-        anyhow::bail!(
-            "{failures} things could not be taken back; `sampan uninstall{purge}` again goes on"
-        );
+        anyhow::bail!("{failures} steps failed; run `sampan uninstall{purge}` again to continue");
     }
     Ok(())
 }

@@ -102,7 +102,7 @@ async fn a_key_rotation_goes_on_after_a_kill() {
     let said = run(&mut secrets_encrypt(&plane, "rotate-keys"));
     println!("{said}");
     assert!(
-        said.contains(&format!("{OBJECTS} objects encrypted anew")),
+        said.contains(&format!("{OBJECTS} objects re-encrypted")),
         "{said}"
     );
     let state = run(&mut secrets_encrypt(&plane, "status"));
@@ -110,7 +110,7 @@ async fn a_key_rotation_goes_on_after_a_kill() {
         panic!("{state}");
     };
     assert!(
-        state.contains("all objects are encrypted as wanted"),
+        state.contains("all objects use the current encryption configuration"),
         "{state}"
     );
     assert!(state.contains(&format!("{name}    {OBJECTS}")), "{state}");
@@ -218,7 +218,7 @@ fn a_configuration_of_upstreams_says_what_is_encrypted() {
     );
     assert_eq!(found.unwrap(), "1");
     let said = run(&mut secrets_encrypt(&plane, "rotate-keys"));
-    assert!(said.contains("objects encrypted anew"), "{said}");
+    assert!(said.contains("objects re-encrypted"), "{said}");
     assert!(stored(&plane.sampan, key).starts_with("k8s:enc:aescbc:v1:first:"));
 
     write(&file, &["{kms: {name: x, endpoint: 'unix:///x'}}"]);

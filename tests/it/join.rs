@@ -414,7 +414,7 @@ fn an_uninstall_that_is_killed_is_finished_by_the_next_one() {
         };
         let said = run(&mut uninstall(&["--dry-run"]));
         assert!(
-            said.contains("would end all containers (1 shims)"),
+            said.contains("would stop all containers (1 shims)"),
             "{said}"
         );
         for delay in [0, 5, 20, 60, 150, 250].map(|ms| Duration::from_millis(ms + 7 * round)) {

@@ -32,7 +32,7 @@ pub(super) fn preview(found: &Found, steps: &[Step], say: &mut dyn FnMut(String)
         let what = text(found, step);
         match step {
             Step::Keep { .. } | Step::Tell(_) => say(what),
-            Step::RemoveDirectory(_) => say(format!("would {what}, if all in it is ours")),
+            Step::RemoveDirectory(_) => say(format!("would {what}, if it is empty by then")),
             Step::Undo(change) => match sampan_host::preview(change, &HostNetwork) {
                 Outcome::Skipped(why) => say(format!("would leave: {what}: {why}")),
                 _ => say(format!("would {what}")),
@@ -85,12 +85,12 @@ fn text(found: &Found, step: &Step) -> String {
     match step {
         Step::StopService(Manager::Systemd) => "stop and disable the systemd service sampan".into(),
         Step::StopService(_) => "stop and disable the OpenRC service sampan".into(),
-        Step::StopSampan(pid) => format!("stop sampan (process {pid})"),
-        Step::EndContainers(shims) => format!("end all containers ({shims} shims)"),
-        Step::EndRuntime(pid) => format!("end containerd (process {pid})"),
+        Step::StopSampan(pid) => format!("stop sampan (pid {pid})"),
+        Step::EndContainers(shims) => format!("stop all containers ({shims} shims)"),
+        Step::EndRuntime(pid) => format!("stop containerd (pid {pid})"),
         Step::Unmount(path) => format!("unmount {}", show(path)),
         Step::Undo(Change::Sysctl { key, old, new, .. }) => {
-            format!("take back sysctl {key}: {new} -> {old}")
+            format!("restore sysctl {key}: {new} -> {old}")
         }
         Step::Undo(change) => format!("remove {change}"),
         Step::RemoveLeftover(path) | Step::RemoveFile(path) => {
@@ -105,15 +105,12 @@ fn text(found: &Found, step: &Step) -> String {
                 "starting"
             };
             let more = if what == Path::new(super::DEFAULT_DATA_DIR) {
-                format!("{how_to} again goes on with it")
+                format!("{how_to} again reuses it")
             } else {
-                format!(
-                    "{how_to} again with --data-dir={} goes on with it",
-                    show(what)
-                )
+                format!("{how_to} again with --data-dir={} reuses it", show(what))
             };
             format!(
-                "kept: {} (the cluster's data, images, volumes); {more}; to remove it for good: {how}",
+                "kept: {} (the cluster's data, images, volumes); {more}; to delete it: {how}",
                 show(what)
             )
         }
@@ -144,7 +141,7 @@ fn all_ended(ended: bool) -> Result {
     if ended {
         Result::Done
     } else {
-        Result::Failed("it does not end".into())
+        Result::Failed("it does not exit".into())
     }
 }
 
@@ -176,7 +173,7 @@ fn stop_sampan(pid: i32) -> Result {
     // The service manager may have stopped it by now.
     if pid == 0 {
         let why =
-            "a process holds the data directory's lock and has not noted its number; stop it first";
+            "a process holds the data directory's lock, and its pid is unknown; stop it first";
         return Result::Failed(why.into());
     }
     all_ended(processes::end(&[pid], SAMPAN_GRACE))
@@ -194,7 +191,7 @@ pub(super) fn end_containers(found: &Found) -> std::result::Result<(), String> {
         .flat_map(|pid| processes::children(*pid))
         .collect();
     if !processes::end(&first, CONTAINER_GRACE) {
-        return Err("a container does not end".into());
+        return Err("a container does not stop".into());
     }
     let deadline = Instant::now() + CONTAINER_GRACE;
     loop {
@@ -206,13 +203,13 @@ pub(super) fn end_containers(found: &Found) -> std::result::Result<(), String> {
             break;
         }
         if Instant::now() > deadline {
-            return Err(format!("processes {members:?} do not end"));
+            return Err(format!("processes {members:?} do not exit"));
         }
         processes::end(&members, Duration::ZERO);
     }
     match processes::end(&shims, Duration::from_secs(5)) {
         true => Ok(()),
-        false => Err("a shim does not end".into()),
+        false => Err("a shim does not exit".into()),
     }
 }
 
@@ -267,7 +264,7 @@ fn reload(path: &Path) -> Result {
     if path == Path::new(SYSTEMD_UNIT)
         && let Err(error) = Command::new("systemctl").arg("daemon-reload").output()
     {
-        tracing::debug!(%error, "systemctl does not run");
+        tracing::debug!(%error, "cannot run systemctl");
     }
     Result::Done
 }
@@ -277,7 +274,7 @@ fn remove_directory(path: &Path) -> Result {
         Ok(()) => Result::Done,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Result::Done,
         Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
-            Result::Left("not all in it is ours".into())
+            Result::Left("it contains other files".into())
         }
         Err(error) => Result::Failed(error.to_string()),
     }

@@ -66,7 +66,7 @@ impl<'a> Node<'a> {
                 });
             }
             let reason = fatal_error(&status).unwrap_or(&status).to_owned();
-            // That takes as long as the administrator takes.
+            // Manual approval of a joining node has no time limit.
             if reason.contains("approv") {
                 deadline = Instant::now() + TIMEOUT;
             }
@@ -80,9 +80,7 @@ impl<'a> Node<'a> {
             }
             if Instant::now() >= next_diagnosis {
                 let errors = self.check().err();
-                // Until the API answers, a slow start or a server that is down looks like a broken node.
-                let api_answers = status.lines().any(|line| line.starts_with("server: "));
-                failed_checks = if errors.is_some() && api_answers {
+                failed_checks = if errors.is_some() && self.api_answers() {
                     failed_checks + 1
                 } else {
                     0
@@ -108,25 +106,32 @@ impl<'a> Node<'a> {
         if process.is_none() || process == self.old_process {
             return Err("the service has not started yet".to_owned());
         }
-        self.run("status")?;
+        // Quiet, it skips the network probes, which `check` runs afterwards.
+        self.run(&["status", "--quiet"])?;
         match lock_holder(self.data_dir) == process {
             true => Ok(()),
             false => Err("the service has restarted".to_owned()),
         }
     }
 
+    /// Until it does, a slow start or a server that is down looks like a broken node.
+    fn api_answers(&self) -> bool {
+        let (Ok(status) | Err(status)) = self.run(&["status"]);
+        status.lines().any(|line| line.starts_with("server: "))
+    }
+
     /// Warnings, or errors and warnings.
     fn check(&self) -> Result<String, String> {
-        let checked = self.run("check");
+        let checked = self.run(&["check"]);
         checked
             .map(|text| findings(&text))
             .map_err(|text| findings(&text))
     }
 
     /// Both subcommands read the service's flags from the arguments file, and inherit its environment from us.
-    fn run(&self, subcommand: &str) -> Result<String, String> {
+    fn run(&self, words: &[&str]) -> Result<String, String> {
         let mut command = Command::new(self.executable);
-        capture(command.args([subcommand, "--data-dir"]).arg(self.data_dir))
+        capture(command.args(words).arg("--data-dir").arg(self.data_dir))
     }
 }
 

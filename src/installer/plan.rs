@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use sampan_config::Role;
+use sampan_config::{OPTIONS, Role};
 
 use crate::arguments::{Arguments, Flag, role_name};
 use crate::environment::{self, INSTALLER_VARIABLES, Variables, variable_of};
@@ -82,6 +82,12 @@ pub fn merge(
             && environment::is_name(name)
             && !INSTALLER_VARIABLES.contains(&name.as_str())
     });
+    // Stored under one name per option, so that a later run can replace or remove it.
+    for row in OPTIONS {
+        if let Some(value) = row.alias.and_then(|alias| given.remove(alias)) {
+            given.entry(row.environment()).or_insert(value);
+        }
+    }
     let is_given = |option: &&str| {
         request.flags.iter().any(|flag| flag.name == *option)
             || non_empty(&given, &variable_of(option)).is_some()
@@ -256,79 +262,18 @@ mod tests {
     #[test]
     fn options_are_kept_replaced_and_removed() {
         // Stored flags and variables, given flags and variables, resulting flags and variables.
+        #[rustfmt::skip]
         const ROWS: &[[&str; 6]] = &[
-            [
-                "--debug --tls-san a --tls-san b",
-                "A=1",
-                "--tls-san=c",
-                "B=2",
-                "--debug --tls-san=c",
-                "A=1",
-            ],
-            [
-                "--debug",
-                "SAMPAN_NODE_NAME=n",
-                "--debug= --node-name=",
-                "",
-                "",
-                "",
-            ],
-            [
-                "--node-name=a",
-                "",
-                "",
-                "SAMPAN_NODE_NAME=b SAMPAN_BINARY=x",
-                "",
-                "SAMPAN_NODE_NAME=b",
-            ],
-            [
-                "--kubelet-arg --a=1 --kubelet-arg=b=1",
-                "",
-                "--kubelet-arg=a=2",
-                "",
-                "--kubelet-arg=b=1 --kubelet-arg=a=2",
-                "",
-            ],
-            [
-                "--kubelet-arg=a=1 --kubelet-arg=b=1",
-                "",
-                "--kubelet-arg=",
-                "",
-                "",
-                "",
-            ],
-            [
-                "--token-file=/t",
-                "SAMPAN_TOKEN_FILE=/t",
-                "--token=s",
-                "",
-                "",
-                "SAMPAN_TOKEN=s",
-            ],
-            [
-                "",
-                "SAMPAN_TOKEN=s",
-                "--token-file=/t",
-                "",
-                "--token-file=/t",
-                "",
-            ],
-            [
-                "--server=a",
-                "SAMPAN_TOKEN=s",
-                "",
-                "SAMPAN_URL=b",
-                "--server=b",
-                "SAMPAN_TOKEN=s",
-            ],
-            [
-                "",
-                "",
-                "--server=c",
-                "SAMPAN_URL=b https_proxy=p",
-                "--server=c",
-                "HTTPS_PROXY=p",
-            ],
+            ["--write-kubeconfig-mode=600", "", "", "SAMPAN_KUBECONFIG_MODE=644", "", "SAMPAN_WRITE_KUBECONFIG_MODE=644"],
+            ["--debug --tls-san a --tls-san b", "A=1", "--tls-san=c", "B=2", "--debug --tls-san=c", "A=1"],
+            ["--debug", "SAMPAN_NODE_NAME=n", "--debug= --node-name=", "", "", ""],
+            ["--node-name=a", "", "", "SAMPAN_NODE_NAME=b SAMPAN_BINARY=x", "", "SAMPAN_NODE_NAME=b"],
+            ["--kubelet-arg --a=1 --kubelet-arg=b=1", "", "--kubelet-arg=a=2", "", "--kubelet-arg=b=1 --kubelet-arg=a=2", ""],
+            ["--kubelet-arg=a=1 --kubelet-arg=b=1", "", "--kubelet-arg=", "", "", ""],
+            ["--token-file=/t", "SAMPAN_TOKEN_FILE=/t", "--token=s", "", "", "SAMPAN_TOKEN=s"],
+            ["", "SAMPAN_TOKEN=s", "--token-file=/t", "", "--token-file=/t", ""],
+            ["--server=a", "SAMPAN_TOKEN=s", "", "SAMPAN_URL=b", "--server=b", "SAMPAN_TOKEN=s"],
+            ["", "", "--server=c", "SAMPAN_URL=b https_proxy=p", "--server=c", "HTTPS_PROXY=p"],
         ];
         for row @ [stored, stored_variables, given, caller, flags, environment] in ROWS {
             let previous = installed(&format!("agent {stored}"), stored_variables);

@@ -69,7 +69,8 @@ pub(crate) fn checked(
     for warning in sampan_daemon::environment_warnings() {
         print::warn(format_args!("warning: {warning}"));
     }
-    for notice in &settings.notices {
+    let disabled = sampan_daemon::components::Disabled::notes(&settings);
+    for notice in settings.notices.iter().cloned().chain(disabled) {
         print::warn(format_args!("note: {notice}"));
     }
     check(settings)

@@ -6,7 +6,7 @@ use crate::settings::Settings;
 use crate::values::{
     any_address, boolean, data_dir, domain, file_mode, host_name, key_value, lifetime, net,
     node_address, node_name, non_empty, port, port_range, reached_address, server_url, set,
-    socket_path, subject_name, taint,
+    snapshotter, socket_path, subject_name, taint,
 };
 use crate::{arguments, k3s};
 
@@ -538,6 +538,18 @@ pub static OPTIONS: &[OptionRow] = &[
         },
     ),
     row(
+        "snapshotter",
+        One,
+        "NAME",
+        None,
+        Both,
+        "containerd snapshotter: overlayfs, native, btrfs or zfs (default: overlayfs, or native if the data directory is on an overlay)",
+        |s, v| {
+            s.snapshotter = Some(snapshotter(v)?);
+            Ok(())
+        },
+    ),
+    row(
         "pause-image",
         One,
         "IMAGE",
@@ -670,6 +682,7 @@ mod tests {
             ("node-name", "Upper"),
             ("node-ip", "host"),
             ("debug", "maybe"),
+            ("snapshotter", "stargz"),
             ("certificate-lifetime", "5s"),
             ("certificate-lifetime", "long"),
         ] {

@@ -254,7 +254,9 @@ impl Resolver<'_> {
                     let notice = format!("ignoring option --{name}: {reason}");
                     self.settings.note(notice);
                 }
-                Verdict::Disables(component) => self.settings.disable.push(component.to_owned()),
+                Verdict::Disables { component, hint } => {
+                    self.settings.disable_with_hint(name, component, hint)
+                }
                 Verdict::Refused(remedy) => self.errors.push(ConfigError::Refused {
                     name,
                     origin,
@@ -502,6 +504,7 @@ mod tests {
     fn flannel_backend_none_disables_the_pod_network() {
         let settings = run(Role::Server, &[("flannel-backend", "none")], &[], None).unwrap();
         assert_eq!(settings.disable, ["network"]);
+        assert!(settings.notices[0].contains("agent/cni/conf"));
     }
 
     #[test]

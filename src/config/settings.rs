@@ -48,6 +48,7 @@ pub struct Settings {
     pub container_runtime_endpoint: Option<PathBuf>,
     pub private_registry: PathBuf,
     pub disable_default_registry_endpoint: bool,
+    pub snapshotter: Option<String>,
     pub pause_image: Option<String>,
     pub resolv_conf: Option<PathBuf>,
     pub kubelet_args: Vec<(String, String)>,
@@ -58,7 +59,7 @@ pub struct Settings {
     /// Health and metrics endpoints that are to listen elsewhere than on loopback, by their default port.
     pub health_addresses: BTreeMap<u16, SocketAddr>,
     pub debug: bool,
-    /// One line for each option that was accepted and has no effect; logged at start.
+    /// One line for each option that has no effect, or another one than in k3s; logged at start.
     pub notices: Vec<String>,
 }
 
@@ -96,6 +97,11 @@ impl Settings {
             }
             Some(&set) => vec![set, loopback],
         }
+    }
+
+    pub(crate) fn disable_with_hint(&mut self, option: &str, component: &str, hint: &str) {
+        self.disable.push(component.to_owned());
+        self.note(format!("{option} implies --disable={component}: {hint}"));
     }
 
     pub(crate) fn note(&mut self, notice: String) {

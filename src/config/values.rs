@@ -340,6 +340,15 @@ pub(crate) fn file_mode(value: &str) -> Result<u32, String> {
         .ok_or_else(|| "expected an octal file mode such as 600 or 644".to_owned())
 }
 
+/// One that is built into containerd and needs no further configuration.
+pub(crate) fn snapshotter(value: &str) -> Result<String, String> {
+    let name = value.to_ascii_lowercase();
+    if ["overlayfs", "native", "btrfs", "zfs"].contains(&name.as_str()) {
+        return Ok(name);
+    }
+    Err("expected overlayfs, native, btrfs or zfs; for others, configure your own containerd and use --container-runtime-endpoint".to_owned())
+}
+
 pub(crate) fn socket_path(value: &str) -> Result<PathBuf, String> {
     let path = value.strip_prefix("unix://").unwrap_or(value);
     if !path.starts_with('/') {

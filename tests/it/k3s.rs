@@ -20,6 +20,7 @@ write-kubeconfig-group: 4242
 token-file: $DIR/token
 private-registry: $DIR/registries.yaml
 pause-image: pause:1
+snapshotter: native
 kube-controller-manager-arg: [bind-address=0.0.0.0, node-monitor-grace-period=5m]
 node-external-ip: [198.51.100.1]
 "#;
@@ -100,6 +101,9 @@ fn k3s_files_configure_a_node() {
     });
     assert!(registry.asked("private/hub/library/pause") > 0);
     assert!(registry.asked("private/any/team/web") > 0);
+
+    let native = "agent/containerd/root/io.containerd.snapshotter.v1.native/snapshots";
+    assert!(fs::read_dir(server.data_dir.join(native)).unwrap().count() > 0);
 
     let path = r#"{.status.addresses[?(@.type=="ExternalIP")].address}"#;
     let external = run(&mut server.kubectl(&format!("get node n -o jsonpath={path}")));

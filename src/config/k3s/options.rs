@@ -115,7 +115,7 @@ pub static OPTIONS: &[K3sOption] = &[
         .except(&[
             ("host-gw", Ignored("the built-in pod network uses host routes")),
             ("vxlan", Ignored("the built-in pod network uses host routes, so nodes must share a network segment")),
-            ("none", Disables("network")),
+            ("none", Disables { component: "network", hint: "install your CNI plugin's executables in DATA-DIR/agent/cni/bin and its configuration in DATA-DIR/agent/cni/conf" }),
         ]),
     option("flannel-ipv6-masq", Switch, Server, Ignored("IPv6 traffic that leaves the cluster is always masqueraded")),
     option("flannel-external-ip", Switch, Server, Refused("Pod traffic is routed to node IPs; remove the option, and set --node-ip to an address on the shared network segment")),

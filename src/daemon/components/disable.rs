@@ -78,7 +78,7 @@ impl Disabled {
     }
 
     /// One log line for each `--disable` value that has nothing to disable.
-    pub(crate) fn notes(settings: &Settings) -> impl Iterator<Item = String> {
+    pub fn notes(settings: &Settings) -> impl Iterator<Item = String> {
         settings.disable.iter().filter_map(|name| {
             let reason = not_bundled(name)?;
             Some(format!("--disable={name} has no effect: {reason}"))

@@ -73,6 +73,7 @@ pub(super) fn settings(settings: &Settings) -> RuntimeSettings {
     runtime.endpoint = settings.container_runtime_endpoint.clone();
     runtime.pause_image = settings.pause_image.clone();
     runtime.registries = Some(settings.private_registry.clone());
+    runtime.snapshotter = settings.snapshotter.clone();
     runtime.mirrors_only = settings.disable_default_registry_endpoint;
     runtime.debug = settings.debug;
     runtime

@@ -356,9 +356,9 @@ mod tests {
 
     #[test]
     fn parts_that_fail_are_named() {
-        let health = "[+]ping ok\n[+]part/dns ok\n[-]part/kube-proxy failed: it ended by itself\nreadyz check passed\n";
+        let health = "[+]ping ok\n[+]part/dns ok\n[-]part/kube-proxy failed: it exited unexpectedly\nreadyz check passed\n";
         let report = Report::of(health, &[], &Own::default());
-        let part = "server: kube-proxy failed: it ended by itself";
+        let part = "server: kube-proxy failed: it exited unexpectedly";
         assert_eq!(report.lines, ["server: ready", part]);
     }
 }

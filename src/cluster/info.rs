@@ -111,10 +111,10 @@ pub async fn learn(client: &Client, kept: &Path) -> Result<ClusterInfo, InfoErro
                 return Err(error);
             }
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no answer within {} s", PATIENCE.as_secs()),
+            Err(_) => format!("no response within {} s", PATIENCE.as_secs()),
         };
         if let Some(info) = kept_before(kept) {
-            tracing::warn!(%problem, "the server is away: the node starts with what it said last");
+            tracing::warn!(%problem, "the server is unreachable; starting with the cached cluster settings");
             return Ok(info);
         }
         if failures % 10 == 0 {
@@ -138,7 +138,7 @@ pub fn keep(path: &Path, info: &ClusterInfo) {
     }
     let text = serde_json::to_string(info).unwrap_or_default();
     if let Err(error) = files::write_atomic(path, text.as_bytes(), PUBLIC) {
-        tracing::warn!(%error, "the cluster's settings cannot be kept");
+        tracing::warn!(%error, "cannot cache the cluster settings");
     }
 }
 
@@ -170,7 +170,7 @@ pub fn difference(before: &ClusterInfo, now: &ClusterInfo) -> Option<String> {
     let changed = rows.into_iter().find(|(_, before, now)| before != now);
     changed.map(|(option, before, now)| {
         format!(
-            "the data was made with --{option}={}, and now it is {}",
+            "the cluster was created with --{option}={}, and now it is {}",
             before.join(","),
             now.join(",")
         )

@@ -38,7 +38,7 @@ pub enum JoinError {
     )]
     WrongCluster { server: String, found: String },
     #[error(
-        "no token was given, and this machine has no certificate of a cluster that still holds: pass --token or --token-file \
+        "no token was given, and this machine has no valid cluster certificate: pass --token or --token-file \
          with the content of <data-dir>/server/node-token of the server"
     )]
     NoToken,
@@ -225,13 +225,13 @@ impl Newcomer {
         if failures.is_multiple_of(10) {
             tracing::info!(server = %self.server, %error, "waiting for the server");
             let why = format!(
-                "it waits for the server {}: {error}{}",
+                "waiting for the server {}: {error}{}",
                 self.server,
                 advice(&error.to_string())
             );
             let path = self.dir.join(WAITING_FILE);
             if let Err(error) = files::write_atomic(&path, why.as_bytes(), PUBLIC) {
-                tracing::debug!(%error, "nobody is told why this machine waits");
+                tracing::debug!(%error, "cannot record why the node is waiting");
             }
         }
         tokio::time::sleep(RETRY.delay(failures)).await;

@@ -20,7 +20,7 @@ pub enum NodeNameError {
     Taken(String),
     #[error(transparent)]
     Pki(#[from] sampan_pki::Error),
-    #[error("cannot take the name of this server's node: {0}")]
+    #[error("cannot reserve the name of this server's node: {0}")]
     Api(#[from] Error),
 }
 
@@ -54,12 +54,12 @@ pub async fn take_later(client: Client, node: String, folder: PathBuf, shutdown:
         }
         match take(&client, &node, &folder).await {
             Ok(()) => {
-                tracing::info!(node, "the name of this server's node is taken");
+                tracing::info!(node, "reserved the name of this server's node");
                 return;
             }
             // The API is in use by now, which this node is not worth ending; the next start says it as well.
             Err(error @ NodeNameError::Taken(_)) => {
-                tracing::error!(%error, "this server's node goes by a name that is not its own");
+                tracing::error!(%error, "the name of this server's node belongs to another machine");
                 return;
             }
             Err(error) => tracing::warn!(%error, "trying again"),

@@ -36,7 +36,7 @@ pub async fn keep(mut all: Vec<Kept>, shutdown: Shutdown) {
                     () = shutdown.wait() => return,
                 },
                 Err(error) => {
-                    tracing::error!(%error, "cannot wait for the day when certificates are due");
+                    tracing::error!(%error, "cannot set the certificate renewal timer");
                     true
                 }
             },
@@ -71,7 +71,7 @@ async fn renew_due(all: &mut [Kept]) -> bool {
                 tracing::warn!(
                     certificate = kept.name,
                     why,
-                    "cannot be renewed, trying again"
+                    "cannot renew the certificate; retrying"
                 );
             }
         }

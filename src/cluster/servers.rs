@@ -75,7 +75,7 @@ impl Servers {
                     .map_err(|error| error.to_string())
             });
         if let Err(error) = saved {
-            tracing::warn!(%error, "the cluster's servers cannot be remembered");
+            tracing::warn!(%error, "cannot save the list of servers");
         }
     }
 }

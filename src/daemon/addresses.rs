@@ -45,7 +45,7 @@ impl Addresses {
                 return vec![address];
             }
             if let Err(error) = monitor.changed(|_| true).await {
-                tracing::warn!(%error, "cannot hear of changes of this machine's address");
+                tracing::warn!(%error, "cannot watch for address changes");
                 return std::future::pending().await;
             }
             tokio::time::sleep(SETTLE).await;

@@ -111,7 +111,7 @@ fn policy(settings: &Settings) -> anyhow::Result<Option<Policy>> {
         .map_err(anyhow::Error::msg)
         .with_context(context)?;
     for field in unknown {
-        tracing::warn!(field, "the audit policy has a field that means nothing");
+        tracing::warn!(field, "the audit policy has an unknown field");
     }
     Ok(Some(policy))
 }

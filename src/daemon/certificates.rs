@@ -138,7 +138,7 @@ pub(crate) fn write_kubeconfig(settings: &Settings, pki: &ServerPki) -> anyhow::
     let path = &settings.write_kubeconfig;
     if let Some(server) = other_cluster(path, &text, &settings.local_url()) {
         tracing::warn!(path = %path.display(), server,
-            "the kubeconfig was not written: the file leads to another cluster, which runs; choose another place with --write-kubeconfig");
+            "the kubeconfig was not written: the file points to another cluster that is running; choose another path with --write-kubeconfig");
         return Ok(());
     }
     let group = crate::group::of_kubeconfig(settings)?;
@@ -147,7 +147,7 @@ pub(crate) fn write_kubeconfig(settings: &Settings, pki: &ServerPki) -> anyhow::
         // Without root the default place cannot be written; the control plane works all the same.
         Err(error) if settings.disable_agent => {
             tracing::warn!(path = %path.display(), error = sampan_util::chain(&*error),
-                "the kubeconfig was not written; choose another place with --write-kubeconfig");
+                "the kubeconfig was not written; choose another path with --write-kubeconfig");
             Ok(())
         }
         Err(error) => Err(error.context(format!("cannot write the kubeconfig {}", path.display()))),
@@ -195,7 +195,7 @@ pub(crate) fn is_disk_full(error: &anyhow::Error) -> bool {
 
 fn write(path: &Path, text: &str, mode: u32, group: Option<u32>) -> anyhow::Result<()> {
     if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder).context("cannot make its folder")?;
+        std::fs::create_dir_all(folder).context("cannot create its directory")?;
     }
     files::write_atomic(path, text.as_bytes(), mode)?;
     match group {

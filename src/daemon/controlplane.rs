@@ -187,10 +187,10 @@ impl ControlPlane {
         let objects = common_objects(settings, advertise);
         sampan_apiserver::bootstrap::ensure(&self.server, &objects)
             .await
-            .context("cannot make the objects that every cluster has")?;
+            .context("cannot create the bootstrap objects")?;
         bootstrap::reconcile(&*transport, &components::policies())
             .await
-            .context("cannot bring the default roles into place")?;
+            .context("cannot reconcile the default RBAC roles")?;
         aggregation::registration::at_start(&self.server, &self.aggregation)
             .await
             .context("cannot publish the API's groups")?;
@@ -201,7 +201,7 @@ impl ControlPlane {
         };
         bootstrap::published::publish(&*transport, &authorities)
             .await
-            .context("cannot publish how requests are authenticated")?;
+            .context("cannot publish the extension-apiserver-authentication ConfigMap")?;
         components::bootstrap(&self.setup_client(), settings).await?;
         sampan_cluster::info::publish(&self.setup_client(), &info)
             .await
@@ -222,7 +222,7 @@ impl ControlPlane {
         self.common.send_replace(objects.clone());
         sampan_apiserver::bootstrap::ensure(&self.server, &objects)
             .await
-            .context("cannot change the endpoints of the API")
+            .context("cannot update the endpoints of the kubernetes Service")
     }
 
     /// Ready when nothing can be written any more.
@@ -241,7 +241,7 @@ impl ControlPlane {
             .await
             .is_err()
         {
-            tracing::warn!("requests that did not end in time are cut");
+            tracing::warn!("aborting requests that did not finish in time");
         }
         if let Some(auditor) = &self.auditor {
             auditor.flush().await;
@@ -416,7 +416,7 @@ fn store_size(store: Arc<SqliteStore>) -> Extra {
 fn store_check(store: Arc<SqliteStore>) -> Check {
     Arc::new(move || match store.status().problem {
         None => Ok(()),
-        Some(problem) => Err(format!("the store takes no changes any more: {problem}")),
+        Some(problem) => Err(format!("the datastore no longer accepts writes: {problem}")),
     })
 }
 

@@ -42,10 +42,10 @@ pub(crate) fn follow(
             before = now;
             let path = path.display();
             match apply() {
-                Ok(()) => tracing::info!(%path, "the changed file holds from now on"),
+                Ok(()) => tracing::info!(%path, "reloaded the changed file"),
                 Err(error) => tracing::error!(
                     error = sampan_util::chain(&*error),
-                    "the changed file is not used; what was read before holds on"
+                    "cannot reload the changed file; keeping the previous configuration"
                 ),
             }
         }

@@ -14,7 +14,7 @@ pub(crate) fn node_name() -> anyhow::Result<String> {
     let name = legal_name(text.trim());
     if !sampan_config::values::is_node_name(&name) {
         anyhow::bail!(
-            "the host name {:?} is no legal node name; give one with --node-name",
+            "the host name {:?} is not a valid node name; set one with --node-name",
             text.trim()
         );
     }

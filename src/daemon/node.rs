@@ -58,7 +58,7 @@ fn name(noted: Option<String>, host: anyhow::Result<String>) -> anyhow::Result<S
     if host.as_ref().is_ok_and(|host| *host != noted) {
         tracing::info!(
             node = noted,
-            "the host has another name by now; this node keeps its own (--node-name gives it another one, which makes a new node)"
+            "the host name has changed; the node keeps its name (setting --node-name registers a new node)"
         );
     }
     Ok(noted)

@@ -9,7 +9,7 @@ pub(crate) fn notify(state: &str) {
         return;
     };
     if let Err(error) = send(&path.to_string_lossy(), state) {
-        tracing::warn!(%error, "cannot tell the service manager: {state}");
+        tracing::warn!(%error, "cannot notify the service manager: {state}");
     }
 }
 

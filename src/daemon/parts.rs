@@ -17,10 +17,9 @@ use sampan_util::{Parts, Shutdown, task};
 const FAILING: &str = "failing-parts";
 
 const UP: &str = "sampan_part_up";
-const UP_HELP: &str =
-    "1 if this part of the process is running, 0 if it failed and waits for its next start.";
+const UP_HELP: &str = "1 if the component is running, 0 if it failed and is waiting to restart.";
 const RESTARTS: &str = "sampan_part_restarts_total";
-const RESTARTS_HELP: &str = "How often this part of the process was started again after it failed.";
+const RESTARTS_HELP: &str = "Restarts of the component after a failure.";
 
 /// All parts of the process show in `/readyz?verbose` (and count for nothing there: the API must not lose its traffic
 /// because something beside it restarts) and in `/metrics`.
@@ -85,10 +84,10 @@ pub(crate) fn record_failures(parts: &Parts, client: Client, node: Option<&str>)
         let part = report.name;
         let (warning, reason, message) = match &report.state {
             Err(why) => {
-                let message = format!("{part} failed and is started again: {why}");
+                let message = format!("{part} failed and will be restarted: {why}");
                 (true, "PartFailed", message)
             }
-            Ok(()) => (false, "PartRestarted", format!("{part} runs again")),
+            Ok(()) => (false, "PartRestarted", format!("{part} is running again")),
         };
         recorder.record(about.clone(), warning, reason, message);
     });
@@ -157,7 +156,7 @@ fn write_failing(path: &Path, text: &str) {
         text => std::fs::write(path, text),
     };
     if let Err(error) = done {
-        tracing::warn!(path = %path.display(), %error, "cannot write down which parts fail");
+        tracing::warn!(path = %path.display(), %error, "cannot record the failed components");
     }
 }
 
@@ -193,7 +192,7 @@ mod tests {
                 "cannot serve: task 7 panicked with message \"a secret\"",
                 "cannot serve: task 7 panicked; the log says more",
             ),
-            ("it ended by itself", "it ended by itself"),
+            ("it exited unexpectedly", "it exited unexpectedly"),
         ];
         for (reason, shown) in cases {
             assert_eq!(without_panic(reason.to_owned()), shown);

@@ -24,15 +24,16 @@ pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>
     let made_by_agent = settings.agent_dir().join("tls/server-ca.crt").exists();
     if made_by_agent && !settings.server_dir().exists() {
         anyhow::bail!(
-            "{} is the data of an agent, whose Pods a server would end: give another --data-dir, or take the agent off with \
+            "{} is the data directory of an agent, and a server would stop its Pods: use another --data-dir, or remove the agent with \
              `sampan uninstall --purge`",
             settings.data_dir.display()
         );
     }
     check_paths(settings)?;
     Disabled::of(settings)?;
-    sampan_pki::files::refuse_other_than_file(&settings.write_kubeconfig)
-        .context("option --write-kubeconfig: expected the path of a file, or of none")?;
+    sampan_pki::files::refuse_other_than_file(&settings.write_kubeconfig).context(
+        "option --write-kubeconfig: expected a regular file, or a path that does not exist yet",
+    )?;
     crate::group::of_kubeconfig(settings)?;
     check_token(settings)?;
     controlplane::static_tokens(settings)?;
@@ -66,7 +67,7 @@ pub(crate) fn agent(settings: &Settings) -> anyhow::Result<NodeIdentity> {
         .context("an agent needs --server, the URL of a server to join")?;
     if settings.server_dir().join("db").exists() {
         anyhow::bail!(
-            "{} is the data of a server: give another --data-dir, or take the server off with `sampan uninstall --purge`",
+            "{} is the data directory of a server: use another --data-dir, or remove the server with `sampan uninstall --purge`",
             settings.data_dir.display()
         );
     }
@@ -89,7 +90,7 @@ fn check_paths(settings: &Settings) -> anyhow::Result<()> {
     });
     match found {
         Some((above, metadata)) if !metadata.is_dir() => anyhow::bail!(
-            "option --data-dir: {}: {} is {}; expected a folder, or a place where one can be made",
+            "option --data-dir: {}: {} is {}; expected a directory, or a path where one can be created",
             path.display(),
             above.display(),
             sampan_util::file::what_is(&metadata)
@@ -177,7 +178,7 @@ pub(crate) fn refuse_change(
     match info::difference(before, now) {
         None => Ok(()),
         Some(difference) => anyhow::bail!(
-            "{difference}; nodes, Pods and Services have addresses and names of it. Give what the data was made with, \
+            "{difference}; existing nodes, Pods and Services depend on it. Use the original value, \
              or another --data-dir for a new cluster"
         ),
     }

@@ -56,7 +56,7 @@ pub(crate) fn stay_when_memory_runs_out() {
     if chosen.trim() == "0"
         && let Err(error) = std::fs::write(PATH, SPARED)
     {
-        tracing::debug!(%error, "the kernel may end sampan when memory runs out");
+        tracing::debug!(%error, "cannot lower oom_score_adj: the OOM killer may kill sampan");
     }
 }
 
@@ -70,7 +70,7 @@ pub(crate) fn machine_goes_down() -> bool {
     match systemctl.arg("is-system-running").output() {
         Ok(output) => output.stdout.trim_ascii() == b"stopping",
         Err(error) => {
-            tracing::debug!(%error, "systemctl does not run");
+            tracing::debug!(%error, "cannot run systemctl");
             false
         }
     }
@@ -80,7 +80,7 @@ pub(crate) fn machine_goes_down() -> bool {
 pub(crate) fn lock(data_dir: &Path) -> anyhow::Result<File> {
     std::fs::create_dir_all(data_dir).with_context(|| {
         format!(
-            "cannot make the data directory {}; give another one with --data-dir",
+            "cannot create the data directory {}; choose another one with --data-dir",
             data_dir.display()
         )
     })?;
@@ -92,7 +92,7 @@ pub(crate) fn lock(data_dir: &Path) -> anyhow::Result<File> {
         .open(&path)
         .with_context(|| {
             format!(
-                "cannot write {}; make its disk writable, or give another folder with --data-dir",
+                "cannot write {}; make its disk writable, or choose another directory with --data-dir",
                 path.display()
             )
         })?;
@@ -100,7 +100,7 @@ pub(crate) fn lock(data_dir: &Path) -> anyhow::Result<File> {
         Ok(()) => {
             if let Err(error) = note_process(&file) {
                 // Holding it is what counts; a server whose disk is full must start, so that something can be deleted.
-                tracing::error!(path = %path.display(), %error, "cannot write down which process runs");
+                tracing::error!(path = %path.display(), %error, "cannot write the PID to the lock file");
             }
             Ok(file)
         }

@@ -130,7 +130,7 @@ async fn until_end(
             if let Err(error) = (&mut node).await {
                 tracing::warn!(%error, "the node ended");
             }
-            Err(anyhow::anyhow!("the store has ended; the log says why"))
+            Err(anyhow::anyhow!("the datastore has stopped; see the log"))
         }
     }
 }
@@ -153,7 +153,7 @@ async fn persistent_node(
                 let error = sampan_util::chain(&*error);
                 tracing::error!(
                     error,
-                    "this node does not run, and will once there is room on the disk"
+                    "the disk is full; the node will start once there is free space"
                 );
             }
             ended => return ended,
@@ -177,7 +177,7 @@ fn first_kubeconfig(
         Err(error) if certificates::is_disk_full(&error) => {
             let path = settings.write_kubeconfig.display();
             tracing::error!(%path, error = sampan_util::chain(&*error),
-                "the kubeconfig is not written, and will be once there is room for it");
+                "the disk is full; the kubeconfig will be written once there is free space");
         }
         Err(error) => return Err(error),
     }
@@ -221,7 +221,9 @@ async fn take_name(
     match node_name::take(&client, node, &folder).await {
         Ok(()) => return Ok(()),
         Err(error @ NodeNameError::Taken(_)) => return Err(error.into()),
-        Err(error) => tracing::warn!(%error, "starting without; trying again"),
+        Err(error) => {
+            tracing::warn!(%error, "cannot reserve the node name; starting anyway and retrying")
+        }
     }
     let (node, stop) = (node.to_owned(), shutdown.clone());
     actors.spawn(node_name::take_later(client, node, folder, stop));

@@ -43,7 +43,7 @@ pub(crate) fn add_checks(health: &Health) -> Arc<AtomicBool> {
     let flag = Arc::clone(&prepared);
     let first_objects: Check = Arc::new(move || match flag.load(Ordering::Acquire) {
         true => Ok(()),
-        false => Err("the cluster's first objects are being made".to_owned()),
+        false => Err("the bootstrap objects are being created".to_owned()),
     });
     let loaded: Check = Arc::new(|| Ok(()));
     health.add("informer-sync", Scope::ReadyOnly, Arc::clone(&loaded));

@@ -106,7 +106,7 @@ impl Parts {
     /// Who is told of every failure and every return, as they happen. Only the first one who asks is.
     pub fn on_change(&self, listener: impl Fn(&Report) + Send + Sync + 'static) {
         if self.0.listener.set(Box::new(listener)).is_err() {
-            tracing::debug!("somebody listens already to what becomes of parts");
+            tracing::debug!("a listener for component failures is already set");
         }
     }
 
@@ -132,7 +132,7 @@ impl Parts {
     pub fn state(&self, name: &str) -> Result<(), String> {
         let reports = self.0.reports.borrow();
         reports.get(name).map_or_else(
-            || Err("it does not run yet".to_owned()),
+            || Err("not started yet".to_owned()),
             |one| one.state.clone(),
         )
     }
@@ -159,9 +159,9 @@ impl Parts {
         let Some(report) = report else { return };
         match &report.state {
             Err(reason) => {
-                tracing::error!(part = name, reason, "a part failed and is started again");
+                tracing::error!(part = name, reason, "component failed; restarting it");
             }
-            Ok(()) if before.is_err() => tracing::info!(part = name, "a part runs again"),
+            Ok(()) if before.is_err() => tracing::info!(part = name, "component is running again"),
             Ok(()) => return,
         }
         if let Some(listener) = self.0.listener.get() {
@@ -203,7 +203,7 @@ impl Parts {
                 }
                 End::Returned(Err(error)) => format!("{error:#}"),
                 End::Returned(Ok(())) if shutdown.is_triggered() => return Ok(()),
-                End::Returned(Ok(())) => "it ended by itself".to_owned(),
+                End::Returned(Ok(())) => "it exited unexpectedly".to_owned(),
                 End::Failed(reason) => reason,
                 End::Down => "it was taken down".to_owned(),
             };
@@ -321,7 +321,7 @@ async fn finish<T>(running: &mut JoinHandle<T>, at_once: bool) {
 
 fn panic_in_a_task(part: &'static str) {
     drop(crate::task::spawn(part, async move {
-        panic!("a fault on purpose in {part}");
+        panic!("injected fault in {part}");
     }));
 }
 
@@ -395,7 +395,7 @@ mod tests {
         parts.set_faults(faults(&[("test", Fault::Panic)]));
         until(|| starts.load(Ordering::SeqCst) == 2).await;
         let told = told.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let reason = "test panicked: a fault on purpose in test".to_owned();
+        let reason = "test panicked: injected fault in test".to_owned();
         assert_eq!(told, [Err(reason), Ok(())]);
         shutdown.trigger();
     }
@@ -506,7 +506,7 @@ mod tests {
             tokio::spawn(async move { own.run("test", outer, |_: Shutdown| panics()).await });
         until(|| {
             let state = parts.state("test");
-            state.is_err_and(|why| why != "it does not run yet")
+            state.is_err_and(|why| why != "not started yet")
         })
         .await;
         assert_eq!(

@@ -177,7 +177,7 @@ fn refusals(machine: &Machine, data: &str) -> usize {
         ),
         (
             &["--cluster-cidr=10.44.0.0/16"],
-            "the data was made with --cluster-cidr=10.42.0.0/16, and now it is 10.44.0.0/16",
+            "the cluster was created with --cluster-cidr=10.42.0.0/16, and now it is 10.44.0.0/16",
         ),
         (
             &["--service-cidr=10.97.0.0/16", "--data-dir=/var/lib/new"],
@@ -677,7 +677,7 @@ fn installs_an_agent() {
     assert!(told.contains("this machine is an agent"), "{told}");
     let told = fails(&mut machine.install(&["server", &data]));
     assert!(
-        told.contains("is the data of an agent") && told.contains("nothing was done"),
+        told.contains("is the data directory of an agent") && told.contains("nothing was done"),
         "{told}"
     );
     machine.shell("mv /etc/sampan/kept /etc/sampan/arguments");

@@ -511,7 +511,7 @@ fn an_agent_starts_without_the_server_and_finds_it_elsewhere() {
     }
     let log = std::fs::read_to_string(&agent.log).unwrap();
     assert!(
-        log.contains("the node starts with what it said last"),
+        log.contains("starting with the cached cluster settings"),
         "{log}"
     );
 

@@ -184,7 +184,7 @@ fn recorded(cluster: &Cluster, node: &str, part: &str, why: &str) {
     let about = format!("involvedObject.name={node},reason=PartFailed");
     let mut arguments = vec!["get", "events", "-A", "--field-selector", &about, "-o"];
     arguments.push("jsonpath={range .items[*]}{.message}{\"\\n\"}{end}");
-    let message = format!("{part} failed and is started again: {why}");
+    let message = format!("{part} failed and will be restarted: {why}");
     eventually(&format!("an event tells of {part}"), || {
         let text = attempt(&mut cluster.server.kubectl_args(&arguments))?;
         let found = text.lines().any(|line| line.starts_with(&message));

@@ -113,15 +113,15 @@ fn data_keeps_the_ranges_that_it_was_made_with() {
     const ROWS: &[(&str, &str)] = &[
         (
             "--cluster-cidr=10.44.0.0/16",
-            "the data was made with --cluster-cidr=10.42.0.0/16, and now it is 10.44.0.0/16",
+            "the cluster was created with --cluster-cidr=10.42.0.0/16, and now it is 10.44.0.0/16",
         ),
         (
             "--service-cidr=10.44.0.0/16",
-            "the data was made with --service-cidr=10.43.0.0/16, and now it is 10.44.0.0/16",
+            "the cluster was created with --service-cidr=10.43.0.0/16, and now it is 10.44.0.0/16",
         ),
         (
             "--cluster-domain=home",
-            "the data was made with --cluster-domain=cluster.local, and now it is home",
+            "the cluster was created with --cluster-domain=cluster.local, and now it is home",
         ),
     ];
     let scratch = Scratch::new("made");

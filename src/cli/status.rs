@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Node;
 use sampan_client::{Client, Credentials, HttpsTransport, ListParams};
 use sampan_config::Settings;
 use sampan_daemon::check::{self, Probes};
+use sampan_daemon::components::Disabled;
 use sampan_net::{TcpDialer, Trust};
 use sampan_pki::Identity;
 
@@ -54,6 +55,9 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     };
     let checked = check::run(&settings, &probes);
     if !is_quiet {
+        for component in Disabled::in_effect(&settings).names() {
+            print::say(format_args!("{component}: disabled"));
+        }
         checked.findings.iter().for_each(print::say);
     }
     ready?;

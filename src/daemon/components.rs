@@ -91,10 +91,19 @@ struct Grant {
 
 enum Disable {
     Never,
-    /// By `--disable`, under the component's name or one of these aliases (k3s's names).
-    ByName(&'static [&'static str]),
+    /// By `--disable`, under the component's name or one of the aliases (k3s's names).
+    ByName {
+        aliases: &'static [&'static str],
+        cleanup: Cleanup,
+    },
     /// By a flag of its own.
     ByFlag(fn(&Settings) -> bool),
+}
+
+/// Removes what earlier runs of a disabled component left in force, which would get in the way of its replacement.
+enum Cleanup {
+    OnEveryNode(fn(&NodeHost) -> anyhow::Result<()>),
+    InCluster(Bootstrap),
 }
 
 /// The loopback ports on which a component reports its health, as its counterpart upstream does.
@@ -140,7 +149,24 @@ fn enabled(disabled: &Disabled) -> impl Iterator<Item = &'static Component> {
         .filter(|component| !disabled.contains(component.name))
 }
 
-/// Creates the API objects of all enabled components.
+fn cleanups(disabled: &Disabled) -> Vec<(&'static str, &'static Cleanup)> {
+    let all = COMPONENTS.iter().filter_map(|one| match &one.disable {
+        Disable::ByName { cleanup, .. } => Some((one.name, cleanup)),
+        Disable::Never | Disable::ByFlag(_) => None,
+    });
+    all.filter(|(name, _)| disabled.contains(name)).collect()
+}
+
+fn warn_not_cleaned(component: &str, error: &anyhow::Error) {
+    let error = sampan_util::chain(error.as_ref());
+    tracing::warn!(
+        component,
+        error,
+        "cannot clean up after the disabled component"
+    );
+}
+
+/// Creates the API objects of the enabled components, and removes what disabled ones left behind.
 pub(crate) async fn bootstrap(client: &Client, settings: &Settings) -> anyhow::Result<()> {
     let disabled = Disabled::of(settings)?;
     let hooks: Vec<Bootstrap> = enabled(&disabled)
@@ -148,6 +174,13 @@ pub(crate) async fn bootstrap(client: &Client, settings: &Settings) -> anyhow::R
         .collect();
     for hook in hooks {
         hook(client, settings).await?;
+    }
+    for (component, cleanup) in cleanups(&disabled) {
+        if let Cleanup::InCluster(clean) = cleanup
+            && let Err(error) = clean(client, settings).await
+        {
+            warn_not_cleaned(component, &error);
+        }
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use k8s_openapi::api::discovery::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use sampan_client::{Client, Error, Informers, Lister};
+use sampan_client::{Client, DeleteOptions, Error, Informers, ListParams, Lister};
 use sampan_util::{Backoff, Shutdown};
 use tokio::sync::Notify;
 
@@ -227,6 +227,21 @@ fn slice(
                 .collect(),
         ),
     }
+}
+
+/// Deletes the EndpointSlices of all nodes.
+pub async fn remove_slices(client: &Client) -> Result<(), Error> {
+    let ours = ListParams::labels(format!("endpointslice.kubernetes.io/managed-by={MANAGER}"));
+    for slice in client.list::<EndpointSlice>(Some(NAMESPACE), &ours).await? {
+        let (name, options) = (
+            slice.metadata.name.unwrap_or_default(),
+            DeleteOptions::default(),
+        );
+        client
+            .delete::<EndpointSlice>(Some(NAMESPACE), &name, &options)
+            .await?;
+    }
+    Ok(())
 }
 
 /// Makes the Service if it is not there. Called where the cluster is set up.

@@ -98,4 +98,23 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
     assert!(answer.contains("10.43.0.1"), "{answer}");
     let log = std::fs::read_to_string(&cluster.server.log).unwrap();
     assert!(log.contains("--disable=traefik has no effect"), "{log}");
+
+    // Nothing of a disabled component stays in force.
+    cluster.kubectl("wait --for=condition=Ready=false node/b --timeout=120s");
+    let tables = |cluster: &Cluster| run(cluster.nodes[1].command("nft").args(["list", "tables"]));
+    assert!(tables(&cluster).contains("sampan-proxy"));
+    cluster.agent.kill();
+    cluster.server.terminate();
+    cluster.start_server_with(&["--disable=coredns,kube-proxy"]);
+    eventually("the DNS endpoints are gone", || {
+        let slices = attempt(
+            &mut cluster
+                .server
+                .kubectl("get endpointslices -n kube-system -o name"),
+        )?;
+        slices.trim().is_empty().then_some(()).ok_or(slices)
+    });
+    cluster.start_agent();
+    wait_for_components(&cluster, &["containerd", "images", "kubelet"]);
+    assert!(!tables(&cluster).contains("sampan-proxy"));
 }

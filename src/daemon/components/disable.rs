@@ -88,7 +88,7 @@ impl Disabled {
 
 fn find(name: &str) -> Option<&'static Component> {
     COMPONENTS.iter().find(|component| match component.disable {
-        Disable::ByName(aliases) => component.name == name || aliases.contains(&name),
+        Disable::ByName { aliases, .. } => component.name == name || aliases.contains(&name),
         Disable::Never | Disable::ByFlag(_) => false,
     })
 }
@@ -100,8 +100,10 @@ fn not_bundled(name: &str) -> Option<&'static str> {
 
 fn choices() -> String {
     let choices = COMPONENTS.iter().filter_map(|one| match one.disable {
-        Disable::ByName([]) => Some(one.name.to_owned()),
-        Disable::ByName(aliases) => Some(format!("{} (or {})", one.name, aliases.join(", "))),
+        Disable::ByName { aliases: [], .. } => Some(one.name.to_owned()),
+        Disable::ByName { aliases, .. } => {
+            Some(format!("{} (or {})", one.name, aliases.join(", ")))
+        }
         Disable::Never | Disable::ByFlag(_) => None,
     });
     choices.collect::<Vec<_>>().join(", ")

@@ -8,7 +8,7 @@ use sampan_client::{Client, Informers};
 use sampan_config::Settings;
 use sampan_dns::forward::Upstreams;
 
-use super::{Component, Context, Disable, Grant, Identity, Instance, Role, network};
+use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role, network};
 use crate::agent::NodeHost;
 
 /// Used on the node's own addresses, where port 53 belongs to the machine's owner. The Service leads Pods here.
@@ -40,7 +40,10 @@ pub(super) const COMPONENT: Component = Component {
             rules: &["create,update discovery.k8s.io endpointslices"],
         },
     ]),
-    disable: Disable::ByName(&["coredns"]),
+    disable: Disable::ByName {
+        aliases: &["coredns"],
+        cleanup: Cleanup::InCluster(|client, _| Box::pin(remove_endpoints(client))),
+    },
     bootstrap: Some(|client, settings| Box::pin(create_service(client, settings))),
     health: None,
 };
@@ -50,6 +53,11 @@ async fn create_service(client: &Client, settings: &Settings) -> anyhow::Result<
     sampan_dns::publish::ensure_service(client, &addresses)
         .await
         .context("cannot create the kube-dns Service")
+}
+
+/// The Service stays, for a DNS server of the user's own.
+async fn remove_endpoints(client: &Client) -> anyhow::Result<()> {
+    Ok(sampan_dns::publish::remove_slices(client).await?)
 }
 
 async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {

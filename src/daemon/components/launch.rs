@@ -13,7 +13,9 @@ use sampan_util::watchdog::Watchdog;
 use sampan_util::{Parts, Shutdown};
 use tokio::task::JoinSet;
 
-use super::{Component, Disabled, Identity, Pages, Role, Start, enabled, endpoint};
+use super::{
+    COMPONENTS, Cleanup, Component, Disabled, Identity, Pages, Role, Start, enabled, endpoint,
+};
 use crate::agent::NodeHost;
 use crate::controlplane::ControlPlane;
 use crate::server::ServerHost;
@@ -112,6 +114,13 @@ pub(crate) async fn run_node(host: Arc<NodeHost>, shutdown: Shutdown) -> anyhow:
         Role::EveryServer(_) | Role::Leader(_) => None,
     };
     let disabled = host.disabled.clone();
+    for (component, cleanup) in super::cleanups(&disabled) {
+        if let Cleanup::OnEveryNode(clean) = cleanup
+            && let Err(error) = clean(&host)
+        {
+            super::warn_not_cleaned(component, &error);
+        }
+    }
     run_all(host, &disabled, select, shutdown).await
 }
 
@@ -121,8 +130,11 @@ async fn run_all<H: Host>(
     select: fn(&Role) -> Option<Start<H>>,
     shutdown: Shutdown,
 ) -> anyhow::Result<()> {
-    for name in disabled.names() {
-        host.parts().forget(name);
+    for component in COMPONENTS.iter().filter(|one| select(&one.role).is_some()) {
+        if disabled.contains(component.name) {
+            tracing::info!(component = component.name, "component is disabled");
+            host.parts().forget(component.name);
+        }
     }
     let mut running = JoinSet::new();
     for component in enabled(disabled) {

@@ -10,7 +10,7 @@ use sampan_network::Network;
 use sampan_network::settings::Settings;
 use sampan_util::task;
 
-use super::{Component, Context, Disable, Grant, Identity, Instance, Role};
+use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role};
 use crate::agent::NodeHost;
 use crate::parts::report_errors;
 
@@ -21,7 +21,10 @@ pub(super) const COMPONENT: Component = Component {
         namespace: None,
         rules: &["list,watch - nodes"],
     }]),
-    disable: Disable::ByName(&[]),
+    disable: Disable::ByName {
+        aliases: &[],
+        cleanup: Cleanup::OnEveryNode(remove_cni_config),
+    },
     bootstrap: None,
     health: None,
 };
@@ -62,6 +65,12 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
             }
         }
     })))
+}
+
+/// With the configuration in place the node would stay Ready, although no sandbox can start.
+fn remove_cni_config(node: &NodeHost) -> anyhow::Result<()> {
+    let paths = sampan_network::Paths::new(&node.settings.agent_dir());
+    Ok(sampan_network::install::uninstall(&paths)?)
 }
 
 fn settings(node: &NodeHost) -> anyhow::Result<Settings> {

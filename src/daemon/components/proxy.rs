@@ -5,10 +5,14 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use sampan_client::Informers;
+use sampan_host::Change;
+use sampan_host::undo::NetworkUndo as _;
 use sampan_net::Server;
 
 use super::launch::together;
-use super::{Component, Context, Disable, HealthEndpoint, Identity, Instance, Pages, Role};
+use super::{
+    Cleanup, Component, Context, Disable, HealthEndpoint, Identity, Instance, Pages, Role,
+};
 use super::{endpoint, network};
 use crate::agent::NodeHost;
 use crate::parts::report_errors;
@@ -17,7 +21,10 @@ pub(super) const COMPONENT: Component = Component {
     name: "kube-proxy",
     role: Role::EveryNode(|context| Box::pin(start(context))),
     identity: Identity::Upstream(sampan_api::user::well_known::KUBE_PROXY),
-    disable: Disable::ByName(&[]),
+    disable: Disable::ByName {
+        aliases: &[],
+        cleanup: Cleanup::OnEveryNode(remove_tables),
+    },
     bootstrap: None,
     // Upstream has metrics on the first port and health on the second; here each has both.
     health: Some(HealthEndpoint {
@@ -25,6 +32,20 @@ pub(super) const COMPONENT: Component = Component {
         pages: Pages::Custom,
     }),
 };
+
+/// Rules that are no longer updated would send traffic to Pods that are gone.
+fn remove_tables(node: &NodeHost) -> anyhow::Result<()> {
+    for entry in node.journal.entries() {
+        if matches!(&entry.change, Change::NftTable { name, .. } if name == sampan_proxy::settings::TABLE_NAME)
+        {
+            sampan_network::HostNetwork
+                .undo(&entry.change)
+                .map_err(anyhow::Error::msg)?;
+            node.journal.forget(&entry.change)?;
+        }
+    }
+    Ok(())
+}
 
 async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let node = &context.host;

@@ -46,7 +46,7 @@
 //! - The generic path (store, client, verbs, watch cache, discovery) names no kind; a plural is spelled once, in the table.
 //! - `api` and every planner are pure: time and seeds are arguments.
 //! - Everything that acts is observe → plan → execute; nothing sleeps for luck or polls where an event exists.
-//! - All state of a node derives from its `--data-dir`; every change to the host stands in the journal first.
+//! - All state of a node derives from its `--data-dir`; every change to the host is recorded in the journal first.
 //!
 //! ## Where do I add …
 //!
@@ -56,7 +56,7 @@
 //! | a kind | – | its row in `src/api/registry/builtin.rs`, its fields as a paragraph of `src/api/data/types.txt`, its texts for `kubectl explain` by its name in `src/apiserver/build.rs`; tests ask for a sample in `tests/it/data/objects.json` |
 //! | what a kind does differently | see the next table | |
 //! | a subresource or virtual resource with behaviour of its own | `src/apiserver/subresources/<name>.rs` | the lists in `src/apiserver/subresources.rs` |
-//! | a controller | `src/controllers/<name>.rs` | `CONTROLLERS` in `src/controllers/lib.rs`; its rights, a block of `src/apiserver/auth/bootstrap/policy.txt` |
+//! | a controller | `src/controllers/<name>.rs` | `CONTROLLERS` in `src/controllers/lib.rs`; its permissions, a block of `src/apiserver/auth/bootstrap/policy.txt` |
 //! | a flag | – | its row in `src/config/options.rs` (flag, environment, file key and help follow) and its field in `src/config/settings.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
 //! | an argument of the API server | – | its row and field in `src/config/apiserver/<area>.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
 //! | a subcommand | `src/cli/<name>.rs` | `COMMANDS` in `src/cli/lib.rs` |
@@ -71,7 +71,7 @@
 //!
 //! | what differs | table |
 //! |---|---|
-//! | names, fields that a client may not set, deletion, subresource doors | `KINDS` and `ALL_DOORS` in `src/api/kinds.rs` |
+//! | names, fields that a client may not set, deletion, subresources | `KINDS` and `ALL_DOORS` in `src/api/kinds.rs` |
 //! | defaults that depend on other fields | `src/api/defaults/` |
 //! | validation | `RULES` in `src/api/validate/rules.rs` |
 //! | columns of `kubectl get` | `src/api/table/<area>.rs` |

@@ -38,22 +38,11 @@ pub enum ClientError {
     },
     #[error(transparent)]
     Http(#[from] hyper::Error),
-    #[error("{}", whole_chain(.0))]
+    /// The HTTP client's outer error only says "client error (Connect)".
+    #[error("{}", sampan_util::chain(.0))]
     Request(#[from] legacy::Error),
     #[error(transparent)]
     Tls(#[from] TlsError),
-}
-
-/// The outer errors of the HTTP client only say "client error (Connect)".
-fn whole_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(source) = next {
-        text.push_str(": ");
-        text.push_str(&source.to_string());
-        next = source.source();
-    }
-    text
 }
 
 /// So much of one answer may wait to be read …

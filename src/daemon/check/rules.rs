@@ -64,7 +64,7 @@ fn all(
 
 pub(super) fn not_running(data_dir: &Path) -> String {
     format!(
-        "sampan does not run on {}: start its service (systemctl start sampan; without systemd, run install.sh again, which keeps all options)",
+        "sampan does not run on {}: start its service (systemctl start sampan; without systemd, run sampan install, which keeps all options)",
         data_dir.display()
     )
 }

@@ -97,7 +97,7 @@ fn render_cri(toml: &mut Toml, config: &ContainerdConfig) {
     toml.flag("tolerate_missing_hugetlb_controller", true);
     toml.flag("netns_mounts_under_state_dir", true);
     toml.number("max_concurrent_downloads", config.max_concurrent_downloads);
-    toml.line("# How old the figures on the disk use of snapshots may be.");
+    toml.line("# Seconds between collections of snapshot disk usage.");
     toml.number("stats_collect_period", 60);
 }
 

@@ -215,9 +215,17 @@ impl Authority {
 
     /// A new key and a certificate for it.
     pub fn issue(&self, spec: &LeafSpec, now: SystemTime) -> Result<Identity, Error> {
-        let key = PrivateKey::generate()?;
+        self.issue_for(spec, &PrivateKey::generate()?, now)
+    }
+
+    fn issue_for(
+        &self,
+        spec: &LeafSpec,
+        key: &PrivateKey,
+        now: SystemTime,
+    ) -> Result<Identity, Error> {
         Ok(Identity {
-            certificate_pem: self.certify(spec, &key, now)?,
+            certificate_pem: self.certify(spec, key, now)?,
             key_pem: key.pem().to_owned(),
         })
     }
@@ -273,6 +281,18 @@ impl Authority {
         spec: &LeafSpec,
         now: SystemTime,
     ) -> Result<Identity, Error> {
+        self.ensure_leaf_with(dir, name, spec, now, PrivateKey::generate)
+    }
+
+    /// As [`Self::ensure_leaf`]; `next_key` provides the key for a new certificate.
+    pub(crate) fn ensure_leaf_with(
+        &self,
+        dir: &Path,
+        name: &str,
+        spec: &LeafSpec,
+        now: SystemTime,
+        next_key: impl FnOnce() -> Result<PrivateKey, Error>,
+    ) -> Result<Identity, Error> {
         let certificate_path = dir.join(format!("{name}.crt"));
         let key_path = dir.join(format!("{name}.key"));
         let certificate = files::read_optional(&certificate_path)?;
@@ -285,7 +305,7 @@ impl Authority {
                 key_pem,
             });
         }
-        let identity = self.issue(spec, now)?;
+        let identity = self.issue_for(spec, &next_key()?, now)?;
         files::write_atomic(&key_path, identity.key_pem.as_bytes(), PRIVATE)?;
         files::write_atomic(
             &certificate_path,

@@ -201,7 +201,22 @@ fn ensure_serving(
     let mut spec = LeafSpec::server("kube-apiserver", names.all_dns_names(), names.all_ips());
     // Other servers of the cluster reach this one with the same certificate.
     spec.usages.push(Usage::CLIENT_AUTH);
-    authority.ensure_leaf(dir, "serving-kube-apiserver", &spec, now)
+    // Join commands pin this key, so it outlives its certificates.
+    let same_key = || serving_key(dir).or_else(|_| PrivateKey::generate());
+    authority.ensure_leaf_with(dir, "serving-kube-apiserver", &spec, now, same_key)
+}
+
+fn serving_key(dir: &Path) -> Result<PrivateKey, Error> {
+    let pem = files::read_private(&dir.join("serving-kube-apiserver.key"))?;
+    PrivateKey::from_pem(&pem.unwrap_or_default())
+}
+
+/// The API server's public key in the form of curl's `--pinnedpubkey`.
+pub fn serving_key_pin(dir: &Path) -> Result<String, Error> {
+    use base64::Engine as _;
+    let hash = ring::digest::digest(&ring::digest::SHA256, &serving_key(dir)?.spki());
+    let hash = base64::engine::general_purpose::STANDARD.encode(hash);
+    Ok(format!("sha256//{hash}"))
 }
 
 fn ensure_token_key(path: &Path) -> Result<TokenSigner, Error> {
@@ -246,6 +261,22 @@ mod tests {
                 assert_eq!(mode & 0o777, 0o600, "{:?}", entry.path());
             }
         }
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn the_serving_key_outlives_its_certificate_until_its_file_is_deleted() {
+        let dir = std::env::temp_dir().join(format!("sampan-serving-pin-{}", std::process::id()));
+        let ensure = |at| {
+            let pki = ServerPki::ensure(&dir, &ServerNames::default(), at).unwrap();
+            (pki.serving.certificate_pem, serving_key_pin(&dir).unwrap())
+        };
+        let later = SystemTime::now() + LEAF_LIFETIME;
+        let (first, renewed) = (ensure(SystemTime::now()), ensure(later));
+        assert_ne!(first.0, renewed.0);
+        assert_eq!(first.1, renewed.1);
+        std::fs::remove_file(dir.join("serving-kube-apiserver.key")).unwrap();
+        assert_ne!(ensure(later).1, first.1);
         std::fs::remove_dir_all(&dir).unwrap();
     }
 

@@ -17,7 +17,7 @@ use sampan_pki::{Identity, PrivateKey, RequestSpec, node_name};
 use sampan_util::Shutdown;
 use tokio::sync::Notify;
 
-/// How long a node waits for its request to be approved and signed.
+/// How long a renewal waits for its request to be approved and signed, so that it does not hold up the others.
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
@@ -171,7 +171,7 @@ impl CertificateSpec {
         }
     }
 
-    fn request(&self, source: sampan_client::Error) -> IdentityError {
+    pub(crate) fn request(&self, source: sampan_client::Error) -> IdentityError {
         IdentityError::Request {
             name: self.name.clone(),
             source,
@@ -179,12 +179,31 @@ impl CertificateSpec {
     }
 }
 
-/// A new identity, whatever is on disk.
+/// A new identity, whatever is on disk, if the cluster issues it within a minute.
 pub async fn request(
     client: &Client,
     spec: &CertificateSpec,
     dir: &Path,
 ) -> Result<Identity, IdentityError> {
+    let pending = submit(client, spec, dir).await?;
+    let issued = tokio::time::timeout(SIGNING_TIMEOUT, pending.issued(client, spec, dir)).await;
+    issued.map_err(|_| IdentityError::NotSigned {
+        name: spec.name.clone(),
+        request: pending.name,
+    })?
+}
+
+/// A CertificateSigningRequest that the cluster has accepted.
+pub(crate) struct PendingRequest {
+    pub(crate) name: String,
+    key: PrivateKey,
+}
+
+pub(crate) async fn submit(
+    client: &Client,
+    spec: &CertificateSpec,
+    dir: &Path,
+) -> Result<PendingRequest, IdentityError> {
     let key = spec.key(dir)?;
     let pem = spec
         .subject
@@ -208,14 +227,34 @@ pub async fn request(
         .await
         .map_err(|source| spec.request(source))?;
     let name = created.metadata.name.unwrap_or_default();
-    let certificate_pem = signed(client, spec, &name).await?;
-    let identity = Identity {
-        certificate_pem,
-        key_pem: key.pem().to_owned(),
-    };
-    spec.save(dir, &identity)?;
-    tracing::info!(certificate = spec.name, request = %name, "the cluster issued a certificate");
-    Ok(identity)
+    Ok(PendingRequest { name, key })
+}
+
+impl PendingRequest {
+    /// Waits until the request is signed or denied, however long that takes, and saves the identity.
+    pub(crate) async fn issued(
+        &self,
+        client: &Client,
+        spec: &CertificateSpec,
+        dir: &Path,
+    ) -> Result<Identity, IdentityError> {
+        let identity = Identity {
+            certificate_pem: signed(client, spec, &self.name).await?,
+            key_pem: self.key.pem().to_owned(),
+        };
+        spec.save(dir, &identity)?;
+        tracing::info!(certificate = spec.name, request = %self.name, "the cluster issued a certificate");
+        Ok(identity)
+    }
+}
+
+/// Stops a watch when its future ends or is dropped.
+struct StopOnDrop(Shutdown);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.trigger();
+    }
 }
 
 /// The certificate once the request carries it. Its watch ends with this function.
@@ -224,29 +263,19 @@ async fn signed(
     spec: &CertificateSpec,
     name: &str,
 ) -> Result<String, IdentityError> {
-    let shutdown = Shutdown::new();
-    let informers = Informers::new(client.clone(), shutdown.clone());
+    let stop = StopOnDrop(Shutdown::new());
+    let informers = Informers::new(client.clone(), stop.0.clone());
     let params = ListParams::fields(format!("metadata.name={name}"));
     let lister = informers.lister_with::<CertificateSigningRequest>(None, params);
     let changed = std::sync::Arc::new(Notify::new());
     let notify = changed.clone();
     lister.on_change(move |_| notify.notify_one());
-    let wait = async {
-        loop {
-            if let Some(outcome) = lister.get(None, name).and_then(|csr| outcome(spec, &csr)) {
-                return outcome;
-            }
-            changed.notified().await;
+    loop {
+        if let Some(outcome) = lister.get(None, name).and_then(|csr| outcome(spec, &csr)) {
+            return outcome;
         }
-    };
-    let result = tokio::time::timeout(SIGNING_TIMEOUT, wait).await;
-    shutdown.trigger();
-    result.unwrap_or_else(|_| {
-        Err(IdentityError::NotSigned {
-            name: spec.name.clone(),
-            request: name.to_owned(),
-        })
-    })
+        changed.notified().await;
+    }
 }
 
 fn outcome(

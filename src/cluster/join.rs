@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use sampan_api::user::well_known;
 use sampan_client::{Client, Credentials, Error, HttpsTransport};
 use sampan_net::{ServerIdentity, TcpDialer, Trust};
@@ -26,6 +27,10 @@ const SERVERS_FILE: &str = "servers.json";
 const WAITING_FILE: &str = "waiting";
 /// How long a component waits for its first certificate before it starts without.
 const FIRST_CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Automatic approval takes less than this; a request that is still pending then is reported.
+const APPROVAL_GRACE: Duration = Duration::from_secs(2);
+/// How often a pending request is read, to notice what its watch hides: a token that is no longer valid.
+const PENDING_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +48,8 @@ pub enum JoinError {
     )]
     NoToken,
     #[error(
-        "the server {server} does not accept the token: copy it again from <data-dir>/server/node-token"
+        "the server {server} does not accept the token: it is wrong, expired or deleted. Get another on the server, with \
+         `sampan token create` or from <data-dir>/server/node-token"
     )]
     TokenRefused { server: String },
     #[error(transparent)]
@@ -229,12 +235,17 @@ impl Newcomer {
                 self.server,
                 advice(&error.to_string())
             );
-            let path = self.dir.join(WAITING_FILE);
-            if let Err(error) = files::write_atomic(&path, why.as_bytes(), PUBLIC) {
-                tracing::debug!(%error, "cannot record why the node is waiting");
-            }
+            self.note_waiting(&why);
         }
         tokio::time::sleep(RETRY.delay(failures)).await;
+    }
+
+    /// For `sampan check` and `sampan status`.
+    fn note_waiting(&self, why: &str) {
+        let path = self.dir.join(WAITING_FILE);
+        if let Err(error) = files::write_atomic(&path, why.as_bytes(), PUBLIC) {
+            tracing::debug!(%error, "failed to record why this machine waits");
+        }
     }
 
     /// Nothing is waited for any more.
@@ -252,7 +263,7 @@ impl Newcomer {
     ) -> Result<Identity, IdentityError> {
         let mut failures = 0;
         loop {
-            match identity::request(client, spec, &self.dir).await {
+            match self.request_until_decided(client, spec).await {
                 Err(IdentityError::Request { source, .. }) if source.status().is_none() => {
                     self.wait(failures, &source).await;
                     failures += 1;
@@ -266,16 +277,58 @@ impl Newcomer {
         }
     }
 
+    /// Waits for approval without a limit. A request that is deleted meanwhile, as pending ones are after a day, is sent
+    /// again.
+    async fn request_until_decided(
+        &self,
+        client: &Client,
+        spec: &CertificateSpec,
+    ) -> Result<Identity, IdentityError> {
+        loop {
+            let pending = identity::submit(client, spec, &self.dir).await?;
+            tokio::select! {
+                issued = pending.issued(client, spec, &self.dir) => return issued,
+                deleted = self.report_until_deleted(client, &pending.name) => {
+                    deleted.map_err(|source| spec.request(source))?;
+                }
+            }
+        }
+    }
+
+    /// Reports what a pending request waits for. Fails when the server stops accepting our credentials.
+    async fn report_until_deleted(&self, client: &Client, name: &str) -> Result<(), Error> {
+        tokio::time::sleep(APPROVAL_GRACE).await;
+        let mut reported = String::new();
+        loop {
+            let why = match client.get::<CertificateSigningRequest>(None, name).await {
+                Ok(request) => why_pending(name, &request),
+                Err(error) if error.is_not_found() => return Ok(()),
+                Err(error) if is_unauthorized(&error) => return Err(error),
+                Err(error) => format!("waiting for the server {}: {error}", self.server),
+            };
+            if why != reported {
+                tracing::warn!("{why}");
+                self.note_waiting(&why);
+                reported = why;
+            }
+            tokio::time::sleep(PENDING_CHECK_INTERVAL).await;
+        }
+    }
+
+    fn token_client(&self, authority: &str) -> Result<Client, JoinError> {
+        let token = self.token.as_deref().ok_or(JoinError::NoToken)?;
+        let password = JoinToken::parse(token)?.password;
+        let transport = self.transport(authority, &Credentials::Token(password))?;
+        Ok(Client::new(Arc::new(transport)))
+    }
+
     /// The first certificate, asked for with the token, and the next one of a node that was away for too long.
     async fn bootstrap(
         &self,
         authority: &str,
         spec: &CertificateSpec,
     ) -> Result<Identity, JoinError> {
-        let token = self.token.as_deref().ok_or(JoinError::NoToken)?;
-        let password = JoinToken::parse(token)?.password;
-        let transport = self.transport(authority, &Credentials::Token(password))?;
-        let client = Client::new(Arc::new(transport));
+        let client = self.token_client(authority)?;
         self.ask(&client, spec).await.map_err(|error| match error {
             IdentityError::Request { source, .. } if is_unauthorized(&source) => {
                 JoinError::TokenRefused {
@@ -383,7 +436,12 @@ impl Membership {
             Err(IdentityError::Request { source, .. })
                 if is_unauthorized(&source) && newcomer.token.is_some() =>
             {
-                newcomer.bootstrap(&self.authority_pem, spec).await
+                // Only the kubelet's own certificate, on which the others depend, is worth waiting for without a limit.
+                if spec.keeps_key {
+                    return newcomer.bootstrap(&self.authority_pem, spec).await;
+                }
+                let client = newcomer.token_client(&self.authority_pem)?;
+                Ok(identity::request(&client, spec, &newcomer.dir).await?)
             }
             other => Ok(other?),
         }
@@ -399,6 +457,22 @@ fn as_client(transport: HttpsTransport) -> Apply {
         let replaced = transport.replace_credentials(&credentials);
         replaced.map_err(|error| error.to_string())
     })
+}
+
+fn why_pending(name: &str, request: &CertificateSigningRequest) -> String {
+    let mut conditions = request
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
+    match conditions.any(|condition| condition.type_ == "Approved") {
+        true => format!(
+            "waiting for the server to sign the approved certificate signing request {name}"
+        ),
+        false => format!(
+            "waiting for approval of the certificate signing request {name}: on the server, run \
+             `kubectl certificate approve {name}`"
+        ),
+    }
 }
 
 fn is_unauthorized(error: &Error) -> bool {

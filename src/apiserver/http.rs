@@ -85,6 +85,8 @@ pub struct FrontConfig {
     pub aggregation: Option<Arc<Aggregation>>,
     /// Change of encryption keys.
     pub rotation: Option<Arc<Rotation>>,
+    /// Further fixed routes, served behind authentication and authorization.
+    pub routes: axum::Router,
     /// What newcomers may read without credentials: the CA that signs serving certificates.
     pub authorities_pem: String,
     /// Where clients reach this server (`host:port`), for legacy discovery.
@@ -280,7 +282,10 @@ impl Front {
         let work = limit_time(work, limit, errors_as, &findings.terminated);
         if let Ok(mut response) = AssertUnwindSafe(work).catch_unwind().await {
             if let Some(limit) = limit {
-                response.extensions_mut().insert(TakenBy(begun + limit));
+                // A handler may allow more time, as that of downloads does.
+                response
+                    .extensions_mut()
+                    .get_or_insert(TakenBy(begun + limit));
             }
             return response;
         }

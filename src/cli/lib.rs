@@ -11,6 +11,7 @@ mod reference;
 mod secrets_encrypt;
 mod server;
 mod status;
+mod token;
 mod tools;
 mod uninstall;
 mod version;
@@ -42,6 +43,10 @@ static COMMANDS: &[Subcommand] = &[
     Subcommand {
         cli: status::cli,
         run: status::run,
+    },
+    Subcommand {
+        cli: token::cli,
+        run: token::run,
     },
     Subcommand {
         cli: secrets_encrypt::cli,

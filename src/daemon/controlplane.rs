@@ -378,6 +378,7 @@ impl Front {
             relay,
             aggregation: Some(self.aggregation),
             rotation: Some(self.rotation),
+            routes: sampan_cluster::release::router(settings, pki.server_ca.certificate_pem()),
             authorities_pem: pki.server_ca.certificate_pem().to_owned(),
             public_address: public,
             shutdown: shutdown.clone(),

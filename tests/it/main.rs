@@ -35,6 +35,7 @@ mod rolling;
 mod rows;
 mod support;
 mod symptoms;
+mod tokens;
 mod two_nodes;
 mod verdicts;
 mod webhooks;

@@ -229,9 +229,16 @@ impl Authenticator {
         {
             return self.for_this_server(tokens.authenticate(token, now, notes)?, audiences);
         }
-        let known = self.static_tokens.find(token).cloned();
-        let bootstrap = || self.bootstrap_tokens.as_ref()?.find(token, now);
-        if let Some(user) = known.or_else(bootstrap) {
+        let find = |token: &str| {
+            let known = self.static_tokens.find(token).cloned();
+            known.or_else(|| self.bootstrap_tokens.as_ref()?.find(token, now))
+        };
+        // The installer sends a join token whole, with the hash of the CA in front of its password.
+        let as_join_token = || {
+            let parsed = sampan_pki::JoinToken::parse(token).ok()?;
+            parsed.authority_hash.and_then(|_| find(&parsed.password))
+        };
+        if let Some(user) = find(token).or_else(as_join_token) {
             return self.for_this_server(user, audiences);
         }
         let mut faults = Vec::new();

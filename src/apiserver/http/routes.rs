@@ -70,7 +70,7 @@ impl Routes {
     pub(super) fn new(config: &FrontConfig) -> Self {
         let pem = config.authorities_pem.clone();
         let certificates = get(move || async move { routes::text(StatusCode::OK, pem) });
-        let mut authorized = config.health.router();
+        let mut authorized = config.health.router().merge(config.routes.clone());
         for (pattern, handler) in table() {
             // As upstream does, accept one trailing slash.
             if !pattern.ends_with(['/', '}']) {

@@ -121,6 +121,7 @@ impl Fixture {
             relay: Arc::new(Relay::new(relay).unwrap()),
             aggregation: None,
             rotation: None,
+            routes: axum::Router::new(),
             authorities_pem: authority.certificate_pem().to_owned(),
             public_address: "127.0.0.1:1".to_owned(),
             shutdown: shutdown.clone(),

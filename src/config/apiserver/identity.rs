@@ -24,7 +24,7 @@ impl Default for Identity {
             token_auth_file: None,
             configuration_file: None,
             anonymous: true,
-            bootstrap_tokens: false,
+            bootstrap_tokens: true,
             oidc: Oidc::default(),
             webhook: TokenWebhook::default(),
         }
@@ -119,7 +119,7 @@ pub(super) const ROWS: &[Row] = &[
     Row {
         name: "enable-bootstrap-token-auth",
         value: "BOOL",
-        default: Some("false"),
+        default: Some("true"),
         meaning: "Authenticate bootstrap tokens (Secrets of type `bootstrap.kubernetes.io/token` in `kube-system`)",
         apply: |a, v| {
             a.identity.bootstrap_tokens = boolean(v)?;

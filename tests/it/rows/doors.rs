@@ -258,6 +258,8 @@ const ELSEWHERE: &[&str] = &[
     "/openapi/v2/x",
     "/.well-known/openid-configuration",
     "/readyz/nothing",
+    "/sampan/v1/release/install.sh",
+    "/sampan/v1/release/sampan-linux-amd64",
     "/static/",
     "/statusz",
     "/swagger.json",

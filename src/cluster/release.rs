@@ -1,0 +1,295 @@
+//! The server as a release site for joining machines: `install.sh`, stamped for this server, and the executables.
+//!
+//! The routes are mounted behind the API server's authentication and authorization; the role `sampan:node-installer` opens
+//! them to join tokens. This server's architecture is served from the running executable, others from
+//! `<data-dir>/server/release/`.
+
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use http::StatusCode;
+use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
+use http::uri::Authority;
+use ring::digest;
+use sampan_config::Settings;
+use sampan_net::{TakenBy, reverse_proxy, routes};
+use sampan_pki::JoinToken;
+use tokio::sync::OnceCell;
+use tokio_util::io::ReaderStream;
+
+const BASE: &str = "/sampan/v1/release";
+const INSTALLER: &str = include_str!("../../install.sh");
+const MARKER: &str = "# @RELEASE@\n";
+/// Stays the running executable when an upgrade replaces the file.
+const OWN_EXECUTABLE: &str = "/proc/self/exe";
+const ARCHITECTURES: [&str; 2] = ["amd64", "arm64"];
+/// The timeout of API requests is too short for an executable over a weak wireless link.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const CHUNK_BYTES: usize = 64 << 10;
+
+#[derive(Debug, thiserror::Error)]
+enum ReleaseError {
+    #[error(
+        "send a join token as the bearer token; `sampan token create --print-join-command` prints the command"
+    )]
+    NoToken,
+    #[error("the request has no valid Host header")]
+    Host,
+    #[error(
+        "this server has no such file. For an architecture other than {}, copy a release directory (made by \
+         packaging/release) to <data-dir>/server/release on the server",
+        own_architecture()
+    )]
+    NotFound,
+    #[error("failed to read {path}: {source}")]
+    Read { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Pki(#[from] sampan_pki::Error),
+}
+
+impl IntoResponse for ReleaseError {
+    fn into_response(self) -> Response {
+        let status = match self {
+            Self::NoToken | Self::Host => StatusCode::BAD_REQUEST,
+            Self::NotFound => StatusCode::NOT_FOUND,
+            Self::Read { .. } | Self::Pki(_) => {
+                tracing::error!(error = %self, "failed to serve a joining node");
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
+        };
+        routes::text(status, format!("{self}\n")).into_response()
+    }
+}
+
+fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> ReleaseError + use<> {
+    let path = path.to_owned();
+    |source| ReleaseError::Read { path, source }
+}
+
+struct Site {
+    server_dir: PathBuf,
+    authority_pem: String,
+    own_checksum: OnceCell<String>,
+}
+
+/// `authority_pem` is the CA of the API server's certificate.
+pub fn router(settings: &Settings, authority_pem: &str) -> Router {
+    let site = Site {
+        server_dir: settings.server_dir(),
+        authority_pem: authority_pem.to_owned(),
+        own_checksum: OnceCell::new(),
+    };
+    Router::new()
+        .route(&format!("{BASE}/install.sh"), get(installer))
+        .route(&format!("{BASE}/{{file}}"), get(download))
+        .with_state(Arc::new(site))
+}
+
+/// The line to paste on a new machine; options of the agent can be appended. `echo` is built into the shell, so the token
+/// is on no command line that other users could read.
+pub fn join_command(server: &str, pin: &str, token: &str) -> String {
+    format!(
+        "echo {} | curl -fsSk --noproxy '*' --pinnedpubkey {} -H @- {} | sh -s - agent",
+        quoted(&format!("Authorization: Bearer {token}")),
+        quoted(pin),
+        quoted(&format!("{server}{BASE}/install.sh")),
+    )
+}
+
+async fn installer(
+    State(site): State<Arc<Site>>,
+    request: Request,
+) -> Result<Response, ReleaseError> {
+    let password = bearer_token(&request)
+        .ok_or(ReleaseError::NoToken)?
+        .password;
+    let host = reverse_proxy::host(&request).parse::<Authority>();
+    let server = format!("https://{}", host.map_err(|_| ReleaseError::Host)?);
+    let own = site.own_checksum.get_or_try_init(|| async {
+        let path = Path::new(OWN_EXECUTABLE);
+        let sum = tokio::task::spawn_blocking(|| checksum(path)).await;
+        sum.map_err(io::Error::other)
+            .flatten()
+            .map_err(unreadable(path))
+    });
+    let mut sums = vec![format!("{}  {}", own.await?, own_file())];
+    let others = site.released_files().await?;
+    sums.extend(others.iter().map(|(sum, name)| format!("{sum}  {name}")));
+    let script = stamp(&[
+        ("release_url", format!("{server}{BASE}")),
+        ("release_sums", sums.join("\n")),
+        (
+            "release_pin",
+            sampan_pki::server::serving_key_pin(&site.server_dir.join("tls"))?,
+        ),
+        (
+            "release_token",
+            JoinToken::new(&site.authority_pem, "node", &password).format(),
+        ),
+        ("release_server", server),
+    ]);
+    Ok(routes::text(StatusCode::OK, script).into_response())
+}
+
+async fn download(
+    State(site): State<Arc<Site>>,
+    axum::extract::Path(name): axum::extract::Path<String>,
+) -> Result<Response, ReleaseError> {
+    let path = if name == own_file() {
+        PathBuf::from(OWN_EXECUTABLE)
+    } else if site
+        .released_files()
+        .await?
+        .iter()
+        .any(|(_, listed)| *listed == name)
+    {
+        site.release_dir().join(name)
+    } else {
+        return Err(ReleaseError::NotFound);
+    };
+    let file = tokio::fs::File::open(&path)
+        .await
+        .map_err(unreadable(&path))?;
+    let length = file.metadata().await.map_err(unreadable(&path))?.len();
+    let headers = [
+        (CONTENT_TYPE, "application/octet-stream".to_owned()),
+        (CONTENT_LENGTH, length.to_string()),
+    ];
+    let deadline = axum::Extension(TakenBy(tokio::time::Instant::now() + DOWNLOAD_TIMEOUT));
+    let body = Body::from_stream(ReaderStream::with_capacity(file, CHUNK_BYTES));
+    Ok((headers, deadline, body).into_response())
+}
+
+impl Site {
+    fn release_dir(&self) -> PathBuf {
+        self.server_dir.join("release")
+    }
+
+    /// Checksum and name of each file that is served from the release directory.
+    async fn released_files(&self) -> Result<Vec<(String, String)>, ReleaseError> {
+        let path = self.release_dir().join("SHA256SUMS");
+        let text = match tokio::fs::read_to_string(&path).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            text => text.map_err(unreadable(&path))?,
+        };
+        let mut files = servable(&text, own_architecture());
+        files.retain(|(_, name)| self.release_dir().join(name).is_file());
+        Ok(files)
+    }
+}
+
+/// The lines of a `SHA256SUMS` that name a kubectl, or our executable for another architecture. Only these fixed names are
+/// ever opened.
+fn servable(sums: &str, own: &str) -> Vec<(String, String)> {
+    let is_servable = |name: &str| {
+        ARCHITECTURES.iter().any(|arch| {
+            let executable = name.strip_suffix(".gz").unwrap_or(name);
+            name == format!("kubectl-linux-{arch}")
+                || (*arch != own && executable == format!("sampan-linux-{arch}"))
+        })
+    };
+    let entry = |line: &str| {
+        let (sum, name) = line.trim().split_once(' ')?;
+        let name = name.trim_start_matches([' ', '*']);
+        let is_sum = sum.len() == 64 && sum.bytes().all(|byte| byte.is_ascii_hexdigit());
+        (is_sum && is_servable(name)).then(|| (sum.to_ascii_lowercase(), name.to_owned()))
+    };
+    sums.trim_start_matches('\u{feff}')
+        .lines()
+        .filter_map(entry)
+        .collect()
+}
+
+fn own_architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+fn own_file() -> String {
+    format!("sampan-linux-{}", own_architecture())
+}
+
+fn bearer_token(request: &Request) -> Option<JoinToken> {
+    let header = request.headers().get(AUTHORIZATION)?.to_str().ok()?;
+    let (scheme, token) = header.trim().split_once(' ')?;
+    JoinToken::parse(token)
+        .ok()
+        .filter(|_| scheme.eq_ignore_ascii_case("bearer"))
+}
+
+fn checksum(path: &Path) -> io::Result<String> {
+    let mut file = std::fs::File::open(path)?;
+    let mut hash = digest::Context::new(&digest::SHA256);
+    let mut chunk = vec![0; CHUNK_BYTES];
+    loop {
+        match file.read(&mut chunk)? {
+            0 => return Ok(sampan_pki::certificate::hex(hash.finish().as_ref())),
+            length => hash.update(&chunk[..length]),
+        }
+    }
+}
+
+fn stamp(variables: &[(&str, String)]) -> String {
+    let assignment = |(name, value): &(&str, String)| format!("{name}={}\n", quoted(value));
+    INSTALLER.replacen(
+        MARKER,
+        &variables.iter().map(assignment).collect::<String>(),
+        1,
+    )
+}
+
+/// One word for a POSIX shell.
+fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn the_stamp_replaces_the_installers_one_marker() {
+        assert_eq!(INSTALLER.matches(MARKER).count(), 1);
+        let script = stamp(&[
+            ("release_url", "a".to_owned()),
+            ("release_sums", "b\nc".to_owned()),
+        ]);
+        assert!(script.contains("\nrelease_url='a'\nrelease_sums='b\nc'\n"));
+        assert!(!script.contains(MARKER));
+    }
+
+    #[test]
+    fn stamped_values_stay_text() {
+        let text = "it's $(echo x) `echo y` \\ \"z\"\n'";
+        let mut shell = std::process::Command::new("sh");
+        let output = shell
+            .args(["-c", &format!("printf %s {}", quoted(text))])
+            .output();
+        assert_eq!(output.unwrap().stdout, text.as_bytes());
+    }
+
+    #[test]
+    fn only_kubectl_and_other_architectures_come_from_the_release_directory() {
+        let (upper, lower) = ("AB".repeat(32), "ab".repeat(32));
+        let sums = format!(
+            "\u{feff}{upper}  sampan-linux-arm64.gz\r\n{lower} *kubectl-linux-amd64\n{lower}  sampan-linux-amd64.gz\n\
+             {lower}  ../token\n{lower}  install.sh\nshort  kubectl-linux-arm64\n\n"
+        );
+        let expected = ["sampan-linux-arm64.gz", "kubectl-linux-amd64"];
+        assert_eq!(
+            servable(&sums, "amd64"),
+            expected.map(|name| (lower.clone(), name.to_owned()))
+        );
+    }
+}

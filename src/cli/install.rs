@@ -177,7 +177,9 @@ With other tools, as root:
   export KUBECONFIG={kubeconfig}
 As another user:
   mkdir -p ~/.kube && (umask 077; sudo cat {kubeconfig} >~/.kube/sampan) && export KUBECONFIG=~/.kube/sampan
-Add a node by running the installer there with the token from {token}:
+Add a node by pasting there the line that this prints:
+  sudo sampan token create --print-join-command
+Or run the installer there with the token from {token}:
   SAMPAN_URL=https://THIS-MACHINE:{port} SAMPAN_TOKEN=TOKEN
 Uninstall:
   sudo sampan uninstall",

@@ -212,7 +212,7 @@ fn names_that_cannot_be_are_denied_once() {
             let asked = request(&subject, signer, &CLIENT, user, group);
             let plan = CertificateController::reconcile(&observed(asked.clone()), at(10));
             let said = written(&plan).unwrap();
-            let start = "approval Denied NodeNameInvalid: no node can have the name";
+            let start = "approval Denied NodeNameInvalid: invalid node name";
             assert!(said.starts_with(start), "{name}: {said}");
             assert_eq!(plan.actions.len(), 1, "nothing else is written");
             let denied = decided(asked, "Denied", "1970-01-01T00:00:10Z");

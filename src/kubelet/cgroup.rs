@@ -116,10 +116,16 @@ impl Cgroups {
 
     /// Creates a cgroup if it is missing and sets its limits.
     fn apply(&self, path: &str, resources: &Resources) -> Result<(), Error> {
+        self.hierarchy.create(path)?;
+        self.set_limits(path, resources)
+    }
+
+    fn set_limits(&self, path: &str, resources: &Resources) -> Result<(), Error> {
         if self.driver == Driver::Systemd {
             systemd::apply(path, resources)?;
+            // systemd has enabled only the controllers that its own settings need.
+            self.hierarchy.create(path)?;
         }
-        self.hierarchy.create(path)?;
         self.hierarchy.apply(path, resources)
     }
 
@@ -156,6 +162,9 @@ impl Cgroups {
     /// Makes the cgroups that hold pods; `node` bounds all pods together.
     pub fn prepare_node(&self, node: &Resources) -> Result<(), Error> {
         self.apply(&self.kubepods, &self.without_kills(node))?;
+        for (class, _) in CLASS_FOLDERS {
+            self.hierarchy.create(&self.class_path(class))?;
+        }
         self.set_class_shares(qos::BEST_EFFORT, resources::MIN_SHARES)?;
         self.weigh_burstable()
     }
@@ -193,7 +202,7 @@ impl Cgroups {
             cpu_shares: Some(cpu_shares),
             ..Resources::default()
         };
-        self.apply(&self.class_path(class), &weight)
+        self.set_limits(&self.class_path(class), &weight)
     }
 
     /// Makes a pod's cgroup, or changes its limits.

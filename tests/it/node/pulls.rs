@@ -91,6 +91,14 @@ pub(super) fn policies(scene: &Scene<'_>) {
     scene.pod("always", &spec(&image, "Always", ""));
     scene.ready("pod/always");
     scene.event("always", "Pulled", "Successfully pulled image");
+    scene.pod(
+        "volume",
+        &format!(
+            "restartPolicy: Never, volumes: [{{name: v, image: {{reference: '{image}'}}}}], containers: [{{name: main, \
+             image: '{image}', command: [sh, -c, 'test -d /mounted/bin'], volumeMounts: [{{name: v, mountPath: /mounted}}]}}]"
+        ),
+    );
+    scene.until_is("pod/volume", "{.status.phase}", "Succeeded");
     scene.until_is("pod/never", WAITING, "ErrImageNeverPull");
     scene.is(
         "message",
@@ -199,9 +207,10 @@ pub(super) fn credentials(scene: &Scene<'_>) {
     for pod in ["json", "cfg", "team", "second", "account"] {
         scene.ready(&format!("pod/{pod}"));
     }
-    for pod in ["none", "wrong"] {
+    // Without credentials containerd 1 says "401 Unauthorized", containerd 2 "authorization failed".
+    for (pod, text) in [("none", "authoriz"), ("wrong", "401 Unauthorized")] {
         scene.until_is(&format!("pod/{pod}"), WAITING, "ImagePullBackOff");
-        scene.event(pod, "Failed", "401 Unauthorized");
+        scene.event(pod, "Failed", text);
     }
     scene.event(
         "wrong",
@@ -231,5 +240,5 @@ pub(super) fn collection(scene: &Scene<'_>) {
     });
     let all = listed();
     scene.has("imported", &all, super::IMAGE);
-    scene.has("the sandbox's", &all, "sampan.io/pause");
+    scene.has("the sandbox's", &all, "localhost/sampan/pause");
 }

@@ -189,7 +189,10 @@ fn refusals(machine: &Machine, data: &str) -> usize {
         ),
         (&["--kubelet-arg=max-pods=x"], "--kubelet-arg=max-pods=x"),
         (&["--clutser-cidr=10.44.0.0/16"], "--clutser-cidr"),
-        (&["--flannel-backend", "vxlan"], "needs no back end"),
+        (
+            &["--flannel-backend", "wireguard-native"],
+            "would not be encrypted",
+        ),
         (&["surplus"], "surplus"),
         (&["--tls-san"], "a value is required for '--tls-san"),
     ];
@@ -589,6 +592,28 @@ fn the_commands_that_check_names_are_enough() {
     println!(
         "check: {} chains that drop were told, and no more after the {count} commands that it named",
         ROWS.len()
+    );
+}
+
+#[test]
+fn a_node_that_cannot_run_pods_fails_the_installation() {
+    let machine = Machine::new("broken");
+    machine.shell(
+        "nft 'add table inet fw; add chain inet fw through { type filter hook forward priority 0; policy drop; }'",
+    );
+    let data = format!("--data-dir={}", machine.data_dir);
+    let told = fails(&mut machine.install(&[&data]));
+    assert!(told.contains("this node cannot run Pods"), "{told}");
+    let (_, remedy) = told
+        .lines()
+        .find_map(|line| line.split_once("run: "))
+        .unwrap();
+    machine.shell(remedy);
+    // The machine's name server is dead, as in an air gap: that only warns.
+    let said = run(&mut machine.sampan(&["install"]));
+    assert!(
+        said.contains("warning: upstream DNS") && said.contains("sampan: ready"),
+        "{said}"
     );
 }
 

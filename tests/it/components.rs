@@ -115,6 +115,6 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
         slices.trim().is_empty().then_some(()).ok_or(slices)
     });
     cluster.start_agent();
-    wait_for_components(&cluster, &["containerd", "images", "kubelet"]);
+    wait_for_components(&cluster, &["checks", "containerd", "images", "kubelet"]);
     assert!(!tables(&cluster).contains("sampan-proxy"));
 }

@@ -93,10 +93,10 @@ pub fn router(settings: &Settings, authority_pem: &str) -> Router {
 }
 
 /// The line to paste on a new machine; options of the agent can be appended. `echo` is built into the shell, so the token
-/// is on no command line that other users could read.
+/// is on no command line that other users could read. A failed download fails the line, for cloud-init and the like.
 pub fn join_command(server: &str, pin: &str, token: &str) -> String {
     format!(
-        "echo {} | curl -fsSk --noproxy '*' --pinnedpubkey {} -H @- {} | sh -s - agent",
+        "echo {} | {{ curl -fsSk --noproxy '*' --pinnedpubkey {} -H @- {} || echo exit 1; }} | sh -s - agent",
         quoted(&format!("Authorization: Bearer {token}")),
         quoted(pin),
         quoted(&format!("{server}{BASE}/install.sh")),

@@ -159,7 +159,11 @@ fn a_node_joins_by_the_printed_line_waits_for_approval_and_outlives_its_token() 
         shell.args(["-c", line]).stdin(Stdio::null());
         shell
     };
-    let curl_error = |line: &str| String::from_utf8(output(&mut paste(line)).stderr).unwrap();
+    let curl_error = |line: &str| {
+        let refused = output(&mut paste(line));
+        assert!(!refused.status.success(), "{line}");
+        String::from_utf8(refused.stderr).unwrap()
+    };
 
     let refused = curl_error(&line.replace("sha256//", "sha256//A"));
     assert!(refused.contains("pinned public key"), "{refused}");

@@ -6,7 +6,7 @@ usage() {
     cat <<'END'
 Install or upgrade Sampan and start it as a service.
 
-  curl -sfL BASE/install.sh | sh -s - [server|agent] [OPTIONS]    from a release
+  curl -fsSL BASE/install.sh | sh -s - [server|agent] [OPTIONS]    from a release
   ./install.sh [server|agent] [OPTIONS]                           from a clone: builds first
 
 OPTIONS are those of `sampan server` or `sampan agent`. The options of the previous run are kept
@@ -183,6 +183,9 @@ main() {
     trap 'rm -rf "$work"; [ -z "$staged" ] || as_root rm -f "$staged"' EXIT
     trap 'exit 130' HUP INT TERM
 
+    if [ -e /etc/rancher/k3s/config.yaml ] && [ ! -e /etc/sampan/config.yaml ]; then
+        say "warning: /etc/rancher/k3s/config.yaml is not read; to use it, copy it to /etc/sampan/config.yaml" >&2
+    fi
     read_stamp
     [ -z "$release_server" ] || export SAMPAN_URL="$release_server"
     [ -z "$release_token" ] || export SAMPAN_TOKEN="$release_token"

@@ -11,6 +11,27 @@ pub enum Error {
     /// The change expected another revision; `current` is `None` where the key does not exist.
     #[error("the key is at revision {current:?}, not at the expected one")]
     RevisionMismatch { current: Option<Revision> },
+    /// A guard or a further mutation of the transaction did not hold.
+    #[error("another write came first")]
+    Contended,
+    /// Nothing was written.
+    #[error(
+        "this server cannot reach a majority of the cluster's servers (no quorum); see `sampan member list`"
+    )]
+    NoQuorum,
+    /// The write may have happened, or may still happen.
+    #[error(
+        "the cluster's leader did not confirm the write in time; it may or may not have been stored"
+    )]
+    Unknown,
+    #[error("this server is not the leader any more")]
+    NotLeader,
+    #[error("the cluster refuses this server: {reason}")]
+    NotMember { reason: String },
+    #[error(
+        "the database belongs to a member of an HA cluster, whose log raft.db is missing; run `sampan server --cluster-reset` to go on as a single server"
+    )]
+    Replicated,
     /// The revision's history is gone; `oldest` is the first one that can still be read.
     #[error("the revision has been compacted; the oldest available is {oldest}")]
     Compacted { oldest: Revision },

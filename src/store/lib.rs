@@ -11,15 +11,19 @@
 //! own. So that a crash never reuses a revision somebody has seen, the store keeps a *durable
 //! ceiling* reserved ahead of the sequence and continues above it after an unclean end.
 //!
+//! That describes a single server ([`sqlite`]). With several ([`raft`]) every change is durable, and a reader that needs
+//! to see the writes of other servers waits for [`Store::barrier`].
+//!
 //! Invariant: nothing above knows how a backend keeps its data; nothing here parses a value.
 
 mod error;
+pub mod raft;
 pub mod sqlite;
 mod types;
 
 pub use error::Error;
 pub use sqlite::{SqliteOptions, SqliteStore};
 pub use types::{
-    Attachment, Change, Class, Event, Expect, Key, Mutation, NoSink, Range, RangeQuery, Record,
-    Revision, Sink, Status, Store, StoreFuture,
+    Attachment, Change, Class, Event, Expect, Guard, Key, Mutation, NoSink, Range, RangeQuery,
+    Record, Revision, Role, Sink, Status, Store, StoreFuture, Term, Transaction,
 };

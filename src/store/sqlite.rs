@@ -6,19 +6,25 @@
 
 mod ballast;
 mod copy;
+mod database;
 mod file;
 mod handle;
 mod ledger;
 mod place;
+mod replica;
 mod rewrite;
 mod rows;
-mod sum;
+pub(crate) mod sum;
 #[cfg(test)]
 mod tests;
 mod vfs;
 mod writer;
 
+pub(crate) use ballast::{Ballast, Space};
+pub(crate) use database::{Database, Durability};
+pub(crate) use file::{has_data, is_replica, remove, sync_directory};
 pub use handle::SqliteStore;
+pub(crate) use replica::{Replica, State};
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -66,7 +72,7 @@ impl SqliteOptions {
         self.directory.join("state.db")
     }
 
-    fn ballast_file(&self) -> PathBuf {
+    pub(crate) fn ballast_file(&self) -> PathBuf {
         self.directory.join("ballast")
     }
 
@@ -78,6 +84,11 @@ impl SqliteOptions {
     /// Says that the database was cut short while it was in use. No start as long as it is there.
     fn cut_mark(&self) -> PathBuf {
         self.directory.join("state.db.cut")
+    }
+
+    /// The standalone store as it was before it became a Raft member's.
+    fn copy_before_raft(&self) -> PathBuf {
+        self.directory.join("state.db.before-raft")
     }
 
     fn good_copy(&self) -> PathBuf {

@@ -4,9 +4,10 @@ use std::any::Any;
 use std::future::Future;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use tokio::sync::watch;
 
 use crate::Error;
 
@@ -54,6 +55,69 @@ pub struct Mutation {
     pub attachment: Option<Attachment>,
 }
 
+impl Mutation {
+    pub(crate) fn size(&self) -> usize {
+        match &self.change {
+            Change::Put(value) => self.key.len() + value.len(),
+            Change::Delete => self.key.len(),
+        }
+    }
+}
+
+/// A condition on a key that the transaction does not have to change.
+#[derive(Debug, Clone)]
+pub struct Guard {
+    pub key: Key,
+    /// The key has not been written after this revision.
+    pub unchanged_since: Revision,
+    pub must_exist: bool,
+}
+
+/// Changes to distinct keys, all or none of which happen.
+#[derive(Clone)]
+pub struct Transaction {
+    /// Comes first, and gives the transaction its revision or its error.
+    pub mutation: Mutation,
+    /// If one of these or a guard does not hold, the error is [`Error::Contended`].
+    pub others: Vec<Mutation>,
+    pub guards: Vec<Guard>,
+    /// Refused with [`Error::NotLeader`] once this term is over.
+    pub term: Option<Term>,
+}
+
+impl Transaction {
+    pub(crate) fn mutations(&self) -> impl Iterator<Item = &Mutation> {
+        std::iter::once(&self.mutation).chain(&self.others)
+    }
+}
+
+impl From<Mutation> for Transaction {
+    fn from(mutation: Mutation) -> Self {
+        Self {
+            mutation,
+            others: Vec::new(),
+            guards: Vec::new(),
+            term: None,
+        }
+    }
+}
+
+/// One leader's time in office; later ones are greater. A single server has only the default one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Term {
+    pub number: u64,
+    pub leader: u64,
+}
+
+/// What a server currently is in its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// It has applied everything from earlier terms.
+    Leader(Term),
+    Follower,
+    NoQuorum,
+}
+
 /// A committed change, as the sink sees it.
 #[derive(Clone)]
 pub struct Event {
@@ -87,6 +151,12 @@ pub trait Sink: Send + Sync + 'static {
     fn loaded(&self, revision: Revision);
     /// One committed batch, in revision order, before its writers are answered.
     fn committed(&self, batch: &[Event]);
+    /// A replicated store has jumped to `revision`, and what happened on the way is not known. `changes` is the
+    /// difference between the two states, in no order of revisions.
+    fn restored(&self, changes: &[Event], revision: Revision) {
+        self.committed(changes);
+        self.loaded(revision);
+    }
 }
 
 /// For tools and tests that only use reads and writes.
@@ -133,7 +203,24 @@ pub trait Store: Send + Sync + 'static {
     /// Returns the newest revision.
     fn start(&self, sink: Arc<dyn Sink>) -> Result<Revision, Error>;
     /// The revision of the change. The sink has seen it when this is ready.
-    fn commit(&self, mutation: Mutation) -> StoreFuture<Revision>;
+    fn commit(&self, mutation: Mutation) -> StoreFuture<Revision> {
+        self.transact(mutation.into())
+    }
+    /// As [`Store::commit`]. After a failed expectation the sink has seen what caused it.
+    fn transact(&self, transaction: Transaction) -> StoreFuture<Revision>;
+    /// Whether other servers write too.
+    fn is_replicated(&self) -> bool {
+        false
+    }
+    /// Ready when the sink has seen every write that any server acknowledged before the call. `None` if it always has.
+    fn barrier(&self) -> Option<StoreFuture<()>> {
+        None
+    }
+    fn role(&self) -> watch::Receiver<Role> {
+        static ALONE: LazyLock<watch::Sender<Role>> =
+            LazyLock::new(|| watch::Sender::new(Role::Leader(Term::default())));
+        ALONE.subscribe()
+    }
     /// Keys under a prefix in order, at one revision.
     fn range(&self, query: RangeQuery) -> StoreFuture<Range>;
     /// Forgets history before `revision`, in slices between writes.

@@ -9,9 +9,11 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
+use crate::{Change, Class, Mutation};
+
 /// What the disk still takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Space {
+pub(crate) enum Space {
     /// Everything.
     Enough,
     /// Deletions and updates.
@@ -20,7 +22,26 @@ pub(super) enum Space {
     Out,
 }
 
-pub(super) struct Ballast {
+impl Space {
+    /// The inverse of `as u32`.
+    pub(crate) fn from_level(level: u32) -> Self {
+        match level {
+            0 => Self::Enough,
+            1 => Self::Low,
+            _ => Self::Out,
+        }
+    }
+
+    pub(crate) fn admits(self, mutation: &Mutation, is_update: bool) -> bool {
+        match (self, &mutation.change) {
+            (Self::Enough, _) | (_, Change::Delete) => true,
+            (Self::Low, Change::Put(_)) => is_update,
+            (Self::Out, Change::Put(_)) => is_update && mutation.class == Class::Volatile,
+        }
+    }
+}
+
+pub(crate) struct Ballast {
     path: PathBuf,
     size: u64,
     space: Space,
@@ -33,7 +54,7 @@ const MARGIN: u64 = 1 << 20;
 
 impl Ballast {
     /// Takes the ballast if there is room for it.
-    pub(super) fn new(path: PathBuf, size: u64) -> Self {
+    pub(crate) fn new(path: PathBuf, size: u64) -> Self {
         let mut ballast = Self {
             path,
             size,
@@ -55,12 +76,12 @@ impl Ballast {
         );
     }
 
-    pub(super) fn space(&self) -> Space {
+    pub(crate) fn space(&self) -> Space {
         self.space
     }
 
     /// Gives the next half free; false if there is none left.
-    pub(super) fn release(&mut self) -> bool {
+    pub(crate) fn release(&mut self) -> bool {
         let (space, size) = match self.space {
             Space::Enough => (Space::Low, self.size / 2),
             Space::Low => (Space::Out, 0),
@@ -81,7 +102,7 @@ impl Ballast {
     }
 
     /// Holds all of it back again if the disk has the room.
-    pub(super) fn take_back(&mut self) {
+    pub(crate) fn take_back(&mut self) {
         let Ok(file) = self.file() else {
             // Not for want of space; what is wrong will be told by the first transaction.
             self.space = Space::Enough;

@@ -13,14 +13,16 @@ use super::{SqliteOptions, rows};
 use crate::{Error, Revision};
 
 /// 2: rows and meta table have checksums.
-const FORMAT: i64 = 2;
+pub(super) const FORMAT: i64 = 2;
+/// The same tables as the state of a Raft member; see [`super::replica`].
+pub(super) const MEMBER_FORMAT: i64 = 3;
 
 /// How long a connection waits for the other one.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Revisions skipped when the newest state is lost and an older copy takes its place: far more
 /// than can have been handed out since the copy was made.
-const RESTORE_SKIP: Revision = 100_000_000;
+pub(super) const RESTORE_SKIP: Revision = 100_000_000;
 
 /// What the first commit of a database records, and what later ones keep current.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,16 +117,39 @@ fn refuse_rescued(options: &SqliteOptions) -> Result<(), Error> {
 }
 
 /// Not there, or made but never written.
-fn is_missing(path: &Path) -> bool {
+pub(super) fn is_missing(path: &Path) -> bool {
     let empty = |path: &Path| fs::metadata(path).map_or(true, |meta| meta.len() == 0);
     empty(path) && empty(&beside(path, "-wal"))
+}
+
+/// Whether a store was ever written here.
+pub(crate) fn has_data(options: &SqliteOptions) -> bool {
+    !is_missing(&options.database()) || options.good_copy().exists() || options.rescued().exists()
+}
+
+pub(crate) fn is_replica(options: &SqliteOptions) -> Result<bool, Error> {
+    let path = options.database();
+    Ok(!is_missing(&path) && format(&connect(options, &path, false)?)? == MEMBER_FORMAT)
+}
+
+/// Removes a database with its WAL, durably.
+pub(crate) fn remove(path: &Path) -> Result<(), Error> {
+    for suffix in ["-wal", "-shm", ""] {
+        match fs::remove_file(beside(path, suffix)) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(Error::io(path, error));
+            }
+            _ => {}
+        }
+    }
+    path.parent().map_or(Ok(()), sync_directory)
 }
 
 fn beside(path: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(format!("{}{suffix}", path.display()))
 }
 
-fn lock(directory: &Path) -> Result<File, Error> {
+pub(super) fn lock(directory: &Path) -> Result<File, Error> {
     let path = directory.join("lock");
     let file = private_file(&path)?;
     file.try_lock().map_err(|error| match error {
@@ -225,6 +250,8 @@ fn prepare(connection: &Connection) -> Result<(), Error> {
                                      ('sum', 0), ('check', 0);"
         ))?;
         seal_meta(&transaction)?;
+    } else if format(connection)? == MEMBER_FORMAT {
+        return Err(Error::Replicated);
     } else if format(connection)? == 1 {
         transaction.execute_batch(&format!(
             "ALTER TABLE log ADD COLUMN sum INTEGER;
@@ -242,12 +269,12 @@ fn number(connection: &Connection, name: &str) -> Result<i64, rusqlite::Error> {
     })
 }
 
-fn format(connection: &Connection) -> Result<i64, Error> {
+pub(super) fn format(connection: &Connection) -> Result<i64, Error> {
     let found = number(connection, "format")?;
-    if found > FORMAT {
+    if found > MEMBER_FORMAT {
         return Err(Error::Format {
             found,
-            known: FORMAT,
+            known: MEMBER_FORMAT,
         });
     }
     Ok(found)
@@ -288,6 +315,20 @@ fn set(connection: &Connection, name: &str, value: u64) -> Result<(), rusqlite::
     connection
         .prepare_cached("UPDATE meta SET value=?2 WHERE name=?1")?
         .execute((name, value.cast_signed()))?;
+    Ok(())
+}
+
+/// The checksum over the cluster id is left to [`write_meta`].
+pub(super) fn write_identity(
+    connection: &Connection,
+    format: i64,
+    cluster_id: &str,
+) -> Result<(), rusqlite::Error> {
+    set(connection, "format", format.cast_unsigned())?;
+    connection.execute(
+        "UPDATE meta SET value=?1 WHERE name='cluster_id'",
+        [cluster_id],
+    )?;
     Ok(())
 }
 
@@ -380,7 +421,7 @@ fn set_aside(path: &Path) -> Result<PathBuf, Error> {
     Ok(aside)
 }
 
-fn sync_directory(directory: &Path) -> Result<(), Error> {
+pub(crate) fn sync_directory(directory: &Path) -> Result<(), Error> {
     File::open(directory)
         .and_then(|directory| directory.sync_all())
         .map_err(|error| Error::io(directory, error))

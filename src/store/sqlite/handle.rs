@@ -14,7 +14,7 @@ use super::copy::{self, Copier};
 use super::place::Place;
 use super::writer::{Command, Writer};
 use super::{SqliteOptions, file, rows};
-use crate::{Error, Mutation, Range, RangeQuery, Revision, Sink, Status, Store, StoreFuture};
+use crate::{Error, Range, RangeQuery, Revision, Sink, Status, Store, StoreFuture, Transaction};
 
 /// Writers that may wait at a time; more are refused rather than queued without bound.
 const QUEUE: usize = 8_192;
@@ -146,8 +146,8 @@ impl Store for SqliteStore {
         answer.recv().unwrap_or(Err(Error::Unavailable))
     }
 
-    fn commit(&self, mutation: Mutation) -> StoreFuture<Revision> {
-        self.ask(|reply| Command::Commit(Box::new(mutation), reply))
+    fn transact(&self, transaction: Transaction) -> StoreFuture<Revision> {
+        self.ask(|reply| Command::Commit(Box::new(transaction), reply))
     }
 
     fn range(&self, query: RangeQuery) -> StoreFuture<Range> {

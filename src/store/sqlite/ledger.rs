@@ -6,7 +6,7 @@ use std::collections::{HashMap, VecDeque};
 use bytes::Bytes;
 
 use super::rows::Row;
-use crate::{Change, Error, Event, Expect, Key, Mutation, Revision};
+use crate::{Change, Error, Event, Expect, Guard, Key, Mutation, Revision, Transaction};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Live {
@@ -53,6 +53,20 @@ impl Ledger {
 
     pub(super) fn is_live(&self, key: &str) -> bool {
         self.live.contains_key(key)
+    }
+
+    pub(super) fn revision_of(&self, key: &str) -> Option<Revision> {
+        self.live.get(key).map(|live| live.revision)
+    }
+
+    /// The key, if the row at `revision` is its live state.
+    pub(super) fn key_at(&self, key: &str, revision: Revision) -> Option<&Key> {
+        let (key, live) = self.live.get_key_value(key)?;
+        (live.revision == revision).then_some(key)
+    }
+
+    pub(super) fn live_keys(&self) -> impl Iterator<Item = &Key> {
+        self.live.keys()
     }
 
     pub(super) fn keys(&self) -> usize {
@@ -123,15 +137,49 @@ impl Ledger {
             .sort_unstable_by_key(|garbage| (garbage.since, garbage.row));
     }
 
-    /// Checks the expectation and gives the change its revision.
-    pub(super) fn admit(&mut self, mutation: &Mutation, undo: &mut Undo) -> Result<Event, Error> {
+    /// Admits all changes of the transaction or none, and appends them to `events`.
+    pub(super) fn transact(
+        &mut self,
+        transaction: &Transaction,
+        undo: &mut Undo,
+        events: &mut Vec<Event>,
+    ) -> Result<Revision, Error> {
+        let first = &transaction.mutation;
+        let is_possible = |other: &Mutation| other.key != first.key && self.check(other).is_ok();
+        if !transaction.others.iter().all(is_possible)
+            || !transaction.guards.iter().all(|guard| self.holds(guard))
+        {
+            return self.check(first).and(Err(Error::Contended));
+        }
+        let revision = self.revision + 1;
+        for mutation in transaction.mutations() {
+            events.push(self.admit(mutation, undo)?);
+        }
+        Ok(revision)
+    }
+
+    fn holds(&self, guard: &Guard) -> bool {
+        let revision = self.revision_of(&guard.key);
+        revision.map_or(!guard.must_exist, |revision| {
+            revision <= guard.unchanged_since
+        })
+    }
+
+    /// The key's state, if the mutation is possible in it.
+    fn check(&self, mutation: &Mutation) -> Result<Option<Live>, Error> {
         let current = self.live.get(&mutation.key).copied();
         check(mutation.expect, current)?;
+        match (&mutation.change, current) {
+            (Change::Delete, None) => Err(Error::RevisionMismatch { current: None }),
+            _ => Ok(current),
+        }
+    }
+
+    /// Checks the expectation and gives the change its revision.
+    pub(super) fn admit(&mut self, mutation: &Mutation, undo: &mut Undo) -> Result<Event, Error> {
+        let current = self.check(mutation)?;
         let value = match &mutation.change {
             Change::Put(value) => Some(value.clone()),
-            Change::Delete if current.is_none() => {
-                return Err(Error::RevisionMismatch { current: None });
-            }
             Change::Delete => None,
         };
         self.revision += 1;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension};
 
 use super::sum;
-use crate::{Key, Range, RangeQuery, Record, Revision};
+use crate::{Event, Key, Range, RangeQuery, Record, Revision};
 
 /// One row of the log; `value` is `None` for a deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,6 +16,15 @@ pub(super) struct Row {
 }
 
 impl Row {
+    pub(super) fn of(event: &Event) -> Self {
+        Self {
+            revision: event.revision,
+            key: event.key.clone(),
+            created: event.created,
+            value: event.value.clone(),
+        }
+    }
+
     pub(super) fn sum(&self) -> u64 {
         sum::of_row(
             self.revision,

@@ -56,6 +56,16 @@ pub(super) fn of_row(
     .finish()
 }
 
+/// The data followed by its checksum.
+pub(crate) fn seal(data: &[u8]) -> Vec<u8> {
+    [data, &Sum::new().bytes(data).finish().to_le_bytes()].concat()
+}
+
+pub(crate) fn unseal(sealed: &[u8]) -> Option<&[u8]> {
+    let (data, sum) = sealed.split_last_chunk()?;
+    (Sum::new().bytes(data).finish() == u64::from_le_bytes(*sum)).then_some(data)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -589,3 +589,45 @@ async fn a_lock_of_others_is_told_until_it_ends() {
     tokio::time::timeout(limit, free).await.unwrap();
     commit("/free").await.unwrap();
 }
+
+#[tokio::test]
+async fn a_transaction_happens_whole_or_not_at_all() {
+    use crate::{Guard, Transaction};
+
+    let directory = Directory::new("transaction");
+    let (store, sink) = open(&directory.0, |_| {});
+    let create = |key| put(key, Expect::Absent, "1", Class::Durable);
+    let guarded = store.commit(create("/guarded")).await.unwrap();
+    let guard = |key: &str, unchanged_since, must_exist| Guard {
+        key: key.into(),
+        unchanged_since,
+        must_exist,
+    };
+    let transact = |others, guards| {
+        store.transact(Transaction {
+            others,
+            guards,
+            ..create("/a").into()
+        })
+    };
+    for (others, guards) in [
+        (vec![create("/b"), create("/guarded")], vec![]),
+        (
+            vec![create("/b")],
+            vec![guard("/guarded", guarded - 1, false)],
+        ),
+        (vec![create("/b")], vec![guard("/absent", guarded, true)]),
+    ] {
+        assert_eq!(transact(others, guards).await, Err(Error::Contended));
+    }
+    assert_eq!(sink.state.lock().unwrap().len(), 1);
+
+    let guards = vec![guard("/guarded", guarded, true), guard("/absent", 0, false)];
+    assert_eq!(transact(vec![create("/b")], guards).await, Ok(guarded + 1));
+    assert_eq!(sink.state.lock().unwrap()["/b"].0, guarded + 2);
+    // The first mutation's own error outranks the others'.
+    let exists = Error::KeyExists {
+        revision: guarded + 1,
+    };
+    assert_eq!(transact(vec![create("/b")], vec![]).await, Err(exists));
+}

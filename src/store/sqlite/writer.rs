@@ -17,17 +17,17 @@ use super::ledger::{Ledger, Undo};
 use super::place::Place;
 use super::rewrite::rewrite_log;
 use super::{SqliteOptions, rows};
-use crate::{Change, Class, Error, Event, Mutation, Revision, Sink};
+use crate::{Class, Error, Event, Revision, Sink, Transaction};
 
 type Reply<T> = oneshot::Sender<Result<T, Error>>;
-type Commit = (Box<Mutation>, Reply<Revision>);
+type Commit = (Box<Transaction>, Reply<Revision>);
 
 pub(super) enum Command {
     Start(
         Arc<dyn Sink>,
         crossbeam_channel::Sender<Result<Revision, Error>>,
     ),
-    Commit(Box<Mutation>, Reply<Revision>),
+    Commit(Box<Transaction>, Reply<Revision>),
     Compact(Revision, Reply<()>),
     Flush(Reply<()>),
     Stop,
@@ -223,7 +223,7 @@ impl Writer {
         let mut other = None;
         while let Some(command) = next {
             match command {
-                Command::Commit(mutation, reply) => batch.push((mutation, reply)),
+                Command::Commit(transaction, reply) => batch.push((transaction, reply)),
                 command => {
                     other = Some(command);
                     break;
@@ -300,15 +300,17 @@ impl Writer {
         }
         loop {
             let mut undo = Undo::default();
+            let mut events = Vec::with_capacity(batch.len());
             let admitted: Vec<_> = batch
                 .iter()
-                .map(|(mutation, _)| self.admit(mutation, &mut undo))
+                .map(|(transaction, _)| self.admit(transaction, &mut undo, &mut events))
                 .collect();
-            let durable = batch
-                .iter()
-                .zip(&admitted)
-                .any(|((mutation, _), one)| one.is_ok() && mutation.class == Class::Durable);
-            let events: Vec<Event> = admitted.iter().flatten().cloned().collect();
+            let durable = batch.iter().zip(&admitted).any(|((transaction, _), one)| {
+                one.is_ok()
+                    && transaction
+                        .mutations()
+                        .any(|mutation| mutation.class == Class::Durable)
+            });
             let result = if durable {
                 self.write(&events, Sync::Now)
             } else {
@@ -322,22 +324,26 @@ impl Writer {
                         continue;
                     }
                     tracing::error!(%error, "a transaction failed");
-                    return answer(batch, |_| Err(error.clone()));
+                    return answer(batch, std::iter::repeat(Err(error)));
                 }
             }
         }
     }
 
-    /// Checks one change, also against what the disk still takes.
-    fn admit(&mut self, mutation: &Mutation, undo: &mut Undo) -> Result<Event, Error> {
-        let live = self.ledger.is_live(&mutation.key);
-        let fits = match (self.ballast.space(), &mutation.change) {
-            (Space::Enough, _) | (_, Change::Delete) => true,
-            (Space::Low, Change::Put(_)) => live,
-            (Space::Out, Change::Put(_)) => live && mutation.class == Class::Volatile,
-        };
-        match fits {
-            true => self.ledger.admit(mutation, undo),
+    /// Checks one transaction, also against what the disk still takes.
+    fn admit(
+        &mut self,
+        transaction: &Transaction,
+        undo: &mut Undo,
+        events: &mut Vec<Event>,
+    ) -> Result<Revision, Error> {
+        let mutation = &transaction.mutation;
+        match self
+            .ballast
+            .space()
+            .admits(mutation, self.ledger.is_live(&mutation.key))
+        {
+            true => self.ledger.transact(transaction, undo, events),
             false => Err(Error::NoSpace),
         }
     }
@@ -355,7 +361,7 @@ impl Writer {
     fn committed(
         &mut self,
         batch: Vec<Commit>,
-        admitted: Vec<Result<Event, Error>>,
+        admitted: Vec<Result<Revision, Error>>,
         events: &[Event],
     ) {
         self.publish();
@@ -364,11 +370,7 @@ impl Writer {
                 sink.committed(events);
             }
         }
-        let mut answers = admitted.into_iter();
-        answer(batch, |_| {
-            let admitted = answers.next().unwrap_or(Err(Error::Unavailable));
-            admitted.map(|event| event.revision)
-        });
+        answer(batch, admitted);
     }
 
     /// Keeps a batch of volatile changes in memory, below a ceiling that is on disk.
@@ -423,7 +425,7 @@ impl Writer {
                 meta.sum ^= rows::insert(connection, row)?;
             }
             for event in events {
-                meta.sum ^= rows::insert(connection, &row_of(event))?;
+                meta.sum ^= rows::insert(connection, &rows::Row::of(event))?;
             }
             for garbage in &garbage {
                 meta.sum ^= rows::delete(connection, garbage.row)?;
@@ -863,18 +865,9 @@ impl Writer {
     }
 }
 
-fn answer(batch: Vec<Commit>, mut to: impl FnMut(&Mutation) -> Result<Revision, Error>) {
-    for (mutation, reply) in batch {
-        let _ = reply.send(to(&mutation));
-    }
-}
-
-fn row_of(event: &Event) -> rows::Row {
-    rows::Row {
-        revision: event.revision,
-        key: event.key.clone(),
-        created: event.created,
-        value: event.value.clone(),
+fn answer(batch: Vec<Commit>, results: impl IntoIterator<Item = Result<Revision, Error>>) {
+    for ((_, reply), result) in batch.into_iter().zip(results) {
+        let _ = reply.send(result);
     }
 }
 

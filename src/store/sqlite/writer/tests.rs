@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use super::*;
-use crate::{Change, Expect, NoSink};
+use crate::{Change, Expect, Mutation, NoSink};
 
 struct Bed {
     directory: PathBuf,
@@ -58,7 +58,7 @@ impl Bed {
             class,
             attachment: None,
         };
-        self.writer.commit(vec![(Box::new(mutation), reply)]);
+        self.writer.commit(vec![(Box::new(mutation.into()), reply)]);
         answer.try_recv().unwrap()
     }
 

@@ -1,0 +1,143 @@
+//! The store on embedded Raft (openraft): every member holds the whole state and accepts reads and writes.
+//!
+//! A write travels to the leader as a transaction and is answered when this member has applied it (`propose`). A read is
+//! served locally after a read barrier (`barrier`). A member has two files: `raft.db`, the synced log (`log`), and
+//! `state.db`, the applied state (`machine`). openraft's types stay inside this module; `wire` defines what is stored and
+//! sent. The reasons are in docs/decisions/0160-embedded-raft.md.
+
+mod barrier;
+mod directory;
+mod handle;
+mod log;
+mod log_file;
+mod machine;
+mod membership;
+mod network;
+mod node;
+mod propose;
+mod rpc;
+#[cfg(test)]
+mod tests;
+mod wire;
+mod worker;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+pub use directory::{Contents, found, inspect, prepare_join, reset};
+pub use handle::RaftStore;
+pub use membership::{MemberStatus, RemoveError};
+
+use crate::SqliteOptions;
+
+/// Random, never 0, and never reused: a member that loses its files joins again under a new one.
+pub type MemberId = u64;
+
+openraft::declare_raft_types!(
+    pub(crate) Types: D = wire::Proposal, R = (), Node = Server
+);
+
+type Raft = openraft::Raft<Types, machine::StateMachine>;
+type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, MemberId>;
+type Entry = openraft::Entry<LeaderId, openraft::EntryPayload<wire::Proposal, MemberId, Server>>;
+type LogId = openraft::LogId<LeaderId>;
+type Vote = openraft::Vote<LeaderId>;
+type Membership = openraft::Membership<MemberId, Server>;
+type Position = openraft::SnapshotMeta<LeaderId, MemberId, Server>;
+
+/// What the membership records about a member.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Server {
+    pub name: String,
+    /// Where the transport reaches it.
+    pub address: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Timing {
+    pub heartbeat: Duration,
+    pub election: Range<Duration>,
+}
+
+impl Timing {
+    pub const FAST: Self = Self::millis(150, 450..750);
+    /// For links or disks that can take longer than a fast heartbeat to respond.
+    pub const SLOW: Self = Self::millis(250, 1_000..2_000);
+
+    pub const fn millis(heartbeat: u64, election: Range<u64>) -> Self {
+        Self {
+            heartbeat: Duration::from_millis(heartbeat),
+            election: Duration::from_millis(election.start)..Duration::from_millis(election.end),
+        }
+    }
+}
+
+/// Where disk I/O runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskIo {
+    Threads,
+    /// On the runtime, each operation after this delay: for simulation with a paused clock.
+    Simulated(Duration),
+}
+
+#[derive(Debug, Clone)]
+pub struct RaftOptions {
+    pub files: SqliteOptions,
+    pub server: Server,
+    /// Where a member that has no membership yet asks to be admitted.
+    pub seeds: Vec<(MemberId, Server)>,
+    /// The id that this server had before it lost its files.
+    pub replaces: Option<MemberId>,
+    pub timing: Timing,
+    /// The log is purged after this many entries, down to a fifth of it.
+    pub snapshot_entries: u64,
+    pub disk_io: DiskIo,
+    /// Switched off only by tests that show that their checker notices stale reads.
+    pub read_barrier: bool,
+}
+
+impl RaftOptions {
+    pub fn new(files: SqliteOptions, server: Server) -> Self {
+        Self {
+            files,
+            server,
+            seeds: Vec::new(),
+            replaces: None,
+            timing: Timing::FAST,
+            snapshot_entries: 5_000,
+            disk_io: DiskIo::Threads,
+            read_barrier: true,
+        }
+    }
+}
+
+/// Carries a request to another member's [`RaftStore::handle`]. It must verify that the other end is that member, and
+/// must deliver a request at most once.
+pub trait Transport: Send + Sync + 'static {
+    fn call(
+        &self,
+        member: MemberId,
+        address: &str,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, CallError>>;
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    /// The request certainly did not arrive.
+    #[error("{0}")]
+    NotSent(String),
+    /// The request may have been carried out.
+    #[error("{0}")]
+    Failed(String),
+}
+
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner)
+}

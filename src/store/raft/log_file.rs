@@ -1,0 +1,189 @@
+//! `raft.db`: the vote and the log entries, each with a checksum. Every write is synced.
+
+use std::ops::Range;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use prost::Message as _;
+use rusqlite::Connection;
+
+use super::wire::{self, LogHeader};
+use super::{Entry, LogId};
+use crate::sqlite::{Ballast, Database, Durability, Space, sum};
+use crate::{Error, SqliteOptions};
+
+/// In `PRAGMA user_version`.
+const FORMAT: i64 = 1;
+
+pub(super) fn path(options: &SqliteOptions) -> PathBuf {
+    options.directory.join("raft.db")
+}
+
+pub(super) struct LogFile {
+    database: Database,
+    header: LogHeader,
+    ballast: Ballast,
+}
+
+impl LogFile {
+    /// Replaces whatever is there with an empty log.
+    pub(super) fn create(options: &SqliteOptions, header: LogHeader) -> Result<(), Error> {
+        Self::remove(options)?;
+        let mut database = Database::open(options, &path(options))?;
+        database.write(Durability::Synced, |connection| {
+            connection.execute_batch(&format!(
+                "PRAGMA user_version={FORMAT};
+                 CREATE TABLE header(id INTEGER PRIMARY KEY, data BLOB NOT NULL);
+                 CREATE TABLE entries(id INTEGER PRIMARY KEY, data BLOB NOT NULL);"
+            ))?;
+            write_header(connection, &header)
+        })?;
+        database.truncate_wal()?;
+        crate::sqlite::sync_directory(&options.directory)
+    }
+
+    pub(super) fn remove(options: &SqliteOptions) -> Result<(), Error> {
+        crate::sqlite::remove(&path(options))
+    }
+
+    /// Verifies every entry; also returns the last one's id.
+    pub(super) fn open(options: &SqliteOptions) -> Result<(Self, Option<LogId>), Error> {
+        let path = path(options);
+        let located = |error| match error {
+            Error::Corrupt { what, .. } => Error::Corrupt {
+                path: path.display().to_string(),
+                what,
+            },
+            error => error,
+        };
+        if !path.exists() {
+            return Err(located(wire::malformed("the file is missing")));
+        }
+        let database = Database::open(options, &path).map_err(located)?;
+        let (header, last) = verify(database.connection()).map_err(located)?;
+        let file = Self {
+            database,
+            header,
+            ballast: Ballast::new(options.ballast_file(), options.ballast),
+        };
+        Ok((file, last))
+    }
+
+    pub(super) fn header(&self) -> LogHeader {
+        self.header
+    }
+
+    /// Also takes the reserved space back if the disk has room for it again.
+    pub(super) fn space(&mut self) -> Space {
+        if self.ballast.space() != Space::Enough {
+            self.ballast.take_back();
+        }
+        self.ballast.space()
+    }
+
+    pub(super) fn append(&mut self, entries: &[Entry]) -> Result<(), Error> {
+        self.write(self.header, |connection| {
+            let mut insert =
+                connection.prepare_cached("INSERT OR REPLACE INTO entries VALUES (?1, ?2)")?;
+            for entry in entries {
+                let data = sum::seal(&wire::Entry::from(entry).encode_to_vec());
+                insert.execute((entry.log_id.index.cast_signed(), data))?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Stores the header and deletes the entries in `indexes`.
+    pub(super) fn update(&mut self, header: LogHeader, indexes: &Range<u64>) -> Result<(), Error> {
+        self.write(header, |connection| {
+            let delete = "DELETE FROM entries WHERE id >= ?1 AND id < ?2";
+            connection.execute(delete, bounds(indexes))?;
+            write_header(connection, &header)
+        })
+    }
+
+    fn write(
+        &mut self,
+        header: LogHeader,
+        work: impl Fn(&Connection) -> Result<(), rusqlite::Error>,
+    ) -> Result<(), Error> {
+        loop {
+            match self.database.write(Durability::Synced, &work) {
+                Err(Error::NoSpace) if self.ballast.release() => {
+                    // As a rule the WAL's content fits into free pages of the database.
+                    let _ = self.database.truncate_wal();
+                }
+                result => return result.map(|()| self.header = header),
+            }
+        }
+    }
+
+    pub(super) fn checkpoint_if_due(&mut self) {
+        self.database.checkpoint_if_due();
+    }
+
+    /// Stops after the entry with which `max_bytes` is reached.
+    pub(super) fn read(&self, indexes: &Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, Error> {
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        scan(self.database.connection(), indexes, |entry, size| {
+            entries.push(entry);
+            bytes += size;
+            Ok(bytes < max_bytes)
+        })?;
+        Ok(entries)
+    }
+}
+
+fn bounds(indexes: &Range<u64>) -> (i64, i64) {
+    let bound = |index| i64::try_from(index).unwrap_or(i64::MAX);
+    (bound(indexes.start), bound(indexes.end))
+}
+
+fn write_header(connection: &Connection, header: &LogHeader) -> Result<(), rusqlite::Error> {
+    let data = sum::seal(&header.encode_to_vec());
+    connection.execute("INSERT OR REPLACE INTO header VALUES (0, ?1)", [data])?;
+    Ok(())
+}
+
+fn unseal<M: prost::Message + Default>(data: &[u8]) -> Result<M, Error> {
+    let data = sum::unseal(data).ok_or_else(|| wire::malformed("wrong checksum"))?;
+    wire::decode(Bytes::copy_from_slice(data))
+}
+
+/// Visits entries in order while `visit` returns true.
+fn scan(
+    connection: &Connection,
+    indexes: &Range<u64>,
+    mut visit: impl FnMut(Entry, usize) -> Result<bool, Error>,
+) -> Result<(), Error> {
+    let mut query = connection
+        .prepare_cached("SELECT data FROM entries WHERE id >= ?1 AND id < ?2 ORDER BY id")?;
+    let mut rows = query.query(bounds(indexes))?;
+    while let Some(row) = rows.next()? {
+        let data = row.get_ref(0)?.as_blob().map_err(wire::malformed)?;
+        if !visit(unseal::<wire::Entry>(data)?.try_into()?, data.len())? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn verify(connection: &Connection) -> Result<(LogHeader, Option<LogId>), Error> {
+    let found: i64 = connection.query_row("PRAGMA user_version", [], |row| row.get(0))?;
+    if found > FORMAT {
+        let known = FORMAT;
+        return Err(Error::Format { found, known });
+    }
+    let data: Vec<u8> = connection.query_row("SELECT data FROM header", [], |row| row.get(0))?;
+    let header: LogHeader = unseal(&data)?;
+    let mut last: Option<LogId> = header.purged.map(Into::into);
+    scan(connection, &(0..u64::MAX), |entry, _| {
+        match last.replace(entry.log_id) {
+            Some(before) if before.index + 1 != entry.log_id.index => Err(wire::malformed(
+                format!("entry {} is missing", before.index + 1),
+            )),
+            _ => Ok(true),
+        }
+    })?;
+    Ok((header, last))
+}

@@ -1,0 +1,258 @@
+//! openraft's state machine: applies entries to the replica, feeds the sink, and answers this member's writers.
+
+use std::io;
+use std::sync::Arc;
+
+use futures_util::{Stream, TryStreamExt as _};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::type_config::alias::{SnapshotOf, StoredMembershipOf};
+use openraft::{EntryPayload, RaftSnapshotBuilder, StoredMembership};
+use tokio::sync::watch;
+
+use super::propose::Proposals;
+use super::worker::{DiskHealth, Worker};
+use super::{Entry, LogId, MemberId, Position, Types, wire};
+use crate::sqlite::{Durability, Replica, State};
+use crate::{Error, NoSink, Revision, Sink, SqliteOptions, Term};
+
+/// Applied changes are written once they amount to this much.
+const WRITE_BYTES: usize = 1 << 20;
+
+/// What has been applied and shown to the sink.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Applied {
+    pub(super) index: Option<u64>,
+    pub(super) revision: Revision,
+    pub(super) compacted: Revision,
+    pub(super) keys: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Progress {
+    pub(super) applied: watch::Sender<Applied>,
+    /// Of the last applied entry; apart from the rest because it rarely changes.
+    pub(super) term: watch::Sender<Term>,
+    pub(super) proposals: Proposals,
+    pub(super) health: DiskHealth,
+}
+
+pub(super) struct Machine {
+    pub(super) replica: Replica,
+    pub(super) member: MemberId,
+    pub(super) position: Position,
+    pub(super) sink: Arc<dyn Sink>,
+    pub(super) progress: Arc<Progress>,
+    /// The last entry in the file, and how it was written.
+    written: (Option<LogId>, Durability),
+}
+
+impl Machine {
+    pub(super) fn open(options: &SqliteOptions) -> Result<Self, Error> {
+        let (replica, position) = Replica::open(options)?;
+        let position: wire::Position = wire::decode(position.into())?;
+        let member = position.member;
+        let position: Position = position.try_into()?;
+        let machine = Self {
+            replica,
+            member,
+            written: (position.last_log_id, Durability::Synced),
+            position,
+            sink: Arc::new(NoSink),
+            progress: Arc::default(),
+        };
+        machine.publish();
+        Ok(machine)
+    }
+
+    pub(super) fn apply(&mut self, entries: Vec<Entry>) -> Result<(), Error> {
+        let (mut events, mut responses) = (Vec::new(), Vec::new());
+        for Entry { log_id, payload } in entries {
+            match payload {
+                EntryPayload::Blank => {}
+                EntryPayload::Membership(membership) => {
+                    self.position.last_membership = StoredMembership::new(Some(log_id), membership);
+                }
+                EntryPayload::Normal(proposal) => match self.progress.proposals.claim(&proposal) {
+                    // The originals carry attachments, which save the sink from decoding.
+                    Some(own) => {
+                        let apply = |transaction| self.replica.apply(transaction, &mut events);
+                        let results: Vec<_> = own.transactions().map(apply).collect();
+                        responses.push((own, results));
+                    }
+                    None => {
+                        for transaction in proposal.transactions()? {
+                            // Its origin comes to the same result and reports it.
+                            let _ = self.replica.apply(&transaction, &mut events);
+                        }
+                    }
+                },
+            }
+            self.position.last_log_id = Some(log_id);
+        }
+        if !events.is_empty() {
+            self.sink.committed(&events);
+        }
+        self.publish();
+        for (own, results) in responses {
+            own.respond(results);
+        }
+        Ok(())
+    }
+
+    pub(super) fn publish(&self) {
+        let last = self.position.last_log_id;
+        self.progress.applied.send_replace(Applied {
+            index: last.map(|id| id.index),
+            revision: self.replica.revision(),
+            compacted: self.replica.compacted(),
+            keys: self.replica.keys() as u64,
+        });
+        let term = last.map_or_else(Term::default, |id| wire::term_of(&id.leader_id));
+        if *self.progress.term.borrow() != term {
+            self.progress.proposals.supersede(term);
+            self.progress.term.send_replace(term);
+        }
+    }
+
+    /// Brings the file up to date.
+    pub(super) fn write(&mut self, durability: Durability) -> Result<(), Error> {
+        let last = self.position.last_log_id;
+        if self.written == (last, durability) || self.written == (last, Durability::Synced) {
+            return Ok(());
+        }
+        self.write_anyway(durability)
+    }
+
+    pub(super) fn write_anyway(&mut self, durability: Durability) -> Result<(), Error> {
+        let position = wire::encode(&wire::Position::new(self.member, &self.position));
+        let result = self.replica.write(&position, durability);
+        self.progress.health.record("state.db", result)?;
+        self.written = (self.position.last_log_id, durability);
+        self.publish();
+        Ok(())
+    }
+
+    fn write_if_due(&mut self) {
+        // After a failure the node's timer retries, not every entry.
+        if self.replica.unwritten_bytes() >= WRITE_BYTES && self.progress.health.problem().is_none()
+        {
+            let _ = self.write(Durability::Deferred);
+        }
+    }
+
+    fn install(&mut self, position: Position, state: &State) -> Result<(), Error> {
+        let encoded = wire::encode(&wire::Position::new(self.member, &position));
+        let result = self.replica.replace(state, &encoded);
+        let changes = self.progress.health.record("state.db", result)?;
+        self.written = (position.last_log_id, Durability::Synced);
+        self.position = position;
+        self.sink.restored(&changes, state.revision);
+        // The snapshot may or may not contain them.
+        self.progress.proposals.abandon();
+        self.publish();
+        tracing::info!(
+            revision = state.revision,
+            keys = state.records.len(),
+            "installed a snapshot from the leader"
+        );
+        Ok(())
+    }
+}
+
+/// Building a snapshot only syncs `state.db`; rows are read when a snapshot is sent.
+pub(crate) enum SnapshotData {
+    Local(StateMachine),
+    Received(State),
+}
+
+impl SnapshotData {
+    /// The state and its position, which for local data may be later than `position`.
+    pub(super) async fn load(self, position: Position) -> Result<(Position, State), Error> {
+        match self {
+            Self::Received(state) => Ok((position, state)),
+            Self::Local(StateMachine(worker)) => {
+                let export = |machine: &mut Machine| {
+                    machine.write(Durability::Deferred)?;
+                    Ok((machine.position.clone(), machine.replica.export()?))
+                };
+                worker.run(export).await
+            }
+        }
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct StateMachine(pub(super) Worker<Machine>);
+
+impl RaftSnapshotBuilder<Types> for StateMachine {
+    type SnapshotData = SnapshotData;
+
+    /// openraft purges the log up to the result, so the state must be on disk.
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, SnapshotData>> {
+        let sync = |machine: &mut Machine| {
+            machine.write(Durability::Synced)?;
+            Ok(machine.position.clone())
+        };
+        Ok(openraft::Snapshot {
+            meta: self.0.persist(sync).await?,
+            snapshot: SnapshotData::Local(self.clone()),
+        })
+    }
+}
+
+impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = Self;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembershipOf<Types>)> {
+        let position = self
+            .0
+            .persist(|machine| Ok(machine.position.clone()))
+            .await?;
+        Ok((position.last_log_id, position.last_membership))
+    }
+
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
+    {
+        let (entries, responders): (Vec<_>, Vec<_>) = entries.try_collect().await?;
+        let (reply, applied) = tokio::sync::oneshot::channel();
+        self.0.post(move |machine| {
+            let _ = reply.send(machine.apply(entries));
+            machine.write_if_due();
+        });
+        let applied = applied.await.unwrap_or(Err(Error::Unavailable));
+        applied.map_err(io::Error::other)?;
+        for responder in responders.into_iter().flatten() {
+            responder.send(());
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        position: &Position,
+        data: SnapshotData,
+    ) -> io::Result<()> {
+        let (position, state) = data
+            .load(position.clone())
+            .await
+            .map_err(io::Error::other)?;
+        let state = Arc::new(state);
+        self.0
+            .persist(move |machine| machine.install(position, &state))
+            .await
+    }
+
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> io::Result<Option<SnapshotOf<Types, SnapshotData>>> {
+        let snapshot = self.build_snapshot().await?;
+        Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
+    }
+}

@@ -1,0 +1,387 @@
+//! Who is in the cluster: admission, promotion, address changes, removal, and handing leadership over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::{ChangeMembers, Instant as _};
+
+use super::node::{Node, QUORUM_TIMEOUT, TICK};
+use super::wire::{self, Announce, Request, Verdict};
+use super::{MemberId, Membership, Server, lock};
+use crate::sqlite::Space;
+use crate::{Error, Role};
+
+/// A member that has not answered the leader for this long counts as down.
+const UNRESPONSIVE: Duration = Duration::from_secs(3);
+/// A learner this close to the leader may be promoted.
+const CAUGHT_UP_ENTRIES: u64 = 64;
+/// More voters slow every write down; further servers stay learners.
+const MAX_VOTERS: usize = 7;
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberStatus {
+    pub id: MemberId,
+    pub server: Server,
+    pub is_voter: bool,
+    pub is_leader: bool,
+    /// Only the leader knows.
+    pub is_responsive: Option<bool>,
+    /// How many log entries it lacks; only the leader knows, and only once the member has stored any.
+    pub lag: Option<u64>,
+}
+
+impl MemberStatus {
+    pub fn is_caught_up(&self) -> bool {
+        self.is_responsive == Some(true) && self.lag.is_some_and(|lag| lag <= CAUGHT_UP_ENTRIES)
+    }
+}
+
+impl From<wire::MemberReport> for MemberStatus {
+    fn from(report: wire::MemberReport) -> Self {
+        let (id, server) = report.member.into_parts();
+        Self {
+            id,
+            server,
+            is_voter: report.is_voter,
+            is_leader: report.is_leader,
+            is_responsive: report.is_responsive,
+            lag: report.lag,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RemoveError {
+    #[error("{0}")]
+    Refused(String),
+    #[error(transparent)]
+    Store(#[from] Error),
+}
+
+/// The learners to promote. The number of voters stays odd, as an even one tolerates no more failures than the odd one
+/// below it, and has one more member that can fail.
+pub(super) fn promotions(members: &[MemberStatus]) -> BTreeSet<MemberId> {
+    let voters = members.iter().filter(|one| one.is_voter).count();
+    let ready = members
+        .iter()
+        .filter(|one| !one.is_voter && one.is_caught_up());
+    let ready: Vec<MemberId> = ready.map(|one| one.id).collect();
+    let most = (voters + ready.len()).min(MAX_VOTERS);
+    let odd = most - usize::from(most.is_multiple_of(2) && most > 0);
+    ready.into_iter().take(odd.saturating_sub(voters)).collect()
+}
+
+/// Why removing `member` would leave the cluster without a quorum.
+pub(super) fn removal_refusal(members: &[MemberStatus], member: MemberId) -> Option<String> {
+    let others = members
+        .iter()
+        .filter(|one| one.is_voter && one.id != member);
+    let (up, down): (Vec<_>, Vec<_>) = others.partition(|one| one.is_responsive == Some(true));
+    if up.is_empty() && down.is_empty() {
+        return Some(
+            "it is the only voter; to go back to a single server, use --cluster-reset".to_owned(),
+        );
+    }
+    let names: Vec<&str> = down.iter().map(|one| one.server.name.as_str()).collect();
+    (up.len() <= down.len()).then(|| {
+        format!(
+            "the remaining servers would have no quorum while {} is down; remove that one first",
+            names.join(", ")
+        )
+    })
+}
+
+impl Node {
+    fn membership(&self) -> Membership {
+        self.raft
+            .server_metrics()
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .clone()
+    }
+
+    pub(super) fn is_member(&self, member: MemberId) -> bool {
+        let metrics = self.raft.server_metrics();
+        metrics
+            .borrow_watched()
+            .membership_config
+            .get_node(&member)
+            .is_some()
+    }
+
+    /// The members as this one sees them.
+    pub(super) fn report(&self) -> wire::Report {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let membership = metrics.membership_config.membership();
+        let has_quorum = *self.role.borrow() != Role::NoQuorum;
+        let members = membership.nodes().map(|(id, server)| {
+            let heard = |times: &BTreeMap<
+                _,
+                Option<openraft::type_config::alias::SerdeInstantOf<super::Types>>,
+            >| {
+                let at = times.get(id).copied().flatten();
+                *id == self.id || at.is_some_and(|at| at.into_inner().elapsed() < UNRESPONSIVE)
+            };
+            let stored = metrics.replication.as_ref().and_then(|all| *all.get(id)?);
+            wire::MemberReport {
+                member: wire::Member::new(*id, server),
+                is_voter: membership.voter_ids().any(|voter| voter == *id),
+                is_leader: has_quorum && metrics.current_leader == Some(*id),
+                is_responsive: metrics.heartbeat.as_ref().map(heard),
+                lag: metrics
+                    .last_log_index
+                    .zip(stored)
+                    .map(|(last, stored)| last.saturating_sub(stored.index)),
+            }
+        });
+        wire::Report {
+            members: members.collect(),
+            space: self.log.space() as u32,
+        }
+    }
+
+    pub(super) fn members(&self) -> Vec<MemberStatus> {
+        self.report().members.into_iter().map(Into::into).collect()
+    }
+
+    pub(super) fn remote_leader(&self) -> Option<MemberId> {
+        self.leader
+            .borrow()
+            .map(|term| term.leader)
+            .filter(|id| *id != self.id)
+    }
+
+    /// Tells the others where this member is, while it is cut off or recorded differently.
+    pub(super) async fn announce_forever(&self) {
+        loop {
+            let server = lock(&self.server).clone();
+            let is_recorded = self.membership().get_node(&self.id) == Some(&server);
+            if !is_recorded || self.silence().is_none_or(|time| time > UNRESPONSIVE / 2) {
+                let announcement = Announce {
+                    member: wire::Member::new(self.id, &server),
+                    is_joining: self.progress.applied.borrow().index.is_none(),
+                    replaces: self.options.replaces,
+                };
+                let send = async |member: MemberId| match member == self.id {
+                    true => self
+                        .on_announcement(member, announcement.clone())
+                        .await
+                        .ok(),
+                    false => self
+                        .peers
+                        .call(
+                            member,
+                            Request::Announce(announcement.clone()),
+                            UNRESPONSIVE,
+                        )
+                        .await
+                        .ok(),
+                };
+                let verdicts: Vec<Option<Verdict>> =
+                    join_all(self.peers.ids().into_iter().map(send)).await;
+                for verdict in verdicts.into_iter().flatten() {
+                    if let Some(reason) = verdict.refusal {
+                        return self.end(Error::NotMember { reason });
+                    }
+                    if let Some((leader, server)) = verdict.leader.map(wire::Member::into_parts) {
+                        self.peers.announced(leader, &server);
+                    }
+                }
+            }
+            tokio::time::sleep(2 * TICK).await;
+        }
+    }
+
+    pub(super) async fn on_announcement(
+        &self,
+        from: MemberId,
+        announcement: Announce,
+    ) -> Result<Verdict, Error> {
+        let (_, server) = announcement.member.into_parts();
+        self.peers.announced(from, &server);
+        let leader = self.leader.borrow().map(|term| term.leader);
+        if leader != Some(self.id) {
+            let located = |id| {
+                let server = Server {
+                    name: String::new(),
+                    address: self.peers.address(id)?,
+                };
+                Some(wire::Member::new(id, &server))
+            };
+            return Ok(Verdict {
+                refusal: None,
+                leader: leader.and_then(located),
+            });
+        }
+        let _ = self.raft.trigger().reset_backoff([from]).await;
+        if self.membership().get_node(&from) == Some(&server) {
+            return Ok(Verdict::default());
+        }
+        let _alone = self.changing.lock().await;
+        // A deposed leader must not send a member away.
+        self.read_index().await.ok_or(Error::NoQuorum)?;
+        let membership = self.membership();
+        let refuse = |reason: String| {
+            Ok(Verdict {
+                refusal: Some(reason),
+                leader: None,
+            })
+        };
+        let is_member = membership.get_node(&from).is_some();
+        if !is_member && !announcement.is_joining {
+            return refuse("it was removed from the cluster".to_owned());
+        }
+        let others = membership
+            .nodes()
+            .filter(|(id, _)| **id != from && Some(**id) != announcement.replaces);
+        if let Some((_, other)) = others
+            .into_iter()
+            .find(|(_, other)| other.name == server.name)
+        {
+            let name = &other.name;
+            return refuse(format!(
+                "the cluster already has a server named {name}. If this machine replaces it, run `sampan member remove \
+                 {name}` on another server; otherwise set --node-name"
+            ));
+        }
+        if let Some(old) = announcement
+            .replaces
+            .filter(|old| !is_member && membership.get_node(old).is_some())
+        {
+            self.drop_member(old).await?;
+        }
+        tracing::info!(
+            name = server.name,
+            address = server.address,
+            is_new = !is_member,
+            "recording a server"
+        );
+        self.change(
+            ChangeMembers::SetNodes(BTreeMap::from([(from, server)])),
+            true,
+        )
+        .await?;
+        Ok(Verdict::default())
+    }
+
+    pub(super) async fn remove_as_leader(&self, member: MemberId) -> Result<Verdict, Error> {
+        let _alone = self.changing.lock().await;
+        self.read_index().await.ok_or(Error::NoQuorum)?;
+        let refusal = removal_refusal(&self.members(), member);
+        if refusal.is_none() {
+            self.drop_member(member).await?;
+        }
+        Ok(Verdict {
+            refusal,
+            leader: None,
+        })
+    }
+
+    async fn drop_member(&self, member: MemberId) -> Result<(), Error> {
+        let ids = BTreeSet::from([member]);
+        let change = match self.raft.voter_ids().any(|voter| voter == member) {
+            true => ChangeMembers::RemoveVoters(ids),
+            false => ChangeMembers::RemoveNodes(ids),
+        };
+        self.change(change, false).await
+    }
+
+    async fn change(
+        &self,
+        change: ChangeMembers<MemberId, Server>,
+        retain: bool,
+    ) -> Result<(), Error> {
+        match tokio::time::timeout(CHANGE_TIMEOUT, self.raft.change_membership(change, retain))
+            .await
+        {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(error)) => {
+                tracing::debug!(%error, "a membership change failed");
+                Err(Error::Unknown)
+            }
+            Err(_) => Err(Error::Unknown),
+        }
+    }
+
+    /// The leader promotes learners, and finishes a change that its predecessor began.
+    pub(super) async fn manage_members(&self) {
+        let mut role = self.role.subscribe();
+        while role
+            .wait_for(|role| matches!(role, Role::Leader(_)))
+            .await
+            .is_ok()
+        {
+            let alone = self.changing.lock().await;
+            let membership = self.membership();
+            self.peers.retain(|id| membership.get_node(id).is_some());
+            let is_unfinished = membership.get_joint_config().len() > 1;
+            let promoted = match is_unfinished {
+                true => BTreeSet::new(),
+                false => promotions(&self.members()),
+            };
+            let count = promoted.len();
+            if (is_unfinished || count > 0)
+                && self
+                    .change(ChangeMembers::AddVoterIds(promoted), true)
+                    .await
+                    .is_ok()
+            {
+                tracing::info!(
+                    promoted = count,
+                    voters = self.raft.voter_ids().count(),
+                    "the voters have changed"
+                );
+            }
+            drop(alone);
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    /// If this member leads and another voter is up to date and has at least `needed` space, makes that one the leader.
+    pub(super) async fn hand_over(&self, needed: Space) {
+        let members = self.members().into_iter();
+        let candidates =
+            members.filter(|one| one.is_voter && one.id != self.id && one.is_caught_up());
+        let probe = async |candidate: MemberStatus| {
+            let report = self
+                .peers
+                .call::<wire::Report>(candidate.id, Request::Report(()), TICK);
+            Some((Space::from_level(report.await.ok()?.space), candidate))
+        };
+        let willing = join_all(candidates.map(probe)).await.into_iter().flatten();
+        let best = willing
+            .filter(|(space, _)| *space <= needed)
+            .min_by_key(|(space, one)| (*space, one.lag));
+        let Some((_, successor)) = best else {
+            return;
+        };
+        tracing::info!(to = successor.server.name, "handing leadership over");
+        let mut leader = self.leader.subscribe();
+        let _ = self.raft.trigger().transfer_leader(successor.id).await;
+        let replaced = leader.wait_for(|term| term.is_some_and(|term| term.leader != self.id));
+        let _ = tokio::time::timeout(HAND_OVER_TIMEOUT, replaced).await;
+    }
+
+    pub(super) async fn remove(&self, member: MemberId) -> Result<(), RemoveError> {
+        self.barrier().await?;
+        let verdict = match self.remote_leader() {
+            None => self.remove_as_leader(member).await?,
+            Some(leader) => {
+                let response = self.peers.call(
+                    leader,
+                    Request::Remove(member),
+                    CHANGE_TIMEOUT + QUORUM_TIMEOUT,
+                );
+                response.await.map_err(|_| Error::Unknown)?
+            }
+        };
+        verdict
+            .refusal
+            .map_or(Ok(()), |reason| Err(RemoveError::Refused(reason)))
+    }
+}

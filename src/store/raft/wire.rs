@@ -1,0 +1,559 @@
+//! What members store and send, as Protocol Buffers. Tags are part of the on-disk format and of the protocol between
+//! versions: add new ones, never reuse one.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use openraft::{EntryPayload, StoredMembership};
+use prost::{Message, Oneof};
+
+use super::{LeaderId, MemberId, Server};
+use crate::{Change, Class, Error, Expect, Term};
+
+pub(super) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Error> {
+    M::decode(bytes).map_err(malformed)
+}
+
+pub(super) fn encode(message: &impl Message) -> Bytes {
+    message.encode_to_vec().into()
+}
+
+pub(super) fn malformed(what: impl ToString) -> Error {
+    Error::Corrupt {
+        path: String::new(),
+        what: format!("malformed Raft data: {}", what.to_string()),
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct LogId {
+    #[prost(uint64, tag = "1")]
+    term: u64,
+    #[prost(fixed64, tag = "2")]
+    leader: MemberId,
+    #[prost(uint64, tag = "3")]
+    index: u64,
+}
+
+impl From<super::LogId> for LogId {
+    fn from(id: super::LogId) -> Self {
+        Self {
+            term: id.leader_id.term,
+            leader: id.leader_id.node_id,
+            index: id.index,
+        }
+    }
+}
+
+impl From<LogId> for super::LogId {
+    fn from(id: LogId) -> Self {
+        let (term, node_id) = (id.term, id.leader);
+        Self::new(LeaderId { term, node_id }, id.index)
+    }
+}
+
+pub(super) fn term_of(leader: &LeaderId) -> Term {
+    Term {
+        number: leader.term,
+        leader: leader.node_id,
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct Vote {
+    #[prost(uint64, tag = "1")]
+    pub(super) term: u64,
+    #[prost(fixed64, tag = "2")]
+    pub(super) leader: MemberId,
+    #[prost(bool, tag = "3")]
+    pub(super) committed: bool,
+}
+
+impl From<super::Vote> for Vote {
+    fn from(vote: super::Vote) -> Self {
+        Self {
+            term: vote.leader_id.term,
+            leader: vote.leader_id.node_id,
+            committed: vote.committed,
+        }
+    }
+}
+
+impl From<Vote> for super::Vote {
+    fn from(vote: Vote) -> Self {
+        match vote.committed {
+            true => Self::new_committed(vote.term, vote.leader),
+            false => Self::new(vote.term, vote.leader),
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Member {
+    #[prost(fixed64, tag = "1")]
+    pub(super) id: MemberId,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(string, tag = "3")]
+    address: String,
+}
+
+impl Member {
+    pub(super) fn new(id: MemberId, server: &Server) -> Self {
+        let Server { name, address } = server.clone();
+        Self { id, name, address }
+    }
+
+    pub(super) fn into_parts(self) -> (MemberId, Server) {
+        let Self { id, name, address } = self;
+        (id, Server { name, address })
+    }
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Voters {
+    #[prost(fixed64, repeated, tag = "1")]
+    ids: Vec<MemberId>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Membership {
+    /// Two sets while the voters change.
+    #[prost(message, repeated, tag = "1")]
+    voters: Vec<Voters>,
+    #[prost(message, repeated, tag = "2")]
+    members: Vec<Member>,
+}
+
+impl From<&super::Membership> for Membership {
+    fn from(membership: &super::Membership) -> Self {
+        let voters = |set: &BTreeSet<MemberId>| Voters {
+            ids: set.iter().copied().collect(),
+        };
+        let members = membership.nodes();
+        Self {
+            voters: membership.get_joint_config().iter().map(voters).collect(),
+            members: members
+                .map(|(id, server)| Member::new(*id, server))
+                .collect(),
+        }
+    }
+}
+
+impl TryFrom<Membership> for super::Membership {
+    type Error = Error;
+
+    fn try_from(membership: Membership) -> Result<Self, Error> {
+        if membership.voters.is_empty() {
+            return Ok(Self::default());
+        }
+        let voters = membership.voters.into_iter();
+        let voters = voters.map(|set| set.ids.into_iter().collect()).collect();
+        let members = membership.members.into_iter().map(Member::into_parts);
+        Self::new(
+            voters,
+            members.collect::<std::collections::BTreeMap<_, _>>(),
+        )
+        .map_err(malformed)
+    }
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Mutation {
+    #[prost(string, tag = "1")]
+    key: String,
+    /// Absent: any revision. 0: the key must not exist.
+    #[prost(uint64, optional, tag = "2")]
+    expect: Option<u64>,
+    /// Absent: a deletion.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    value: Option<Bytes>,
+}
+
+impl From<&crate::Mutation> for Mutation {
+    fn from(mutation: &crate::Mutation) -> Self {
+        Self {
+            key: mutation.key.to_string(),
+            expect: match mutation.expect {
+                Expect::Any => None,
+                Expect::Absent => Some(0),
+                // No key is ever at either revision.
+                Expect::At(0) => Some(u64::MAX),
+                Expect::At(revision) => Some(revision),
+            },
+            value: match &mutation.change {
+                Change::Put(value) => Some(value.clone()),
+                Change::Delete => None,
+            },
+        }
+    }
+}
+
+impl From<Mutation> for crate::Mutation {
+    fn from(mutation: Mutation) -> Self {
+        Self {
+            key: mutation.key.into(),
+            expect: match mutation.expect {
+                None => Expect::Any,
+                Some(0) => Expect::Absent,
+                Some(revision) => Expect::At(revision),
+            },
+            change: mutation.value.map_or(Change::Delete, Change::Put),
+            class: Class::Durable,
+            attachment: None,
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Guard {
+    #[prost(string, tag = "1")]
+    key: String,
+    #[prost(uint64, tag = "2")]
+    unchanged_since: u64,
+    #[prost(bool, tag = "3")]
+    must_exist: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Transaction {
+    #[prost(message, required, tag = "1")]
+    mutation: Mutation,
+    #[prost(message, repeated, tag = "2")]
+    others: Vec<Mutation>,
+    #[prost(message, repeated, tag = "3")]
+    guards: Vec<Guard>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Batch {
+    #[prost(message, repeated, tag = "1")]
+    transactions: Vec<Transaction>,
+}
+
+/// One member's batch of transactions: the payload of a log entry.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Proposal {
+    /// Random for each start of a member.
+    #[prost(fixed64, tag = "1")]
+    pub(super) origin: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) sequence: u64,
+    /// An encoded [`Batch`]; openraft clones entries, which this keeps cheap.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(super) batch: Bytes,
+}
+
+impl Proposal {
+    pub(super) fn new<'a>(
+        origin: u64,
+        sequence: u64,
+        transactions: impl Iterator<Item = &'a crate::Transaction>,
+    ) -> Self {
+        let guard = |guard: &crate::Guard| Guard {
+            key: guard.key.to_string(),
+            unchanged_since: guard.unchanged_since,
+            must_exist: guard.must_exist,
+        };
+        let transactions = transactions.map(|one| Transaction {
+            mutation: (&one.mutation).into(),
+            others: one.others.iter().map(Into::into).collect(),
+            guards: one.guards.iter().map(guard).collect(),
+        });
+        let transactions = transactions.collect();
+        Self {
+            origin,
+            sequence,
+            batch: encode(&Batch { transactions }),
+        }
+    }
+
+    pub(super) fn transactions(&self) -> Result<Vec<crate::Transaction>, Error> {
+        let guard = |guard: Guard| crate::Guard {
+            key: guard.key.into(),
+            unchanged_since: guard.unchanged_since,
+            must_exist: guard.must_exist,
+        };
+        let transactions = decode::<Batch>(self.batch.clone())?
+            .transactions
+            .into_iter();
+        let transactions = transactions.map(|one| crate::Transaction {
+            mutation: one.mutation.into(),
+            others: one.others.into_iter().map(Into::into).collect(),
+            guards: one.guards.into_iter().map(guard).collect(),
+            term: None,
+        });
+        Ok(transactions.collect())
+    }
+}
+
+impl std::fmt::Display for Proposal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "proposal {:x}/{}", self.origin, self.sequence)
+    }
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Entry {
+    #[prost(message, required, tag = "1")]
+    id: LogId,
+    #[prost(message, optional, tag = "2")]
+    proposal: Option<Proposal>,
+    #[prost(message, optional, tag = "3")]
+    membership: Option<Membership>,
+}
+
+impl From<&super::Entry> for Entry {
+    fn from(entry: &super::Entry) -> Self {
+        let (proposal, membership) = match &entry.payload {
+            EntryPayload::Blank => (None, None),
+            EntryPayload::Normal(proposal) => (Some(proposal.clone()), None),
+            EntryPayload::Membership(membership) => (None, Some(membership.into())),
+        };
+        Self {
+            id: entry.log_id.into(),
+            proposal,
+            membership,
+        }
+    }
+}
+
+impl TryFrom<Entry> for super::Entry {
+    type Error = Error;
+
+    fn try_from(entry: Entry) -> Result<Self, Error> {
+        let payload = match (entry.proposal, entry.membership) {
+            (Some(proposal), _) => EntryPayload::Normal(proposal),
+            (None, Some(membership)) => EntryPayload::Membership(membership.try_into()?),
+            (None, None) => EntryPayload::Blank,
+        };
+        let log_id = entry.id.into();
+        Ok(Self { log_id, payload })
+    }
+}
+
+/// Where in the log a state stands.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Position {
+    #[prost(message, optional, tag = "1")]
+    applied: Option<LogId>,
+    #[prost(message, optional, tag = "2")]
+    membership_id: Option<LogId>,
+    #[prost(message, required, tag = "3")]
+    membership: Membership,
+    /// Whose state it is.
+    #[prost(fixed64, tag = "4")]
+    pub(super) member: MemberId,
+}
+
+impl Position {
+    pub(super) fn new(member: MemberId, position: &super::Position) -> Self {
+        Self {
+            applied: position.last_log_id.map(Into::into),
+            membership_id: position.last_membership.log_id().map(Into::into),
+            membership: position.last_membership.membership().into(),
+            member,
+        }
+    }
+}
+
+impl TryFrom<Position> for super::Position {
+    type Error = Error;
+
+    fn try_from(position: Position) -> Result<Self, Error> {
+        let id = position.membership_id.map(Into::into);
+        Ok(Self {
+            last_log_id: position.applied.map(Into::into),
+            last_membership: StoredMembership::new(id, position.membership.try_into()?),
+        })
+    }
+}
+
+/// What `raft.db` holds beside the entries.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct LogHeader {
+    #[prost(fixed64, tag = "1")]
+    pub(super) member: MemberId,
+    #[prost(message, optional, tag = "2")]
+    pub(super) vote: Option<Vote>,
+    #[prost(message, optional, tag = "3")]
+    pub(super) purged: Option<LogId>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Envelope {
+    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    pub(super) request: Option<Request>,
+}
+
+#[derive(Clone, PartialEq, Oneof)]
+pub(super) enum Request {
+    #[prost(message, tag = "1")]
+    Append(Append),
+    #[prost(message, tag = "2")]
+    Vote(Ballot),
+    #[prost(message, tag = "3")]
+    PreVote(Ballot),
+    #[prost(message, tag = "4")]
+    Transfer(Transfer),
+    #[prost(message, tag = "5")]
+    Snapshot(SnapshotChunk),
+    #[prost(message, tag = "6")]
+    Propose(Propose),
+    /// Answered with an `Option<u64>` as [`ReadIndex`].
+    #[prost(message, tag = "7")]
+    ReadIndex(()),
+    #[prost(message, tag = "8")]
+    Announce(Announce),
+    #[prost(message, tag = "9")]
+    Report(()),
+    #[prost(fixed64, tag = "10")]
+    Remove(MemberId),
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Append {
+    #[prost(message, required, tag = "1")]
+    pub(super) vote: Vote,
+    #[prost(message, optional, tag = "2")]
+    pub(super) previous: Option<LogId>,
+    #[prost(message, repeated, tag = "3")]
+    pub(super) entries: Vec<Entry>,
+    #[prost(message, optional, tag = "4")]
+    pub(super) committed: Option<LogId>,
+}
+
+/// Neither field is set after a success.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct Appended {
+    #[prost(bool, tag = "1")]
+    pub(super) conflict: bool,
+    #[prost(message, optional, tag = "2")]
+    pub(super) higher_vote: Option<Vote>,
+}
+
+/// A vote request, and its response.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct Ballot {
+    #[prost(message, required, tag = "1")]
+    pub(super) vote: Vote,
+    #[prost(message, optional, tag = "2")]
+    pub(super) last: Option<LogId>,
+    #[prost(bool, tag = "3")]
+    pub(super) is_transfer: bool,
+    #[prost(bool, tag = "4")]
+    pub(super) granted: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct Transfer {
+    #[prost(message, required, tag = "1")]
+    pub(super) vote: Vote,
+    #[prost(fixed64, tag = "2")]
+    pub(super) to: MemberId,
+    #[prost(message, optional, tag = "3")]
+    pub(super) last: Option<LogId>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Record {
+    #[prost(string, tag = "1")]
+    pub(super) key: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(super) value: Bytes,
+    #[prost(uint64, tag = "3")]
+    pub(super) created: u64,
+    #[prost(uint64, tag = "4")]
+    pub(super) revision: u64,
+}
+
+/// Answered with the receiver's [`Vote`] once all records have arrived.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct SnapshotChunk {
+    #[prost(message, required, tag = "1")]
+    pub(super) vote: Vote,
+    #[prost(message, required, tag = "2")]
+    pub(super) position: Position,
+    #[prost(uint64, tag = "3")]
+    pub(super) revision: u64,
+    /// How many records came before this chunk, and how many there are in all.
+    #[prost(uint64, tag = "4")]
+    pub(super) offset: u64,
+    #[prost(uint64, tag = "5")]
+    pub(super) total: u64,
+    #[prost(message, repeated, tag = "6")]
+    pub(super) records: Vec<Record>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Propose {
+    /// The only leader that may append it.
+    #[prost(message, required, tag = "1")]
+    pub(super) leader: Vote,
+    #[prost(message, required, tag = "2")]
+    pub(super) proposal: Proposal,
+    /// The level of free space that the sender has already filtered the batch for.
+    #[prost(uint32, tag = "3")]
+    pub(super) space: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct Proposed {
+    /// The proposal was not appended, so it may be sent again.
+    #[prost(bool, tag = "1")]
+    pub(super) refused: bool,
+    /// The leader's level of free space.
+    #[prost(uint32, tag = "2")]
+    pub(super) space: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct ReadIndex {
+    /// Absent unless a quorum has confirmed the responder as leader.
+    #[prost(uint64, optional, tag = "1")]
+    pub(super) index: Option<u64>,
+}
+
+/// A member says where it is, or asks to be admitted.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Announce {
+    #[prost(message, required, tag = "1")]
+    pub(super) member: Member,
+    #[prost(bool, tag = "2")]
+    pub(super) is_joining: bool,
+    #[prost(fixed64, optional, tag = "3")]
+    pub(super) replaces: Option<MemberId>,
+}
+
+/// The response to an announcement or a removal.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Verdict {
+    #[prost(string, optional, tag = "1")]
+    pub(super) refusal: Option<String>,
+    /// From a member that does not lead: where it reaches the leader, whose address may have changed as well.
+    #[prost(message, optional, tag = "2")]
+    pub(super) leader: Option<Member>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct MemberReport {
+    #[prost(message, required, tag = "1")]
+    pub(super) member: Member,
+    #[prost(bool, tag = "2")]
+    pub(super) is_voter: bool,
+    #[prost(bool, tag = "3")]
+    pub(super) is_leader: bool,
+    #[prost(bool, optional, tag = "4")]
+    pub(super) is_responsive: Option<bool>,
+    #[prost(uint64, optional, tag = "5")]
+    pub(super) lag: Option<u64>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Report {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) members: Vec<MemberReport>,
+    /// The responder's level of free space.
+    #[prost(uint32, tag = "2")]
+    pub(super) space: u32,
+}

@@ -1,0 +1,337 @@
+//! `state.db` as the state machine of a Raft member: format 3.
+//!
+//! The Raft log is what makes a write durable, so changes are applied in memory and reach this file in batches. Each
+//! batch records the exact revision and an opaque *position* that says where in the log the file stands. Unlike format
+//! 2 there is no ceiling above the revision and no fallback to an older copy: every member must assign the same
+//! revisions.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::path::Path;
+
+use rusqlite::Connection;
+
+use super::database::{Database, Durability};
+use super::file::{self, MEMBER_FORMAT, Meta, RESTORE_SKIP};
+use super::ledger::{Ledger, Undo};
+use super::{SqliteOptions, rows, sum};
+use crate::{Error, Event, Key, Range, RangeQuery, Record, Revision, Sink, Transaction};
+
+/// The live keys at one revision.
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    pub(crate) revision: Revision,
+    pub(crate) records: Vec<Record>,
+}
+
+pub(crate) struct Replica {
+    database: Database,
+    ledger: Ledger,
+    /// As on disk.
+    meta: Meta,
+    history: u64,
+    compact_to: Revision,
+    unwritten: Vec<rows::Row>,
+    unwritten_bytes: usize,
+    _lock: File,
+}
+
+impl Replica {
+    /// Opens and verifies a member's state; also returns its position.
+    pub(crate) fn open(options: &SqliteOptions) -> Result<(Self, Vec<u8>), Error> {
+        let path = options.database();
+        let corrupt = |what: &str| Error::Corrupt {
+            path: path.display().to_string(),
+            what: what.to_owned(),
+        };
+        let lock = file::lock(&options.directory)?;
+        if file::is_missing(&path) {
+            return Err(corrupt("the file is missing or empty"));
+        }
+        let database = Database::open(options, &path)?;
+        let connection = database.connection();
+        if file::format(connection)? != MEMBER_FORMAT {
+            return Err(corrupt("it does not belong to a Raft member"));
+        }
+        let meta = file::check(connection, &path)?;
+        let query = "SELECT value FROM meta WHERE name='position'";
+        let sealed: Vec<u8> = connection.query_row(query, [], |row| row.get(0))?;
+        let position = sum::unseal(&sealed)
+            .ok_or_else(|| corrupt("the checksum of the log position is wrong"))?
+            .to_vec();
+        let replica = Self {
+            ledger: load(connection, meta.ceiling)?,
+            database,
+            compact_to: meta.compacted,
+            meta,
+            history: options.history,
+            unwritten: Vec::new(),
+            unwritten_bytes: 0,
+            _lock: lock,
+        };
+        Ok((replica, position))
+    }
+
+    /// Turns a format 2 store, or an empty directory, into a member's state in one transaction. `prepare` runs first,
+    /// under the directory's lock.
+    pub(crate) fn convert(
+        options: &SqliteOptions,
+        cluster_id: Option<&str>,
+        position: &[u8],
+        prepare: impl FnOnce() -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let opened = file::open(options)?;
+        let newest = file::newest_row(&opened.connection)?;
+        if newest > 0 {
+            file::copy_to(&opened.connection, &options.copy_before_raft())?;
+        }
+        prepare()?;
+        let old = opened.meta;
+        let meta = Meta {
+            cluster_id: cluster_id.map_or_else(|| old.cluster_id.clone(), str::to_owned),
+            ceiling: old.ceiling.max(newest),
+            ..old.clone()
+        };
+        let mut database = Database::new(opened.connection)?;
+        database.write(Durability::Synced, |connection| {
+            file::write_identity(connection, MEMBER_FORMAT, &meta.cluster_id)?;
+            file::write_meta(connection, &old, &meta)?;
+            write_position(connection, position, Durability::Synced)
+        })?;
+        // An older version would start a cluster of its own from this copy if state.db went missing.
+        file::remove(&options.good_copy())?;
+        database.truncate_wal()
+    }
+
+    /// Back to format 2, as a new cluster whose revisions continue far above all that the old one can have assigned.
+    pub(crate) fn into_standalone(mut self) -> Result<(), Error> {
+        self.flush(&[], Durability::Deferred, |connection, meta| {
+            meta.ceiling += RESTORE_SKIP;
+            meta.cluster_id =
+                connection.query_row("SELECT lower(hex(randomblob(16)))", [], |row| row.get(0))?;
+            connection.execute("DELETE FROM meta WHERE name IN ('position', 'syncs')", [])?;
+            file::write_identity(connection, file::FORMAT, &meta.cluster_id)
+        })?;
+        self.database.truncate_wal()
+    }
+
+    pub(crate) fn cluster_id(&self) -> &str {
+        &self.meta.cluster_id
+    }
+
+    pub(crate) fn revision(&self) -> Revision {
+        self.ledger.revision()
+    }
+
+    pub(crate) fn compacted(&self) -> Revision {
+        self.meta.compacted.max(self.compact_to)
+    }
+
+    pub(crate) fn keys(&self) -> usize {
+        self.ledger.keys()
+    }
+
+    pub(crate) fn unwritten_bytes(&self) -> usize {
+        self.unwritten_bytes
+    }
+
+    /// Hands the whole state to a sink; before the first change.
+    pub(crate) fn feed(&self, sink: &dyn Sink) -> Result<Revision, Error> {
+        self.scan_live(|key, value, created, revision| sink.record(key, value, created, revision))?;
+        sink.loaded(self.revision());
+        Ok(self.revision())
+    }
+
+    fn scan_live(
+        &self,
+        mut visit: impl FnMut(&Key, &[u8], Revision, Revision),
+    ) -> Result<(), Error> {
+        let connection = self.database.connection();
+        rows::scan_log(connection, |revision, key, created, value| {
+            if let (Some(key), Some(value)) = (self.ledger.key_at(key, revision), value) {
+                visit(key, value, created, revision);
+            }
+        })?;
+        Ok(())
+    }
+
+    /// Applies a transaction in memory and appends its changes to `events`. The result depends on the state alone.
+    pub(crate) fn apply(
+        &mut self,
+        transaction: &Transaction,
+        events: &mut Vec<Event>,
+    ) -> Result<Revision, Error> {
+        let first = events.len();
+        let result = self
+            .ledger
+            .transact(transaction, &mut Undo::default(), events);
+        for event in &events[first..] {
+            self.ledger.written(event);
+            self.unwritten_bytes +=
+                event.key.len() + event.value.as_ref().map_or(0, |value| value.len());
+            self.unwritten.push(rows::Row::of(event));
+        }
+        result
+    }
+
+    pub(crate) fn compact(&mut self, revision: Revision) -> Result<(), Error> {
+        self.check_reached(revision)?;
+        self.compact_to = self.compact_to.max(revision);
+        Ok(())
+    }
+
+    fn check_reached(&self, asked: Revision) -> Result<(), Error> {
+        let current = self.revision();
+        match asked > current {
+            true => Err(Error::FutureRevision { asked, current }),
+            false => Ok(()),
+        }
+    }
+
+    /// Writes what was applied since the last call, and drops the history that is no longer retained.
+    pub(crate) fn write(&mut self, position: &[u8], durability: Durability) -> Result<(), Error> {
+        self.flush(position, durability, |_, _| Ok(()))?;
+        self.database.checkpoint_if_due();
+        Ok(())
+    }
+
+    fn flush(
+        &mut self,
+        position: &[u8],
+        durability: Durability,
+        finish: impl FnOnce(&Connection, &mut Meta) -> Result<(), rusqlite::Error>,
+    ) -> Result<(), Error> {
+        let revision = self.revision();
+        let oldest = revision.saturating_sub(self.history).max(self.compact_to);
+        let garbage = self.ledger.removable(oldest, usize::MAX);
+        let mut meta = self.meta.clone();
+        meta.ceiling = revision;
+        meta.compacted = garbage
+            .iter()
+            .map(|one| one.since)
+            .fold(self.compacted(), Revision::max);
+        self.database.write(durability, |connection| {
+            for row in &self.unwritten {
+                meta.sum ^= rows::insert(connection, row)?;
+            }
+            for garbage in &garbage {
+                meta.sum ^= rows::delete(connection, garbage.row)?;
+            }
+            write_position(connection, position, durability)?;
+            finish(connection, &mut meta)?;
+            file::write_meta(connection, &self.meta, &meta)
+        })?;
+        self.meta = meta;
+        self.ledger.removed(garbage.len());
+        self.unwritten = Vec::new();
+        self.unwritten_bytes = 0;
+        Ok(())
+    }
+
+    /// Reads what has been written; call [`Replica::write`] first.
+    pub(crate) fn range(&self, query: &RangeQuery) -> Result<Range, Error> {
+        let revision = query.revision.unwrap_or(self.revision());
+        self.check_reached(revision)?;
+        match self.compacted() {
+            oldest if revision < oldest => Err(Error::Compacted { oldest }),
+            _ => Ok(rows::range(self.database.connection(), query, revision)?),
+        }
+    }
+
+    /// The live keys; call [`Replica::write`] first.
+    pub(crate) fn export(&self) -> Result<State, Error> {
+        let mut records = Vec::with_capacity(self.keys());
+        self.scan_live(|key, value, created, revision| {
+            records.push(Record {
+                key: key.clone(),
+                value: bytes::Bytes::copy_from_slice(value),
+                created,
+                revision,
+            });
+        })?;
+        let revision = self.revision();
+        Ok(State { revision, records })
+    }
+
+    pub(crate) fn copy_to(&self, target: &Path) -> Result<(), Error> {
+        file::copy_to(self.database.connection(), target)
+    }
+
+    /// Replaces everything with a snapshot, durably, and returns how that differs from the state before.
+    pub(crate) fn replace(&mut self, state: &State, position: &[u8]) -> Result<Vec<Event>, Error> {
+        let mut meta = Meta {
+            cluster_id: self.meta.cluster_id.clone(),
+            ceiling: state.revision,
+            compacted: state.revision,
+            sum: 0,
+        };
+        let ledger = self.database.write(Durability::Synced, |connection| {
+            connection.execute("DELETE FROM log", [])?;
+            for record in &state.records {
+                let row = rows::Row {
+                    revision: record.revision,
+                    key: record.key.clone(),
+                    created: record.created,
+                    value: Some(record.value.clone()),
+                };
+                meta.sum ^= rows::insert(connection, &row)?;
+            }
+            write_position(connection, position, Durability::Synced)?;
+            file::write_meta(connection, &self.meta, &meta)?;
+            load(connection, state.revision)
+        })?;
+        let before = std::mem::replace(&mut self.ledger, ledger);
+        self.meta = meta;
+        self.unwritten = Vec::new();
+        self.unwritten_bytes = 0;
+        self.database.checkpoint_if_due();
+        Ok(difference(&before, state))
+    }
+}
+
+fn load(connection: &Connection, revision: Revision) -> Result<Ledger, rusqlite::Error> {
+    let mut ledger = Ledger::default();
+    ledger.continue_at(revision);
+    rows::scan_index(connection, |key, revision| ledger.found(key, revision))?;
+    rows::scan_log(connection, |revision, key, created, value| {
+        ledger.loaded(revision, key, created, value.is_none());
+    })?;
+    ledger.sort_garbage();
+    Ok(ledger)
+}
+
+/// Deletions first, so that whatever a deleted key held is free before another key takes it.
+fn difference(before: &Ledger, state: &State) -> Vec<Event> {
+    let live: HashSet<&Key> = state.records.iter().map(|record| &record.key).collect();
+    let event = |key: &Key, value, created, revision| Event {
+        revision,
+        key: key.clone(),
+        value,
+        previous: before.revision_of(key),
+        created,
+        attachment: None,
+    };
+    let deleted = before.live_keys().filter(|key| !live.contains(key));
+    let deleted = deleted.map(|key| event(key, None, 0, state.revision));
+    let records = state.records.iter();
+    let changed = records.filter(|one| before.revision_of(&one.key) != Some(one.revision));
+    let changed =
+        changed.map(|one| event(&one.key, Some(one.value.clone()), one.created, one.revision));
+    deleted.chain(changed).collect()
+}
+
+fn write_position(
+    connection: &Connection,
+    position: &[u8],
+    durability: Durability,
+) -> Result<(), rusqlite::Error> {
+    connection
+        .prepare_cached("INSERT OR REPLACE INTO meta VALUES ('position', ?1)")?
+        .execute([sum::seal(position)])?;
+    if durability == Durability::Synced {
+        // Forces a change, without which SQLite would not sync the deferred transactions before this one.
+        let count = "INSERT INTO meta VALUES ('syncs', 1) ON CONFLICT DO UPDATE SET value=value+1";
+        connection.execute(count, [])?;
+    }
+    Ok(())
+}

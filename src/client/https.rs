@@ -193,7 +193,7 @@ impl HttpsTransport {
         }
     }
 
-    /// Sends to the server that answered last, then to the others as long as none can be reached.
+    /// Sends to the server that answered last, then to the others as long as none can be reached or has a quorum.
     async fn open(&self, call: Call) -> Result<http::Response<Incoming>, Error> {
         let session = Arc::clone(
             &self
@@ -206,9 +206,14 @@ impl HttpsTransport {
         let count = servers.len();
         let first = self.0.current.load(Ordering::Relaxed);
         let mut failure = Error::Unreachable("no server address is known".to_owned());
+        let mut unavailable = None;
         for index in (0..count).map(|offset| (first + offset) % count) {
             let request = self.render(&session, &servers[index], &call)?;
             match session.http.send(request).await {
+                // The request was not carried out, so another server may be asked.
+                Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
+                    unavailable = Some(response)
+                }
                 Ok(response) => {
                     self.0.current.store(index, Ordering::Relaxed);
                     return Ok(response);
@@ -217,12 +222,12 @@ impl HttpsTransport {
                     let unsent = is_unsent(&error);
                     failure = Error::Unreachable(error.to_string());
                     if !unsent {
-                        break;
+                        return Err(failure);
                     }
                 }
             }
         }
-        Err(failure)
+        unavailable.ok_or(failure)
     }
 
     fn render(
@@ -492,6 +497,41 @@ mod tests {
         transport.start_over();
         let asked = tokio::time::timeout(Duration::from_secs(30), transport.get_path("/readyz"));
         assert_eq!(asked.await.unwrap().unwrap(), "ok");
+    }
+
+    #[tokio::test]
+    async fn a_server_without_a_quorum_is_passed_over() {
+        sampan_net::install_crypto_provider();
+        let serve = async |status: &'static str| {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = format!("http://{}", listener.local_addr().unwrap());
+            tokio::spawn(async move {
+                use tokio::io::{AsyncReadExt, AsyncWriteExt};
+                while let Ok((mut stream, _)) = listener.accept().await {
+                    let _request = stream.read(&mut [0; 1024]).await.unwrap();
+                    let response = format!(
+                        "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: 2\r\n\r\nok"
+                    );
+                    stream.write_all(response.as_bytes()).await.unwrap();
+                }
+            });
+            url
+        };
+        let (cut_off, good) = (
+            serve("503 Service Unavailable").await,
+            serve("200 OK").await,
+        );
+        let get = async |servers| {
+            let (trust, who) = (Trust::Anything, Credentials::Anonymous);
+            let transport =
+                HttpsTransport::with_servers(servers, trust, &who, "test", Arc::new(TcpDialer));
+            transport.unwrap().get_path("/api").await
+        };
+        assert_eq!(get(vec![cut_off.clone(), good]).await.unwrap(), "ok");
+        assert_eq!(
+            get(vec![cut_off]).await.unwrap_err().status().unwrap().code,
+            503
+        );
     }
 
     #[test]

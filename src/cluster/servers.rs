@@ -9,6 +9,7 @@ use sampan_pki::files::{self, PUBLIC};
 const NAMESPACE: &str = "default";
 const SERVICE: &str = "kubernetes";
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
+const MAX_SERVERS: usize = 10;
 
 /// Where an agent remembers servers for a start at which the first one is gone.
 #[derive(Debug, Clone)]
@@ -49,15 +50,18 @@ impl Servers {
         all
     }
 
-    /// Takes over what the cluster says; an empty answer changes nothing.
+    /// Puts the servers that the cluster names first. The others are remembered too: one that is down now may be the only
+    /// one that is up at the next start.
     pub fn learn<'a>(
         &self,
         slices: impl Iterator<Item = &'a EndpointSlice>,
         transports: &[HttpsTransport],
     ) {
         let found = urls(slices);
-        let all = self.with(found.clone());
-        if found.is_empty() || all == self.known() {
+        let known = self.known();
+        let mut all = self.with([found.as_slice(), &known].concat());
+        all.truncate(MAX_SERVERS.max(found.len() + 1));
+        if all == known {
             return;
         }
         tracing::info!(servers = ?all, "the cluster's servers");
@@ -145,6 +149,8 @@ mod tests {
         assert_eq!(servers.known(), expected);
         servers.learn([slice("kubernetes", &[])].iter(), &[]);
         assert_eq!(servers.known(), expected);
+        servers.learn([slice("kubernetes", &["fd00::1"])].iter(), &[]);
+        assert_eq!(servers.known(), [expected[0], expected[2], expected[1]]);
         std::fs::remove_file(path).unwrap();
     }
 }

@@ -1,7 +1,7 @@
 //! Service addresses and node ports.
 //!
-//! What is taken is derived from the Services and IPAddresses that exist: the pools are filled from the cache when the server
-//! starts and follow every write, so giving out an address reads nothing. Addresses come from the ranges of the ServiceCIDRs,
+//! What is taken is derived from the Services and IPAddresses that exist: the pools follow the cache, whichever server
+//! wrote, so giving out an address reads nothing. Addresses come from the ranges of the ServiceCIDRs,
 //! and each Service's are noted down as IPAddresses (decision record 105).
 
 use std::net::IpAddr;
@@ -17,9 +17,10 @@ use sampan_client::Client;
 use serde_json::{Value, json};
 
 use crate::auth::source::{ObjectChange, ObjectSource as _};
-use crate::registry::hooks::{Reservation, Reserve};
+use crate::registry::hooks::{Outcome, Reservation, Reserve, Rider};
 use crate::registry::server::{ApiServer, Core};
 
+mod guard;
 mod pool;
 mod ranges;
 mod records;
@@ -34,6 +35,8 @@ struct Pools {
     /// One for each family that the server was started with.
     addresses: Vec<AddressPool>,
     ports: PortPool,
+    /// See [`guard`].
+    port_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The [`Reserve`] hook of Services.
@@ -44,21 +47,16 @@ pub struct ServiceReserve {
 impl ServiceReserve {
     /// `ranges` are the service ranges, the first one gives the default family.
     pub fn new(core: &Core, ranges: &[Range], ports: (u16, u16)) -> Self {
-        let mut pools = Pools {
+        let pools = Pools {
             ranges: Ranges::new(ranges),
             addresses: ranges.iter().copied().map(AddressPool::new).collect(),
             ports: PortPool::new(ports.0, ports.1),
+            port_turn: Arc::default(),
         };
-        if let Some(row) = core.row("", "services") {
-            let snapshot = core.cache.snapshot(&core.cache.bucket(&row));
-            for object in snapshot.map.iter_from("") {
-                if let Ok(service) = serde_json::from_slice::<Value>(&object.bytes) {
-                    pools.occupy(&service);
-                }
-            }
-        }
         let pools = Arc::new(Mutex::new(pools));
-        let (ranges, objects) = (pools.clone(), pools.clone());
+        let (services, ranges, objects) = (pools.clone(), pools.clone(), pools.clone());
+        let follow_service = move |change: &ObjectChange| lock(&services).note_service(change);
+        core.subscribe("", "services", Arc::new(follow_service));
         let follow_range = move |change: &ObjectChange| lock(&ranges).change_range(change);
         core.subscribe(records::GROUP, "servicecidrs", Arc::new(follow_range));
         let follow_object = move |change: &ObjectChange| lock(&objects).note_object(change);
@@ -104,14 +102,19 @@ impl Pools {
         }
     }
 
-    fn occupy(&mut self, service: &Value) {
-        for address in addresses(service) {
-            for pool in &mut self.addresses {
-                pool.occupy(address);
+    fn note_service(&mut self, change: &ObjectChange) {
+        for (state, is_held) in [(&change.old, false), (&change.new, true)] {
+            let Some(Ok(service)) = state.as_deref().map(serde_json::from_slice::<Value>) else {
+                continue;
+            };
+            for address in addresses(&service) {
+                for pool in &mut self.addresses {
+                    pool.note_service(address, is_held);
+                }
             }
-        }
-        for port in all_ports(service) {
-            self.ports.occupy(port);
+            for port in all_ports(&service) {
+                self.ports.note_service(port, is_held);
+            }
         }
     }
 
@@ -159,11 +162,9 @@ struct Taken {
     client: Option<Client>,
     ports: Vec<u16>,
     release_addresses: Vec<IpAddr>,
-    release_ports: Vec<u16>,
     /// Numbers that a dry run is shown: they were not taken, and somebody else may have them.
     shown_ports: Vec<u16>,
     dry_run: bool,
-    kept: bool,
 }
 
 impl Taken {
@@ -185,32 +186,44 @@ impl Reservation for Taken {
         &'a mut self,
         server: &ApiServer,
         service: &'a Value,
-    ) -> BoxFuture<'a, Result<(), Status>> {
+    ) -> BoxFuture<'a, Result<bool, Status>> {
         if self.addresses.is_empty() || self.dry_run {
-            return Box::pin(async { Ok(()) });
+            return Box::pin(async { Ok(true) });
         }
         let client = self.client.insert(records::client(server)).clone();
         Box::pin(async move {
             for address in &self.addresses {
-                // Without an answer it may be there nevertheless.
-                let made = records::create(&client, *address, service).await;
-                if !matches!(&made, Err(error) if error.is_already_exists()) {
+                let Err(error) = records::create(&client, *address, service).await else {
                     self.recorded.push(*address);
+                    continue;
+                };
+                // The pool knows of it by now, so the next pass picks another address or refuses this one.
+                if error.is_already_exists() {
+                    return Ok(false);
                 }
-                made.map_err(|error| not_recorded(service, *address, &error))?;
+                return Err(not_recorded(service, *address, &error));
             }
-            Ok(())
+            Ok(true)
         })
     }
 
-    fn keep(mut self: Box<Self>, server: &ApiServer) -> BoxFuture<'static, ()> {
-        self.kept = true;
-        if self.dry_run {
-            return Box::pin(async {});
-        }
-        lock(&self.pools).release(&self.release_addresses, &self.release_ports);
-        let gone = std::mem::take(&mut self.release_addresses);
-        forget(server, gone)
+    fn rider(&self, server: &ApiServer) -> Option<Box<dyn Rider>> {
+        let core = server.core();
+        (core.store.is_replicated() && !self.ports.is_empty()).then(|| {
+            let (core, pools, ports) = (core.clone(), self.pools.clone(), self.ports.clone());
+            Box::new(guard::NodePorts { core, pools, ports }) as _
+        })
+    }
+
+    fn finish(mut self: Box<Self>, server: &ApiServer, outcome: Outcome) -> BoxFuture<'static, ()> {
+        let recorded = std::mem::take(&mut self.recorded);
+        let unused = match outcome {
+            Outcome::Stored if !self.dry_run => std::mem::take(&mut self.release_addresses),
+            Outcome::NotStored => recorded,
+            // The Service may still appear; if it does not, repair removes its IPAddresses.
+            Outcome::Stored | Outcome::Unknown => Vec::new(),
+        };
+        forget(server, unused)
     }
 }
 
@@ -223,25 +236,24 @@ fn forget(server: &ApiServer, addresses: Vec<IpAddr>) -> BoxFuture<'static, ()> 
     Box::pin(async move { records::delete_all(&client, &addresses).await })
 }
 
-/// Somebody else has made an IPAddress of this name since it was looked for, or it may not be made.
 fn not_recorded(service: &Value, address: IpAddr, error: &sampan_client::Error) -> Status {
-    let why = if error.is_already_exists() {
-        "provided IP is already allocated".to_owned()
-    } else {
-        error.to_string()
-    };
+    // The store's trouble is not the Service's fault.
+    if let Some(status) = error
+        .status()
+        .filter(|status| matches!(status.code, 503 | 504))
+    {
+        return status.clone();
+    }
     let shown = meta::at(service, &["spec", "clusterIPs"]).clone();
     invalid(service, |errors| {
-        let text = format!("failed to allocate IP {address}: {why}");
+        let text = format!("failed to allocate IP {address}: {error}");
         errors.invalid(&Path::new("spec").child("clusterIPs"), shown, text);
     })
 }
 
 impl Drop for Taken {
     fn drop(&mut self) {
-        if self.kept && !self.dry_run {
-            return;
-        }
+        // What a stored Service has is in the pools by now.
         lock(&self.pools).release(&self.addresses, &self.ports);
         let recorded = std::mem::take(&mut self.recorded);
         if let (Some(client), false, Ok(runtime)) = (
@@ -272,10 +284,8 @@ impl Reserve for ServiceReserve {
             client: None,
             ports: Vec::new(),
             release_addresses: Vec::new(),
-            release_ports: Vec::new(),
             shown_ports: Vec::new(),
             dry_run,
-            kept: false,
         });
         if let Some(old) = old {
             fields::keep_allocated(object, old);
@@ -292,7 +302,7 @@ impl Reserve for ServiceReserve {
         take_addresses(&mut taken, object, old)?;
         take_ports(&mut taken, object, old)?;
         if let Some(old) = old {
-            let (kept_addresses, kept_ports) = (addresses(object), all_ports(object));
+            let kept_addresses = addresses(object);
             taken.release_addresses = addresses(old)
                 .into_iter()
                 .filter(|one| {
@@ -300,23 +310,12 @@ impl Reserve for ServiceReserve {
                         || text(object, &["spec", "type"]) == "ExternalName"
                 })
                 .collect();
-            let ports_of_new = if needs_node_ports(object) {
-                kept_ports
-            } else {
-                Vec::new()
-            };
-            taken.release_ports = all_ports(old)
-                .into_iter()
-                .filter(|one| !ports_of_new.contains(one))
-                .collect();
         }
         Ok(taken)
     }
 
     fn deleted<'a>(&'a self, server: &ApiServer, object: &'a Value) -> BoxFuture<'a, ()> {
-        let addresses = addresses(object);
-        lock(&self.pools).release(&addresses, &all_ports(object));
-        forget(server, addresses)
+        forget(server, addresses(object))
     }
 }
 
@@ -512,6 +511,7 @@ mod tests {
                 ranges: Ranges::new(&[range]),
                 addresses: vec![AddressPool::new(range)],
                 ports: PortPool::new(30_000, 32_800),
+                port_turn: Arc::default(),
             })),
         }
     }

@@ -89,7 +89,7 @@ pub async fn keep(server: ApiServer, settings: watch::Receiver<Settings>, shutdo
         loop {
             gone.notified().await;
             let mut failures = 0;
-            loop {
+            while server.core().wait_until_leader(&shutdown).await {
                 let wanted = settings.borrow().clone();
                 match ensure(&server, &wanted).await {
                     Ok(()) => break,

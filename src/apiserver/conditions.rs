@@ -143,6 +143,9 @@ pub(crate) async fn run(server: ApiServer, shutdown: Shutdown) {
             },
             failed = again.due() => failed,
         };
+        if !server.core().wait_until_leader(&shutdown).await {
+            return;
+        }
         while let Ok(next) = receiver.try_recv() {
             todo.insert(next);
         }

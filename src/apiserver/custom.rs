@@ -143,6 +143,9 @@ pub(crate) async fn run(server: ApiServer, changes: Arc<Changes>, shutdown: Shut
             },
             failed = again.due() => failed,
         };
+        if !keeper.server.core().wait_until_leader(&shutdown).await {
+            return;
+        }
         // What came meanwhile is looked at together.
         while let Ok(name) = receiver.try_recv() {
             names.insert(name);

@@ -20,6 +20,7 @@ mod kms;
 use cipher::{Cipher, Kind};
 pub use configuration::Rules;
 pub use keyring::Keyring;
+pub(crate) use keyring::new_line as new_key_line;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

@@ -308,6 +308,12 @@ impl Front {
         if Routes::is_public(request.method(), &arrival.info.path) {
             return Box::pin(self.routes.public(request, &arrival.info.path)).await;
         }
+        // Before authentication: tokens, RBAC and admission read the cache too.
+        if !Routes::is_local(request.method(), &arrival.info.path)
+            && let Some(barrier) = self.config.pipeline.barrier()
+        {
+            barrier.await?;
+        }
         let user = self.authenticate(&request, &arrival, findings).await?;
         let record = self.record(&user, &request, &arrival);
         if let Some(notes) = findings.notes.get() {

@@ -6,30 +6,64 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use sampan_api::{Status, UserInfo};
 use sampan_client::{Error, List, Request, Transport, WatchStream};
+use sampan_store::Term;
+use tokio::sync::watch;
 
 use crate::audit::Auditor;
 use crate::audit::policy::Level;
-use crate::request::{ApiRequest, Pipeline, Reply};
+use crate::request::{ApiRequest, Pipeline, Reply, store_failed};
 
 mod audit;
+
+/// The term in which a leader-only component runs; `None` while it is not meant to run.
+pub type Fence = watch::Receiver<Option<Term>>;
 
 /// Belongs to one identity.
 pub struct InProcess<P> {
     pipeline: P,
     auditor: Option<Arc<Auditor>>,
     user: Arc<UserInfo>,
+    fence: Option<Fence>,
 }
 
 impl<P: Pipeline> InProcess<P> {
-    pub fn new(pipeline: P, auditor: Option<Arc<Auditor>>, user: UserInfo) -> Self {
+    pub fn new(
+        pipeline: P,
+        auditor: Option<Arc<Auditor>>,
+        user: UserInfo,
+        fence: Option<Fence>,
+    ) -> Self {
         Self {
             pipeline,
             auditor,
             user: Arc::new(user),
+            fence,
         }
     }
 
     fn ask(&self, request: Request) -> BoxFuture<'static, Result<Reply, Status>> {
+        // A leader's own writes need no barrier: they are refused unless it still leads.
+        if let Some(fence) = self.fence.as_ref().filter(|_| !request.verb.is_read_only()) {
+            return match *fence.borrow() {
+                Some(term) => self.audited(request, Some(term)),
+                None => Box::pin(async { Err(store_failed(sampan_store::Error::NotLeader)) }),
+            };
+        }
+        let answer = self.audited(request, None);
+        match self.pipeline.barrier() {
+            Some(barrier) => Box::pin(async move {
+                barrier.await?;
+                answer.await
+            }),
+            None => answer,
+        }
+    }
+
+    fn audited(
+        &self,
+        request: Request,
+        fence: Option<Term>,
+    ) -> BoxFuture<'static, Result<Reply, Status>> {
         let name = program_of(&self.user.username);
         let auditor = self.auditor.as_ref();
         let record = auditor.map(|auditor| audit::begin(auditor, &self.user, &request, name));
@@ -41,6 +75,7 @@ impl<P: Pipeline> InProcess<P> {
             strict_errors: Vec::new(),
             record: record.clone(),
             authorized: false,
+            fence,
         });
         if record.level() == Level::None {
             return answer;

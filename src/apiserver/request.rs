@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use sampan_api::{Status, Target, UserInfo};
+use sampan_api::{Reason, Status, Target, UserInfo};
 use sampan_client::{List, Request, WatchStream};
+use sampan_store::{Error as StoreError, Term};
 use serde_json::Value;
 
 use crate::audit::Record;
@@ -32,6 +33,8 @@ pub struct ApiRequest {
     pub record: Record,
     /// The front has asked whether the user may do just this; a webhook is not to be asked again.
     pub(crate) authorized: bool,
+    /// The request may write only during this term.
+    pub(crate) fence: Option<Term>,
 }
 
 impl ApiRequest {
@@ -44,6 +47,7 @@ impl ApiRequest {
             strict_errors: Vec::new(),
             record: Record::default(),
             authorized: false,
+            fence: None,
         }
     }
 }
@@ -100,6 +104,11 @@ impl Reply {
 pub trait Pipeline: Send + Sync + 'static {
     fn handle(&self, request: ApiRequest) -> BoxFuture<'static, Result<Reply, Status>>;
 
+    /// Ready when this server has caught up with every write acknowledged so far; `None` if it always has.
+    fn barrier(&self) -> Option<BoxFuture<'static, Result<(), Status>>> {
+        None
+    }
+
     /// How many objects a resource has; zero if nobody knows.
     fn size(&self, _group: &str, _version: &str, _resource: &str) -> usize {
         0
@@ -117,4 +126,30 @@ pub struct Connection {
     /// What is wanted of it, an object.
     pub options: Value,
     pub record: Record,
+}
+
+/// What a client is told when the store fails.
+pub fn store_failed(error: StoreError) -> Status {
+    match error {
+        StoreError::Overloaded => {
+            let mut status = Status::new(
+                Reason::TooManyRequests,
+                "the server has received too many requests and has asked us to try again later",
+            );
+            status.details = Some(Box::new(sampan_api::status::Details {
+                retry_after_seconds: 1,
+                ..Default::default()
+            }));
+            status
+        }
+        StoreError::Unavailable => Status::new(
+            Reason::ServiceUnavailable,
+            "the store is shutting down or not started",
+        ),
+        StoreError::NoQuorum | StoreError::NotLeader => {
+            Status::new(Reason::ServiceUnavailable, error.to_string())
+        }
+        StoreError::Unknown => Status::new(Reason::Timeout, format!("Timeout: {error}")),
+        error => Status::internal(error),
+    }
 }

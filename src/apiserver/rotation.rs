@@ -3,17 +3,21 @@
 //! What is not sealed as it would be now is written anew, which makes a new resourceVersion, as upstream's way of migrating
 //! does. An old key of our own goes when nothing that is kept needs it: no object, no history, no copy of the store. The key
 //! file says whether a rotation has come to its end, so one that was cut short goes on at the next start.
+//!
+//! In an HA cluster the leader drives, and every server confirms each step before the next: know the new key, seal with
+//! it, and, after the rewrite, forget the old one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
-use sampan_store::{Change, Class, Expect, Mutation, RangeQuery, Record, StoreFuture};
+use futures_util::future::BoxFuture;
+use sampan_store::{Change, Class, Expect, Mutation, RangeQuery, Record};
 use serde::Serialize;
 use tokio::sync::{Mutex, watch};
 
-use crate::encryption::{Error, Keys, Rules, id_of};
+use crate::encryption::{Error, Keys, Rules, id_of, new_key_line};
 use crate::registry::server::Core;
 
 /// Records that are read at a time.
@@ -31,6 +35,8 @@ pub enum Failure {
     Keys(#[from] Error),
     #[error("{0}")]
     Unreadable(String),
+    #[error("{0}")]
+    Server(String),
     #[error(
         "{count} objects, such as {example}, are still encrypted with key {key}, which would be removed"
     )]
@@ -73,12 +79,18 @@ pub struct State {
     pub rotation: Progress,
 }
 
-/// Renews the copy of the store that a damaged one is replaced by.
-pub type RenewCopy = Box<dyn Fn() -> StoreFuture<()> + Send + Sync>;
+/// Everything beside this process that holds keys, or data sealed with them.
+pub trait Copies: Send + Sync {
+    /// Ready when every other server has [installed](Rotation::install) this keyring.
+    fn distribute<'a>(&'a self, keyring: &'a str) -> BoxFuture<'a, Result<(), Failure>>;
+
+    /// Ready when no history, log or copy of the store needs an old key any more.
+    fn forget_history(&self) -> BoxFuture<'_, Result<(), Failure>>;
+}
 
 pub struct Rotation {
     core: Arc<Core>,
-    renew_copy: RenewCopy,
+    copies: Box<dyn Copies>,
     progress: watch::Sender<Progress>,
     /// Whoever changes keys is alone.
     turn: Mutex<()>,
@@ -93,10 +105,10 @@ enum Rewritten {
 }
 
 impl Rotation {
-    pub fn new(core: Arc<Core>, renew_copy: RenewCopy) -> Arc<Self> {
+    pub fn new(core: Arc<Core>, copies: Box<dyn Copies>) -> Arc<Self> {
         Arc::new(Self {
             core,
-            renew_copy,
+            copies,
             progress: watch::Sender::default(),
             turn: Mutex::default(),
         })
@@ -144,7 +156,11 @@ impl Rotation {
         true
     }
 
-    /// Goes on with what was cut short by the end of the process.
+    pub fn is_on_leader(&self) -> bool {
+        self.core.is_leader()
+    }
+
+    /// Goes on with what was cut short by the end of the process, or of the previous leader.
     pub fn resume(self: &Arc<Self>) {
         if self.keys().own.keys().len() > 1 {
             self.begin(false);
@@ -166,22 +182,58 @@ impl Rotation {
 
     async fn run(&self, new_key: bool, started: Instant) -> Result<(), Failure> {
         let _turn = self.turn.lock().await;
+        let mut keyring = self.keys().own.text().to_owned();
         if new_key {
-            let keys = self.keys();
-            let own = keys.own.with_new_key()?;
-            self.core.change_keys(keys.with_own(own)).await;
+            let added = new_key_line()?;
+            if self.core.store.is_replicated() {
+                // A roll call first, so that a server that is down leaves the others unchanged.
+                self.switch(&keyring).await?;
+                self.switch(&format!("{keyring}{added}")).await?;
+            }
+            keyring.insert_str(0, &added);
         }
+        self.switch(&keyring).await?;
         while self.pass(started).await? {}
-        if self.keys().own.keys().len() < 2 {
+        let Some((current, _)) = keyring.split_once('\n').filter(|(_, old)| !old.is_empty()) else {
+            return Ok(());
+        };
+        // Lists that are read in pages from an older state begin anew.
+        self.copies.forget_history().await?;
+        self.switch(current).await
+    }
+
+    /// Every server uses this keyring, and whatever they wrote before is visible here.
+    async fn switch(&self, keyring: &str) -> Result<(), Failure> {
+        self.copies.distribute(keyring).await?;
+        self.use_keyring(keyring).await?;
+        if let Some(barrier) = self.core.store.barrier() {
+            barrier.await?;
+        }
+        Ok(())
+    }
+
+    /// Takes the keyring that the leader distributes.
+    pub async fn install(&self, keyring: &str) -> Result<(), Failure> {
+        let _turn = self.turn.lock().await;
+        self.use_keyring(keyring).await
+    }
+
+    async fn use_keyring(&self, text: &str) -> Result<(), Failure> {
+        let old = self.keys();
+        let new = old.with_own(old.own.with_text(text)?);
+        if new.own.text() == old.own.text() {
             return Ok(());
         }
-        // Lists that are read in pages from an older state begin anew.
-        let revision = self.core.cache.revision();
-        self.core.store.compact(revision).await?;
-        (self.renew_copy)().await?;
-        let keys = self.keys();
-        let own = keys.own.without_old_keys()?;
-        self.core.change_keys(keys.with_own(own)).await;
+        let drops_key = old
+            .own
+            .text()
+            .lines()
+            .any(|line| !new.own.text().contains(line));
+        if drops_key && self.core.store.is_replicated() && !old.bears_loss() {
+            self.check_readable(&new).await?;
+        }
+        new.own.save()?;
+        self.core.change_keys(new).await;
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sampan_store::Role;
 use sampan_util::{Shutdown, task};
 
 use crate::aggregation::{Aggregation, check, registration};
@@ -51,11 +52,34 @@ impl BackgroundTasks {
         let work = registration::run(server.clone(), aggregation.clone(), shutdown.clone());
         drop(task::spawn("api service registration", work));
         let core = server.core();
+        if core.store.is_replicated() {
+            drop(task::spawn(
+                "quorum",
+                end_watches_without_quorum(core.clone(), shutdown.clone()),
+            ));
+        }
         for def in core.registry.snapshot().rows() {
             if def.volatile && def.is_stored() {
                 let work = expiry::run(core.clone(), def.clone(), EVENT_TTL, shutdown.clone());
                 drop(task::spawn("expiry", work));
             }
         }
+    }
+}
+
+/// A silent watch looks like a quiet cluster, so its client would never turn to another server.
+async fn end_watches_without_quorum(core: Arc<Core>, shutdown: Shutdown) {
+    let mut role = core.store.role();
+    let follow = async {
+        while role.changed().await.is_ok() {
+            if *role.borrow_and_update() == Role::NoQuorum {
+                core.cache.end_watches();
+            }
+        }
+    };
+    tokio::select! {
+        () = follow => {}
+        () = core.codec.incomplete() => core.cache.end_watches(),
+        () = shutdown.wait() => {}
     }
 }

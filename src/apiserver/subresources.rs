@@ -171,7 +171,7 @@ impl Plain {
             warnings: Vec::new(),
             annotations: Vec::new(),
             repeat: Repeat::default(),
-            held: Vec::new(),
+            riders: Vec::new(),
         };
         let mut result = server.admission().mutate(&mut request).await;
         if result.is_ok() {

@@ -1,6 +1,7 @@
-//! Join, node identity and certificate life cycle.
+//! Joining nodes and servers, node identity and certificate life cycle.
 
 pub mod bootstrap_token;
+pub mod ha;
 pub mod identity;
 pub mod info;
 pub mod join;

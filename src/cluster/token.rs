@@ -1,4 +1,8 @@
-//! The cluster's join token: given by the user, or made at the first start, then kept.
+//! The cluster's join tokens: given by the user, or made at the first start, then kept.
+//!
+//! `server/token` holds the server token and `server/node-token` the one for agents. On a server that has always run
+//! alone they share one password, which `--token` sets. Once servers can join, and so fetch the CA keys, the two are
+//! separate for good; the file `server/agent-token` marks that.
 
 use std::path::Path;
 
@@ -13,16 +17,36 @@ pub enum TokenError {
         path: String,
         source: std::io::Error,
     },
-    #[error("--token and --token-file were both given; leave one out")]
-    Both,
+    #[error("--{0} and --{0}-file were both given; leave one out")]
+    Both(&'static str),
     #[error(transparent)]
     Pki(#[from] sampan_pki::Error),
 }
 
 /// What the user gave, if anything.
 pub fn given(settings: &Settings) -> Result<Option<String>, TokenError> {
-    match (&settings.token, &settings.token_file) {
-        (Some(_), Some(_)) => Err(TokenError::Both),
+    one_of(
+        "token",
+        settings.token.as_deref(),
+        settings.token_file.as_deref(),
+    )
+}
+
+pub fn given_for_agents(settings: &Settings) -> Result<Option<String>, TokenError> {
+    one_of(
+        "agent-token",
+        settings.agent_token.as_deref(),
+        settings.agent_token_file.as_deref(),
+    )
+}
+
+fn one_of(
+    option: &'static str,
+    token: Option<&str>,
+    file: Option<&Path>,
+) -> Result<Option<String>, TokenError> {
+    match (token, file) {
+        (Some(_), Some(_)) => Err(TokenError::Both(option)),
         (Some(token), None) => Ok(Some(token.trim().to_owned())),
         (None, Some(path)) => sampan_util::file::read_text(path)
             .map(|text| Some(text.trim().to_owned()))
@@ -34,26 +58,127 @@ pub fn given(settings: &Settings) -> Result<Option<String>, TokenError> {
     }
 }
 
-/// The password of this server's cluster. The full token, with the hash of the CA, is written to `server/token` and
-/// `server/node-token` so that it can be copied from there.
-pub fn ensure(settings: &Settings, authority_pem: &str) -> Result<String, TokenError> {
+pub struct Passwords {
+    /// Joins servers, if this is an HA cluster.
+    pub server: String,
+    /// Everything that joins agents; includes `server`.
+    pub accepted: Vec<String>,
+}
+
+fn password(token: Option<String>) -> Result<Option<String>, TokenError> {
+    Ok(token
+        .map(|text| JoinToken::parse(&text))
+        .transpose()?
+        .map(|token| token.password))
+}
+
+fn stored(dir: &Path, name: &str) -> Result<Option<String>, TokenError> {
+    password(files::read_private(&dir.join(name))?)
+}
+
+fn or_random(password: Option<String>) -> Result<String, sampan_pki::Error> {
+    password.map_or_else(sampan_pki::join::random_password, Ok)
+}
+
+/// This server's passwords. The full tokens, with the hash of the CA, are written to files to be copied from.
+pub fn ensure(settings: &Settings, authority_pem: &str) -> Result<Passwords, TokenError> {
     let dir = settings.server_dir();
-    let kept = files::read_private(&dir.join("token"))?;
-    let password = match given(settings)?.or(kept) {
-        Some(text) => JoinToken::parse(&text)?.password,
-        None => sampan_pki::join::random_password()?,
+    let (given, for_agents) = (
+        password(given(settings)?)?,
+        password(given_for_agents(settings)?)?,
+    );
+    let (server, agent) = match stored(&dir, "agent-token")? {
+        None => {
+            let server = match given.clone() {
+                Some(given) => given,
+                None => or_random(stored(&dir, "token")?)?,
+            };
+            (server.clone(), for_agents.unwrap_or(server))
+        }
+        Some(stored_agent) => {
+            let server = or_random(stored(&dir, "token")?)?;
+            let agent_only = given.clone().filter(|given| *given != server);
+            if agent_only.is_some() {
+                tracing::info!(
+                    "--token joins agents only; servers join with {}",
+                    dir.join("token").display()
+                );
+            }
+            let agent = for_agents.or(agent_only).unwrap_or(stored_agent);
+            write(
+                &dir,
+                "agent-token",
+                &JoinToken::new(authority_pem, "node", &agent),
+            )?;
+            (server, agent)
+        }
     };
     write(
         &dir,
         "token",
-        &JoinToken::new(authority_pem, "server", &password),
+        &JoinToken::new(authority_pem, "server", &server),
     )?;
     write(
         &dir,
         "node-token",
-        &JoinToken::new(authority_pem, "node", &password),
+        &JoinToken::new(authority_pem, "node", &agent),
     )?;
-    Ok(password)
+    let accepted = [server.clone(), agent].into_iter().chain(given).collect();
+    Ok(Passwords { server, accepted })
+}
+
+/// Gives servers a token of their own, before the first can join. An existing cluster's token is on all its agents, so it
+/// must never open the CA keys. For a new cluster `--token` means both roles, as in k3s.
+pub fn separate(
+    settings: &Settings,
+    authority_pem: &str,
+    is_new_cluster: bool,
+) -> Result<(), TokenError> {
+    let dir = settings.server_dir();
+    if dir.join("agent-token").exists() {
+        return Ok(());
+    }
+    let given = password(given(settings)?)?;
+    let agent = password(given_for_agents(settings)?)?.or(given.clone());
+    let agent = or_random(agent.or(stored(&dir, "node-token")?))?;
+    let server = or_random(given.filter(|_| is_new_cluster))?;
+    write(
+        &dir,
+        "token",
+        &JoinToken::new(authority_pem, "server", &server),
+    )?;
+    write(
+        &dir,
+        "agent-token",
+        &JoinToken::new(authority_pem, "node", &agent),
+    )?;
+    let file = dir.join("token");
+    if server == agent {
+        tracing::warn!(
+            "--token joins both agents and servers, and a server gets the CA keys; give agents their own with --agent-token"
+        );
+    } else if is_new_cluster {
+        tracing::info!(
+            "servers join with the token in {}, agents with node-token beside it",
+            file.display()
+        );
+    } else {
+        tracing::info!(
+            "created a new token for joining servers in {}; the previous token joins agents only",
+            file.display()
+        );
+    }
+    Ok(())
+}
+
+/// What a server may join with: the given token, and the one it has from an earlier membership.
+pub fn for_joining(settings: &Settings) -> Result<Vec<JoinToken>, TokenError> {
+    let stored = files::read_private(&settings.server_dir().join("token"))?;
+    let tokens = given(settings)?
+        .into_iter()
+        .chain(stored)
+        .map(|text| JoinToken::parse(&text));
+    Ok(tokens.collect::<Result<_, _>>()?)
 }
 
 fn write(dir: &Path, name: &str, token: &JoinToken) -> Result<(), sampan_pki::Error> {
@@ -63,4 +188,57 @@ fn write(dir: &Path, name: &str, token: &JoinToken) -> Result<(), sampan_pki::Er
         return Ok(());
     }
     files::write_atomic(&path, text.as_bytes(), PRIVATE)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn settings(name: &str, token: Option<&str>, agent_token: Option<&str>) -> Settings {
+        let settings = Settings {
+            data_dir: std::env::temp_dir()
+                .join(format!("sampan-token-{name}-{}", std::process::id())),
+            token: token.map(str::to_owned),
+            agent_token: agent_token.map(str::to_owned),
+            ..Settings::default()
+        };
+        files::create_private_dir(&settings.server_dir()).unwrap();
+        settings
+    }
+
+    #[test]
+    fn an_existing_token_never_becomes_the_server_token() {
+        for given in [None, Some("old")] {
+            let settings = settings("converted", given, None);
+            let old = ensure(&settings, "ca").unwrap().server;
+            separate(&settings, "ca", false).unwrap();
+            let first = ensure(&settings, "ca").unwrap();
+            assert!(first.server != old && first.accepted.contains(&old));
+            // Neither a restart nor a conversion after a reset changes it.
+            separate(&settings, "ca", false).unwrap();
+            assert_eq!(ensure(&settings, "ca").unwrap().server, first.server);
+            assert_eq!(
+                stored(&settings.server_dir(), "node-token").unwrap(),
+                Some(old)
+            );
+            std::fs::remove_dir_all(&settings.data_dir).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_new_cluster_takes_its_tokens_as_k3s_does() {
+        for (agent_token, for_agents) in [(None, "both"), (Some("agents"), "agents")] {
+            let settings = settings("new", Some("both"), agent_token);
+            separate(&settings, "ca", true).unwrap();
+            assert_eq!(ensure(&settings, "ca").unwrap().server, "both");
+            assert_eq!(
+                stored(&settings.server_dir(), "node-token")
+                    .unwrap()
+                    .unwrap(),
+                for_agents
+            );
+            std::fs::remove_dir_all(&settings.data_dir).unwrap();
+        }
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::settings::Settings;
+use crate::settings::{RaftProfile, Settings};
 use crate::values::{
     any_address, boolean, data_dir, domain, file_mode, host_name, key_value, lifetime, net,
     node_address, node_name, non_empty, port, port_range, reached_address, server_url, set,
@@ -123,7 +123,7 @@ pub fn short(name: &str) -> Option<char> {
 }
 
 use Arity::{List, Many, One, Switch};
-use Role::{Agent, Both, Server};
+use Role::{Both, Server};
 
 /// `--config` is not here: it says where the other options are read from.
 pub static OPTIONS: &[OptionRow] = &[
@@ -168,7 +168,7 @@ pub static OPTIONS: &[OptionRow] = &[
         One,
         "URL",
         None,
-        Agent,
+        Both,
         "URL of the server to join, for example https://192.168.1.10 (default port: 6443)",
         |s, v| {
             s.server = Some(server_url(v)?);
@@ -176,6 +176,66 @@ pub static OPTIONS: &[OptionRow] = &[
         },
     )
     .alias("SAMPAN_URL"),
+    row(
+        "agent-token",
+        One,
+        "TOKEN",
+        None,
+        Server,
+        "Shared secret that only agents can join with",
+        |s, v| {
+            s.agent_token = Some(non_empty(v)?);
+            Ok(())
+        },
+    ),
+    row(
+        "agent-token-file",
+        One,
+        "FILE",
+        None,
+        Server,
+        "File that contains the agent token",
+        |s, v| {
+            s.agent_token_file = Some(PathBuf::from(non_empty(v)?));
+            Ok(())
+        },
+    ),
+    row(
+        "cluster-init",
+        Switch,
+        "",
+        Some("false"),
+        Server,
+        "Start an HA cluster with embedded Raft, or convert this single server into its first member",
+        |s, v| {
+            s.cluster_init = boolean(v)?;
+            Ok(())
+        },
+    ),
+    row(
+        "cluster-reset",
+        Switch,
+        "",
+        Some("false"),
+        Server,
+        "Make this server's data a single-server cluster again, then exit; recovers from a lost quorum",
+        |s, v| {
+            s.cluster_reset = boolean(v)?;
+            Ok(())
+        },
+    ),
+    row(
+        "raft-profile",
+        One,
+        "PROFILE",
+        Some("fast"),
+        Server,
+        "Raft timeouts: fast, or slow for links and disks that can stall for more than 150 ms",
+        |s, v| {
+            s.raft_profile = RaftProfile::parse(v)?;
+            Ok(())
+        },
+    ),
     row(
         "bind-address",
         List,

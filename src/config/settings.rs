@@ -17,6 +17,11 @@ pub struct Settings {
     pub token_file: Option<PathBuf>,
     /// Set on an agent, and on a server that joins another one.
     pub server: Option<String>,
+    pub agent_token: Option<String>,
+    pub agent_token_file: Option<PathBuf>,
+    pub cluster_init: bool,
+    pub cluster_reset: bool,
+    pub raft_profile: RaftProfile,
     pub bind_addresses: Vec<IpAddr>,
     pub https_listen_port: u16,
     pub advertise_addresses: Vec<IpAddr>,
@@ -61,6 +66,28 @@ pub struct Settings {
     pub debug: bool,
     /// One line for each option that has no effect, or another one than in k3s; logged at start.
     pub notices: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum RaftProfile {
+    #[default]
+    Fast,
+    Slow,
+}
+
+impl RaftProfile {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Fast => "fast",
+            Self::Slow => "slow",
+        }
+    }
+
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        let mut all = [Self::Fast, Self::Slow].into_iter();
+        all.find(|one| one.name().eq_ignore_ascii_case(text))
+            .ok_or_else(|| "expected fast or slow".to_owned())
+    }
 }
 
 /// Lengths of the prefixes that a node gets of the cluster's ranges.

@@ -188,8 +188,7 @@ pub struct Settings {
     pub authorities: Option<csr::Authorities>,
     /// What the tokens of service accounts are signed with.
     pub token_signer: Option<Arc<TokenSigner>>,
-    /// Names of the nodes that run a control plane.
-    pub control_plane_nodes: Vec<String>,
+    pub is_server: noderole::IsServer,
     /// A node that was silent for so long is no longer Ready.
     pub node_grace_period: Duration,
 }
@@ -201,7 +200,7 @@ impl Settings {
             disabled: Vec::new(),
             authorities: None,
             token_signer: None,
-            control_plane_nodes: Vec::new(),
+            is_server: Arc::new(|_| false),
             clock: Clock::system(),
             registry,
             root_ca_pem,

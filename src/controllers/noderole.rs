@@ -15,10 +15,12 @@ use crate::{Settings, owner};
 
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
+/// Whether the node of this name runs a control plane.
+pub type IsServer = Arc<dyn Fn(&str) -> bool + Send + Sync>;
+
 pub struct NodeRoleController {
     nodes: Lister<Node>,
-    /// Names of the nodes that run a control plane.
-    servers: Vec<String>,
+    is_server: IsServer,
 }
 
 impl Controller for NodeRoleController {
@@ -31,12 +33,12 @@ impl Controller for NodeRoleController {
     fn new(watches: &mut Watches<'_>, settings: &Settings) -> Self {
         Self {
             nodes: watches.primary::<Node>(),
-            servers: settings.control_plane_nodes.clone(),
+            is_server: settings.is_server.clone(),
         }
     }
 
     fn observe(&self, key: &ObjectKey) -> Option<Arc<Node>> {
-        let is_server = self.servers.contains(&key.name);
+        let is_server = (self.is_server)(&key.name);
         self.nodes.get_key(key).filter(|_| is_server)
     }
 

@@ -12,6 +12,7 @@ mod endpoint;
 mod images;
 mod kubelet;
 mod launch;
+mod leader;
 mod network;
 mod proxy;
 mod rbac;
@@ -60,7 +61,7 @@ pub(crate) struct Component {
 /// Where a component runs, and the function that starts it there.
 enum Role {
     EveryServer(Start<ServerHost>),
-    /// Once in the cluster. A single server is always the leader.
+    /// Once in the cluster: started on every server, but run only on the leader, which a single server always is.
     Leader(Start<ServerHost>),
     EveryNode(Start<NodeHost>),
 }

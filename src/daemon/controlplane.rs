@@ -22,6 +22,7 @@ use sampan_apiserver::auth::{
 use sampan_apiserver::conversion::Converter;
 use sampan_apiserver::fairness::Fairness;
 use sampan_apiserver::http::{ApiFront, FrontConfig, InFlight, Limits};
+use sampan_apiserver::inprocess::Fence;
 use sampan_apiserver::metrics::{Extra, Metrics};
 use sampan_apiserver::registry::hooks::Hooks;
 use sampan_apiserver::registry::server::{ApiServer, Core};
@@ -33,15 +34,16 @@ use sampan_apiserver::streams::{Relay, RelayConfig};
 use sampan_apiserver::webhook::Webhooks;
 use sampan_apiserver::{admission, subresources};
 use sampan_client::Client;
+use sampan_cluster::ha::{join, members};
 use sampan_cluster::info::ClusterInfo;
+use sampan_cluster::token::Passwords;
 use sampan_config::Settings;
 use sampan_net::health::{Check, Health, Scope};
 use sampan_net::{CertificateChecker, ServerIdentity, TcpDialer};
 use sampan_pki::server::ServerPki;
-use sampan_store::Store as _;
-use sampan_store::sqlite::{SqliteOptions, SqliteStore};
+use sampan_store::Store;
 use sampan_util::metrics::family::Family;
-use sampan_util::{Parts, Shutdown, task};
+use sampan_util::{Backoff, Parts, Shutdown, task};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -50,7 +52,9 @@ use crate::access;
 use crate::audit;
 use crate::certificates::{self, Certificates};
 use crate::components::{self, Disabled, Gate};
+use crate::datastore::{self, Datastore};
 use crate::encryption;
+use crate::ha;
 use crate::host_facts;
 use crate::identity;
 use crate::node::NodeIdentity;
@@ -62,6 +66,7 @@ use crate::started;
 const SETUP_USER: &str = "system:apiserver";
 /// A little longer than the front gives running requests to end.
 const LAST_ANSWERS: Duration = Duration::from_secs(12);
+const PREPARE_RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 const BOOTSTRAPPERS: &str = "system:bootstrappers";
 
 /// A control plane that serves.
@@ -77,7 +82,9 @@ pub(crate) struct ControlPlane {
     metrics: Arc<Metrics>,
     webhooks: Arc<Webhooks>,
     auditor: Option<Arc<Auditor>>,
-    store: Arc<SqliteStore>,
+    pub(crate) datastore: Datastore,
+    /// Ends the connections of other servers.
+    closed: Shutdown,
     /// What the objects say of this server that every cluster has.
     common: watch::Sender<sampan_apiserver::bootstrap::Settings>,
     /// Ends when the last request was answered.
@@ -85,29 +92,38 @@ pub(crate) struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// Opens the store, serves the API, and brings what every cluster has into place.
+    /// Opens the store, serves the API, and brings what every cluster has into place. `None` if `abort` comes while
+    /// this server waits for others.
     pub(crate) async fn start(
         settings: &Settings,
         node: Option<&NodeIdentity>,
         parts: &Parts,
         shutdown: &Shutdown,
-    ) -> anyhow::Result<Self> {
+        abort: &Shutdown,
+    ) -> anyhow::Result<Option<Self>> {
         let advertise = advertised(settings, node);
         let listener = bind(settings).await?;
+        let datastore = tokio::select! {
+            biased;
+            opened = datastore::open(settings, node) => opened?,
+            () = abort.wait() => return Ok(None),
+        };
+        let (store, closed) = (datastore.store(), Shutdown::new());
         let pki = Arc::new(certificates::ensure(settings, node)?);
-        let password = sampan_cluster::token::ensure(settings, pki.server_ca.certificate_pem())?;
-        let store = Arc::new(open_store(settings)?);
+        let passwords = sampan_cluster::token::ensure(settings, pki.server_ca.certificate_pem())?;
         let keys = encryption::keys(settings)?;
         let core = Core::open(store.clone(), Arc::new(Registry::builtin()), keys)
             .context("cannot load the store")?;
-        let rotation = encryption::rotation(&core, &store);
+        let rotation = encryption::rotation(&core, &datastore);
         encryption::follow(settings, &rotation, shutdown)?;
         let legacy = Arc::new(LegacyTokens::new(pki.token_signer.verifier(), core.clone()));
         let own_node = node.map(|node| node.name.clone());
         let relay = Arc::new(relay(&core, &pki, own_node)?);
         let given = Given {
             pki: &pki,
-            password: &password,
+            passwords: &passwords,
+            datastore: &datastore,
+            closed: &closed,
             legacy: &legacy,
             relay: &relay,
             rotation: &rotation,
@@ -129,11 +145,27 @@ impl ControlPlane {
             identity: ServerIdentity::new(&pki.serving)?,
         };
         identity::follow(settings, &gate.authenticator, shutdown)?;
-        let prepared = started::add_checks(&health);
+        let prepared = match datastore.member() {
+            None => started::add_checks(&health, Scope::LiveAndReady),
+            Some(member) => {
+                let (store, core) = (Arc::clone(&member.store), Arc::clone(server.core()));
+                health.add(
+                    "raft",
+                    Scope::ReadyOnly,
+                    ha::quorum_check(Arc::clone(&store), core),
+                );
+                metrics.add_extra(ha::metrics(Arc::clone(&store)));
+                drop(task::spawn(
+                    "member record",
+                    ha::keep_record(store, settings.server_dir(), shutdown.clone()),
+                ));
+                started::add_checks(&health, Scope::ReadyOnly)
+            }
+        };
         let aggregation = Arc::clone(&front.aggregation);
         let certificates = Certificates::new(settings, node, &gate.identity, &relay, &aggregation);
-        let shown = (Arc::clone(&gate.identity), relay);
-        let serving = front.serve(listener, &pki, shown, &advertise, settings, shutdown)?;
+        let identity = Arc::clone(&gate.identity);
+        let serving = front.serve(listener, &given, identity, &advertise, settings, shutdown)?;
         let plane = Self {
             certificates,
             aggregation,
@@ -144,26 +176,75 @@ impl ControlPlane {
             metrics,
             webhooks,
             auditor,
-            store,
+            datastore,
+            closed,
             common: watch::Sender::new(common_objects(settings, &advertise)),
             serving: serving.into(),
         };
         tasks.start(&plane.aggregation, shutdown);
-        plane.prepare(settings, &advertise).await?;
+        match plane.datastore.member() {
+            None => {
+                plane.prepare(settings, &advertise).await?;
+                rotation.resume();
+            }
+            Some(member) => {
+                tokio::select! {
+                    prepared = plane.prepare_member(settings, member) => prepared?,
+                    () = abort.wait() => {
+                        shutdown.trigger();
+                        plane.close().await;
+                        return Ok(None);
+                    }
+                }
+                let duties = ha::LeaderDuties {
+                    store: Arc::clone(&member.store),
+                    server: plane.server.clone(),
+                    rotation,
+                    service: plane.common.clone(),
+                };
+                drop(task::spawn("leader duties", duties.run(shutdown.clone())));
+            }
+        }
         let (server, common) = (plane.server.clone(), plane.common.subscribe());
         let keeping = sampan_apiserver::bootstrap::keep(server, common, shutdown.clone());
         drop(task::spawn("service of the API", keeping));
-        rotation.resume();
         let (transport, stop) = (plane.server.transport(setup_user()), shutdown.clone());
         let work = async move { legacy.track(transport, stop).await };
         drop(task::spawn("legacy tokens", work));
         prepared.store(true, Ordering::Release);
-        Ok(plane)
+        Ok(Some(plane))
+    }
+
+    /// Every server prepares at its start, as upstream's do; they may get in each other's way, or lose their quorum.
+    async fn prepare_member(
+        &self,
+        settings: &Settings,
+        member: &datastore::Member,
+    ) -> anyhow::Result<()> {
+        let mut failures = 0;
+        loop {
+            ha::caught_up(&member.store).await?;
+            // Without addresses: the endpoints are the leader's business.
+            let Err(error) = self.prepare(settings, &[]).await else {
+                return Ok(());
+            };
+            tracing::warn!(
+                error = sampan_util::chain(&*error),
+                "failed to prepare the cluster; retrying"
+            );
+            tokio::time::sleep(PREPARE_RETRY.delay(failures)).await;
+            failures += 1;
+        }
     }
 
     /// A client with an identity of its own, inside this process.
     pub(crate) fn client(&self, user: UserInfo) -> Client {
         Client::new(self.server.transport(user))
+    }
+
+    /// The same for a component that runs on the leader only.
+    pub(crate) fn fenced_client(&self, user: UserInfo, fence: Fence) -> Client {
+        Client::new(self.server.fenced_transport(user, fence))
     }
 
     /// Lines that `/metrics` shows beside the API server's own.
@@ -217,21 +298,18 @@ impl ControlPlane {
         node: &NodeIdentity,
     ) -> anyhow::Result<()> {
         self.certificates.follow(node)?;
+        if let Some(member) = self.datastore.member() {
+            member
+                .store
+                .set_address(datastore::peer_address(settings, Some(node))?);
+            return Ok(());
+        }
         let _preparing = self.webhooks.prepare();
         let objects = common_objects(settings, &advertised(settings, Some(node)));
         self.common.send_replace(objects.clone());
         sampan_apiserver::bootstrap::ensure(&self.server, &objects)
             .await
             .context("cannot update the endpoints of the kubernetes Service")
-    }
-
-    /// Ready when nothing can be written any more.
-    pub(crate) fn store_ended(&self) -> impl Future<Output = ()> + use<> {
-        let ended = self.store.ended();
-        async move {
-            // That nobody is left to tell of the end is an end as well.
-            let _ = ended.await;
-        }
     }
 
     /// Waits for the last answers, writes what is still only in memory, and closes the store. The
@@ -246,7 +324,8 @@ impl ControlPlane {
         if let Some(auditor) = &self.auditor {
             auditor.flush().await;
         }
-        let store = Arc::clone(&self.store);
+        self.closed.trigger();
+        let store = self.datastore.store();
         let closed = tokio::task::spawn_blocking(move || store.close());
         if let Err(error) = closed.await {
             tracing::error!(%error, "the store could not be closed");
@@ -261,8 +340,9 @@ fn setup_user() -> UserInfo {
 /// What the front is made with.
 struct Given<'a> {
     pki: &'a ServerPki,
-    /// By which nodes join.
-    password: &'a str,
+    passwords: &'a Passwords,
+    datastore: &'a Datastore,
+    closed: &'a Shutdown,
     legacy: &'a Arc<LegacyTokens>,
     relay: &'a Arc<Relay>,
     rotation: &'a Arc<Rotation>,
@@ -355,8 +435,8 @@ impl Front {
     fn serve(
         self,
         listener: TcpListener,
-        pki: &ServerPki,
-        (identity, relay): (Arc<ServerIdentity>, Arc<Relay>),
+        given: &Given<'_>,
+        identity: Arc<ServerIdentity>,
         advertise: &[IpAddr],
         settings: &Settings,
         shutdown: &Shutdown,
@@ -366,6 +446,17 @@ impl Front {
             || format!("localhost:{}", settings.https_listen_port),
             |ip| SocketAddr::new(*ip, settings.https_listen_port).to_string(),
         );
+        let (pki, member) = (given.pki, given.datastore.member());
+        let raft = member.map(|member| Arc::clone(&member.store));
+        let admission = join::Admission {
+            store: raft.clone(),
+            server_dir: settings.server_dir(),
+            password: given.passwords.server.clone(),
+            settings: datastore::shared_settings(settings)?,
+        };
+        let routes = sampan_cluster::release::router(settings, pki.server_ca.certificate_pem())
+            .merge(join::router(admission))
+            .merge(members::router(raft));
         let front = ApiFront::new(FrontConfig {
             registry: self.server.core().registry.clone(),
             pipeline: Arc::new(self.server.clone()),
@@ -375,18 +466,25 @@ impl Front {
             authorizer: self.authorizer,
             health: self.health,
             metrics: self.metrics,
-            relay,
+            relay: Arc::clone(given.relay),
             aggregation: Some(self.aggregation),
             rotation: Some(self.rotation),
-            routes: sampan_cluster::release::router(settings, pki.server_ca.certificate_pem()),
+            routes,
             authorities_pem: pki.server_ca.certificate_pem().to_owned(),
             public_address: public,
             shutdown: shutdown.clone(),
         });
-        let shutdown = shutdown.clone();
-        Ok(task::spawn("apiserver", async move {
-            front.serve(listener, tls, shutdown).await;
-        }))
+        let mut server = front.server(tls);
+        if let Some(member) = member {
+            let handler = ha::peer_handler(Arc::clone(&member.store), Arc::clone(given.rotation));
+            member
+                .network
+                .serve(&mut server, handler, given.closed.clone());
+        }
+        Ok(task::spawn(
+            "apiserver",
+            server.serve(listener, shutdown.clone()),
+        ))
     }
 }
 
@@ -403,7 +501,7 @@ fn limits(settings: &Settings, source: &dyn ObjectSource, metrics: &Metrics) -> 
     Limits::Fair(fairness)
 }
 
-fn store_size(store: Arc<SqliteStore>) -> Extra {
+fn store_size(store: Arc<dyn Store>) -> Extra {
     Arc::new(move |out| {
         let status = store.status();
         let help = "[STABLE] Size of the database's file.";
@@ -414,7 +512,7 @@ fn store_size(store: Arc<SqliteStore>) -> Extra {
 }
 
 /// The store lives in this process; what can fail by itself is the thread that writes.
-fn store_check(store: Arc<SqliteStore>) -> Check {
+fn store_check(store: Arc<dyn Store>) -> Check {
     Arc::new(move || match store.status().problem {
         None => Ok(()),
         Some(problem) => Err(format!("the datastore no longer accepts writes: {problem}")),
@@ -442,10 +540,10 @@ fn authenticator(
 ) -> anyhow::Result<Authenticator> {
     let pki = given.pki;
     let mut tokens = static_tokens(settings)?;
-    tokens.insert(
-        given.password,
-        UserInfo::authenticated("system:bootstrap:node-token", &[BOOTSTRAPPERS]),
-    );
+    for password in &given.passwords.accepted {
+        let user = UserInfo::authenticated("system:bootstrap:node-token", &[BOOTSTRAPPERS]);
+        tokens.insert(password, user);
+    }
     let accounts = ServiceAccountTokens::new(
         pki.token_signer.clone(),
         pki.token_signer.verifier(),
@@ -493,12 +591,6 @@ async fn bind(settings: &Settings) -> anyhow::Result<TcpListener> {
             "cannot listen on {address}; is something else there? Choose another port with --https-listen-port"
         )
     })
-}
-
-fn open_store(settings: &Settings) -> anyhow::Result<SqliteStore> {
-    let directory = settings.server_dir().join("db");
-    SqliteStore::open(SqliteOptions::new(&directory))
-        .with_context(|| format!("cannot open the store in {}", directory.display()))
 }
 
 fn common_objects(

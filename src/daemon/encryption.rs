@@ -4,13 +4,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context;
+use futures_util::future::BoxFuture;
 use sampan_apiserver::encryption::{Keyring, Keys, Rules};
 use sampan_apiserver::registry::server::Core;
-use sampan_apiserver::rotation::Rotation;
+use sampan_apiserver::rotation::{Copies, Failure, Rotation};
 use sampan_config::Settings;
-use sampan_store::SqliteStore;
+use sampan_store::{SqliteStore, Store as _};
 use sampan_util::{Shutdown, file};
 
+use crate::datastore::Datastore;
 use crate::files;
 
 /// What `--check` can say of them.
@@ -39,9 +41,42 @@ fn read(path: &Path) -> anyhow::Result<Rules> {
     rules.with_context(context)
 }
 
-pub(crate) fn rotation(core: &Arc<Core>, store: &Arc<SqliteStore>) -> Arc<Rotation> {
-    let store = Arc::clone(store);
-    Rotation::new(Arc::clone(core), Box::new(move || store.renew_copy()))
+/// Lets servers compare their EncryptionConfiguration without showing it; empty if there is none.
+pub(crate) fn configuration_digest(settings: &Settings) -> anyhow::Result<String> {
+    let Some(path) = &settings.apiserver.encryption.configuration_file else {
+        return Ok(String::new());
+    };
+    let text = file::read_text(path)
+        .with_context(|| format!("encryption-provider-config {}", path.display()))?;
+    let words: Vec<&str> = text.split_whitespace().collect();
+    Ok(format!(
+        "a file with digest {:.12}",
+        sampan_pki::join::authority_hash(&words.join(" "))
+    ))
+}
+
+pub(crate) fn rotation(core: &Arc<Core>, datastore: &Datastore) -> Arc<Rotation> {
+    let copies: Box<dyn Copies> = match datastore {
+        Datastore::Standalone(store) => Box::new(LastGoodCopy(Arc::clone(store))),
+        Datastore::Member(member) => Box::new(member.clone()),
+    };
+    Rotation::new(Arc::clone(core), copies)
+}
+
+/// All that a single server has beside its store.
+struct LastGoodCopy(Arc<SqliteStore>);
+
+impl Copies for LastGoodCopy {
+    fn distribute(&self, _: &str) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn forget_history(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async {
+            self.0.compact(self.0.status().revision).await?;
+            Ok(self.0.renew_copy().await?)
+        })
+    }
 }
 
 /// Takes the file's new content over, if that is wanted.

@@ -13,6 +13,11 @@ use sampan_util::{Parts, Shutdown, task};
 
 const VARIABLE: &str = "SAMPAN_FAULTS";
 
+/// For a fault that is no component's and holds for a whole run.
+pub(crate) fn is_set(name: &str) -> bool {
+    std::env::var_os(VARIABLE).is_some_and(|directory| Path::new(&directory).join(name).exists())
+}
+
 pub(crate) fn follow(parts: &Parts, shutdown: &Shutdown) -> anyhow::Result<()> {
     let Some(directory) = std::env::var_os(VARIABLE).map(PathBuf::from) else {
         return Ok(());

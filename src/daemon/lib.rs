@@ -11,11 +11,13 @@ mod certificates;
 pub mod check;
 pub mod components;
 mod controlplane;
+mod datastore;
 mod encryption;
 #[cfg(debug_assertions)]
 mod faults;
 mod files;
 mod group;
+mod ha;
 mod host_facts;
 mod identity;
 mod logging;
@@ -34,6 +36,11 @@ use sampan_config::Settings;
 
 /// Runs the control plane (and an agent) until a signal ends it.
 pub fn run_server(settings: Settings) -> anyhow::Result<()> {
+    if settings.cluster_reset {
+        logging::init(settings.debug);
+        let _lock = process::lock(&settings.data_dir)?;
+        return datastore::reset(&settings);
+    }
     start(settings, preflight::server, server::run)
 }
 
@@ -67,6 +74,11 @@ fn prepared(settings: Settings) -> anyhow::Result<Settings> {
     if let Some(token) = sampan_cluster::token::given(&settings)? {
         settings.token = Some(token);
         settings.token_file = None;
+    }
+    if let Some(token) = sampan_cluster::token::given_for_agents(&settings)? {
+        sampan_pki::JoinToken::parse(&token).context("option --agent-token")?;
+        settings.agent_token = Some(token);
+        settings.agent_token_file = None;
     }
     if let Some(interface) = &settings.node_interface
         && settings.node_ips.is_empty()

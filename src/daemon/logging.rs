@@ -23,7 +23,8 @@ pub(crate) fn init(debug: bool) {
          sampan_kubelet=debug,sampan_net=debug,sampan_network=debug,sampan_proxy=debug,sampan_scheduler=debug,\
          sampan_store=debug"
     } else {
-        "info"
+        // The library logs every failed heartbeat as an error; the store reports what an operator needs.
+        "info,openraft=off"
     };
     let filter = EnvFilter::try_from_env("SAMPAN_LOG").unwrap_or_else(|_| EnvFilter::new(default));
     let log = LogFile::behind(io::stderr(), Path::new(SERVICE_LOG), SERVICE_LOG_BYTES);

@@ -42,6 +42,15 @@ impl NodeIdentity {
     }
 }
 
+/// A server is known by its node's name, also if it runs without one.
+pub(crate) fn server_name(
+    settings: &Settings,
+    node: Option<&NodeIdentity>,
+) -> anyhow::Result<String> {
+    let given = node.map(|node| &node.name).or(settings.node_name.as_ref());
+    given.cloned().map_or_else(host_facts::node_name, Ok)
+}
+
 /// The name that the data of a node belongs to: each has a certificate that bears it. None before it has begun for the first time.
 pub(crate) fn noted_name(settings: &Settings) -> Option<String> {
     let folder = settings.agent_dir().join("tls");

@@ -36,6 +36,7 @@ pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>
     )?;
     crate::group::of_kubeconfig(settings)?;
     check_token(settings)?;
+    crate::datastore::check(settings)?;
     controlplane::static_tokens(settings)?;
     audit::check(settings)?;
     identity::check(settings)?;

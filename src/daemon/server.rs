@@ -34,6 +34,8 @@ pub(crate) struct ServerHost {
     pub(crate) plane: Arc<ControlPlane>,
     /// `None` with `--disable-agent`.
     pub(crate) node_name: Option<String>,
+    /// The node's name, or the one that it would have.
+    pub(crate) name: String,
     parts: Parts,
 }
 
@@ -67,8 +69,18 @@ pub(crate) async fn run(
     let serving = Shutdown::new();
     let parts = Parts::default();
     parts::follow(&parts, &settings.data_dir, &shutdown)?;
-    let plane = Arc::new(ControlPlane::start(&settings, node.as_ref(), &parts, &serving).await?);
+    let plane = ControlPlane::start(&settings, node.as_ref(), &parts, &serving, &shutdown).await?;
+    let Some(plane) = plane.map(Arc::new) else {
+        return Ok(());
+    };
     let mut actors = JoinSet::new();
+    if let Some(member) = plane.datastore.member().cloned() {
+        let shutdown = shutdown.clone();
+        actors.spawn(async move {
+            shutdown.wait().await;
+            member.store.decline_leadership().await;
+        });
+    }
     if let Some(node) = &node {
         let folder = settings.server_dir().join("tls");
         take_name(&plane, &node.name, folder, &shutdown, &mut actors).await?;
@@ -88,6 +100,9 @@ pub(crate) async fn run(
         settings: settings.clone(),
         plane: Arc::clone(&plane),
         node_name: own_name.map(str::to_owned),
+        // Only for the Leases, which are not worth refusing a host name for.
+        name: crate::node::server_name(&settings, node.as_ref())
+            .unwrap_or_else(|_| "server".to_owned()),
         parts: parts.clone(),
     });
     tracing::info!(url = %plane.local_url, "the API is ready");
@@ -112,7 +127,7 @@ async fn until_end(
     parts: Parts,
     shutdown: &Shutdown,
 ) -> anyhow::Result<()> {
-    let store_ended = plane.store_ended();
+    let store_ended = plane.datastore.store().ended();
     let mut node = Box::pin(async {
         match node {
             Some(node) => persistent_node(settings, plane, node, parts, shutdown).await,
@@ -125,12 +140,12 @@ async fn until_end(
     tokio::select! {
         ended = &mut node => ended,
         // Nothing can go on without it; whoever started us starts us again.
-        () = store_ended => {
+        reason = store_ended => {
             shutdown.trigger();
             if let Err(error) = (&mut node).await {
                 tracing::warn!(%error, "the node ended");
             }
-            Err(anyhow::anyhow!("the datastore has stopped; see the log"))
+            Err(crate::ha::stopped(reason))
         }
     }
 }

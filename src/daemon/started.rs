@@ -37,8 +37,8 @@ const FIRST_OBJECTS: &[&str] = &[
     "autoregister-completion",
 ];
 
-/// Adds the checks; the server is well once the flag is set.
-pub(crate) fn add_checks(health: &Health) -> Arc<AtomicBool> {
+/// Adds the checks; the server is well once the flag is set. `until_prepared` says which probes fail before that.
+pub(crate) fn add_checks(health: &Health, until_prepared: Scope) -> Arc<AtomicBool> {
     let prepared = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&prepared);
     let first_objects: Check = Arc::new(move || match flag.load(Ordering::Acquire) {
@@ -47,12 +47,12 @@ pub(crate) fn add_checks(health: &Health) -> Arc<AtomicBool> {
     });
     let loaded: Check = Arc::new(|| Ok(()));
     health.add("informer-sync", Scope::ReadyOnly, Arc::clone(&loaded));
-    for (names, check) in [
-        (BEFORE_THE_PORT_OPENS, loaded),
-        (FIRST_OBJECTS, first_objects),
+    for (names, scope, check) in [
+        (BEFORE_THE_PORT_OPENS, Scope::LiveAndReady, loaded),
+        (FIRST_OBJECTS, until_prepared, first_objects),
     ] {
         for name in names {
-            health.add(name, Scope::LiveAndReady, Arc::clone(&check));
+            health.add(name, scope, Arc::clone(&check));
         }
     }
     prepared
@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn the_server_is_well_once_its_first_objects_are_there() {
         let health = Health::new();
-        let prepared = add_checks(&health);
+        let prepared = add_checks(&health, Scope::LiveAndReady);
         let state = |name: &str| health.state(name).unwrap();
         assert!(!health.is_ready());
         assert!(state("informer-sync").is_ok());

@@ -338,7 +338,7 @@ mod tests {
             warnings: Vec::new(),
             annotations: Vec::new(),
             repeat: Repeat::default(),
-            held: Vec::new(),
+            riders: Vec::new(),
         };
         let told = |allowed| {
             let mut errors = ErrorList::new();

@@ -1,130 +1,106 @@
-//! ResourceQuota: what a write costs is charged to the namespace's quotas before it is stored.
+//! ResourceQuota: what a write costs is charged to the namespace's quotas in the transaction that stores it.
 //!
-//! Charges of a namespace come one after the other, and each is a compare-and-set of the quota's status, so that writes
-//! side by side never get more than there is. What is charged for a write that then fails is given back at once. The
-//! controller only says that a quota is to be counted anew; the count is made here, because only here is known which
-//! writes are charged and not stored yet (decision record 100).
+//! Each charge is a compare-and-set of the quota's status, so concurrent writes never get more than there is, on however
+//! many servers, and a write that fails is charged nothing. The controller only says that a quota is to be counted anew;
+//! the count is made here, from a cache that is never behind the quota (decision record 100).
 
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use sampan_api::meta::{self, at, text};
 use sampan_api::quota::{self, Amounts, Limited, Refusal, Subject};
-use sampan_api::{Reason, Status};
+use sampan_api::{Reason, ResourceDef, Status, meta};
+use sampan_store::Transaction;
 use serde_json::Value;
 
 use super::{all_in, forbidden};
-use crate::registry::hooks::{Admission, AdmissionRequest, Held, Operation};
+use crate::registry::hooks::{Admission, AdmissionRequest, Operation, Rider};
 use crate::registry::server::Core;
 
 mod ledger;
 
-use ledger::{Entry, Ledger};
+use ledger::Ledger;
 
 pub(super) struct ResourceQuota {
-    core: Arc<Core>,
     /// What needs a quota that covers it.
-    limited: Vec<Limited>,
+    limited: Arc<[Limited]>,
     ledger: Arc<Ledger>,
 }
 
 /// Who asks for a new count.
 const COUNTER: &str = "system:serviceaccount:kube-system:resourcequota-controller";
-/// Races lost against others that write a quota before giving up.
-const RACES: usize = 64;
 
 impl ResourceQuota {
     pub(super) fn new(core: Arc<Core>, limited: Vec<Limited>) -> Self {
         Self {
-            limited,
-            ledger: Ledger::new(core.clone()),
-            core,
+            limited: limited.into(),
+            ledger: Ledger::new(core),
         }
-    }
-
-    fn write_of<'a>(&'a self, request: &'a AdmissionRequest<'_>) -> quota::Write<'a> {
-        quota::Write {
-            subject: subject(request),
-            door: request.subresource,
-            object: &request.object,
-            old: request.old.unwrap_or(&Value::Null),
-            now: request.now,
-            limited: &self.limited,
-        }
-    }
-
-    /// Charges all quotas the write is about, or none.
-    async fn charge(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-        let _turn = self.ledger.turn(request.namespace).await;
-        let mut charged: Vec<(String, Amounts)> = Vec::new();
-        for _ in 0..RACES {
-            let quotas = all_in(&self.core, "", "resourcequotas", request.namespace);
-            let quotas: Vec<&Value> = quotas
-                .iter()
-                .filter(|quota| !charged.iter().any(|(uid, _)| uid == uid_of(quota)))
-                .collect();
-            let charges = match quota::charges(&quotas, &self.write_of(request)) {
-                Ok(charges) => charges,
-                Err(refusal) => {
-                    self.ledger.refund(request.namespace, &charged).await;
-                    return Err(match refusal {
-                        Refusal::Forbidden(why) => forbidden(request, &why),
-                        Refusal::Fault(why) => Status::new(Reason::Unknown, why),
-                    });
-                }
-            };
-            if request.dry_run {
-                return Ok(());
-            }
-            let mut lost = false;
-            for (quota, charge) in quotas.into_iter().zip(charges) {
-                let Some(charge) = charge else { continue };
-                match self.ledger.add(quota, &charge).await {
-                    Ok(true) => charged.push((uid_of(quota).to_owned(), charge)),
-                    Ok(false) => lost = true,
-                    Err(status) => {
-                        self.ledger.refund(request.namespace, &charged).await;
-                        return Err(status);
-                    }
-                }
-            }
-            if !lost {
-                if !charged.is_empty() {
-                    let entry = entry(request, charged);
-                    request.held.push(self.ledger.enter(entry));
-                }
-                return Ok(());
-            }
-        }
-        self.ledger.refund(request.namespace, &charged).await;
-        Err(Status::new(
-            Reason::Conflict,
-            "too many conflicts while updating the namespace's resource quotas",
-        ))
     }
 }
 
-fn uid_of(object: &Value) -> &str {
-    text(object, &["metadata", "uid"])
+/// A write that has to be charged.
+struct Charge {
+    ledger: Arc<Ledger>,
+    limited: Arc<[Limited]>,
+    def: Arc<ResourceDef>,
+    subresource: String,
+    namespace: String,
+    object: Value,
+    old: Value,
+    now: jiff::Timestamp,
+    /// The refusal of this write, lacking only the reason at its end.
+    refusal: Status,
+}
+
+impl Charge {
+    /// The quotas that the write counts against as they are now, each with what it adds.
+    fn amounts(&self) -> Result<Vec<(Value, Amounts)>, Status> {
+        let write = quota::Write {
+            subject: Subject {
+                group: self.def.group(),
+                plural: &self.def.plural,
+            },
+            door: &self.subresource,
+            object: &self.object,
+            old: &self.old,
+            now: self.now,
+            limited: &self.limited,
+        };
+        let quotas = all_in(&self.ledger.core, "", "resourcequotas", &self.namespace);
+        let charges = quota::charges(&quotas.iter().collect::<Vec<_>>(), &write);
+        let charges = charges.map_err(|refusal| match refusal {
+            Refusal::Forbidden(why) => Status {
+                message: format!("{}{why}", self.refusal.message),
+                ..self.refusal.clone()
+            },
+            Refusal::Fault(why) => Status::new(Reason::Unknown, why),
+        })?;
+        let all = quotas.into_iter().zip(charges);
+        Ok(all
+            .filter_map(|(quota, charge)| Some((quota, charge?)))
+            .collect())
+    }
+}
+
+impl Rider for Charge {
+    fn lock(&self) -> Arc<tokio::sync::Mutex<()>> {
+        self.ledger.lock(&self.namespace)
+    }
+
+    fn attach(&self, transaction: &mut Transaction) -> Result<bool, Status> {
+        for (quota, amounts) in self.amounts()? {
+            transaction
+                .others
+                .push(self.ledger.charged(&quota, &amounts)?);
+        }
+        Ok(true)
+    }
 }
 
 fn subject<'a>(request: &'a AdmissionRequest<'_>) -> Subject<'a> {
     Subject {
         group: request.def.group(),
         plural: &request.def.plural,
-    }
-}
-
-fn entry(request: &AdmissionRequest<'_>, charged: Vec<(String, Amounts)>) -> Entry {
-    Entry {
-        row: request.def.clone(),
-        namespace: request.namespace.to_owned(),
-        name: request.name.to_owned(),
-        uid: uid_of(&request.object).to_owned(),
-        base: request
-            .old
-            .map(|old| text(old, &["metadata", "resourceVersion"]).to_owned()),
-        charged,
     }
 }
 
@@ -153,10 +129,8 @@ impl Admission for ResourceQuota {
             return None;
         }
         Some(Box::pin(async move {
-            let turn = self.ledger.turn(request.namespace).await;
             let before = request.old.unwrap_or(&Value::Null);
             let used = self.ledger.count(&request.object, before, request.now);
-            drop(turn);
             meta::set(
                 &mut request.object,
                 &["status", "used"],
@@ -178,50 +152,27 @@ impl Admission for ResourceQuota {
             && subject.is_tracked()
             && subject.handles(request.subresource, &request.object, old)
             && (!self.limited.is_empty() || self.ledger.has_quotas(request.namespace));
-        concerned.then(|| Box::pin(self.charge(request)) as BoxFuture<'r, _>)
-    }
-}
-
-/// A charge for a write under way.
-struct Charge {
-    ledger: Arc<Ledger>,
-    id: Option<u64>,
-}
-
-impl Held for Charge {
-    fn keep(mut self: Box<Self>) {
-        if let Some(id) = self.id.take() {
-            self.ledger.leave(id);
+        if !concerned {
+            return None;
         }
-    }
-
-    fn give_back(mut self: Box<Self>) -> BoxFuture<'static, ()> {
-        let id = self.id.take();
-        let ledger = self.ledger.clone();
-        Box::pin(async move {
-            if let Some(id) = id {
-                ledger.give_back(id).await;
+        let charge = Charge {
+            ledger: self.ledger.clone(),
+            limited: self.limited.clone(),
+            def: request.def.clone(),
+            subresource: request.subresource.to_owned(),
+            namespace: request.namespace.to_owned(),
+            object: request.object.clone(),
+            old: old.clone(),
+            now: request.now,
+            refusal: forbidden(request, ""),
+        };
+        // Also checked now, for dry runs and so that nothing is reserved for a write that cannot happen.
+        let charged = charge.amounts().map(|amounts| {
+            if !amounts.is_empty() {
+                request.riders.push(Box::new(charge));
             }
-        })
-    }
-}
-
-/// Nobody said how the write ended: it panicked.
-impl Drop for Charge {
-    fn drop(&mut self) {
-        if let (Some(id), Ok(runtime)) = (self.id.take(), tokio::runtime::Handle::try_current()) {
-            let ledger = self.ledger.clone();
-            drop(runtime.spawn(async move { ledger.give_back(id).await }));
-        }
-    }
-}
-
-/// Whether the object of the cache is newer than what a write started from: then the write is stored, or lost.
-fn is_settled(entry: &Entry, object: Option<&Value>) -> bool {
-    match (&entry.base, object) {
-        (None, object) => object.is_some_and(|object| uid_of(object) == entry.uid),
-        (Some(base), Some(object)) => at(object, &["metadata", "resourceVersion"]) != base.as_str(),
-        (Some(_), None) => true,
+        });
+        Some(Box::pin(std::future::ready(charged)))
     }
 }
 

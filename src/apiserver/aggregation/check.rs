@@ -101,7 +101,9 @@ async fn look_at(server: &ApiServer, all: &Aggregation, name: &str) -> Result<bo
 
 async fn write(server: &ApiServer, name: &str, condition: &Condition) -> Result<(), Status> {
     let core = server.core();
-    let Some(row) = core.registry.snapshot().by_kind(GROUP, "v1", KIND) else {
+    // Every server probes, for its own discovery; if all of them wrote, they would overwrite each other.
+    let row = core.registry.snapshot().by_kind(GROUP, "v1", KIND);
+    let Some(row) = row.filter(|_| core.is_leader()) else {
         return Ok(());
     };
     let Some(object) = core.cache.get(&row, None, name) else {

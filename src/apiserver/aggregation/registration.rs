@@ -119,7 +119,7 @@ pub async fn at_start(server: &ApiServer, aggregation: &Aggregation) -> Result<(
 
 /// Keeps those of custom resources until shutdown.
 pub(crate) async fn run(server: ApiServer, aggregation: Arc<Aggregation>, shutdown: Shutdown) {
-    loop {
+    while server.core().wait_until_leader(&shutdown).await {
         let done = reconcile(&server, &aggregation, Managed::Always).await;
         if let Err(status) = &done {
             tracing::warn!(%status, "failed to update APIService");

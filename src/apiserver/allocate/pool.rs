@@ -1,6 +1,7 @@
 //! Sets of numbers of which each is given out once.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::hash::Hash;
 use std::net::IpAddr;
 
 use rand::Rng;
@@ -89,12 +90,35 @@ impl Range {
     }
 }
 
+/// What stored Services have. It counts, because a snapshot's changes arrive in any order: one Service may be seen to
+/// take a value before another is seen to give it up.
+struct Stored<T>(HashMap<T, usize>);
+
+impl<T: Eq + Hash> Stored<T> {
+    fn note(&mut self, value: T, is_held: bool) {
+        let before = self.0.remove(&value).unwrap_or(0);
+        let count = if is_held {
+            before + 1
+        } else {
+            before.saturating_sub(1)
+        };
+        if count > 0 {
+            self.0.insert(value, count);
+        }
+    }
+
+    fn contains(&self, value: &T) -> bool {
+        self.0.contains_key(value)
+    }
+}
+
 /// The addresses of one family: the ranges that they are given from, and what is taken.
 pub struct AddressPool {
     family: &'static str,
     ranges: Vec<Range>,
-    /// By Services, stored or being written.
+    /// By Services that this server is writing.
     services: HashSet<IpAddr>,
+    stored: Stored<IpAddr>,
     /// Those that an IPAddress stands for, whoever it belongs to.
     objects: HashSet<IpAddr>,
 }
@@ -105,6 +129,7 @@ impl AddressPool {
             family: range.family(),
             ranges: vec![range],
             services: HashSet::new(),
+            stored: Stored(HashMap::new()),
             objects: HashSet::new(),
         }
     }
@@ -129,10 +154,10 @@ impl AddressPool {
             .collect();
     }
 
-    /// A Service has the address.
-    pub fn occupy(&mut self, address: IpAddr) {
+    /// A stored Service has the address, or has it no more.
+    pub fn note_service(&mut self, address: IpAddr, is_held: bool) {
         if self.is_ours(address) {
-            self.services.insert(address);
+            self.stored.note(address, is_held);
         }
     }
 
@@ -150,7 +175,9 @@ impl AddressPool {
     }
 
     fn is_free(&self, address: IpAddr) -> bool {
-        !self.services.contains(&address) && !self.objects.contains(&address)
+        !self.services.contains(&address)
+            && !self.stored.contains(&address)
+            && !self.objects.contains(&address)
     }
 
     /// Takes one address by name.
@@ -201,7 +228,9 @@ impl AddressPool {
 pub struct PortPool {
     first: u16,
     last: u16,
+    /// By Services that this server is writing.
     used: HashSet<u16>,
+    stored: Stored<u16>,
 }
 
 impl PortPool {
@@ -210,11 +239,17 @@ impl PortPool {
             first,
             last: last.max(first),
             used: HashSet::new(),
+            stored: Stored(HashMap::new()),
         }
     }
 
-    pub fn occupy(&mut self, port: u16) {
-        self.used.insert(port);
+    /// A stored Service has the port, or has it no more.
+    pub fn note_service(&mut self, port: u16, is_held: bool) {
+        self.stored.note(port, is_held);
+    }
+
+    pub fn is_stored(&self, port: u16) -> bool {
+        self.stored.contains(&port)
     }
 
     pub fn release(&mut self, port: u16) {
@@ -232,7 +267,7 @@ impl PortPool {
                 self.first, self.last
             ));
         }
-        if self.used.insert(port) {
+        if !self.is_stored(port) && self.used.insert(port) {
             Ok(())
         } else {
             Err("provided port is already allocated".to_owned())
@@ -257,7 +292,7 @@ impl PortPool {
         let port = guesses
             .chain(start..=self.last)
             .chain(self.first..start)
-            .find(|port| !self.used.contains(port))?;
+            .find(|port| !self.used.contains(port) && !self.is_stored(*port))?;
         self.used.insert(port);
         Some(port)
     }

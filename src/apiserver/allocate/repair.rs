@@ -282,6 +282,9 @@ pub(crate) async fn run(server: ApiServer, shutdown: Shutdown) {
             () = shutdown.wait() => None,
         };
         let Some(key) = key else { return };
+        if !server.core().wait_until_leader(&shutdown).await {
+            return;
+        }
         match look_at(&core, &client, &recorder, &key).await {
             Ok(None) => queue.forget(&key),
             Ok(Some(after)) => queue.add_after(key.clone(), after),

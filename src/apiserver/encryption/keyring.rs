@@ -20,14 +20,17 @@ const FILE: &str = "encryption-keys";
 #[derive(Default)]
 pub struct Keyring {
     keys: Vec<Key>,
+    text: String,
     path: PathBuf,
 }
 
 impl Keyring {
     #[cfg(test)]
     pub(super) fn of(keys: Vec<Key>) -> Self {
-        let path = PathBuf::new();
-        Self { keys, path }
+        Self {
+            keys,
+            ..Self::default()
+        }
     }
 
     /// Reads `encryption-keys` in `directory`, or makes it with one new key.
@@ -41,26 +44,20 @@ impl Keyring {
                     .mode(0o700)
                     .create(directory)
                     .map_err(|error| Error::file(&path, error))?;
-                Self::write(&new_line()?, path)
+                let ring = Self::parse(&new_line()?, path)?;
+                ring.save().map(|()| ring)
             }
             Err(source) => Err(Error::File { path, source }),
         }
     }
 
-    /// The same with a new key in front, on disk before it is used.
-    pub(crate) fn with_new_key(&self) -> Result<Self, Error> {
-        let text = format!("{}{}", new_line()?, self.text()?);
-        Self::write(&text, self.path.clone())
+    /// The keyring that `text` describes, in the same file; [`Keyring::save`] it before it is used.
+    pub(crate) fn with_text(&self, text: &str) -> Result<Self, Error> {
+        Self::parse(text, self.path.clone())
     }
 
-    /// The first key alone.
-    pub(crate) fn without_old_keys(&self) -> Result<Self, Error> {
-        let text = self.text()?;
-        let first = text.lines().find(|line| !line.trim().is_empty());
-        Self::write(
-            &format!("{}\n", first.unwrap_or_default()),
-            self.path.clone(),
-        )
+    pub(crate) fn save(&self) -> Result<(), Error> {
+        replace(&self.path, &self.text).map_err(|error| Error::file(&self.path, error))
     }
 
     pub(super) fn first(&self) -> Option<&Key> {
@@ -71,8 +68,9 @@ impl Keyring {
         &self.keys
     }
 
-    fn text(&self) -> Result<String, Error> {
-        sampan_util::file::read_text(&self.path).map_err(|error| Error::file(&self.path, error))
+    /// The file's content: one line for each key.
+    pub(crate) fn text(&self) -> &str {
+        &self.text
     }
 
     fn parse(text: &str, path: PathBuf) -> Result<Self, Error> {
@@ -89,17 +87,13 @@ impl Keyring {
         if keys.is_empty() {
             return Err(Error::Malformed { path, line: 1 });
         }
-        Ok(Self { keys, path })
-    }
-
-    /// Replaces the file; written aside first, because a key file that is cut short would lose every secret.
-    fn write(text: &str, path: PathBuf) -> Result<Self, Error> {
-        let ring = Self::parse(text, path)?;
-        replace(&ring.path, text).map_err(|error| Error::file(&ring.path, error))?;
-        Ok(ring)
+        let lines = text.lines().filter(|line| !line.trim().is_empty());
+        let text = lines.flat_map(|line| [line, "\n"]).collect();
+        Ok(Self { keys, text, path })
     }
 }
 
+/// Written aside first, because a key file that is cut short would lose every secret.
 fn replace(path: &Path, text: &str) -> std::io::Result<()> {
     let temporary = path.with_extension("tmp");
     let mut file = std::fs::OpenOptions::new()
@@ -124,7 +118,8 @@ fn parse(line: &str) -> Option<Key> {
     plain_id.then(|| Key::new(Kind::Own, id, &secret)).flatten()
 }
 
-fn new_line() -> Result<String, Error> {
+/// A new random key.
+pub(crate) fn new_line() -> Result<String, Error> {
     let mut secret = [0; 32];
     let mut id = [0; 4];
     let random = SystemRandom::new();
@@ -149,7 +144,9 @@ mod tests {
         let ring = Keyring::load_or_create(&directory).unwrap();
         let mode = std::fs::metadata(directory.join(FILE)).unwrap();
         assert_eq!(mode.permissions().mode() & 0o777, 0o600);
-        let next = ring.with_new_key().unwrap();
+        let added = new_line().unwrap();
+        let next = ring.with_text(&format!("{added}{}", ring.text())).unwrap();
+        next.save().unwrap();
         let sealed = Keys::from(ring).seal(key, b"{secret}").unwrap().unwrap();
         assert!(!sealed.windows(6).any(|window| window == b"secret"));
 
@@ -158,7 +155,8 @@ mod tests {
         assert_eq!(&*again.open(key, &sealed).unwrap(), b"{secret}");
         assert!(!again.is_current(key, &sealed));
 
-        let last = next.without_old_keys().unwrap();
+        let last = next.with_text(&added).unwrap();
+        last.save().unwrap();
         assert_eq!(last.first().unwrap().name, next.first().unwrap().name);
         let last = Keys::from(Keyring::load_or_create(&directory).unwrap());
         assert!(matches!(

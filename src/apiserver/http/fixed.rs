@@ -97,6 +97,11 @@ pub(super) async fn rotation(Extension(call): Extension<Arc<Authorized>>, method
     if !matches!(method, Method::GET | Method::POST) {
         return Err(method_not_allowed().into());
     }
+    if method == Method::POST && !rotation.is_on_leader() {
+        let message =
+            "only the cluster's leader rotates keys; `sampan secrets-encrypt rotate-keys` finds it";
+        return Err(Status::new(Reason::Conflict, message).into());
+    }
     if method == Method::POST && !rotation.begin(true) {
         let message = "a key rotation is in progress; try again when it has finished";
         return Err(Status::new(Reason::Conflict, message).into());

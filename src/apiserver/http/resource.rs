@@ -212,6 +212,7 @@ async fn call(
             strict_errors,
             record: context.record.clone(),
             authorized,
+            fence: None,
         })
         .await;
     let response = match reply {

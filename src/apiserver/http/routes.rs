@@ -19,6 +19,9 @@ use crate::url::{PATH, percent_encode};
 /// The only request that is served before authentication: a joining node cannot send its token before it trusts the server.
 const CA_CERTIFICATES: &str = "/cacerts";
 
+/// Lists the servers of an HA cluster; its handler is among [`FrontConfig::routes`].
+pub const MEMBERS: &str = "/sampan/v1/members";
+
 /// The routes behind authentication and authorization, besides the health checks. Handlers check the method themselves,
 /// because upstream answers most of these paths for any method.
 fn table() -> [(&'static str, MethodRouter); 9] {
@@ -86,6 +89,15 @@ impl Routes {
 
     pub(super) fn is_public(method: &Method, path: &str) -> bool {
         path == CA_CERTIFICATES && method == Method::GET
+    }
+
+    /// Whether the request is about this server itself, and so must be answered without a quorum too.
+    pub(super) fn is_local(method: &Method, path: &str) -> bool {
+        let first = path.split('/').nth(1).unwrap_or_default();
+        matches!(
+            first,
+            "livez" | "readyz" | "healthz" | "metrics" | "version"
+        ) || (path == MEMBERS && method == Method::GET)
     }
 
     /// Serves a request for which [`Routes::is_public`] holds.

@@ -62,13 +62,13 @@ impl Call {
             object: same,
             warnings,
             annotations,
-            held,
+            riders,
             ..
         } = request;
         *object = same;
         self.warnings.extend(warnings);
         self.record.annotate_all(&annotations);
-        self.held.extend(held);
+        self.riders.extend(riders);
         result
     }
 
@@ -121,7 +121,7 @@ impl Call {
             warnings: Vec::new(),
             annotations: Vec::new(),
             repeat: Repeat::default(),
-            held: Vec::new(),
+            riders: Vec::new(),
         }
     }
 }

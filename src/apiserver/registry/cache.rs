@@ -273,10 +273,9 @@ impl Bucket {
 
     /// Adds those that are to be told of it to `topics`.
     fn apply(&self, event: &StoreEvent, codec: &StorageCodec, topics: &mut Vec<Arc<Topic>>) {
-        let new = event.value.as_ref().and_then(|value| {
-            let object = self.object(event, value, codec);
-            object.map(Arc::new)
-        });
+        let Some(new) = self.state_after(event, codec) else {
+            return;
+        };
         let mut state = self.state();
         let old = match &new {
             Some(object) => state.map.insert(object.clone()),
@@ -303,6 +302,42 @@ impl Bucket {
         if !observers.is_empty() {
             let change = self.change(entry.key(), entry.old.as_ref(), entry.new.as_ref());
             observers.iter().for_each(|observer| observer(&change));
+        }
+    }
+
+    /// `None` if the value cannot be read, which must not look like a deletion.
+    fn state_after(&self, event: &StoreEvent, codec: &StorageCodec) -> Option<Option<Arc<Object>>> {
+        match &event.value {
+            Some(value) => self
+                .object(event, value, codec)
+                .map(|object| Some(Arc::new(object))),
+            None => Some(None),
+        }
+    }
+
+    /// Jumps to the state at `revision` in one step. Watches cannot be told what lay between, so they get 410.
+    fn restore(&self, changes: &[&StoreEvent], revision: Revision, codec: &StorageCodec) {
+        let changes = changes
+            .iter()
+            .filter_map(|event| Some((&event.key, self.state_after(event, codec)?)));
+        let changes: Vec<_> = changes.collect();
+        let mut state = self.state();
+        let mut seen = Vec::new();
+        for (key, new) in changes {
+            let old = match &new {
+                Some(object) => state.map.insert(object.clone()),
+                None => state.map.remove(key),
+            };
+            seen.push(self.change(key, old.as_ref(), new.as_ref()));
+        }
+        state.ring.clear();
+        state.ring_bytes = 0;
+        (state.oldest, state.revision) = (revision, revision);
+        state.topics.expire(revision);
+        let observers = state.observers.clone();
+        drop(state);
+        for change in &seen {
+            observers.iter().for_each(|observer| observer(change));
         }
     }
 
@@ -596,6 +631,18 @@ impl Cache {
         self.bucket(def).get(&def.key(namespace, name))
     }
 
+    fn all_buckets(&self) -> Vec<Arc<Bucket>> {
+        let buckets = self.buckets.read().unwrap_or_else(PoisonError::into_inner);
+        buckets.values().cloned().collect()
+    }
+
+    /// Their clients resume them, on another server if this one has fallen behind.
+    pub fn end_watches(&self) {
+        self.all_buckets()
+            .iter()
+            .for_each(|bucket| bucket.end_watches());
+    }
+
     /// Ready when anything has changed.
     pub fn subscribe(&self) -> watch::Receiver<Revision> {
         self.changed.subscribe()
@@ -621,15 +668,35 @@ impl Sink for Cache {
 
     fn loaded(&self, revision: Revision) {
         self.floor.store(revision, Ordering::Release);
-        for bucket in self
-            .buckets
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .values()
-        {
+        for bucket in self.all_buckets() {
             bucket.state().oldest = revision;
         }
         self.revision.store(revision, Ordering::Release);
+        self.changed.send_replace(revision);
+    }
+
+    fn restored(&self, changes: &[StoreEvent], revision: Revision) {
+        self.floor.store(revision, Ordering::Release);
+        let mut by_prefix: HashMap<&str, Vec<&StoreEvent>> = HashMap::new();
+        for change in changes {
+            if let Some(prefix) = prefix_of(&change.key) {
+                by_prefix.entry(prefix).or_default().push(change);
+            }
+        }
+        for prefix in by_prefix.keys() {
+            self.bucket_of_prefix(prefix);
+        }
+        let buckets = self.all_buckets();
+        for bucket in &buckets {
+            let changes = by_prefix
+                .get(bucket.prefix())
+                .map_or(&[][..], Vec::as_slice);
+            bucket.restore(changes, revision, &self.codec);
+        }
+        self.revision.store(revision, Ordering::Release);
+        for bucket in buckets {
+            bucket.changed.send_replace(revision);
+        }
         self.changed.send_replace(revision);
     }
 

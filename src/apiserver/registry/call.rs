@@ -8,10 +8,11 @@ use sampan_api::schema::Empties;
 use sampan_api::strategy::Context;
 use sampan_api::{FieldSelector, Options, ResourceDef, Status, Target, UserInfo, Verb};
 use sampan_client::Body;
+use sampan_store::Term;
 use tokio::time::Instant;
 
 use super::cache::Bucket;
-use super::hooks::Held;
+use super::hooks::Rider;
 use super::server::ApiServer;
 use crate::audit::Record;
 use crate::limits::MAX_TIMEOUT;
@@ -34,8 +35,9 @@ pub struct Call {
     /// When nobody waits for an answer any more.
     pub deadline: Instant,
     pub warnings: Warnings,
-    /// What admission took for the write under way.
-    pub held: Vec<Box<dyn Held>>,
+    /// What is committed together with the write under way.
+    pub riders: Vec<Box<dyn Rider>>,
+    pub fence: Option<Term>,
     /// Lists and maps in the body with nothing in them.
     pub empties: Empties,
     /// Admission has been passed before, by what this follows from.
@@ -89,10 +91,11 @@ impl Call {
             body: request.request.body,
             strict_errors: request.strict_errors,
             record: request.record,
+            fence: request.fence,
             def,
             version,
             warnings: Warnings::default(),
-            held: Vec::new(),
+            riders: Vec::new(),
             empties: Empties::default(),
             admitted: false,
         }
@@ -110,12 +113,13 @@ impl Call {
             body: Body::None,
             strict_errors: Vec::new(),
             record: self.record.clone(),
+            fence: self.fence,
             def: self.def.clone(),
             version: self.version.clone(),
             now: self.now,
             deadline: self.deadline,
             warnings: self.warnings.clone(),
-            held: Vec::new(),
+            riders: Vec::new(),
             empties: self.empties.clone(),
             admitted: self.admitted,
         }
@@ -191,17 +195,6 @@ impl Call {
                 } else {
                     program
                 }
-            }
-        }
-    }
-
-    /// The write has been stored, or will not be.
-    pub async fn settle(&mut self, stored: bool) {
-        for held in std::mem::take(&mut self.held) {
-            if stored {
-                held.keep();
-            } else {
-                held.give_back().await;
             }
         }
     }

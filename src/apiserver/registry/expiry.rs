@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use sampan_api::{ResourceDef, meta};
 use sampan_store::{Change, Class, Expect, Key, Mutation, Revision};
 use sampan_util::shutdown::Shutdown;
@@ -18,6 +19,9 @@ use super::server::Core;
 
 /// Objects that expire within this part of their time go together.
 const TOGETHER: u32 = 60;
+
+/// Deletions in flight at a time; they share a commit.
+const BATCH: usize = 256;
 
 /// When what cannot be removed now is tried again.
 const RETRY: Duration = Duration::from_secs(60);
@@ -67,13 +71,19 @@ pub async fn run(core: Arc<Core>, def: Arc<ResourceDef>, ttl: Duration, shutdown
     loop {
         changes.borrow_and_update();
         position = follow(&core, &bucket, position, ttl, &mut queue);
-        expire(&core, &bucket, &mut queue).await;
+        if core.is_leader() {
+            expire(&core, &bucket, &mut queue).await;
+        }
         let due = queue.next().map(|at| at + ttl / TOGETHER);
+        let expiry = async {
+            tokio::time::sleep_until(due.unwrap_or_else(Instant::now)).await;
+            core.wait_until_leader(&shutdown).await
+        };
         tokio::select! {
             () = shutdown.wait() => return,
             // Looked at now, because the time of the write is not written down anywhere.
             changed = changes.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
+            _ = expiry, if due.is_some() => {}
         }
     }
 }
@@ -135,24 +145,39 @@ fn follow(
 
 async fn expire(core: &Core, bucket: &Bucket, queue: &mut Queue) {
     let now = Instant::now();
-    while let Some((key, revision)) = queue.pop_due(now) {
-        let current = bucket.get(&key);
-        if current.is_none_or(|object| object.revision != revision) {
-            continue;
+    loop {
+        let due = std::iter::from_fn(|| queue.pop_due(now));
+        let due = due.filter(|(key, revision)| {
+            bucket
+                .get(key)
+                .is_some_and(|object| object.revision == *revision)
+        });
+        let due: Vec<_> = due.take(BATCH).collect();
+        let deletions = due.iter().map(|(key, revision)| {
+            core.store.commit(Mutation {
+                key: key.clone(),
+                expect: Expect::At(*revision),
+                change: Change::Delete,
+                class: Class::Volatile,
+                attachment: None,
+            })
+        });
+        let results = join_all(deletions).await;
+        let (is_last, mut failure) = (due.len() < BATCH, None);
+        for ((key, revision), result) in due.into_iter().zip(results) {
+            match result {
+                // Written again meanwhile: that write makes a new appointment.
+                Ok(_) | Err(sampan_store::Error::RevisionMismatch { .. }) => {}
+                Err(error) => {
+                    queue.put(key, now + RETRY, revision);
+                    failure = Some(error);
+                }
+            }
         }
-        let mutation = Mutation {
-            key: key.clone(),
-            expect: Expect::At(revision),
-            change: Change::Delete,
-            class: Class::Volatile,
-            attachment: None,
-        };
-        // Written again meanwhile: that write makes a new appointment.
-        if let Err(error) = core.store.commit(mutation).await
-            && !matches!(error, sampan_store::Error::RevisionMismatch { .. })
-        {
-            tracing::warn!(%error, "failed to delete an expired object");
-            queue.put(key, now + RETRY, revision);
+        if let Some(error) = failure {
+            return tracing::warn!(%error, "failed to delete expired objects");
+        }
+        if is_last {
             return;
         }
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use sampan_api::registry::ServedVersion;
 use sampan_api::{GroupVersionResource, Options, ResourceDef, Status, UserInfo, Verb};
+use sampan_store::Transaction;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -63,15 +64,17 @@ pub struct AdmissionRequest<'a> {
     /// What the audit log shows beside the request.
     pub annotations: Vec<(String, String)>,
     pub repeat: Repeat,
-    /// What plugins took for this write.
-    pub held: Vec<Box<dyn Held>>,
+    /// What plugins want committed together with this write.
+    pub riders: Vec<Box<dyn Rider>>,
 }
 
-/// What a plugin took for a write: kept when the write is stored, given back when it is not.
-pub trait Held: Send + Sync {
-    fn keep(self: Box<Self>);
+/// Adds to the transaction that stores an object, so that both happen or neither, whichever servers race.
+pub trait Rider: Send + Sync {
+    /// Held during the commit: writes on this server that would only conflict with each other take turns instead.
+    fn lock(&self) -> Arc<tokio::sync::Mutex<()>>;
 
-    fn give_back(self: Box<Self>) -> BoxFuture<'static, ()>;
+    /// Called again after each conflict. False if the whole write has to be repeated.
+    fn attach(&self, transaction: &mut Transaction) -> Result<bool, Status>;
 }
 
 /// What the mutating phase remembers of its first pass: there is a second one if something was changed after others
@@ -269,17 +272,27 @@ pub trait Reserve: Send + Sync + 'static {
     fn deleted<'a>(&'a self, server: &ApiServer, object: &'a Value) -> BoxFuture<'a, ()>;
 }
 
-/// What was taken; dropping it without [`Reservation::keep`] gives it back.
+/// What became of the write that a [`Reservation`] was made for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    Stored,
+    NotStored,
+    Unknown,
+}
+
+/// What was taken; dropping it gives it back.
 pub trait Reservation: Send {
-    /// Right before the object is stored, in its final form: notes down for everybody what it has taken.
+    /// Right before the object is stored, in its final form: records what it has taken. False if another server was
+    /// faster, and the write has to be repeated.
     fn record<'a>(
         &'a mut self,
         server: &ApiServer,
         object: &'a Value,
-    ) -> BoxFuture<'a, Result<(), Status>>;
+    ) -> BoxFuture<'a, Result<bool, Status>>;
 
-    /// The object is stored.
-    fn keep(self: Box<Self>, server: &ApiServer) -> BoxFuture<'static, ()>;
+    fn rider(&self, server: &ApiServer) -> Option<Box<dyn Rider>>;
+
+    fn finish(self: Box<Self>, server: &ApiServer, outcome: Outcome) -> BoxFuture<'static, ()>;
 }
 
 /// Passes in-process requests on to other API servers.

@@ -12,8 +12,8 @@ use sampan_api::registry::ServedVersion;
 use sampan_api::resource::GroupVersionResource;
 use sampan_api::{Reason, Registry, ResourceDef, Status, Target, UserInfo, Verb, meta};
 use sampan_client::{Body, Request, Transport};
-use sampan_store::{RangeQuery, Store, StoreFuture};
-use sampan_util::task;
+use sampan_store::{RangeQuery, Role, Store, StoreFuture};
+use sampan_util::{Shutdown, task};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -31,9 +31,11 @@ use crate::audit::Auditor;
 use crate::auth::{ChangeHandler, ObjectSource};
 use crate::conversion::Converter;
 use crate::encryption::Keys;
-use crate::inprocess::InProcess;
+use crate::inprocess::{Fence, InProcess};
 use crate::limits::MAX_TIMEOUT;
-use crate::request::{ApiRequest, Authorizer, Connection, LARGE_BYTES, Pipeline, Reply, permit};
+use crate::request::{
+    ApiRequest, Authorizer, Connection, LARGE_BYTES, Pipeline, Reply, permit, store_failed,
+};
 
 /// The state everything else stands on: rows, store, cache.
 pub struct Core {
@@ -103,6 +105,20 @@ impl Core {
         found.is_some_and(|record| {
             record.key == object.key && !keys.keys.is_current(&record.key, &record.value)
         })
+    }
+
+    pub fn is_leader(&self) -> bool {
+        matches!(*self.store.role().borrow(), Role::Leader(_))
+    }
+
+    /// Pauses work that only one server of a cluster should do. False at shutdown.
+    pub async fn wait_until_leader(&self, shutdown: &Shutdown) -> bool {
+        let mut role = self.store.role();
+        tokio::select! {
+            biased;
+            () = shutdown.wait() => false,
+            leader = role.wait_for(|role| matches!(role, Role::Leader(_))) => leader.is_ok(),
+        }
     }
 
     pub fn now(&self) -> jiff::Timestamp {
@@ -279,7 +295,22 @@ impl ApiServer {
 
     /// What an actor inside this process reaches the API with.
     pub fn transport(&self, user: UserInfo) -> Arc<dyn Transport> {
-        Arc::new(InProcess::new(self.clone(), self.auditor().cloned(), user))
+        Arc::new(InProcess::new(
+            self.clone(),
+            self.auditor().cloned(),
+            user,
+            None,
+        ))
+    }
+
+    /// For a component that runs on the leader only: its writes fail once the fence's term is over.
+    pub fn fenced_transport(&self, user: UserInfo, fence: Fence) -> Arc<dyn Transport> {
+        Arc::new(InProcess::new(
+            self.clone(),
+            self.auditor().cloned(),
+            user,
+            Some(fence),
+        ))
     }
 
     async fn run(self, request: ApiRequest) -> Result<Reply, Status> {
@@ -475,6 +506,19 @@ impl Pipeline for ApiServer {
         Box::pin(async move { tokio::spawn(work).await.unwrap_or_else(|_| failed()) })
     }
 
+    fn barrier(&self) -> Option<BoxFuture<'static, Result<(), Status>>> {
+        let caught_up = self.core().store.barrier()?;
+        let codec = Arc::clone(&self.core().codec);
+        Some(Box::pin(async move {
+            caught_up.await.map_err(store_failed)?;
+            // Lists would be incomplete, and the garbage collector would delete what the missing objects own.
+            let complete = codec.check_complete();
+            complete.map_err(|lost| Status::new(Reason::ServiceUnavailable, format!(
+                "this server cannot decrypt what another one stored, and serves nothing until it has the key: {}", lost.why
+            )))
+        }))
+    }
+
     fn size(&self, group: &str, version: &str, resource: &str) -> usize {
         let rows = self.core().registry.snapshot();
         let row = rows.by_resource(group, version, resource);
@@ -514,7 +558,7 @@ async fn connect(server: ApiServer, connection: Connection) -> Result<Value, Sta
         warnings: Vec::new(),
         annotations: Vec::new(),
         repeat: Repeat::default(),
-        held: Vec::new(),
+        riders: Vec::new(),
     };
     let mut result = server.admission().mutate(&mut request).await;
     if result.is_ok() {

@@ -1,10 +1,11 @@
 //! From trees to what the store keeps: encoding and encryption.
 
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 use sampan_store::{Attachment, Key};
 use serde_json::Value;
+use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::object::{Field, Selectable, encode};
@@ -20,7 +21,7 @@ pub struct Prepared {
 /// Encodes and, where the keys are for it, encrypts.
 pub struct StorageCodec {
     keys: RwLock<Arc<KeysInUse>>,
-    lost: Mutex<Option<Lost>>,
+    lost: watch::Sender<Option<Lost>>,
 }
 
 /// Keys, and the way to learn that nobody writes with them any more.
@@ -66,7 +67,7 @@ impl StorageCodec {
     pub fn new(keys: impl Into<Keys>) -> Self {
         Self {
             keys: RwLock::new(Arc::new(keys.into().into())),
-            lost: Mutex::default(),
+            lost: watch::Sender::default(),
         }
     }
 
@@ -120,8 +121,7 @@ impl StorageCodec {
         let Error::Encryption(_) = error else {
             return;
         };
-        let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
-        match &mut *lost {
+        self.lost.send_modify(|lost| match lost {
             Some(lost) => lost.others += 1,
             None => {
                 *lost = Some(Lost {
@@ -130,16 +130,23 @@ impl StorageCodec {
                     why: error.to_string(),
                 });
             }
-        }
+        });
+    }
+
+    /// Ready once [`StorageCodec::check_complete`] fails.
+    pub async fn incomplete(&self) {
+        let mut lost = self.lost.subscribe();
+        // The sender lives as long as `self`.
+        let _ = lost
+            .wait_for(|lost| lost.is_some() && !self.keys().keys.bears_loss())
+            .await;
     }
 
     /// What has no key. Without it lists would be short, and whoever keeps things tidy would remove what belongs to it.
     pub fn check_complete(&self) -> Result<(), Lost> {
-        let lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.keys().keys.bears_loss() {
-            return Ok(());
-        }
-        lost.clone().map_or(Ok(()), Err)
+        let lost = self.lost.borrow().clone();
+        lost.filter(|_| !self.keys().keys.bears_loss())
+            .map_or(Ok(()), Err)
     }
 }
 

@@ -164,6 +164,15 @@ impl Topics {
         self.each_of(event, |topic| lock(&topic.marks).lost = event.revision);
     }
 
+    /// Ends all subscribers with the news that nothing before `revision` can be read any more.
+    pub(super) fn expire(&mut self, revision: Revision) {
+        let by_field = self.by_field.iter().flat_map(HashMap::values);
+        for topic in self.by_key.values().chain(by_field) {
+            lock(&topic.marks).lost = revision;
+        }
+        self.end();
+    }
+
     /// All subscribers are told to end; those that come now are concerned no more.
     pub(super) fn end(&mut self) {
         let all = std::mem::take(self);

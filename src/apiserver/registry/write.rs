@@ -8,17 +8,21 @@ use sampan_api::field::ErrorList;
 use sampan_api::schema::show_absent;
 use sampan_api::strategy::NameRule;
 use sampan_api::{Reason, ResourceDef, Status, Verb, managed, meta};
-use sampan_store::{Change, Class, Error as StoreError, Expect, Key, Mutation, Revision};
+use sampan_store::{
+    Change, Class, Error as StoreError, Expect, Guard, Key, Mutation, Revision, Transaction,
+};
 use serde_json::Value;
+use tokio::time::Instant;
 
 use super::call::Call;
 use super::codec;
 use super::generate::generate_name;
 pub use super::generate::timestamp;
-use super::hooks::{Operation, Reservation};
+use super::hooks::{Operation, Outcome, Reservation};
 use super::object::{Object, splice};
 use super::server::no_such_resource;
 use crate::metadata;
+pub use crate::request::store_failed;
 use crate::uid::new_uid;
 
 /// Names tried for `generateName` before giving up.
@@ -115,12 +119,26 @@ impl Call {
     }
 
     async fn store_new(&mut self, object: &mut Value) -> Result<Written, Status> {
-        let written = self.try_store_new(object).await;
-        self.settle(written.is_ok()).await;
-        written
+        // Only what takes from a pool can lose a race for it, so other kinds are spared the copy.
+        let original = self.server.reserve(&self.def).map(|_| object.clone());
+        for _ in 0..RACES {
+            let written = self.try_store_new(object).await;
+            self.riders.clear();
+            match (written?, &original) {
+                (Some(written), _) => return Ok(written),
+                (None, Some(original)) => object.clone_from(original),
+                (None, None) => break,
+            }
+        }
+        let name = meta::text(object, &["metadata", "name"]);
+        Err(self.conflict(
+            name,
+            "too many conflicts with other writes; please try again",
+        ))
     }
 
-    async fn try_store_new(&mut self, object: &mut Value) -> Result<Written, Status> {
+    /// One pass; `None` if a race was lost.
+    async fn try_store_new(&mut self, object: &mut Value) -> Result<Option<Written>, Status> {
         let def = self.def.clone();
         let namespace = self.object_namespace().to_owned();
         metadata::match_namespace(object, &namespace)?;
@@ -148,10 +166,10 @@ impl Call {
             if self.bucket().get(&key).is_some() {
                 return Err(self.already_exists(&name));
             }
-            return Ok(Written {
+            return Ok(Some(Written {
                 bytes: self.render_dry(object, 0).await?,
                 created: true,
-            });
+            }));
         }
         if let Some(version) = meta::remove(object, &["metadata", "resourceVersion"])
             && !matches!(version.as_str(), Some("" | "0"))
@@ -164,21 +182,57 @@ impl Call {
                 )
             });
         }
-        if let Some(reservation) = &mut reservation {
-            reservation.record(&self.server, object).await?;
+        let written = match self.record_reservation(&mut reservation, object).await? {
+            true => self.put_new(&key, &name, object).await,
+            false => Ok(None),
+        };
+        self.finish_reservation(reservation, written).await
+    }
+
+    async fn put_new(
+        &self,
+        key: &Key,
+        name: &str,
+        object: &Value,
+    ) -> Result<Option<Written>, Status> {
+        let class = class_of(&self.def, object, None);
+        match self.put(key, Expect::Absent, object, class).await? {
+            Ok((bytes, _)) => Ok(Some(Written {
+                bytes,
+                created: true,
+            })),
+            Err(StoreError::Contended) => Ok(None),
+            Err(error) => Err(self.create_failed(key, name, error)),
         }
-        let class = class_of(&def, object, None);
-        let (bytes, _) = self
-            .put(&key, Expect::Absent, object, class)
-            .await?
-            .map_err(|error| self.create_failed(&key, &name, error))?;
+    }
+
+    /// False if the race for what was reserved is lost.
+    async fn record_reservation(
+        &mut self,
+        reservation: &mut Option<Box<dyn Reservation>>,
+        object: &Value,
+    ) -> Result<bool, Status> {
+        let Some(reservation) = reservation else {
+            return Ok(true);
+        };
+        self.riders.extend(reservation.rider(&self.server));
+        reservation.record(&self.server, object).await
+    }
+
+    async fn finish_reservation(
+        &self,
+        reservation: Option<Box<dyn Reservation>>,
+        written: Result<Option<Written>, Status>,
+    ) -> Result<Option<Written>, Status> {
+        let outcome = match &written {
+            Ok(Some(_)) => Outcome::Stored,
+            Err(status) if status.is(Reason::Timeout) => Outcome::Unknown,
+            Ok(None) | Err(_) => Outcome::NotStored,
+        };
         if let Some(reservation) = reservation {
-            reservation.keep(&self.server).await;
+            reservation.finish(&self.server, outcome).await;
         }
-        Ok(Written {
-            bytes,
-            created: true,
-        })
+        written
     }
 
     fn check_new(&self, object: &Value) -> Result<(), Status> {
@@ -233,7 +287,7 @@ impl Call {
                 }
             };
             let written = self.update_once(source, &key, &current).await;
-            self.settle(matches!(written, Ok(Some(_)))).await;
+            self.riders.clear();
             if let Some(written) = written? {
                 return Ok(written);
             }
@@ -324,14 +378,11 @@ impl Call {
                     .await?;
             }
         }
-        if let Some(reservation) = &mut reservation {
-            reservation.record(&self.server, &object).await?;
-        }
-        let written = self.finish(key, current, &object, &old).await?;
-        if let (Some(_), Some(reservation)) = (&written, reservation) {
-            reservation.keep(&self.server).await;
-        }
-        Ok(written)
+        let written = match self.record_reservation(&mut reservation, &object).await? {
+            true => self.finish(key, current, &object, &old).await,
+            false => Ok(None),
+        };
+        self.finish_reservation(reservation, written).await
     }
 
     /// Writes, or deletes what only waited for its finalizers, or does nothing if nothing changed.
@@ -571,9 +622,6 @@ impl Call {
             });
         }
         let plain = sealed.plain.clone();
-        if matches!(expect, Expect::Absent) {
-            self.check_still_made(object)?;
-        }
         let mutation = Mutation {
             key: key.clone(),
             expect,
@@ -581,11 +629,65 @@ impl Call {
             class,
             attachment: Some(sealed.attachment),
         };
-        Ok(core
-            .store
-            .commit(mutation)
-            .await
-            .map(|revision| (splice(&plain, revision), revision)))
+        let committed = self.commit(mutation, object).await?;
+        Ok(committed.map(|revision| (splice(&plain, revision), revision)))
+    }
+
+    /// Commits with the riders, until no other write gets in the way.
+    async fn commit(
+        &self,
+        mutation: Mutation,
+        object: &Value,
+    ) -> Result<Result<Revision, StoreError>, Status> {
+        let core = self.server.core();
+        let mut locks = Vec::new();
+        for rider in &self.riders {
+            locks.push(rider.lock().lock_owned().await);
+        }
+        loop {
+            let mut transaction = self.fenced(mutation.clone());
+            if mutation.expect == Expect::Absent && self.def.is_custom() {
+                // The guard first: the check then sees at least what the guard allows.
+                transaction.guards.extend(self.crd_guard());
+                self.check_still_made(object)?;
+            }
+            for rider in &self.riders {
+                if !rider.attach(&mut transaction)? {
+                    return Ok(Err(StoreError::Contended));
+                }
+            }
+            match core.store.transact(transaction).await {
+                Err(StoreError::Contended) if Instant::now() < self.deadline => {}
+                result => return Ok(result),
+            }
+        }
+    }
+
+    fn fenced(&self, mutation: Mutation) -> Transaction {
+        Transaction {
+            term: self.fence,
+            ..mutation.into()
+        }
+    }
+
+    /// Another server may begin to delete the CRD before this one hears of it.
+    fn crd_guard(&self) -> Option<Guard> {
+        let core = self.server.core();
+        if !core.store.is_replicated() {
+            return None;
+        }
+        let crds = core.registry.snapshot().by_kind(
+            "apiextensions.k8s.io",
+            "v1",
+            "CustomResourceDefinition",
+        )?;
+        Some(Guard {
+            key: crds
+                .key(None, &format!("{}.{}", self.def.plural, self.def.group()))
+                .into(),
+            unchanged_since: core.cache.revision(),
+            must_exist: true,
+        })
     }
 
     /// A definition may have gone, or begun to, since the request came: nothing new may stay behind it.
@@ -632,7 +734,12 @@ impl Call {
             class: class_of(&self.def, object, None),
             attachment: Some(last),
         };
-        let result = self.server.core().store.commit(mutation).await;
+        let result = self
+            .server
+            .core()
+            .store
+            .transact(self.fenced(mutation))
+            .await;
         if result.is_ok()
             && let Some(hook) = self.server.reserve(&self.def)
         {
@@ -645,29 +752,10 @@ impl Call {
 /// A lost race is no error; anything else is.
 fn lost(error: StoreError) -> Result<(), Status> {
     match error {
-        StoreError::RevisionMismatch { .. } | StoreError::KeyExists { .. } => Ok(()),
+        StoreError::RevisionMismatch { .. }
+        | StoreError::KeyExists { .. }
+        | StoreError::Contended => Ok(()),
         error => Err(store_failed(error)),
-    }
-}
-
-pub fn store_failed(error: StoreError) -> Status {
-    match error {
-        StoreError::Overloaded => {
-            let mut status = Status::new(
-                Reason::TooManyRequests,
-                "the server has received too many requests and has asked us to try again later",
-            );
-            status.details = Some(Box::new(sampan_api::status::Details {
-                retry_after_seconds: 1,
-                ..Default::default()
-            }));
-            status
-        }
-        StoreError::Unavailable => Status::new(
-            Reason::ServiceUnavailable,
-            "the store is shutting down or not started",
-        ),
-        error => Status::internal(error),
     }
 }
 

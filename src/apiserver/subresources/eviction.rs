@@ -197,6 +197,7 @@ async fn take(plain: &Plain, budget: &Value, dry_run: bool) -> Result<(), Status
         strict_errors: Vec::new(),
         record: Record::default(),
         authorized: false,
+        fence: plain.call.fence,
         request: Request {
             verb: Verb::Update,
             target: Target {
@@ -302,6 +303,7 @@ async fn delete(
         strict_errors: Vec::new(),
         record: Record::default(),
         authorized: false,
+        fence: plain.call.fence,
         request: Request {
             verb: Verb::Delete,
             target,

@@ -28,9 +28,8 @@ impl K3sOption {
     }
 }
 
-const ONE_SERVER: Verdict = Refused(
-    "only one server, with SQLite, is supported; remove the option and join other nodes as agents",
-);
+const NO_SPLIT_ROLES: Verdict =
+    Refused("every server runs both the API server and the datastore; remove the option");
 const NO_EXTERNAL_DATASTORE: Verdict =
     Refused("external datastores are not supported; remove the option to use the built-in SQLite");
 const DATASTORE_DETAIL: Verdict = Ignored("it only applies to an external datastore");
@@ -39,12 +38,9 @@ const NO_SNAPSHOTS: Verdict = Refused(
     "no snapshots would be taken; remove the option, and back up DATA-DIR/server while the server is stopped",
 );
 const NO_RESTORE: Verdict = Refused(
-    "there is no etcd to reset; to restore, stop the server and put a backup of DATA-DIR/server in place",
+    "there are no etcd snapshots; to restore, stop the server and put a backup of DATA-DIR/server in place",
 );
 const S3_DETAIL: Verdict = Ignored("it only applies to etcd-s3");
-const NO_AGENT_TOKEN: Verdict = Refused(
-    "a separate agent token is not supported; use --token, or `sampan token create` for tokens that expire",
-);
 const NO_FLANNEL: Verdict =
     Refused("the pod network is not flannel; remove the option, or use --disable=network");
 const NO_CLOUD_CONTROLLER: Verdict = Ignored("there is no cloud controller manager");
@@ -63,14 +59,9 @@ const ONE_PORT: Verdict = Refused("the API server has one port; use --https-list
 #[rustfmt::skip]
 pub static OPTIONS: &[K3sOption] = &[
     // Cluster and datastore
-    option("server", One, Server, Refused("only one server is supported; run `sampan agent` to join it")),
-    option("agent-token", One, Server, NO_AGENT_TOKEN),
-    option("agent-token-file", One, Server, NO_AGENT_TOKEN),
-    option("cluster-init", Switch, Server, ONE_SERVER),
-    option("cluster-reset", Switch, Server, NO_RESTORE),
     option("cluster-reset-restore-path", One, Server, NO_RESTORE),
-    option("disable-apiserver", Switch, Server, ONE_SERVER),
-    option("disable-etcd", Switch, Server, ONE_SERVER),
+    option("disable-apiserver", Switch, Server, NO_SPLIT_ROLES),
+    option("disable-etcd", Switch, Server, NO_SPLIT_ROLES),
     option("datastore-endpoint", One, Server, NO_EXTERNAL_DATASTORE),
     option("datastore-cafile", One, Server, DATASTORE_DETAIL),
     option("datastore-certfile", One, Server, DATASTORE_DETAIL),

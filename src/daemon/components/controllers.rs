@@ -31,12 +31,14 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
     let metrics = settings.metrics.clone();
     let instance = Instance::new(move |stop| {
         let (reader, settings) = (reader.clone(), settings.clone());
-        let plane = Arc::clone(&context.host.plane);
+        let (plane, fence) = (Arc::clone(&context.host.plane), context.fence.clone());
+        context.publish_lease(reader.clone(), stop.clone());
         let client_of = move |name: &str| {
-            plane.client(match name.starts_with("system:") {
+            let user = match name.starts_with("system:") {
                 true => UserInfo::authenticated(name, &[]),
                 false => UserInfo::service_account(SERVICE_ACCOUNT_NAMESPACE, name, ""),
-            })
+            };
+            plane.fenced_client(user, fence.clone())
         };
         async move {
             sampan_controllers::run(reader, client_of, settings, stop).await;
@@ -55,7 +57,18 @@ fn settings(host: &ServerHost) -> sampan_controllers::Settings {
     );
     settings.node_mask_v4 = NODE_PREFIX_V4;
     settings.node_mask_v6 = NODE_PREFIX_V6;
-    settings.control_plane_nodes = host.node_name.iter().cloned().collect();
+    let (own, member) = (
+        host.node_name.clone(),
+        host.plane.datastore.member().cloned(),
+    );
+    settings.is_server = Arc::new(move |node| match &member {
+        Some(member) => member
+            .store
+            .members()
+            .iter()
+            .any(|one| one.server.name == node),
+        None => own.as_deref() == Some(node),
+    });
     settings.authorities = Some(Authorities {
         client: pki.client_ca.clone(),
         kubelet_serving: pki.kubelet_ca.clone(),

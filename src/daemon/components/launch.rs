@@ -5,16 +5,20 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use sampan_api::UserInfo;
+use sampan_apiserver::inprocess::Fence;
 use sampan_apiserver::metrics::Extra;
 use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_net::health::{Health, Scope};
 use sampan_util::watchdog::Watchdog;
 use sampan_util::{Parts, Shutdown};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::{
     COMPONENTS, Cleanup, Component, Disabled, Identity, Pages, Role, Start, enabled, endpoint,
+    leader,
 };
 use crate::agent::NodeHost;
 use crate::controlplane::ControlPlane;
@@ -43,6 +47,8 @@ pub(super) struct Context<H> {
     pub(super) watchdog: Watchdog,
     /// Outlasts the single runs of the component.
     pub(super) shutdown: Shutdown,
+    /// The term in which a [`Role::Leader`] component runs.
+    pub(super) fence: Fence,
 }
 
 impl<H: Host> Context<H> {
@@ -51,6 +57,13 @@ impl<H: Host> Context<H> {
         let name = self.component.name;
         if matches!(self.component.identity, Identity::None) {
             anyhow::bail!("{name} has no identity in the component table");
+        }
+        if let (Role::Leader(_), Some(plane), Some(user)) = (
+            &self.component.role,
+            self.host.plane(),
+            self.component.user(),
+        ) {
+            return Ok(plane.fenced_client(UserInfo::authenticated(user, &[]), self.fence.clone()));
         }
         let client = self.host.client(self.component.user()).await;
         client.with_context(|| format!("cannot set up the API client of {name}"))
@@ -65,7 +78,7 @@ impl<H: Host> Context<H> {
     }
 }
 
-type Run = Box<dyn FnMut(Shutdown) -> BoxFuture<'static, anyhow::Result<()>> + Send>;
+pub(super) type Run = Box<dyn FnMut(Shutdown) -> BoxFuture<'static, anyhow::Result<()>> + Send>;
 
 /// A component that is ready to run.
 pub(super) struct Instance {
@@ -162,7 +175,9 @@ async fn launch<H: Host>(
 ) -> anyhow::Result<()> {
     let watchdog = Watchdog::default();
     let health = health(component, host.parts(), &watchdog);
+    let fence = watch::Sender::new(None);
     let context = Context {
+        fence: fence.subscribe(),
         component,
         host: Arc::clone(&host),
         health: health.clone(),
@@ -175,6 +190,12 @@ async fn launch<H: Host>(
     if let (Some(plane), Some(metrics)) = (host.plane(), &metrics) {
         plane.add_metrics(Arc::clone(metrics));
     }
+    let run = match (&component.role, host.plane()) {
+        (Role::Leader(_), Some(plane)) => {
+            leader::while_leading(run, plane.datastore.store().role(), fence)
+        }
+        _ => run,
+    };
     let gate = host.plane().map(|plane| plane.gate.clone());
     let stop = shutdown.child();
     let pages = endpoint::serve_standard(

@@ -32,6 +32,7 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
     let instance = Instance::new(move |stop| {
         let (client, configuration) = (client.clone(), configuration.clone());
         let metrics = Arc::clone(&metrics);
+        context.publish_lease(client.clone(), stop.clone());
         async move {
             let informers = Informers::new(client.clone(), stop.clone());
             sampan_scheduler::run(client, informers, configuration, metrics, stop).await;

@@ -42,7 +42,7 @@ fn with_sight<T>(params: &Value, look: impl FnOnce(&Sight<'_>) -> T) -> T {
         warnings: Vec::new(),
         annotations: Vec::new(),
         repeat: Repeat::default(),
-        held: Vec::new(),
+        riders: Vec::new(),
     };
     let subject = Subject::with(|name| {
         (name == "n").then(|| json!({"metadata": {"name": "n", "managedFields": [1]}}))

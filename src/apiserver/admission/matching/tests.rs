@@ -47,7 +47,7 @@ impl Bed {
             warnings: Vec::new(),
             annotations: Vec::new(),
             repeat: Repeat::default(),
-            held: Vec::new(),
+            riders: Vec::new(),
         }
     }
 }

@@ -1,48 +1,22 @@
-//! The figures of quotas: charging, refunding, counting, one at a time in each namespace.
+//! A quota's usage: charging and counting.
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use sampan_api::meta::{self, at, entries, text};
 use sampan_api::quantity::Quantity;
 use sampan_api::quota::{Amounts, Subject, add, amounts};
 use sampan_api::{ResourceDef, Status, managed};
-use sampan_store::{Change, Class, Error as StoreError, Expect, Key, Mutation};
+use sampan_store::{Change, Class, Expect, Key, Mutation};
 use serde_json::Value;
 
-use super::{Charge, Held, RACES, is_settled};
 use crate::registry::object::Object;
-use crate::registry::server::Core;
-use crate::registry::write::{store_failed, timestamp};
-
-/// What was charged for a write that is not stored yet.
-pub(super) struct Entry {
-    pub(super) row: Arc<ResourceDef>,
-    pub(super) namespace: String,
-    pub(super) name: String,
-    pub(super) uid: String,
-    /// The version an update starts from.
-    pub(super) base: Option<String>,
-    /// By uid of the quota.
-    pub(super) charged: Vec<(String, Amounts)>,
-}
-
-#[derive(Default)]
-struct Open {
-    next: u64,
-    entries: BTreeMap<u64, Entry>,
-}
-
-type Turns = HashMap<String, Arc<tokio::sync::Mutex<()>>>;
+use crate::registry::server::{Core, no_such_resource};
+use crate::registry::write::timestamp;
 
 pub(super) struct Ledger {
-    core: Arc<Core>,
-    open: Mutex<Open>,
-    turns: Mutex<Turns>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) core: Arc<Core>,
+    locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 /// Amounts as a status shows them.
@@ -57,19 +31,15 @@ impl Ledger {
     pub(super) fn new(core: Arc<Core>) -> Arc<Self> {
         Arc::new(Self {
             core,
-            open: Mutex::default(),
-            turns: Mutex::default(),
+            locks: Mutex::default(),
         })
     }
 
-    /// Whoever charges, refunds or counts in a namespace holds its turn.
-    pub(super) async fn turn(&self, namespace: &str) -> tokio::sync::OwnedMutexGuard<()> {
-        let turn = {
-            let mut turns = lock(&self.turns);
-            turns.retain(|name, turn| Arc::strong_count(turn) > 1 || name == namespace);
-            turns.entry(namespace.to_owned()).or_default().clone()
-        };
-        turn.lock_owned().await
+    /// Held while a namespace is charged.
+    pub(super) fn lock(&self, namespace: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.retain(|name, lock| Arc::strong_count(lock) > 1 || name == namespace);
+        locks.entry(namespace.to_owned()).or_default().clone()
     }
 
     fn row(&self) -> Option<Arc<ResourceDef>> {
@@ -87,62 +57,9 @@ impl Ledger {
         snapshot.map.under(&prefix).cloned().collect()
     }
 
-    pub(super) fn enter(self: &Arc<Self>, entry: Entry) -> Box<dyn Held> {
-        let mut open = lock(&self.open);
-        open.next += 1;
-        let id = open.next;
-        open.entries.insert(id, entry);
-        Box::new(Charge {
-            ledger: self.clone(),
-            id: Some(id),
-        })
-    }
-
-    pub(super) fn leave(&self, id: u64) -> Option<Entry> {
-        lock(&self.open).entries.remove(&id)
-    }
-
-    pub(super) async fn give_back(&self, id: u64) {
-        let namespace = lock(&self.open)
-            .entries
-            .get(&id)
-            .map(|entry| entry.namespace.clone());
-        let Some(namespace) = namespace else { return };
-        let _turn = self.turn(&namespace).await;
-        if let Some(entry) = self.leave(id) {
-            self.refund(&entry.namespace, &entry.charged).await;
-        }
-    }
-
-    /// Takes charges back; a quota that has gone meanwhile needs nothing.
-    pub(super) async fn refund(&self, namespace: &str, charged: &[(String, Amounts)]) {
-        for (uid, amounts) in charged {
-            let less: Amounts = amounts
-                .iter()
-                .map(|(name, amount)| (name.clone(), -*amount))
-                .collect();
-            for _ in 0..RACES {
-                let quotas = super::all_in(&self.core, "", "resourcequotas", namespace);
-                let Some(quota) = quotas.iter().find(|quota| super::uid_of(quota) == uid) else {
-                    break;
-                };
-                match self.add(quota, &less).await {
-                    Ok(true) => break,
-                    Ok(false) => {}
-                    Err(error) => {
-                        tracing::warn!(namespace, %error, "failed to release quota after a failed write; usage stays too high until the next resync");
-                        break;
-                    }
-                }
-            }
-        }
-    }
-
-    /// Adds to what a quota shows as used; false if the quota has changed meanwhile.
-    pub(super) async fn add(&self, quota: &Value, more: &Amounts) -> Result<bool, Status> {
-        let Some(row) = self.row() else {
-            return Ok(false);
-        };
+    /// The change that adds to what a quota shows as used, unless the quota has changed meanwhile.
+    pub(super) fn charged(&self, quota: &Value, more: &Amounts) -> Result<Mutation, Status> {
+        let row = self.row().ok_or_else(no_such_resource)?;
         let mut used = amounts(at(quota, &["status", "used"]));
         add(&mut used, more);
         for amount in used.values_mut() {
@@ -160,37 +77,24 @@ impl Ledger {
             time: &time,
         };
         managed::update(&mut changed, quota, &write);
-        self.store(&row, &changed).await
-    }
-
-    async fn store(&self, row: &ResourceDef, quota: &Value) -> Result<bool, Status> {
         let text = |key| text(quota, &["metadata", key]);
-        let Ok(revision) = text("resourceVersion").parse() else {
-            return Ok(false);
-        };
         let key: Key = row.key(Some(text("namespace")), text("name")).into();
-        let fields = self.core.cache.bucket(row).fields();
+        let fields = self.core.cache.bucket(&row).fields();
         let sealed = self
             .core
             .codec
-            .seal(&fields, &key, quota)
+            .seal(&fields, &key, &changed)
             .map_err(Status::internal)?;
-        let mutation = Mutation {
+        Ok(Mutation {
             key,
-            expect: Expect::At(revision),
+            expect: Expect::At(text("resourceVersion").parse().map_err(Status::internal)?),
             change: Change::Put(sealed.value),
             class: Class::Durable,
             attachment: Some(sealed.attachment),
-        };
-        match self.core.store.commit(mutation).await {
-            Ok(_) => Ok(true),
-            Err(StoreError::RevisionMismatch { .. }) => Ok(false),
-            Err(error) => Err(store_failed(error)),
-        }
+        })
     }
 
-    /// What the objects of a namespace use of a quota, those included that are charged and not
-    /// stored yet. Names that nothing is known about keep their figures.
+    /// What the objects of a namespace use of a quota. Names that nothing is known about keep their amounts.
     pub(super) fn count(&self, quota: &Value, before: &Value, now: jiff::Timestamp) -> Amounts {
         let hard = at(quota, &["status", "hard"]);
         let mut used = amounts(at(before, &["status", "used"]));
@@ -226,8 +130,6 @@ impl Ledger {
         now: jiff::Timestamp,
     ) -> Amounts {
         let namespace = text(quota, &["metadata", "namespace"]);
-        // The open entries first: what is stored between the two looks is then not missed.
-        let open = self.open_of(row, namespace, super::uid_of(quota));
         let objects: Vec<Value> = self
             .objects(row, namespace)
             .iter()
@@ -239,44 +141,6 @@ impl Ledger {
                 add(&mut total, &subject.usage(object, now));
             }
         }
-        for (entry, charge) in &open {
-            let object = objects
-                .iter()
-                .find(|object| text(object, &["metadata", "name"]) == entry.name);
-            if !is_settled(entry, object) {
-                add(&mut total, charge);
-            }
-        }
         total
-    }
-
-    fn open_of(&self, row: &ResourceDef, namespace: &str, quota: &str) -> Vec<(Entry, Amounts)> {
-        let open = lock(&self.open);
-        let mine = |entry: &&Entry| {
-            entry.namespace == namespace
-                && entry.row.group() == row.group()
-                && entry.row.plural == row.plural
-        };
-        open.entries
-            .values()
-            .filter(mine)
-            .filter_map(|entry| {
-                let charge = entry.charged.iter().find(|(uid, _)| uid == quota)?;
-                Some((entry.bare(), charge.1.clone()))
-            })
-            .collect()
-    }
-}
-
-impl Entry {
-    fn bare(&self) -> Self {
-        Self {
-            row: self.row.clone(),
-            namespace: self.namespace.clone(),
-            name: self.name.clone(),
-            uid: self.uid.clone(),
-            base: self.base.clone(),
-            charged: Vec::new(),
-        }
     }
 }

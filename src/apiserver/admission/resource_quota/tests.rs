@@ -50,11 +50,12 @@ impl Store for Stubborn {
     fn start(&self, sink: Arc<dyn Sink>) -> Result<Revision, StoreError> {
         self.store.start(sink)
     }
-    fn commit(&self, mutation: Mutation) -> StoreFuture<Revision> {
-        if mutation.key.ends_with("/stuck") && self.refuses.load(Ordering::Relaxed) {
+    fn transact(&self, transaction: Transaction) -> StoreFuture<Revision> {
+        let is_stuck = |mutation: &Mutation| mutation.key.ends_with("/stuck");
+        if transaction.others.iter().any(is_stuck) && self.refuses.load(Ordering::Relaxed) {
             return Box::pin(async { Err(StoreError::Overloaded) });
         }
-        self.store.commit(mutation)
+        self.store.transact(transaction)
     }
     fn range(&self, query: RangeQuery) -> StoreFuture<Range> {
         self.store.range(query)
@@ -192,7 +193,7 @@ async fn writes_side_by_side_never_get_more_than_there_is() {
         let limit = 5 + 7 * round;
         bed.quota(json!({"configmaps": limit.to_string(), "count/configmaps": "1000"}))
             .await;
-        // Every name twice: what is charged for the second one is given back.
+        // Every name twice: the second one is charged nothing.
         let creates = (0..48).map(|index| {
             let bed = &bed;
             async move {

@@ -200,3 +200,56 @@ async fn watches_end_with_a_bookmark_when_their_time_is_over() {
     assert_eq!(event.kind, EventKind::Bookmark);
     assert!(stream.next().await.is_none());
 }
+
+#[tokio::test]
+async fn a_snapshot_expires_watches_and_reaches_observers() {
+    use sampan_store::{Event, Sink as _};
+
+    use crate::auth::ObjectSource as _;
+
+    let bed = bed();
+    let start = revision(&bed.config("gone", json!({})).await);
+    let resume = || Options {
+        resource_version: Some(start.to_string()),
+        ..Options::default()
+    };
+    let open = bed.watch(resume()).await;
+    let (seen, observed) = std::sync::mpsc::channel();
+    let core = bed.server.core();
+    let observer = move |change: &crate::auth::ObjectChange| {
+        seen.send((change.name.clone(), change.new.is_some()))
+            .unwrap()
+    };
+    core.subscribe("", "configmaps", Arc::new(observer));
+    let change = |name: &str, value: Option<&'static str>| Event {
+        revision: start + 5,
+        key: format!("/registry/core/configmaps/default/{name}").into(),
+        value: value.map(Into::into),
+        previous: None,
+        created: start + 5,
+        attachment: None,
+    };
+    let new = r#"{"metadata":{"name":"new","namespace":"default"}}"#;
+    core.cache
+        .restored(&[change("gone", None), change("new", Some(new))], start + 9);
+
+    for mut stream in [open, bed.watch(resume()).await] {
+        assert!(stream.next().await.unwrap().unwrap_err().is_expired());
+    }
+    let list = bed.list(Options::default()).await.unwrap();
+    assert_eq!(
+        (names(&list), list.resource_version),
+        (vec!["new".to_owned()], (start + 9).to_string())
+    );
+    let expected = [("gone", true), ("gone", false), ("new", true)]
+        .map(|(name, exists)| (name.to_owned(), exists));
+    assert_eq!(observed.try_iter().collect::<Vec<_>>(), expected);
+
+    // A value that another server sealed with a key that this one lacks is no deletion.
+    core.cache.committed(&[Event {
+        revision: start + 10,
+        ..change("new", Some("k8s:enc:aescbc:v1:other:x"))
+    }]);
+    assert_eq!(names(&bed.list(Options::default()).await.unwrap()), ["new"]);
+    assert!(core.codec.check_complete().is_err());
+}

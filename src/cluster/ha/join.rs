@@ -1,0 +1,322 @@
+//! A joining server fetches what all servers share: the CAs and the keys. Only the server token opens this route.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::response::Response;
+use axum::routing::post;
+use http::header::AUTHORIZATION;
+use http::{HeaderMap, Method, StatusCode};
+use ring::digest::{SHA256, digest};
+use sampan_api::Reason;
+use sampan_client::{Credentials, HttpsTransport};
+use sampan_pki::JoinToken;
+use sampan_pki::files::{self, PRIVATE, PUBLIC};
+use sampan_store::Store as _;
+use sampan_store::raft::RaftStore;
+use sampan_util::Backoff;
+use serde::{Deserialize, Serialize};
+
+use super::record::{Member, Record};
+use super::{NOT_REPLICATED, failure, json};
+
+const PATH: &str = "/sampan/v1/join";
+const USER_AGENT: &str = concat!("sampan-server/", env!("CARGO_PKG_VERSION"));
+const MAX_REQUEST_BYTES: usize = 64 << 10;
+const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+
+/// Below the server's directory. A joining server gets them, and never generates one.
+pub const SHARED_FILES: &[&str] = &[
+    "tls/server-ca.key",
+    "tls/server-ca.crt",
+    "tls/kubelet-ca.key",
+    "tls/kubelet-ca.crt",
+    "tls/client-ca.key",
+    "tls/client-ca.crt",
+    "tls/request-header-ca.key",
+    "tls/request-header-ca.crt",
+    "tls/peer-ca.key",
+    "tls/peer-ca.crt",
+    "tls/service.key",
+    "cred/encryption-keys",
+    "token",
+    "agent-token",
+];
+
+/// The options that all servers must agree on, by name.
+pub type SharedSettings = BTreeMap<String, String>;
+
+#[derive(Serialize, Deserialize)]
+struct JoinRequest {
+    settings: SharedSettings,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Bootstrap {
+    pub cluster_id: String,
+    members: Vec<Member>,
+    files: BTreeMap<String, String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    #[error(
+        "joining as a server needs --token or --token-file, with the content of <data-dir>/server/token of a server"
+    )]
+    NoToken,
+    #[error(
+        "this server has lost its store and knows no other server to get it from. Pass --server, restore a backup of \
+         <data-dir>/server, or remove <data-dir>/server to begin with an empty cluster"
+    )]
+    NoServer,
+    #[error(
+        "the server {server} is not the one the token was made for: check --server, or copy the token again from \
+         <data-dir>/server/token"
+    )]
+    WrongCluster { server: String },
+    #[error(
+        "the server {server} does not accept the token; copy it from <data-dir>/server/token on that server"
+    )]
+    TokenRefused { server: String },
+    #[error("the server {server} refuses this one: {message}")]
+    Refused { server: String, message: String },
+    #[error("{server}: {reason}")]
+    Unavailable { server: String, reason: String },
+    #[error("the response to the join request lacks {0}")]
+    Incomplete(&'static str),
+    #[error(transparent)]
+    Pki(#[from] sampan_pki::Error),
+}
+
+/// The serving side.
+pub struct Admission {
+    /// `None` on a server that runs alone.
+    pub store: Option<Arc<RaftStore>>,
+    pub server_dir: PathBuf,
+    pub password: String,
+    pub settings: SharedSettings,
+}
+
+pub fn router(admission: Admission) -> Router {
+    let route = post(admit).layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES));
+    Router::new()
+        .route(PATH, route)
+        .with_state(Arc::new(admission))
+}
+
+async fn admit(State(own): State<Arc<Admission>>, headers: HeaderMap, body: Bytes) -> Response {
+    let Some(store) = &own.store else {
+        return failure(Reason::Conflict, NOT_REPLICATED);
+    };
+    // RBAC lets every join token and every administrator get here. Digests are compared, so that timing reveals nothing.
+    let bearer = headers
+        .get(AUTHORIZATION)
+        .and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
+    let hash = |password: &[u8]| digest(&SHA256, password).as_ref().to_vec();
+    if bearer.map(hash) != Some(hash(own.password.as_bytes())) {
+        let message = "this token can only join agents; a server joins with the content of <data-dir>/server/token";
+        return failure(Reason::Forbidden, message);
+    }
+    let request: JoinRequest = match serde_json::from_slice(&body) {
+        Ok(request) => request,
+        Err(error) => return failure(Reason::BadRequest, error),
+    };
+    let differences = differences(&own.settings, &request.settings);
+    if !differences.is_empty() {
+        return failure(
+            Reason::Conflict,
+            format!(
+                "all servers need the same settings, but {}",
+                differences.join(", and ")
+            ),
+        );
+    }
+    let read = |name: &&str| {
+        let text = sampan_util::file::read_text(&own.server_dir.join(name));
+        text.map(|text| ((*name).to_owned(), text))
+            .map_err(|error| format!("cannot read {name}: {error}"))
+    };
+    match SHARED_FILES.iter().map(read).collect() {
+        Ok(files) => {
+            let members = store.members().into_iter().map(Into::into).collect();
+            let cluster_id = store.status().cluster_id;
+            json(
+                StatusCode::OK,
+                &Bootstrap {
+                    cluster_id,
+                    members,
+                    files,
+                },
+            )
+        }
+        Err(message) => failure(Reason::InternalError, message),
+    }
+}
+
+/// An option that only one of two versions knows is not compared.
+fn differences(cluster: &SharedSettings, joining: &SharedSettings) -> Vec<String> {
+    let shown = |value: &str| {
+        if value.is_empty() {
+            "not set".to_owned()
+        } else {
+            value.to_owned()
+        }
+    };
+    let differing = cluster.iter().filter_map(|(name, ours)| {
+        let theirs = joining.get(name).filter(|theirs| *theirs != ours)?;
+        Some(format!(
+            "--{name} is {} in the cluster and {} on the joining server",
+            shown(ours),
+            shown(theirs)
+        ))
+    });
+    differing.collect()
+}
+
+/// Asks the servers in turn, with each token, until one responds; machines of one house boot in any order.
+pub async fn fetch(
+    servers: &[String],
+    tokens: &[JoinToken],
+    settings: &SharedSettings,
+) -> Result<Bootstrap, JoinError> {
+    if servers.is_empty() {
+        return Err(JoinError::NoServer);
+    }
+    let mut failures: u32 = 0;
+    loop {
+        let mut refusal = None;
+        for server in servers {
+            for token in tokens {
+                match fetch_once(server, token, settings).await {
+                    Ok(bootstrap) => return Ok(bootstrap),
+                    Err(error @ JoinError::Unavailable { .. }) if failures.is_multiple_of(10) => {
+                        tracing::info!(%error, "waiting for a server to join");
+                    }
+                    Err(JoinError::Unavailable { .. }) => {}
+                    Err(error) => drop(refusal.get_or_insert(error)),
+                }
+            }
+        }
+        if let Some(error) = refusal.or_else(|| tokens.is_empty().then_some(JoinError::NoToken)) {
+            return Err(error);
+        }
+        tokio::time::sleep(RETRY.delay(failures)).await;
+        failures = failures.saturating_add(1);
+    }
+}
+
+async fn fetch_once(
+    server: &str,
+    token: &JoinToken,
+    settings: &SharedSettings,
+) -> Result<Bootstrap, JoinError> {
+    let failed = |error: sampan_client::Error| {
+        let server = server.to_owned();
+        match error.status() {
+            Some(status) if status.code == 401 => JoinError::TokenRefused { server },
+            Some(status) if matches!(status.code, 400..=428) => JoinError::Refused {
+                server,
+                message: status.message.clone(),
+            },
+            _ => JoinError::Unavailable {
+                server,
+                reason: error.to_string(),
+            },
+        }
+    };
+    let unverified =
+        HttpsTransport::new(server, None, &Credentials::Anonymous, USER_AGENT).map_err(failed)?;
+    let authority = unverified.get_path("/cacerts").await.map_err(failed)?;
+    let authority = String::from_utf8_lossy(&authority);
+    if !token.trusts(&authority) {
+        return Err(JoinError::WrongCluster {
+            server: server.to_owned(),
+        });
+    }
+    if token.authority_hash.is_none() {
+        tracing::warn!(
+            "the token carries no hash of the cluster's CA, so the server cannot be verified on this first contact"
+        );
+    }
+    let credentials = Credentials::Token(token.password.clone());
+    let transport =
+        HttpsTransport::new(server, Some(&authority), &credentials, USER_AGENT).map_err(failed)?;
+    // A server that has just started has not created the role for this request yet.
+    transport.get_path("/readyz").await.map_err(failed)?;
+    let body = serde_json::to_vec(&JoinRequest {
+        settings: settings.clone(),
+    })
+    .unwrap_or_default();
+    let response = transport
+        .raw(Method::POST, PATH, "application/json", body.into())
+        .await;
+    serde_json::from_slice(&response.map_err(failed)?)
+        .map_err(|_| JoinError::Incomplete("a valid body"))
+}
+
+impl Bootstrap {
+    /// The record comes first: with it, a server that is interrupted here can only go on joining.
+    pub fn install(
+        &self,
+        server_dir: &Path,
+        previous: Option<&Record>,
+    ) -> Result<Record, JoinError> {
+        let record = Record {
+            id: previous.and_then(|record| record.id),
+            members: self.members.clone(),
+        };
+        files::create_private_dir(server_dir)?;
+        record.write(server_dir)?;
+        for name in SHARED_FILES {
+            let text = self.files.get(*name).ok_or(JoinError::Incomplete(name))?;
+            let path = server_dir.join(name);
+            files::create_private_dir(path.parent().unwrap_or(server_dir))?;
+            let mode = if name.ends_with(".crt") {
+                PUBLIC
+            } else {
+                PRIVATE
+            };
+            files::write_atomic(&path, text.as_bytes(), mode)?;
+        }
+        Ok(record)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_differing_setting_is_named_with_both_values() {
+        let settings = |pairs: &[(&str, &str)]| {
+            pairs
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                .collect()
+        };
+        let cluster = settings(&[
+            ("cluster-domain", "a"),
+            ("disable", ""),
+            ("newer", "x"),
+            ("service-cidr", "s"),
+        ]);
+        let joining = settings(&[
+            ("cluster-domain", "b"),
+            ("disable", "dns"),
+            ("service-cidr", "s"),
+        ]);
+        assert_eq!(
+            differences(&cluster, &joining),
+            [
+                "--cluster-domain is a in the cluster and b on the joining server",
+                "--disable is not set in the cluster and dns on the joining server"
+            ]
+        );
+    }
+}

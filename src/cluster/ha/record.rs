@@ -1,0 +1,62 @@
+//! `server/member.json`: this server's id and its peers. It lies outside the store, so that a server that loses its
+//! store knows where to join again.
+
+use std::path::{Path, PathBuf};
+
+use sampan_pki::files::{self, PUBLIC};
+use sampan_store::raft::{MemberId, MemberStatus, Server};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// `None` until the store exists.
+    pub id: Option<MemberId>,
+    pub members: Vec<Member>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    pub id: MemberId,
+    pub name: String,
+    pub address: String,
+}
+
+impl From<MemberStatus> for Member {
+    fn from(status: MemberStatus) -> Self {
+        let Server { name, address } = status.server;
+        Self {
+            id: status.id,
+            name,
+            address,
+        }
+    }
+}
+
+pub fn path(server_dir: &Path) -> PathBuf {
+    server_dir.join("member.json")
+}
+
+impl Record {
+    /// A file that cannot be read still says that this server was a member.
+    pub fn read(server_dir: &Path) -> Option<Self> {
+        let text =
+            files::read_optional(&path(server_dir)).unwrap_or_else(|_| Some(String::new()))?;
+        Some(serde_json::from_str(&text).unwrap_or_default())
+    }
+
+    pub fn write(&self, server_dir: &Path) -> Result<(), sampan_pki::Error> {
+        let text = serde_json::to_vec(self).unwrap_or_default();
+        files::write_atomic(&path(server_dir), &text, PUBLIC)
+    }
+
+    pub fn others(&self) -> impl Iterator<Item = &Member> {
+        self.members
+            .iter()
+            .filter(|member| Some(member.id) != self.id)
+    }
+
+    pub fn seeds(&self) -> Vec<(MemberId, Server)> {
+        let seed = |Member { id, name, address }| (id, Server { name, address });
+        self.others().cloned().map(seed).collect()
+    }
+}

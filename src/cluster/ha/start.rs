@@ -1,0 +1,73 @@
+//! What a server does with its store at start. Pure.
+
+use sampan_store::raft::Contents;
+
+#[derive(Debug, Clone, Copy)]
+pub struct Situation {
+    pub contents: Contents,
+    /// The server's directory has a [record](super::record) of a membership.
+    pub was_member: bool,
+    pub has_server_url: bool,
+    pub cluster_init: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Start {
+    Standalone,
+    Found,
+    Convert,
+    Resume,
+    Join,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this server has a cluster of its own, so it cannot join another one. To keep that cluster, remove the option \
+     --server. To discard it with all its objects and join, run `sampan uninstall --purge` first"
+)]
+pub struct HasOwnCluster;
+
+/// What is on disk outranks the flags, which may therefore stay in a configuration for good.
+pub fn plan(situation: Situation) -> Result<Start, HasOwnCluster> {
+    Ok(match situation.contents {
+        Contents::Member => Start::Resume,
+        Contents::Standalone if situation.has_server_url => return Err(HasOwnCluster),
+        Contents::Standalone if situation.cluster_init => Start::Convert,
+        // Also with --cluster-init: the first server must not found a second cluster when it has lost its files.
+        Contents::Empty if situation.has_server_url || situation.was_member => Start::Join,
+        Contents::Empty if situation.cluster_init => Start::Found,
+        Contents::Standalone | Contents::Empty => Start::Standalone,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_server_without_any_tie_founds_a_cluster() {
+        use Contents::{Empty, Member, Standalone};
+        for (contents, facts, expected) in [
+            (Empty, "", Ok(Start::Standalone)),
+            (Empty, "init", Ok(Start::Found)),
+            (Empty, "url", Ok(Start::Join)),
+            (Empty, "init url", Ok(Start::Join)),
+            (Empty, "init member", Ok(Start::Join)),
+            (Empty, "member", Ok(Start::Join)),
+            (Standalone, "", Ok(Start::Standalone)),
+            (Standalone, "member", Ok(Start::Standalone)),
+            (Standalone, "init", Ok(Start::Convert)),
+            (Standalone, "init url", Err(HasOwnCluster)),
+            (Member, "", Ok(Start::Resume)),
+            (Member, "init url member", Ok(Start::Resume)),
+        ] {
+            let situation = Situation {
+                contents,
+                was_member: facts.contains("member"),
+                has_server_url: facts.contains("url"),
+                cluster_init: facts.contains("init"),
+            };
+            assert_eq!(plan(situation), expected, "{situation:?}");
+        }
+    }
+}

@@ -1,0 +1,294 @@
+//! Opens the server's store: SQLite, or a Raft member after founding, converting or joining as the start requires.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::Context as _;
+use sampan_cluster::ha::join::{self, SHARED_FILES, SharedSettings};
+use sampan_cluster::ha::peer::PeerNetwork;
+use sampan_cluster::ha::record::{self, Record};
+use sampan_cluster::ha::start::{self, Situation, Start};
+use sampan_cluster::token;
+use sampan_config::Settings;
+use sampan_config::settings::RaftProfile;
+use sampan_pki::Authority;
+use sampan_store::raft::{self, Contents, MemberId, RaftOptions, RaftStore, Server, Timing};
+use sampan_store::{Error, SqliteOptions, SqliteStore, Store};
+
+use crate::components::Disabled;
+use crate::node::NodeIdentity;
+use crate::{certificates, controlplane};
+
+#[derive(Clone)]
+pub(crate) enum Datastore {
+    Standalone(Arc<SqliteStore>),
+    Member(Member),
+}
+
+#[derive(Clone)]
+pub(crate) struct Member {
+    pub(crate) store: Arc<RaftStore>,
+    pub(crate) network: PeerNetwork,
+}
+
+impl Datastore {
+    pub(crate) fn store(&self) -> Arc<dyn Store> {
+        match self {
+            Self::Standalone(store) => store.clone(),
+            Self::Member(member) => member.store.clone(),
+        }
+    }
+
+    pub(crate) fn member(&self) -> Option<&Member> {
+        match self {
+            Self::Standalone(_) => None,
+            Self::Member(member) => Some(member),
+        }
+    }
+}
+
+fn files(settings: &Settings) -> SqliteOptions {
+    SqliteOptions::new(settings.server_dir().join("db"))
+}
+
+fn situation(settings: &Settings) -> Situation {
+    let was_member = record::path(&settings.server_dir()).exists();
+    Situation {
+        contents: raft::inspect(&files(settings), was_member),
+        was_member,
+        has_server_url: settings.server.is_some(),
+        cluster_init: settings.cluster_init,
+    }
+}
+
+/// What can be refused before anything is changed.
+pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
+    if settings.server.is_some() && !settings.cluster_reset {
+        let start = start::plan(situation(settings))?;
+        if start == Start::Join && token::for_joining(settings)?.is_empty() {
+            return Err(join::JoinError::NoToken.into());
+        }
+    }
+    Ok(())
+}
+
+/// May wait for another server without a limit.
+pub(crate) async fn open(
+    settings: &Settings,
+    node: Option<&NodeIdentity>,
+) -> anyhow::Result<Datastore> {
+    let files = files(settings);
+    let context = || format!("cannot open the store in {}", files.directory.display());
+    let start = start::plan(situation(settings))?;
+    if start == Start::Standalone {
+        let store = SqliteStore::open(files.clone()).with_context(context)?;
+        forget_membership(settings)?;
+        return Ok(Datastore::Standalone(Arc::new(store)));
+    }
+    let own = Server {
+        name: crate::node::server_name(settings, node)?,
+        address: peer_address(settings, node)?,
+    };
+    if matches!(start, Start::Found | Start::Convert) {
+        let pki = certificates::ensure(settings, node)?;
+        peer_authority(settings)?;
+        crate::encryption::keys(settings)?;
+        token::separate(
+            settings,
+            pki.server_ca.certificate_pem(),
+            start == Start::Found,
+        )?;
+        raft::found(&files, &own).with_context(context)?;
+        tracing::info!(
+            converted = start == Start::Convert,
+            "this server is the first member of an HA cluster now"
+        );
+    }
+    if start != Start::Join {
+        match open_member(settings, &own, None).await {
+            Ok(member) if member.store.has_joined() => return Ok(Datastore::Member(member)),
+            // The keys that it fetched then may be out of date.
+            Ok(unfinished) => unfinished.store.shutdown().await,
+            Err(error) if matches!(error.downcast_ref(), Some(Error::Corrupt { .. })) => {
+                tracing::error!(%error, "the store is damaged; joining the cluster again to get a new copy");
+            }
+            Err(error) => return Err(error.context(context())),
+        }
+    }
+    let replaces = join_cluster(settings).await?;
+    let member = open_member(settings, &own, replaces)
+        .await
+        .with_context(context)?;
+    Ok(Datastore::Member(member))
+}
+
+/// Fetches the shared files and creates an empty store. Returns the id that this server had before.
+async fn join_cluster(settings: &Settings) -> anyhow::Result<Option<MemberId>> {
+    let directory = settings.server_dir();
+    let previous = Record::read(&directory);
+    let peers = previous
+        .iter()
+        .flat_map(Record::others)
+        .map(|peer| format!("https://{}", peer.address));
+    let servers: Vec<String> = settings.server.iter().cloned().chain(peers).collect();
+    let bootstrap = join::fetch(
+        &servers,
+        &token::for_joining(settings)?,
+        &shared_settings(settings)?,
+    )
+    .await?;
+    let record = bootstrap.install(&directory, previous.as_ref())?;
+
+    // Made aside, because for a moment the new store looks like an empty cluster of its own.
+    let (current, fresh) = (files(settings).directory, directory.join("db.joining"));
+    if fresh.exists() {
+        std::fs::remove_dir_all(&fresh)
+            .with_context(|| format!("cannot remove {}", fresh.display()))?;
+    }
+    raft::prepare_join(&SqliteOptions::new(&fresh), &bootstrap.cluster_id)?;
+    if current.exists() {
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
+        let aside = directory.join(format!("db.replaced-{}", now.as_millis()));
+        std::fs::rename(&current, &aside)
+            .with_context(|| format!("cannot move {}", current.display()))?;
+        tracing::warn!(directory = %aside.display(), "moved the previous store aside; delete it once this server is ready");
+    }
+    std::fs::rename(&fresh, &current)
+        .and_then(|()| std::fs::File::open(&directory)?.sync_all())
+        .with_context(|| format!("cannot create {}", current.display()))?;
+    Ok(record.id)
+}
+
+async fn open_member(
+    settings: &Settings,
+    own: &Server,
+    replaces: Option<MemberId>,
+) -> anyhow::Result<Member> {
+    let directory = settings.server_dir();
+    if let Some(missing) = SHARED_FILES
+        .iter()
+        .map(|name| directory.join(name))
+        .find(|path| !path.exists())
+    {
+        anyhow::bail!(
+            "{} is missing; all servers share this file, so copy it from another one",
+            missing.display()
+        );
+    }
+    let options = RaftOptions {
+        seeds: Record::read(&directory).unwrap_or_default().seeds(),
+        replaces,
+        timing: match settings.raft_profile {
+            RaftProfile::Fast => Timing::FAST,
+            RaftProfile::Slow => Timing::SLOW,
+        },
+        #[cfg(debug_assertions)]
+        read_barrier: !crate::faults::is_set("read-barrier"),
+        ..RaftOptions::new(files(settings), own.clone())
+    };
+    let network = PeerNetwork::new(peer_authority(settings)?);
+    let store = RaftStore::open(options, Arc::new(network.clone())).await?;
+    network.identify(&store.status().cluster_id, store.id())?;
+    let store = Arc::new(store);
+    Ok(Member { store, network })
+}
+
+fn peer_authority(settings: &Settings) -> anyhow::Result<Authority> {
+    let (directory, now) = (
+        settings.server_dir().join("tls"),
+        sampan_util::clock::plausible_now(),
+    );
+    Ok(Authority::ensure(
+        &directory,
+        "peer-ca",
+        "sampan-peer-ca",
+        now,
+    )?)
+}
+
+/// Where other servers reach this one.
+pub(crate) fn peer_address(
+    settings: &Settings,
+    node: Option<&NodeIdentity>,
+) -> anyhow::Result<String> {
+    // Unlike a Service endpoint it may be a loopback address, for several servers on one machine.
+    let bound = settings
+        .bind_addresses
+        .first()
+        .filter(|ip| !ip.is_unspecified());
+    let given: Option<IpAddr> = settings.advertise_addresses.first().or(bound).copied();
+    let address = given.or_else(|| controlplane::advertised(settings, node).first().copied());
+    let address = address.context("this machine has no address at which other servers could reach it; set --advertise-address")?;
+    Ok(SocketAddr::new(address, settings.https_listen_port).to_string())
+}
+
+pub(crate) fn shared_settings(settings: &Settings) -> anyhow::Result<SharedSettings> {
+    let ranges = |ranges: &[ipnet::IpNet]| {
+        ranges
+            .iter()
+            .map(|range| range.trunc().to_string())
+            .collect::<Vec<_>>()
+            .join(",")
+    };
+    let (first_port, last_port) = settings.service_node_ports;
+    let disabled: Vec<&str> = Disabled::of(settings)?.names().collect();
+    let dns = settings
+        .cluster_dns_address()
+        .map(|address| address.to_string());
+    let all = [
+        ("cluster-cidr", ranges(&settings.cluster_cidrs)),
+        ("service-cidr", ranges(&settings.service_cidrs)),
+        ("cluster-dns", dns.unwrap_or_default()),
+        ("cluster-domain", settings.cluster_domain.clone()),
+        (
+            "service-node-port-range",
+            format!("{first_port}-{last_port}"),
+        ),
+        ("https-listen-port", settings.https_listen_port.to_string()),
+        ("disable", disabled.join(",")),
+        ("raft-profile", settings.raft_profile.name().to_owned()),
+        (
+            "kube-apiserver-arg=service-account-issuer",
+            crate::identity::own_issuer(settings),
+        ),
+        (
+            "kube-apiserver-arg=encryption-provider-config",
+            crate::encryption::configuration_digest(settings)?,
+        ),
+    ];
+    Ok(all
+        .into_iter()
+        .map(|(name, value)| (name.to_owned(), value))
+        .collect())
+}
+
+fn forget_membership(settings: &Settings) -> anyhow::Result<()> {
+    let path = record::path(&settings.server_dir());
+    if path.exists() {
+        std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+    }
+    Ok(())
+}
+
+/// `--cluster-reset`.
+pub(crate) fn reset(settings: &Settings) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        situation(settings).contents == Contents::Member,
+        "this server is no member of an HA cluster, so there is nothing to reset; start it without --cluster-reset"
+    );
+    raft::reset(&files(settings)).context("cannot reset the cluster")?;
+    forget_membership(settings)?;
+    tracing::warn!(
+        "the cluster has been reset to this one server. Writes that it never received are lost. Stop all other servers \
+         and remove {} on them, or they may go on as a second cluster",
+        files(settings).directory.display()
+    );
+    tracing::info!(
+        "now start this server without --cluster-reset and without --server: with --cluster-init for others to join \
+         again, or without it to stay a single server"
+    );
+    Ok(())
+}

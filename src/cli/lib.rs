@@ -4,6 +4,7 @@ mod agent;
 mod check;
 mod completion;
 mod install;
+mod member;
 mod options;
 mod print;
 #[cfg(test)]
@@ -47,6 +48,10 @@ static COMMANDS: &[Subcommand] = &[
     Subcommand {
         cli: token::cli,
         run: token::run,
+    },
+    Subcommand {
+        cli: member::cli,
+        run: member::run,
     },
     Subcommand {
         cli: secrets_encrypt::cli,

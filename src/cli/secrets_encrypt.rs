@@ -49,7 +49,20 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     runtime.block_on(async {
         match action {
             Some(STATUS) => status(&transport).await,
-            _ => rotate(&transport).await,
+            _ => {
+                let members = crate::member::list(&transport).await?;
+                match members.iter().find(|member| member.leader) {
+                    Some(leader) => {
+                        rotate(
+                            &asker
+                                .at(&leader.address)
+                                .transport("sampan-secrets-encrypt")?,
+                        )
+                        .await
+                    }
+                    None => rotate(&transport).await,
+                }
+            }
         }
     })
 }

@@ -72,7 +72,15 @@ async fn show_readiness(settings: &Settings, is_quiet: bool) -> anyhow::Result<(
     if let Some(problem) = check::waiting(settings) {
         anyhow::bail!(problem);
     }
-    let (health, nodes) = ask(settings).await?;
+    let asker = Asker::of(settings)?;
+    // Before readiness: without a quorum this is the explanation. If the server is down, the next request says so.
+    if !is_quiet && !asker.is_agent {
+        let members = crate::member::list(&asker.transport("sampan-status")?).await;
+        crate::member::status(&members.unwrap_or_default())
+            .iter()
+            .for_each(print::say);
+    }
+    let (health, nodes) = ask(asker).await?;
     let own = Own {
         name: check::node_name(settings),
         since: check::running_since(settings),
@@ -151,6 +159,12 @@ impl Asker {
         })
     }
 
+    /// The same administrator, asking the server at `address` instead.
+    pub(crate) fn at(self, address: &str) -> Self {
+        let servers = vec![format!("https://{address}")];
+        Self { servers, ..self }
+    }
+
     pub(crate) fn is_agent(&self) -> bool {
         self.is_agent
     }
@@ -167,8 +181,7 @@ impl Asker {
 }
 
 /// What the server says of its parts, and the nodes.
-async fn ask(settings: &Settings) -> anyhow::Result<(String, Vec<Node>)> {
-    let asker = Asker::of(settings)?;
+async fn ask(asker: Asker) -> anyhow::Result<(String, Vec<Node>)> {
     let transport = asker.transport("sampan-status")?;
     let health = transport
         .get_path("/readyz?verbose")

@@ -1,0 +1,227 @@
+//! `sampan member`: the servers of an HA cluster.
+
+use anyhow::Context as _;
+use clap::{Arg, ArgMatches, Command};
+use sampan_client::HttpsTransport;
+use sampan_cluster::ha::members::{MemberList, MemberView, PATH};
+
+use crate::options::{Installation, looking_command};
+use crate::print;
+use crate::status::Asker;
+
+const NAME: &str = "NAME";
+/// Options that say which server is asked.
+const OWN: &[&str] = &["data-dir", "bind-address", "https-listen-port"];
+
+pub(crate) fn cli() -> Command {
+    let name = Arg::new(NAME)
+        .required(true)
+        .help("The server's name or ID, as `sampan member list` shows it");
+    Command::new("member")
+        .about("List or remove the servers of an HA cluster")
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .subcommand(
+            looking_command("list", OWN).about("List the servers with their role, health and lag"),
+        )
+        .subcommand(
+            looking_command("remove", OWN)
+                .about("Remove a server from the cluster for good")
+                .arg(name),
+        )
+}
+
+pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    let (action, matches) = matches.subcommand().context("no action was given")?;
+    let Installation { settings, problems } = Installation::of(matches)?;
+    for problem in problems {
+        print::warn(format_args!("sampan: warning: {problem}"));
+    }
+    let asker = Asker::of(&settings)?;
+    anyhow::ensure!(
+        !asker.is_agent(),
+        "this machine is an agent: run this on a server"
+    );
+    let transport = asker.transport("sampan-member")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        let members = list(&transport).await?;
+        anyhow::ensure!(
+            !members.is_empty(),
+            "this server runs alone; --cluster-init makes it the first of several"
+        );
+        match action {
+            "remove" => {
+                remove(
+                    &transport,
+                    &members,
+                    matches.get_one::<String>(NAME).map_or("", String::as_str),
+                )
+                .await
+            }
+            _ => {
+                table(&members).iter().for_each(print::say);
+                print::say(format_args!("\n{}", summary(&members)));
+                Ok(())
+            }
+        }
+    })
+}
+
+/// Empty on a server that runs alone.
+pub(crate) async fn list(transport: &HttpsTransport) -> anyhow::Result<Vec<MemberView>> {
+    let body = match transport.get_path(PATH).await {
+        // The server still runs an older version.
+        Err(error) if error.is_not_found() => return Ok(Vec::new()),
+        body => body.context("the request to the server failed")?,
+    };
+    Ok(serde_json::from_slice::<MemberList>(&body)?.members)
+}
+
+async fn remove(
+    transport: &HttpsTransport,
+    members: &[MemberView],
+    name: &str,
+) -> anyhow::Result<()> {
+    let member = members
+        .iter()
+        .find(|one| one.name.eq_ignore_ascii_case(name) || one.id == name);
+    let member = member
+        .with_context(|| format!("the cluster has no server {name:?}; see `sampan member list`"))?;
+    let path = format!("{PATH}/{}", member.id);
+    transport
+        .raw(
+            "DELETE".parse()?,
+            &path,
+            "application/json",
+            Vec::new().into(),
+        )
+        .await?;
+    print::say(format_args!(
+        "removed {0}. If its Node is to go too: kubectl delete node {0}",
+        member.name
+    ));
+    Ok(())
+}
+
+fn role(member: &MemberView) -> &'static str {
+    match (member.leader, member.voter) {
+        (true, _) => "leader",
+        (false, true) => "follower",
+        (false, false) => "learner",
+    }
+}
+
+fn health(member: &MemberView) -> &'static str {
+    match (member.responsive, member.lag) {
+        (None, _) => "unknown",
+        (Some(false), _) => "down",
+        (Some(true), None) => "joining",
+        (Some(true), Some(_)) => "up",
+    }
+}
+
+fn table(members: &[MemberView]) -> Vec<String> {
+    let row = |one: &MemberView| {
+        let lag = one
+            .lag
+            .map_or_else(|| "-".to_owned(), |lag| lag.to_string());
+        [
+            &*one.name,
+            &one.address,
+            role(one),
+            health(one),
+            &lag,
+            &one.id,
+        ]
+        .map(str::to_owned)
+    };
+    let head = ["NAME", "ADDRESS", "ROLE", "HEALTH", "LAG", "ID"].map(str::to_owned);
+    let rows: Vec<[String; 6]> = std::iter::once(head)
+        .chain(members.iter().map(row))
+        .collect();
+    let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0) + 3;
+    let line = |row: &[String; 6]| {
+        let cells = row
+            .iter()
+            .enumerate()
+            .map(|(column, cell)| format!("{cell:<0$}", width(column)));
+        cells.collect::<String>().trim_end().to_owned()
+    };
+    rows.iter().map(line).collect()
+}
+
+/// What the next failure would mean.
+fn summary(members: &[MemberView]) -> String {
+    let voters = members.iter().filter(|one| one.voter);
+    let (all, up) = (
+        voters.clone().count(),
+        voters.filter(|one| one.responsive == Some(true)).count(),
+    );
+    let quorum = all / 2 + 1;
+    if !members.iter().any(|one| one.leader) {
+        return format!("no leader: {quorum} of the {all} voters must be up and reach each other");
+    }
+    match up.saturating_sub(quorum) {
+        0 if all < 3 => format!(
+            "{up} of {all} voters up; it takes three servers to survive the loss of any one"
+        ),
+        0 => format!("{up} of {all} voters up; one more failure stops the API"),
+        spare => format!("{up} of {all} voters up; {spare} more may fail"),
+    }
+}
+
+/// The lines for `sampan status`.
+pub(crate) fn status(members: &[MemberView]) -> Vec<String> {
+    let line = |one: &MemberView| {
+        let lag = one
+            .lag
+            .map(|lag| format!(", lag {lag}"))
+            .unwrap_or_default();
+        format!("member {}: {}, {}{lag}", one.name, role(one), health(one))
+    };
+    let summary = (!members.is_empty()).then(|| format!("cluster: {}", summary(members)));
+    summary
+        .into_iter()
+        .chain(members.iter().map(line))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_says_what_the_next_failure_means() {
+        let member = |name: &str, leader, responsive| MemberView {
+            name: name.to_owned(),
+            voter: true,
+            leader,
+            responsive,
+            lag: responsive.map(|up| if up { 0 } else { 17 }),
+            ..MemberView::default()
+        };
+        let degraded = [
+            member("a", true, Some(true)),
+            member("b", false, Some(true)),
+            member("c", false, Some(false)),
+        ];
+        assert_eq!(
+            status(&degraded),
+            [
+                "cluster: 2 of 3 voters up; one more failure stops the API",
+                "member a: leader, up, lag 0",
+                "member b: follower, up, lag 0",
+                "member c: follower, down, lag 17",
+            ]
+        );
+        let cut_off = ["a", "b", "c"].map(|name| member(name, false, None));
+        assert_eq!(
+            summary(&cut_off),
+            "no leader: 2 of the 3 voters must be up and reach each other"
+        );
+        assert!(status(&[]).is_empty());
+    }
+}

@@ -13,7 +13,7 @@ OPTIONS are those of `sampan server` or `sampan agent`. The options of the previ
 unless given again; --NAME= removes one. `sampan uninstall` undoes the installation.
 
 Environment:
-  SAMPAN_URL, SAMPAN_TOKEN  install an agent that joins this server
+  SAMPAN_URL, SAMPAN_TOKEN  join this server: as an agent, unless the first argument is `server`
   SAMPAN_BINARY             install this executable instead of downloading or building one
   SAMPAN_BIN_DIR            directory for the executable (default: /usr/local/bin)
   SAMPAN_SKIP_START=1       install without starting

@@ -18,7 +18,7 @@ const DETAILS: &str = "\
 The options of the previous installation are kept unless given again; --NAME= removes one.
 
 Environment:
-  SAMPAN_URL, SAMPAN_TOKEN  Install an agent that joins this server
+  SAMPAN_URL, SAMPAN_TOKEN  Join this server: as an agent, unless the role `server` is given
   SAMPAN_BIN_DIR            Directory for the executable [default: as before, else /usr/local/bin]
   SAMPAN_SKIP_START=1       Install without starting
   Other SAMPAN_* variables, HTTP_PROXY, HTTPS_PROXY and NO_PROXY are passed to the service.";
@@ -73,6 +73,14 @@ fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> {
     let matches = parse(role, &config.arguments.words()[1..])?;
     let settings = options::settings(&matches, role)
         .map_err(|error| Refusal::InvalidOptions(sampan_util::chain(&*error)))?;
+    // The URL came from a configuration file, which agents and joining servers share.
+    if role == Role::Server
+        && settings.server.is_some()
+        && named.is_none()
+        && previous.arguments.is_none()
+    {
+        return Err(Refusal::NoRole.into());
+    }
     match sampan_installer::install(config, &settings, &caller, &previous, &mut report)? {
         Outcome::NotStarted => report("installed, not started".to_owned()),
         Outcome::Ready => report(next_steps(role, &settings)),

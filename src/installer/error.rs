@@ -16,10 +16,10 @@ pub enum Refusal {
         "this machine is an agent, but its options are unknown: give `agent --server https://SERVER:6443`"
     )]
     UnknownAgent,
-    #[error("a server to join is given, but no role: give `agent` first, or set SAMPAN_URL")]
+    #[error(
+        "a server to join is given, but no role: give `agent` first (or `server`, for another server of an HA cluster)"
+    )]
     NoRole,
-    #[error("SAMPAN_URL makes an agent, but the role is server: unset it")]
-    UrlOnServer,
     #[error(
         "an agent needs --server https://SERVER:6443 (or SAMPAN_URL) and a token from that server"
     )]

@@ -46,9 +46,6 @@ pub fn role(
 ) -> Result<Role, Refusal> {
     k3s::refuse_variables(caller)?;
     let has_url = non_empty(caller, environment::URL).is_some();
-    if has_url && given == Some(Role::Server) {
-        return Err(Refusal::UrlOnServer);
-    }
     let wanted = given.or(has_url.then_some(Role::Agent));
     let installed = previous.arguments.as_ref().map(|arguments| arguments.role);
     match (wanted, installed) {
@@ -231,13 +228,7 @@ mod tests {
             (None, true, "", &fresh, Err(Refusal::NoRole)),
             (None, false, "SAMPAN_SERVER=u", &fresh, Err(Refusal::NoRole)),
             (None, false, "", &orphan, Err(Refusal::UnknownAgent)),
-            (
-                Some(Server),
-                false,
-                "SAMPAN_URL=u",
-                &fresh,
-                Err(Refusal::UrlOnServer),
-            ),
+            (Some(Server), false, "SAMPAN_URL=u", &fresh, Ok(Server)),
             (
                 Some(Server),
                 false,

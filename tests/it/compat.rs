@@ -37,14 +37,21 @@ fn get(plane: &ControlPlane, path: &str) -> Result<String, String> {
     attempt(&mut plane.kubectl_as(ADMIN_TOKEN, &format!("get --raw {path}")))
 }
 
-/// Compares every recorded list with what the server returns, and counts the objects.
-fn assert_serves_the_dump(plane: &ControlPlane) -> usize {
-    eventually("the API server is ready", || get(plane, "/readyz"));
+pub fn unpack(archive: &str, data_dir: &Path) {
+    std::fs::create_dir_all(data_dir).unwrap();
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf").arg(frozen(archive));
+    run(tar.args(["--no-same-owner", "-C"]).arg(data_dir));
+}
+
+/// Compares every recorded list with what `get` returns for its path, and counts the objects.
+pub fn assert_serves_the_dump(get: impl Fn(&str) -> Result<String, String>) -> usize {
+    eventually("the API server is ready", || get("/readyz"));
     let dump = std::fs::read_to_string(frozen("dump.jsonl")).unwrap();
     let compare = |line: &str| {
         let recorded: Value = serde_json::from_str(line).unwrap();
         let path = recorded["path"].as_str().unwrap();
-        let served: Value = serde_json::from_str(&get(plane, path).unwrap()).unwrap();
+        let served: Value = serde_json::from_str(&get(path).unwrap()).unwrap();
         assert_eq!(served["items"], recorded["items"], "{path}");
         recorded["items"].as_array().unwrap().len()
     };
@@ -56,19 +63,17 @@ fn the_released_data_directory_reads_back_whole() {
     // Controllers would update the objects while they are compared.
     let options = ["--disable-scheduler", "--disable-controller-manager"];
     let mut plane = ControlPlane::spawn_on(&options, |data_dir| {
-        let mut tar = Command::new("tar");
-        tar.arg("-xzf").arg(frozen("data-dir.tar.gz"));
-        run(tar.args(["--no-same-owner", "-C"]).arg(data_dir));
+        unpack("data-dir.tar.gz", data_dir);
         Vec::new()
     });
-    assert_eq!(assert_serves_the_dump(&plane), 18);
+    assert_eq!(assert_serves_the_dump(|path| get(&plane, path)), 18);
 
     // Whatever this version migrates or writes must open again.
     let create = "-n default create secret generic new --from-literal=a=b";
     run(&mut plane.kubectl_as(ADMIN_TOKEN, create));
     plane.sampan.terminate();
     plane.start_again();
-    assert_eq!(assert_serves_the_dump(&plane), 18);
+    assert_eq!(assert_serves_the_dump(|path| get(&plane, path)), 18);
     get(&plane, "/api/v1/namespaces/default/secrets/new").unwrap();
 
     for path in IDENTITY_FILES {

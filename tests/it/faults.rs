@@ -1,11 +1,11 @@
 //! The store on disks that fail: power lost at any moment, syncs that fail or lie, bytes that rot.
 
 mod clock;
-mod disk;
+pub mod disk;
 mod full;
 mod history;
 mod lost;
-mod vfs;
+pub mod vfs;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -19,6 +19,7 @@ mod encryption;
 mod fairness;
 mod faults;
 mod fuzz;
+mod ha;
 mod identity;
 mod install;
 mod join;

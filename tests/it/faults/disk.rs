@@ -49,6 +49,15 @@ impl<'a> Platter<'a> {
         Self { disk, files }
     }
 
+    /// An honest disk with these two files on it.
+    pub fn holding(kinds: [Kind; 2], image: Image) -> Self {
+        let mut platter = Self::new(Disk::Honest);
+        for (file, (kind, durable)) in platter.files.iter_mut().zip(kinds.into_iter().zip(image)) {
+            (file.kind, file.durable) = (kind, durable);
+        }
+        platter
+    }
+
     pub fn step(&mut self, op: &'a Op, random: &mut SmallRng) {
         for file in &mut self.files {
             match op {

@@ -16,6 +16,8 @@ use rusqlite::ffi;
 pub enum Kind {
     Database,
     Log,
+    RaftDatabase,
+    RaftLog,
     Other,
 }
 
@@ -231,6 +233,8 @@ unsafe extern "C" fn open(
             false => match CStr::from_ptr(name).to_string_lossy() {
                 name if name.ends_with("/state.db") => Kind::Database,
                 name if name.ends_with("/state.db-wal") => Kind::Log,
+                name if name.ends_with("/raft.db") => Kind::RaftDatabase,
+                name if name.ends_with("/raft.db-wal") => Kind::RaftLog,
                 _ => Kind::Other,
             },
         };

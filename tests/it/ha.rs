@@ -1,0 +1,9 @@
+//! High availability: the Raft store under simulation, and clusters of real servers under faults.
+
+mod failover;
+mod faults;
+mod history;
+mod operation;
+mod races;
+mod servers;
+mod simulation;

@@ -1,0 +1,270 @@
+//! Three real servers under load while they are killed, paused and cut off; the recorded history is checked.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use sampan_client::EventKind;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::history::{History, Outcome, State, Stream, Violations};
+use super::servers::Servers;
+use crate::support::rest::{CONFIG_MAPS, Rest, revision};
+use crate::support::{eventually, long, run};
+
+const PACE: Duration = Duration::from_millis(25);
+const TIMEOUT: Duration = Duration::from_secs(2);
+const PREFIX: &str = "once-";
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    Kill,
+    Pause,
+    /// Drops the packets from other servers that match.
+    Partition(&'static str),
+}
+
+const TWO_WAY: Fault = Fault::Partition("");
+const FAULTS: [Fault; 5] = [
+    Fault::Kill,
+    Fault::Pause,
+    TWO_WAY,
+    // The others cannot call it, and it cannot call the others.
+    Fault::Partition("tcp dport 6443"),
+    Fault::Partition("tcp sport 6443"),
+];
+
+struct Clients {
+    servers: [Rest; 3],
+    history: History,
+    is_over: AtomicBool,
+}
+
+impl Clients {
+    fn is_running(&self) -> bool {
+        !self.is_over.load(Ordering::Relaxed)
+    }
+
+    async fn write(self: Arc<Self>, server: usize) {
+        while self.is_running() {
+            let name = format!("{PREFIX}{server}-{:x}", rand::random::<u64>());
+            let create =
+                self.servers[server].create(CONFIG_MAPS, json!({"metadata": {"name": name}}));
+            let outcome = match timeout(TIMEOUT, create).await {
+                Ok(Ok(object)) => Outcome::Acknowledged(revision(&object)),
+                Ok(Err(error)) if error.is_already_exists() => Outcome::Duplicated,
+                Ok(Err(error)) if error.status().is_some_and(|status| status.code == 503) => {
+                    Outcome::Refused
+                }
+                Ok(Err(_)) | Err(_) => Outcome::Unknown,
+            };
+            self.history.wrote(name, outcome);
+            sleep(PACE).await;
+        }
+    }
+
+    async fn read(self: Arc<Self>, server: usize) {
+        while self.is_running() {
+            if let Some(name) = self.history.last_acknowledged() {
+                match timeout(TIMEOUT, self.servers[server].get(CONFIG_MAPS, &name)).await {
+                    Ok(Ok(object)) => self.history.read(name, Some(revision(&object))),
+                    Ok(Err(error)) if error.is_not_found() => self.history.read(name, None),
+                    Ok(Err(_)) | Err(_) => {}
+                }
+            }
+            sleep(PACE).await;
+        }
+    }
+
+    /// Resumes on the next server every second. After a 410 it lists, as an informer does.
+    async fn watch(self: Arc<Self>, first: usize) {
+        let mut stream: Option<Stream> = None;
+        for server in self
+            .servers
+            .iter()
+            .cycle()
+            .skip(first)
+            .take_while(|_| self.is_running())
+        {
+            let follow = async {
+                let Some(open) = &mut stream else {
+                    let after = server
+                        .list(CONFIG_MAPS)
+                        .await?
+                        .resource_version
+                        .parse()
+                        .unwrap();
+                    stream = Some(Stream {
+                        after,
+                        events: Vec::new(),
+                    });
+                    return Ok(());
+                };
+                let after = open
+                    .events
+                    .last()
+                    .map_or(open.after, |(revision, _)| *revision);
+                let mut events = server.watch(CONFIG_MAPS, after, Some(1)).await?;
+                while let Some(event) = events.next().await.transpose()? {
+                    let object: Value = serde_json::from_slice(&event.object).unwrap();
+                    let name = object["metadata"]["name"].as_str().unwrap_or_default();
+                    if event.kind != EventKind::Bookmark && name.starts_with(PREFIX) {
+                        open.events.push((revision(&object), name.to_owned()));
+                    }
+                }
+                Ok::<_, sampan_client::Error>(())
+            };
+            if let Ok(Err(error)) = timeout(TIMEOUT, follow).await {
+                if error.status().is_some_and(|status| status.code == 410) {
+                    self.history.watched(stream.take().unwrap());
+                }
+                sleep(PACE).await;
+            }
+        }
+        self.history.watched(stream.unwrap_or_default());
+    }
+
+    /// Waits for so many more acknowledged writes; returns how long the first one took.
+    fn progress(&self, writes: usize) -> Duration {
+        let (started, before) = (Instant::now(), self.history.counts()[0]);
+        let wait = |more: usize| {
+            eventually("writes are acknowledged", || {
+                let now = self.history.counts()[0];
+                (now >= before + more)
+                    .then_some(())
+                    .ok_or(format!("{now} in all"))
+            });
+        };
+        // Three may have been on their way.
+        wait(4);
+        let first = started.elapsed();
+        wait(writes);
+        first
+    }
+
+    async fn replicas(self: Arc<Self>) -> Result<Vec<State>, sampan_client::Error> {
+        loop {
+            let (mut replicas, mut revisions) = (Vec::new(), Vec::new());
+            for server in &self.servers {
+                let list = server.list(CONFIG_MAPS).await?;
+                let objects = list
+                    .items
+                    .iter()
+                    .map(|item| serde_json::from_slice::<Value>(item).unwrap());
+                let state = objects.map(|object| {
+                    (
+                        object["metadata"]["name"].as_str().unwrap().to_owned(),
+                        revision(&object),
+                    )
+                });
+                replicas.push(state.filter(|(name, _)| name.starts_with(PREFIX)).collect());
+                revisions.push(list.resource_version);
+            }
+            // A write whose client gave up may still arrive, so replicas are compared at one revision.
+            if revisions.iter().all(|revision| *revision == revisions[0]) {
+                return Ok(replicas);
+            }
+        }
+    }
+}
+
+/// Each fault hits the leader if its flag is set, else a follower.
+fn run_with(servers: &mut Servers, faults: impl Iterator<Item = (Fault, bool)>) -> Violations {
+    let runtime = servers.runtime();
+    let clients = Arc::new(Clients {
+        servers: servers.clients("default"),
+        history: History::default(),
+        is_over: AtomicBool::new(false),
+    });
+    let tasks = (0..3).flat_map(|server| {
+        let own = || clients.clone();
+        [
+            runtime.spawn(own().write(server)),
+            runtime.spawn(own().read(server)),
+            runtime.spawn(own().watch(server)),
+        ]
+    });
+    let tasks: Vec<_> = tasks.collect();
+    let mut outages = Vec::new();
+    for (fault, hits_leader) in faults {
+        clients.progress(10);
+        let victim = (servers.leader(0) + usize::from(!hits_leader)) % 3;
+        let nft = |servers: &Servers, rules: &str| {
+            run(servers.machines[victim].command("nft").arg(rules))
+        };
+        match fault {
+            Fault::Kill => servers.process_mut(victim).kill(),
+            Fault::Pause => servers.signal(victim, "STOP"),
+            Fault::Partition(matching) => {
+                let peers: Vec<&str> = servers
+                    .machines
+                    .iter()
+                    .map(|machine| machine.address.as_str())
+                    .collect();
+                let rule = format!(
+                    "iifname eth0 ip saddr {{ {} }} {matching} drop",
+                    peers.join(", ")
+                );
+                nft(
+                    servers,
+                    &format!(
+                        "table ip cut {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}"
+                    ),
+                );
+            }
+        }
+        outages.push(clients.progress(30));
+        match fault {
+            Fault::Kill => servers.start(victim, &[]),
+            Fault::Pause => servers.signal(victim, "CONT"),
+            Fault::Partition(_) => drop(nft(servers, "delete table ip cut")),
+        }
+        servers.wait_healthy();
+    }
+    clients.is_over.store(true, Ordering::Relaxed);
+    tasks
+        .into_iter()
+        .for_each(|task| runtime.block_on(task).unwrap());
+    let replicas = eventually("every server lists", || {
+        let listed = runtime.block_on(runtime.spawn(clients.clone().replicas()));
+        listed.unwrap().map_err(|error| error.to_string())
+    });
+    let ([writes, reads, events], violations) =
+        (clients.history.counts(), clients.history.check(&replicas));
+    assert!(writes > 0 && reads > 0 && events > 0);
+    println!(
+        "{} faults, longest wait for a write {:.1?}: {writes} writes, {reads} reads, {events} events; {violations:?}",
+        outages.len(),
+        outages.iter().max().unwrap()
+    );
+    violations
+}
+
+#[test]
+fn faults_lose_no_write_and_show_nothing_stale() {
+    let mut servers = Servers::new("hafault", &["--disable-agent"]);
+    servers.form();
+    let faults = FAULTS
+        .into_iter()
+        .flat_map(|fault| [(fault, true), (fault, false)]);
+    let violations = run_with(
+        &mut servers,
+        faults.cycle().take(if long() { 200 } else { 10 }),
+    );
+    assert_eq!(violations, Violations::default());
+
+    // The same check must fail on servers that skip the read barrier.
+    for server in 0..3 {
+        servers.process(server).fail("read-barrier");
+        servers.process_mut(server).terminate();
+        servers.start(server, &[]);
+        servers.wait_healthy();
+    }
+    let violations = run_with(&mut servers, [(TWO_WAY, false)].into_iter());
+    assert!(
+        violations.stale_reads > 0 && violations.lost_writes == 0,
+        "{violations:?}"
+    );
+}

@@ -1,0 +1,334 @@
+//! The Raft store under seeded power cuts, partitions, lost messages and failing syncs. `SAMPAN_TEST_SEED` runs one seed.
+
+mod world;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use sampan_store::{
+    Change, Class, Error, Expect, Mutation, NoSink, RangeQuery, Role, SqliteStore, Store,
+    Transaction,
+};
+use tokio::time::sleep;
+
+use super::history::{Outcome, State, Violations};
+use crate::faults::disk::Unsynced;
+use crate::support::long;
+use world::{RECORDED, World};
+
+const FAST_DISK: Duration = Duration::from_millis(1);
+
+fn simulate<T>(run: impl Future<Output = T>) -> T {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap()
+        .block_on(run)
+}
+
+fn mutation(key: &str, expect: Expect, change: Change) -> Mutation {
+    Mutation {
+        key: key.into(),
+        expect,
+        change,
+        class: Class::Durable,
+        attachment: None,
+    }
+}
+
+fn creation(name: &str) -> Mutation {
+    mutation(
+        &format!("{RECORDED}{name}"),
+        Expect::Absent,
+        Change::Put(name.repeat(20).into()),
+    )
+}
+
+async fn create(world: &World, machine: usize, name: &str) -> Option<Outcome> {
+    let boot = world.boot(machine)?;
+    let outcome = match boot.store.commit(creation(name)).await {
+        _ if !boot.cache.is_powered() => Outcome::Unknown,
+        Ok(revision) => Outcome::Acknowledged(revision),
+        Err(Error::NoQuorum) => Outcome::Refused,
+        Err(Error::Unknown) => Outcome::Unknown,
+        Err(Error::KeyExists { .. }) => Outcome::Duplicated,
+        Err(error) => panic!("{error}"),
+    };
+    world.history.wrote(format!("{RECORDED}{name}"), outcome);
+    Some(outcome)
+}
+
+async fn write_forever(world: Arc<World>, machine: usize) {
+    for number in 0.. {
+        create(&world, machine, &format!("{machine}-{number}")).await;
+        // Updates and deletions, which snapshots and compaction have to get right.
+        if let Some(boot) = world.boot(machine).filter(|_| number % 2 == 0) {
+            let change = if number % 3 == 0 {
+                Change::Delete
+            } else {
+                Change::Put("x".into())
+            };
+            let _ = boot
+                .store
+                .commit(mutation(
+                    &format!("/churn/{}", world.pick(0..8)),
+                    Expect::Any,
+                    change,
+                ))
+                .await;
+        }
+        sleep(Duration::from_millis(world.pick(1..400))).await;
+    }
+}
+
+async fn read_forever(world: Arc<World>, machine: usize) {
+    loop {
+        if let (Some(key), Some(boot)) = (world.history.last_acknowledged(), world.boot(machine))
+            && boot.store.barrier().unwrap().await.is_ok()
+            && boot.cache.is_powered()
+        {
+            let seen = boot.cache.state.lock().unwrap().get(&key).copied();
+            world.history.read(key, seen);
+        }
+        sleep(Duration::from_millis(world.pick(1..400))).await;
+    }
+}
+
+async fn inject_fault(world: &Arc<World>) {
+    let random_machine = world.pick(0..3) as usize;
+    let victim = world
+        .leader()
+        .filter(|_| world.pick(0..3) > 0)
+        .unwrap_or(random_machine);
+    let others = (0..3).filter(|other| *other != victim);
+    let unsynced = [Unsynced::Gone, Unsynced::Mixed, Unsynced::Written][world.pick(0..3) as usize];
+    match world.pick(0..9) {
+        0..=2 => world.cut_power(victim, unsynced),
+        3 => (0..3).for_each(|machine| world.cut_power(machine, unsynced)),
+        4 => world
+            .blocked
+            .lock()
+            .unwrap()
+            .extend(others.flat_map(|other| [(victim, other), (other, victim)])),
+        5 => world
+            .blocked
+            .lock()
+            .unwrap()
+            .extend(others.map(|other| (victim, other))),
+        6 => world
+            .blocked
+            .lock()
+            .unwrap()
+            .extend(others.map(|other| (other, victim))),
+        7 => world.loss.store(10, Ordering::Relaxed),
+        _ => world
+            .boot(victim)
+            .unwrap()
+            .disk
+            .failing_syncs
+            .store(4, Ordering::Relaxed),
+    }
+    let is_brief = world.pick(0..3) == 0;
+    sleep(Duration::from_millis(
+        world.pick(1..if is_brief { 200 } else { 7_000 }),
+    ))
+    .await;
+    world.blocked.lock().unwrap().clear();
+    world.loss.store(0, Ordering::Relaxed);
+    for machine in 0..3 {
+        match world.boot(machine) {
+            Some(boot) => boot.disk.failing_syncs.store(0, Ordering::Relaxed),
+            None => {
+                world
+                    .power_on(machine, Duration::from_millis(world.pick(1..30)))
+                    .await
+            }
+        }
+    }
+    sleep(Duration::from_millis(world.pick(1..3_000))).await;
+}
+
+/// Waits until all members have caught up, compares their caches with their files, and checks the history.
+async fn finish(world: &World) -> Violations {
+    // Whatever is still on its way has arrived or is lost by then.
+    sleep(Duration::from_secs(11)).await;
+    let mut replicas = Vec::new();
+    for machine in 0..3 {
+        let boot = world.boot(machine).unwrap();
+        boot.store
+            .barrier()
+            .unwrap()
+            .await
+            .expect("the cluster has recovered");
+        let query = RangeQuery {
+            prefix: "/".to_owned(),
+            ..RangeQuery::default()
+        };
+        let stored = boot.store.range(query).await.unwrap().records;
+        let stored: State = stored
+            .iter()
+            .map(|record| (record.key.to_string(), record.revision))
+            .collect();
+        assert_eq!(stored, *boot.cache.state.lock().unwrap());
+        replicas.push(stored);
+    }
+    assert!(
+        replicas.iter().all(|replica| *replica == replicas[0]),
+        "the replicas differ"
+    );
+    for (machine, replica) in replicas.iter_mut().enumerate() {
+        replica.retain(|key, _| key.starts_with(RECORDED));
+        world.cut_power(machine, Unsynced::Gone);
+    }
+    sleep(Duration::from_secs(15)).await;
+    world.history.check(&replicas)
+}
+
+#[test]
+fn seeded_faults_lose_no_write_and_show_nothing_stale() {
+    let seeds = match std::env::var("SAMPAN_TEST_SEED") {
+        Ok(seed) => seed.parse().map(|seed| seed..seed + 1).unwrap(),
+        Err(_) => 0..if long() { 2_000 } else { 50 },
+    };
+    let (mut totals, mut snapshots) = ([0; 3], 0);
+    for seed in seeds.clone() {
+        let world = World::new(seed);
+        let run = async {
+            world.form(FAST_DISK).await;
+            let mut clients = tokio::task::JoinSet::new();
+            for machine in 0..3 {
+                clients.spawn(write_forever(world.clone(), machine));
+                clients.spawn(read_forever(world.clone(), machine));
+            }
+            for _ in 0..6 {
+                inject_fault(&world).await;
+            }
+            assert!(clients.try_join_next().is_none(), "a client panicked");
+            clients.shutdown().await;
+            assert_eq!(finish(&world).await, Violations::default());
+        };
+        let result = crate::support::scenarios::catch(|| simulate(run));
+        result.unwrap_or_else(|panic| panic!("seed {seed}: {panic}"));
+        for (total, count) in totals.iter_mut().zip(world.history.counts()) {
+            *total += count;
+        }
+        // Two are those of the joiners.
+        snapshots += world.snapshots.load(Ordering::Relaxed) - 2;
+    }
+    let [writes, reads, events] = totals;
+    println!(
+        "simulation, seeds {seeds:?}: {writes} writes, {reads} reads, {events} events, {snapshots} snapshots; no violation"
+    );
+    assert!(writes > 0 && reads > 0 && events > 0 && (snapshots > 0 || seeds.count() == 1));
+}
+
+/// openraft's default lets a restarted leader resume its term, and reuse the ids of entries that it had not synced.
+#[test]
+fn a_leader_that_returns_at_once_overwrites_nothing() {
+    let world = World::new(0);
+    simulate(async {
+        world.form(Duration::from_millis(100)).await;
+        assert_eq!(world.leader(), Some(0));
+        // Both followers store it, and one applies it, before the leader's slow disk has it.
+        assert!(matches!(
+            create(&world, 1, "before").await,
+            Some(Outcome::Acknowledged(_))
+        ));
+        world.cut_power(0, Unsynced::Gone);
+        world.power_on(0, FAST_DISK).await;
+        assert!(matches!(
+            create(&world, 0, "after").await,
+            Some(Outcome::Acknowledged(_))
+        ));
+        assert_eq!(finish(&world).await, Violations::default());
+    });
+}
+
+/// The objects of a converted store are in no log entry, so replaying the log would not bring them.
+#[test]
+fn joiners_get_what_was_stored_before_the_conversion() {
+    let world = World::new(0);
+    let standalone = SqliteStore::open(world.files(0)).unwrap();
+    standalone.start(Arc::new(NoSink)).unwrap();
+    let revision = simulate(standalone.commit(creation("old"))).unwrap();
+    world
+        .history
+        .wrote(format!("{RECORDED}old"), Outcome::Acknowledged(revision));
+    drop(standalone);
+    simulate(async {
+        world.form(FAST_DISK).await;
+        assert_eq!(
+            create(&world, 2, "new").await,
+            Some(Outcome::Acknowledged(revision + 1))
+        );
+        assert_eq!(finish(&world).await, Violations::default());
+    });
+}
+
+#[test]
+fn a_deposed_leaders_fenced_write_is_never_stored() {
+    let world = World::new(0);
+    simulate(async {
+        world.form(FAST_DISK).await;
+        let old = world.boot(0).unwrap();
+        let Role::Leader(term) = *old.store.role().borrow() else {
+            panic!("machine 0 founded the cluster")
+        };
+        world
+            .blocked
+            .lock()
+            .unwrap()
+            .extend([(0, 1), (1, 0), (0, 2), (2, 0)]);
+        let fenced = old.store.transact(Transaction {
+            term: Some(term),
+            ..creation("fenced").into()
+        });
+        let plain = old.store.commit(creation("plain"));
+        world
+            .until("another leader", || {
+                world.leader().is_some_and(|leader| leader != 0)
+            })
+            .await;
+        world.blocked.lock().unwrap().clear();
+        assert_eq!(fenced.await, Err(Error::NotLeader));
+        world
+            .history
+            .wrote(format!("{RECORDED}fenced"), Outcome::Refused);
+        // A client's write is sent on to the new leader instead.
+        world.history.wrote(
+            format!("{RECORDED}plain"),
+            Outcome::Acknowledged(plain.await.unwrap()),
+        );
+        assert_eq!(finish(&world).await, Violations::default());
+    });
+}
+
+#[test]
+fn a_leader_whose_disk_refuses_all_writes_stops_nothing() {
+    let world = World::new(0);
+    simulate(async {
+        world.form(FAST_DISK).await;
+        world
+            .boot(0)
+            .unwrap()
+            .disk
+            .failing_syncs
+            .store(1, Ordering::Relaxed);
+        for number in 0..20 {
+            let outcome = create(&world, 1, &number.to_string()).await;
+            assert!(
+                matches!(outcome, Some(Outcome::Acknowledged(_))),
+                "{outcome:?}"
+            );
+            sleep(Duration::from_millis(500)).await;
+        }
+        assert_ne!(world.leader(), Some(0), "it hands leadership over");
+        let stalled = world.boot(0).unwrap();
+        assert!(stalled.store.disk_problem().is_some() && stalled.store.status().problem.is_none());
+        stalled.disk.failing_syncs.store(0, Ordering::Relaxed);
+        assert_eq!(finish(&world).await, Violations::default());
+    });
+}

@@ -12,6 +12,7 @@ mod boot;
 mod create;
 mod crud;
 mod deployment;
+mod failover;
 mod floor;
 mod hollow;
 mod idle;
@@ -51,6 +52,11 @@ const MEASUREMENTS: &[(&str, &str, Run)] = &[
         "create",
         "[count=2000] [clients=8] [size=1024] [pid=PID]: ConfigMaps created per second",
         create::run,
+    ),
+    (
+        "failover",
+        "kill=PID: kills the process, and times the first write that succeeds afterwards",
+        failover::run,
     ),
     (
         "crud",

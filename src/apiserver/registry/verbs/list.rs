@@ -143,9 +143,8 @@ async fn state(call: &Call, filter: &Filter) -> Result<(Snapshot, Option<String>
     }
     let revision = match call.options.resource_version.as_deref() {
         None | Some("" | "0") => return Ok((cache.snapshot(&bucket), None)),
-        Some(text) => parse_revision(text).map_err(|status| match means_exactly(call) {
-            true => Status::bad_request(format!("invalid resource version: {}", status.message)),
-            false => status,
+        Some(text) => parse_revision(text).map_err(|status| {
+            Status::bad_request(format!("invalid resource version: {}", status.message))
         })?,
     };
     wait_for(call, revision).await?;

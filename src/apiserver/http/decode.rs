@@ -268,10 +268,13 @@ fn from_protobuf(body: &[u8], expected: &Expected<'_>) -> Result<Value, Status> 
     Ok(object)
 }
 
-/// Options of deletions are the same in every group.
+/// Options of deletions are the same in every group, and Evictions in both versions.
 fn schema_of(group: &str, version: &str, kind: &str) -> Option<&'static schema::Schema> {
     match kind {
         "DeleteOptions" => schema::by_name("io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions"),
+        "Eviction" if (group, version) == ("policy", "v1beta1") => {
+            schema::of_kind(group, "v1", kind)
+        }
         _ => schema::of_kind(group, version, kind),
     }
 }
@@ -307,8 +310,10 @@ fn check_type(
     if expected.custom {
         return check_custom(object, &kind, &api_version, &wanted, expected);
     }
+    // Upstream still decodes the old version, which has the same fields; older drain tools send it.
+    let old_eviction = expected.kind == "Eviction" && api_version == "policy/v1beta1";
     if (kind.is_empty() || kind == expected.kind)
-        && (api_version.is_empty() || api_version == wanted)
+        && (api_version.is_empty() || api_version == wanted || old_eviction)
     {
         map.insert("kind".to_owned(), expected.kind.into());
         map.insert("apiVersion".to_owned(), wanted.into());

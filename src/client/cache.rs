@@ -14,6 +14,7 @@ use serde::de::Error as _;
 use tokio::sync::watch;
 
 use crate::client::{Resource, parse_revision};
+use crate::decode;
 use crate::informer::Change;
 use crate::key::ObjectKey;
 use crate::reflector::Sink;
@@ -85,13 +86,11 @@ impl Meta {
 
     /// The object that this was read from, without `managedFields`: they are half of the work, no actor reads them, and a
     /// write that does not name them leaves them as they are.
-    fn decode<K: Resource>(&self, object: &[u8]) -> Result<K, serde_json::Error> {
+    pub(crate) fn decode<K: Resource>(&self, object: &[u8]) -> Result<K, serde_json::Error> {
         let text = str::from_utf8(object).map_err(serde_json::Error::custom)?;
         match &self.managed {
-            Some(at) => {
-                serde_json::from_str(&[&text[..at.start], "null", &text[at.end..]].concat())
-            }
-            None => serde_json::from_str(text),
+            Some(at) => decode::from_str(&[&text[..at.start], "null", &text[at.end..]].concat()),
+            None => decode::from_str(text),
         }
     }
 }

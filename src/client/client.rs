@@ -438,5 +438,6 @@ fn encode<B: Serialize>(body: &B) -> Result<Value, Error> {
 }
 
 fn decode<R: DeserializeOwned>(bytes: &Bytes) -> Result<R, Error> {
-    serde_json::from_slice(bytes).map_err(|error| Error::Malformed(error.to_string()))
+    let text = str::from_utf8(bytes).map_err(|error| Error::Malformed(error.to_string()))?;
+    crate::decode::from_str(text).map_err(|error| Error::Malformed(error.to_string()))
 }

@@ -8,6 +8,7 @@
 mod cache;
 pub mod claims;
 pub mod client;
+mod decode;
 pub mod https;
 pub mod informer;
 pub mod key;

@@ -16,6 +16,7 @@ pub mod relay;
 pub mod reverse_proxy;
 pub mod routes;
 pub mod server;
+mod signatures;
 pub mod spdy;
 pub mod tls;
 mod verify;

@@ -15,6 +15,7 @@ use rustls::{
 };
 use sampan_pki::{Identity, PrivateKey, certificate};
 
+use crate::signatures;
 use crate::verify::{self, Judge, NoCheck};
 
 #[derive(Debug, thiserror::Error)]
@@ -28,7 +29,10 @@ pub enum TlsError {
 }
 
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(crypto::ring::default_provider())
+    Arc::new(CryptoProvider {
+        signature_verification_algorithms: *signatures::ALGORITHMS,
+        ..crypto::ring::default_provider()
+    })
 }
 
 /// What a server shows to its clients; can be exchanged while connections run.
@@ -104,6 +108,9 @@ impl ClientCertVerifier for ProofOnly {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        if signatures::is_version_1(certificate) {
+            return verify_version_1_handshake(message, certificate, signature);
+        }
         let algorithms = &self.0.signature_verification_algorithms;
         crypto::verify_tls12_signature(message, certificate, signature, algorithms)
     }
@@ -114,6 +121,9 @@ impl ClientCertVerifier for ProofOnly {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        if signatures::is_version_1(certificate) {
+            return verify_version_1_handshake(message, certificate, signature);
+        }
         let algorithms = &self.0.signature_verification_algorithms;
         crypto::verify_tls13_signature(message, certificate, signature, algorithms)
     }
@@ -123,9 +133,21 @@ impl ClientCertVerifier for ProofOnly {
     }
 }
 
+fn verify_version_1_handshake(
+    message: &[u8],
+    certificate: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, rustls::Error> {
+    signatures::verify_handshake(certificate, signed.scheme, message, signed.signature())?;
+    Ok(HandshakeSignatureValid::assertion())
+}
+
 /// Judges client certificates after the handshake.
 #[derive(Debug)]
-pub struct CertificateChecker(Arc<dyn ClientCertVerifier>);
+pub struct CertificateChecker {
+    verifier: Arc<dyn ClientCertVerifier>,
+    trusted: Vec<CertificateDer<'static>>,
+}
 
 impl CertificateChecker {
     /// Trusts the authorities in `authorities_pem`.
@@ -134,7 +156,8 @@ impl CertificateChecker {
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
             .build()
             .map_err(|error| TlsError::Authorities(error.to_string()))?;
-        Ok(Self(verifier))
+        let trusted = certificate::certificates_from_pem(authorities_pem)?;
+        Ok(Self { verifier, trusted })
     }
 
     /// Whether the chain leads to a trusted authority, is in its time and is meant for clients.
@@ -150,7 +173,10 @@ impl CertificateChecker {
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
         let now = UnixTime::since_unix_epoch(since_epoch);
-        self.0.verify_client_cert(leaf, intermediates, now)?;
+        if signatures::is_version_1(leaf) {
+            return signatures::verify_version_1(leaf, &self.trusted, now);
+        }
+        self.verifier.verify_client_cert(leaf, intermediates, now)?;
         Ok(())
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::{self, CryptoProvider};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -126,7 +126,8 @@ impl ServerCertVerifier for Judge {
     }
 }
 
-/// Checks nothing but that the server has the key of what it shows.
+/// Verifies nothing. A signature by a key that nobody vouches for proves nothing, and verifying it would only refuse
+/// servers that Go accepts: version 1 certificates, 1024-bit RSA.
 #[derive(Debug)]
 pub(crate) struct NoCheck(pub(crate) Arc<CryptoProvider>);
 
@@ -144,22 +145,20 @@ impl ServerCertVerifier for NoCheck {
 
     fn verify_tls12_signature(
         &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        crypto::verify_tls12_signature(message, certificate, signature, algorithms)
+        Ok(HandshakeSignatureValid::assertion())
     }
 
     fn verify_tls13_signature(
         &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        crypto::verify_tls13_signature(message, certificate, signature, algorithms)
+        Ok(HandshakeSignatureValid::assertion())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -183,7 +182,7 @@ mod tests {
         let now = SystemTime::now();
         let authority = Authority::create("ours", now).unwrap();
         let other = Authority::create("other", now).unwrap();
-        let provider = Arc::new(crypto::ring::default_provider());
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
         let judge = Judge::new(der(authority.certificate_pem()), provider.clone()).unwrap();
         let spec = LeafSpec::server("s", vec!["s.ns.svc".to_owned()], vec![]);
         let leaf =

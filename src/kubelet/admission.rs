@@ -32,6 +32,7 @@ fn refused(reason: &str, message: String) -> Verdict {
         message,
         refused: true,
         grace: None,
+        is_disruption: false,
     }
 }
 

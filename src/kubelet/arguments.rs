@@ -1,12 +1,14 @@
 //! Arguments of the kubelet under upstream's names: one row each, for what has an effect here.
 
+use crate::eviction::Signal;
 use crate::qos::Amounts;
-use crate::settings::{Floor, Settings};
+use crate::settings::Settings;
 use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 use sampan_api::kinds::node;
 use sampan_api::names;
 use sampan_api::quantity::Quantity;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -94,25 +96,61 @@ pub const ROWS: &[Row] = &[
     Row {
         name: "eviction-hard",
         value: "SIGNAL<QUANTITY,…",
-        default: Some("memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%"),
-        meaning: "Hard eviction thresholds; `imagefs` signals are accepted and have no effect",
+        default: Some("nodefs.available<5%,imagefs.available<5%"),
+        meaning: "Evict Pods at once below these thresholds; replaces all defaults",
         apply: |s, v| {
-            for word in words(v) {
-                let (signal, value) = word.split_once('<').ok_or("must be SIGNAL<QUANTITY,…")?;
-                let floor = floor(value)?;
-                match signal {
-                    "memory.available" => s.floors.memory = floor,
-                    "nodefs.available" => s.floors.disk = floor,
-                    "nodefs.inodesFree" => s.floors.inodes = floor,
-                    // Images lie on the node's file system here.
-                    "imagefs.available" | "imagefs.inodesFree" => {}
-                    other => {
-                        return Err(format!(
-                            "{other:?} is not one of memory.available, nodefs.available, nodefs.inodesFree, imagefs.available, imagefs.inodesFree"
-                        ));
-                    }
-                }
-            }
+            s.eviction.hard = by_signal(v, '<', str::parse)?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "eviction-max-pod-grace-period",
+        value: "SECONDS",
+        default: Some("0"),
+        meaning: "Max grace period of a Pod in a soft eviction; negative: the Pod's own",
+        apply: |s, v| {
+            s.eviction.max_pod_grace_seconds =
+                v.parse().map_err(|_| "must be a number of seconds")?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "eviction-minimum-reclaim",
+        value: "SIGNAL=QUANTITY,…",
+        default: None,
+        meaning: "How much to free beyond a threshold once it was met",
+        apply: |s, v| {
+            s.eviction.minimum_reclaim = by_signal(v, '=', str::parse)?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "eviction-pressure-transition-period",
+        value: "DURATION",
+        default: Some("5m"),
+        meaning: "How long a pressure condition stays after its threshold was last met",
+        apply: |s, v| {
+            s.eviction.transition_period = duration_or_zero(v)?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "eviction-soft",
+        value: "SIGNAL<QUANTITY,…",
+        default: None,
+        meaning: "Evict Pods when these thresholds stay met for their grace periods",
+        apply: |s, v| {
+            s.eviction.soft = by_signal(v, '<', str::parse)?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "eviction-soft-grace-period",
+        value: "SIGNAL=DURATION,…",
+        default: None,
+        meaning: "Grace period of each soft threshold",
+        apply: |s, v| {
+            s.eviction.soft_grace = by_signal(v, '=', duration_or_zero)?;
             Ok(())
         },
     },
@@ -289,6 +327,14 @@ pub fn apply(settings: &mut Settings, arguments: &[(String, String)]) -> Result<
             problem,
         })?;
     }
+    let (soft, graces) = (&settings.eviction.soft, &settings.eviction.soft_grace);
+    if let Some(signal) = soft.keys().find(|signal| !graces.contains_key(signal)) {
+        return Err(Error::Value {
+            name: "eviction-soft".to_owned(),
+            value: signal.name().to_owned(),
+            problem: "needs an entry in eviction-soft-grace-period".to_owned(),
+        });
+    }
     if settings.image_gc.low_percent >= settings.image_gc.high_percent {
         return Err(Error::Value {
             name: "image-gc-low-threshold".to_owned(),
@@ -326,18 +372,18 @@ fn quantity(text: &str) -> Result<Quantity, String> {
         .map_err(|_| "must be a quantity such as 10Mi".to_owned())
 }
 
-/// `10%` or `100Mi`.
-fn floor(text: &str) -> Result<Floor, String> {
-    let Some(percent) = text.strip_suffix('%') else {
-        let bytes = u64::try_from(quantity(text)?.value());
-        return bytes
-            .map(Floor::Bytes)
-            .map_err(|_| "must not be negative".to_owned());
+/// `memory.available<100Mi,nodefs.available<5%`, or the same with `=`.
+fn by_signal<T>(
+    text: &str,
+    separator: char,
+    parse: impl Fn(&str) -> Result<T, String>,
+) -> Result<BTreeMap<Signal, T>, String> {
+    let entry = |word: String| {
+        let pair = word.split_once(separator);
+        let (signal, value) = pair.ok_or_else(|| format!("must be SIGNAL{separator}VALUE,…"))?;
+        Ok((signal.trim().parse()?, parse(value.trim())?))
     };
-    match percent.parse::<f64>() {
-        Ok(number) if (0.0..=100.0).contains(&number) => Ok(Floor::Percent(number)),
-        _ => Err("must be a percentage from 0% to 100%".to_owned()),
-    }
+    words(text).map(entry).collect()
 }
 
 /// `cpu=100m,memory=200Mi`, added to what is reserved already.
@@ -404,6 +450,13 @@ fn first(messages: Vec<String>) -> Result<(), String> {
 /// Times that are added to others must not leave the calendar.
 const LONGEST: Duration = Duration::from_secs(8760 * 3600);
 
+fn duration_or_zero(text: &str) -> Result<Duration, String> {
+    match sampan_util::duration::parse(text, sampan_util::duration::Syntax::Go) {
+        Ok(Duration::ZERO) => Ok(Duration::ZERO),
+        _ => duration(text),
+    }
+}
+
 /// A duration in Go's form: `10s`, `1m30s`, `500ms`.
 fn duration(text: &str) -> Result<Duration, String> {
     let total = sampan_util::duration::parse(text, sampan_util::duration::Syntax::Go)
@@ -452,8 +505,11 @@ mod tests {
         assert_eq!(settings.look_interval, Duration::from_secs(90));
         assert_eq!(settings.taints[1].effect, "NoExecute");
         assert_eq!(settings.parallel_pulls, 1);
-        assert_eq!(settings.floors.memory, Floor::Bytes(1 << 30));
-        assert_eq!(settings.floors.disk.of(1000), 25);
+        let reserves = [Signal::Memory, Signal::NodeFs, Signal::ImageFs];
+        assert_eq!(
+            reserves.map(|signal| settings.eviction.reserve(signal, 1000)),
+            [1 << 30, 25, 0]
+        );
     }
 
     #[test]
@@ -476,7 +532,9 @@ mod tests {
             ("system-reserved", "cpu"),
             ("node-status-update-frequency", "10"),
             ("image-gc-high-threshold", "101"),
-            ("eviction-hard", "pid.available<5"),
+            ("eviction-hard", "pids.available<5"),
+            ("eviction-soft", "memory.available<1Gi"),
+            ("eviction-soft-grace-period", "memory.available=5"),
             ("eviction-hard", "memory.available<x%"),
             ("image-gc-low-threshold", "90"),
             ("cluster-dns", "x"),

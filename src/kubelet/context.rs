@@ -2,6 +2,7 @@
 
 use crate::cgroup::Cgroups;
 use crate::dirs::Dirs;
+use crate::eviction::Pressure;
 use crate::fields::Surroundings;
 use crate::handlers::Handlers;
 use crate::images::Puller;
@@ -45,6 +46,7 @@ pub struct Context {
     /// Addresses and capacity of the node; pod addresses are filled in per pod.
     pub around: Surroundings,
     pub node_memory: i64,
+    pub pressure: watch::Receiver<Pressure>,
     /// Why the pod network cannot be used yet.
     pub network: watch::Receiver<Result<(), String>>,
 }

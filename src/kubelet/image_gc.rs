@@ -77,10 +77,11 @@ pub struct Collector {
     pub images: Images,
     pub recorder: Recorder,
     pub imported: watch::Receiver<Imported>,
+    pub state: tokio::sync::Mutex<ImageRecords>,
 }
 
 #[derive(Default)]
-struct Known {
+pub struct ImageRecords {
     records: HashMap<String, Record>,
     spared: HashSet<String>,
     listed_at: Option<Instant>,
@@ -89,10 +90,9 @@ struct Known {
 }
 
 impl Collector {
-    pub async fn run(self, shutdown: Shutdown) {
-        let mut known = Known::default();
+    pub async fn run(self: Arc<Self>, shutdown: Shutdown) {
         loop {
-            if let Err(error) = self.round(&mut known).await {
+            if let Err(error) = self.round(&mut *self.state.lock().await).await {
                 tracing::debug!(%error, "image garbage collection failed");
             }
             tokio::select! {
@@ -102,7 +102,7 @@ impl Collector {
         }
     }
 
-    async fn round(&self, known: &mut Known) -> Result<(), Error> {
+    async fn round(&self, known: &mut ImageRecords) -> Result<(), Error> {
         let policy = &self.settings.image_gc;
         let disk = Disk::read(&self.settings.agent_dir).unwrap_or_default();
         let excess = excess(&disk, policy);
@@ -115,10 +115,28 @@ impl Collector {
             known.complained = false;
             return Ok(());
         };
+        let freed = self.free(known, wanted).await;
+        if freed < wanted && !std::mem::replace(&mut known.complained, true) {
+            self.complain(&disk, freed);
+        }
+        Ok(())
+    }
+
+    /// Removes every image that may go, for a node under disk pressure; returns their size.
+    pub async fn remove_unused(&self) -> u64 {
+        let mut known = self.state.lock().await;
+        if let Err(error) = self.list(&mut known).await {
+            tracing::warn!(%error, "failed to list images to reclaim");
+            return 0;
+        }
+        self.free(&mut known, u64::MAX).await
+    }
+
+    async fn free(&self, known: &mut ImageRecords, wanted: u64) -> u64 {
         let chosen = choose(
             &known.records,
             &known.spared,
-            policy,
+            &self.settings.image_gc,
             Instant::now(),
             wanted,
         );
@@ -139,10 +157,7 @@ impl Collector {
             }
             freed += known.records.remove(&id).map_or(0, |r| r.size);
         }
-        if freed < wanted && !std::mem::replace(&mut known.complained, true) {
-            self.complain(&disk, freed);
-        }
-        Ok(())
+        freed
     }
 
     fn complain(&self, disk: &Disk, freed: u64) {
@@ -159,7 +174,7 @@ impl Collector {
     }
 
     /// Notes which images there are and which of them are used.
-    async fn list(&self, known: &mut Known) -> Result<(), Error> {
+    async fn list(&self, known: &mut ImageRecords) -> Result<(), Error> {
         let images = self.images.list_images(ListImagesRequest::default());
         let containers = self
             .runtime

@@ -3,6 +3,7 @@
 use crate::cgroup::{Cgroups, resources};
 use crate::context::Context;
 use crate::dirs::Dirs;
+use crate::eviction::{self, EvictionManager, Pressure};
 use crate::fields::Surroundings;
 use crate::handlers::Handlers;
 use crate::images::Puller;
@@ -78,6 +79,7 @@ pub struct Kubelet {
     machine: MachineInfo,
     recorder: Recorder,
     views: Arc<Views>,
+    pressure: watch::Sender<Pressure>,
 }
 
 impl Kubelet {
@@ -85,6 +87,7 @@ impl Kubelet {
     pub fn new(settings: Settings, parts: Parts) -> Self {
         let recorder = Recorder::new(parts.client.clone(), "kubelet", &settings.node_name);
         Self {
+            pressure: watch::Sender::new(eviction::initial_pressure(&settings)),
             settings: Arc::new(settings),
             parts,
             machine: MachineInfo::read(),
@@ -192,6 +195,7 @@ impl Kubelet {
             data_dir: self.settings.agent_dir.clone(),
             nudge: Arc::clone(&self.parts.nudge),
             up: self.parts.runtime_up.clone(),
+            pressure: self.pressure.subscribe(),
             network,
         }
     }
@@ -251,6 +255,7 @@ impl Kubelet {
             around: self.around(),
             node_memory: i64::try_from(self.machine.memory_bytes).unwrap_or(i64::MAX),
             log_links: self.log_links(&dirs),
+            pressure: self.pressure.subscribe(),
             client,
             runtime,
             dirs,
@@ -280,28 +285,7 @@ impl Kubelet {
             notes.send(Note::Runtime(Manager::find_leftovers(&context)));
             async move { watch.run(shutdown).await }
         });
-        let rotation = crate::log_rotation::run(
-            Arc::clone(&self.settings),
-            Arc::clone(&self.views),
-            context.runtime.clone(),
-            shutdown.clone(),
-        );
-        task::spawn("log-rotation", rotation);
-        let images = crate::image_gc::Collector {
-            settings: Arc::clone(&self.settings),
-            runtime: context.runtime.clone(),
-            images: Images::new(self.parts.channel.clone()),
-            recorder: self.recorder.clone(),
-            imported: self.parts.imported.clone(),
-        };
-        task::spawn("image-gc", images.run(shutdown.clone()));
-        let limits = crate::storage_limits::Watch {
-            views: Arc::clone(&self.views),
-            dirs: context.dirs.clone(),
-            runtime: context.runtime.clone(),
-            notes: notes.clone(),
-        };
-        task::spawn("storage-limits", limits.run(shutdown.clone()));
+        self.guard_resources(&context, &notes, &shutdown);
         let manager = Manager::new(
             context,
             Arc::clone(&self.views),
@@ -314,6 +298,41 @@ impl Kubelet {
         manager.run(&self.parts.watchdog).await;
         let _ended = watching.await;
         Ok(())
+    }
+
+    /// Starts the loops that keep Pods from exhausting the node.
+    fn guard_resources(&self, context: &Arc<Context>, notes: &Arc<Notes>, shutdown: &Shutdown) {
+        let rotation = crate::log_rotation::run(
+            Arc::clone(&self.settings),
+            Arc::clone(&self.views),
+            context.runtime.clone(),
+            shutdown.clone(),
+        );
+        task::spawn("log-rotation", rotation);
+        let images = Arc::new(crate::image_gc::Collector {
+            settings: Arc::clone(&self.settings),
+            runtime: context.runtime.clone(),
+            images: Images::new(self.parts.channel.clone()),
+            recorder: self.recorder.clone(),
+            imported: self.parts.imported.clone(),
+            state: Default::default(),
+        });
+        task::spawn("image-gc", Arc::clone(&images).run(shutdown.clone()));
+        let limits = crate::storage_limits::Watch {
+            views: Arc::clone(&self.views),
+            context: Arc::clone(context),
+            notes: Arc::clone(notes),
+        };
+        task::spawn("storage-limits", limits.run(shutdown.clone()));
+        let eviction = EvictionManager {
+            context: Arc::clone(context),
+            views: Arc::clone(&self.views),
+            notes: Arc::clone(notes),
+            images,
+            pressure: self.pressure.clone(),
+            nudge: Arc::clone(&self.parts.nudge),
+        };
+        task::spawn("eviction", eviction.run(shutdown.clone()));
     }
 
     /// Follows the folder of manifests; answers where to say which pods the API is to show.

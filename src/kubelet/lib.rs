@@ -17,6 +17,7 @@
 //!
 //! - when a container starts, stops or restarts: `plan/containers.rs`; the way down: `plan/stop.rs`
 //! - what a pod's status says: `status/`; what the node's says: `node/status.rs`
+//! - when Pods are evicted and in which order: `eviction/`
 //! - a kind of volume: a variant of [`volumes::Work`] and a branch in `volumes/resolve.rs`
 //! - what a container is started with: `config/` and `start.rs`
 //!
@@ -31,8 +32,10 @@ pub mod claims;
 pub mod config;
 pub mod context;
 pub mod dirs;
+pub mod disk_usage;
 pub mod env;
 pub mod events;
+pub mod eviction;
 pub mod expand;
 pub mod fields;
 pub mod handlers;

@@ -80,6 +80,15 @@ fn put_log_aside(log: &Path, files: usize) -> io::Result<PathBuf> {
     Ok(aside)
 }
 
+/// Removes the log of one run of a container, with its rotated files.
+pub async fn remove(pod_logs: &Path, container: &str, restart_count: u32) {
+    let log = pod_logs.join(crate::config::container::log_path(container, restart_count));
+    for part in put_aside(&log).unwrap_or_default().iter().chain([&log]) {
+        // A log that is not there needs no removing.
+        let _gone = tokio::fs::remove_file(part).await;
+    }
+}
+
 /// The files that were put aside for this log, the oldest first.
 pub fn put_aside(log: &Path) -> io::Result<Vec<PathBuf>> {
     let (Some(dir), Some(name)) = (log.parent(), log.file_name()) else {

@@ -17,6 +17,7 @@ use crate::pod;
 use crate::relist::{Relister, SeenPod};
 use crate::state::PodRuntime;
 use crate::status::EndedCounts;
+use crate::volumes::MountedVolumes;
 use crate::worker::mailbox::Mailbox;
 use crate::worker::{End, Worker};
 use futures_util::FutureExt as _;
@@ -40,6 +41,20 @@ pub struct View {
     pub status: PodStatus,
     pub runtime: PodRuntime,
     pub logs: PathBuf,
+    pub volumes: MountedVolumes,
+    /// Its volumes and its cgroup are gone.
+    pub is_released: bool,
+}
+
+impl View {
+    pub fn has_finished(&self) -> bool {
+        self.is_released
+            || self
+                .status
+                .phase
+                .as_deref()
+                .is_some_and(pod::is_terminal_phase)
+    }
 }
 
 /// The views of all pods, by uid.
@@ -49,15 +64,25 @@ pub struct Views {
     /// What is known of the runtime before it shows it.
     pub(crate) relister: Arc<Relister>,
     pub(crate) ended: EndedCounts,
+    changed: watch::Sender<()>,
 }
 
 impl Views {
     pub fn put(&self, uid: &str, view: View) {
         self.write().insert(uid.to_owned(), view);
+        self.changed.send_replace(());
     }
 
     pub fn remove(&self, uid: &str) {
         self.write().remove(uid);
+        self.changed.send_replace(());
+    }
+
+    /// Returns once the Pod holds no memory, process or volume any more.
+    pub async fn released(&self, uid: &str) {
+        let is_released = |(): &()| self.read().get(uid).is_none_or(|view| view.is_released);
+        // The sender lives in `self`.
+        drop(self.changed.subscribe().wait_for(is_released).await);
     }
 
     fn read(&self) -> RwLockReadGuard<'_, HashMap<String, View>> {
@@ -79,6 +104,8 @@ pub enum Note {
     Runtime(Vec<SeenPod>),
     /// The node has decided against a pod that runs.
     Evicted(String, Verdict),
+    /// Containers of this pod were removed behind its worker's back.
+    Changed(String),
     Retired(String),
     /// The worker of this pod has ended by a bug.
     Broken(String),
@@ -190,7 +217,11 @@ impl Manager {
                 early.send(Note::Runtime(unknown));
             }
             Note::Applied(_) | Note::Gone(_) => early.send(note),
-            Note::Static(_) | Note::Evicted(..) | Note::Retired(_) | Note::Broken(_) => {
+            Note::Static(_)
+            | Note::Evicted(..)
+            | Note::Changed(_)
+            | Note::Retired(_)
+            | Note::Broken(_) => {
                 self.hear(note);
             }
         }
@@ -212,6 +243,11 @@ impl Manager {
             }
             Note::Runtime(seen) => seen.into_iter().for_each(|pod| self.see(pod)),
             Note::Evicted(uid, verdict) => self.evict(&uid, verdict),
+            Note::Changed(uid) => {
+                if let Some(running) = self.workers.get(&uid) {
+                    running.mailbox.put(|mail| mail.runtime_changed = true);
+                }
+            }
             Note::Retired(uid) => {
                 let retired = self.workers.remove(&uid);
                 if retired.is_some_and(|running| pod::is_static(&running.pod)) {
@@ -315,7 +351,8 @@ impl Manager {
             pods: &others,
             unsafe_sysctls: &self.context.settings.unsafe_sysctls,
         };
-        admission::judge(pod, &room)
+        let pressure = *self.context.pressure.borrow();
+        crate::eviction::rank::refusal(pod, pressure).or_else(|| admission::judge(pod, &room))
     }
 
     /// Whether the node can give a running pod what it asks for by now.

@@ -9,7 +9,8 @@ mod lease;
 mod register;
 pub mod status;
 
-use crate::machine::{Disk, MachineInfo, Memory};
+use crate::eviction::Pressure;
+use crate::machine::{Disk, MachineInfo};
 use crate::pod::version;
 use crate::runtime::supervisor::Up;
 use crate::settings::Settings;
@@ -24,7 +25,7 @@ use sampan_cri::runtime::v1::{
 use sampan_cri::{Images, Runtime};
 use sampan_util::Shutdown;
 use serde_json::json;
-use status::{Facts, Health, Shortage};
+use status::{Facts, Health};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,8 +41,6 @@ const RUNTIME_TOLERANCE: Duration = Duration::from_secs(30);
 const RUNTIME_ANSWER: Duration = Duration::from_secs(10);
 /// After that long another server is asked: all that the cluster hears must fit into its patience with nodes (50 s).
 const SERVER_ANSWER: Duration = Duration::from_secs(10);
-/// A shortage counts for this long after it was last seen: pods would else be sent away and come back all the time.
-const SHORTAGE_HOLDS: Duration = Duration::from_secs(300);
 const RETRY: sampan_util::Backoff =
     sampan_util::Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
@@ -60,6 +59,7 @@ pub struct NodeLoop {
     pub nudge: Arc<Notify>,
     /// Whether the runtime's process is up.
     pub up: watch::Receiver<Up>,
+    pub pressure: watch::Receiver<Pressure>,
     /// Told whether pods can have a network.
     pub network: watch::Sender<Result<(), String>>,
 }
@@ -77,33 +77,9 @@ struct Progress {
     images_at: Option<Instant>,
     /// When the runtime answered last, and what it said.
     answered: Option<(Instant, StatusResponse)>,
-    shortages: Shortages,
     /// Of the disk, as first seen: some file systems have another one after every write.
     capacity_bytes: Option<u64>,
     failures: u32,
-}
-
-/// When memory and disk were last short.
-#[derive(Default)]
-struct Shortages {
-    memory: Option<Instant>,
-    disk: Option<Instant>,
-}
-
-impl Shortages {
-    /// What counts as short at this time.
-    fn note(&mut self, seen: Shortage, now: Instant) -> Shortage {
-        let hold = |last: &mut Option<Instant>, is_short: bool| {
-            if is_short {
-                *last = Some(now);
-            }
-            last.is_some_and(|at| now.duration_since(at) < SHORTAGE_HOLDS)
-        };
-        Shortage {
-            memory: hold(&mut self.memory, seen.memory),
-            disk: hold(&mut self.disk, seen.disk),
-        }
-    }
 }
 
 impl NodeLoop {
@@ -190,6 +166,7 @@ impl NodeLoop {
             (Err(error), None) => {
                 return Health {
                     runtime: Err(format!("container runtime is down: {error}")),
+                    pressure: *self.pressure.borrow(),
                     ..Health::default()
                 };
             }
@@ -203,7 +180,6 @@ impl NodeLoop {
             let first = progress.capacity_bytes.get_or_insert(disk.capacity_bytes);
             disk.capacity_bytes = *first;
         }
-        let seen = Shortage::of(&self.settings.floors, &Memory::read(), &disk);
         Health {
             runtime: condition(&reply, "RuntimeReady", "container runtime not ready"),
             network: condition(
@@ -214,7 +190,7 @@ impl NodeLoop {
             is_fresh,
             handlers: reply.runtime_handlers,
             features: reply.features,
-            shortage: progress.shortages.note(seen, Instant::now()),
+            pressure: *self.pressure.borrow(),
             disk,
         }
     }
@@ -392,6 +368,7 @@ mod tests {
             nudge: Arc::default(),
             up: watch::channel(Err("none".to_owned())).1,
             network: watch::channel(Ok(())).0,
+            pressure: watch::channel(Pressure::default()).1,
         }
     }
 
@@ -451,23 +428,5 @@ mod tests {
                 ("NodeSchedulable", Some(1))
             ]
         );
-    }
-
-    #[test]
-    fn a_shortage_that_comes_and_goes_stays() {
-        let mut shortages = Shortages::default();
-        let begin = Instant::now();
-        let mut at = |seconds, disk| {
-            let seen = Shortage {
-                memory: false,
-                disk,
-            };
-            let counts = shortages.note(seen, begin + Duration::from_secs(seconds));
-            assert!(!counts.memory);
-            counts.disk
-        };
-        assert!(!at(0, false));
-        assert!(at(10, true) && at(20, false) && at(200, true) && at(499, false));
-        assert!(!at(500, false));
     }
 }

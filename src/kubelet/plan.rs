@@ -65,6 +65,8 @@ pub struct Verdict {
     pub refused: bool,
     /// Shorter than the pod's own, where there is a hurry.
     pub grace: Option<i64>,
+    /// Not the Pod's fault: it gets the `DisruptionTarget` condition, which failure policies of Jobs match.
+    pub is_disruption: bool,
 }
 
 /// Work that is under way.

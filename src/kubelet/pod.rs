@@ -82,6 +82,12 @@ pub fn of_api(mut pod: Arc<Pod>) -> Arc<Pod> {
     pod
 }
 
+/// Static Pods and those of the system priority classes are never evicted or refused for node pressure.
+pub fn is_critical(pod: &Pod) -> bool {
+    const SYSTEM_CRITICAL: i32 = 2_000_000_000;
+    is_static(pod) || spec(pod).priority.is_some_and(|p| p >= SYSTEM_CRITICAL)
+}
+
 pub fn is_host_network(pod: &Pod) -> bool {
     spec(pod).host_network.unwrap_or(false)
 }

@@ -1,5 +1,6 @@
 //! What the kubelet is told at start.
 
+use crate::eviction::EvictionPolicy;
 use crate::qos::Amounts;
 use crate::runtime::registries::Registries;
 use k8s_openapi::api::core::v1::Taint;
@@ -8,31 +9,6 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// Below these the node is under pressure, and what is below is not for pods.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Floors {
-    pub memory: Floor,
-    pub disk: Floor,
-    pub inodes: Floor,
-}
-
-/// So much has to stay free.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Floor {
-    Bytes(u64),
-    Percent(f64),
-}
-
-impl Floor {
-    pub fn of(self, whole: u64) -> u64 {
-        match self {
-            Self::Bytes(bytes) => bytes,
-            // Figures of disks are far below what a float holds exactly.
-            Self::Percent(percent) => (whole as f64 * percent / 100.0) as u64,
-        }
-    }
-}
 
 /// When images that nobody uses are removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,7 +63,7 @@ pub struct Settings {
     pub pause_image: Option<String>,
     /// Sandboxes run the built-in program, which needs no seccomp profile.
     pub pause_confines_itself: bool,
-    pub floors: Floors,
+    pub eviction: EvictionPolicy,
     /// Where the kubelet's server listens.
     pub port: u16,
     /// What the node reports as its kubelet's version.
@@ -134,11 +110,7 @@ impl Settings {
             },
             pause_image: None,
             pause_confines_itself: false,
-            floors: Floors {
-                memory: Floor::Bytes(100 << 20),
-                disk: Floor::Percent(10.0),
-                inodes: Floor::Percent(5.0),
-            },
+            eviction: EvictionPolicy::default(),
             port: Self::DEFAULT_PORT,
             version: concat!("v1.36.2+sampan", env!("CARGO_PKG_VERSION")).to_owned(),
             architecture: architecture(),

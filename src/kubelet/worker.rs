@@ -495,6 +495,8 @@ impl Worker {
                 status: memory.previous.clone(),
                 runtime: memory.observer.state.clone(),
                 logs: self.dirs.logs.clone(),
+                volumes: memory.mounted.clone(),
+                is_released: memory.volumes == Volumes::Released,
             },
         );
     }

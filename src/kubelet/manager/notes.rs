@@ -13,6 +13,7 @@ enum Topic {
     Static,
     Runtime,
     Evicted(String),
+    Changed(String),
     Retired(String),
     Broken(String),
 }
@@ -28,6 +29,7 @@ impl Notes {
             Note::Static(_) => Topic::Static,
             Note::Runtime(_) => Topic::Runtime,
             Note::Evicted(uid, _) => Topic::Evicted(uid.clone()),
+            Note::Changed(uid) => Topic::Changed(uid.clone()),
             Note::Retired(uid) => Topic::Retired(uid.clone()),
             Note::Broken(uid) => Topic::Broken(uid.clone()),
         };

@@ -1,7 +1,7 @@
 //! Makes sure that the node's object exists and carries its labels.
 
-use super::status::{self, Facts, Health, Shortage};
-use crate::machine::{Disk, MachineInfo, Memory};
+use super::status::{self, Facts, Health};
+use crate::machine::{Disk, MachineInfo};
 use crate::settings::Settings;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus};
@@ -34,7 +34,7 @@ pub async fn announce(client: &Client, settings: &Settings) -> Result<(), Error>
     let disk = Disk::read(&settings.agent_dir).unwrap_or_default();
     let health = Health {
         runtime: Err("container runtime status check may not have completed yet".to_owned()),
-        shortage: Shortage::of(&settings.floors, &Memory::read(), &disk),
+        pressure: crate::eviction::initial_pressure(settings),
         disk,
         ..Health::default()
     };

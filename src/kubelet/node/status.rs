@@ -1,10 +1,11 @@
 //! The status of the node: a pure rendering of what the machine and the runtime say.
 
 use crate::admission::devices;
+use crate::eviction::{Pressure, Signal};
 use crate::fields::amounts;
-use crate::machine::{Disk, MachineInfo, Memory};
+use crate::machine::{Disk, MachineInfo};
 use crate::qos::{Amounts, amount};
-use crate::settings::{Floor, Floors, Settings};
+use crate::settings::Settings;
 use crate::status::wire_time;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -27,27 +28,7 @@ pub struct Health {
     pub handlers: Vec<RuntimeHandler>,
     pub features: Option<RuntimeFeatures>,
     pub disk: Disk,
-    /// What was short lately, or is.
-    pub shortage: Shortage,
-}
-
-/// Of what the node has less than it must keep.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Shortage {
-    pub memory: bool,
-    pub disk: bool,
-}
-
-impl Shortage {
-    /// At this moment. What cannot be measured is not short.
-    pub fn of(floors: &Floors, memory: &Memory, disk: &Disk) -> Self {
-        let low = |free: u64, total: u64, floor: Floor| total > 0 && free < floor.of(total);
-        Self {
-            memory: low(memory.available_bytes, memory.total_bytes, floors.memory),
-            disk: low(disk.available_bytes, disk.capacity_bytes, floors.disk)
-                || low(disk.inodes_free, disk.inodes, floors.inodes),
-        }
-    }
+    pub pressure: Pressure,
 }
 
 impl Default for Health {
@@ -59,7 +40,7 @@ impl Default for Health {
             handlers: Vec::new(),
             features: None,
             disk: Disk::default(),
-            shortage: Shortage::default(),
+            pressure: Pressure::default(),
         }
     }
 }
@@ -112,14 +93,14 @@ fn huge_pages(machine: &MachineInfo) -> Amounts {
 
 /// What pods may have of it.
 pub fn allocatable(settings: &Settings, machine: &MachineInfo, disk: &Disk) -> Amounts {
-    let floors = settings.floors;
+    let eviction = &settings.eviction;
     let huge: u64 = machine.huge_pages.iter().map(|(s, n)| s * n).sum();
     let memory = machine
         .memory_bytes
-        .saturating_sub(floors.memory.of(machine.memory_bytes) + huge);
+        .saturating_sub(eviction.reserve(Signal::Memory, machine.memory_bytes) + huge);
     let storage = disk
         .capacity_bytes
-        .saturating_sub(floors.disk.of(disk.capacity_bytes));
+        .saturating_sub(eviction.reserve(Signal::NodeFs, disk.capacity_bytes));
     let reserved = |name: &str| amount(Some(&settings.reserved), name);
     let without = |whole: u64, name: &str| {
         whole.saturating_sub(u64::try_from(reserved(name).value()).unwrap_or_default())
@@ -279,7 +260,7 @@ fn conditions(facts: &Facts<'_>, before: &NodeStatus, now: Timestamp) -> Vec<Nod
     let rows = [
         Row {
             kind: "MemoryPressure",
-            holds: health.shortage.memory,
+            holds: health.pressure.memory,
             reasons: ["KubeletHasInsufficientMemory", "KubeletHasSufficientMemory"],
             messages: [
                 text("kubelet has insufficient memory available"),
@@ -288,7 +269,7 @@ fn conditions(facts: &Facts<'_>, before: &NodeStatus, now: Timestamp) -> Vec<Nod
         },
         Row {
             kind: "DiskPressure",
-            holds: health.shortage.disk,
+            holds: health.pressure.disk,
             reasons: ["KubeletHasDiskPressure", "KubeletHasNoDiskPressure"],
             messages: [
                 text("kubelet has disk pressure"),
@@ -297,7 +278,7 @@ fn conditions(facts: &Facts<'_>, before: &NodeStatus, now: Timestamp) -> Vec<Nod
         },
         Row {
             kind: "PIDPressure",
-            holds: false,
+            holds: health.pressure.pids,
             reasons: ["KubeletHasInsufficientPID", "KubeletHasSufficientPID"],
             messages: [
                 text("kubelet has insufficient PID available"),
@@ -458,7 +439,7 @@ mod tests {
             let status = render(facts, &NodeStatus::default(), at(0));
             let value = serde_json::to_value(&status).unwrap();
             assert_eq!(value["capacity"]["memory"], "8388608Ki");
-            assert_eq!(value["allocatable"]["memory"], "8286208Ki");
+            assert_eq!(value["allocatable"]["memory"], "8388608Ki");
             let rows = value["conditions"].as_array().unwrap();
             assert_eq!(rows[3]["reason"], "KubeletReady");
             assert_eq!(rows[1]["reason"], "KubeletHasNoDiskPressure");
@@ -499,10 +480,12 @@ mod tests {
             available_bytes: 5 << 30,
             ..Disk::default()
         };
-        let floors = crate::settings::Settings::for_test().floors;
         let health = Health {
             network: Err("container runtime network not ready: x".into()),
-            shortage: Shortage::of(&floors, &Memory::default(), &disk),
+            pressure: Pressure {
+                disk: true,
+                ..Pressure::default()
+            },
             disk,
             ..healthy()
         };

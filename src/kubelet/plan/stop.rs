@@ -45,6 +45,7 @@ pub(super) fn deadline_verdict(observed: &Observed<'_>) -> Option<Verdict> {
         message: "Pod was active on the node longer than the specified deadline".to_owned(),
         refused: false,
         grace: None,
+        is_disruption: false,
     })
 }
 

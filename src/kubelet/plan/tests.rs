@@ -238,6 +238,7 @@ fn a_refused_pod_only_reports() {
     let mut world = two();
     world.volumes = Volumes::Released;
     world.verdict = Some(Verdict {
+        is_disruption: false,
         reason: "OutOfcpu".into(),
         message: "x".into(),
         refused: true,

@@ -13,6 +13,8 @@ const OWNED: [&str; 5] = [
     "PodScheduled",
 ];
 
+const DISRUPTION: &str = "DisruptionTarget";
+
 /// There only while they hold.
 const RESIZE: [&str; 2] = ["PodResizePending", "PodResizeInProgress"];
 
@@ -49,6 +51,15 @@ pub(super) fn render(observed: &Observed<'_>, status: &mut PodStatus) {
         .iter()
         .filter(|c| !OWNED.contains(&c.type_.as_str()) && !RESIZE.contains(&c.type_.as_str()));
     let mut conditions: Vec<PodCondition> = others.cloned().collect();
+    if let Some(verdict) = observed.verdict.filter(|verdict| verdict.is_disruption) {
+        let finding = Finding {
+            is_true: true,
+            reason: Some("TerminationByKubelet"),
+            message: Some(verdict.message.clone()),
+        };
+        conditions.retain(|c| c.type_ != DISRUPTION);
+        conditions.push(condition(observed, DISRUPTION, finding));
+    }
     conditions.extend(resize(observed));
     let containers_ready = containers_ready(observed, status);
     let findings = [

@@ -350,13 +350,7 @@ impl Scope {
         if let Some(links) = &self.context.log_links {
             links.remove(&self.pod, &name, &id);
         }
-        let log = crate::config::container::log_path(&name, restart_count);
-        let log = self.dirs.logs.join(log);
-        let parts = crate::log_rotation::put_aside(&log).unwrap_or_default();
-        for part in parts.iter().chain([&log]) {
-            // A log that is not there needs no removing.
-            let _gone = tokio::fs::remove_file(part).await;
-        }
+        crate::log_rotation::remove(&self.dirs.logs, &name, restart_count).await;
         Done::Removed(id, true)
     }
 

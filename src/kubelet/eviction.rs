@@ -1,0 +1,271 @@
+//! Node-pressure eviction. Upstream counterpart: `eviction_manager`.
+//!
+//! One loop measures the [`signals`], compares them with the [`thresholds`] and publishes the node's conditions. When a
+//! threshold is due it first reclaims dead containers and unused images, then evicts one Pod at a time, in the order of
+//! [`rank`], and measures again when that Pod has released what it held.
+
+pub mod rank;
+pub mod signals;
+pub mod thresholds;
+
+pub use thresholds::{EvictionPolicy, Pressure, Signal};
+
+use crate::context::Context;
+use crate::disk_usage::{self, Size};
+use crate::image_gc::Collector;
+use crate::manager::{Note, Notes, View, Views};
+use crate::node::node_reference;
+use crate::settings::Settings;
+use crate::state::{Instance, RunState};
+use crate::{log_rotation, pod, qos};
+use rank::Consumer;
+use sampan_cri::runtime::v1::{ImageFsInfoRequest, RemoveContainerRequest};
+use sampan_util::Shutdown;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use thresholds::{Breach, ThresholdTracker};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+const INTERVAL: Duration = Duration::from_secs(10);
+/// containerd deletes snapshots in the background; freed space shows a moment later.
+const SETTLE: Duration = Duration::from_secs(2);
+/// How long an evicted Pod may take beyond its grace period before the next one is chosen.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// A runtime that hangs, as it may on a full disk, must not keep Pods from being evicted.
+const RUNTIME_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The conditions before the loop has run: a node that starts with a full disk admits no Pods.
+pub fn initial_pressure(settings: &Settings) -> Pressure {
+    let seen = signals::observe(&settings.agent_dir, &settings.agent_dir, None);
+    ThresholdTracker::default()
+        .update(&settings.eviction, &seen, Instant::now())
+        .0
+}
+
+pub struct EvictionManager {
+    pub context: Arc<Context>,
+    pub views: Arc<Views>,
+    pub notes: Arc<Notes>,
+    pub images: Arc<Collector>,
+    pub pressure: watch::Sender<Pressure>,
+    /// Makes the node report its conditions now.
+    pub nudge: Arc<Notify>,
+}
+
+impl EvictionManager {
+    pub async fn run(self, shutdown: Shutdown) {
+        tokio::select! {
+            () = self.monitor() => {}
+            () = shutdown.wait() => {}
+        }
+    }
+
+    async fn monitor(&self) {
+        let settings = &self.context.settings;
+        let mut tracker = ThresholdTracker::default();
+        let (mut known_image_fs, mut has_reclaimed) = (None, false);
+        loop {
+            if known_image_fs.is_none() {
+                known_image_fs = self.image_fs().await;
+            }
+            let image_fs = known_image_fs.as_ref().unwrap_or(&settings.agent_dir);
+            let breach = self.check(&mut tracker, image_fs).await;
+            // Once between two evictions: a crashing container leaves something to reclaim again and again.
+            has_reclaimed = !has_reclaimed
+                && breach.is_some_and(|breach| breach.signal.is_disk())
+                && timeout(RUNTIME_TIMEOUT, self.reclaim())
+                    .await
+                    .unwrap_or(true);
+            let has_acted = match breach {
+                Some(breach) if !has_reclaimed => self.evict(&breach, image_fs).await,
+                _ => has_reclaimed,
+            };
+            sleep(if has_acted {
+                SETTLE
+            } else {
+                INTERVAL.min(settings.look_interval)
+            })
+            .await;
+        }
+    }
+
+    async fn image_fs(&self) -> Option<PathBuf> {
+        let request = self.images.images.image_fs_info(ImageFsInfoRequest {});
+        let reply = timeout(INTERVAL, request).await.ok()?.ok()?;
+        let first = reply
+            .image_filesystems
+            .into_iter()
+            .find_map(|fs| fs.fs_id)?;
+        Some(first.mountpoint.into())
+    }
+
+    async fn check(&self, tracker: &mut ThresholdTracker, image_fs: &Path) -> Option<Breach> {
+        let (context, image_fs) = (Arc::clone(&self.context), image_fs.to_owned());
+        let observe = move || {
+            signals::observe(
+                &context.settings.agent_dir,
+                &image_fs,
+                context.cgroups.as_ref(),
+            )
+        };
+        let seen = tokio::task::spawn_blocking(observe).await.ok()?;
+        let (pressure, breach) =
+            tracker.update(&self.context.settings.eviction, &seen, Instant::now());
+        if self.pressure.send_replace(pressure) != pressure {
+            self.nudge.notify_one();
+        }
+        breach
+    }
+
+    /// Removes dead containers with their logs, then unused images; true if there were any.
+    async fn reclaim(&self) -> bool {
+        let mut has_removed = false;
+        for view in self.views.all() {
+            for dead in dead_containers(&view) {
+                let request = RemoveContainerRequest {
+                    container_id: dead.id.clone(),
+                };
+                if self
+                    .context
+                    .runtime
+                    .remove_container(request)
+                    .await
+                    .is_err()
+                {
+                    continue;
+                }
+                if let Some(links) = &self.context.log_links {
+                    links.remove(&view.pod, &dead.name, &dead.id);
+                }
+                log_rotation::remove(&view.logs, &dead.name, dead.restart_count).await;
+                self.notes
+                    .send(Note::Changed(pod::uid(&view.pod).to_owned()));
+                has_removed = true;
+            }
+        }
+        self.images.remove_unused().await > 0 || has_removed
+    }
+
+    /// False if no Pod can be evicted.
+    async fn evict(&self, breach: &Breach, image_fs: &Path) -> bool {
+        let (signal, settings) = (breach.signal, &self.context.settings);
+        let mut active = self.views.all();
+        active.retain(|view| !view.has_finished());
+        // Walking directories every round is too costly where it can change nothing.
+        if active.iter().all(|view| pod::is_critical(&view.pod)) {
+            active.clear();
+        }
+        let device = |path: &Path| std::fs::metadata(path).map(|found| found.dev()).ok();
+        let is_one_disk = device(image_fs) == device(&settings.agent_dir);
+        let mut consumers = Vec::new();
+        for view in active {
+            let used = self.usage(&view, signal, is_one_disk).await;
+            consumers.push(Consumer {
+                pod: view.pod,
+                used,
+            });
+        }
+        let (node, message) = (
+            node_reference(&settings.node_name),
+            rank::node_message(signal, &consumers),
+        );
+        self.context
+            .recorder
+            .record(node, true, "EvictionThresholdMet", message);
+        let Some(victim) = rank::victim(signal, &consumers) else {
+            return false;
+        };
+        let verdict = rank::verdict(&settings.eviction, breach, victim);
+        tracing::warn!(pod = %pod::describe(&victim.pod), signal = signal.name(), "evicting a Pod");
+        let grace = Duration::from_secs(verdict.grace.unwrap_or(0).unsigned_abs());
+        self.notes
+            .send(Note::Evicted(pod::uid(&victim.pod).to_owned(), verdict));
+        let released = self.views.released(pod::uid(&victim.pod));
+        if timeout(grace.saturating_add(CLEANUP_TIMEOUT), released)
+            .await
+            .is_err()
+        {
+            tracing::warn!(pod = %pod::describe(&victim.pod), "an evicted Pod did not stop in time");
+        }
+        true
+    }
+
+    async fn usage(&self, view: &View, signal: Signal, is_one_disk: bool) -> u64 {
+        if !signal.is_disk() {
+            let cgroups = self.context.cgroups.as_ref();
+            let usage = cgroups.map(|c| c.pod_usage(qos::class(&view.pod), pod::uid(&view.pod)));
+            let usage = usage.unwrap_or_default();
+            let used = if signal == Signal::Memory {
+                usage.working_set_bytes
+            } else {
+                usage.processes
+            };
+            return used.unwrap_or(0);
+        }
+        let usage = disk_usage::measure(&self.context, view).await;
+        let is_image_fs = matches!(signal, Signal::ImageFs | Signal::ImageFsInodes);
+        let layers = usage.layers.values().filter(|_| is_one_disk || is_image_fs);
+        let files = usage.empty_dirs.values().chain(usage.logs.values());
+        let all = layers.chain(files.filter(|_| is_one_disk || !is_image_fs));
+        let of = |size: &Size| {
+            if signal.resource() == "inodes" {
+                size.inodes
+            } else {
+                size.bytes
+            }
+        };
+        all.map(of).sum()
+    }
+}
+
+/// Of an active Pod the newest run of each container stays: the planner decides by it what to start.
+fn dead_containers(view: &View) -> impl Iterator<Item = &Instance> {
+    let is_newest = |run: &Instance| {
+        view.runtime
+            .latest(&run.name)
+            .is_some_and(|newest| newest.id == run.id)
+    };
+    // Until the API has the final phase, a restarted agent would run a finished Pod again.
+    let is_over = pod::is_terminal_phase(pod::phase(&view.pod))
+        || view.status.reason.as_deref() == Some(rank::EVICTED);
+    let exited = view
+        .runtime
+        .instances
+        .iter()
+        .filter(|run| run.state == RunState::Exited);
+    exited.filter(move |run| is_over || !is_newest(run))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::World;
+    use serde_json::json;
+
+    #[test]
+    fn only_containers_that_decide_nothing_are_reclaimed() {
+        let world = World::new(json!({"containers": [{"name": "a"}, {"name": "b"}]}))
+            .run("a", RunState::Exited, 1)
+            .run("a", RunState::Running, 0)
+            .run("b", RunState::Exited, 0);
+        let mut view = View {
+            pod: Arc::new(world.pod),
+            status: world.previous,
+            runtime: world.runtime,
+            logs: PathBuf::new(),
+            volumes: Default::default(),
+            is_released: false,
+        };
+        let dead = |view: &View| {
+            dead_containers(view)
+                .map(|run| run.id.clone())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(dead(&view), ["a-0"]);
+        view.status.reason = Some(rank::EVICTED.to_owned());
+        assert_eq!(dead(&view), ["b-0", "a-0"]);
+    }
+}

@@ -3,10 +3,12 @@
 //! Failures are worded as upstream's HTTP client and dialer word them, since people search for
 //! these texts.
 
-use http::{Method, Request, StatusCode, Uri};
-use http_body_util::{BodyExt, Limited};
+use http::uri::Authority;
+use http::{Method, Request, StatusCode};
+use http_body_util::BodyExt;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use sampan_cri::Runtime;
 use sampan_cri::runtime::v1::ExecSyncRequest;
 use sampan_net::client::ClientError;
@@ -69,11 +71,7 @@ impl HttpCall {
             scheme,
             host: host.unwrap_or(pod_ip).to_owned(),
             port: port_number(&action.port, container)?,
-            path: if path.starts_with('/') {
-                path.to_owned()
-            } else {
-                format!("/{path}")
-            },
+            path: request_target(path),
             headers: headers.map(|h| (h.name.clone(), h.value.clone())).collect(),
         })
     }
@@ -85,6 +83,34 @@ impl HttpCall {
     fn url(&self) -> String {
         format!("{}://{}{}", self.scheme, self.authority(), self.path)
     }
+}
+
+/// What Go sends for this text: from the root, without scheme, host and fragment, and escaped where a URL needs it.
+fn request_target(text: &str) -> String {
+    const ILLEGAL: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
+    const ILLEGAL_IN_PATH: &AsciiSet = &ILLEGAL.add(b'{').add(b'}').add(b'|').add(b'\\').add(b'^');
+    const LITERAL: &AsciiSet = &ILLEGAL_IN_PATH.add(b'%');
+    let text = split_authority(text).map_or(text, |(_, _, rest)| rest);
+    let text = text.split('#').next().unwrap_or_default();
+    let (path, query) = text.split_at(text.find('?').unwrap_or(text.len()));
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    let is_escaped = path.split('%').skip(1).all(is_escape);
+    let path = path.strip_prefix('/').unwrap_or(path);
+    let path = utf8_percent_encode(path, if is_escaped { ILLEGAL_IN_PATH } else { LITERAL });
+    format!("/{path}{}", utf8_percent_encode(query, ILLEGAL))
+}
+
+/// `scheme://authority/rest` or `//authority/rest` in its three parts.
+fn split_authority(url: &str) -> Option<(&str, &str, &str)> {
+    let (scheme, rest) = url.split_once("//")?;
+    let name = if scheme.is_empty() {
+        scheme
+    } else {
+        scheme.strip_suffix(':')?
+    };
+    let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let is_url = name.bytes().all(|byte| byte.is_ascii_alphabetic()) && !authority.is_empty();
+    is_url.then_some((name, authority, rest))
 }
 
 fn host_port(host: &str, port: u16) -> String {
@@ -148,14 +174,26 @@ impl Handlers {
         }
     }
 
-    /// A hook: any answer below 400 will do.
+    /// A hook has run once it gets a response, whatever the status. As upstream, it falls back from HTTPS to HTTP for
+    /// manifests from the time when the scheme of hooks was ignored.
     pub async fn hook_http(&self, call: &HttpCall) -> Result<(), String> {
-        let url = call.url();
-        match self.follow(call, HOOK_AGENT).await {
-            Ok((status, _)) if status.as_u16() < 400 => Ok(()),
-            Ok((status, _)) => Err(format!("Get {url:?}: status {status}")),
-            Err(error) => Err(format!("Get {url:?}: {error}")),
+        let Err(error) = self.follow(call, HOOK_AGENT).await else {
+            return Ok(());
+        };
+        // How rustls reports a peer that does not speak TLS.
+        if call.scheme == "https" && error.contains("InvalidContentType") {
+            let mut plain = HttpCall {
+                scheme: "http",
+                ..call.clone()
+            };
+            plain
+                .headers
+                .retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
+            if self.follow(&plain, HOOK_AGENT).await.is_ok() {
+                return Ok(());
+            }
         }
+        Err(format!("Get {:?}: {error}", call.url()))
     }
 
     /// Follows redirects on the same host; one to elsewhere is the answer.
@@ -164,7 +202,7 @@ impl Handlers {
         for _ in 0..MAX_REDIRECTS {
             let (status, location, body) = self.once(&call, agent).await?;
             let next = location
-                .filter(|_| status.is_redirection())
+                .filter(|_| matches!(status.as_u16(), 301..=303 | 307 | 308))
                 .and_then(|location| redirected(&call, &location));
             match next {
                 Some(next) => call = next,
@@ -193,7 +231,10 @@ impl Handlers {
         }
         builder = builder.header("Connection", "close");
         for (name, value) in &call.headers {
-            if !(name.eq_ignore_ascii_case("accept") && value.is_empty()) {
+            let has_default = ["accept", "user-agent", "host"]
+                .iter()
+                .any(|known| name.eq_ignore_ascii_case(known));
+            if !(has_default && value.is_empty()) {
                 builder = builder.header(name, value);
             }
         }
@@ -205,16 +246,20 @@ impl Handlers {
             .send_upgradable(request)
             .await
             .map_err(|e| connection_error(&e))?;
-        let (parts, body) = response.into_parts();
+        let (parts, mut body) = response.into_parts();
         let location = parts
             .headers
             .get(http::header::LOCATION)
-            .and_then(|l| l.to_str().ok())
-            .map(str::to_owned);
-        let body = match Limited::new(body, MAX_BODY).collect().await {
-            Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
-            Err(_) => String::new(),
-        };
+            .map(|location| String::from_utf8_lossy(location.as_bytes()).into_owned());
+        let mut bytes = Vec::new();
+        while bytes.len() < MAX_BODY
+            && let Some(frame) = body.frame().await
+        {
+            let frame = frame.map_err(|_| "unexpected EOF".to_owned())?;
+            bytes.extend(frame.into_data().unwrap_or_default());
+        }
+        bytes.truncate(MAX_BODY);
+        let body = String::from_utf8_lossy(&bytes).into_owned();
         Ok((parts.status, location, body))
     }
 
@@ -283,26 +328,51 @@ impl Handlers {
     }
 }
 
+/// Resolves a `Location` against the request (RFC 3986); `None` if it leads to another host.
 fn redirected(call: &HttpCall, location: &str) -> Option<HttpCall> {
     let mut next = call.clone();
-    if location.starts_with('/') {
-        location.clone_into(&mut next.path);
-        return Some(next);
-    }
-    let uri: Uri = location.parse().ok()?;
-    if uri.host()? != call.host {
-        return None;
-    }
-    next.scheme = match uri.scheme_str() {
-        Some("https") => "https",
-        _ => "http",
+    let base = call.path.split('?').next().unwrap_or_default();
+    let target = if let Some((scheme, authority, rest)) = split_authority(location) {
+        let authority: Authority = authority.parse().ok()?;
+        if authority.host().trim_matches(['[', ']']) != call.host {
+            return None;
+        }
+        if !scheme.is_empty() {
+            next.scheme = ["http", "https"]
+                .into_iter()
+                .find(|known| scheme.eq_ignore_ascii_case(known))?;
+        }
+        next.port = authority
+            .port_u16()
+            .unwrap_or(if next.scheme == "https" { 443 } else { 80 });
+        next.headers
+            .retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
+        rest.to_owned()
+    } else {
+        match location.chars().next()? {
+            '/' => location.to_owned(),
+            '?' | '#' => format!("{base}{location}"),
+            _ => format!("{}/{location}", base.rsplit_once('/').unwrap_or_default().0),
+        }
     };
-    let default = if next.scheme == "https" { 443 } else { 80 };
-    next.port = uri.port_u16().unwrap_or(default);
-    next.path = uri
-        .path_and_query()
-        .map_or_else(|| "/".to_owned(), ToString::to_string);
+    next.path = without_dot_segments(&request_target(&target));
     Some(next)
+}
+
+fn without_dot_segments(target: &str) -> String {
+    let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
+    let mut segments = Vec::new();
+    for segment in path.split('/').skip(1) {
+        match segment {
+            "." => {}
+            ".." => drop(segments.pop()),
+            name => segments.push(name),
+        }
+    }
+    if path.ends_with("/.") || path.ends_with("/..") {
+        segments.push("");
+    }
+    format!("/{}{query}", segments.join("/"))
 }
 
 fn connection_error(error: &ClientError) -> String {
@@ -315,7 +385,7 @@ fn connection_error(error: &ClientError) -> String {
             )
         }
         ClientError::Http(error) if error.is_incomplete_message() => "EOF".to_owned(),
-        other => other.to_string(),
+        other => sampan_util::chain(other),
     }
 }
 
@@ -381,5 +451,69 @@ mod tests {
         assert_eq!(redirected(&from, "/x").unwrap().path, "/x");
         assert_eq!(redirected(&from, "http://10.0.0.1:81/y").unwrap().port, 81);
         assert_eq!(redirected(&from, "http://elsewhere/"), None);
+    }
+
+    #[test]
+    fn paths_are_sent_as_go_sends_them() {
+        for (path, sent) in [
+            ("", "/"),
+            ("/a b/ü?q=a b#top", "/a%20b/%C3%BC?q=a%20b"),
+            ("/a%2Fb", "/a%2Fb"),
+            ("/100%", "/100%25"),
+            ("http://other/x?u=http://y", "/x?u=http://y"),
+            ("/x?u=http://y", "/x?u=http://y"),
+        ] {
+            assert_eq!(request_target(path), sent);
+        }
+    }
+
+    #[test]
+    fn relative_redirects_are_resolved() {
+        let from = call(json!({"port": 81, "host": "::1", "path": "/a/b?x"})).unwrap();
+        for (location, url) in [
+            ("login", "http://[::1]:81/a/login"),
+            ("./web/../../c?d=/..", "http://[::1]:81/c?d=/.."),
+            ("?y", "http://[::1]:81/a/b?y"),
+            ("//[::1]:82", "http://[::1]:82/"),
+            ("HTTPS://[::1]/z", "https://[::1]:443/z"),
+        ] {
+            assert_eq!(redirected(&from, location).unwrap().url(), url);
+        }
+        assert_eq!(redirected(&from, "//elsewhere/x"), None);
+    }
+
+    #[tokio::test]
+    async fn a_hook_takes_any_status_and_a_probe_does_not() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        sampan_net::install_crypto_provider();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut request = [0; 4096];
+                let _length = stream.read(&mut request).await.unwrap();
+                let head = if request.starts_with(b"GET /app/ ") {
+                    "302 Found\r\nLocation: down"
+                } else {
+                    "503 Down"
+                };
+                let response = format!("HTTP/1.1 {head}\r\nContent-Length: 0\r\n\r\n");
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        });
+        let handlers =
+            Handlers::new(Runtime::new(sampan_cri::connect_lazy("/nowhere".as_ref()))).unwrap();
+        let with = |scheme| {
+            call(json!({"port": port, "host": "127.0.0.1", "path": "/app/", "scheme": scheme}))
+                .unwrap()
+        };
+        assert_eq!(
+            handlers
+                .probe_http(&with("HTTP"), Duration::from_secs(60))
+                .await,
+            Outcome::Failure("HTTP probe failed with statuscode: 503".to_owned())
+        );
+        assert_eq!(handlers.hook_http(&with("HTTP")).await, Ok(()));
+        assert_eq!(handlers.hook_http(&with("HTTPS")).await, Ok(()));
     }
 }

@@ -162,7 +162,10 @@ fn judge(kind: Kind, target: &Target, outcome: Outcome, recorder: &Recorder) -> 
 
 async fn once(probe: &Probe, target: &Target, handlers: &Handlers, limit: Duration) -> Outcome {
     if let Some(action) = &probe.exec {
-        let command = crate::probes::expanded(action.command.as_deref().unwrap_or_default());
+        let command = expanded(
+            action.command.as_deref().unwrap_or_default(),
+            &target.container,
+        );
         return handlers
             .probe_exec(&target.container_id, &command, limit)
             .await;
@@ -197,16 +200,22 @@ async fn once(probe: &Probe, target: &Target, handlers: &Handlers, limit: Durati
     Outcome::Error("missing probe handler".to_owned())
 }
 
-/// Commands of probes know no variables, but `$$` still stands for `$`.
-fn expanded(command: &[String]) -> Vec<String> {
-    command
-        .iter()
-        .map(|word| crate::expand::expand(word, |_| None).unwrap_or_else(|_| word.clone()))
-        .collect()
+/// As upstream, `$(NAME)` stands for the literal value in the container's `env`; one with `valueFrom` has none.
+fn expanded(command: &[String], container: &Container) -> Vec<String> {
+    let literal = |name: &str| {
+        let variable = container
+            .env
+            .iter()
+            .flatten()
+            .rfind(|variable| variable.name == name)?;
+        Some(variable.value.as_deref().unwrap_or_default())
+    };
+    crate::expand::expand_all(command, literal).unwrap_or_else(|_| command.to_vec())
 }
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]
@@ -238,5 +247,14 @@ mod tests {
         expected[8] = Some(false);
         expected[10] = Some(true);
         assert_eq!(verdicts, expected);
+    }
+
+    #[test]
+    fn commands_see_the_literal_variables_of_their_container() {
+        let env = serde_json::json!([{"name": "A", "value": "0"}, {"name": "A", "value": "1"}, {"name": "B", "valueFrom": {}}]);
+        let container =
+            serde_json::from_value(serde_json::json!({"name": "c", "env": env})).unwrap();
+        let command = ["$(A),$(B),$(C),$$(A)".to_owned()];
+        assert_eq!(expanded(&command, &container), ["1,,$(C),$(A)"]);
     }
 }

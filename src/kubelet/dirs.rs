@@ -19,10 +19,13 @@ pub struct Dirs {
 }
 
 impl Dirs {
+    /// Links are resolved: these paths are compared with the mount table, which has none.
     pub fn new(agent_dir: &Path) -> Self {
+        let real = |path: PathBuf| path.canonicalize().unwrap_or(path);
+        let agent_dir = real(agent_dir.to_owned());
         Self {
-            pods: agent_dir.join("pods"),
-            logs: agent_dir.join("logs"),
+            pods: real(agent_dir.join("pods")),
+            logs: real(agent_dir.join("logs")),
             log_links: agent_dir.join("log-links"),
             seccomp: agent_dir.join("seccomp"),
         }
@@ -76,6 +79,7 @@ impl PodDirs {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]
@@ -87,5 +91,20 @@ mod tests {
         let name = Dirs::log_name(&pod);
         assert_eq!(name.len(), LONGEST_NAME);
         assert!(name.ends_with("p_0b8a9ffb-8a49-4a4f-a2a9-a6bb2c8f2d1e"));
+    }
+
+    #[test]
+    fn a_data_directory_behind_a_link_has_its_real_paths() {
+        let base = std::env::temp_dir()
+            .canonicalize()
+            .unwrap()
+            .join(format!("sampan-link-{}", rand::random::<u64>()));
+        std::fs::create_dir_all(base.join("disk/agent")).unwrap();
+        std::os::unix::fs::symlink("disk", base.join("data")).unwrap();
+        assert_eq!(
+            Dirs::new(&base.join("data/agent")).pods,
+            base.join("disk/agent/pods")
+        );
+        std::fs::remove_dir_all(base).unwrap();
     }
 }

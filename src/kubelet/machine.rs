@@ -110,7 +110,7 @@ impl Disk {
 }
 
 fn read(path: &str) -> String {
-    fs::read_to_string(path).unwrap_or_default()
+    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
 }
 
 fn first_line(paths: &[&str]) -> String {

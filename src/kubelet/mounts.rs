@@ -82,8 +82,8 @@ fn volume_mount(inputs: &Inputs<'_>, index: usize, mount: &VolumeMount) -> Resul
 fn hosts_mount(inputs: &Inputs<'_>) -> Result<Mount, String> {
     let path = inputs.dirs.hosts();
     let text = if pod::is_host_network(inputs.pod) {
-        let node = fs::read_to_string(HOSTS).map_err(|e| format!("cannot read {HOSTS}: {e}"))?;
-        hosts::of_node(&node, inputs.pod)
+        let node = fs::read(HOSTS).map_err(|e| format!("cannot read {HOSTS}: {e}"))?;
+        hosts::of_node(&String::from_utf8_lossy(&node), inputs.pod)
     } else {
         let (hostname, domain) = hosts::hostname(inputs.pod, inputs.cluster_domain);
         hosts::managed(inputs.pod_ips, &hostname, domain.as_deref(), inputs.pod)

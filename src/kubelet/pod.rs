@@ -1,8 +1,11 @@
 //! Reading a Pod: the accessors that the rest of the kubelet is written in.
 
-use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec, VolumeProjection};
+use k8s_openapi::api::core::v1::{
+    Container, EphemeralContainer, Pod, PodSpec, Volume, VolumeProjection,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use std::borrow::Cow;
+use std::collections::HashSet;
 use std::sync::{Arc, LazyLock};
 
 /// The ConfigMap that the controllers put into every namespace.
@@ -92,6 +95,35 @@ pub fn is_host_network(pod: &Pod) -> bool {
     spec(pod).host_network.unwrap_or(false)
 }
 
+/// The volumes that a container mounts, opens as a device or reads variables from. The others are not set up.
+pub fn used_volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
+    let mut used = HashSet::new();
+    for (_, container) in containers(pod) {
+        used.extend(
+            container
+                .volume_mounts
+                .iter()
+                .flatten()
+                .map(|mount| mount.name.clone()),
+        );
+        used.extend(
+            container
+                .volume_devices
+                .iter()
+                .flatten()
+                .map(|device| device.name.clone()),
+        );
+        let files = container
+            .env
+            .iter()
+            .flatten()
+            .filter_map(|v| v.value_from.as_ref()?.file_key_ref.as_ref());
+        used.extend(files.map(|file| file.volume_name.clone()));
+    }
+    let volumes = spec(pod).volumes.iter().flatten();
+    volumes.filter(move |volume| used.contains(&volume.name))
+}
+
 /// Whether all volumes are of those that need nothing which may be missing: empty ones, and the service account's token with
 /// what every namespace has beside it.
 pub fn has_only_simple_volumes(pod: &Pod) -> bool {
@@ -101,7 +133,7 @@ pub fn has_only_simple_volumes(pod: &Pod) -> bool {
             || source.downward_api.is_some()
             || map.is_some_and(|map| map.name == ROOT_CA)
     };
-    spec(pod).volumes.iter().flatten().all(|volume| {
+    used_volumes(pod).all(|volume| {
         let projected = volume.projected.as_ref();
         let mut sources = projected
             .and_then(|projected| projected.sources.as_ref())
@@ -293,5 +325,19 @@ mod tests {
         let newer = container(json!({"name": "a", "image": "x:2"}));
         assert_eq!(container_hash(&a), container_hash(&env));
         assert_ne!(container_hash(&a), container_hash(&newer));
+    }
+
+    #[test]
+    fn only_volumes_that_a_container_names_are_used() {
+        let volumes =
+            ["mounted", "unused", "device", "debug"].map(|name| serde_json::json!({"name": name}));
+        let pod = crate::fixture::pod_of(serde_json::json!({"volumes": volumes,
+            "initContainers": [{"name": "i", "volumeMounts": [{"name": "mounted", "mountPath": "/m"}]}],
+            "containers": [{"name": "c", "volumeDevices": [{"name": "device", "devicePath": "/d"}]}],
+            "ephemeralContainers": [{"name": "e", "volumeMounts": [{"name": "debug", "mountPath": "/m"}]}]}));
+        let used: Vec<&str> = used_volumes(&pod)
+            .map(|volume| volume.name.as_str())
+            .collect();
+        assert_eq!(used, ["mounted", "device", "debug"]);
     }
 }

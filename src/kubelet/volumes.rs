@@ -144,10 +144,11 @@ pub fn apply(dirs: &PodDirs, name: &str, work: &Work, fs_group: FsGroup) -> Resu
             Ok(ours(own, true))
         }
         Work::Existing { path, read_only } => {
-            if !path.exists() {
+            // It may be a link to another disk, which fsGroup would not follow.
+            let Ok(path) = &path.canonicalize() else {
                 let message = format!("path {:?} does not exist", path.display().to_string());
                 return Err(Error::Source(message));
-            }
+            };
             // The folder of that name stands for what is done: from then on modes in the volume are its users' own.
             if !own.exists() {
                 if !read_only {
@@ -232,7 +233,22 @@ pub fn release(dirs: &PodDirs) -> Result<(), Error> {
     Ok(())
 }
 
+/// Removes a directory, unless anything is mounted in it: that data is not ours.
 pub(crate) fn remove(path: &Path) -> Result<(), Error> {
+    if !path.exists() {
+        return Ok(());
+    }
+    let mounts = sampan_util::mountinfo::read()
+        .map_err(Error::file("cannot list the mounts below", path))?;
+    if let Some(mount) = mounts
+        .iter()
+        .find(|mount| mount.mount_point.starts_with(path))
+    {
+        return Err(Error::Source(format!(
+            "{} is still mounted",
+            mount.mount_point.display()
+        )));
+    }
     match std::fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(Error::file("cannot remove", path)(error))

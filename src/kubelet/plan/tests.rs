@@ -22,7 +22,8 @@ fn with_init() -> World {
 #[test]
 fn a_new_pod_is_mounted_then_gets_a_sandbox_then_containers() {
     let mut world = World::new(
-        json!({"containers": [{"name": "a", "image": "x"}, {"name": "b", "image": "y"}],
+        json!({"containers": [{"name": "a", "image": "x"}, {"name": "b", "image": "y",
+        "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
         "volumes": [{"name": "v", "secret": {"secretName": "s"}}]}),
     );
     world.volumes = Volumes::Unmounted;
@@ -39,8 +40,8 @@ fn a_new_pod_is_mounted_then_gets_a_sandbox_then_containers() {
 #[test]
 fn a_first_sandbox_does_not_wait_for_simple_volumes() {
     let with = |volume: serde_json::Value| {
-        let mut world =
-            World::new(json!({"containers": [{"name": "a", "image": "x"}], "volumes": [volume]}));
+        let container = json!({"name": "a", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+        let mut world = World::new(json!({"containers": [container], "volumes": [volume]}));
         world.volumes = Volumes::Unmounted;
         world
     };

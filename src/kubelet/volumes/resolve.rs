@@ -34,11 +34,11 @@ pub struct Resolved {
     pub renew_at: Option<Timestamp>,
 }
 
-/// Resolves all volumes that containers of the pod could use.
+/// Resolves all volumes that containers of the pod use.
 pub async fn resolve_all(sources: &Sources<'_>, tokens: &mut Tokens) -> Resolved {
     let mut result = Resolved::default();
     let mut total = 0;
-    for volume in pod::spec(sources.pod).volumes.iter().flatten() {
+    for volume in pod::used_volumes(sources.pod) {
         let name = volume.name.clone();
         if let Err(why) = payload::check_size(total) {
             result.failed.push((name, why));

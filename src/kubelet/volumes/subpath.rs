@@ -10,7 +10,7 @@ use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 /// Binds `volume/sub` to `target`; directories that are missing are made like the volume's root.
 pub fn prepare(volume: &Path, sub: &str, target: &Path) -> Result<(), Error> {
@@ -18,13 +18,14 @@ pub fn prepare(volume: &Path, sub: &str, target: &Path) -> Result<(), Error> {
     let root: OwnedFd = fs::File::open(volume)
         .map_err(Error::file("cannot open", volume))?
         .into();
-    let opened = match open_beneath(&root, sub) {
+    let resolved = resolve_links(volume, sub).map_err(refused)?;
+    let opened = match open_beneath(&root, &resolved) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let mode = fs::metadata(volume)
                 .map_err(Error::file("cannot read", volume))?
                 .permissions()
                 .mode();
-            make_dirs(&root, sub, mode & 0o7777).map_err(refused)?
+            make_dirs(&root, &resolved, mode & 0o7777).map_err(refused)?
         }
         other => other.map_err(refused)?,
     };
@@ -34,6 +35,20 @@ pub fn prepare(volume: &Path, sub: &str, target: &Path) -> Result<(), Error> {
     make_target(target, is_dir)?;
     use std::os::fd::AsFd;
     mount::bind_open(opened.as_fd(), target).map_err(Error::file("cannot bind to", target))
+}
+
+/// The sub path without links, which may be absolute or leave the volume and come back; its end may not exist yet. A link
+/// that is planted afterwards is still stopped by [`open_beneath`].
+fn resolve_links(volume: &Path, sub: &str) -> io::Result<PathBuf> {
+    let volume = volume.canonicalize()?;
+    let whole = volume.join(sub);
+    let resolved = whole.ancestors().find_map(|existing| {
+        let mut path = existing.canonicalize().ok()?;
+        path.extend(whole.strip_prefix(existing).ok()?);
+        Some(Path::new(".").join(path.strip_prefix(&volume).unwrap_or(&path)))
+    });
+    let inside = resolved.filter(|path| path.is_relative());
+    inside.ok_or_else(|| io::Error::other("it leads out of the volume"))
 }
 
 /// Checks the form of a sub path before anything is opened.
@@ -52,22 +67,21 @@ pub fn validate(sub: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn open_beneath(root: &OwnedFd, path: &str) -> io::Result<OwnedFd> {
+fn open_beneath(root: &OwnedFd, path: impl AsRef<Path>) -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    Ok(openat2(root, path, flags, Mode::empty(), resolve)?)
+    Ok(openat2(root, path.as_ref(), flags, Mode::empty(), resolve)?)
 }
 
-fn make_dirs(root: &OwnedFd, path: &str, mode: u32) -> io::Result<OwnedFd> {
+fn make_dirs(root: &OwnedFd, path: impl AsRef<Path>, mode: u32) -> io::Result<OwnedFd> {
     let mut at = open_beneath(root, ".")?;
-    for part in Path::new(path).components() {
+    for part in path.as_ref().components() {
         let Component::Normal(name) = part else {
             continue;
         };
-        let name = name.to_string_lossy();
-        match mkdirat(&at, &*name, Mode::from_raw_mode(mode)) {
+        match mkdirat(&at, name, Mode::from_raw_mode(mode)) {
             Ok(()) => {
-                let made = open_beneath(&at, &name)?;
+                let made = open_beneath(&at, name)?;
                 // The umask took part of the mode away.
                 let proc_path = {
                     use std::os::fd::AsRawFd;
@@ -76,7 +90,7 @@ fn make_dirs(root: &OwnedFd, path: &str, mode: u32) -> io::Result<OwnedFd> {
                 fs::set_permissions(proc_path, fs::Permissions::from_mode(mode))?;
                 at = made;
             }
-            Err(rustix::io::Errno::EXIST) => at = open_beneath(&at, &name)?,
+            Err(rustix::io::Errno::EXIST) => at = open_beneath(&at, name)?,
             Err(error) => return Err(error.into()),
         }
     }
@@ -122,6 +136,16 @@ mod tests {
         let root: OwnedFd = fs::File::open(&dir).unwrap().into();
         assert!(open_beneath(&root, "out/passwd").is_err());
         assert!(open_beneath(&root, "in").is_ok());
+        std::os::unix::fs::symlink(dir.join("real"), dir.join("absolute")).unwrap();
+        std::os::unix::fs::symlink("../in", dir.join("real/up")).unwrap();
+        for (sub, resolved) in [
+            ("absolute", "./real"),
+            ("real/up/new/x", "./real/new/x"),
+            (".", "."),
+        ] {
+            assert_eq!(resolve_links(&dir, sub).unwrap(), Path::new(resolved));
+        }
+        assert!(resolve_links(&dir, "out/new").is_err());
         make_dirs(&root, "new/deep", 0o777).unwrap();
         let mode = fs::metadata(dir.join("new/deep"))
             .unwrap()

@@ -142,7 +142,9 @@ impl Memory {
                     .flat_map(|p| p.sources.iter().flatten())
                     .any(|s| s.downward_api.is_some())
         });
-        if shows_itself && metadata(&pod) != metadata(&self.pod) {
+        // An ephemeral container may be the first to use a volume.
+        let uses_more = pod::used_volumes(&pod).count() > pod::used_volumes(&self.pod).count();
+        if uses_more || shows_itself && metadata(&pod) != metadata(&self.pod) {
             self.make_stale();
         }
         self.reported = status_value(&pod);

@@ -23,8 +23,12 @@ pub async fn run(settings: Arc<Settings>, views: Arc<Views>, runtime: Runtime, s
             () = tokio::time::sleep(INTERVAL) => {}
             () = shutdown.wait() => return,
         }
-        for container in too_large(views.running(), settings.log_max_bytes).await {
-            if let Err(error) = rotate(&runtime, &container, files).await {
+        for (container, is_missing) in due(views.running(), settings.log_max_bytes).await {
+            let done = match is_missing {
+                true => recreate(&runtime, &container).await,
+                false => rotate(&runtime, &container, files).await,
+            };
+            if let Err(error) = done {
                 let log = container.log_path.display();
                 tracing::warn!(%log, %error, "failed to rotate a container log");
             }
@@ -40,17 +44,28 @@ async fn on_disk<T: Send + 'static>(
     done.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
-async fn too_large(mut containers: Vec<ContainerRef>, limit: u64) -> Vec<ContainerRef> {
-    let found = on_disk(move || {
-        containers.retain(|container| {
-            fs::metadata(&container.log_path).is_ok_and(|file| file.len() > limit)
-        });
-        Ok(containers)
-    });
+/// The containers whose log is too large, or missing (`true`).
+async fn due(containers: Vec<ContainerRef>, limit: u64) -> Vec<(ContainerRef, bool)> {
+    let check = move |container: ContainerRef| match fs::metadata(&container.log_path) {
+        Ok(file) => (file.len() > limit).then_some((container, false)),
+        Err(error) => (error.kind() == io::ErrorKind::NotFound).then_some((container, true)),
+    };
+    let found = on_disk(move || Ok(containers.into_iter().filter_map(check).collect()));
     found.await.unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to read container log sizes");
         Vec::new()
     })
+}
+
+/// The runtime would go on writing to a deleted file, whose space is then never freed.
+async fn recreate(runtime: &Runtime, container: &ContainerRef) -> io::Result<()> {
+    let directory = container.log_path.with_file_name("");
+    on_disk(move || fs::create_dir_all(directory)).await?;
+    let container_id = container.container_id.clone();
+    let reopened = runtime
+        .reopen_container_log(ReopenContainerLogRequest { container_id })
+        .await;
+    reopened.map(drop).map_err(io::Error::other)
 }
 
 async fn rotate(runtime: &Runtime, container: &ContainerRef, files: usize) -> io::Result<()> {

@@ -1,6 +1,6 @@
 //! Walks a log file from its tail, and follows it while its container runs.
 //!
-//! Following needs no polling: writes are file events, and so is the end: when a container exits (and when its log is
+//! Following hardly polls: writes are file events, and so is the end: when a container exits (and when its log is
 //! rotated) the runtime closes the file. Only then the runtime is asked what happened.
 
 use super::select::Selection;
@@ -21,6 +21,10 @@ const STEP: usize = 32 << 10;
 const LINE_LIMIT: usize = 4 << 20;
 /// The runtime may close a log a little before it knows that the container has ended.
 const SETTLE: Duration = Duration::from_secs(5);
+/// How often the runtime is asked about a container that has closed its output,
+const CLOSED_POLL: Duration = Duration::from_secs(1);
+/// and about a silent one, which may have closed it before the client came.
+const QUIET_POLL: Duration = Duration::from_secs(10);
 
 pub type Sender = mpsc::Sender<io::Result<Bytes>>;
 
@@ -41,6 +45,8 @@ pub struct Follow {
 enum Closed {
     /// The container goes on in this file after all.
     Not,
+    /// The container has closed its output and runs on: no file event will report its end.
+    Early,
     Rotated,
     Ended,
 }
@@ -86,6 +92,7 @@ impl LogSource {
         let mut watch = follow.watcher.watch(&self.path)?;
         // It may have ended before we began to watch.
         let mut ended = !follow.is_running().await;
+        let mut poll = QUIET_POLL;
         loop {
             if !lines.drain(&mut file, sender).await? {
                 return Ok(());
@@ -94,9 +101,13 @@ impl LogSource {
                 lines.finish(sender).await;
                 return Ok(());
             }
-            match self.next_change(follow, &watch, &file, sender).await? {
+            match self
+                .next_change(follow, &watch, &file, poll, sender)
+                .await?
+            {
                 None => return Ok(()),
                 Some(Closed::Not) => {}
+                Some(Closed::Early) => poll = CLOSED_POLL,
                 Some(Closed::Ended) => ended = true,
                 Some(Closed::Rotated) => {
                     if !lines.drain(&mut file, sender).await? {
@@ -115,10 +126,12 @@ impl LogSource {
         follow: &Follow,
         watch: &FileWatch,
         file: &File,
+        poll: Duration,
         sender: &Sender,
     ) -> io::Result<Option<Closed>> {
         tokio::select! {
             () = sender.closed() => Ok(None),
+            () = tokio::time::sleep(poll) => Ok(Some(self.check(follow, file).await?.unwrap_or(Closed::Not))),
             changed = watch.changed() => match changed.closed {
                 true => self.settle(follow, file).await.map(Some),
                 false => Ok(Some(Closed::Not)),
@@ -126,18 +139,24 @@ impl LogSource {
         }
     }
 
+    async fn check(&self, follow: &Follow, file: &File) -> io::Result<Option<Closed>> {
+        if !follow.is_running().await {
+            return Ok(Some(Closed::Ended));
+        }
+        Ok(is_other_file(&self.path, file)
+            .await?
+            .then_some(Closed::Rotated))
+    }
+
     async fn settle(&self, follow: &Follow, file: &File) -> io::Result<Closed> {
         let mut delay = Duration::from_millis(5);
         let mut waited = Duration::ZERO;
         loop {
-            if !follow.is_running().await {
-                return Ok(Closed::Ended);
-            }
-            if is_other_file(&self.path, file).await? {
-                return Ok(Closed::Rotated);
+            if let Some(closed) = self.check(follow, file).await? {
+                return Ok(closed);
             }
             if waited >= SETTLE {
-                return Ok(Closed::Not);
+                return Ok(Closed::Early);
             }
             tokio::time::sleep(delay).await;
             waited += delay;

@@ -3,6 +3,7 @@
 //! Images from archives are spared, as are pinned ones: they cannot be had again. Upstream counterpart:
 //! `images/image_gc_manager`.
 
+use crate::images::pull_records::PullRecords;
 use crate::machine::Disk;
 use crate::node::node_reference;
 use crate::runtime::images::Imported;
@@ -155,6 +156,7 @@ impl Collector {
                 tracing::warn!(image = %id, %error, "failed to remove an image");
                 continue;
             }
+            PullRecords::new(&self.settings.agent_dir).remove(&id);
             freed += known.records.remove(&id).map_or(0, |r| r.size);
         }
         freed

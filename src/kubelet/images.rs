@@ -2,6 +2,7 @@
 
 mod credentials;
 mod name;
+pub mod pull_records;
 pub mod volumes;
 
 use crate::backoff::go_duration;
@@ -12,8 +13,10 @@ use crate::runtime::images::Imported;
 use crate::runtime::registries::Registries;
 use crate::settings::Settings;
 use crate::text;
+use credentials::Login;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod, Secret};
+use pull_records::PullRecords;
 use sampan_client::recorder::reference_to;
 use sampan_client::{Client, Recorder};
 use sampan_cri::Images;
@@ -46,6 +49,7 @@ pub struct Puller {
     slots: Arc<Semaphore>,
     registries: Arc<Registries>,
     imported: watch::Receiver<Imported>,
+    records: PullRecords,
 }
 
 impl Puller {
@@ -63,6 +67,7 @@ impl Puller {
             slots: Arc::new(Semaphore::new(settings.parallel_pulls)),
             registries: Arc::clone(&settings.registries),
             imported,
+            records: PullRecords::new(&settings.agent_dir),
         }
     }
 
@@ -97,7 +102,7 @@ impl Puller {
 
     /// Pulls a missing sandbox image that needs the node's credentials; the runtime would pull it without them.
     pub async fn ensure_private_sandbox_image(&self, image: &str) -> Result<(), sampan_cri::Error> {
-        let logins = self.registries.credentials(name::registry(image));
+        let logins = self.node_logins(image);
         if !logins.is_empty() && self.look_for(image).await?.is_none() {
             self.pull_with(image, &logins, &PodSandboxConfig::default())
                 .await?;
@@ -122,7 +127,9 @@ impl Puller {
             }
         })?;
         if policy != "Always" {
-            if let Some(found) = self.find(&about, &image).await? {
+            if let Some(found) = self.find(&about, &image).await?
+                && self.may_use(pod, &image, &found.id).await
+            {
                 let message = format!(
                     "Container image {asked:?} already present on machine and can be accessed by the pod"
                 );
@@ -141,6 +148,26 @@ impl Puller {
             }
         }
         self.pull(pod, &about, asked, &image, sandbox).await
+    }
+
+    /// Whether the Pod could have pulled the cached image itself.
+    async fn may_use(&self, pod: &Pod, image: &str, id: &str) -> bool {
+        match self.records.get(id) {
+            Some(record) if !record.is_public => record.allows(&self.logins(pod, image).await),
+            _ => true,
+        }
+    }
+
+    /// An image that was there without a record, from an archive for example, stays usable by every Pod.
+    async fn record_pull(&self, id: &str, before: Option<FoundImage>, login: Option<&Login>) {
+        if before.is_some_and(|before| before.id == id) && self.records.get(id).is_none() {
+            return;
+        }
+        let (records, id, login) = (self.records.clone(), id.to_owned(), login.cloned());
+        let added = tokio::task::spawn_blocking(move || records.add(&id, login.as_ref()));
+        if let Ok(Err(error)) = added.await {
+            tracing::warn!(%error, "failed to record which credentials pulled an image");
+        }
     }
 
     async fn find(
@@ -201,6 +228,7 @@ impl Puller {
         let _slot = self.slots.acquire().await;
         let started_at = Instant::now();
         let logins = self.logins(pod, image).await;
+        let before = self.inspect(image).await.unwrap_or_default();
         let pulled = self.pull_with(image, &logins, sandbox).await;
         let failed = |error: &sampan_cri::Error| {
             let error = text::grpc(error);
@@ -211,13 +239,15 @@ impl Puller {
             );
             explain(asked, error)
         };
-        let reference = pulled.map_err(|error| failed(&error))?;
+        let (reference, login) = pulled.map_err(|error| failed(&error))?;
         let request = ImageStatusRequest {
             image: Some(spec(&reference)),
             verbose: false,
         };
         let reply = self.images.image_status(request).await;
         let found = reply.map_err(|error| failed(&error))?.image;
+        let id = found.as_ref().map_or(&reference, |found| &found.id);
+        self.record_pull(id, before, login).await;
         let size = found.as_ref().map_or(0, |i| i.size);
         let took = |since: Instant| {
             let millis = i64::try_from(since.elapsed().as_millis()).unwrap_or(i64::MAX);
@@ -237,12 +267,12 @@ impl Puller {
     }
 
     /// Tries each login that fits the registry, or none if there is none.
-    async fn pull_with(
+    async fn pull_with<'a>(
         &self,
         image: &str,
-        logins: &[AuthConfig],
+        logins: &'a [Login],
         sandbox: &PodSandboxConfig,
-    ) -> Result<String, sampan_cri::Error> {
+    ) -> Result<(String, Option<&'a Login>), sampan_cri::Error> {
         let request = |auth: Option<AuthConfig>| PullImageRequest {
             image: Some(spec(image)),
             auth,
@@ -250,18 +280,22 @@ impl Puller {
         };
         let mut last = None;
         for login in logins {
-            match self.images.pull_image(request(Some(login.clone()))).await {
-                Ok(reply) => return Ok(reply.image_ref),
+            match self
+                .images
+                .pull_image(request(Some(login.auth.clone())))
+                .await
+            {
+                Ok(reply) => return Ok((reply.image_ref, Some(login))),
                 Err(error) => last = Some(error),
             }
         }
         match last {
             Some(error) => Err(error),
-            None => Ok(self.images.pull_image(request(None)).await?.image_ref),
+            None => Ok((self.images.pull_image(request(None)).await?.image_ref, None)),
         }
     }
 
-    async fn logins(&self, pod: &Pod, image: &str) -> Vec<AuthConfig> {
+    async fn logins(&self, pod: &Pod, image: &str) -> Vec<Login> {
         let names = pod::spec(pod).image_pull_secrets.iter().flatten();
         let (mut secrets, mut missing) = (Vec::new(), Vec::new());
         for reference in names {
@@ -280,8 +314,16 @@ impl Puller {
                 .warning(pod, "FailedToRetrieveImagePullSecret", message);
         }
         let mut logins = credentials::for_image(&secrets, image);
-        logins.extend(self.registries.credentials(name::registry(image)));
+        logins.extend(self.node_logins(image));
         logins
+    }
+
+    fn node_logins(&self, image: &str) -> Vec<Login> {
+        let all = self
+            .registries
+            .credentials(name::registry(image))
+            .into_iter();
+        all.map(|auth| Login { auth, secret: None }).collect()
     }
 }
 

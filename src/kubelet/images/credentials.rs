@@ -2,29 +2,52 @@
 
 use super::name;
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
 use k8s_openapi::api::core::v1::Secret;
 use sampan_cri::runtime::v1::AuthConfig;
 use serde_json::{Map, Value};
 
+#[derive(Debug, Clone)]
+pub struct Login {
+    pub auth: AuthConfig,
+    /// The uid of the pull secret; `None` for the node's own credentials.
+    pub secret: Option<String>,
+}
+
 /// The logins in the secrets that are meant for the image's registry, the most specific first.
-pub fn for_image(secrets: &[Secret], image: &str) -> Vec<AuthConfig> {
-    let entries = secrets.iter().flat_map(entries);
-    let mut matching: Vec<(usize, AuthConfig)> = entries
-        .filter_map(|(place, entry)| Some((fits(&place, image)?, login(&entry)?)))
-        .collect();
+pub fn for_image(secrets: &[Secret], image: &str) -> Vec<Login> {
+    let mut matching = Vec::new();
+    for secret in secrets {
+        matching.extend(entries(secret).into_iter().filter_map(|(place, entry)| {
+            let secret = Some(secret.metadata.uid.clone().unwrap_or_default());
+            Some((
+                fits(&place, image)?,
+                Login {
+                    auth: login(&entry)?,
+                    secret,
+                },
+            ))
+        }));
+    }
     matching.sort_by_key(|(length, _)| std::cmp::Reverse(*length));
     matching.into_iter().map(|(_, login)| login).collect()
 }
 
-/// Places with what stands there, of either type of secret.
+/// Go matches JSON keys without regard to case.
+fn member<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
+    let mut members = object.as_object()?.iter();
+    members.find_map(|(key, value)| key.eq_ignore_ascii_case(name).then_some(value))
+}
+
+/// The entries of either type of secret, by registry.
 fn entries(secret: &Secret) -> Map<String, Value> {
     let data = secret.data.as_ref();
     let parse = |key: &str| -> Option<Value> {
-        serde_json::from_slice(&data.and_then(|d| d.get(key))?.0).ok()
+        let text = String::from_utf8_lossy(&data?.get(key)?.0);
+        serde_json::from_str(text.trim_start_matches('\u{feff}')).ok()
     };
     let entries = parse(".dockerconfigjson")
-        .and_then(|config| config.get("auths").cloned())
+        .and_then(|config| member(&config, "auths").cloned())
         .or_else(|| parse(".dockercfg"));
     match entries {
         Some(Value::Object(entries)) => entries,
@@ -50,39 +73,59 @@ fn fits(place: &str, image: &str) -> Option<usize> {
     (same && rest.starts_with(path)).then_some(place.len())
 }
 
-/// `*` stands for one label of a host name.
+/// `*` matches within one label of a host name, and never the port.
 fn host_matches(pattern: &str, host: &str) -> bool {
     if !pattern.contains('*') {
         return pattern == host;
     }
-    let (wanted, given): (Vec<&str>, Vec<&str>) =
-        (pattern.split('.').collect(), host.split('.').collect());
-    wanted.len() == given.len() && wanted.iter().zip(&given).all(|(w, g)| *w == "*" || w == g)
+    let [(pattern, wanted_port), (host, port)] =
+        [pattern, host].map(|text| text.split_once(':').unwrap_or((text, "")));
+    let label_matches = |(wanted, given): (&str, &str)| match wanted.split_once('*') {
+        Some((start, end)) => given
+            .strip_prefix(start)
+            .is_some_and(|rest| rest.ends_with(end)),
+        None => wanted == given,
+    };
+    let (wanted, given) = (pattern.split('.'), host.split('.'));
+    wanted_port == port
+        && wanted.clone().count() == given.clone().count()
+        && wanted.zip(given).all(label_matches)
+}
+
+/// `user:password` in base64, with or without padding and line breaks.
+fn decode_auth(auth: &str) -> Option<(String, String)> {
+    let digits = auth.replace(|c: char| c == '=' || c.is_whitespace(), "");
+    let decoded = STANDARD_NO_PAD.decode(digits).ok()?;
+    let text = String::from_utf8_lossy(&decoded);
+    let (user, password) = text.split_once(':')?;
+    Some((user.to_owned(), password.to_owned()))
 }
 
 /// Without the address: the runtime would compare it with the host, which it is more than, or less.
 fn login(entry: &Value) -> Option<AuthConfig> {
-    let text = |name: &str| entry.get(name).and_then(Value::as_str).map(str::to_owned);
-    let (mut username, mut password) = (text("username"), text("password"));
-    if let Some(auth) = text("auth") {
-        let decoded = String::from_utf8(STANDARD.decode(auth.trim()).ok()?).ok()?;
-        let (user, word) = decoded.split_once(':')?;
-        username = Some(user.to_owned());
-        password = Some(word.to_owned());
-    }
-    Some(AuthConfig {
-        username: username.unwrap_or_default(),
-        password: password.unwrap_or_default(),
-        identity_token: text("identitytoken").unwrap_or_default(),
-        registry_token: text("registrytoken").unwrap_or_default(),
+    let text = |name: &str| {
+        member(entry, name)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+            .to_owned()
+    };
+    let (username, password) =
+        decode_auth(&text("auth")).unwrap_or_else(|| (text("username"), text("password")));
+    let auth = AuthConfig {
+        username,
+        password,
+        identity_token: text("identitytoken"),
+        registry_token: text("registrytoken"),
         ..AuthConfig::default()
-    })
+    };
+    (auth != AuthConfig::default()).then_some(auth)
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use base64::engine::general_purpose::STANDARD;
     use serde_json::json;
 
     #[test]
@@ -96,7 +139,7 @@ mod tests {
         let secret: Secret = serde_json::from_value(json!({"metadata": {}, "data": data})).unwrap();
         let users = |image: &str| -> Vec<String> {
             let logins = for_image(std::slice::from_ref(&secret), image);
-            logins.into_iter().map(|l| l.username).collect()
+            logins.into_iter().map(|l| l.auth.username).collect()
         };
         assert_eq!(users("r.example/team/x:1"), ["t", "u"]);
         assert_eq!(users("r.example/x"), ["u"]);
@@ -108,7 +151,35 @@ mod tests {
         let general: Secret =
             serde_json::from_value(json!({"metadata": {}, "data": general})).unwrap();
         let logins = for_image(&[general, secret.clone()], "r.example/team/x:1");
-        let users: Vec<String> = logins.into_iter().map(|l| l.username).collect();
+        let users: Vec<String> = logins.into_iter().map(|l| l.auth.username).collect();
         assert_eq!(users, ["t", "g", "u"]);
+    }
+
+    #[test]
+    fn secrets_are_read_as_tools_write_them() {
+        let forms: [&[u8]; 6] = [
+            br#"{"auths":{"r.test:5000":{"auth":"YWI6Y2RlZg"}}}"#,
+            br#"{"auths":{"r.test:5000":{"auth":"YWI6\nY2RlZg==\n"}}}"#,
+            br#"{"auths":{"r.test:5000":{"username":"ab","password":"cdef","auth":""}}}"#,
+            br#"{"Auths":{"r*.*:5000":{"Username":"ab","Password":"cdef"}}}"#,
+            br#"{"auths":{"r.test:5000/x":{"auth":"?"},"*.test":{"auth":"eDp5"},"r.test:5000":{"auth":"YWI6Y2RlZg=="}}}"#,
+            b"\xef\xbb\xbf{\"auths\":{\"r.test:5000\":{\"email\":\"\xfc\",\"auth\":\"YWI6Y2RlZg==\"}}}\r\n",
+        ];
+        for form in forms {
+            let data = [(
+                ".dockerconfigjson".to_owned(),
+                k8s_openapi::ByteString(form.to_vec()),
+            )];
+            let secret = Secret {
+                data: Some(data.into()),
+                ..Secret::default()
+            };
+            let logins = for_image(&[secret], "r.test:5000/x:1");
+            let found: Vec<_> = logins
+                .iter()
+                .map(|l| (&*l.auth.username, &*l.auth.password))
+                .collect();
+            assert_eq!(found, [("ab", "cdef")], "{}", form.escape_ascii());
+        }
     }
 }

@@ -1,0 +1,154 @@
+//! Which credentials have pulled an image, so that a Pod without them cannot run it from the node's cache.
+//!
+//! Upstream counterpart: `pullmanager`, with its default policy `NeverVerifyPreloadedImages`.
+
+use super::credentials::Login;
+use sampan_cri::import::oci;
+use sampan_pki::files;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// Bounds a record when every run of a Job brings a new token.
+const MAX_CREDENTIALS: usize = 100;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PullRecord {
+    /// Pulled without credentials, or with the node's.
+    pub is_public: bool,
+    /// Hashes of credentials.
+    credentials: BTreeSet<String>,
+    /// Uids of pull secrets, which stay valid when their content is rotated.
+    secrets: BTreeSet<String>,
+}
+
+fn hash(login: &Login) -> String {
+    let auth = &login.auth;
+    let parts = [
+        &*auth.username,
+        &auth.password,
+        &auth.identity_token,
+        &auth.registry_token,
+    ];
+    oci::digest(parts.join("\0").as_bytes())
+}
+
+impl PullRecord {
+    pub fn allows(&self, logins: &[Login]) -> bool {
+        let is_known = |login: &Login| {
+            self.credentials.contains(&hash(login))
+                || login
+                    .secret
+                    .as_ref()
+                    .is_some_and(|uid| self.secrets.contains(uid))
+        };
+        self.is_public || logins.iter().any(is_known)
+    }
+
+    fn add(&mut self, login: Option<&Login>) {
+        let Some((login, secret)) = login.and_then(|login| Some((login, login.secret.clone()?)))
+        else {
+            self.is_public = true;
+            return;
+        };
+        for (set, new) in [
+            (&mut self.credentials, hash(login)),
+            (&mut self.secrets, secret),
+        ] {
+            if set.len() >= MAX_CREDENTIALS {
+                set.pop_first();
+            }
+            set.insert(new);
+        }
+    }
+}
+
+/// One file per image id. Blocking.
+#[derive(Debug, Clone)]
+pub struct PullRecords {
+    directory: PathBuf,
+    writing: Arc<Mutex<()>>,
+}
+
+impl PullRecords {
+    pub fn new(agent_dir: &Path) -> Self {
+        Self {
+            directory: agent_dir.join("image-pulls"),
+            writing: Arc::default(),
+        }
+    }
+
+    fn path(&self, image_id: &str) -> PathBuf {
+        self.directory
+            .join(image_id.replace(|c: char| !c.is_ascii_alphanumeric(), "-"))
+    }
+
+    /// `None` for an image that this kubelet did not pull. A damaged record allows nothing, so the image is pulled again.
+    pub fn get(&self, image_id: &str) -> Option<PullRecord> {
+        match std::fs::read(self.path(image_id)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+            read => Some(serde_json::from_slice(&read.unwrap_or_default()).unwrap_or_default()),
+        }
+    }
+
+    pub fn add(&self, image_id: &str, login: Option<&Login>) -> Result<(), sampan_pki::Error> {
+        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = self.get(image_id);
+        let mut record = before.clone().unwrap_or_default();
+        record.add(login);
+        if before.as_ref() == Some(&record) {
+            return Ok(());
+        }
+        files::create_private_dir(&self.directory)?;
+        let json = serde_json::to_vec(&record).unwrap_or_default();
+        files::write_atomic(&self.path(image_id), &json, files::PRIVATE)
+    }
+
+    pub fn remove(&self, image_id: &str) {
+        // Imported images have none.
+        let _gone = std::fs::remove_file(self.path(image_id));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use sampan_cri::runtime::v1::AuthConfig;
+
+    fn login(password: &str, secret: Option<&str>) -> Login {
+        Login {
+            auth: AuthConfig {
+                password: password.to_owned(),
+                ..AuthConfig::default()
+            },
+            secret: secret.map(str::to_owned),
+        }
+    }
+
+    #[test]
+    fn a_private_image_needs_the_same_credentials_or_the_same_secret() {
+        let dir = std::env::temp_dir().join(format!("sampan-pulls-{}", rand::random::<u64>()));
+        let (records, id) = (PullRecords::new(&dir), "sha256:1");
+        assert_eq!(records.get(id), None);
+        records.add(id, Some(&login("right", Some("u1")))).unwrap();
+        assert!(
+            !std::fs::read_to_string(records.path(id))
+                .unwrap()
+                .contains("right")
+        );
+        let record = PullRecords::new(&dir).get(id).unwrap();
+        assert!(
+            record.allows(&[login("right", Some("u2"))])
+                && record.allows(&[login("rotated", Some("u1"))])
+        );
+        assert!(!record.allows(&[]) && !record.allows(&[login("wrong", Some("u2"))]));
+        records.add(id, Some(&login("the node's", None))).unwrap();
+        assert!(records.get(id).unwrap().allows(&[]));
+        std::fs::write(records.path(id), "{").unwrap();
+        assert!(!records.get(id).unwrap().allows(&[]));
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+}

@@ -48,6 +48,13 @@ impl Reply {
         }
     }
 
+    pub fn failure() -> Self {
+        Self {
+            code: ResponseCode::ServFail,
+            ..Self::answers(Vec::new())
+        }
+    }
+
     fn negative(code: ResponseCode, records: &Records) -> Self {
         Self {
             code,

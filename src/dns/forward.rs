@@ -132,7 +132,8 @@ impl Forwarder {
             .await
             .and_then(|metadata| metadata.modified())
             .ok();
-        if modified.is_some() && modified == state.modified {
+        // An interface that is named in it may have appeared since.
+        if modified.is_some() && modified == state.modified && !state.servers.is_empty() {
             return state.servers.clone();
         }
         let named = path.to_owned();
@@ -175,15 +176,24 @@ pub fn parse_resolv_conf(content: &[u8]) -> Vec<SocketAddr> {
         .collect()
 }
 
-/// An address, perhaps with a scope, which only numbers can be had without asking the host.
+/// An address, perhaps with the number or name of its interface. Like glibc, it ends at a comment.
 fn parse_server(text: &str) -> Option<SocketAddr> {
+    let text = text.split(['#', ';']).next()?;
     match text.split_once('%') {
         None => Some(SocketAddr::new(text.parse().ok()?, DNS_PORT)),
         Some((address, scope)) => {
-            let (address, scope) = (address.parse().ok()?, scope.parse().ok()?);
+            let (address, scope) = (
+                address.parse().ok()?,
+                scope.parse().ok().or_else(|| interface_index(scope))?,
+            );
             Some(std::net::SocketAddrV6::new(address, DNS_PORT, 0, scope).into())
         }
     }
+}
+
+fn interface_index(name: &str) -> Option<u32> {
+    let socket = std::os::unix::net::UnixDatagram::unbound().ok()?;
+    rustix::net::netdevice::name_to_index(socket, name).ok()
 }
 
 async fn exchange(server: SocketAddr, query: &[u8], via: Via) -> std::io::Result<Vec<u8>> {
@@ -336,5 +346,15 @@ mod tests {
             [alive, dead],
             "what failed comes last"
         );
+    }
+
+    #[test]
+    fn odd_lines_of_resolv_conf_void_no_others() {
+        let text = b"# B\xfcro\nnameserver fe80::53%lo\nnameserver fe80::1%nosuch\nnameserver 192.0.2.1#router\n";
+        let servers: Vec<String> = parse_resolv_conf(text)
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        assert_eq!(servers, ["[fe80::53%1]:53", "192.0.2.1:53"]);
     }
 }

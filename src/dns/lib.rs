@@ -67,10 +67,7 @@ pub async fn run(
         forwarder,
         settings.clients.clone(),
     ));
-    tokio::select! {
-        () = informers.synced() => {}
-        () = shutdown.wait() => return Ok(()),
-    }
+    // Outside names need no API server, so listening does not wait for it.
     let tasks: Vec<_> = settings
         .listen
         .iter()
@@ -81,8 +78,16 @@ pub async fn run(
             })
         })
         .collect();
+    let ready = async {
+        informers.synced().await;
+        if shutdown.is_triggered() {
+            return std::future::pending().await;
+        }
+        server.set_synced();
+        server.serving(settings.listen.len()).await;
+    };
     tokio::select! {
-        () = server.serving(settings.listen.len()) => {
+        () = ready => {
             publish::run(&informers, &client, &settings, &shutdown).await;
         }
         () = shutdown.wait() => {}

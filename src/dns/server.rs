@@ -1,6 +1,7 @@
 //! Listens on UDP and TCP.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,8 @@ use crate::forward::{Error, Forwarder, read_framed, write_framed};
 use crate::message::{Question, Via};
 use crate::records::Records;
 
-const PORT: u16 = 53;
+/// Port 53 belongs to the machine's owner (Pi-hole, dnsmasq). Pods do not notice: the Service leads them to any port.
+const PORT: u16 = 10053;
 /// How long a TCP connection may be silent.
 const IDLE: Duration = Duration::from_secs(10);
 const CONNECTIONS: usize = 256;
@@ -27,6 +29,8 @@ const CHASES: usize = 8;
 
 pub struct Server {
     records: Arc<RwLock<Records>>,
+    /// The records are complete.
+    is_synced: AtomicBool,
     forwarder: Forwarder,
     clients: Option<Vec<IpNet>>,
     cache: Cache,
@@ -43,6 +47,7 @@ impl Server {
     ) -> Self {
         Self {
             records,
+            is_synced: AtomicBool::new(false),
             forwarder,
             clients,
             cache: Cache::default(),
@@ -144,11 +149,18 @@ impl Server {
         }
     }
 
+    pub fn set_synced(&self) {
+        self.is_synced.store(true, Ordering::Release);
+    }
+
+    /// Until the API server has answered, the cluster's names fail: clients would cache an NXDOMAIN.
     fn look_up(&self, query: &Query) -> Answer {
-        answer(
-            query,
-            &self.records.read().unwrap_or_else(PoisonError::into_inner),
-        )
+        let is_synced = self.is_synced.load(Ordering::Acquire);
+        let records = self.records.read().unwrap_or_else(PoisonError::into_inner);
+        match answer(query, &records) {
+            Answer::Reply(_) if !is_synced => Answer::Reply(Reply::failure()),
+            answer => answer,
+        }
     }
 
     /// What the records alone can answer.
@@ -205,32 +217,35 @@ impl Server {
                     reply.answers.extend(found.answers);
                     reply.chase = found.chase;
                 }
-                Answer::Forward => reply.answers.extend(self.resolve(next, via).await),
+                Answer::Forward => match self.resolve(next, via).await {
+                    Some(records) => reply.answers.extend(records),
+                    None => return Reply::failure(),
+                },
             }
         }
         reply
     }
 
-    async fn resolve(&self, query: Query, via: Via) -> Vec<Record> {
+    /// `None` if no resolver answers. A truncated response is fetched again over TCP, so that the client gets all of it
+    /// or learns that there is more.
+    async fn resolve(&self, query: Query, via: Via) -> Option<Vec<Record>> {
         let mut message = Message::query();
         message.metadata.recursion_desired = true;
         message.add_query(query.clone());
-        let Ok(bytes) = message.to_vec() else {
-            return Vec::new();
-        };
-        let question = Question {
+        let bytes = message.to_vec().ok()?;
+        let mut question = Question {
             message,
             query,
             via,
         };
-        match self.ask_others(&question, &bytes).await {
-            Ok(reply) => Message::from_vec(&reply)
-                .map(|reply| reply.answers)
-                .unwrap_or_default(),
-            Err(error) => {
-                tracing::debug!(%error, "cannot resolve the target of an alias");
-                Vec::new()
+        loop {
+            let reply = self.ask_others(&question, &bytes).await.ok()?;
+            let reply = Message::from_vec(&reply).ok()?;
+            if !reply.metadata.truncation || question.via == Via::Tcp {
+                return (reply.metadata.response_code != ResponseCode::ServFail)
+                    .then_some(reply.answers);
             }
+            question.via = Via::Tcp;
         }
     }
 }
@@ -262,8 +277,7 @@ async fn send(socket: &UdpSocket, reply: Option<Vec<u8>>, to: SocketAddr) {
     }
 }
 
-/// Port 53 if it is free at these addresses, else one that is. A resolver of the machine's own (Pi-hole, dnsmasq) may listen
-/// at port 53 of every address. Pods do not notice: they ask the Service, and the service proxy leads them to any port.
+/// Our usual port if it is free at these addresses, else one that is.
 pub async fn free_port(addresses: &[IpAddr]) -> u16 {
     for address in addresses {
         let Err(error) = try_bind(SocketAddr::new(*address, PORT)).await else {
@@ -274,7 +288,7 @@ pub async fn free_port(addresses: &[IpAddr]) -> u16 {
         }
         let other = try_bind(SocketAddr::new(*address, 0)).await;
         if let Ok(port) = other.and_then(|(socket, _)| Ok(socket.local_addr()?.port())) {
-            tracing::info!(%address, port, "port 53 is in use by another program; cluster DNS listens on a different port");
+            tracing::info!(%address, port, "port {PORT} is in use by another program; cluster DNS listens on a different port");
             return port;
         }
     }

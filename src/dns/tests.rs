@@ -219,3 +219,90 @@ async fn the_endpoint_is_published_repaired_and_withdrawn() {
     let withdrawn = world.slice().unwrap().endpoints.unwrap();
     assert_eq!(withdrawn[0].conditions.as_ref().unwrap().ready, Some(false));
 }
+
+/// A server on loopback with records that the test fills.
+async fn bare_server(upstream: SocketAddr) -> (Arc<Server>, Arc<RwLock<Records>>, World) {
+    let records = Arc::new(RwLock::new(Records::new("cluster.local").unwrap()));
+    let forwarder = Forwarder::new(Upstreams::List(vec![upstream]), vec![]);
+    let server = Arc::new(Server::new(records.clone(), forwarder, None));
+    let world = World {
+        server: FakeServer::new(),
+        address: free_address().await,
+        shutdown: Shutdown::new(),
+        running: None,
+    };
+    tokio::spawn(server.clone().serve(world.address, world.shutdown.clone()));
+    server.serving(1).await;
+    (server, records, world)
+}
+
+#[tokio::test]
+async fn outside_names_resolve_before_the_api_server_answers() {
+    let (server, _, world) = bare_server(resolver().await).await;
+    assert_eq!(
+        world.ask("example.com.", RecordType::A).await.answers.len(),
+        1
+    );
+    let code = async || {
+        world
+            .ask("web.shop.svc.cluster.local.", RecordType::A)
+            .await
+            .metadata
+            .response_code
+    };
+    assert_eq!(code().await, ResponseCode::ServFail);
+    server.set_synced();
+    assert_eq!(code().await, ResponseCode::NXDomain);
+}
+
+/// A resolver with 60 addresses for every name, and none of them over UDP.
+async fn resolver_of_large_answers() -> SocketAddr {
+    let listener = tokio::net::TcpListener::bind("127.0.0.3:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let socket = UdpSocket::bind(address).await.unwrap();
+    let respond = |query: &[u8], count| {
+        let query = Message::from_vec(query).unwrap();
+        let mut reply = Message::response(query.metadata.id, OpCode::Query);
+        reply.metadata.truncation = count == 0;
+        let record = |number| {
+            Record::from_rdata(
+                query.queries[0].name.clone(),
+                0,
+                RData::A(A::new(192, 0, 2, number)),
+            )
+        };
+        reply.answers = (0..count).map(record).collect();
+        reply.queries = query.queries;
+        reply.to_vec().unwrap()
+    };
+    tokio::spawn(async move {
+        let mut buffer = [0; 512];
+        loop {
+            tokio::select! {
+                Ok((length, from)) = socket.recv_from(&mut buffer) => {
+                    socket.send_to(&respond(&buffer[..length], 0), from).await.unwrap();
+                }
+                Ok((mut stream, _)) = listener.accept() => {
+                    let query = read_framed(&mut stream).await.unwrap();
+                    write_framed(&mut stream, &respond(&query, 60)).await.unwrap();
+                }
+            }
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_large_answer_behind_an_alias_is_whole_or_marked_as_truncated() {
+    let (server, records, world) = bare_server(resolver_of_large_answers().await).await;
+    let alias = service(
+        json!({"type": "ExternalName", "externalName": "many.test"}),
+        "big",
+    );
+    records.write().unwrap().set_namespace("shop");
+    records.write().unwrap().set_service(&alias);
+    server.set_synced();
+    let name = "big.shop.svc.cluster.local.";
+    assert!(world.ask(name, RecordType::A).await.metadata.truncation);
+    assert_eq!(world.ask_on_stream(name).await.answers.len(), 61);
+}

@@ -11,8 +11,6 @@ use sampan_dns::forward::Upstreams;
 use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role, network};
 use crate::agent::NodeHost;
 
-/// Used on the node's own addresses, where port 53 belongs to the machine's owner. The Service leads Pods here.
-const NODE_ADDRESS_PORT: u16 = 10053;
 /// Where a third-party CNI plugin may put its Pods.
 const PRIVATE_RANGES: [&str; 5] = [
     "10.0.0.0/8",
@@ -65,33 +63,56 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let informers = Informers::new(client.clone(), context.shutdown.clone());
     Ok(Some(Instance::new(move |stop| {
         let (node, client) = (context.host.clone(), client.clone());
-        let informers = informers.scoped(stop.clone());
+        let informers = informers.clone();
         async move {
-            let settings = tokio::select! {
-                settings = settings(&node) => settings?,
-                () = stop.wait() => return Ok(()),
-            };
-            let run = sampan_dns::run(informers, client, settings, stop);
-            run.await.context("DNS")
+            while !stop.is_triggered() {
+                let settings = tokio::select! {
+                    settings = settings(&node) => settings?,
+                    () = stop.wait() => break,
+                };
+                let round = stop.child();
+                let listen: Vec<IpAddr> = settings.listen.iter().map(SocketAddr::ip).collect();
+                let run = sampan_dns::run(
+                    informers.scoped(round.clone()),
+                    client.clone(),
+                    settings,
+                    round.clone(),
+                );
+                let mut run = std::pin::pin!(run);
+                tokio::select! {
+                    ended = &mut run => return ended.context("DNS"),
+                    () = gateways_changed(&node, &listen) => round.trigger(),
+                }
+                run.await.context("DNS")?;
+            }
+            Ok(())
         }
     })))
+}
+
+/// A Node that is registered again may get another Pod CIDR.
+async fn gateways_changed(node: &NodeHost, known: &[IpAddr]) {
+    // Without our pod network this state is never ready.
+    let health = &node.network_health;
+    health
+        .wait_until(|state| state.ready && state.gateways != known)
+        .await;
 }
 
 /// DNS listens on the pod network's gateway addresses, or, without our pod network, on the node's own. Those may be public,
 /// so it then answers only clients that can be part of the cluster: it must not become an open resolver.
 async fn settings(node: &NodeHost) -> anyhow::Result<sampan_dns::Settings> {
-    let (addresses, port, clients) = if network::is_enabled(node) {
-        let gateways = node.network_health.ready().await.gateways;
-        let port = sampan_dns::server::free_port(&gateways).await;
-        (gateways, port, None)
+    let (addresses, clients) = if network::is_enabled(node) {
+        (node.network_health.ready().await.gateways, None)
     } else {
         let mut clients = node.cluster_cidrs()?;
         clients.extend(node.identity.ips.iter().copied().map(IpNet::from));
         for range in PRIVATE_RANGES {
             clients.push(range.parse()?);
         }
-        (node.identity.ips.clone(), NODE_ADDRESS_PORT, Some(clients))
+        (node.identity.ips.clone(), Some(clients))
     };
+    let port = sampan_dns::server::free_port(&addresses).await;
     let listen = addresses.into_iter().map(|ip| SocketAddr::new(ip, port));
     Ok(sampan_dns::Settings {
         listen: listen.collect(),

@@ -22,14 +22,13 @@ pub struct UdpServices {
 }
 
 impl UdpServices {
-    /// Adds a changed port with its endpoints. One without endpoints is left alone: its flows are
-    /// refused by the filter rules, and it may come back.
+    /// Adds a changed port with its endpoints. Without any, all its flows are stale: the filter rules stop only new ones.
     pub fn add(&mut self, port: &ServicePort, endpoints: &[Endpoint]) {
-        let serving = endpoints.iter().filter(|e| e.ready || e.serving);
-        let targets: HashSet<_> = serving.map(|e| (e.address, e.port)).collect();
-        if port.protocol != UDP || targets.is_empty() {
+        if port.protocol != UDP {
             return;
         }
+        let serving = endpoints.iter().filter(|e| e.ready || e.serving);
+        let targets: HashSet<_> = serving.map(|e| (e.address, e.port)).collect();
         let own = [port.cluster_ip];
         let addresses = own
             .iter()
@@ -37,10 +36,15 @@ impl UdpServices {
             .chain(&port.load_balancer_ips);
         for address in addresses {
             self.addresses
-                .insert((*address, port.port), targets.clone());
+                .entry((*address, port.port))
+                .or_default()
+                .extend(&targets);
         }
         if let Some(node_port) = port.node_port {
-            self.node_ports.insert(node_port, targets);
+            self.node_ports
+                .entry(node_port)
+                .or_default()
+                .extend(targets);
         }
     }
 

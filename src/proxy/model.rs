@@ -29,10 +29,23 @@ pub struct ServiceName {
     pub name: String,
 }
 
+/// Whether a slice is that of the DNS server in this node's sampan process.
+pub fn is_built_in_dns_of(slice: &EndpointSlice, node: &str) -> bool {
+    let labels = slice.metadata.labels.as_ref();
+    let manager = labels.and_then(|labels| labels.get("endpointslice.kubernetes.io/managed-by"));
+    let mut endpoints = slice.endpoints.iter().flatten();
+    manager.is_some_and(|name| name == "sampan-dns")
+        && endpoints.any(|e| e.node_name.as_deref() == Some(node))
+}
+
 impl ServiceName {
     /// The API as a Service.
     pub fn api() -> Self {
         Self::new("default", "kubernetes")
+    }
+
+    pub fn dns() -> Self {
+        Self::new("kube-system", "kube-dns")
     }
 
     /// Stands for the cluster's own sockets. Sorts before every Service, so that it keeps what others claim as well.

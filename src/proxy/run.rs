@@ -99,21 +99,30 @@ impl Loop {
             let rest = tokio::select! {
                 work = self.pending.next() => self.work(work).await,
                 () = foreign_change(&mut self.monitor, &self.settings.table_name) => self.verify().await,
-                () = shutdown.wait() => return Ok(()),
+                () = shutdown.wait() => break,
             };
             tokio::select! {
                 () = tokio::time::sleep(rest) => {}
-                () = shutdown.wait() => return Ok(()),
+                () = shutdown.wait() => break,
             }
         }
+        let (observed, place) = (self.observed.clone(), self.place());
+        let handed_over = self.with_kernel(move |kernel| kernel.hand_over_dns(&observed, &place));
+        if let Err(error) = handed_over.await {
+            tracing::warn!(%error, "failed to send DNS queries to other nodes while this one is stopped");
+        }
+        Ok(())
+    }
+
+    fn place(&self) -> Place {
+        let node = self.node.get(None, &self.settings.node_name);
+        node.map(|node| model::place(&node)).unwrap_or_default()
     }
 
     /// Brings the kernel up to date; returns how long to rest.
     async fn work(&mut self, work: Work) -> Duration {
         let started = Instant::now();
-        let node = self.node.get(None, &self.settings.node_name);
-        let place = node.map(|node| model::place(&node)).unwrap_or_default();
-        match self.sync(work, place).await {
+        match self.sync(work, self.place()).await {
             Ok(checks) => {
                 if !self.health.state().synced {
                     // The kernel has these settings once there is a rule about connections.

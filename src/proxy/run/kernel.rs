@@ -12,10 +12,12 @@ use super::Error;
 use super::observe::{Observed, Work};
 use crate::conntrack::{self, UdpServices};
 use crate::health::{Check, Checks};
+use crate::model::ServicePort;
 use crate::model::{self, Backed, ServiceName};
 use crate::render::{render_base, render_ports, render_reserved};
 use crate::settings::{Node, Place, Settings};
 use crate::table::Assembly;
+use sampan_netlink::nft::build::UDP;
 
 /// One table per address family, and the sockets to change them.
 pub(super) struct Kernel {
@@ -30,6 +32,8 @@ struct FamilyTable {
     family: Family,
     table: Table,
     assembly: Assembly,
+    /// As last synced, to end the flows to ports and addresses that a Service no longer has.
+    udp_ports: BTreeMap<ServiceName, Vec<ServicePort>>,
     /// The table as we left it; `None`: the kernel may hold anything.
     left: Option<Fingerprint>,
 }
@@ -40,6 +44,7 @@ impl Kernel {
             family,
             table: settings.table(family),
             assembly: Assembly::default(),
+            udp_ports: BTreeMap::new(),
             left: None,
         };
         Ok(Self {
@@ -60,19 +65,55 @@ impl Kernel {
         for index in 0..self.families.len() {
             let node = self.settings.node(self.families[index].family, place);
             let everything = work == Work::Everything || self.families[index].left.is_none();
-            let pieces = match &work {
+            let mut pieces = match &work {
                 Work::Services(names) if !everything => pieces_of(observed, names, &node),
                 _ => all_pieces(observed, &node),
             };
             self.count(index, &pieces, everything);
+            let changed: BTreeSet<ServiceName> = pieces.rules.keys().cloned().collect();
             if everything {
                 self.replace(index, pieces.rules, &node)?;
             } else {
                 self.change(index, pieces.rules)?;
             }
+            let known = &mut self.families[index].udp_ports;
+            for (_, former) in known.extract_if(.., |name, _| everything || changed.contains(name))
+            {
+                former.iter().for_each(|port| pieces.udp.add(port, &[]));
+            }
+            known.append(&mut pieces.udp_ports);
             self.clean_flows(&node, &pieces.udp);
         }
         Ok(Arc::new(self.checks.clone()))
+    }
+
+    /// The rules outlive this process and its DNS server does not: sends queries to the servers of other nodes, if any.
+    pub(super) fn hand_over_dns(
+        &mut self,
+        observed: &Observed,
+        place: &Place,
+    ) -> Result<(), Error> {
+        let name = ServiceName::dns();
+        let Some(service) = observed.service(&name) else {
+            return Ok(());
+        };
+        let mut slices = observed.slices_of(&name);
+        slices.retain(|slice| !model::is_built_in_dns_of(slice, &self.settings.node_name));
+        for index in 0..self.families.len() {
+            let node = self.settings.node(self.families[index].family, place);
+            let ports = model::backed_ports(&service, &slices, &node);
+            let has_others = ports
+                .iter()
+                .flat_map(|port| &port.endpoints)
+                .any(|endpoint| endpoint.ready);
+            if has_others && self.families[index].left.is_some() {
+                let mut pieces = Pieces::default();
+                pieces.add(name.clone(), &service, &slices, &node);
+                self.change(index, pieces.rules)?;
+                self.clean_flows(&node, &pieces.udp);
+            }
+        }
+        Ok(())
     }
 
     /// Load balancers ask per Service. A pod is the same in both families; a Service may be of the second one only.
@@ -194,6 +235,7 @@ fn carry_over(connection: &mut Connection, whole: &Ruleset, batch: &mut Batch) {
 struct Pieces {
     rules: BTreeMap<ServiceName, Ruleset>,
     udp: UdpServices,
+    udp_ports: BTreeMap<ServiceName, Vec<ServicePort>>,
     checks: BTreeMap<ServiceName, Check>,
 }
 
@@ -251,6 +293,12 @@ impl Pieces {
         let ports = model::backed_ports(service, slices, node);
         for Backed { port, endpoints } in &ports {
             self.udp.add(port, endpoints);
+            if port.protocol == UDP {
+                self.udp_ports
+                    .entry(name.clone())
+                    .or_default()
+                    .push(port.clone());
+            }
             let ready = endpoints.iter().filter(|e| e.local && e.ready);
             local.extend(ready.map(|e| e.address));
         }

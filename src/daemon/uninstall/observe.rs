@@ -8,7 +8,7 @@ use sampan_host::{Change, Journal};
 use sampan_installer::Manifest;
 use sampan_kubelet::cgroup::Cgroups;
 use sampan_kubelet::dirs::Dirs;
-use sampan_kubelet::runtime::supervisor::RuntimeSettings;
+use sampan_kubelet::runtime::supervisor::{self, RuntimeSettings};
 
 use super::processes::{self, Process};
 use crate::agent::results;
@@ -57,12 +57,15 @@ pub(super) fn look(data_dir: &Path, installed: Option<Manifest>) -> anyhow::Resu
     });
     let found = look_at(&places, data_dir, journal);
     // A disk that somebody mounted elsewhere in the data directory is not ours to unmount.
-    let mounts = mounts_below(&[&Dirs::new(&agent_dir).pods, &runtime.containerd_dir()]);
-    let processes = processes::all().into_iter();
+    let containerd =
+        fs::canonicalize(runtime.containerd_dir()).unwrap_or_else(|_| runtime.containerd_dir());
+    let mounts = mounts_below(&[&Dirs::new(&agent_dir).pods, &containerd]);
+    let mut containerds = processes::all();
+    containerds.retain(|one| one.has_argument(&config) || found.runtime.contains(one));
     Ok(Found {
         installed,
         sampan: holder(data_dir),
-        runtime: processes.filter(|one| one.has_argument(&config)).collect(),
+        runtime: containerds,
         mounts: [mounts, found.mounts].concat(),
         ..found
     })
@@ -84,9 +87,10 @@ impl Place {
         self.state.join("containerd.sock")
     }
 
-    /// Whether a containerd is at work there.
+    /// Whether another sampan runs its containerd there.
     pub(super) fn is_in_use(&self) -> bool {
         UnixStream::connect(self.socket()).is_ok()
+            && supervisor::unsupervised(&self.state).is_none()
     }
 }
 
@@ -137,7 +141,10 @@ pub(super) fn look_at(places: &[Place], data_dir: &Path, journal: Option<Journal
         data_dir: data_dir.to_owned(),
         installed: None,
         sampan: None,
-        runtime: Vec::new(),
+        runtime: states
+            .iter()
+            .filter_map(|state| Process::read(supervisor::unsupervised(state)?))
+            .collect(),
         shims: processes::all().into_iter().filter(is_shim).collect(),
         cgroups: cgroups.filter(|path| path.exists()).cloned().collect(),
         mounts: mounts_below(&states),

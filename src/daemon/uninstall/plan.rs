@@ -92,7 +92,12 @@ fn end_pods(found: &Found) -> Vec<Step> {
 
 /// Nothing is to run or to lie at these places any more, of which `found` is everything. The data stays as it is.
 pub(super) fn leave(found: &Found, places: &[Place]) -> Vec<Step> {
-    let mut steps = end_pods(found);
+    let mut steps: Vec<Step> = found
+        .runtime
+        .iter()
+        .map(|p| Step::EndRuntime(p.pid))
+        .collect();
+    steps.extend(end_pods(found));
     for Place { state, cgroups } in places {
         let cgroups = cgroups.iter().cloned();
         steps.extend(cgroups.map(|path| Step::Undo(Change::Cgroup { path })));

@@ -1,72 +1,58 @@
-//! A child's output into a file that does not grow without bound.
+//! containerd's own log. It writes the file itself, because it outlives this process.
 
+use std::fs::{self, File};
 use std::io;
-use std::path::{Path, PathBuf};
-use tokio::fs::File;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use std::path::Path;
+use std::time::Duration;
 
-/// One file of this size and one older: at most twice as much lies on the disk.
+/// Past this size the content moves to a second file.
 const LIMIT: u64 = 4 << 20;
+const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Copies until the other side closes. A full disk loses output but never stops the child.
-pub(super) async fn copy(mut from: impl AsyncRead + Unpin, path: PathBuf) {
-    let mut file = None;
-    let mut buffer = vec![0; 8 << 10];
+/// A full disk loses output but never keeps containerd from starting.
+pub(super) fn open(path: &Path) -> io::Result<File> {
+    drop(rotate(path));
+    let log = File::options().create(true).append(true).open(path);
+    log.or_else(|_| File::options().write(true).open("/dev/null"))
+}
+
+pub(super) async fn keep_bounded(path: &Path) -> std::convert::Infallible {
     loop {
-        let read = match from.read(&mut buffer).await {
-            Ok(0) => return,
-            Ok(read) => read,
-            Err(error) => {
-                tracing::warn!(%error, "failed to read containerd's output");
-                return;
-            }
-        };
-        if let Err(error) = append(&mut file, &path, &buffer[..read]).await {
-            tracing::debug!(%error, path = %path.display(), "output of the runtime is lost");
-            file = None;
+        tokio::time::sleep(INTERVAL).await;
+        let path = path.to_owned();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || rotate(&path)).await {
+            tracing::debug!(%error, "failed to rotate containerd's log");
         }
     }
 }
 
-async fn append(file: &mut Option<(File, u64)>, path: &Path, bytes: &[u8]) -> io::Result<()> {
-    if file.as_ref().is_some_and(|(_, size)| *size > LIMIT) {
-        *file = None;
-        tokio::fs::rename(path, older(path)).await?;
+/// Copies and truncates: the writer keeps its descriptor.
+fn rotate(path: &Path) -> io::Result<()> {
+    if fs::metadata(path)?.len() <= LIMIT {
+        return Ok(());
     }
-    let (handle, size) = match file {
-        Some(open) => open,
-        None => {
-            let handle = File::options().create(true).append(true).open(path).await?;
-            let size = handle.metadata().await?.len();
-            file.insert((handle, size))
-        }
-    };
-    handle.write_all(bytes).await?;
-    handle.flush().await?;
-    *size += bytes.len() as u64;
-    Ok(())
-}
-
-fn older(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".1");
-    name.into()
+    let copied = fs::copy(path, path.with_added_extension("1"));
+    File::create(path).and(copied).map(drop)
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use std::io::Write;
 
-    #[tokio::test]
-    async fn two_files_at_most() {
+    #[test]
+    fn the_writer_goes_on_in_a_rotated_log() {
         let path = std::env::temp_dir().join(format!("sampan-log-{}", std::process::id()));
-        let output = vec![b'x'; 3 * LIMIT as usize + 5];
-        copy(output.as_slice(), path.clone()).await;
-        let sizes = [&path, &older(&path)].map(|path| path.metadata().unwrap().len());
-        assert!(sizes[0] + sizes[1] < 2 * LIMIT + (64 << 10), "{sizes:?}");
-        for path in [&path, &older(&path)] {
-            std::fs::remove_file(path).unwrap();
+        let (older, mut writer) = (path.with_added_extension("1"), open(&path).unwrap());
+        writer.write_all(&vec![b'x'; LIMIT as usize + 1]).unwrap();
+        rotate(&path).unwrap();
+        writer.write_all(b"new").unwrap();
+        rotate(&path).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"new");
+        assert_eq!(older.metadata().unwrap().len(), LIMIT + 1);
+        for path in [path, older] {
+            fs::remove_file(path).unwrap();
         }
     }
 }

@@ -1,4 +1,5 @@
-//! One containerd process: started so that it dies with us, while the shims it started live on.
+//! One containerd process. It may outlive us: it copies the output of containers into their logs, and without it they
+//! block once their pipes are full.
 
 use super::Error;
 use super::binaries::Binaries;
@@ -32,15 +33,12 @@ pub(super) struct Launch {
 
 impl Process {
     pub fn spawn(launch: &Launch) -> Result<Self, Error> {
-        let (output, input) = io::pipe().map_err(Error::Spawn)?;
-        let output =
-            tokio::net::unix::pipe::Receiver::from_owned_fd(output.into()).map_err(Error::Spawn)?;
-        let command = command(launch, input).map_err(Error::Spawn)?;
-        tokio::spawn(super::log::copy(output, launch.log.clone()));
+        let command = super::log::open(&launch.log).and_then(|log| command(launch, log));
+        let command = command.map_err(Error::Spawn)?;
 
         let (started, start) = std::sync::mpsc::sync_channel(1);
         let (ended, exited) = oneshot::channel();
-        // The kernel ties "die with the parent" to the thread that started the child, so that thread stays.
+        // A thread of its own waits for it, so that nothing in the async runtime does at our exit.
         std::thread::Builder::new()
             .name("containerd".to_owned())
             .stack_size(128 << 10)
@@ -50,7 +48,7 @@ impl Process {
             .recv()
             .unwrap_or_else(|_| Err(io::Error::other("its thread ended")))
             .map_err(Error::Spawn)?;
-        // Only the next run after a kill -9 wants it, and then mostly in vain: a full disk is no reason to go without.
+        // The next run also finds it by its socket: a full disk is no reason to go without.
         if let Err(error) = fs::write(&launch.pid_file, pid.to_string()) {
             tracing::warn!(path = %launch.pid_file.display(), %error, "failed to write containerd's pid file");
         }
@@ -72,7 +70,7 @@ impl Process {
     }
 }
 
-fn command(launch: &Launch, output: io::PipeWriter) -> io::Result<Command> {
+fn command(launch: &Launch, output: fs::File) -> io::Result<Command> {
     let mut command = Command::new(&launch.binaries.containerd);
     command
         .arg("--config")
@@ -84,14 +82,11 @@ fn command(launch: &Launch, output: io::PipeWriter) -> io::Result<Command> {
         .stdin(Stdio::null())
         .stderr(output.try_clone()?)
         .stdout(output)
-        // Out of reach of the terminal's Ctrl-C: we end it, after the pods' workers.
+        // Out of reach of the terminal's Ctrl-C.
         .process_group(0);
-    // SAFETY: between fork and exec only these system calls are made; they allocate nothing.
+    // SAFETY: between fork and exec only this system call is made; it allocates nothing.
     unsafe {
         command.pre_exec(|| {
-            if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM) != 0 {
-                return Err(io::Error::last_os_error());
-            }
             // Our allocator does without huge pages, for this process alone. Containers shall have what the machine gives.
             libc::prctl(libc::PR_SET_THP_DISABLE, 0, 0, 0, 0);
             Ok(())
@@ -106,7 +101,7 @@ fn run(
     ended: oneshot::Sender<io::Result<ExitStatus>>,
 ) {
     let spawned = command.spawn();
-    // Closes our copy of the pipe: its reader must see the end when the child is gone.
+    // Closes our copy of the log.
     drop(command);
     match spawned {
         Ok(mut child) => {
@@ -130,9 +125,20 @@ fn signal(pid: i32, signal: rustix::process::Signal) {
     }
 }
 
-/// Ends the containerd of an earlier run that was killed so hard that its child survived. Shims are not touched.
-pub(super) async fn end_leftover(pid_file: &Path, config: &Path) -> Result<(), Error> {
-    let Some(pid) = leftover(pid_file, config) else {
+/// The process that listens on a socket.
+pub fn listener_of(socket: &Path) -> Option<i32> {
+    let stream = std::os::unix::net::UnixStream::connect(socket).ok()?;
+    let peer = rustix::net::sockopt::socket_peercred(stream).ok()?;
+    Some(peer.pid.as_raw_pid())
+}
+
+/// Ends the containerd of an earlier run, so that the new one has today's configuration. Shims are not touched.
+pub(super) async fn end_leftover(
+    pid_file: &Path,
+    config: &Path,
+    socket: &Path,
+) -> Result<(), Error> {
+    let Some(pid) = leftover(pid_file, config).or_else(|| listener_of(socket)) else {
         return Ok(());
     };
     tracing::info!(pid, "stopping a containerd left from a previous run");

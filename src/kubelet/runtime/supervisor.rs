@@ -1,17 +1,17 @@
 //! Keeps a container runtime at hand: our own containerd, or a given one.
 //!
-//! Our containerd is a child in its own process group. It is started again with back-off when it dies and is stopped
-//! with us; the shims, and with them all containers, live on and are found again by the next one.
+//! Our containerd is a child in its own process group. It is started again with back-off when it dies. While containers
+//! run it stays when we stop, and our next start replaces it; the shims, and with them all containers, live on.
 
 use super::binaries;
 use super::config::{ContainerdConfig, render_config};
 use super::info::{self, DEFAULT_SNAPSHOTTER};
 use super::process::{self, Launch, Process};
 use super::registries::Registries;
-use super::{Error, pause};
+use super::{Error, log, pause};
 use crate::cgroup::Driver;
 use sampan_cri::import::{Importer, oci};
-use sampan_cri::runtime::v1::VersionRequest;
+use sampan_cri::runtime::v1::{ContainerState, ListContainersRequest, VersionRequest};
 use sampan_cri::{Channel, Containerd, Images, Runtime};
 use sampan_util::inotify::{FileWatch, FileWatcher};
 use sampan_util::{Backoff, Shutdown};
@@ -24,6 +24,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 const START_DEADLINE: Duration = Duration::from_secs(60);
+const IDLE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// In the state directory; locked for as long as a sampan supervises the containerd there.
+const SUPERVISOR_LOCK: &str = "supervisor.lock";
 /// A run that lasted so long makes earlier failures forgotten.
 const STABLE: Duration = Duration::from_secs(60);
 
@@ -165,7 +168,7 @@ async fn supervise(
     shutdown: &Shutdown,
 ) -> Result<RuntimeHandle, Error> {
     let plan = Plan::prepare(settings)?;
-    process::end_leftover(&plan.launch.pid_file, &plan.launch.config).await?;
+    process::end_leftover(&plan.launch.pid_file, &plan.launch.config, &plan.socket).await?;
     let watched = watcher.watch(&plan.state);
     let sockets = watched.map_err(|source| Error::Watch {
         path: plan.state.clone(),
@@ -223,9 +226,12 @@ async fn keep(
         // Whoever follows `up` tells people.
         tokio::select! {
             () = shutdown.wait() => {
-                process.stop().await;
+                if plan.is_idle().await {
+                    process.stop().await;
+                }
                 return;
             }
+            never = log::keep_bounded(&plan.launch.log) => match never {},
             status = &mut process.exited => {
                 tell(Err(plan.ended(status).to_string()));
             }
@@ -241,7 +247,7 @@ async fn keep(
                 () = tokio::time::sleep(delay) => {}
             }
             tokio::select! {
-                // Dropping the start leaves a child that ends with our thread, at the latest with us.
+                // Dropping the start leaves a child that our next start replaces.
                 () = shutdown.wait() => return,
                 started = plan.start(&sockets) => match started {
                     Ok((process, _)) => break process,
@@ -263,6 +269,7 @@ struct Plan {
     state: PathBuf,
     socket: PathBuf,
     snapshotter: String,
+    _lock: fs::File,
 }
 
 impl Plan {
@@ -314,13 +321,29 @@ impl Plan {
             sampan_pki::files::PRIVATE,
         )
         .map_err(|error| Error::file("write", &launch.config)(std::io::Error::other(error)))?;
+        let lock_path = state.join(SUPERVISOR_LOCK);
+        let lock = fs::File::create(&lock_path).and_then(|file| file.lock_shared().map(|()| file));
         Ok(Self {
+            _lock: lock.map_err(Error::file("lock", &lock_path))?,
             registries: Arc::new(registries),
             launch,
             state,
             socket,
             snapshotter: snapshotter.to_owned(),
         })
+    }
+
+    /// Whether containerd says in time that no container runs.
+    async fn is_idle(&self) -> bool {
+        let runtime = Runtime::new(sampan_cri::connect_lazy(&self.socket));
+        let list = runtime.list_containers(ListContainersRequest::default());
+        let Ok(Ok(reply)) = tokio::time::timeout(IDLE_CHECK_TIMEOUT, list).await else {
+            return false;
+        };
+        reply
+            .containers
+            .iter()
+            .all(|container| container.state() != ContainerState::ContainerRunning)
     }
 
     /// Starts a process and waits until it answers CRI calls.
@@ -381,6 +404,15 @@ impl Plan {
             log: self.launch.log.clone(),
         }
     }
+}
+
+/// The containerd in this state directory, if it has outlived its sampan.
+pub fn unsupervised(state: &Path) -> Option<i32> {
+    fs::File::open(state.join(SUPERVISOR_LOCK))
+        .ok()?
+        .try_lock()
+        .ok()?;
+    process::listener_of(&state.join("containerd.sock"))
 }
 
 fn make_private(folder: &Path) -> Result<(), Error> {

@@ -187,7 +187,7 @@ impl Drop for Sampan {
         }
         if let Ok(None) = self.child.try_wait() {
             let pid = self.child.id().to_string();
-            // A graceful end, so that the containerd child ends too.
+            // A graceful end; what stays behind goes with the scratch directory.
             let _ended = Command::new("kill").arg(&pid).status();
             for _ in 0..100 {
                 if !matches!(self.child.try_wait(), Ok(None)) {

@@ -215,6 +215,7 @@ impl Rounds<'_> {
         let mut addresses = Addresses::follow(!self.settings.node_ips.is_empty());
         let kubelet_has_run = Arc::new(AtomicBool::new(false));
         loop {
+            crate::placeholder::follow(&identity.ips, &self.journal)?;
             let round = shutdown.child();
             self.membership.maintain(self.settings, &identity, &round)?;
             let host = Arc::new(NodeHost {

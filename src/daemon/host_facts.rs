@@ -41,7 +41,8 @@ fn routed_address() -> Option<IpAddr> {
     // 192.0.2.0/24 is reserved for documentation: only a default route leads there.
     socket.connect("192.0.2.1:9").ok()?;
     let address = socket.local_addr().ok()?.ip();
-    (!address.is_unspecified() && !address.is_loopback()).then_some(address)
+    let is_real = !address.is_unspecified() && address != crate::placeholder::ADDRESS;
+    (is_real && !address.is_loopback()).then_some(address)
 }
 
 /// Without a default route: the address of the first link that leads out.
@@ -79,6 +80,9 @@ pub(crate) fn addresses() -> Result<Vec<IpAddr>, sampan_netlink::Error> {
 pub(crate) fn moved_address(known: &[IpAddr]) -> Option<IpAddr> {
     let mut kernel = Connection::open().ok()?;
     let (links, addresses) = (kernel.links().ok()?, kernel.addresses().ok()?);
+    let known = known
+        .strip_prefix(&[crate::placeholder::ADDRESS])
+        .unwrap_or(known);
     successor(known, links, &addresses, routed_address())
 }
 

@@ -25,6 +25,7 @@ mod memory;
 mod node;
 mod notify;
 mod parts;
+mod placeholder;
 mod preflight;
 mod process;
 mod server;
@@ -71,6 +72,13 @@ pub fn check_agent(settings: Settings) -> anyhow::Result<()> {
 /// Paths as they are meant, and the token from its file: that may be a pipe, which is read once.
 fn prepared(settings: Settings) -> anyhow::Result<Settings> {
     let mut settings = process::with_absolute_paths(settings)?;
+    // Owners delete the token file once the node has its certificates.
+    let is_gone = |file: &mut std::path::PathBuf| !file.exists();
+    if preflight::has_joined(&settings)
+        && let Some(file) = settings.token_file.take_if(is_gone)
+    {
+        tracing::info!(path = %file.display(), "the token file is gone; this node has joined and does not need it");
+    }
     if let Some(token) = sampan_cluster::token::given(&settings)? {
         settings.token = Some(token);
         settings.token_file = None;
@@ -118,6 +126,7 @@ where
         tracing::info!("{note}");
     }
     check::log_clock(&settings);
+    process::reset_umask();
     process::raise_file_limit();
     process::stay_when_memory_runs_out();
     let data_dir = settings.data_dir.clone();

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use anyhow::{Context, anyhow};
+use anyhow::anyhow;
 use sampan_api::user::well_known;
 use sampan_config::Settings;
 use sampan_config::settings::Taint;
@@ -33,8 +33,7 @@ impl NodeIdentity {
             None => name(noted_name(settings), host_facts::node_name())?,
         };
         let ips = if settings.node_ips.is_empty() {
-            let found = host_facts::node_address();
-            vec![found.context("this machine has no address; give one with --node-ip")?]
+            vec![host_facts::node_address().unwrap_or(crate::placeholder::ADDRESS)]
         } else {
             settings.node_ips.clone()
         };

@@ -74,12 +74,15 @@ pub(crate) fn agent(settings: &Settings) -> anyhow::Result<NodeIdentity> {
     }
     check_paths(settings)?;
     Disabled::of(settings)?;
-    let has_joined = settings.agent_dir().join("tls/server-ca.crt").exists();
-    if !check_token(settings)? && !has_joined {
+    if !check_token(settings)? && !has_joined(settings) {
         return Err(sampan_cluster::join::JoinError::NoToken.into());
     }
     need_root("an agent runs containers and sets up their network", "")?;
     NodeIdentity::of(settings)
+}
+
+pub(crate) fn has_joined(settings: &Settings) -> bool {
+    settings.agent_dir().join("tls/server-ca.crt").exists()
 }
 
 /// Folders are made where they are missing, which works only below folders.
@@ -136,7 +139,10 @@ fn refuse_own_addresses(settings: &Settings, addresses: &[IpAddr]) -> anyhow::Re
 /// Whether the node's addresses are this machine's. For who asks; a start does without, for an address may come later.
 pub(crate) fn has_addresses(wanted: &[IpAddr]) -> anyhow::Result<()> {
     let all = host_facts::addresses().context("cannot read this machine's addresses")?;
-    match wanted.iter().find(|ip| !all.contains(ip)) {
+    match wanted
+        .iter()
+        .find(|ip| !all.contains(ip) && **ip != crate::placeholder::ADDRESS)
+    {
         None => Ok(()),
         Some(ip) => {
             let is_useful = |ip: &&IpAddr| !ip.is_loopback();

@@ -47,6 +47,12 @@ pub(crate) fn raise_file_limit() {
     }
 }
 
+/// containerd and the kubelet create files that containers must read, and containers inherit the mask. Private files get
+/// their modes explicitly.
+pub(crate) fn reset_umask() {
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+}
+
 /// When memory runs out the kernel is to end a container, not what could start it anew. Whoever started sampan may have
 /// chosen otherwise. Containers have scores of their own.
 pub(crate) fn stay_when_memory_runs_out() {

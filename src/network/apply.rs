@@ -222,7 +222,8 @@ impl Links {
         let link = links
             .into_iter()
             .find(|l| Some(l.index) == index && !l.loopback);
-        Ok(link.map(|l| l.mtu))
+        // A node without a network has its address there.
+        Ok(link.filter(|l| !l.loopback).map(|l| l.mtu))
     }
 }
 

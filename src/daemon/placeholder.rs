@@ -1,0 +1,43 @@
+//! The node address of a machine that has only loopback, such as one that boots without its cable.
+//!
+//! 127.0.0.1 would not do: endpoints cannot have it, and Pods could not reach the API server by it.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use anyhow::Context;
+use sampan_host::undo::NetworkUndo as _;
+use sampan_host::{Change, Journal};
+use sampan_netlink::route::{Address, Connection};
+
+/// From the range for benchmarks (RFC 2544), which is never routed.
+pub(crate) const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 19, 255, 254));
+
+/// Puts the address on the loopback interface while the node uses it, and removes it afterwards.
+pub(crate) fn follow(node_ips: &[IpAddr], journal: &Journal) -> anyhow::Result<()> {
+    let network = ipnet::IpNet::from(ADDRESS);
+    if !node_ips.contains(&ADDRESS) {
+        for entry in journal.entries() {
+            if matches!(&entry.change, Change::Address { address, .. } if *address == network.to_string())
+            {
+                sampan_network::HostNetwork
+                    .undo(&entry.change)
+                    .map_err(anyhow::Error::msg)?;
+                journal.forget(&entry.change)?;
+            }
+        }
+        return Ok(());
+    }
+    tracing::warn!(address = %ADDRESS, "this machine has no address; using a placeholder until it gets one");
+    let mut kernel = Connection::open()?;
+    let loopback = kernel.links()?.into_iter().find(|link| link.loopback);
+    let loopback = loopback.context("this machine has no loopback interface")?;
+    journal.record(Change::Address {
+        link: loopback.name,
+        address: network.to_string(),
+        namespace: sampan_host::change::current_namespace(),
+    })?;
+    Ok(kernel.add_address(&Address {
+        link: loopback.index,
+        network,
+    })?)
+}

@@ -5,6 +5,8 @@
 //! runtime and all containers keep running across rounds.
 
 pub(crate) mod membership;
+mod offline;
+mod offline_store;
 pub(crate) mod results;
 
 use std::net::IpAddr;
@@ -28,6 +30,8 @@ use sampan_util::{Parts, Shutdown};
 use tokio::sync::{Notify, SetOnce, watch};
 
 use self::membership::Membership;
+use self::offline::CachingTransport;
+use self::offline_store::OfflineStore;
 use crate::addresses::Addresses;
 use crate::components::{self, Disabled, Host, SharedRuntime};
 use crate::controlplane::ControlPlane;
@@ -61,6 +65,7 @@ pub(crate) struct NodeHost {
     /// In this or an earlier round.
     pub(crate) kubelet_has_run: Arc<AtomicBool>,
     pub(crate) process_shutdown: Shutdown,
+    offline: Option<Arc<OfflineStore>>,
     round: Shutdown,
 }
 
@@ -99,10 +104,14 @@ impl Host for NodeHost {
 
     fn client(&self, user: Option<String>) -> BoxFuture<'_, anyhow::Result<Client>> {
         Box::pin(async move {
-            match user {
-                None => Ok(self.membership.kubelet.clone()),
-                Some(user) => self.membership.client(&user, &self.round).await,
-            }
+            let client = match &user {
+                None => self.membership.kubelet.clone(),
+                Some(user) => self.membership.client(user, &self.round).await?,
+            };
+            Ok(match &self.offline {
+                Some(store) => CachingTransport::wrap(&client, store, user.is_none()),
+                None => client,
+            })
         })
     }
 }
@@ -153,9 +162,29 @@ pub(crate) async fn run(
         settings: &settings,
         membership: Arc::new(membership),
         cluster_cache: Some(cache),
+        offline: offline_store(&settings, &shutdown)?,
         parts,
     };
     rounds.run(node, cluster, shutdown).await
+}
+
+/// Starts writing the offline cache, or deletes it if it is switched off.
+fn offline_store(
+    settings: &Settings,
+    shutdown: &Shutdown,
+) -> anyhow::Result<Option<Arc<OfflineStore>>> {
+    let mut kubelet = sampan_kubelet::Settings::new("", settings.agent_dir());
+    sampan_kubelet::arguments::apply(&mut kubelet, &settings.kubelet_args)?;
+    let root = settings.agent_dir().join(offline_store::DIRECTORY);
+    if !kubelet.offline_cache {
+        if root.exists() {
+            std::fs::remove_dir_all(root).context("cannot delete the offline cache")?;
+        }
+        return Ok(None);
+    }
+    let store = OfflineStore::new(root);
+    sampan_util::task::spawn("offline-cache", Arc::clone(&store).run(shutdown.clone()));
+    Ok(Some(store))
 }
 
 /// Runs the node of a server, in the same process.
@@ -173,6 +202,7 @@ pub(crate) async fn run_beside(
         settings,
         membership: Arc::new(Membership::in_process(settings, plane, &node)?),
         cluster_cache: None,
+        offline: None,
         journal,
         parts,
     };
@@ -185,6 +215,8 @@ struct Rounds<'a> {
     membership: Arc<Membership>,
     /// `None` on a server, whose cluster settings cannot change while it runs.
     cluster_cache: Option<PathBuf>,
+    /// `None` on a server, which has the API in its own process.
+    offline: Option<Arc<OfflineStore>>,
     journal: Journal,
     parts: Parts,
 }
@@ -234,6 +266,7 @@ impl Rounds<'_> {
                 readiness_changed: Arc::default(),
                 kubelet_has_run: Arc::clone(&kubelet_has_run),
                 process_shutdown: shutdown.clone(),
+                offline: self.offline.clone(),
                 round: round.clone(),
             });
             let mut running = Box::pin(components::run_node(host.clone(), round.clone()));

@@ -226,6 +226,19 @@ pub const ROWS: &[Row] = &[
         },
     },
     Row {
+        name: "offline-cache",
+        value: "BOOL",
+        default: Some("true"),
+        meaning: "Not upstream's: an agent keeps its Pods and their Secrets on disk, to start them without a server",
+        apply: |s, v| {
+            s.offline_cache = v
+                .to_ascii_lowercase()
+                .parse()
+                .map_err(|_| "must be true or false")?;
+            Ok(())
+        },
+    },
+    Row {
         name: "pod-logs-dir",
         value: "DIR",
         default: Some("/var/log/pods"),
@@ -294,6 +307,26 @@ pub const ROWS: &[Row] = &[
         meaning: "Max concurrent image pulls",
         apply: |s, v| {
             s.parallel_pulls = at_least(v, 1)?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "shutdown-grace-period",
+        value: "DURATION",
+        default: Some("60s"),
+        meaning: "Max time for all Pods to stop when the machine shuts down",
+        apply: |s, v| {
+            s.shutdown_grace = duration_or_zero(v)?;
+            Ok(())
+        },
+    },
+    Row {
+        name: "shutdown-grace-period-critical-pods",
+        value: "DURATION",
+        default: Some("10s"),
+        meaning: "The last part of that time, for critical Pods; at most half of it",
+        apply: |s, v| {
+            s.shutdown_grace_critical = duration_or_zero(v)?;
             Ok(())
         },
     },

@@ -119,6 +119,8 @@ pub struct Manager {
     notes: Arc<Notes>,
     workers: HashMap<String, Running>,
     statics: Vec<Arc<Pod>>,
+    /// Possible orphans, until the list of pods comes from a server: the offline cache may lack the newest.
+    unconfirmed: Option<HashMap<String, SeenPod>>,
     /// Tells which static pods the API is to show.
     shown: watch::Sender<Vec<Arc<Pod>>>,
     shutdown: Shutdown,
@@ -153,6 +155,7 @@ impl Manager {
             notes,
             workers: HashMap::new(),
             statics: Vec::new(),
+            unconfirmed: Some(HashMap::new()),
             shown,
             shutdown,
         }
@@ -201,8 +204,28 @@ impl Manager {
                     let _iteration = watchdog.iteration();
                     self.hear(note);
                 }
+                () = self.pods.wait_for(1), if self.unconfirmed.is_some() => self.confirm_orphans(),
                 () = self.shutdown.wait() => return,
             }
+        }
+    }
+
+    /// The list of pods has a revision, so a server has sent it.
+    fn confirm_orphans(&mut self) {
+        // Waits also end at shutdown.
+        if self.shutdown.is_triggered() {
+            return;
+        }
+        while let Some(note) = self.notes.try_take() {
+            self.hear(note);
+        }
+        for seen in self
+            .unconfirmed
+            .take()
+            .into_iter()
+            .flat_map(HashMap::into_values)
+        {
+            self.see(seen);
         }
     }
 
@@ -421,6 +444,10 @@ impl Manager {
         }
         if seen.name.is_empty() {
             self.context.relister.forget(&seen.uid);
+            return;
+        }
+        if let Some(unconfirmed) = &mut self.unconfirmed {
+            unconfirmed.insert(seen.uid.clone(), seen);
             return;
         }
         // The API's pods are all known by now: this one is not among them.

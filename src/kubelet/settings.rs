@@ -64,6 +64,12 @@ pub struct Settings {
     /// Sandboxes run the built-in program, which needs no seccomp profile.
     pub pause_confines_itself: bool,
     pub eviction: EvictionPolicy,
+    /// How long Pods may take to stop when the machine shuts down,
+    pub shutdown_grace: Duration,
+    /// and how much of that is left for critical Pods, which stop last.
+    pub shutdown_grace_critical: Duration,
+    /// Whether an agent keeps on disk what it needs to start its Pods without a server.
+    pub offline_cache: bool,
     /// Where the kubelet's server listens.
     pub port: u16,
     /// What the node reports as its kubelet's version.
@@ -111,6 +117,9 @@ impl Settings {
             pause_image: None,
             pause_confines_itself: false,
             eviction: EvictionPolicy::default(),
+            shutdown_grace: Duration::from_secs(60),
+            shutdown_grace_critical: Duration::from_secs(10),
+            offline_cache: true,
             port: Self::DEFAULT_PORT,
             version: concat!("v1.36.2+sampan", env!("CARGO_PKG_VERSION")).to_owned(),
             architecture: architecture(),

@@ -11,6 +11,8 @@ const DEFAULT_SECONDS: i64 = 3600;
 /// A token is renewed after this much of its life, and at the latest after a day.
 const USED_PERCENT: i64 = 80;
 const MAX_AGE: SignedDuration = SignedDuration::from_hours(24);
+/// A token from the offline cache may have expired already.
+const MIN_AGE: SignedDuration = SignedDuration::from_secs(30);
 
 #[derive(Debug, Clone)]
 pub struct Token {
@@ -26,7 +28,7 @@ pub struct Tokens(HashMap<(String, i64), Token>);
 fn renewal(issued: Timestamp, expires: Timestamp) -> Timestamp {
     let life = expires.duration_since(issued);
     let used = SignedDuration::from_secs(life.as_secs() * USED_PERCENT / 100);
-    issued + used.min(MAX_AGE)
+    issued + used.clamp(MIN_AGE, MAX_AGE)
 }
 
 impl Tokens {

@@ -1,0 +1,274 @@
+//! The files of the [offline cache](super::offline): a directory per query and a file per object, so that a change writes only
+//! that object to the flash.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs;
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use sampan_api::text::member;
+use sampan_cri::import::oci;
+use sampan_util::Shutdown;
+use serde_json::Value;
+use tokio::sync::Notify;
+
+/// Below the agent's directory.
+pub(super) const DIRECTORY: &str = "offline-cache";
+/// Changes come in bursts; only the last state of an object is written.
+const FLUSH_DELAY: Duration = Duration::from_secs(2);
+/// Removed with the last Pod that names them.
+const SENSITIVE: [&str; 3] = ["configmaps", "secrets", "tokens"];
+const NAME_PREFIX: usize = 100;
+
+/// The name of a query's directory: `RESOURCE_NAMESPACE_NAME_HASH`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct Query(String);
+
+impl Query {
+    pub(super) fn new(resource: &str, namespace: &str, name: &str, details: &str) -> Self {
+        let hash = hash(&format!("{name} {details}"));
+        let name = &name[..name.floor_char_boundary(NAME_PREFIX)];
+        Self(format!("{resource}_{namespace}_{name}_{hash}").replace('/', "-"))
+    }
+}
+
+impl std::fmt::Display for Query {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+fn hash(text: &str) -> String {
+    oci::digest(text.as_bytes()).trim_start_matches("sha256:")[..32].to_owned()
+}
+
+/// `NAMESPACE_HASH`.
+fn file_name(object: &[u8]) -> String {
+    let field = |name| {
+        let text = member(member(object, "metadata")?, name)?;
+        serde_json::from_slice::<String>(text).ok()
+    };
+    let [namespace, name] = ["namespace", "name"].map(|name| field(name).unwrap_or_default());
+    format!("{}_{}", namespace.replace(['/', '.'], "-"), hash(&name))
+}
+
+#[derive(Default)]
+struct Changes {
+    /// Files that are not named here go.
+    is_whole: bool,
+    /// `None` deletes.
+    files: BTreeMap<String, Option<Bytes>>,
+}
+
+pub(super) struct OfflineStore {
+    root: PathBuf,
+    pending: Mutex<HashMap<Query, Changes>>,
+    changed: Notify,
+}
+
+impl OfflineStore {
+    pub(super) fn new(root: PathBuf) -> Arc<Self> {
+        Arc::new(Self {
+            root,
+            pending: Mutex::default(),
+            changed: Notify::new(),
+        })
+    }
+
+    fn pending(&self) -> MutexGuard<'_, HashMap<Query, Changes>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn replace(&self, query: &Query, objects: &[Bytes]) {
+        let files = objects
+            .iter()
+            .map(|object| (file_name(object), Some(object.clone())))
+            .collect();
+        self.pending().insert(
+            query.clone(),
+            Changes {
+                is_whole: true,
+                files,
+            },
+        );
+        self.changed.notify_one();
+    }
+
+    pub(super) fn put(&self, query: &Query, object: &Bytes) {
+        self.change(query, file_name(object), Some(object.clone()));
+    }
+
+    pub(super) fn delete(&self, query: &Query, object: &Bytes) {
+        self.change(query, file_name(object), None);
+    }
+
+    fn change(&self, query: &Query, file: String, content: Option<Bytes>) {
+        self.pending()
+            .entry(query.clone())
+            .or_default()
+            .files
+            .insert(file, content);
+        self.changed.notify_one();
+    }
+
+    /// `None` if the query was never answered. Files that a power cut has torn are skipped.
+    pub(super) async fn read(&self, query: &Query) -> Option<Vec<Bytes>> {
+        let directory = self.root.join(&query.0);
+        let read = move || {
+            let contents = entries(&directory)
+                .into_iter()
+                .flat_map(|name| fs::read(directory.join(name)));
+            let whole = contents.filter(|content| serde_json::from_slice::<Value>(content).is_ok());
+            directory.is_dir().then(|| whole.map(Bytes::from).collect())
+        };
+        tokio::task::spawn_blocking(read).await.ok().flatten()
+    }
+
+    /// Writes changes until shutdown, and once more then.
+    pub(super) async fn run(self: Arc<Self>, shutdown: Shutdown) {
+        while !shutdown.is_triggered() {
+            tokio::select! {
+                () = async { self.changed.notified().await; tokio::time::sleep(FLUSH_DELAY).await } => {}
+                () = shutdown.wait() => {}
+            }
+            let store = Arc::clone(&self);
+            let _flushed = tokio::task::spawn_blocking(move || store.flush()).await;
+        }
+    }
+
+    fn flush(&self) {
+        let pending = std::mem::take(&mut *self.pending());
+        let mut has_lost_pods = false;
+        for (query, changes) in pending {
+            let removes = changes.is_whole || changes.files.values().any(Option::is_none);
+            has_lost_pods |= removes && query.0.starts_with("pods_");
+            if let Err(error) = write(&self.root.join(&query.0), &changes) {
+                tracing::warn!(%query, %error, "failed to update the offline cache");
+            }
+        }
+        if has_lost_pods {
+            self.prune();
+        }
+    }
+
+    fn prune(&self) {
+        let queries = entries(&self.root);
+        let mut pods = Vec::new();
+        for query in queries.iter().filter(|query| query.starts_with("pods_")) {
+            let directory = self.root.join(query);
+            let read = |file: String| Some((fs::read_to_string(directory.join(&file)).ok()?, file));
+            pods.extend(entries(&directory).into_iter().filter_map(read));
+        }
+        for query in &queries {
+            let [resource, namespace, name, _] = query.split('_').collect::<Vec<_>>()[..] else {
+                continue;
+            };
+            let end = if name.len() < NAME_PREFIX { "\"" } else { "" };
+            let (quoted, prefix) = (format!("\"{name}{end}"), format!("{namespace}_"));
+            let is_named = || {
+                pods.iter()
+                    .any(|(pod, file)| file.starts_with(&prefix) && pod.contains(&quoted))
+            };
+            if SENSITIVE.contains(&resource)
+                && !is_named()
+                && let Err(error) = fs::remove_dir_all(self.root.join(query))
+            {
+                tracing::warn!(%query, %error, "failed to prune the offline cache");
+            }
+        }
+    }
+}
+
+/// Without temporary files.
+fn entries(directory: &Path) -> Vec<String> {
+    let all = fs::read_dir(directory).into_iter().flatten().flatten();
+    let names = all.filter_map(|entry| entry.file_name().into_string().ok());
+    names.filter(|name| !name.starts_with('.')).collect()
+}
+
+/// Nothing is synced: the server has it all, and the kernel writes it soon enough.
+fn write(directory: &Path, changes: &Changes) -> io::Result<()> {
+    // A part of a list must not pass for the whole.
+    if !changes.is_whole && !directory.is_dir() {
+        return Ok(());
+    }
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)?;
+    for name in entries(directory) {
+        if changes
+            .files
+            .get(&name)
+            .map_or(changes.is_whole, Option::is_none)
+        {
+            fs::remove_file(directory.join(name))?;
+        }
+    }
+    for (name, content) in &changes.files {
+        let (path, new) = (directory.join(name), directory.join(".new"));
+        if let Some(content) = content
+            && !fs::read(&path).is_ok_and(|old| old == *content)
+        {
+            let mut options = fs::File::options();
+            options
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&new)?
+                .write_all(content)?;
+            fs::rename(new, path)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::os::unix::fs::MetadataExt;
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_secret_is_private_and_goes_with_its_last_pod() {
+        let root = std::env::temp_dir().join(format!("sampan-offline-{}", rand::random::<u64>()));
+        let store = OfflineStore::new(root.clone());
+        let object = |name, spec| {
+            Bytes::from(
+                json!({"metadata": {"namespace": "a", "name": name}, "spec": spec}).to_string(),
+            )
+        };
+        let (pods, secret) = (
+            Query::new("pods", "", "", "n"),
+            Query::new("secrets", "a", "word", "get"),
+        );
+        let [user, other] = [object("user", "word"), object("other", "words")];
+        assert_eq!(store.read(&pods).await, None);
+        store.replace(&pods, std::slice::from_ref(&other));
+        store.put(&pods, &user);
+        store.replace(&secret, &[object("word", "")]);
+        store.flush();
+        let file = root
+            .join(&secret.0)
+            .join(&entries(&root.join(&secret.0))[0]);
+        assert_eq!(
+            [&file, &root].map(|path| path.metadata().unwrap().mode() & 0o777),
+            [0o600, 0o700]
+        );
+        fs::write(root.join(&pods.0).join("a_torn"), "{").unwrap();
+        assert_eq!(store.read(&pods).await.unwrap().len(), 2);
+        store.delete(&pods, &user);
+        store.flush();
+        assert_eq!(store.read(&pods).await, Some(vec![other]));
+        assert_eq!(store.read(&secret).await, None);
+        fs::remove_dir_all(root).unwrap();
+    }
+}

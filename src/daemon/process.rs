@@ -5,12 +5,14 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
-use std::time::SystemTime;
+use std::sync::LazyLock;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use sampan_config::Settings;
 use sampan_util::Shutdown;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 
 /// Worker threads beyond this gain nothing on the machines we are made for, and each costs memory.
 const MOST_WORKERS: usize = 4;
@@ -168,6 +170,29 @@ pub(crate) fn listens(data_dir: &Path, port: u16) -> bool {
     sampan_util::listeners::port_of(&process, &process, |_, found| found == port).is_some()
 }
 
+/// Turns true when the machine shuts down. The kubelet drops its receiver once it has stopped its Pods.
+pub(crate) static HOST_SHUTDOWN: LazyLock<watch::Sender<bool>> =
+    LazyLock::new(watch::Sender::default);
+
+/// Before anything else stops: `preStop` hooks may need DNS, Services and the API.
+async fn stop_pods_with_machine() {
+    const REMINDER: Duration = Duration::from_secs(10);
+    if !tokio::task::spawn_blocking(machine_goes_down)
+        .await
+        .unwrap_or(false)
+    {
+        return;
+    }
+    HOST_SHUTDOWN.send_replace(true);
+    while tokio::time::timeout(REMINDER, HOST_SHUTDOWN.closed())
+        .await
+        .is_err()
+    {
+        // The grace period may be longer than the service's stop timeout.
+        crate::notify::notify("EXTEND_TIMEOUT_USEC=120000000");
+    }
+}
+
 /// SIGTERM and SIGINT ask for an orderly end; a second one ends at once.
 pub(crate) fn shut_down_on_signals(shutdown: &Shutdown) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
@@ -183,7 +208,10 @@ pub(crate) fn shut_down_on_signals(shutdown: &Shutdown) -> anyhow::Result<()> {
         next().await;
         tracing::info!("shutting down");
         crate::notify::notify("STOPPING=1");
-        shutdown.trigger();
+        tokio::select! {
+            () = stop_pods_with_machine() => shutdown.trigger(),
+            () = next() => std::process::exit(1),
+        }
         next().await;
         std::process::exit(1);
     });

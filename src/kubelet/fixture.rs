@@ -40,6 +40,7 @@ pub(crate) fn context() -> Arc<Context> {
         nudge: Arc::default(),
         watcher: sampan_util::inotify::FileWatcher::new().unwrap(),
         watchdog: Default::default(),
+        host_shutdown: None,
         imported: tokio::sync::watch::channel(None).1,
     };
     let kubelet = Kubelet::new(Settings::new("n", dir.clone()), parts);

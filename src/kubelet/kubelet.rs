@@ -70,6 +70,8 @@ pub struct Parts {
     pub imported: watch::Receiver<Imported>,
     /// Observes the sync loop, for `/healthz`.
     pub watchdog: Watchdog,
+    /// Turns true when the machine shuts down; dropped once the Pods have stopped.
+    pub host_shutdown: Option<watch::Receiver<bool>>,
 }
 
 /// A kubelet that is ready to run.
@@ -102,7 +104,7 @@ impl Kubelet {
     }
 
     /// Runs until shutdown; containers keep running.
-    pub async fn run(self, shutdown: Shutdown) -> Result<(), Error> {
+    pub async fn run(mut self, shutdown: Shutdown) -> Result<(), Error> {
         let dirs = self.prepare_host()?;
         let (network, network_state) = watch::channel(Err(
             "container runtime status check may not have completed yet".to_owned(),
@@ -264,7 +266,7 @@ impl Kubelet {
     }
 
     async fn run_pods(
-        &self,
+        &mut self,
         dirs: Dirs,
         network: watch::Receiver<Result<(), String>>,
         shutdown: Shutdown,
@@ -286,16 +288,33 @@ impl Kubelet {
             async move { watch.run(shutdown).await }
         });
         self.guard_resources(&context, &notes, &shutdown);
+        let workers = shutdown.child();
         let manager = Manager::new(
-            context,
+            Arc::clone(&context),
             Arc::clone(&self.views),
             node,
             pods,
             notes,
             shown,
-            shutdown,
+            workers.clone(),
         );
-        manager.run(&self.parts.watchdog).await;
+        let mut host_shutdown = self.parts.host_shutdown.take();
+        let goes_down = async {
+            host_shutdown
+                .as_mut()?
+                .wait_for(|down| *down)
+                .await
+                .ok()
+                .map(drop)
+        };
+        tokio::select! {
+            () = manager.run(&self.parts.watchdog) => {}
+            Some(()) = goes_down => {
+                workers.trigger();
+                crate::host_shutdown::stop_pods(&context, self.views.all()).await;
+            }
+        }
+        drop(host_shutdown);
         let _ended = watching.await;
         Ok(())
     }

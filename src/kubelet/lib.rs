@@ -40,6 +40,7 @@ pub mod expand;
 pub mod fields;
 pub mod handlers;
 pub mod hooks;
+mod host_shutdown;
 pub mod hosts;
 pub mod image_gc;
 pub mod images;

@@ -163,6 +163,7 @@ impl PreparedKubelet {
                 watcher: node.watcher.clone(),
                 imported: node.imported.subscribe(),
                 watchdog: self.context.watchdog.clone(),
+                host_shutdown: Some(crate::process::HOST_SHUTDOWN.subscribe()),
             },
         );
         let state = self.server_state(kubelet.lookup())?;

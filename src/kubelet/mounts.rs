@@ -6,8 +6,8 @@ use crate::expand::expand_strict;
 use crate::hosts;
 use crate::pod;
 use crate::volumes::{MountedVolumes, subpath};
-use k8s_openapi::api::core::v1::{Container, Pod, VolumeMount};
-use sampan_cri::runtime::v1::{Mount, MountPropagation};
+use k8s_openapi::api::core::v1::{Container, Pod, VolumeDevice, VolumeMount};
+use sampan_cri::runtime::v1::{Device, Mount, MountPropagation};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -40,12 +40,38 @@ pub fn prepare(inputs: &Inputs<'_>) -> Result<Vec<Mount>, String> {
     Ok(mounts)
 }
 
+/// The block volumes of a container.
+pub fn devices(container: &Container, volumes: &MountedVolumes) -> Result<Vec<Device>, String> {
+    let device = |wanted: &VolumeDevice| match volumes.get(&wanted.name) {
+        Some(volume) if volume.is_block => Ok(Device {
+            container_path: wanted.device_path.clone(),
+            host_path: volume.path.to_string_lossy().into_owned(),
+            permissions: if volume.read_only { "r" } else { "mrw" }.to_owned(),
+        }),
+        _ => Err(format!(
+            "volume {} has volumeMode Filesystem, but is specified in volumeDevices",
+            wanted.name
+        )),
+    };
+    container
+        .volume_devices
+        .iter()
+        .flatten()
+        .map(device)
+        .collect()
+}
+
 fn volume_mount(inputs: &Inputs<'_>, index: usize, mount: &VolumeMount) -> Result<Mount, String> {
     let name = &mount.name;
     let container = &inputs.container.name;
     let volume = inputs.volumes.get(name).ok_or_else(|| {
         format!("cannot find volume {name:?} to mount into container {container:?}")
     })?;
+    if volume.is_block {
+        return Err(format!(
+            "volume {name} has volumeMode Block, but is specified in volumeMounts"
+        ));
+    }
     let sub = match mount.sub_path_expr.as_deref().filter(|e| !e.is_empty()) {
         Some(text) => expand_strict(text, |name| inputs.environment.get(name))?,
         None => mount.sub_path.clone().unwrap_or_default(),

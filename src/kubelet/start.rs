@@ -195,7 +195,7 @@ impl Sequence {
         })?;
         let mounts = self.mounts(container, &environment).await?;
         let seccomp_dir = context.dirs.seccomp.to_string_lossy();
-        let config = container::render(container::Inputs {
+        let mut config = container::render(container::Inputs {
             pod: &self.pod,
             container,
             restart_count,
@@ -210,6 +210,7 @@ impl Sequence {
             node_memory: context.node_memory,
             cgroup_files: context.container_files(),
         })?;
+        config.devices = mounts::devices(container, &self.volumes)?;
         let mut limits = config.linux.iter().flat_map(|linux| &linux.resources);
         let mut cgroups = context.cgroups.iter();
         if limits.any(|limits| limits.memory_limit_in_bytes > 0)

@@ -5,6 +5,7 @@
 //! that a volume shows has changed, and after a restart of the agent.
 
 pub mod atomic;
+pub mod helper;
 pub mod mount;
 pub mod owner;
 pub mod payload;
@@ -48,6 +49,10 @@ pub enum Work {
     Image { mounts: Vec<Mount> },
     /// A directory that belongs to a persistent volume.
     Existing { path: PathBuf, read_only: bool },
+    /// A block device that containers open themselves.
+    Block { path: PathBuf, read_only: bool },
+    /// Mounted by [`mount_by_helper`] before the rest is applied.
+    Helper(helper::HelperMount),
 }
 
 impl Work {
@@ -57,7 +62,8 @@ impl Work {
             Self::HostPath { .. } => "kubernetes.io~host-path",
             Self::Files { plugin, .. } => plugin,
             Self::Image { .. } => IMAGE,
-            Self::Existing { .. } => "kubernetes.io~local-volume",
+            Self::Existing { .. } | Self::Block { .. } => "kubernetes.io~local-volume",
+            Self::Helper(mount) => mount.plugin(),
         }
     }
 }
@@ -67,8 +73,8 @@ impl Work {
 pub struct Mounted {
     pub path: PathBuf,
     pub read_only: bool,
-    /// Sub paths of it are resolved with care.
-    pub is_ours: bool,
+    /// The path is a block device, for `volumeDevices`.
+    pub is_block: bool,
 }
 
 pub type MountedVolumes = HashMap<String, Mounted>;
@@ -95,6 +101,21 @@ impl Error {
             action,
             path,
             source,
+        }
+    }
+}
+
+/// Runs the helpers of all volumes that need one, and moves those that fail to `failed`.
+pub async fn mount_by_helper(dirs: &PodDirs, programs: &Path, resolved: &mut Resolved) {
+    for (name, work) in std::mem::take(&mut resolved.work) {
+        if let Work::Helper(mount) = &work
+            && let Err(error) = mount
+                .mount(programs, &dirs.volume(mount.plugin(), &name))
+                .await
+        {
+            resolved.failed.push((name, error.to_string()));
+        } else {
+            resolved.work.push((name, work));
         }
     }
 }
@@ -135,7 +156,31 @@ pub fn apply(dirs: &PodDirs, name: &str, work: &Work, fs_group: FsGroup) -> Resu
             Ok(Mounted {
                 path: path.clone(),
                 read_only: *read_only,
-                is_ours: false,
+                is_block: false,
+            })
+        }
+        Work::Block { path, read_only } => {
+            host_path::check(path, "BlockDevice")?;
+            Ok(Mounted {
+                path: path.clone(),
+                read_only: *read_only,
+                is_block: true,
+            })
+        }
+        Work::Helper(mount) => {
+            // As upstream, fsGroup leaves NFS alone. Elsewhere it is applied once per Pod.
+            let done = dirs.volume("fs-group", name);
+            if matches!(mount.source, helper::MountSource::Device { .. })
+                && !mount.read_only
+                && !done.exists()
+            {
+                fs_group.take_over(&own)?;
+                make_dir(&done, 0o750)?;
+            }
+            Ok(Mounted {
+                path: own,
+                read_only: mount.read_only,
+                is_block: false,
             })
         }
         Work::Image { mounts } => {
@@ -159,7 +204,7 @@ pub fn apply(dirs: &PodDirs, name: &str, work: &Work, fs_group: FsGroup) -> Resu
             Ok(Mounted {
                 path: path.clone(),
                 read_only: *read_only,
-                is_ours: false,
+                is_block: false,
             })
         }
     }
@@ -208,7 +253,7 @@ fn ours(path: PathBuf, read_only: bool) -> Mounted {
     Mounted {
         path,
         read_only,
-        is_ours: true,
+        is_block: false,
     }
 }
 
@@ -226,6 +271,17 @@ pub(crate) fn make_dir(path: &Path, mode: u32) -> Result<(), Error> {
 /// Unmounts everything below the pod's directory and removes it. Blocking.
 pub fn release(dirs: &PodDirs) -> Result<(), Error> {
     mount::unmount_below(&dirs.root).map_err(Error::file("cannot unmount below", &dirs.root))?;
+    // A helper that was killed may complete its mount even now. rmdir then fails, where a recursive removal would go in.
+    for plugin in helper::PLUGINS {
+        for point in std::fs::read_dir(dirs.volume(plugin, ""))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            std::fs::remove_dir(point.path())
+                .map_err(Error::file("cannot remove", &point.path()))?;
+        }
+    }
     for part in ["volumes", "volume-subpaths"] {
         let path = dirs.root.join(part);
         remove(&path)?;

@@ -21,8 +21,8 @@ pub struct Binaries {
     pub search_path: String,
 }
 
-/// Finds containerd, its shim and runc: first in `own`, then on PATH, then in the usual places.
-pub fn find(own: &Path, path: &str) -> Result<Binaries, Error> {
+/// First `own`, then PATH, then the usual places.
+fn directories(own: &Path, path: &str) -> Vec<PathBuf> {
     let mut folders = vec![own.to_owned()];
     let listed = path.split(':').filter(|folder| !folder.is_empty());
     for folder in listed.chain(USUAL_PLACES) {
@@ -31,6 +31,20 @@ pub fn find(own: &Path, path: &str) -> Result<Binaries, Error> {
             folders.push(folder);
         }
     }
+    folders
+}
+
+/// A program of the host, searched like containerd.
+pub fn locate(own: &Path, name: &str) -> Option<PathBuf> {
+    let all = directories(own, &std::env::var("PATH").unwrap_or_default());
+    all.iter()
+        .map(|directory| directory.join(name))
+        .find(|path| is_executable(path))
+}
+
+/// Finds containerd, its shim and runc.
+pub fn find(own: &Path, path: &str) -> Result<Binaries, Error> {
+    let folders = directories(own, path);
     let locate = |name: &'static str| {
         folders
             .iter()

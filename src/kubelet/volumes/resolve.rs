@@ -1,5 +1,6 @@
 //! From a volume's source to the work it takes.
 
+use super::helper::{HelperMount, MountSource};
 use super::payload::{self, File, Payload, Selection};
 use super::token::Tokens;
 use super::{Error, FsGroup, Work};
@@ -10,10 +11,12 @@ use crate::pod;
 use crate::qos::amount;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    EmptyDirVolumeSource, HostPathVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod,
-    ProjectedVolumeSource, Volume, VolumeProjection,
+    EmptyDirVolumeSource, HostPathVolumeSource, NFSVolumeSource, PersistentVolume,
+    PersistentVolumeClaim, PersistentVolumeSpec, Pod, ProjectedVolumeSource, Volume,
+    VolumeProjection,
 };
 use sampan_client::Client;
+use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
 
 /// What volumes are made from.
@@ -68,6 +71,9 @@ async fn resolve(
     if let Some(source) = &volume.host_path {
         return Ok(host_path(source, false));
     }
+    if let Some(source) = &volume.nfs {
+        return Ok(nfs(source, Vec::new(), false));
+    }
     if let Some(source) = &volume.image {
         let mounts = sources.images.mounts(sources.pod, &volume.name, source);
         let mounts = mounts.await.map_err(Error::Source)?;
@@ -93,6 +99,17 @@ fn host_path(source: &HostPathVolumeSource, read_only: bool) -> Work {
         kind: source.type_.clone().unwrap_or_default(),
         read_only,
     }
+}
+
+fn nfs(source: &NFSVolumeSource, options: Vec<String>, read_only: bool) -> Work {
+    Work::Helper(HelperMount {
+        source: MountSource::Nfs {
+            server: source.server.clone(),
+            path: source.path.clone(),
+        },
+        options,
+        read_only: read_only || source.read_only == Some(true),
+    })
 }
 
 /// Volumes that show one object, or the pod itself.
@@ -270,7 +287,7 @@ fn projection_files(
     Err("this kind of projection is not supported on this node".to_owned())
 }
 
-/// A claim bound to a volume that is a directory of this node.
+/// The volume that a claim is bound to.
 async fn claimed(sources: &Sources<'_>, claim: &str, read_only: bool) -> Result<Work, Error> {
     let namespace = pod::namespace(sources.pod);
     let failed = |what: String| Error::Source(what);
@@ -291,18 +308,41 @@ async fn claimed(sources: &Sources<'_>, claim: &str, read_only: bool) -> Result<
         .get(None, &volume)
         .await
         .map_err(|e| failed(format!("error processing PVC {namespace}/{claim}: {e}")))?;
-    let source = volume.spec.unwrap_or_default();
-    match (source.local, source.host_path) {
-        (Some(local), _) => Ok(Work::Existing {
-            path: PathBuf::from(local.path),
+    persistent(volume.spec.unwrap_or_default(), read_only).await
+}
+
+async fn persistent(spec: PersistentVolumeSpec, read_only: bool) -> Result<Work, Error> {
+    let options = spec.mount_options.unwrap_or_default();
+    let is_block = spec.volume_mode.as_deref() == Some("Block");
+    if let Some(local) = spec.local {
+        let path = PathBuf::from(local.path);
+        if is_block {
+            return Ok(Work::Block { path, read_only });
+        }
+        let found = tokio::fs::metadata(&path).await;
+        if !found.is_ok_and(|found| found.file_type().is_block_device()) {
+            return Ok(Work::Existing { path, read_only });
+        }
+        let fs_type = local
+            .fs_type
+            .filter(|name| !name.is_empty())
+            .unwrap_or_else(|| "ext4".to_owned());
+        let source = MountSource::Device { path, fs_type };
+        return Ok(Work::Helper(HelperMount {
+            source,
+            options,
             read_only,
-        }),
-        (None, Some(source)) => Ok(host_path(&source, read_only)),
-        (None, None) => Err(failed(
-            "no volume plugin matched: only local and hostPath volumes are supported on this node"
-                .to_owned(),
-        )),
+        }));
     }
+    let problem = match (spec.host_path, spec.nfs) {
+        _ if is_block => "only local volumes can have volumeMode Block on this node",
+        (Some(source), _) => return Ok(host_path(&source, read_only)),
+        (_, Some(source)) => return Ok(nfs(&source, options, read_only)),
+        _ => "only local, hostPath and nfs volumes are supported on this node",
+    };
+    Err(Error::Source(format!(
+        "no volume plugin matched: {problem}"
+    )))
 }
 
 #[cfg(test)]

@@ -109,7 +109,7 @@ impl Scope {
     pub async fn mount(self, held: Arc<Held>, mut tokens: Tokens, pod_ips: Vec<String>) -> Done {
         held.synced().await;
         let around = self.context.around(&pod_ips);
-        let resolved = resolve::resolve_all(
+        let mut resolved = resolve::resolve_all(
             &resolve::Sources {
                 pod: &self.pod,
                 objects: &*held,
@@ -120,6 +120,8 @@ impl Scope {
             &mut tokens,
         )
         .await;
+        let programs = self.context.settings.agent_dir.join("bin");
+        volumes::mount_by_helper(&self.dirs, &programs, &mut resolved).await;
         let group = resolve::fs_group(&self.pod);
         let dirs = self.dirs.clone();
         let work = resolved.work;

@@ -20,7 +20,8 @@ pub struct NodeRoom<'a> {
 
 /// Why the pod cannot run here, if it cannot.
 pub fn judge(pod: &Pod, room: &NodeRoom<'_>) -> Option<Verdict> {
-    unsafe_sysctl(pod, room.unsafe_sysctls)
+    other_os(pod)
+        .or_else(|| unsafe_sysctl(pod, room.unsafe_sysctls))
         .or_else(|| too_large(pod, room))
         .or_else(|| wrong_node(pod, room))
         .or_else(|| taken_ports(pod, room))
@@ -34,6 +35,12 @@ fn refused(reason: &str, message: String) -> Verdict {
         grace: None,
         is_disruption: false,
     }
+}
+
+fn other_os(pod: &Pod) -> Option<Verdict> {
+    let message = "Failed to admit pod as the OS field doesn't match node OS";
+    (pod::spec(pod).os.as_ref()?.name != "linux")
+        .then(|| refused("PodOSNotSupported", message.to_owned()))
 }
 
 /// Kernel parameters that a pod may set, since they touch nothing but its own namespaces.
@@ -336,5 +343,19 @@ mod tests {
         );
         assert_eq!(reason(&port, &[]), None);
         assert_eq!(reason(&port, &[&port]).unwrap().0, "NodePorts");
+    }
+
+    #[test]
+    fn a_pod_for_another_os_is_refused() {
+        let reason = |name| {
+            other_os(&crate::fixture::pod_of(
+                serde_json::json!({"containers": [], "os": {"name": name}}),
+            ))
+            .map(|v| v.reason)
+        };
+        assert_eq!(
+            (reason("linux"), reason("windows").as_deref()),
+            (None, Some("PodOSNotSupported"))
+        );
     }
 }

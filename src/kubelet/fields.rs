@@ -86,7 +86,7 @@ pub fn resource(
         .split_once('.')
         .ok_or_else(|| format!("unsupported container resource : {path}"))?;
     let value = match list {
-        "limits" => limit(&resources, resource, around),
+        "limits" => limit(pod, &resources, resource, around),
         "requests" => amount(resources.requests.as_ref(), resource),
         _ => return Err(format!("unsupported container resource : {path}")),
     };
@@ -100,14 +100,22 @@ pub fn resource(
     Ok(divided.to_string())
 }
 
-/// A container without a limit may use what the node has to give.
-fn limit(resources: &ResourceRequirements, resource: &str, around: &Surroundings) -> Quantity {
-    let own = amount(resources.limits.as_ref(), resource);
-    if own.is_zero() {
-        amount(Some(&around.allocatable), resource)
-    } else {
-        own
-    }
+/// A container without a limit may use that of its pod, or else what the node has to give.
+fn limit(
+    pod: &Pod,
+    resources: &ResourceRequirements,
+    resource: &str,
+    around: &Surroundings,
+) -> Quantity {
+    let shared = pod::spec(pod)
+        .resources
+        .as_ref()
+        .and_then(|r| r.limits.as_ref());
+    let lists = [resources.limits.as_ref(), shared, Some(&around.allocatable)];
+    let mut limits = lists.into_iter().map(|list| amount(list, resource));
+    limits
+        .find(|limit| !limit.is_zero())
+        .unwrap_or(Quantity::ZERO)
 }
 
 fn divide_up(value: i128, divisor: i128) -> i128 {
@@ -178,5 +186,20 @@ mod tests {
         assert_eq!(value("requests.memory", Some("1Mi")), "64");
         assert_eq!(value("limits.memory", Some("1Mi")), "1024");
         assert_eq!(value("requests.cpu", None), "0");
+    }
+
+    #[test]
+    fn a_container_without_a_limit_sees_that_of_its_pod() {
+        let pod = crate::fixture::pod_of(
+            serde_json::json!({"containers": [], "resources": {"limits": {"memory": "1Ki"}}}),
+        );
+        let around = Surroundings {
+            allocatable: amounts([("memory", "1Gi".to_owned())]),
+            ..Surroundings::default()
+        };
+        assert_eq!(
+            limit(&pod, &ResourceRequirements::default(), "memory", &around).value(),
+            1024
+        );
     }
 }

@@ -203,7 +203,7 @@ impl Row<'_, '_> {
             RunState::Unknown if self.was_running() => {
                 lost("The container could not be located when the pod was terminated")
             }
-            _ => waiting("ContainerCreating", None),
+            _ => self.waiting_default(),
         }
     }
 

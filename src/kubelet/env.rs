@@ -186,9 +186,6 @@ fn from_source(sources: &Sources<'_>, source: &EnvVarSource) -> Result<Option<St
             ),
         };
     }
-    if source.file_key_ref.is_some() {
-        return Err("environment variables from files are not supported".to_owned());
-    }
     Ok(Some(String::new()))
 }
 

@@ -34,6 +34,7 @@ pub mod context;
 pub mod dirs;
 pub mod disk_usage;
 pub mod env;
+pub mod env_file;
 pub mod events;
 pub mod eviction;
 pub mod expand;

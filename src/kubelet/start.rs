@@ -13,7 +13,7 @@ use crate::pod::{self, ContainerKind};
 use crate::state::{PodRuntime, Sandbox};
 use crate::volumes::MountedVolumes;
 use crate::worker::disk::Disk;
-use crate::{hosts, resolv, text};
+use crate::{env_file, hosts, resolv, text};
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use sampan_cri::runtime::v1::{
     CreateContainerRequest, Mount, PodSandboxConfig, StartContainerRequest, StopContainerRequest,
@@ -186,9 +186,15 @@ impl Sequence {
             services.extend(context.services.get(Some("default"), "kubernetes"));
         }
         let around = context.around(self.pod_ips());
+        let (unresolved, volumes) = (container.clone(), self.volumes.clone());
+        let resolved = self
+            .disk
+            .run(move || env_file::resolve(unresolved, &volumes))
+            .await;
+        let resolved = resolved.ok_or("the pod is being stopped")??;
         let environment = environment(&Sources {
             pod: &self.pod,
-            container,
+            container: &resolved,
             objects: &*self.held,
             services: &services,
             around: &around,

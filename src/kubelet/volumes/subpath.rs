@@ -37,6 +37,13 @@ pub fn prepare(volume: &Path, sub: &str, target: &Path) -> Result<(), Error> {
     mount::bind_open(opened.as_fd(), target).map_err(Error::file("cannot bind to", target))
 }
 
+/// A text file of a volume, which no link can swap for one of the node.
+pub fn read_text(volume: &Path, sub: &str) -> io::Result<String> {
+    use std::os::fd::AsRawFd;
+    let file = open_beneath(&fs::File::open(volume)?.into(), sub)?;
+    sampan_util::file::read_text(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref())
+}
+
 /// The sub path without links, which may be absolute or leave the volume and come back; its end may not exist yet. A link
 /// that is planted afterwards is still stopped by [`open_beneath`].
 fn resolve_links(volume: &Path, sub: &str) -> io::Result<PathBuf> {

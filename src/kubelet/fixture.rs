@@ -174,6 +174,7 @@ impl World {
             actuated: &self.actuated,
             resize_pending: self.resize_pending.as_ref(),
             resize_error: None,
+            is_pod_resize_due: false,
             volumes: self.volumes,
             mount_retry_at: None,
             busy: &self.busy,

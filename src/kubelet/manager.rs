@@ -516,6 +516,7 @@ impl Manager {
 fn resources_of(pod: &Pod) -> Vec<Option<ResourceRequirements>> {
     pod::containers(pod)
         .map(|(_, c)| c.resources.clone())
+        .chain([pod::spec(pod).resources.clone()])
         .collect()
 }
 

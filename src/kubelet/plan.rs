@@ -101,6 +101,8 @@ pub struct Observed<'a> {
     pub actuated: &'a HashMap<String, ResourceRequirements>,
     /// The node cannot give what the pod asks for.
     pub resize_pending: Option<&'a ResizePending>,
+    /// `spec.resources` is not what the pod's cgroup has.
+    pub is_pod_resize_due: bool,
     /// Why the last resize failed.
     pub resize_error: Option<&'a str>,
     pub volumes: Volumes,

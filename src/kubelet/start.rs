@@ -14,7 +14,7 @@ use crate::state::{PodRuntime, Sandbox};
 use crate::volumes::MountedVolumes;
 use crate::worker::disk::Disk;
 use crate::{env_file, hosts, resolv, text};
-use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
+use k8s_openapi::api::core::v1::{Container, Pod, PodStatus, ResourceRequirements};
 use sampan_cri::runtime::v1::{
     CreateContainerRequest, Mount, PodSandboxConfig, StartContainerRequest, StopContainerRequest,
 };
@@ -55,6 +55,10 @@ pub struct Sequence {
     pub held: Arc<Held>,
     pub disk: Arc<Disk>,
     pub names: Vec<String>,
+    /// Held during `StartContainer`, which must not be cancelled: containerd would leave a task that cannot be removed.
+    pub start_call: Arc<tokio::sync::Mutex<()>>,
+    /// As last reported.
+    pub status: PodStatus,
 }
 
 impl Sequence {
@@ -129,12 +133,18 @@ impl Sequence {
             .configure(container, image, restart_count)
             .await
             .map_err(|message| self.failed(container, config_failure(message)))?;
+        if restart_count > 0 {
+            self.resize_pod_cgroup().await;
+        }
         let id = self.create(container, config, sandbox).await?;
         self.note(container, false, "Created", "Container created".to_owned());
         let request = StartContainerRequest {
             container_id: id.clone(),
         };
-        if let Err(error) = self.context.runtime.start_container(request).await {
+        let uninterrupted = self.start_call.lock().await;
+        let started = self.context.runtime.start_container(request).await;
+        drop(uninterrupted);
+        if let Err(error) = started {
             let message = text::message(&error).replace(&id, &container.name);
             let reason = "RunContainerError".to_owned();
             return Err(self.failed(container, Failure { reason, message }));
@@ -146,6 +156,20 @@ impl Sequence {
         })));
         self.link_log(container, &id, restart_count);
         self.after_start(container, &id).await
+    }
+
+    /// A container that restarts takes the resources of the spec, which a resize may have raised beyond the pod's cgroup.
+    async fn resize_pod_cgroup(&self) {
+        let Some(cgroups) = self.context.cgroups.clone() else {
+            return;
+        };
+        let pod = Arc::clone(&self.pod);
+        let applied = self
+            .disk
+            .run(move || crate::worker::jobs::apply_cgroup(&cgroups, &pod));
+        if let Some(Err(problem)) = applied.await {
+            tracing::debug!(%problem, "failed to resize a pod's cgroup before a restart");
+        }
     }
 
     async fn create(
@@ -301,7 +325,15 @@ impl Sequence {
             rest.starts_with("log").then_some(())?;
             count.parse::<u32>().ok()
         });
-        runs.max().map_or(0, |last| last + 1)
+        let lists = [
+            &self.status.init_container_statuses,
+            &self.status.container_statuses,
+        ];
+        let mut rows = lists.into_iter().flatten().flatten();
+        let reported = rows
+            .find(|row| row.name == container.name)
+            .map_or(0, |row| row.restart_count.unsigned_abs());
+        runs.max().map_or(0, |last| last + 1).max(reported)
     }
 
     /// The container whose processes an ephemeral one wants to see.

@@ -61,6 +61,7 @@ pub struct Worker {
     jobs: JoinSet<Done>,
     /// Handles of jobs that a stop cancels.
     cancellable: Vec<AbortHandle>,
+    start_call: Arc<tokio::sync::Mutex<()>>,
     probing: probing::Probing,
     is_retired: bool,
     due: Due,
@@ -86,6 +87,7 @@ impl Worker {
             memory,
             jobs: JoinSet::new(),
             cancellable: Vec::new(),
+            start_call: Arc::default(),
             probing: probing::Probing::default(),
             is_retired: false,
             due: Due {
@@ -617,6 +619,8 @@ impl Worker {
             held,
             disk: Arc::clone(&self.disk),
             names: names.clone(),
+            start_call: Arc::clone(&self.start_call),
+            status: self.memory.previous.clone(),
         };
         let mailbox = Arc::clone(&self.mailbox);
         let handle = self.spawn(async move {
@@ -635,6 +639,10 @@ impl Worker {
     }
 
     fn cancel_start(&mut self) {
+        // The call reports its end by mail, and the planner then asks again.
+        let Ok(_no_call) = self.start_call.try_lock() else {
+            return;
+        };
         for handle in self.cancellable.drain(..) {
             handle.abort();
         }

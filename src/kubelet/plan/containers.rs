@@ -344,7 +344,7 @@ impl InitWalk<'_, '_> {
     fn visit_plain(&mut self, index: usize, container: &Container, instance: &Instance) -> bool {
         match instance.state {
             RunState::Created => self.changes.start_init.push(container.name.clone()),
-            RunState::Running => {}
+            RunState::Running => plan_resize(self.observed, container, instance, self.changes),
             RunState::Exited if instance.exit_code == 0 => self.reach_next(index),
             RunState::Exited => {
                 let spec = pod::spec(self.observed.pod);

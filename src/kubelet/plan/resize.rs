@@ -34,7 +34,8 @@ pub fn resize_of(observed: &Observed<'_>, container: &Container, run: &Instance)
         .filter(|name| differs(has, &wanted, name))
         .collect();
     if changed.is_empty() {
-        return None;
+        // A container without limits of its own has those of its pod.
+        return observed.is_pod_resize_due.then_some(Resize::InPlace);
     }
     let policies = container.resize_policy.iter().flatten();
     let by_restart = policies.into_iter().any(|policy| {
@@ -56,10 +57,10 @@ fn differs(has: &ResourceRequirements, wanted: &ResourceRequirements, name: &str
 
 /// Whether anything is left to do before the pod has what it asks for.
 pub fn is_resizing(observed: &Observed<'_>) -> bool {
-    let sidecars = pod::init_containers(observed.pod)
+    let mut all = pod::spec(observed.pod)
+        .containers
         .iter()
-        .filter(|c| pod::is_sidecar(c));
-    let mut all = pod::spec(observed.pod).containers.iter().chain(sidecars);
+        .chain(pod::init_containers(observed.pod));
     observed.busy.resizing
         || all.any(|container| {
             let run = observed.runtime.latest(&container.name);

@@ -74,7 +74,7 @@ pub(super) fn plan(observed: &Observed<'_>, plan: &mut Plan) {
     if !busy.starting.is_empty() || busy.mounting {
         plan.actions.push(Action::CancelStart);
     }
-    if stop_containers(observed, plan) || busy.creating_sandbox {
+    if stop_containers(observed, plan) || busy.creating_sandbox || !busy.starting.is_empty() {
         return;
     }
     if stop_sandboxes(observed, plan) {

@@ -46,6 +46,7 @@ pub struct MountOutcome {
 #[derive(Debug, Default)]
 pub struct ResizeOutcome {
     pub given: Vec<(String, ResourceRequirements)>,
+    pub pod_resources: Option<ResourceRequirements>,
     pub error: Option<String>,
 }
 
@@ -89,7 +90,7 @@ pub struct Scope {
     pub disk: Arc<Disk>,
 }
 
-fn apply_cgroup(cgroups: &Cgroups, pod: &Pod) -> Result<(), String> {
+pub(crate) fn apply_cgroup(cgroups: &Cgroups, pod: &Pod) -> Result<(), String> {
     let resources = cgroup::pod_resources(pod);
     cgroups
         .apply_pod(qos::class(pod), pod::uid(pod), &resources)
@@ -380,7 +381,10 @@ impl Scope {
         self.note_resize("ResizeStarted", "Pod resize started", "");
         // Growing needs the pod's bounds to grow first, shrinking needs them to shrink last.
         let _grown = self.prepare_cgroup().await;
-        let mut outcome = ResizeOutcome::default();
+        let mut outcome = ResizeOutcome {
+            pod_resources: pod::spec(&self.pod).resources.clone(),
+            ..ResizeOutcome::default()
+        };
         for (id, name) in runs {
             match self.resize_container(&id, &name).await {
                 Ok(resources) => outcome.given.push((id, resources)),

@@ -46,6 +46,8 @@ pub(super) struct Memory {
     pub network_announced: bool,
     pub redefined: HashSet<String>,
     pub actuated: HashMap<String, ResourceRequirements>,
+    /// The pod-level resources that its cgroup has.
+    pub pod_actuated: Option<ResourceRequirements>,
     pub resize_pending: Option<ResizePending>,
     pub resize_error: Option<String>,
     pub resize_failures: u32,
@@ -81,7 +83,14 @@ fn status_value(pod: &Pod) -> Value {
 
 impl Memory {
     pub fn new(pod: Arc<Pod>, is_gone: bool) -> Self {
+        // A resize may have come while the agent was stopped.
+        let seen = pod
+            .status
+            .as_ref()
+            .and_then(|status| status.observed_generation);
+        let is_current = seen.is_none() || seen == pod.metadata.generation;
         Self {
+            pod_actuated: pod::spec(&pod).resources.clone().filter(|_| is_current),
             previous: pod.status.clone().unwrap_or_default(),
             reported: status_value(&pod),
             pod,
@@ -111,6 +120,7 @@ impl Memory {
             redefined: &self.redefined,
             actuated: &self.actuated,
             resize_pending: self.resize_pending.as_ref(),
+            is_pod_resize_due: self.pod_actuated != pod::spec(&self.pod).resources,
             resize_error: self.resize_error.as_deref(),
             volumes,
             mount_retry_at: self.mount_retry_at,
@@ -302,6 +312,9 @@ impl Memory {
     pub fn accept_resize(&mut self, outcome: ResizeOutcome) {
         self.busy.resizing = false;
         self.actuated.extend(outcome.given);
+        if outcome.error.is_none() {
+            self.pod_actuated = outcome.pod_resources;
+        }
         self.resize_failures = match &outcome.error {
             Some(_) => self.resize_failures + 1,
             None => 0,

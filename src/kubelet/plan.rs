@@ -7,6 +7,7 @@
 
 mod containers;
 mod resize;
+pub mod restart_all;
 mod stop;
 
 #[cfg(test)]
@@ -146,6 +147,8 @@ pub enum Action {
     Resize(Vec<String>),
     StopSandbox(String),
     RemoveContainer(String),
+    /// Remove the run that asked for all containers to restart, which counts as a restart of its container.
+    RestartAll(String),
     RemoveSandbox(String),
     /// Take down volumes and cgroup.
     Release,
@@ -169,6 +172,7 @@ impl fmt::Display for Action {
             Self::StopSandbox(id) => write!(f, "stop sandbox {id}"),
             Self::RemoveContainer(id) => write!(f, "remove container {id}"),
             Self::RemoveSandbox(id) => write!(f, "remove sandbox {id}"),
+            Self::RestartAll(_) => write!(f, "restart all"),
             Self::Release => write!(f, "release"),
             Self::Delete => write!(f, "delete"),
             Self::Purge => write!(f, "purge"),
@@ -257,6 +261,9 @@ fn plan_running(observed: &Observed<'_>, plan: &mut Plan) {
     let may_go_on = is_mounted || is_new && pod::has_only_simple_volumes(observed.pod);
     if !may_go_on || busy.creating_sandbox {
         return;
+    }
+    if let Some(trigger) = restart_all::trigger(observed) {
+        return restart_all::plan(observed, trigger, plan);
     }
     let changes = changes(observed);
     if changes.kill_pod {

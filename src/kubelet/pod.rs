@@ -222,29 +222,24 @@ pub fn from_ephemeral(container: &EphemeralContainer) -> Container {
     }
 }
 
+/// The action of the first restart rule that matches an exit code.
+pub fn restart_rule(container: &Container, exit_code: i32) -> Option<&str> {
+    container
+        .restart_policy_rules
+        .iter()
+        .flatten()
+        .find_map(|rule| {
+            let codes = rule.exit_codes.as_ref()?;
+            let listed = codes.values.iter().flatten().any(|code| *code == exit_code);
+            let operator = if listed { "In" } else { "NotIn" };
+            (codes.operator == operator).then_some(rule.action.as_str())
+        })
+}
+
 /// Whether the policies ask for another run after an exit with `exit_code`.
 pub fn restarts_after(container: &Container, spec: &PodSpec, exit_code: i32) -> bool {
-    for rule in container
-        .restart_policy_rules
-        .as_deref()
-        .unwrap_or_default()
-    {
-        let Some(codes) = &rule.exit_codes else {
-            continue;
-        };
-        let listed = codes
-            .values
-            .as_deref()
-            .unwrap_or_default()
-            .contains(&exit_code);
-        let matches = match codes.operator.as_str() {
-            "In" => listed,
-            "NotIn" => !listed,
-            _ => false,
-        };
-        if matches && rule.action.starts_with("Restart") {
-            return true;
-        }
+    if restart_rule(container, exit_code).is_some() {
+        return true;
     }
     let policy = container
         .restart_policy

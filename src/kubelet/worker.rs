@@ -553,6 +553,11 @@ impl Worker {
                 self.spawn(scope.stop_sandbox(id, failures));
             }
             Action::RemoveContainer(id) => self.remove_container(scope, id),
+            Action::RestartAll(id) => {
+                let name = self.memory.instance(&id).map(|run| run.name.clone());
+                self.memory.note_restarts(name.as_slice(), now);
+                self.remove_container(scope, id);
+            }
             Action::RemoveSandbox(id) => {
                 self.memory.busy.removing.insert(id.clone());
                 let failures = self.memory.end_failures_of(&id);

@@ -1,6 +1,6 @@
 //! The conditions of a pod that the kubelet owns. Upstream counterpart: `status/generate`.
 
-use crate::plan::{Observed, is_resizing, sandbox_need};
+use crate::plan::{Observed, is_resizing, restart_all, sandbox_need};
 use crate::pod;
 use crate::status::wire_time;
 use k8s_openapi::api::core::v1::{ContainerStatus, PodCondition, PodStatus};
@@ -13,6 +13,7 @@ const OWNED: [&str; 5] = [
     "PodScheduled",
 ];
 
+const RESTARTING: &str = "AllContainersRestarting";
 const DISRUPTION: &str = "DisruptionTarget";
 
 /// There only while they hold.
@@ -59,6 +60,16 @@ pub(super) fn render(observed: &Observed<'_>, status: &mut PodStatus) {
         };
         conditions.retain(|c| c.type_ != DISRUPTION);
         conditions.push(condition(observed, DISRUPTION, finding));
+    }
+    let is_restarting = restart_all::trigger(observed).is_some();
+    if is_restarting || conditions.iter().any(|c| c.type_ == RESTARTING) {
+        let finding = Finding {
+            is_true: is_restarting,
+            reason: is_restarting.then_some("RestartAllContainersStarted"),
+            message: None,
+        };
+        conditions.retain(|c| c.type_ != RESTARTING);
+        conditions.push(condition(observed, RESTARTING, finding));
     }
     conditions.extend(resize(observed));
     let containers_ready = containers_ready(observed, status);

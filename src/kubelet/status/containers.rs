@@ -3,6 +3,7 @@
 
 use super::{ERR_IMAGE_PULL, PULL_ERROR_SHOWN, wire_time};
 use crate::backoff::go_duration;
+use crate::plan::restart_all::{self, RESTARTING_ALL};
 use crate::plan::{Observed, crash_key, ephemeral_needs_start, in_crash_backoff, needs_start};
 use crate::pod::{self, ContainerKind};
 use crate::state::{Instance, RunState};
@@ -73,7 +74,13 @@ impl Row<'_, '_> {
             None => self.without_run(),
             Some(newest) => self.with_run(newest, runs.next()),
         };
-        self.explain_waiting(&mut row);
+        match runtime
+            .latest(name)
+            .filter(|_| self.kind != ContainerKind::Ephemeral)
+        {
+            Some(run) if restart_all::trigger(self.observed).is_some() => restarting(run, &mut row),
+            _ => self.explain_waiting(&mut row),
+        }
         self.set_readiness(&mut row);
         row
     }
@@ -306,6 +313,23 @@ impl Row<'_, '_> {
             ready
         };
     }
+}
+
+/// The run is about to be removed; the status is all that will be left of it.
+fn restarting(run: &Instance, row: &mut ContainerStatus) {
+    let mut last = terminated(row.state.as_ref())
+        .cloned()
+        .unwrap_or(ContainerStateTerminated {
+            exit_code: KILLED,
+            ..ContainerStateTerminated::default()
+        });
+    last.reason = text(RESTARTING_ALL);
+    row.last_state = Some(ContainerState {
+        terminated: Some(last),
+        ..ContainerState::default()
+    });
+    row.state = Some(waiting(RESTARTING_ALL, None));
+    row.restart_count = i32::try_from(run.restart_count + 1).unwrap_or(i32::MAX);
 }
 
 /// How long a container that takes input runs before it counts as ready.

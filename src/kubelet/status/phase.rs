@@ -1,6 +1,7 @@
 //! The phase of a pod, from the states of its containers. Upstream counterpart: `getPhase`.
 
 use crate::plan::Observed;
+use crate::plan::restart_all::RESTARTING_ALL;
 use crate::pod;
 use k8s_openapi::api::core::v1::{Container, ContainerState, ContainerStatus, PodStatus};
 
@@ -122,7 +123,13 @@ fn seen(row: Option<&ContainerStatus>) -> Seen {
     if state.is_none_or(|s| s.waiting.is_none()) {
         return Seen::Unknown;
     }
-    match ended(row.last_state.as_ref()) {
+    // How a run ended before all containers were restarted decides nothing.
+    let last = row.last_state.as_ref().filter(|last| {
+        last.terminated
+            .as_ref()
+            .is_none_or(|end| end.reason.as_deref() != Some(RESTARTING_ALL))
+    });
+    match ended(last) {
         Some(code) => Seen::Ended {
             code,
             is_current: false,

@@ -6,6 +6,7 @@
 //! With the systemd driver each level is a slice, named as systemd requires.
 
 pub mod driver;
+pub mod io;
 pub mod kernel_log;
 pub mod resources;
 mod systemd;
@@ -18,7 +19,6 @@ pub use usage::Usage;
 use crate::qos;
 use sampan_cri::import::oci;
 use std::collections::{BTreeSet, HashMap};
-use std::io;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +36,7 @@ pub enum Error {
         action: &'static str,
         path: PathBuf,
         #[source]
-        source: io::Error,
+        source: std::io::Error,
     },
 }
 
@@ -264,14 +264,22 @@ impl Cgroups {
     /// now, and that of its pod counts in version 2 only, and all of its containers.
     pub fn lacked_memory(&self, pod_path: &str, container_id: &str) -> Option<bool> {
         let kills = |path: &str| usage::out_of_memory(&self.hierarchy, path);
-        // With systemd the runtime adds a prefix of its own and `.scope`.
-        let children = self.hierarchy.children(pod_path);
-        let mut own = children.iter().filter(|name| name.contains(container_id));
-        if let Some(kills) = own.find_map(|name| kills(&format!("{pod_path}/{name}"))) {
+        if let Some(kills) = self
+            .container_path(pod_path, container_id)
+            .and_then(|path| kills(&path))
+        {
             return Some(kills > 0);
         }
         let is_exact = self.version() == Version::V2 && kills(pod_path) == Some(0);
         is_exact.then_some(false)
+    }
+
+    /// The cgroup of a container, for as long as it exists.
+    pub fn container_path(&self, pod_path: &str, container_id: &str) -> Option<String> {
+        // With systemd the runtime adds a prefix of its own and `.scope`; CRI-O has another for its monitor.
+        let mut children = self.hierarchy.children(pod_path).into_iter();
+        let name = children.find(|name| name.contains(container_id) && !name.contains("conmon"))?;
+        Some(format!("{pod_path}/{name}"))
     }
 
     pub fn pod_usage(&self, class: &str, uid: &str) -> Usage {

@@ -42,9 +42,16 @@ pub enum LookupError {
     NotAvailable(String),
 }
 
+/// Where claims are mounted, by namespace and name.
+pub type MountedClaims = BTreeMap<(String, String), PathBuf>;
+
 pub trait Lookup: Send + Sync + 'static {
     /// All pods of this node with their newest status.
     fn pods(&self) -> Vec<Arc<Pod>>;
+
+    fn claims(&self) -> MountedClaims {
+        MountedClaims::new()
+    }
 
     /// How many containers have ended since the start.
     fn ended(&self) -> BTreeMap<Ended, u64>;

@@ -124,6 +124,20 @@ pub fn used_volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     volumes.filter(move |volume| used.contains(&volume.name))
 }
 
+/// The claim behind a volume: named by it, or generated for it.
+pub fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
+    let named = volume
+        .persistent_volume_claim
+        .as_ref()
+        .map(|claim| claim.claim_name.clone());
+    named.or_else(|| {
+        volume
+            .ephemeral
+            .as_ref()
+            .map(|_| format!("{}-{}", name(pod), volume.name))
+    })
+}
+
 /// Whether all volumes are of those that need nothing which may be missing: empty ones, and the service account's token with
 /// what every namespace has beside it.
 pub fn has_only_simple_volumes(pod: &Pod) -> bool {

@@ -14,6 +14,7 @@ mod query;
 mod route;
 pub mod stats;
 mod stream;
+mod volume_stats;
 
 pub use access::Access;
 

@@ -18,6 +18,11 @@ pub struct Usage {
     pub memory_limit_bytes: Option<u64>,
     pub swap_bytes: Option<u64>,
     pub processes: Option<u64>,
+    pub cache_bytes: Option<u64>,
+    /// Enforcement periods of a CPU limit, those in which it was reached, and the time spent waiting.
+    pub cpu_periods: Option<u64>,
+    pub throttled_periods: Option<u64>,
+    pub throttled_nanos: Option<u64>,
 }
 
 pub(super) fn read(hierarchy: &Hierarchy, path: &str) -> Usage {
@@ -27,6 +32,13 @@ pub(super) fn read(hierarchy: &Hierarchy, path: &str) -> Usage {
         Version::V2 => v2(&folder("cpu")),
     };
     usage.processes = number(&folder("pids").join("pids.current"));
+    let cpu = table(&folder("cpu").join("cpu.stat"));
+    usage.cpu_periods = cpu.get("nr_periods").copied();
+    usage.throttled_periods = cpu.get("nr_throttled").copied();
+    let micros = cpu.get("throttled_usec");
+    usage.throttled_nanos = micros
+        .map(|micros| micros * 1000)
+        .or(cpu.get("throttled_time").copied());
     usage
 }
 
@@ -54,7 +66,8 @@ fn v1(cpu: &Path, memory: &Path) -> Usage {
         major_page_faults: get("total_pgmajfault"),
         memory_limit_bytes: number(&memory.join("memory.limit_in_bytes")).and_then(bounded),
         swap_bytes: get("total_swap"),
-        processes: None,
+        cache_bytes: get("total_cache"),
+        ..Usage::default()
     }
 }
 
@@ -76,7 +89,8 @@ fn v2(folder: &Path) -> Usage {
         major_page_faults: get("pgmajfault"),
         memory_limit_bytes: number(&folder.join("memory.max")),
         swap_bytes: number(&folder.join("memory.swap.current")),
-        processes: None,
+        cache_bytes: get("file"),
+        ..Usage::default()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::{View, Views};
 use crate::config::container::log_path;
-use crate::lookup::{ContainerRef, Lookup, LookupError, SandboxRef};
+use crate::lookup::{ContainerRef, Lookup, LookupError, MountedClaims, SandboxRef};
 use crate::pod;
 use crate::state::{Instance, RunState};
 use crate::status::Ended;
@@ -120,6 +120,24 @@ impl Views {
 impl Lookup for Views {
     fn ended(&self) -> BTreeMap<Ended, u64> {
         self.ended.all()
+    }
+
+    fn claims(&self) -> MountedClaims {
+        let mut claims = MountedClaims::new();
+        for view in self.read().values().filter(|view| !view.is_released) {
+            claims.extend(pod::used_volumes(&view.pod).filter_map(|volume| {
+                let mounted = view
+                    .volumes
+                    .get(&volume.name)
+                    .filter(|mounted| !mounted.is_block)?;
+                let claim = (
+                    pod::namespace(&view.pod).to_owned(),
+                    pod::claim_name(&view.pod, volume)?,
+                );
+                Some((claim, mounted.path.clone()))
+            }));
+        }
+        claims
     }
 
     fn pods(&self) -> Vec<Arc<Pod>> {

@@ -5,9 +5,10 @@ use std::time::SystemTime;
 
 use sampan_util::metrics::series;
 
-use super::ServerState;
 use super::stats::{ContainerFigures, Figures, PodFigures};
-use crate::machine::MachineInfo;
+use super::{ServerState, volume_stats};
+use crate::cgroup::io::DiskIo;
+use crate::machine::{Disk, MachineInfo};
 use crate::pod;
 
 /// Builds an exposition: a family, then its samples.
@@ -54,7 +55,8 @@ impl Text {
 }
 
 /// `/metrics`: the kubelet's own.
-pub(super) fn own(state: &ServerState) -> String {
+pub(super) async fn own(state: &ServerState) -> String {
+    let volumes = volume_stats::read(state.lookup.claims()).await;
     let mut text = Text::default();
     text.family(
         "kubelet_node_name",
@@ -86,6 +88,16 @@ pub(super) fn own(state: &ServerState) -> String {
             ("reason", one.reason.as_str()),
         ];
         text.sample(&labels, count);
+    }
+    for (name, kind, help, value) in VOLUME {
+        text.family(name, kind, help);
+        for ((namespace, claim), disk) in &volumes {
+            let labels = [
+                ("namespace", namespace.as_str()),
+                ("persistentvolumeclaim", claim),
+            ];
+            text.sample(&labels, value(disk).unwrap_or(0.0));
+        }
     }
     process(&mut text);
     for source in &state.metrics {
@@ -237,7 +249,37 @@ pub(super) fn resource(figures: &Figures) -> String {
     text.finish()
 }
 
-const CADVISOR: [Row<ContainerFigures>; 7] = [
+const CADVISOR: [Row<ContainerFigures>; 12] = [
+    (
+        "container_cpu_cfs_periods_total",
+        "counter",
+        "Number of elapsed enforcement periods.",
+        |container| container.usage.cpu_periods.map(float),
+    ),
+    (
+        "container_cpu_cfs_throttled_periods_total",
+        "counter",
+        "Number of throttled periods.",
+        |container| container.usage.throttled_periods.map(float),
+    ),
+    (
+        "container_cpu_cfs_throttled_seconds_total",
+        "counter",
+        "Total time the container has been throttled.",
+        |container| container.usage.throttled_nanos.map(seconds),
+    ),
+    (
+        "container_memory_cache",
+        "gauge",
+        "Page cache in bytes.",
+        |container| container.usage.cache_bytes.map(float),
+    ),
+    (
+        "container_memory_swap",
+        "gauge",
+        "Swap usage in bytes.",
+        |container| container.usage.swap_bytes.map(float),
+    ),
     (
         "container_cpu_usage_seconds_total",
         "counter",
@@ -282,20 +324,136 @@ const CADVISOR: [Row<ContainerFigures>; 7] = [
     ),
 ];
 
-const NETWORK: [Row<PodFigures>; 2] = [
+const NETWORK: [Row<PodFigures>; 8] = [
     (
         "container_network_receive_bytes_total",
         "counter",
         "Cumulative count of bytes received",
-        |pod| pod.received_bytes.map(float),
+        |pod| Some(float(pod.network?.received.bytes)),
+    ),
+    (
+        "container_network_receive_packets_total",
+        "counter",
+        "Cumulative count of packets received",
+        |pod| Some(float(pod.network?.received.packets)),
+    ),
+    (
+        "container_network_receive_packets_dropped_total",
+        "counter",
+        "Cumulative count of dropped packets received",
+        |pod| Some(float(pod.network?.received.dropped)),
+    ),
+    (
+        "container_network_receive_errors_total",
+        "counter",
+        "Cumulative count of faulty packets received",
+        |pod| Some(float(pod.network?.received.errors)),
     ),
     (
         "container_network_transmit_bytes_total",
         "counter",
         "Cumulative count of bytes transmitted",
-        |pod| pod.sent_bytes.map(float),
+        |pod| Some(float(pod.network?.sent.bytes)),
+    ),
+    (
+        "container_network_transmit_packets_total",
+        "counter",
+        "Cumulative count of packets transmitted",
+        |pod| Some(float(pod.network?.sent.packets)),
+    ),
+    (
+        "container_network_transmit_packets_dropped_total",
+        "counter",
+        "Cumulative count of dropped packets transmitted",
+        |pod| Some(float(pod.network?.sent.dropped)),
+    ),
+    (
+        "container_network_transmit_errors_total",
+        "counter",
+        "Cumulative count of faulty packets transmitted",
+        |pod| Some(float(pod.network?.sent.errors)),
     ),
 ];
+
+const DISK: [Row<DiskIo>; 4] = [
+    (
+        "container_fs_reads_bytes_total",
+        "counter",
+        "Cumulative count of bytes read",
+        |disk| Some(float(disk.read_bytes)),
+    ),
+    (
+        "container_fs_writes_bytes_total",
+        "counter",
+        "Cumulative count of bytes written",
+        |disk| Some(float(disk.written_bytes)),
+    ),
+    (
+        "container_fs_reads_total",
+        "counter",
+        "Cumulative count of reads completed",
+        |disk| Some(float(disk.reads)),
+    ),
+    (
+        "container_fs_writes_total",
+        "counter",
+        "Cumulative count of writes completed",
+        |disk| Some(float(disk.writes)),
+    ),
+];
+
+const VOLUME: [Row<Disk>; 6] = [
+    (
+        "kubelet_volume_stats_capacity_bytes",
+        "gauge",
+        "Capacity of the volume in bytes",
+        |disk| Some(float(disk.capacity_bytes)),
+    ),
+    (
+        "kubelet_volume_stats_available_bytes",
+        "gauge",
+        "Available bytes in the volume",
+        |disk| Some(float(disk.available_bytes)),
+    ),
+    (
+        "kubelet_volume_stats_used_bytes",
+        "gauge",
+        "Used bytes in the volume",
+        |disk| Some(float(disk.used_bytes)),
+    ),
+    (
+        "kubelet_volume_stats_inodes",
+        "gauge",
+        "Maximum number of inodes in the volume",
+        |disk| Some(float(disk.inodes)),
+    ),
+    (
+        "kubelet_volume_stats_inodes_free",
+        "gauge",
+        "Free inodes in the volume",
+        |disk| Some(float(disk.inodes_free)),
+    ),
+    (
+        "kubelet_volume_stats_inodes_used",
+        "gauge",
+        "Used inodes in the volume",
+        |disk| Some(float(disk.inodes.saturating_sub(disk.inodes_free))),
+    ),
+];
+
+fn container_labels<'a>(
+    pod: &'a PodFigures,
+    container: &'a ContainerFigures,
+) -> Vec<(&'a str, &'a str)> {
+    vec![
+        ("container", &container.name),
+        ("id", &container.id),
+        ("image", &container.image),
+        ("name", &container.id),
+        ("namespace", &pod.namespace),
+        ("pod", &pod.name),
+    ]
+}
 
 /// `/metrics/cadvisor`: the families of cAdvisor that dashboards use.
 pub(super) fn cadvisor(figures: &Figures, machine: &MachineInfo) -> String {
@@ -303,19 +461,22 @@ pub(super) fn cadvisor(figures: &Figures, machine: &MachineInfo) -> String {
     for (name, kind, help, value) in CADVISOR {
         text.family(name, kind, help);
         for (pod, container) in figures.containers() {
-            let mut labels = vec![
-                ("container", container.name.as_str()),
-                ("id", &container.id),
-                ("image", &container.image),
-                ("name", &container.id),
-                ("namespace", &pod.namespace),
-                ("pod", &pod.name),
-            ];
+            let mut labels = container_labels(pod, container);
             if name == "container_cpu_usage_seconds_total" {
                 labels.insert(1, ("cpu", "total"));
             }
             if let Some(value) = value(container) {
                 text.sample_at(&labels, value, container.time);
+            }
+        }
+    }
+    for (name, kind, help, value) in DISK {
+        text.family(name, kind, help);
+        for (pod, container) in figures.containers() {
+            for (device, io) in &container.disks {
+                let mut labels = container_labels(pod, container);
+                labels.insert(1, ("device", device));
+                text.sample_at(&labels, value(io).unwrap_or(0.0), container.time);
             }
         }
     }

@@ -204,7 +204,7 @@ async fn summary(State(context): Shared) -> Answer {
 }
 
 async fn own_metrics(State(context): Shared) -> Answer {
-    Ok(exposition(metrics::own(&context.state)))
+    Ok(exposition(metrics::own(&context.state).await))
 }
 
 async fn resource_metrics(State(context): Shared) -> Answer {

@@ -4,18 +4,18 @@
 //! the runtime's if it keeps one, else the last two times that somebody asked.
 
 use super::{Failure, ServerState};
-use crate::cgroup::Usage;
+use crate::cgroup::io::{self, DiskIo, InterfaceIo};
+use crate::cgroup::{Cgroups, Usage};
 use crate::config::labels;
 use crate::machine::{Disk, Memory};
 use crate::pod;
 use crate::qos;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use sampan_cri::runtime::v1::{
-    ContainerStats, ImageFsInfoRequest, ListContainerStatsRequest, ListPodSandboxStatsRequest,
-    UInt64Value,
+    ContainerStats, ImageFsInfoRequest, ListContainerStatsRequest, UInt64Value,
 };
 use serde_json::{Value, json};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -51,8 +51,8 @@ pub struct PodFigures {
     pub time: SystemTime,
     pub usage: Usage,
     pub nano_cores: Option<u64>,
-    pub received_bytes: Option<u64>,
-    pub sent_bytes: Option<u64>,
+    /// `None` on the host network.
+    pub network: Option<InterfaceIo>,
     pub containers: Vec<ContainerFigures>,
 }
 
@@ -67,6 +67,8 @@ pub struct ContainerFigures {
     pub nano_cores: Option<u64>,
     pub rootfs_bytes: Option<u64>,
     pub rootfs_inodes: Option<u64>,
+    /// By device.
+    pub disks: BTreeMap<String, DiskIo>,
 }
 
 impl Figures {
@@ -96,7 +98,6 @@ impl Collector {
     pub(super) async fn collect(&self, state: &ServerState) -> Result<Figures, Failure> {
         let request = ListContainerStatsRequest::default();
         let listed = state.runtime.list_container_stats(request).await?;
-        let networks = networks(state).await;
         let mut containers: HashMap<String, Vec<ContainerStats>> = HashMap::new();
         for stats in listed.stats {
             let uid = label(&stats, labels::POD_UID).to_owned();
@@ -107,9 +108,8 @@ impl Collector {
         for known in state.lookup.pods() {
             if let Some(stats) = containers.remove(pod::uid(&known)) {
                 let mut figures = self.pod(state, &known, &stats, time);
-                if let Some((received, sent)) = networks.get(pod::uid(&known)) {
-                    figures.received_bytes = Some(*received);
-                    figures.sent_bytes = Some(*sent);
+                if let Some(cgroups) = &state.cgroups {
+                    add_cgroup_counters(cgroups, &known, &mut figures);
                 }
                 pods.push(figures);
             }
@@ -142,8 +142,7 @@ impl Collector {
             time,
             nano_cores: self.rate(uid, time, usage.cpu_nanos),
             usage,
-            received_bytes: None,
-            sent_bytes: None,
+            network: None,
             containers: stats
                 .iter()
                 .filter_map(|stats| self.container(known, stats))
@@ -179,6 +178,7 @@ impl Collector {
             nano_cores: value(cpu.usage_nano_cores.as_ref()).or(rate),
             usage,
             rootfs_bytes: layer.and_then(|layer| value(layer.used_bytes.as_ref())),
+            disks: BTreeMap::new(),
             rootfs_inodes: layer.and_then(|layer| value(layer.inodes_used.as_ref())),
         })
     }
@@ -235,23 +235,27 @@ impl Collector {
     }
 }
 
-/// Received and sent bytes by pod; empty where the runtime has no such call.
-async fn networks(state: &ServerState) -> HashMap<String, (u64, u64)> {
-    let request = ListPodSandboxStatsRequest::default();
-    let listed = match state.runtime.list_pod_sandbox_stats(request).await {
-        Ok(listed) => listed.stats,
-        Err(error) => {
-            tracing::debug!(%error, "failed to collect pod network stats");
-            return HashMap::new();
+/// What CRI does not report: throttling, page cache, disk I/O and packets.
+fn add_cgroup_counters(cgroups: &Cgroups, known: &Pod, figures: &mut PodFigures) {
+    let pod_path = cgroups.pod_path(qos::class(known), pod::uid(known));
+    for container in &mut figures.containers {
+        let Some(path) = cgroups.container_path(&pod_path, &container.id) else {
+            continue;
+        };
+        let (own, usage) = (cgroups.usage(&path), &mut container.usage);
+        usage.cache_bytes = own.cache_bytes;
+        usage.swap_bytes = own.swap_bytes;
+        // Without a CPU limit there are no periods, and dashboards would divide by zero.
+        if own.cpu_periods.is_some_and(|periods| periods > 0) {
+            usage.cpu_periods = own.cpu_periods;
+            usage.throttled_periods = own.throttled_periods;
+            usage.throttled_nanos = own.throttled_nanos;
         }
-    };
-    let figures = listed.into_iter().filter_map(|stats| {
-        let uid = stats.attributes?.metadata?.uid;
-        let interface = stats.linux?.network?.default_interface?;
-        let received = value(interface.rx_bytes.as_ref())?;
-        Some((uid, (received, value(interface.tx_bytes.as_ref())?)))
-    });
-    figures.collect()
+        container.disks = io::disks(cgroups.hierarchy(), &path);
+        if figures.network.is_none() && !pod::is_host_network(known) {
+            figures.network = io::network(cgroups.hierarchy(), &path);
+        }
+    }
 }
 
 async fn images(state: &ServerState) -> (Option<u64>, Option<Disk>) {
@@ -343,7 +347,8 @@ fn pod_summary(pod: &PodFigures) -> Value {
         "memory": memory_summary(pod.time, &pod.usage),
         "process_stats": {"process_count": pod.usage.processes},
     });
-    if let (Some(received), Some(sent)) = (pod.received_bytes, pod.sent_bytes) {
+    if let Some(network) = pod.network {
+        let (received, sent) = (network.received.bytes, network.sent.bytes);
         let interface = json!({"name": "eth0", "rxBytes": received, "txBytes": sent});
         summary["network"] = json!({
             "time": timestamp(pod.time),

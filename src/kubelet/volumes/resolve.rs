@@ -82,13 +82,12 @@ async fn resolve(
     if let Some(source) = &volume.projected {
         return projected(sources, source, tokens, renew_at).await;
     }
-    if let Some(claim) = &volume.persistent_volume_claim {
-        let read_only = claim.read_only.unwrap_or(false);
-        return claimed(sources, &claim.claim_name, read_only).await;
-    }
-    if volume.ephemeral.is_some() {
-        let claim = format!("{}-{}", pod::name(sources.pod), volume.name);
-        return claimed(sources, &claim, false).await;
+    if let Some(claim) = pod::claim_name(sources.pod, volume) {
+        let read_only = volume
+            .persistent_volume_claim
+            .as_ref()
+            .and_then(|claim| claim.read_only);
+        return claimed(sources, &claim, read_only.unwrap_or(false)).await;
     }
     files(sources, volume)
 }

@@ -30,6 +30,7 @@ mod metrics;
 mod neighbours;
 mod node;
 mod node_churn;
+mod outages;
 mod own_service;
 mod policies;
 mod rolling;

@@ -4,8 +4,10 @@
 //! node, and is the test `node::scenario::NAME`.
 
 mod controllers;
+mod external_volumes;
 mod lifecycle;
 mod network;
+mod pod_features;
 mod probes;
 mod pulls;
 mod resources;
@@ -14,6 +16,7 @@ mod scene;
 mod security;
 mod static_pods;
 mod streams;
+mod usage;
 mod volumes;
 
 use crate::support::netns::{self, Namespace};
@@ -40,6 +43,15 @@ scenarios! {
         image_collection => pulls::collection,
         pull_policies => pulls::policies,
         pull_credentials => pulls::credentials,
+        storage_limits => usage::storage_limits,
+        deleted_log => usage::deleted_log,
+        usage_metrics => usage::metrics,
+        nfs => external_volumes::nfs,
+        block_device => external_volumes::block_device,
+        restart_all => pod_features::restart_all,
+        resize_forms => pod_features::resize_forms,
+        file_key_ref => pod_features::file_key_ref,
+        udp_flows => network::udp_flows,
         sidecars => lifecycle::sidecars,
         termination_messages => lifecycle::termination_messages,
         graceful_end => lifecycle::graceful_end,

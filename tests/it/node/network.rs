@@ -149,3 +149,47 @@ pub(super) fn names(scene: &Scene<'_>) {
         ),
     );
 }
+
+/// A client that keeps sending from one port stops reaching what is no longer an endpoint.
+pub(super) fn udp_flows(scene: &Scene<'_>) {
+    let bind = |namespace: String| {
+        let open = move || {
+            crate::support::load::enter(namespace.as_ref());
+            std::net::UdpSocket::bind("0.0.0.0:0").unwrap()
+        };
+        std::thread::spawn(open).join().unwrap()
+    };
+    let (client, server) = (
+        bind(scene.node.itself.path()),
+        bind(scene.node.outside.path()),
+    );
+    server
+        .set_read_timeout(Some(std::time::Duration::from_millis(500)))
+        .unwrap();
+    let (host, port) = (
+        &scene.node.outside.address,
+        server.local_addr().unwrap().port(),
+    );
+    let endpoint = |ready: bool| {
+        scene.apply(&format!(
+            "{{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {{name: udp, labels: {{kubernetes.io/service-name: udp}}}}, \
+             addressType: IPv4, ports: [{{name: '', port: {port}, protocol: UDP}}], \
+             endpoints: [{{addresses: [{host}], conditions: {{ready: {ready}, serving: {ready}}}}}]}}"
+        ));
+    };
+    scene.apply("{apiVersion: v1, kind: Service, metadata: {name: udp}, spec: {ports: [{port: 53, protocol: UDP}]}}");
+    let service = format!("{}:53", scene.field("service/udp", "{.spec.clusterIP}"));
+    let until_arrives = |wanted: bool| {
+        scene.until(&format!("datagrams arrive: {wanted}"), || {
+            let arrives =
+                client.send_to(b"x", &service).is_ok() && server.recv(&mut [0; 8]).is_ok();
+            (arrives == wanted).then_some(()).ok_or_else(String::new)
+        });
+    };
+    for ready in [true, false, true] {
+        endpoint(ready);
+        until_arrives(ready);
+    }
+    scene.kubectl("delete service udp");
+    until_arrives(false);
+}

@@ -207,6 +207,11 @@ pub(super) fn credentials(scene: &Scene<'_>) {
     for pod in ["json", "cfg", "team", "second", "account"] {
         scene.ready(&format!("pod/{pod}"));
     }
+    let cached = format!("{host}/private/a:1");
+    scene.pod("cached", &spec(&cached, "Never", &with("{name: cfg}")));
+    scene.pod("stranger", &spec(&cached, "Never", &with("{name: wrong}")));
+    scene.ready("pod/cached");
+    scene.until_is("pod/stranger", WAITING, "ErrImageNeverPull");
     // Without credentials containerd 1 says "401 Unauthorized", containerd 2 "authorization failed".
     for (pod, text) in [("none", "authoriz"), ("wrong", "401 Unauthorized")] {
         scene.until_is(&format!("pod/{pod}"), WAITING, "ImagePullBackOff");

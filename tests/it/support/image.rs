@@ -30,7 +30,8 @@ pub fn write(archive: &Path, names: &[&str]) {
             "Cmd": ["/bin/sh", "-c", "hostname >/www/index.html; exec httpd -f -h /www -p 8080"],
         },
         "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{digest}")]},
-        "history": [{"created_by": "sampan tests"}],
+        // Archives that are written within one second would else be the same image.
+        "history": [{"created_by": "sampan tests", "comment": archive.file_name().unwrap().to_str()}],
     });
     let text = config.to_string();
     std::fs::write(scratch.path().join("config.json"), &text).unwrap();

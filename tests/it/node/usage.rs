@@ -1,0 +1,91 @@
+//! What Pods use of the node: limits of local storage, logs, and the metrics that report it.
+
+use super::scene::{FOREVER, Scene, container, main_container};
+
+pub(super) fn storage_limits(scene: &Scene<'_>) {
+    let links = "cd /data; head -c 2m /dev/zero >file; for n in $(seq 9); do ln file $n; done; touch /done; exec sleep 999";
+    let main = main_container(links, ", volumeMounts: [{name: v, mountPath: /data}]");
+    scene.pod(
+        "links",
+        &format!("volumes: [{{name: v, emptyDir: {{sizeLimit: 8Mi}}}}], {main}"),
+    );
+    scene.until("the links are made", || {
+        scene.try_exec("links", "ls /done").map(drop)
+    });
+    let limited = ", restartPolicy: Always, resources: {limits: {ephemeral-storage: 1Mi}}";
+    let sidecar = container(
+        "side",
+        "head -c 2m /dev/zero >/file; exec sleep 999",
+        limited,
+    );
+    scene.pod(
+        "sidecar",
+        &format!(
+            "initContainers: [{sidecar}], {}",
+            main_container(FOREVER, "")
+        ),
+    );
+    scene.event(
+        "sidecar",
+        "Evicted",
+        "Container side exceeded its local ephemeral storage limit",
+    );
+    scene.phase("sidecar", "Failed");
+    scene.is(
+        "hard links count once",
+        &scene.field("pod/links", "{.status.phase}"),
+        "Running",
+    );
+}
+
+pub(super) fn deleted_log(scene: &Scene<'_>) {
+    scene.pod(
+        "talker",
+        &main_container("while :; do date; sleep 0.5; done", ""),
+    );
+    scene.pod(
+        "mute",
+        &main_container("echo last; exec >&- 2>&-; sleep 8", "")
+            .replace("containers", "restartPolicy: Never, containers"),
+    );
+    scene.ready("pod/talker");
+    let uid = scene.field("pod/talker", "{.metadata.uid}");
+    let logs = format!("agent/logs/{}_talker_{uid}/main", scene.namespace());
+    std::fs::remove_dir_all(scene.node.server.data_dir.join(logs)).unwrap();
+    scene.until(
+        "following ends with a container that closed its output",
+        || scene.attempt("logs -f mute").map(drop),
+    );
+    scene.until("the log is back", || {
+        let log = scene.attempt("logs talker")?;
+        log.contains("UTC").then_some(()).ok_or(log)
+    });
+}
+
+pub(super) fn metrics(scene: &Scene<'_>) {
+    scene.pod(
+        "measured",
+        &main_container(FOREVER, ", resources: {limits: {cpu: 50m}}"),
+    );
+    scene.ready("pod/measured");
+    scene.until("the dashboards' series exist", || {
+        let text = scene.attempt("get --raw /api/v1/nodes/n/proxy/metrics/cadvisor")?;
+        let ours: Vec<&str> = text
+            .lines()
+            .filter(|line| line.contains("pod=\"measured\""))
+            .collect();
+        let families = [
+            "container_cpu_cfs_periods_total",
+            "container_cpu_cfs_throttled_periods_total",
+            "container_memory_cache",
+            "container_network_receive_packets_total",
+            "container_network_transmit_packets_dropped_total",
+        ];
+        let has = |family: &str| ours.iter().any(|line| line.starts_with(family));
+        families
+            .into_iter()
+            .all(has)
+            .then_some(())
+            .ok_or(ours.join("\n"))
+    });
+}

@@ -244,13 +244,8 @@ pub const ROWS: &[Row] = &[
         default: Some("/var/log/pods"),
         meaning: "Where log collectors find container logs; empty disables it",
         apply: |s, v| {
-            s.pod_logs_dir = (!v.is_empty()).then(|| PathBuf::from(v));
-            match &s.pod_logs_dir {
-                Some(path) if !path.is_absolute() => {
-                    Err("must be an absolute path or empty".into())
-                }
-                _ => Ok(()),
-            }
+            s.pod_logs_dir = optional_absolute(v)?;
+            Ok(())
         },
     },
     Row {
@@ -281,6 +276,16 @@ pub const ROWS: &[Row] = &[
         meaning: "resolv.conf for Pods that do not use cluster DNS (default: `--resolv-conf`); empty means none",
         apply: |s, v| {
             s.resolv_conf = (!v.is_empty()).then(|| PathBuf::from(v));
+            Ok(())
+        },
+    },
+    Row {
+        name: "root-dir-link",
+        value: "DIR",
+        default: None,
+        meaning: "Not upstream's: made a link to `DATA-DIR/agent`, for CSI drivers and device plugins (default: `/var/lib/kubelet` with the default data directory); empty means none",
+        apply: |s, v| {
+            s.root_dir = optional_absolute(v)?;
             Ok(())
         },
     },
@@ -384,6 +389,14 @@ pub fn apply(settings: &mut Settings, arguments: &[(String, String)]) -> Result<
 fn words(text: &str) -> impl Iterator<Item = String> + '_ {
     let words = text.split(',').map(str::trim);
     words.filter(|w| !w.is_empty()).map(str::to_owned)
+}
+
+fn optional_absolute(text: &str) -> Result<Option<PathBuf>, String> {
+    match text {
+        "" => Ok(None),
+        _ if text.starts_with('/') => Ok(Some(PathBuf::from(text))),
+        _ => Err("must be an absolute path or empty".to_owned()),
+    }
 }
 
 fn at_least(text: &str, least: usize) -> Result<usize, String> {

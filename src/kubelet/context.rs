@@ -9,6 +9,8 @@ use crate::images::Puller;
 use crate::images::volumes::ImageVolumes;
 use crate::log_folders::LogLinks;
 use crate::objects::ObjectCache;
+use crate::plugins::csi::CsiManager;
+use crate::plugins::devices::DeviceManager;
 use crate::relist::Relister;
 use crate::resolv::{HostFile, Names};
 use crate::runtime::{self, info, pause};
@@ -34,6 +36,8 @@ pub struct Context {
     pub puller: Puller,
     pub image_volumes: ImageVolumes,
     pub handlers: Handlers,
+    pub csi: Arc<CsiManager>,
+    pub devices: Arc<DeviceManager>,
     pub objects: Arc<ObjectCache>,
     pub services: Lister<Service>,
     pub cgroups: Option<Cgroups>,

@@ -10,6 +10,8 @@ pub const LONGEST_NAME: usize = 255;
 /// The directories of the kubelet.
 #[derive(Debug, Clone)]
 pub struct Dirs {
+    /// The agent's directory.
+    pub root: PathBuf,
     /// One directory per pod uid.
     pub pods: PathBuf,
     pub logs: PathBuf,
@@ -28,6 +30,15 @@ impl Dirs {
             logs: real(agent_dir.join("logs")),
             log_links: agent_dir.join("log-links"),
             seccomp: agent_dir.join("seccomp"),
+            root: agent_dir,
+        }
+    }
+
+    /// The real path of one that is relative to the root; `pods` may be a link to another disk.
+    pub fn resolve(&self, relative: &Path) -> PathBuf {
+        match relative.strip_prefix("pods") {
+            Ok(rest) => self.pods.join(rest),
+            Err(_) => self.root.join(relative),
         }
     }
 

@@ -14,6 +14,9 @@ use crate::machine::{Disk, MachineInfo};
 use crate::manager::{Manager, Note, Notes, Views};
 use crate::node::{NodeLoop, status};
 use crate::objects::ObjectCache;
+use crate::plugins::csi::{self, CsiManager};
+use crate::plugins::devices::DeviceManager;
+use crate::plugins::{self, DEVICE_PLUGINS, PLUGINS, REGISTRY};
 use crate::relist::Watch;
 use crate::resolv::{HostFile, Names};
 use crate::runtime::images::Imported;
@@ -109,11 +112,25 @@ impl Kubelet {
         let (network, network_state) = watch::channel(Err(
             "container runtime status check may not have completed yet".to_owned(),
         ));
-        let node = task::spawn("node", self.node_loop(network).run(shutdown.clone()));
-        let pods = self.run_pods(dirs, network_state, shutdown).await;
+        let context = self.context(dirs, network_state, &shutdown)?;
+        let node = task::spawn(
+            "node",
+            self.node_loop(&context, network).run(shutdown.clone()),
+        );
+        task::spawn(
+            "device-plugins",
+            Arc::clone(&context.devices).run(shutdown.clone()),
+        );
+        let drivers = csi::registration::run(
+            Arc::clone(&context.csi),
+            self.parts.watcher.clone(),
+            shutdown.clone(),
+        );
+        task::spawn("csi-drivers", drivers);
+        self.run_pods(context, shutdown).await;
         // The loop ends with the shutdown that ended the pods.
         let _ended = node.await;
-        pods
+        Ok(())
     }
 
     /// Directories, mounts and cgroups that pods stand on.
@@ -158,6 +175,7 @@ impl Kubelet {
                 .record(sampan_host::Change::Mount { target })
                 .map_err(Error::Journal)?;
         }
+        self.prepare_plugins(&dirs)?;
         if let Some(links) = self.log_links(&dirs) {
             links.show(journal);
         }
@@ -173,6 +191,37 @@ impl Kubelet {
         Ok(dirs)
     }
 
+    /// Whoever reaches these sockets can have anything mounted into a container, so they are root's alone.
+    fn prepare_plugins(&self, dirs: &Dirs) -> Result<(), Error> {
+        use std::os::unix::fs::DirBuilderExt;
+        let failed = |action, path: &PathBuf| {
+            let path = path.clone();
+            move |source| Error::File {
+                action,
+                path,
+                source,
+            }
+        };
+        for path in [PLUGINS, REGISTRY, DEVICE_PLUGINS].map(|name| dirs.root.join(name)) {
+            let mut builder = std::fs::DirBuilder::new();
+            builder
+                .recursive(true)
+                .mode(0o750)
+                .create(&path)
+                .map_err(failed("create", &path))?;
+        }
+        // Drivers stage volumes there from their containers.
+        let target = dirs.root.join(PLUGINS);
+        let is_new =
+            mount::ensure_shared(&target).map_err(failed("make a shared mount of", &target))?;
+        if let Some(journal) = self.parts.journal.as_ref().filter(|_| is_new) {
+            journal
+                .record(sampan_host::Change::Mount { target })
+                .map_err(Error::Journal)?;
+        }
+        Ok(())
+    }
+
     fn log_links(&self, dirs: &Dirs) -> Option<LogLinks> {
         let shown = self.settings.pod_logs_dir.as_ref();
         shown.map(|shown| LogLinks::new(dirs, shown))
@@ -184,7 +233,7 @@ impl Kubelet {
         self.parts.informers.lister_with(None, itself)
     }
 
-    fn node_loop(&self, network: watch::Sender<Result<(), String>>) -> NodeLoop {
+    fn node_loop(&self, context: &Context, network: watch::Sender<Result<(), String>>) -> NodeLoop {
         let channel = &self.parts.channel;
         NodeLoop {
             settings: Arc::clone(&self.settings),
@@ -195,6 +244,13 @@ impl Kubelet {
             machine: self.machine.clone(),
             node: self.node_lister(),
             data_dir: self.settings.agent_dir.clone(),
+            plugins: Box::new({
+                let (devices, csi) = (Arc::clone(&context.devices), Arc::clone(&context.csi));
+                move || status::PluginStatus {
+                    devices: devices.counts(),
+                    volumes_in_use: csi.in_use(),
+                }
+            }),
             nudge: Arc::clone(&self.parts.nudge),
             up: self.parts.runtime_up.clone(),
             pressure: self.pressure.subscribe(),
@@ -235,7 +291,22 @@ impl Kubelet {
             &self.settings,
             self.parts.imported.clone(),
         );
+        let root = plugins::public_root(
+            &dirs,
+            self.settings.root_dir.as_deref(),
+            self.parts.journal.as_ref(),
+        );
+        let (name, nudge) = (&self.settings.node_name, &self.parts.nudge);
         Ok(Arc::new(Context {
+            csi: CsiManager::new(
+                &dirs,
+                root,
+                name,
+                client.clone(),
+                self.recorder.clone(),
+                Arc::clone(nudge),
+            ),
+            devices: DeviceManager::new(&dirs, Arc::clone(nudge)),
             began_at: Timestamp::now(),
             settings: Arc::clone(&self.settings),
             node_name: self.settings.node_name.clone(),
@@ -265,13 +336,7 @@ impl Kubelet {
         }))
     }
 
-    async fn run_pods(
-        &mut self,
-        dirs: Dirs,
-        network: watch::Receiver<Result<(), String>>,
-        shutdown: Shutdown,
-    ) -> Result<(), Error> {
-        let context = self.context(dirs, network, &shutdown)?;
+    async fn run_pods(&mut self, context: Arc<Context>, shutdown: Shutdown) {
         let name = &self.settings.node_name;
         let informers = &self.parts.informers;
         let on_node = ListParams::fields(format!("spec.nodeName={name}"));
@@ -316,7 +381,6 @@ impl Kubelet {
         }
         drop(host_shutdown);
         let _ended = watching.await;
-        Ok(())
     }
 
     /// Starts the loops that keep Pods from exhausting the node.

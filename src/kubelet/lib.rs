@@ -19,6 +19,7 @@
 //! - what a pod's status says: `status/`; what the node's says: `node/status.rs`
 //! - when Pods are evicted and in which order: `eviction/`
 //! - a kind of volume: a variant of [`volumes::Work`] and a branch in `volumes/resolve.rs`
+//! - CSI drivers and device plugins: `plugins/`
 //! - what a container is started with: `config/` and `start.rs`
 //!
 //! [`runtime`] supervises containerd, [`cgroup`] and [`machine`] deal with the kernel, [`server`] answers on
@@ -56,6 +57,7 @@ pub mod node;
 pub mod objects;
 pub mod observe;
 pub mod plan;
+pub mod plugins;
 pub mod pod;
 pub mod probes;
 pub mod qos;

@@ -60,6 +60,7 @@ pub struct NodeLoop {
     /// Whether the runtime's process is up.
     pub up: watch::Receiver<Up>,
     pub pressure: watch::Receiver<Pressure>,
+    pub plugins: Box<dyn Fn() -> status::PluginStatus + Send + Sync>,
     /// Told whether pods can have a network.
     pub network: watch::Sender<Result<(), String>>,
 }
@@ -167,6 +168,7 @@ impl NodeLoop {
                 return Health {
                     runtime: Err(format!("container runtime is down: {error}")),
                     pressure: *self.pressure.borrow(),
+                    plugins: (self.plugins)(),
                     ..Health::default()
                 };
             }
@@ -191,6 +193,7 @@ impl NodeLoop {
             handlers: reply.runtime_handlers,
             features: reply.features,
             pressure: *self.pressure.borrow(),
+            plugins: (self.plugins)(),
             disk,
         }
     }
@@ -369,6 +372,7 @@ mod tests {
             up: watch::channel(Err("none".to_owned())).1,
             network: watch::channel(Ok(())).0,
             pressure: watch::channel(Pressure::default()).1,
+            plugins: Box::new(status::PluginStatus::default),
         }
     }
 

@@ -68,6 +68,8 @@ pub struct Settings {
     pub shutdown_grace: Duration,
     /// and how much of that is left for critical Pods, which stop last.
     pub shutdown_grace_critical: Duration,
+    /// Where plugins expect the kubelet's directory; `None`: they are configured with `agent_dir`.
+    pub root_dir: Option<PathBuf>,
     /// Whether an agent keeps on disk what it needs to start its Pods without a server.
     pub offline_cache: bool,
     /// Where the kubelet's server listens.
@@ -120,6 +122,7 @@ impl Settings {
             shutdown_grace: Duration::from_secs(60),
             shutdown_grace_critical: Duration::from_secs(10),
             offline_cache: true,
+            root_dir: None,
             port: Self::DEFAULT_PORT,
             version: concat!("v1.36.2+sampan", env!("CARGO_PKG_VERSION")).to_owned(),
             architecture: architecture(),

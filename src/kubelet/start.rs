@@ -241,6 +241,10 @@ impl Sequence {
             cgroup_files: context.container_files(),
         })?;
         config.devices = mounts::devices(container, &self.volumes)?;
+        context
+            .devices
+            .allocate(&self.pod, &self.dirs, container, &mut config)
+            .await?;
         let mut limits = config.linux.iter().flat_map(|linux| &linux.resources);
         let mut cgroups = context.cgroups.iter();
         if limits.any(|limits| limits.memory_limit_in_bytes > 0)

@@ -15,7 +15,10 @@ pub mod token;
 
 mod host_path;
 
+use crate::context::Context;
 use crate::dirs::PodDirs;
+use crate::plugins::csi::volume::CsiVolume;
+use k8s_openapi::api::core::v1::Pod;
 use payload::Payload;
 use sampan_cri::containerd::types::Mount;
 use std::collections::HashMap;
@@ -51,7 +54,9 @@ pub enum Work {
     Existing { path: PathBuf, read_only: bool },
     /// A block device that containers open themselves.
     Block { path: PathBuf, read_only: bool },
-    /// Mounted by [`mount_by_helper`] before the rest is applied.
+    /// [`mount_external`] turns it into one of the others.
+    Csi(Box<CsiVolume>),
+    /// Mounted by [`mount_external`] before the rest is applied.
     Helper(helper::HelperMount),
 }
 
@@ -64,6 +69,7 @@ impl Work {
             Self::Image { .. } => IMAGE,
             Self::Existing { .. } | Self::Block { .. } => "kubernetes.io~local-volume",
             Self::Helper(mount) => mount.plugin(),
+            Self::Csi(_) => "kubernetes.io~csi",
         }
     }
 }
@@ -105,17 +111,32 @@ impl Error {
     }
 }
 
-/// Runs the helpers of all volumes that need one, and moves those that fail to `failed`.
-pub async fn mount_by_helper(dirs: &PodDirs, programs: &Path, resolved: &mut Resolved) {
+/// Has helpers and CSI drivers mount their volumes, and moves those that fail to `failed`.
+pub async fn mount_external(context: &Context, pod: &Pod, dirs: &PodDirs, resolved: &mut Resolved) {
+    /// A node may not watch claims, so it checks this often whether one waits to be expanded.
+    const CLAIM_POLL: jiff::SignedDuration = jiff::SignedDuration::from_secs(60);
+    let programs = context.dirs.root.join("bin");
     for (name, work) in std::mem::take(&mut resolved.work) {
-        if let Work::Helper(mount) = &work
-            && let Err(error) = mount
-                .mount(programs, &dirs.volume(mount.plugin(), &name))
-                .await
-        {
-            resolved.failed.push((name, error.to_string()));
-        } else {
-            resolved.work.push((name, work));
+        let left = match &work {
+            Work::Helper(mount) => {
+                let mounted = mount
+                    .mount(&programs, &dirs.volume(mount.plugin(), &name))
+                    .await;
+                mounted.map(|()| work).map_err(|error| error.to_string())
+            }
+            Work::Csi(volume) => {
+                let poll = volume
+                    .claim
+                    .as_ref()
+                    .map(|_| jiff::Timestamp::now() + CLAIM_POLL);
+                resolved.renew_at = resolved.renew_at.into_iter().chain(poll).min();
+                context.csi.set_up(pod, dirs, volume).await
+            }
+            _ => Ok(work),
+        };
+        match left {
+            Ok(work) => resolved.work.push((name, work)),
+            Err(problem) => resolved.failed.push((name, problem)),
         }
     }
 }
@@ -167,6 +188,7 @@ pub fn apply(dirs: &PodDirs, name: &str, work: &Work, fs_group: FsGroup) -> Resu
                 is_block: true,
             })
         }
+        Work::Csi(_) => Err(Error::Source("the volume is not published".to_owned())),
         Work::Helper(mount) => {
             // As upstream, fsGroup leaves NFS alone. Elsewhere it is applied once per Pod.
             let done = dirs.volume("fs-group", name);

@@ -32,6 +32,7 @@ mod node;
 mod node_churn;
 mod outages;
 mod own_service;
+mod plugins;
 mod policies;
 mod rolling;
 mod rows;

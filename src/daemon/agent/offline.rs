@@ -20,8 +20,9 @@ use super::offline_store::{OfflineStore, Query};
 const SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLAYED: &str = "replayed";
 const OF_EVERY_COMPONENT: [&str; 4] = ["endpointslices", "namespaces", "nodes", "services"];
-const OF_THE_KUBELET: [&str; 6] = [
+const OF_THE_KUBELET: [&str; 7] = [
     "configmaps",
+    "csidrivers",
     "persistentvolumeclaims",
     "persistentvolumes",
     "pods",

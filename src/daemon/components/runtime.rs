@@ -7,8 +7,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use k8s_openapi::api::node::v1::RuntimeClass;
+use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_host::{Change, Journal};
+use sampan_kubelet::runtime::binaries::OTHER_RUNTIMES;
 use sampan_kubelet::runtime::supervisor::{self, RuntimeHandle, RuntimeSettings};
 use sampan_util::Backoff;
 use tokio::sync::{Mutex, MutexGuard, SetOnce};
@@ -30,9 +33,27 @@ pub(super) const COMPONENT: Component = Component {
     role: Role::EveryNode(|context| Box::pin(start(context))),
     identity: Identity::None,
     disable: Disable::Never,
-    bootstrap: None,
+    bootstrap: Some(|client, _| Box::pin(create_runtime_classes(client))),
     health: None,
 };
+
+/// On every cluster: the server does not know what its agents have installed.
+async fn create_runtime_classes(client: &Client) -> anyhow::Result<()> {
+    for (handler, _) in OTHER_RUNTIMES {
+        let mut class = RuntimeClass {
+            handler: handler.to_owned(),
+            ..RuntimeClass::default()
+        };
+        class.metadata.name = Some(handler.to_owned());
+        match client.create(&class).await {
+            Err(error) if !error.is_already_exists() => {
+                return Err(error).context("cannot create a RuntimeClass");
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
 
 /// The runtime of this process, once it has started.
 #[derive(Default)]

@@ -59,7 +59,12 @@ pub(super) fn look(data_dir: &Path, installed: Option<Manifest>) -> anyhow::Resu
     // A disk that somebody mounted elsewhere in the data directory is not ours to unmount.
     let containerd =
         fs::canonicalize(runtime.containerd_dir()).unwrap_or_else(|_| runtime.containerd_dir());
-    let mounts = mounts_below(&[&Dirs::new(&agent_dir).pods, &containerd]);
+    let dirs = Dirs::new(&agent_dir);
+    let mounts = mounts_below(&[
+        &dirs.pods,
+        &dirs.root.join(sampan_kubelet::plugins::PLUGINS),
+        &containerd,
+    ]);
     let mut containerds = processes::all();
     containerds.retain(|one| one.has_argument(&config) || found.runtime.contains(one));
     Ok(Found {

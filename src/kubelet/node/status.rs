@@ -4,6 +4,7 @@ use crate::admission::devices;
 use crate::eviction::{Pressure, Signal};
 use crate::fields::amounts;
 use crate::machine::{Disk, MachineInfo};
+use crate::plugins::devices::DeviceCount;
 use crate::qos::{Amounts, amount};
 use crate::settings::Settings;
 use crate::status::wire_time;
@@ -14,6 +15,7 @@ use k8s_openapi::api::core::v1::{
 };
 use sampan_cri::runtime::v1::{Image, RuntimeFeatures, RuntimeHandler};
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 
 const MAX_IMAGES: usize = 50;
 const MAX_IMAGE_NAMES: usize = 5;
@@ -29,6 +31,14 @@ pub struct Health {
     pub features: Option<RuntimeFeatures>,
     pub disk: Disk,
     pub pressure: Pressure,
+    pub plugins: PluginStatus,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct PluginStatus {
+    /// By resource name.
+    pub devices: BTreeMap<String, DeviceCount>,
+    pub volumes_in_use: BTreeSet<String>,
 }
 
 impl Default for Health {
@@ -41,6 +51,7 @@ impl Default for Health {
             features: None,
             disk: Disk::default(),
             pressure: Pressure::default(),
+            plugins: PluginStatus::default(),
         }
     }
 }
@@ -135,13 +146,19 @@ pub fn render(facts: &Facts<'_>, before: &NodeStatus, now: Timestamp) -> NodeSta
     let (capacity, allocatable) = if knows_disk {
         // Devices that others have written into the object stay, and are there to be had.
         let devices = devices(before.capacity.as_ref());
-        let with_devices = |mut own: Amounts| {
+        let with_devices = |mut own: Amounts, count: fn(&DeviceCount) -> usize| {
             own.extend(devices.clone());
+            let of_plugins = facts.health.plugins.devices.iter();
+            own.extend(amounts(of_plugins.map(|(name, devices)| {
+                (name.as_str(), count(devices).to_string())
+            })));
             Some(own)
         };
         (
-            with_devices(capacity(facts.machine, disk, max_pods)),
-            with_devices(allocatable(settings, facts.machine, disk)),
+            with_devices(capacity(facts.machine, disk, max_pods), |count| count.all),
+            with_devices(allocatable(settings, facts.machine, disk), |count| {
+                count.healthy
+            }),
         )
     } else {
         (before.capacity.clone(), before.allocatable.clone())
@@ -162,6 +179,10 @@ pub fn render(facts: &Facts<'_>, before: &NodeStatus, now: Timestamp) -> NodeSta
         images: (!facts.images.is_empty()).then(|| facts.images.to_vec()),
         node_info: Some(node_info(facts)),
         runtime_handlers: runtime_handlers(&facts.health.handlers),
+        volumes_in_use: Some(Vec::from_iter(
+            facts.health.plugins.volumes_in_use.iter().cloned(),
+        ))
+        .filter(|names| !names.is_empty()),
         ..NodeStatus::default()
     }
 }
@@ -354,6 +375,8 @@ pub fn patch(status: &NodeStatus) -> Value {
             patch[field] = value.clone();
         }
     }
+    // `null` when the last volume has gone.
+    patch["volumesInUse"] = json!(status.volumes_in_use);
     if let Some(rows) = patch["addresses"].as_array_mut() {
         // Two addresses may have one type, which is the key lists merge by.
         rows.push(json!({"$patch": "replace"}));

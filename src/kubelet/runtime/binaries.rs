@@ -14,6 +14,12 @@ pub const USUAL_PLACES: [&str; 6] = [
     "/bin",
 ];
 
+/// Runtime handlers beside runc, and their programs. Each has a RuntimeClass of its name, as in k3s.
+pub const OTHER_RUNTIMES: [(&str, &str); 2] =
+    [("crun", "crun"), ("nvidia", "nvidia-container-runtime")];
+/// Where NVIDIA's GPU operator installs its runtime.
+const NVIDIA_TOOLKIT: &str = "/usr/local/nvidia/toolkit";
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binaries {
     pub containerd: PathBuf,
@@ -40,6 +46,15 @@ pub fn locate(own: &Path, name: &str) -> Option<PathBuf> {
     all.iter()
         .map(|directory| directory.join(name))
         .find(|path| is_executable(path))
+}
+
+/// Those of [`OTHER_RUNTIMES`] that are installed.
+pub fn other_runtimes(own: &Path) -> Vec<(&'static str, PathBuf)> {
+    let find = |program| locate(own, program).or_else(|| locate(NVIDIA_TOOLKIT.as_ref(), program));
+    OTHER_RUNTIMES
+        .into_iter()
+        .filter_map(|(handler, program)| Some((handler, find(program)?)))
+        .collect()
 }
 
 /// Finds containerd, its shim and runc.

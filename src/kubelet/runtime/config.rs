@@ -21,6 +21,8 @@ pub struct ContainerdConfig {
     pub max_concurrent_downloads: u32,
     /// Without CAP_SYS_RESOURCE scores below our own are refused by the kernel.
     pub may_lower_oom_score: bool,
+    /// Handlers beside runc, with their programs.
+    pub other_runtimes: Vec<(&'static str, PathBuf)>,
 }
 
 /// Plug-ins that a node never uses; each costs memory or a warning at start.
@@ -93,6 +95,7 @@ fn render_cri(toml: &mut Toml, config: &ContainerdConfig) {
     toml.text("stream_idle_timeout", "4h0m0s");
     toml.flag("enable_unprivileged_ports", true);
     toml.flag("enable_unprivileged_icmp", true);
+    toml.flag("enable_cdi", true);
     toml.flag("restrict_oom_score_adj", !config.may_lower_oom_score);
     toml.flag("tolerate_missing_hugetlb_controller", true);
     toml.flag("netns_mounts_under_state_dir", true);
@@ -106,13 +109,16 @@ fn render_runc(toml: &mut Toml, config: &ContainerdConfig) {
     toml.text("snapshotter", &config.snapshotter);
     toml.text("default_runtime_name", "runc");
     toml.flag("discard_unpacked_layers", false);
-    toml.table(&format!("{CRI}.containerd.runtimes.runc"));
-    toml.text("runtime_type", "io.containerd.runc.v2");
-    toml.table(&format!("{CRI}.containerd.runtimes.runc.options"));
     // Found on the PATH that containerd gets from us, by each shim anew: a package may move the executable while they run.
-    toml.text("BinaryName", "runc");
-    toml.path("Root", &config.state.join("runc"));
-    toml.flag("SystemdCgroup", false);
+    let runc = ("runc", PathBuf::from("runc"));
+    for (handler, program) in [&runc].into_iter().chain(&config.other_runtimes) {
+        toml.table(&format!("{CRI}.containerd.runtimes.{handler}"));
+        toml.text("runtime_type", "io.containerd.runc.v2");
+        toml.table(&format!("{CRI}.containerd.runtimes.{handler}.options"));
+        toml.path("BinaryName", program);
+        toml.path("Root", &config.state.join(handler));
+        toml.flag("SystemdCgroup", false);
+    }
 }
 
 const CRI: &str = "plugins.\"io.containerd.grpc.v1.cri\"";
@@ -197,6 +203,7 @@ mod tests {
             snapshotter: "overlayfs".to_owned(),
             max_concurrent_downloads: 3,
             may_lower_oom_score: false,
+            other_runtimes: vec![("crun", "/usr/bin/crun".into())],
         }
     }
 
@@ -236,5 +243,13 @@ mod tests {
         let text = render_config(&config());
         assert!(text.contains(r#"conf_dir = "/d/cni/\"conf\"""#));
         assert!(text.contains("\n[plugins.\"io.containerd.grpc.v1.cri\".cni]\nbin_dir"));
+    }
+
+    #[test]
+    fn an_installed_runtime_is_a_handler() {
+        assert!(
+            render_config(&config())
+                .contains(".runtimes.crun.options]\nBinaryName = \"/usr/bin/crun\"\n")
+        );
     }
 }

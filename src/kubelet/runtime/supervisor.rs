@@ -307,6 +307,7 @@ impl Plan {
             snapshotter: snapshotter.to_owned(),
             max_concurrent_downloads: settings.max_concurrent_downloads,
             may_lower_oom_score: may_lower_oom_score(),
+            other_runtimes: binaries::other_runtimes(&own),
         };
         let launch = Launch {
             binaries,

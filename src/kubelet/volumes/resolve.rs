@@ -7,6 +7,7 @@ use super::{Error, FsGroup, Work};
 use crate::env::Objects;
 use crate::fields::Surroundings;
 use crate::images::volumes::ImageVolumes;
+use crate::plugins::csi::volume::CsiVolume;
 use crate::pod;
 use crate::qos::amount;
 use jiff::Timestamp;
@@ -70,6 +71,13 @@ async fn resolve(
     }
     if let Some(source) = &volume.host_path {
         return Ok(host_path(source, false));
+    }
+    if let Some(source) = &volume.csi {
+        return Ok(Work::Csi(Box::new(CsiVolume::inline(
+            sources.pod,
+            &volume.name,
+            source,
+        ))));
     }
     if let Some(source) = &volume.nfs {
         return Ok(nfs(source, Vec::new(), false));
@@ -295,8 +303,12 @@ async fn claimed(sources: &Sources<'_>, claim: &str, read_only: bool) -> Result<
         .get(Some(namespace), claim)
         .await
         .map_err(|e| failed(format!("error processing PVC {namespace}/{claim}: {e}")))?;
-    let spec = found.spec.unwrap_or_default();
-    let phase = found.status.and_then(|s| s.phase).unwrap_or_default();
+    let spec = found.spec.clone().unwrap_or_default();
+    let phase = found
+        .status
+        .clone()
+        .and_then(|s| s.phase)
+        .unwrap_or_default();
     let Some(volume) = spec.volume_name.filter(|_| phase == "Bound") else {
         return Err(failed(format!(
             "error processing PVC {namespace}/{claim}: PVC is not bound"
@@ -307,7 +319,11 @@ async fn claimed(sources: &Sources<'_>, claim: &str, read_only: bool) -> Result<
         .get(None, &volume)
         .await
         .map_err(|e| failed(format!("error processing PVC {namespace}/{claim}: {e}")))?;
-    persistent(volume.spec.unwrap_or_default(), read_only).await
+    let spec = volume.spec.unwrap_or_default();
+    match CsiVolume::persistent(&found, &spec, read_only) {
+        Some(volume) => Ok(Work::Csi(Box::new(volume))),
+        None => persistent(spec, read_only).await,
+    }
 }
 
 async fn persistent(spec: PersistentVolumeSpec, read_only: bool) -> Result<Work, Error> {
@@ -334,10 +350,10 @@ async fn persistent(spec: PersistentVolumeSpec, read_only: bool) -> Result<Work,
         }));
     }
     let problem = match (spec.host_path, spec.nfs) {
-        _ if is_block => "only local volumes can have volumeMode Block on this node",
+        _ if is_block => "only local and csi volumes can have volumeMode Block on this node",
         (Some(source), _) => return Ok(host_path(&source, read_only)),
         (_, Some(source)) => return Ok(nfs(&source, options, read_only)),
-        _ => "only local, hostPath and nfs volumes are supported on this node",
+        _ => "only local, hostPath, nfs and csi volumes are supported on this node",
     };
     Err(Error::Source(format!(
         "no volume plugin matched: {problem}"

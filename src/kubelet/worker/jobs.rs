@@ -121,8 +121,7 @@ impl Scope {
             &mut tokens,
         )
         .await;
-        let programs = self.context.settings.agent_dir.join("bin");
-        volumes::mount_by_helper(&self.dirs, &programs, &mut resolved).await;
+        volumes::mount_external(&self.context, &self.pod, &self.dirs, &mut resolved).await;
         let group = resolve::fs_group(&self.pod);
         let dirs = self.dirs.clone();
         let work = resolved.work;
@@ -452,6 +451,15 @@ impl Scope {
         let images = volumes::of_images(&dirs);
         if let Err(problem) = self.context.image_volumes.forget(&uid, &images).await {
             tracing::warn!(pod = %pod::describe(&self.pod), %problem, "failed to release a pod's image volumes");
+            pause(failures).await;
+            return Done::Released(false);
+        }
+        self.context.devices.release(&uid, &dirs).await;
+        if let Err(problem) = self.context.csi.tear_down(&dirs).await {
+            self.warn(
+                "FailedUnMount",
+                format!("UnmountVolume.TearDown failed: {problem}"),
+            );
             pause(failures).await;
             return Done::Released(false);
         }

@@ -1,0 +1,152 @@
+//! What CSI drivers and device plugins share: their directories, and gRPC over unix sockets.
+
+pub mod csi;
+pub mod devices;
+mod unary_server;
+
+use crate::dirs::Dirs;
+use sampan_host::{Change, Journal};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+use tonic::client::Grpc;
+use tonic::{Request, Status, Streaming};
+use tonic_prost::ProstCodec;
+
+/// Below the agent's directory, with upstream's names.
+pub const PLUGINS: &str = "plugins";
+pub const REGISTRY: &str = "plugins_registry";
+pub const DEVICE_PLUGINS: &str = "device-plugins";
+
+/// The kubelet's root directory as plugins know it. Charts hard-code `/var/lib/kubelet`, so `wanted` becomes a link to the
+/// agent's directory, unless another kubelet's files are there.
+pub fn public_root(dirs: &Dirs, wanted: Option<&Path>, journal: Option<&Journal>) -> PathBuf {
+    let Some(wanted) = wanted else {
+        return dirs.root.clone();
+    };
+    match link(&dirs.root, wanted, journal) {
+        Ok(()) => wanted.to_owned(),
+        Err(error) => {
+            tracing::warn!(path = %wanted.display(), %error, use_instead = %dirs.root.display(),
+                "cannot use the usual kubelet directory; CSI drivers and device plugins must be configured with another");
+            dirs.root.clone()
+        }
+    }
+}
+
+fn link(root: &Path, link: &Path, journal: Option<&Journal>) -> io::Result<()> {
+    if link.canonicalize().is_ok_and(|target| target == root) {
+        return Ok(());
+    }
+    match fs::remove_dir(link) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    if let Some(journal) = journal {
+        let path = link.to_owned();
+        journal
+            .record(Change::File { path })
+            .map_err(io::Error::other)?;
+    }
+    std::os::unix::fs::symlink(root, link)
+}
+
+/// A gRPC client of one socket; it reconnects by itself.
+#[derive(Debug, Clone)]
+pub struct PluginClient {
+    channel: sampan_cri::Channel,
+    service: &'static str,
+    timeout: Duration,
+}
+
+pub trait Message: prost::Message + Default + 'static {}
+impl<T: prost::Message + Default + 'static> Message for T {}
+
+impl PluginClient {
+    pub fn new(socket: &Path, service: &'static str, timeout: Duration) -> Self {
+        Self {
+            channel: sampan_cri::connect_lazy(socket),
+            service,
+            timeout,
+        }
+    }
+
+    pub async fn stream<R: Message>(
+        &self,
+        method: &str,
+        request: impl Message,
+    ) -> Result<Streaming<R>, Status> {
+        let path = format!("/{}/{method}", self.service)
+            .parse()
+            .map_err(|_| Status::internal("invalid method"))?;
+        let mut grpc = Grpc::new(self.channel.clone());
+        grpc.ready()
+            .await
+            .map_err(|error| Status::unavailable(sampan_util::chain(&error)))?;
+        let response = grpc.server_streaming(Request::new(request), path, ProstCodec::default());
+        Ok(response.await?.into_inner())
+    }
+
+    /// A unary call, which on the wire is a stream of one message. The error is text for an event.
+    pub async fn call<R: Message>(&self, method: &str, request: impl Message) -> Result<R, String> {
+        let call = async {
+            let mut stream = self.stream(method, request).await?;
+            let response = stream.message().await?;
+            stream.trailers().await?;
+            response.ok_or_else(|| Status::internal("no response"))
+        };
+        let late = |_| Err(Status::deadline_exceeded("context deadline exceeded"));
+        let result = tokio::time::timeout(self.timeout, call)
+            .await
+            .unwrap_or_else(late);
+        result.map_err(|status| {
+            format!(
+                "{method} failed: rpc error: code = {:?} desc = {}",
+                status.code(),
+                status.message()
+            )
+        })
+    }
+}
+
+/// The unix sockets in a directory, with what tells one from its successor of the same name.
+fn sockets(directory: &Path) -> Vec<(PathBuf, (u64, i64))> {
+    use std::os::unix::fs::{FileTypeExt, MetadataExt};
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let sockets = entries.filter_map(|entry| {
+        let found = entry
+            .metadata()
+            .ok()
+            .filter(|found| found.file_type().is_socket())?;
+        Some((entry.path(), (found.ino(), found.mtime_nsec())))
+    });
+    sockets.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn the_usual_directory_is_taken_only_if_no_other_kubelet_has_it() {
+        let base = std::env::temp_dir().join(format!("sampan-root-{}", rand::random::<u64>()));
+        for directory in ["agent", "empty", "taken/pods"] {
+            fs::create_dir_all(base.join(directory)).unwrap();
+        }
+        let dirs = Dirs::new(&base.join("agent"));
+        for name in ["absent", "empty", "empty"] {
+            assert_eq!(
+                public_root(&dirs, Some(&base.join(name)), None),
+                base.join(name)
+            );
+            assert_eq!(base.join(name).canonicalize().unwrap(), dirs.root);
+        }
+        assert_eq!(
+            public_root(&dirs, Some(&base.join("taken")), None),
+            dirs.root
+        );
+        assert!(base.join("taken/pods").exists());
+        fs::remove_dir_all(base).unwrap();
+    }
+}

@@ -1,0 +1,422 @@
+//! CSI on the node: wait for the attachment, stage, publish, expand, and the way back. Upstream counterpart: `volume/csi`.
+//!
+//! Every call of a driver is idempotent, so whatever is not recorded as done is simply done again. Calls about one volume
+//! never overlap; those about different volumes do not wait for each other.
+
+mod api;
+mod record;
+pub mod registration;
+pub mod volume;
+
+use super::PluginClient;
+use crate::dirs::{Dirs, PodDirs};
+use crate::pod;
+use crate::volumes::{Work, mount, resolve};
+use api::{VolumeAtPath, capability};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Secret, SecretReference};
+use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
+use record::VolumeRecord;
+use sampan_client::{Client, Patch, Recorder};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+use std::{fs, io};
+use tokio::sync::{Notify, OwnedMutexGuard, watch};
+use tokio::time::{Instant, sleep, timeout};
+use volume::{CsiVolume, RESIZE_PENDING, sha256};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long one attempt waits for the driver to register, or for the attachment, before an event says so.
+const WAIT: Duration = Duration::from_secs(15);
+/// A node may not watch VolumeAttachments.
+const ATTACH_POLL: Duration = Duration::from_millis(500);
+
+type Attributes = BTreeMap<String, String>;
+
+pub struct CsiManager {
+    dirs: Dirs,
+    /// `dirs.root` as drivers see it.
+    public_root: PathBuf,
+    node_name: String,
+    client: Client,
+    recorder: Recorder,
+    /// Makes the node report `volumesInUse` now.
+    nudge: Arc<Notify>,
+    drivers: watch::Sender<BTreeMap<String, PluginClient>>,
+    records: Mutex<BTreeMap<PathBuf, VolumeRecord>>,
+    locks: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+impl CsiManager {
+    pub fn new(
+        dirs: &Dirs,
+        public_root: PathBuf,
+        node_name: &str,
+        client: Client,
+        recorder: Recorder,
+        nudge: Arc<Notify>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            records: Mutex::new(VolumeRecord::load_all(&dirs.pods).collect()),
+            dirs: dirs.clone(),
+            public_root,
+            node_name: node_name.to_owned(),
+            client,
+            recorder,
+            nudge,
+            drivers: watch::Sender::default(),
+            locks: Mutex::default(),
+        })
+    }
+
+    fn records(&self) -> MutexGuard<'_, BTreeMap<PathBuf, VolumeRecord>> {
+        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The attached volumes that must not be detached.
+    pub fn in_use(&self) -> BTreeSet<String> {
+        self.records()
+            .values()
+            .filter(|record| record.is_attached)
+            .map(VolumeRecord::unique_name)
+            .collect()
+    }
+
+    async fn lock(&self, handle: &str) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks
+                .get(handle)
+                .and_then(Weak::upgrade)
+                .unwrap_or_default();
+            locks.insert(handle.to_owned(), Arc::downgrade(&lock));
+            lock
+        };
+        lock.lock_owned().await
+    }
+
+    async fn driver(&self, name: &str) -> Result<PluginClient, String> {
+        let mut drivers = self.drivers.subscribe();
+        drop(timeout(WAIT, drivers.wait_for(|all| all.contains_key(name))).await);
+        let found = drivers.borrow().get(name).cloned();
+        found.ok_or_else(|| {
+            format!("driver name {name} not found in the list of registered CSI drivers")
+        })
+    }
+
+    fn public(&self, path: Option<&Path>) -> String {
+        path.map(|path| self.public_root.join(path).to_string_lossy().into_owned())
+            .unwrap_or_default()
+    }
+
+    fn save(&self, path: &Path, record: &VolumeRecord) -> Result<(), String> {
+        record
+            .save(path)
+            .map_err(|error| sampan_util::chain(&error))?;
+        self.records().insert(path.to_owned(), record.clone());
+        self.nudge.notify_one();
+        Ok(())
+    }
+
+    /// Publishes the volume unless it is; returns what is left to do with the published path.
+    pub async fn set_up(
+        &self,
+        pod: &Pod,
+        dirs: &PodDirs,
+        volume: &CsiVolume,
+    ) -> Result<Work, String> {
+        let _lock = self.lock(&volume.source.volume_handle).await;
+        let file = VolumeRecord::path(dirs, volume);
+        // A reboot leaves the record and takes the mount.
+        let is_mounted = |record: &VolumeRecord| {
+            mount::is_mount_point(&self.dirs.resolve(&record.target)).unwrap_or(false)
+        };
+        let known = self.records().get(&file).cloned();
+        let record = match known.filter(|record| record.is_published && is_mounted(record)) {
+            Some(record) => record,
+            None => self.publish(pod, &file, volume).await?,
+        };
+        if let Err(problem) = self.expand(pod, &record, volume).await {
+            let message = format!(
+                "NodeExpandVolume failed for volume {:?}: {problem}",
+                volume.name
+            );
+            self.recorder.warning(pod, "VolumeResizeFailed", message);
+        }
+        let (path, read_only) = (self.dirs.resolve(&record.target), volume.read_only);
+        Ok(match record.takes_fs_group {
+            _ if volume.is_block => Work::Block { path, read_only },
+            true => Work::Existing { path, read_only },
+            false => Work::HostPath {
+                path,
+                kind: String::new(),
+                read_only,
+            },
+        })
+    }
+
+    async fn publish(
+        &self,
+        pod: &Pod,
+        file: &Path,
+        volume: &CsiVolume,
+    ) -> Result<VolumeRecord, String> {
+        let source = &volume.source;
+        let spec = match self.client.get::<CSIDriver>(None, &source.driver).await {
+            Ok(driver) => Some(driver.spec),
+            Err(error) if error.is_not_found() => None,
+            Err(error) => return Err(format!("cannot get CSIDriver {}: {error}", source.driver)),
+        };
+        volume.refusal(spec.as_ref()).map_or(Ok(()), Err)?;
+        let (spec, driver) = (spec.unwrap_or_default(), self.driver(&source.driver).await?);
+        let capabilities = capabilities(&driver).await?;
+        let is_persistent = volume.claim.is_some();
+        let is_staged = is_persistent && capabilities.contains(&capability::STAGE_UNSTAGE_VOLUME);
+        let mut record = VolumeRecord {
+            is_attached: is_persistent && spec.attach_required != Some(false),
+            takes_fs_group: volume.takes_fs_group(&spec, &capabilities),
+            ..VolumeRecord::new(pod::uid(pod), volume, is_staged)
+        };
+        self.save(file, &record)?;
+        let publish_context = self.attachment(&record).await?;
+        for directory in record
+            .staging
+            .as_deref()
+            .into_iter()
+            .chain(record.target.parent())
+        {
+            let directory = self.dirs.resolve(directory);
+            tokio::fs::create_dir_all(&directory)
+                .await
+                .map_err(|error| format!("cannot create {}: {error}", directory.display()))?;
+        }
+        let volume_capability = Some(volume.capability(&capabilities, resolve::fs_group(pod).gid));
+        let staging_target_path = self.public(record.staging.as_deref());
+        if is_staged {
+            let request = api::NodeStageVolumeRequest {
+                volume_id: source.volume_handle.clone(),
+                publish_context: publish_context.clone(),
+                staging_target_path: staging_target_path.clone(),
+                volume_capability: volume_capability.clone(),
+                secrets: self.secrets(source.node_stage_secret_ref.as_ref()).await?,
+                volume_context: source.volume_attributes.clone().unwrap_or_default(),
+            };
+            driver.call::<()>("NodeStageVolume", request).await?;
+        }
+        let request = api::NodePublishVolumeRequest {
+            volume_id: source.volume_handle.clone(),
+            publish_context,
+            staging_target_path,
+            target_path: self.public(Some(&record.target)),
+            volume_capability,
+            readonly: volume.read_only,
+            secrets: self
+                .secrets(source.node_publish_secret_ref.as_ref())
+                .await?,
+            volume_context: volume.publish_attributes(&spec, pod),
+        };
+        driver.call::<()>("NodePublishVolume", request).await?;
+        // A Pod must not write into the empty directory below a mount that only the driver's container sees.
+        let target = self.dirs.resolve(&record.target);
+        if !volume.is_block
+            && !target.is_symlink()
+            && !mount::is_mount_point(&target).unwrap_or(false)
+        {
+            return Err(format!(
+                "the driver reports success, but nothing is mounted at {}; its container needs that path with mountPropagation: Bidirectional",
+                self.public(Some(&record.target))
+            ));
+        }
+        record.is_published = true;
+        self.save(file, &record)?;
+        Ok(record)
+    }
+
+    /// The attachment's metadata. The Node must list the volume as in use first, or the controller may detach it any time.
+    async fn attachment(&self, record: &VolumeRecord) -> Result<Attributes, String> {
+        if !record.is_attached {
+            return Ok(Attributes::new());
+        }
+        let name = format!(
+            "csi-{}",
+            sha256(&format!(
+                "{}{}{}",
+                record.volume_handle, record.driver_name, self.node_name
+            ))
+        );
+        let check = async || {
+            let node = self.client.get::<Node>(None, &self.node_name).await.ok()?;
+            node.status?
+                .volumes_in_use?
+                .contains(&record.unique_name())
+                .then_some(())?;
+            let attachment = self
+                .client
+                .get::<VolumeAttachment>(None, &name)
+                .await
+                .ok()?;
+            attachment
+                .status
+                .filter(|_| attachment.metadata.deletion_timestamp.is_none())
+        };
+        let deadline = Instant::now() + WAIT;
+        loop {
+            match check().await.unwrap_or_default() {
+                status if status.attached => {
+                    return Ok(status.attachment_metadata.unwrap_or_default());
+                }
+                status if Instant::now() >= deadline => {
+                    let reason = status.attach_error.and_then(|error| error.message);
+                    return Err(format!(
+                        "waiting for VolumeAttachment {name}: {}",
+                        reason.as_deref().unwrap_or("not attached yet")
+                    ));
+                }
+                _ => sleep(ATTACH_POLL).await,
+            }
+        }
+    }
+
+    async fn secrets(&self, reference: Option<&SecretReference>) -> Result<Attributes, String> {
+        let Some(SecretReference {
+            name: Some(name),
+            namespace,
+        }) = reference
+        else {
+            return Ok(Attributes::new());
+        };
+        let secret = self.client.get::<Secret>(namespace.as_deref(), name).await;
+        let secret = secret.map_err(|error| format!("cannot get Secret {name}: {error}"))?;
+        let data = secret.data.into_iter().flatten();
+        Ok(data
+            .map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned()))
+            .collect())
+    }
+
+    async fn expand(
+        &self,
+        pod: &Pod,
+        record: &VolumeRecord,
+        volume: &CsiVolume,
+    ) -> Result<(), String> {
+        let (Some(size), Some(claim), false) = (volume.expand_to, &volume.claim, volume.read_only)
+        else {
+            return Ok(());
+        };
+        let driver = self.driver(&record.driver_name).await?;
+        let capabilities = capabilities(&driver).await?;
+        if !capabilities.contains(&capability::EXPAND_VOLUME) {
+            return Err("the driver cannot expand volumes on a node".to_owned());
+        }
+        let request = api::NodeExpandVolumeRequest {
+            volume_id: record.volume_handle.clone(),
+            volume_path: self.public(Some(&record.target)),
+            capacity_range: Some(api::CapacityRange {
+                required_bytes: size.value(),
+            }),
+            staging_target_path: self.public(record.staging.as_deref()),
+            volume_capability: Some(volume.capability(&capabilities, None)),
+            secrets: self
+                .secrets(volume.source.node_expand_secret_ref.as_ref())
+                .await?,
+        };
+        driver.call::<()>("NodeExpandVolume", request).await?;
+        let mut conditions = claim
+            .status
+            .clone()
+            .and_then(|status| status.conditions)
+            .unwrap_or_default();
+        conditions.retain(|condition| {
+            ![RESIZE_PENDING, "Resizing", "NodeResizeError"].contains(&&*condition.type_)
+        });
+        let patch = Patch::Merge(
+            json!({"metadata": {"resourceVersion": claim.metadata.resource_version},
+            "status": {"capacity": {"storage": size.to_string()}, "conditions": conditions, "allocatedResourceStatuses": null}}),
+        );
+        let (namespace, name) = (
+            claim.metadata.namespace.as_deref(),
+            claim.metadata.name.as_deref().unwrap_or_default(),
+        );
+        let patched = self
+            .client
+            .patch_status::<PersistentVolumeClaim>(namespace, name, &patch)
+            .await;
+        patched.map_err(|error| error.to_string())?;
+        let message = format!(
+            "MountVolume.NodeExpandVolume succeeded for volume {:?}",
+            volume.name
+        );
+        self.recorder
+            .normal(pod, "FileSystemResizeSuccessful", message);
+        Ok(())
+    }
+
+    /// Unpublishes all volumes of a Pod, and unstages those that no other Pod uses.
+    pub async fn tear_down(&self, dirs: &PodDirs) -> Result<(), String> {
+        let mut own = self.records().clone();
+        own.retain(|file, _| file.starts_with(&dirs.root));
+        if !own.is_empty() {
+            // Binds of subPaths would keep the file system busy.
+            let subpaths = dirs.root.join("volume-subpaths");
+            let unmounted =
+                tokio::task::spawn_blocking(move || mount::unmount_below(&subpaths)).await;
+            unmounted
+                .unwrap_or_else(|error| Err(io::Error::other(error)))
+                .map_err(|error| error.to_string())?;
+        }
+        for (file, record) in own {
+            let _lock = self.lock(&record.volume_handle).await;
+            let driver = self.driver(&record.driver_name).await?;
+            let at = |path: &Path| VolumeAtPath {
+                volume_id: record.volume_handle.clone(),
+                path: self.public(Some(path)),
+            };
+            driver
+                .call::<()>("NodeUnpublishVolume", at(&record.target))
+                .await?;
+            remove_mount_point(&self.dirs.resolve(&record.target))?;
+            let is_shared = self
+                .records()
+                .iter()
+                .any(|(other, of)| *other != file && of.staging == record.staging);
+            if let Some(staging) = record.staging.as_deref().filter(|_| !is_shared) {
+                driver.call::<()>("NodeUnstageVolume", at(staging)).await?;
+                remove_mount_point(&self.dirs.resolve(staging))?;
+            }
+            remove_mount_point(&file)?;
+            self.records().remove(&file);
+            self.nudge.notify_one();
+        }
+        Ok(())
+    }
+}
+
+async fn capabilities(driver: &PluginClient) -> Result<Vec<i32>, String> {
+    let response: api::NodeGetCapabilitiesResponse = driver.call("NodeGetCapabilities", ()).await?;
+    Ok(response
+        .capabilities
+        .into_iter()
+        .filter_map(|one| Some(one.rpc?.value))
+        .collect())
+}
+
+/// Removes an empty directory or a file, and its parent if that is empty then. Never recursive: whatever the driver has left
+/// there may be the volume's data.
+fn remove_mount_point(path: &Path) -> Result<(), String> {
+    let removed = match fs::remove_dir(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotADirectory => fs::remove_file(path),
+        removed => removed,
+    };
+    match removed {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(format!("cannot remove {}: {error}", path.display()))
+        }
+        _ => {
+            let _in_use = path.parent().map(fs::remove_dir);
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! What is on disk about a CSI volume of a Pod. It is written before the driver is asked for anything, so a volume can be taken
+//! down after any restart, also when its Pod and PersistentVolume are gone.
+
+use super::volume::{CsiVolume, sha256};
+use crate::dirs::PodDirs;
+use crate::plugins::PLUGINS;
+use sampan_pki::files;
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+
+const PLUGIN: &str = "kubernetes.io~csi";
+const FILE: &str = "vol_data.json";
+
+/// Paths are upstream's, relative to the kubelet's root directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VolumeRecord {
+    pub driver_name: String,
+    pub volume_handle: String,
+    pub target: PathBuf,
+    pub staging: Option<PathBuf>,
+    pub is_attached: bool,
+    pub takes_fs_group: bool,
+    pub is_published: bool,
+}
+
+impl VolumeRecord {
+    pub fn path(dirs: &PodDirs, volume: &CsiVolume) -> PathBuf {
+        dirs.volume(PLUGIN, &volume.name).join(FILE)
+    }
+
+    pub fn new(uid: &str, volume: &CsiVolume, is_staged: bool) -> Self {
+        let (name, source) = (&volume.name, &volume.source);
+        let shared = format!("{PLUGINS}/kubernetes.io/csi");
+        let (target, staging) = match volume.is_block {
+            true => (
+                format!("{shared}/volumeDevices/publish/{name}/{uid}"),
+                format!("{shared}/volumeDevices/staging/{name}"),
+            ),
+            false => (
+                format!("pods/{uid}/volumes/{PLUGIN}/{name}/mount"),
+                format!(
+                    "{shared}/{}/{}/globalmount",
+                    source.driver,
+                    sha256(&source.volume_handle)
+                ),
+            ),
+        };
+        Self {
+            driver_name: source.driver.clone(),
+            volume_handle: source.volume_handle.clone(),
+            target: target.into(),
+            staging: is_staged.then(|| staging.into()),
+            is_attached: false,
+            takes_fs_group: false,
+            is_published: false,
+        }
+    }
+
+    /// As in a Node's `volumesInUse`.
+    pub fn unique_name(&self) -> String {
+        format!(
+            "kubernetes.io/csi/{}^{}",
+            self.driver_name, self.volume_handle
+        )
+    }
+
+    pub fn save(&self, path: &Path) -> Result<(), sampan_pki::Error> {
+        files::create_private_dir(&path.with_file_name(""))?;
+        files::write_atomic(
+            path,
+            &serde_json::to_vec(self).unwrap_or_default(),
+            files::PRIVATE,
+        )
+    }
+
+    /// Those of all Pods, by their paths.
+    pub fn load_all(pods: &Path) -> impl Iterator<Item = (PathBuf, Self)> {
+        let children = |path: PathBuf| {
+            std::fs::read_dir(path)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .map(|entry| entry.path())
+        };
+        let volumes = children(pods.to_owned())
+            .flat_map(move |pod| children(pod.join("volumes").join(PLUGIN)));
+        volumes.filter_map(|volume| {
+            let path = volume.join(FILE);
+            let record = serde_json::from_slice(&std::fs::read(&path).ok()?).ok()?;
+            Some((path, record))
+        })
+    }
+}

@@ -1,0 +1,144 @@
+//! Which container has which device. Each Pod's share is a file in its directory, so it survives restarts.
+
+use crate::dirs::PodDirs;
+use crate::pod;
+use k8s_openapi::api::core::v1::Pod;
+use sampan_pki::files;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+const FILE: &str = "devices.json";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Assignment {
+    container: String,
+    resource: String,
+    ids: Vec<String>,
+}
+
+/// By Pod uid.
+#[derive(Debug, Default)]
+pub struct Assignments(BTreeMap<String, Vec<Assignment>>);
+
+/// Healthy devices that a container can have.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Candidates {
+    /// Its own from an earlier run, then those of its Pod's finished init containers. They must be used first: the scheduler
+    /// counts them once.
+    pub reused: Vec<String>,
+    pub free: Vec<String>,
+}
+
+impl Assignments {
+    pub fn load(pods: &Path) -> Self {
+        let all = std::fs::read_dir(pods)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(|entry| {
+                let assignments =
+                    serde_json::from_slice(&std::fs::read(entry.path().join(FILE)).ok()?).ok()?;
+                Some((entry.file_name().into_string().ok()?, assignments))
+            });
+        Self(all.collect())
+    }
+
+    pub fn candidates(
+        &self,
+        pod: &Pod,
+        container: &str,
+        resource: &str,
+        healthy: &BTreeSet<String>,
+    ) -> Candidates {
+        let is_plain_init = |name: &str| {
+            pod::init_containers(pod)
+                .iter()
+                .any(|c| c.name == name && !pod::is_sidecar(c))
+        };
+        let (mut own, mut of_init, mut taken) = (Vec::new(), Vec::new(), Vec::new());
+        for (uid, assignments) in &self.0 {
+            for one in assignments.iter().filter(|one| one.resource == resource) {
+                match uid == pod::uid(pod) {
+                    true if one.container == container => own.extend(&one.ids),
+                    // An init container that runs again does so before all others.
+                    true if is_plain_init(&one.container) || is_plain_init(container) => {
+                        of_init.extend(&one.ids)
+                    }
+                    _ => taken.extend(&one.ids),
+                }
+            }
+        }
+        let mut left: BTreeSet<&String> = healthy.iter().filter(|id| !taken.contains(id)).collect();
+        let reused = own
+            .into_iter()
+            .chain(of_init)
+            .filter(|id| left.remove(id))
+            .cloned()
+            .collect();
+        Candidates {
+            reused,
+            free: left.into_iter().cloned().collect(),
+        }
+    }
+
+    pub fn assign(&mut self, uid: &str, container: &str, resource: &str, ids: Vec<String>) {
+        let all = self.0.entry(uid.to_owned()).or_default();
+        all.retain(|one| one.container != container || one.resource != resource);
+        all.push(Assignment {
+            container: container.to_owned(),
+            resource: resource.to_owned(),
+            ids,
+        });
+    }
+
+    pub fn save(&self, uid: &str, dirs: &PodDirs) -> Result<(), sampan_pki::Error> {
+        let json = serde_json::to_vec(&self.0.get(uid)).unwrap_or_default();
+        files::write_atomic(&dirs.root.join(FILE), &json, files::PRIVATE)
+    }
+
+    pub fn release(&mut self, uid: &str, dirs: &PodDirs) {
+        if self.0.remove(uid).is_some() {
+            // If it stays, the next start of the agent releases the Pod again.
+            let _gone = std::fs::remove_file(dirs.root.join(FILE));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::pod_of;
+    use serde_json::json;
+
+    #[test]
+    fn a_device_is_shared_only_with_finished_init_containers() {
+        let pod = pod_of(
+            json!({"initContainers": [{"name": "init"}, {"name": "side", "restartPolicy": "Always"}],
+            "containers": [{"name": "a"}]}),
+        );
+        let mut all = Assignments::default();
+        for (uid, container, id) in [
+            ("other", "a", "0"),
+            ("u-1", "init", "1"),
+            ("u-1", "side", "2"),
+            ("u-1", "a", "3"),
+        ] {
+            all.assign(uid, container, "x.test/gpu", vec![id.to_owned()]);
+        }
+        let candidates = |healthy: &[&str]| {
+            let found = all.candidates(
+                &pod,
+                "a",
+                "x.test/gpu",
+                &healthy.iter().map(|id| (*id).to_owned()).collect(),
+            );
+            (found.reused.concat(), found.free.concat())
+        };
+        assert_eq!(
+            candidates(&["0", "1", "2", "3", "4"]),
+            ("31".to_owned(), "4".to_owned())
+        );
+        assert_eq!(candidates(&["0", "2"]), (String::new(), String::new()));
+    }
+}

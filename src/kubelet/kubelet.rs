@@ -28,14 +28,14 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use sampan_client::{Client, Informers, ListParams, Lister, Recorder};
 use sampan_cri::{Channel, Containerd, Images, Runtime};
-use sampan_host::Journal;
+use sampan_host::{Change, Journal};
 use sampan_util::inotify::FileWatcher;
 use sampan_util::watchdog::Watchdog;
 use sampan_util::{Shutdown, task};
 use std::fs::Permissions;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Notify, watch};
 
@@ -52,6 +52,17 @@ pub enum Error {
     Journal(#[source] sampan_host::Error),
     #[error("cannot set up the probe client")]
     Client(#[from] sampan_net::client::ClientError),
+}
+
+impl Error {
+    fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
+        let path = path.to_owned();
+        move |source| Self::File {
+            action,
+            path,
+            source,
+        }
+    }
 }
 
 /// What the kubelet works with.
@@ -137,47 +148,15 @@ impl Kubelet {
     fn prepare_host(&self) -> Result<Dirs, Error> {
         let dirs = Dirs::new(&self.settings.agent_dir);
         for path in [&dirs.pods, &dirs.logs, &dirs.log_links, &dirs.seccomp] {
-            std::fs::create_dir_all(path).map_err(|source| Error::File {
-                action: "create",
-                path: path.clone(),
-                source,
-            })?;
+            std::fs::create_dir_all(path).map_err(Error::file("create", path))?;
         }
         // Secrets are mounted below, some with modes that let everybody in a container read them.
         let is_private = std::fs::set_permissions(&dirs.pods, Permissions::from_mode(0o750));
-        is_private.map_err(|source| Error::File {
-            action: "set the mode of",
-            path: dirs.pods.clone(),
-            source,
-        })?;
-        let shared = mount::ensure_shared(&dirs.pods).map_err(|source| Error::File {
-            action: "make a shared mount of",
-            path: dirs.pods.clone(),
-            source,
-        })?;
-        // Data that was moved has taken its mount along, of which the journal knows the earlier place.
-        let is_moved = |journal: &sampan_host::Journal| {
-            let shown = self.settings.pod_logs_dir.as_ref();
-            let entries = journal.entries();
-            let mut changes = entries.iter().map(|entry| &entry.change);
-            changes.any(|change| match change {
-                sampan_host::Change::Mount { target } => {
-                    let is_other = target != &dirs.pods && Some(target) != shown;
-                    is_other && target.file_name() == dirs.pods.file_name()
-                }
-                _ => false,
-            }) && mount::is_mount_point(&dirs.pods).unwrap_or(false)
-        };
-        let journal = self.parts.journal.as_ref();
-        if let Some(journal) = journal.filter(|journal| shared || is_moved(journal)) {
-            let target = dirs.pods.clone();
-            journal
-                .record(sampan_host::Change::Mount { target })
-                .map_err(Error::Journal)?;
-        }
+        is_private.map_err(Error::file("set the mode of", &dirs.pods))?;
+        self.share(&dirs.pods)?;
         self.prepare_plugins(&dirs)?;
         if let Some(links) = self.log_links(&dirs) {
-            links.show(journal);
+            links.show(self.parts.journal.as_ref());
         }
         if let Some(cgroups) = &self.parts.cgroups
             && let Err(error) = cgroups.prepare_node(&resources::of_node(
@@ -191,35 +170,47 @@ impl Kubelet {
         Ok(dirs)
     }
 
-    /// Whoever reaches these sockets can have anything mounted into a container, so they are root's alone.
-    fn prepare_plugins(&self, dirs: &Dirs) -> Result<(), Error> {
-        use std::os::unix::fs::DirBuilderExt;
-        let failed = |action, path: &PathBuf| {
-            let path = path.clone();
-            move |source| Error::File {
-                action,
-                path,
-                source,
-            }
-        };
-        for path in [PLUGINS, REGISTRY, DEVICE_PLUGINS].map(|name| dirs.root.join(name)) {
-            let mut builder = std::fs::DirBuilder::new();
-            builder
-                .recursive(true)
-                .mode(0o750)
-                .create(&path)
-                .map_err(failed("create", &path))?;
-        }
-        // Drivers stage volumes there from their containers.
-        let target = dirs.root.join(PLUGINS);
+    /// Makes mounts below a directory propagate between the node and containers.
+    fn share(&self, path: &Path) -> Result<(), Error> {
         let is_new =
-            mount::ensure_shared(&target).map_err(failed("make a shared mount of", &target))?;
-        if let Some(journal) = self.parts.journal.as_ref().filter(|_| is_new) {
+            mount::ensure_shared(path).map_err(Error::file("make a shared mount of", path))?;
+        // Data that was moved has taken its mount along, of which the journal knows the earlier place.
+        let is_moved = |journal: &Journal| {
+            let shown = self.settings.pod_logs_dir.as_ref();
+            journal.entries().iter().any(|entry| match &entry.change {
+                Change::Mount { target } => {
+                    target != path
+                        && Some(target) != shown
+                        && target.file_name() == path.file_name()
+                }
+                _ => false,
+            }) && mount::is_mount_point(path).unwrap_or(false)
+        };
+        if let Some(journal) = self
+            .parts
+            .journal
+            .as_ref()
+            .filter(|journal| is_new || is_moved(journal))
+        {
+            let target = path.to_owned();
             journal
-                .record(sampan_host::Change::Mount { target })
+                .record(Change::Mount { target })
                 .map_err(Error::Journal)?;
         }
         Ok(())
+    }
+
+    /// Whoever reaches these sockets can have anything mounted into a container, so they are root's alone.
+    fn prepare_plugins(&self, dirs: &Dirs) -> Result<(), Error> {
+        for path in [PLUGINS, REGISTRY, DEVICE_PLUGINS].map(|name| dirs.root.join(name)) {
+            let created = std::fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o750)
+                .create(&path);
+            created.map_err(Error::file("create", &path))?;
+        }
+        // Drivers stage volumes there from their containers.
+        self.share(&dirs.root.join(PLUGINS))
     }
 
     fn log_links(&self, dirs: &Dirs) -> Option<LogLinks> {

@@ -55,6 +55,7 @@ scenarios! {
         sidecars => lifecycle::sidecars,
         termination_messages => lifecycle::termination_messages,
         graceful_end => lifecycle::graceful_end,
+        old_clients => lifecycle::old_clients,
         deadline => lifecycle::deadline,
         liveness => probes::liveness,
         readiness => probes::readiness,

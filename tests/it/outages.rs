@@ -29,6 +29,14 @@ fn until_output(what: &str, wanted: &str, mut command: Command) -> String {
     })
 }
 
+/// A PATH on which this script is found first.
+fn with_program(directory: &Path, name: &str, script: &str) -> (String, String) {
+    std::fs::write(directory.join(name), format!("#!/bin/sh\n{script}\n")).unwrap();
+    std::fs::set_permissions(directory.join(name), PermissionsExt::from_mode(0o755)).unwrap();
+    let rest = std::env::var("PATH").unwrap();
+    ("PATH".to_owned(), format!("{}:{rest}", directory.display()))
+}
+
 /// A small tmpfs with a link to it as the data directory.
 struct SmallDisk {
     disk: PathBuf,
@@ -61,7 +69,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// One server, to save CI's time: no address at boot, its data behind a link, a resolver that starts later, a new Pod CIDR, and
+/// One server, to save CI's time: no address at boot, umask 027, its data behind a link, a resolver that starts later, a new Pod CIDR, and
 /// a Pod that fills the disk.
 #[test]
 fn a_node_on_an_odd_machine_looks_after_itself() {
@@ -79,10 +87,13 @@ fn a_node_on_an_odd_machine_looks_after_itself() {
             scratch.path().join("kubeconfig").display()
         ),
     ];
-    let server = Sampan::start("server", scratch.path(), Some(&machine), &options);
+    let path = with_program(
+        scratch.path(),
+        "nsenter",
+        "umask 027; PATH=${PATH#*:}; exec nsenter \"$@\"",
+    );
+    let server = Sampan::start_with("server", scratch.path(), Some(&machine), &options, &[path]);
     wait_ready(&server, "pi");
-    let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid())).unwrap();
-    assert!(status.contains("Umask:\t0022"), "{status}");
     run(machine.command("ip").args(["link", "set", "eth0", "up"]));
     until_output(
         "the node takes its address",
@@ -108,7 +119,7 @@ fn a_node_on_an_odd_machine_looks_after_itself() {
     let _resolver = std::thread::spawn(resolver).join().unwrap();
 
     run(&mut server.kubectl("create secret generic word --from-literal=word=one"));
-    let volume = "nodeName: pi, tolerations: [{operator: Exists}], volumes: [{name: v, secret: {secretName: word}}]";
+    let volume = "nodeName: pi, securityContext: {runAsUser: 1000, runAsGroup: 1000}, tolerations: [{operator: Exists}], volumes: [{name: v, secret: {secretName: word}}]";
     server.apply(&pod(
         "quiet",
         volume,
@@ -196,16 +207,10 @@ fn pods_outlast_a_stopped_agent_and_a_reboot_without_the_server() {
     );
 
     // An agent under a systemd that is shutting the machine down; its token file is gone.
-    let systemctl = directory.join("systemctl");
-    std::fs::write(&systemctl, "#!/bin/sh\necho stopping\n").unwrap();
-    std::fs::set_permissions(&systemctl, PermissionsExt::from_mode(0o755)).unwrap();
     let environment = [
+        with_program(&directory, "systemctl", "echo stopping"),
         (
-            "PATH",
-            format!("{}:{}", directory.display(), std::env::var("PATH").unwrap()),
-        ),
-        (
-            "NOTIFY_SOCKET",
+            "NOTIFY_SOCKET".to_owned(),
             directory.join("notify").display().to_string(),
         ),
     ];
@@ -215,7 +220,6 @@ fn pods_outlast_a_stopped_agent_and_a_reboot_without_the_server() {
         format!("--node-ip={}", cluster.nodes[1].address),
         ANY_DISK.to_owned(),
     ];
-    let environment = environment.map(|(name, value)| (name.to_owned(), value));
     cluster.agent = Sampan::start_with(
         "agent",
         &directory,

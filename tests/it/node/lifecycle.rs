@@ -310,3 +310,22 @@ pub(super) fn deadline(scene: &Scene<'_>) {
         "Pod was active on the node longer than the specified deadline",
     );
 }
+
+/// Requests of older tools: an Eviction of `policy/v1beta1` works, and a bad resource version is the client's fault.
+pub(super) fn old_clients(scene: &Scene<'_>) {
+    scene.pod("drained", &main_container(FOREVER, ""));
+    let file = scene.node.scratch.path().join("eviction.json");
+    let eviction =
+        r#"{"apiVersion": "policy/v1beta1", "kind": "Eviction", "metadata": {"name": "drained"}}"#;
+    std::fs::write(&file, eviction).unwrap();
+    let pods = format!("/api/v1/namespaces/{}/pods", scene.namespace());
+    scene.kubectl(&format!(
+        "create --raw {pods}/drained/eviction -f {}",
+        file.display()
+    ));
+    scene.until_is("pods", "{.items}", "[]");
+    let refusal = scene
+        .attempt(&format!("get --raw {pods}?resourceVersion=abc"))
+        .unwrap_err();
+    scene.has("a bad resource version", &refusal, "(BadRequest)");
+}

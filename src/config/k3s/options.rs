@@ -134,7 +134,7 @@ pub static OPTIONS: &[K3sOption] = &[
     option("docker", Switch, Both, Refused("cri-dockerd is not included; remove the option to use containerd, or use --container-runtime-endpoint")),
     option("default-runtime", One, Both, Refused("the built-in containerd only has runc; configure the runtime in your own containerd and use --container-runtime-endpoint"))
         .except(&[("runc", Ignored("runc is the default"))]),
-    option("nonroot-devices", Switch, Both, Ignored("there are no device plugins")),
+    option("nonroot-devices", Switch, Both, Ignored("devices keep the owner they have on the host; add their group to supplementalGroups")),
     option("image-service-endpoint", One, Both, Refused("a separate image service is not supported; use --container-runtime-endpoint alone")),
     option("image-credential-provider-bin-dir", One, Both, NO_CREDENTIAL_PROVIDERS),
     option("image-credential-provider-config", One, Both, NO_CREDENTIAL_PROVIDERS),

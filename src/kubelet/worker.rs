@@ -11,6 +11,8 @@ pub(crate) mod jobs;
 pub(crate) mod mailbox;
 mod memory;
 mod probing;
+mod resize_state;
+mod volume_state;
 
 use crate::context::Context;
 use crate::dirs::PodDirs;
@@ -217,7 +219,7 @@ impl Worker {
             self.memory.verdict.get_or_insert(verdict);
         }
         if let Some(pending) = mail.resize {
-            self.memory.resize_pending = pending;
+            self.memory.resize.pending = pending;
         }
         if mail.objects_changed {
             self.memory.objects_changed();
@@ -234,7 +236,7 @@ impl Worker {
         match progress {
             Progress::Running(run) => {
                 self.due.containers.push(run.id.clone());
-                self.memory.actuated.insert(run.id, run.resources);
+                self.memory.resize.containers.insert(run.id, run.resources);
             }
             Progress::Started(name) => {
                 self.memory.busy.starting.remove(&name);
@@ -271,7 +273,10 @@ impl Worker {
         let memory = &mut self.memory;
         let busy = &mut memory.busy;
         match done {
-            Done::Mounted(outcome) => memory.accept_volumes(*outcome),
+            Done::Mounted(outcome) => {
+                busy.mounting = false;
+                memory.volumes.finish(*outcome, Timestamp::now());
+            }
             Done::SandboxCreated(result) => {
                 busy.creating_sandbox = false;
                 // One that was there before has been taken down for this one.
@@ -306,11 +311,14 @@ impl Worker {
                 memory.note_end(&id, ok);
                 self.due.everything = true;
             }
-            Done::Resized(outcome) => memory.accept_resize(*outcome),
+            Done::Resized(outcome) => {
+                busy.resizing = false;
+                memory.resize.finish(*outcome);
+            }
             Done::Released(ok) => {
                 busy.releasing = false;
                 if ok {
-                    memory.volumes = Volumes::Released;
+                    memory.volumes.phase = Volumes::Released;
                 } else {
                     memory.release_failures += 1;
                 }
@@ -343,7 +351,7 @@ impl Worker {
             plan = self.plan(now);
         }
         self.wake_at = plan.wake_at;
-        if let Some(at) = self.memory.renew_at
+        if let Some(at) = self.memory.volumes.next_renewal(now)
             && plan.stop.is_none()
         {
             self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
@@ -497,8 +505,8 @@ impl Worker {
                 status: memory.previous.clone(),
                 runtime: memory.observer.state.clone(),
                 logs: self.dirs.logs.clone(),
-                volumes: memory.mounted.clone(),
-                is_released: memory.volumes == Volumes::Released,
+                volumes: memory.volumes.mounted.clone(),
+                is_released: memory.volumes.phase == Volumes::Released,
             },
         );
     }
@@ -544,7 +552,7 @@ impl Worker {
             Action::Resize(names) => {
                 self.memory.busy.resizing = true;
                 let runs = self.memory.runs_of(&names);
-                let failures = self.memory.resize_failures;
+                let failures = self.memory.resize.failures;
                 self.spawn(scope.resize(runs, failures));
             }
             Action::StopSandbox(id) => {
@@ -599,8 +607,7 @@ impl Worker {
             return;
         };
         self.memory.busy.mounting = true;
-        self.memory.remount = false;
-        let tokens = self.memory.tokens.clone();
+        let tokens = self.memory.volumes.begin();
         let pod_ips = self.memory.observer.state.ips().to_vec();
         let handle = self.spawn(scope.mount(held, tokens, pod_ips));
         self.keep_cancellable(handle);
@@ -620,7 +627,7 @@ impl Worker {
             dirs: self.dirs.clone(),
             sandbox,
             runtime: self.memory.observer.state.clone(),
-            volumes: self.memory.mounted.clone(),
+            volumes: self.memory.volumes.mounted.clone(),
             held,
             disk: Arc::clone(&self.disk),
             names: names.clone(),

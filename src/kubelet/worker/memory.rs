@@ -1,25 +1,19 @@
 //! What a worker remembers of its pod between two plans.
 
-use super::jobs::{MountOutcome, ResizeOutcome};
+use super::resize_state::ResizeState;
+use super::volume_state::VolumeState;
 use crate::backoff::Backoff;
 use crate::objects::Held;
 use crate::observe::{Known, Observer};
-use crate::plan::{
-    Busy, Observed, ProbeState, ResizePending, StartFailure, Verdict, Volumes, crash_key,
-};
+use crate::plan::{Busy, Observed, ProbeState, StartFailure, Verdict, crash_key};
 use crate::pod;
 use crate::probes::Kind;
 use crate::state::{Instance, RunState};
-use crate::volumes::MountedVolumes;
-use crate::volumes::token::Tokens;
-use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Pod, PodStatus, ResourceRequirements};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-
-const FIRST_MOUNT_RETRY: SignedDuration = SignedDuration::from_millis(500);
-const LAST_MOUNT_RETRY: SignedDuration = SignedDuration::from_secs(122);
 
 #[derive(Default)]
 pub(super) struct Memory {
@@ -45,21 +39,9 @@ pub(super) struct Memory {
     /// An event has told that the network is missing.
     pub network_announced: bool,
     pub redefined: HashSet<String>,
-    pub actuated: HashMap<String, ResourceRequirements>,
-    /// The pod-level resources that its cgroup has.
-    pub pod_actuated: Option<ResourceRequirements>,
-    pub resize_pending: Option<ResizePending>,
-    pub resize_error: Option<String>,
-    pub resize_failures: u32,
+    pub resize: ResizeState,
     pub held: Option<Arc<Held>>,
-    pub volumes: Volumes,
-    pub mounted: MountedVolumes,
-    pub tokens: Tokens,
-    pub renew_at: Option<Timestamp>,
-    pub mount_failures: u32,
-    pub mount_retry_at: Option<Timestamp>,
-    /// Something changed while volumes were being set up.
-    pub remount: bool,
+    pub volumes: VolumeState,
     pub busy: Busy,
     pub verdict: Option<Verdict>,
     pub stopping_since: Option<Timestamp>,
@@ -83,14 +65,8 @@ fn status_value(pod: &Pod) -> Value {
 
 impl Memory {
     pub fn new(pod: Arc<Pod>, is_gone: bool) -> Self {
-        // A resize may have come while the agent was stopped.
-        let seen = pod
-            .status
-            .as_ref()
-            .and_then(|status| status.observed_generation);
-        let is_current = seen.is_none() || seen == pod.metadata.generation;
         Self {
-            pod_actuated: pod::spec(&pod).resources.clone().filter(|_| is_current),
+            resize: ResizeState::new(&pod),
             previous: pod.status.clone().unwrap_or_default(),
             reported: status_value(&pod),
             pod,
@@ -105,11 +81,6 @@ impl Memory {
         network_ready: bool,
         now: Timestamp,
     ) -> Observed<'a> {
-        let is_due = self.renew_at.is_some_and(|at| now >= at);
-        let volumes = match self.volumes {
-            Volumes::Mounted if is_due => Volumes::Stale,
-            volumes => volumes,
-        };
         Observed {
             pod: &self.pod,
             previous: &self.previous,
@@ -118,12 +89,12 @@ impl Memory {
             failures: &self.failures,
             crashes: &self.crashes,
             redefined: &self.redefined,
-            actuated: &self.actuated,
-            resize_pending: self.resize_pending.as_ref(),
-            is_pod_resize_due: self.pod_actuated != pod::spec(&self.pod).resources,
-            resize_error: self.resize_error.as_deref(),
-            volumes,
-            mount_retry_at: self.mount_retry_at,
+            actuated: &self.resize.containers,
+            resize_pending: self.resize.pending.as_ref(),
+            is_pod_resize_due: self.resize.is_pod_resize_due(&self.pod),
+            resize_error: self.resize.error.as_deref(),
+            volumes: self.volumes.at(now),
+            mount_retry_at: self.volumes.retry_at(),
             busy: &self.busy,
             verdict: self.verdict.as_ref(),
             stopping_since: self.stopping_since,
@@ -155,7 +126,7 @@ impl Memory {
         // An ephemeral container may be the first to use a volume.
         let uses_more = pod::used_volumes(&pod).count() > pod::used_volumes(&self.pod).count();
         if uses_more || shows_itself && metadata(&pod) != metadata(&self.pod) {
-            self.make_stale();
+            self.volumes.invalidate();
         }
         self.reported = status_value(&pod);
         self.pod = pod;
@@ -199,48 +170,12 @@ impl Memory {
         }
     }
 
-    fn make_stale(&mut self) {
-        if self.volumes == Volumes::Mounted {
-            self.volumes = Volumes::Stale;
-        }
-        self.remount = true;
-        self.mount_retry_at = None;
-    }
-
     /// An object that the pod refers to has changed: volumes may show something else now, and
     /// containers that could not be configured may have become possible.
     pub fn objects_changed(&mut self) {
-        self.make_stale();
+        self.volumes.invalidate();
         self.failures
             .retain(|_, failure| failure.reason != "CreateContainerConfigError");
-    }
-
-    pub fn accept_volumes(&mut self, outcome: MountOutcome) {
-        self.busy.mounting = false;
-        self.tokens = outcome.tokens;
-        self.renew_at = outcome.renew_at;
-        if self.volumes == Volumes::Released {
-            return;
-        }
-        if outcome.is_complete {
-            self.mounted = outcome.volumes;
-            self.mount_failures = 0;
-            self.mount_retry_at = None;
-            self.volumes = if self.remount {
-                Volumes::Stale
-            } else {
-                Volumes::Mounted
-            };
-        } else if !self.remount {
-            let factor = 1 << self.mount_failures.min(10);
-            let delay = (FIRST_MOUNT_RETRY * factor).min(LAST_MOUNT_RETRY);
-            self.mount_retry_at = Some(Timestamp::now() + delay);
-            self.mount_failures += 1;
-            // What stands stays usable.
-            if self.volumes != Volumes::Unmounted {
-                self.volumes = Volumes::Stale;
-            }
-        }
     }
 
     pub fn probe_said(&mut self, container_id: String, kind: Kind, verdict: bool) {
@@ -255,7 +190,8 @@ impl Memory {
     /// Runs found at start have what the status said of them; those gone are forgotten.
     pub fn note_runs(&mut self) {
         let state = &self.observer.state;
-        self.actuated
+        self.resize
+            .containers
             .retain(|id, _| state.instances.iter().any(|i| i.id == *id));
         self.probes
             .retain(|id, _| state.instances.iter().any(|i| i.id == *id));
@@ -264,7 +200,7 @@ impl Memory {
             is_sandbox || state.instances.iter().any(|i| i.id == *id)
         });
         for run in state.live() {
-            if self.actuated.contains_key(&run.id) {
+            if self.resize.containers.contains_key(&run.id) {
                 continue;
             }
             let rows = self.previous.container_statuses.iter().flatten();
@@ -283,7 +219,7 @@ impl Memory {
             };
             let has = known.and_then(|row| row.resources.clone());
             let has = has.or_else(asked).unwrap_or_default();
-            self.actuated.insert(run.id.clone(), has);
+            self.resize.containers.insert(run.id.clone(), has);
         }
     }
 
@@ -307,19 +243,6 @@ impl Memory {
             .iter()
             .filter_map(|name| Some((state.latest(name)?.id.clone(), name.clone())))
             .collect()
-    }
-
-    pub fn accept_resize(&mut self, outcome: ResizeOutcome) {
-        self.busy.resizing = false;
-        self.actuated.extend(outcome.given);
-        if outcome.error.is_none() {
-            self.pod_actuated = outcome.pod_resources;
-        }
-        self.resize_failures = match &outcome.error {
-            Some(_) => self.resize_failures + 1,
-            None => 0,
-        };
-        self.resize_error = outcome.error;
     }
 
     pub fn instance(&self, id: &str) -> Option<&Instance> {
@@ -361,7 +284,7 @@ mod tests {
                          "started": true, "containerID": "containerd://side"});
         pod.status = serde_json::from_value(json!({"initContainerStatuses": [row]})).unwrap();
         let mut memory = Memory::new(Arc::new(pod), false);
-        memory.volumes = Volumes::Mounted;
+        memory.volumes.phase = crate::plan::Volumes::Mounted;
         memory.observer.state.sandboxes.push(crate::state::Sandbox {
             id: "s0".into(),
             attempt: 0,

@@ -1,0 +1,105 @@
+//! Where a pod's volumes stand, and when they are next set up.
+
+use super::jobs::MountOutcome;
+use crate::plan::Volumes;
+use crate::volumes::MountedVolumes;
+use crate::volumes::token::Tokens;
+use jiff::{SignedDuration, Timestamp};
+
+const FIRST_RETRY: SignedDuration = SignedDuration::from_millis(500);
+const LAST_RETRY: SignedDuration = SignedDuration::from_secs(122);
+
+#[derive(Default)]
+pub(super) struct VolumeState {
+    pub phase: Volumes,
+    pub mounted: MountedVolumes,
+    tokens: Tokens,
+    renew_at: Option<Timestamp>,
+    failures: u32,
+    retry_at: Option<Timestamp>,
+    /// Something changed since the last attempt began.
+    is_outdated: bool,
+}
+
+impl VolumeState {
+    pub fn at(&self, now: Timestamp) -> Volumes {
+        match self.phase {
+            Volumes::Mounted if self.renew_at.is_some_and(|at| now >= at) => Volumes::Stale,
+            phase => phase,
+        }
+    }
+
+    pub fn retry_at(&self) -> Option<Timestamp> {
+        self.retry_at
+    }
+
+    /// Never in the past: a renewal that is due is under way or waits for its retry, and the worker would spin meanwhile.
+    pub fn next_renewal(&self, now: Timestamp) -> Option<Timestamp> {
+        self.renew_at.filter(|at| *at > now)
+    }
+
+    pub fn invalidate(&mut self) {
+        if self.phase == Volumes::Mounted {
+            self.phase = Volumes::Stale;
+        }
+        self.is_outdated = true;
+        self.retry_at = None;
+    }
+
+    /// An attempt begins; returns the tokens that it may reuse.
+    pub fn begin(&mut self) -> Tokens {
+        self.is_outdated = false;
+        self.tokens.clone()
+    }
+
+    pub fn finish(&mut self, outcome: MountOutcome, now: Timestamp) {
+        self.tokens = outcome.tokens;
+        self.renew_at = outcome.renew_at;
+        if self.phase == Volumes::Released {
+            return;
+        }
+        if outcome.is_complete {
+            self.mounted = outcome.volumes;
+            self.failures = 0;
+            self.retry_at = None;
+            self.phase = if self.is_outdated {
+                Volumes::Stale
+            } else {
+                Volumes::Mounted
+            };
+        } else if !self.is_outdated {
+            let factor = 1 << self.failures.min(10);
+            self.retry_at = Some(now + (FIRST_RETRY * factor).min(LAST_RETRY));
+            self.failures += 1;
+            // What stands stays usable.
+            if self.phase != Volumes::Unmounted {
+                self.phase = Volumes::Stale;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::at;
+
+    #[test]
+    fn a_renewal_that_is_due_makes_volumes_stale_and_wakes_nobody() {
+        let mut state = VolumeState::default();
+        let outcome = MountOutcome {
+            is_complete: true,
+            renew_at: Some(at(60)),
+            ..MountOutcome::default()
+        };
+        state.finish(outcome, at(0));
+        assert_eq!(
+            (state.at(at(59)), state.next_renewal(at(59))),
+            (Volumes::Mounted, Some(at(60)))
+        );
+        assert_eq!(
+            (state.at(at(60)), state.next_renewal(at(60))),
+            (Volumes::Stale, None)
+        );
+    }
+}

@@ -13,7 +13,7 @@ use sampan_netlink::nft::{
 use super::names::{
     CLUSTER_IPS, CLUSTER_IPS_CHECK, ENDPOINTS_CHECK, FIREWALL_CHECK, FIREWALL_IPS, HAIRPIN,
     MASQUERADING, NO_ENDPOINT_NODE_PORTS, NO_ENDPOINT_SERVICES, NODE_PORTS_CHECK, REJECT,
-    SERVICE_IPS, SERVICE_NODE_PORTS, SERVICES, STRAYS_CHECK,
+    SERVICE_IPS, SERVICE_NODE_PORTS, SERVICES, STRAYS_CHECK, UNMASQUERADED,
 };
 use crate::settings::Node;
 
@@ -157,6 +157,7 @@ fn define_sets(rules: &mut Ruleset, family: Family) {
     for name in [SERVICE_NODE_PORTS, NO_ENDPOINT_NODE_PORTS] {
         rules.set(name, Set::new(node_port).mapping_to(SetData::Verdict));
     }
+    rules.set(UNMASQUERADED, Set::new(destination));
     rules.set(CLUSTER_IPS, Set::new([address]));
     let hairpin = [address, address, KeyType::Protocol, KeyType::Port];
     rules.set(HAIRPIN, Set::new(hairpin));
@@ -222,6 +223,11 @@ fn masquerading(node: &Node) -> Vec<Rule> {
         Field::DestinationPort,
     ];
     vec![
+        Rule::new()
+            .with(has_mark(node.masquerade_bit))
+            .with(in_set(&destination_fields(node), UNMASQUERADED))
+            .with(clear_mark(node.masquerade_bit))
+            .comment("replies of a local endpoint pass this node anyway"),
         Rule::new()
             .with(has_mark(node.masquerade_bit))
             .with(clear_mark(node.masquerade_bit))

@@ -8,6 +8,7 @@ pub(super) const SERVICE_NODE_PORTS: &str = "service-nodeports";
 pub(super) const NO_ENDPOINT_SERVICES: &str = "no-endpoint-services";
 pub(super) const NO_ENDPOINT_NODE_PORTS: &str = "no-endpoint-nodeports";
 pub(super) const FIREWALL_IPS: &str = "firewall-ips";
+pub(super) const UNMASQUERADED: &str = "local-load-balancer-endpoints";
 pub(super) const HAIRPIN: &str = "hairpin-connections";
 
 pub(super) const SERVICES: &str = "services";

@@ -20,7 +20,7 @@ use sampan_netlink::nft::{
 
 use super::names::{
     self, CLUSTER_IPS, FIREWALL_IPS, HAIRPIN, NO_ENDPOINT_NODE_PORTS, NO_ENDPOINT_SERVICES, REJECT,
-    SERVICE_IPS, SERVICE_NODE_PORTS,
+    SERVICE_IPS, SERVICE_NODE_PORTS, UNMASQUERADED,
 };
 use crate::model::{self, Backed, Endpoint, ServicePort};
 use crate::settings::Node;
@@ -124,6 +124,19 @@ impl PortRenderer<'_> {
             self.reach(map, refusals, key.bytes(), &chain, served);
         }
         self.firewall();
+        self.keep_client_address();
+    }
+
+    /// A load balancer's endpoint on this node sees the client's address, whatever the traffic policy.
+    fn keep_client_address(&mut self) {
+        if self.port.load_balancer_ips.is_empty() {
+            return;
+        }
+        for endpoint in self.choice.cluster.iter().filter(|e| e.local) {
+            let key = Key::new().address(endpoint.address);
+            let key = key.protocol(self.port.protocol).port(endpoint.port);
+            self.rules.element(UNMASQUERADED, key.bytes(), None);
+        }
     }
 
     /// Even where outsiders are refused, the external chain lets this node's own pods through.

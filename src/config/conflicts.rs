@@ -31,6 +31,10 @@ pub enum Conflict {
         "{range} contains {address}, an address of this host: choose a CIDR outside the host's networks"
     )]
     HoldsNode { range: String, address: IpAddr },
+    #[error("{first} overlaps {second}: choose free addresses of the nodes' network")]
+    VirtualAddress { first: String, second: String },
+    #[error("--api-vip needs the server's node to announce the address: remove --disable-agent")]
+    VipWithoutNode,
 }
 
 /// An option with one of its ranges, as the user would write it.
@@ -60,6 +64,7 @@ fn given<'a>(option: &'static str, ranges: &'a [IpNet]) -> Vec<Given<'a>> {
 pub fn of_settings(settings: &Settings) -> Vec<Conflict> {
     let mut found = of_ranges(&ranges(settings));
     found.extend(of_dns(settings));
+    found.extend(of_virtual_addresses(settings));
     found.extend(with_machine(settings, &settings.node_ips));
     found
 }
@@ -92,6 +97,44 @@ fn of_ranges(all: &[Given<'_>]) -> Vec<Conflict> {
 
 fn overlap(one: &IpNet, other: &IpNet) -> bool {
     one.contains(&other.network()) || other.contains(&one.network())
+}
+
+/// `--lb-pool` and `--api-vip` may share no address with each other, the cluster's ranges or this node.
+fn of_virtual_addresses(settings: &Settings) -> Vec<Conflict> {
+    let pools = settings.lb_pool.iter();
+    let pools = pools.map(|pool| {
+        (
+            format!("--lb-pool={}-{}", pool.start(), pool.end()),
+            pool.clone(),
+        )
+    });
+    let vip = settings
+        .api_vip
+        .map(|ip| (format!("--api-vip={ip}"), ip..=ip));
+    let nodes = settings.node_ips.iter();
+    let mut taken: Vec<_> = nodes
+        .map(|&ip| (format!("--node-ip={ip}"), ip..=ip))
+        .collect();
+    for given in ranges(settings) {
+        taken.push((
+            given.text(),
+            given.range.network()..=given.range.broadcast(),
+        ));
+    }
+    let mut found = Vec::new();
+    for (first, range) in pools.chain(vip) {
+        for (second, other) in &taken {
+            if range.start() <= other.end() && other.start() <= range.end() {
+                let (first, second) = (first.clone(), second.clone());
+                found.push(Conflict::VirtualAddress { first, second });
+            }
+        }
+        taken.push((first, range));
+    }
+    if settings.api_vip.is_some() && settings.disable_agent {
+        found.push(Conflict::VipWithoutNode);
+    }
+    found
 }
 
 fn of_dns(settings: &Settings) -> Vec<Conflict> {
@@ -166,6 +209,20 @@ mod tests {
     fn said(settings: &Settings) -> Vec<String> {
         let all = of_settings(settings);
         all.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn virtual_addresses_overlap_nothing() {
+        let mut given = settings("10.42.0.0/16", "10.43.0.0/16", &[]);
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        given.lb_pool = vec![ip("10.0.0.10")..=ip("10.0.0.20")];
+        given.api_vip = Some(ip("10.0.0.21"));
+        assert!(said(&given).is_empty());
+        for (vip, other) in [("10.0.0.20", "--lb-pool"), ("10.43.1.1", "--service-cidr")] {
+            given.api_vip = Some(ip(vip));
+            let expected = format!("--api-vip={vip} overlaps {other}");
+            assert!(said(&given)[0].starts_with(&expected), "{expected}");
+        }
     }
 
     #[test]

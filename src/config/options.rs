@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use crate::settings::{RaftProfile, Settings};
 use crate::values::{
-    any_address, boolean, data_dir, domain, file_mode, host_name, key_value, lifetime, net,
-    node_address, node_name, non_empty, port, port_range, reached_address, server_url, set,
-    snapshotter, socket_path, subject_name, taint,
+    absolute_directory, address_range, any_address, boolean, data_dir, domain, file_mode,
+    host_name, key_value, lifetime, net, node_address, node_name, non_empty, port, port_range,
+    reached_address, server_url, set, snapshotter, socket_path, subject_name, taint,
 };
 use crate::{arguments, k3s};
 
@@ -558,6 +558,55 @@ pub static OPTIONS: &[OptionRow] = &[
         |s, v| {
             s.disable
                 .extend(boolean(v)?.then(|| "kube-proxy".to_owned()));
+            Ok(())
+        },
+    ),
+    row(
+        "disable-helm-controller",
+        Switch,
+        "",
+        Some("false"),
+        Server,
+        "The same as --disable=helm-controller",
+        |s, v| {
+            s.disable
+                .extend(boolean(v)?.then(|| "helm-controller".to_owned()));
+            Ok(())
+        },
+    ),
+    row(
+        "default-local-storage-path",
+        One,
+        "DIR",
+        None,
+        Both,
+        "Directory for new local-path volumes; a server's value applies to every node that sets none (default: DATA-DIR/storage)",
+        |s, v| {
+            s.local_storage_path = Some(absolute_directory(v)?);
+            Ok(())
+        },
+    ),
+    row(
+        "lb-pool",
+        List,
+        "RANGE",
+        None,
+        Server,
+        "Free addresses of the nodes' network, as FIRST-LAST or a CIDR; each LoadBalancer Service gets one (default: Services share the node IPs)",
+        |s, v| {
+            s.lb_pool.push(address_range(v)?);
+            Ok(())
+        },
+    ),
+    row(
+        "api-vip",
+        One,
+        "IP",
+        None,
+        Server,
+        "Free address of the servers' network at which one live server serves the API; it is added to the API server's certificate",
+        |s, v| {
+            s.api_vip = Some(node_address(v)?);
             Ok(())
         },
     ),

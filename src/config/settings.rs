@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -50,6 +51,10 @@ pub struct Settings {
     pub disable_controller_manager: bool,
     /// In lower case; the daemon resolves them against its component table.
     pub disable: Vec<String>,
+    /// `--default-local-storage-path`.
+    pub local_storage_path: Option<PathBuf>,
+    pub lb_pool: Vec<RangeInclusive<IpAddr>>,
+    pub api_vip: Option<IpAddr>,
     pub container_runtime_endpoint: Option<PathBuf>,
     pub private_registry: PathBuf,
     pub disable_default_registry_endpoint: bool,
@@ -143,6 +148,11 @@ impl Settings {
 
     pub fn agent_dir(&self) -> PathBuf {
         self.data_dir.join("agent")
+    }
+
+    /// Where local-path volumes are unless `--default-local-storage-path` is set.
+    pub fn storage_dir(&self) -> PathBuf {
+        self.data_dir.join("storage")
     }
 
     /// The cluster's DNS address: as given, else the tenth address of the first service range.

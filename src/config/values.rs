@@ -74,6 +74,16 @@ pub(crate) fn data_dir(value: &str) -> Result<PathBuf, String> {
     }
 }
 
+/// A directory that means the same on every node, whatever its working directory.
+pub(crate) fn absolute_directory(value: &str) -> Result<PathBuf, String> {
+    let path = PathBuf::from(non_empty(value)?);
+    let climbs = path.components().any(|part| part.as_os_str() == "..");
+    match path.is_absolute() && path.file_name().is_some() && !climbs {
+        true => Ok(path.components().collect()),
+        false => Err("expected an absolute path without .., such as /mnt/ssd/volumes".to_owned()),
+    }
+}
+
 // === addresses and ports ===
 
 /// What one can listen on.
@@ -116,6 +126,34 @@ pub(crate) fn node_address(value: &str) -> Result<IpAddr, String> {
     Err(format!(
         "this is {what}, which other machines cannot reach; expected an address of this machine in your network"
     ))
+}
+
+/// `FIRST-LAST`, one address, or a CIDR. An IPv4 CIDR loses the addresses that end in .0 and .255 at its edges.
+pub(crate) fn address_range(value: &str) -> Result<std::ops::RangeInclusive<IpAddr>, String> {
+    let (first, last) = match (value.parse::<IpNet>(), value.split_once('-')) {
+        (Ok(IpNet::V4(range)), _) => {
+            let (first, last) = (range.network().to_bits(), range.broadcast().to_bits());
+            let first = first + u32::from(first & 0xff == 0 && first < last);
+            let last = last - u32::from(last & 0xff == 0xff && first < last);
+            (IpAddr::V4(first.into()), IpAddr::V4(last.into()))
+        }
+        (Ok(range), _) => (range.network(), range.broadcast()),
+        (_, ends) => {
+            let (first, last) = ends.unwrap_or((value, value));
+            let expected = "a range such as 192.168.1.240-192.168.1.250 or 192.168.1.240/28";
+            (
+                parse(first.trim(), expected)?,
+                parse(last.trim(), expected)?,
+            )
+        }
+    };
+    for end in [first, last] {
+        node_address(&end.to_string()).map_err(|_| format!("{end} cannot be used on a network"))?;
+    }
+    if first.is_ipv4() != last.is_ipv4() || first > last {
+        return Err("expected two addresses of one family, the lower one first".to_owned());
+    }
+    Ok(first..=last)
 }
 
 fn is_link_local(address: IpAddr) -> bool {
@@ -361,6 +399,28 @@ pub(crate) fn socket_path(value: &str) -> Result<PathBuf, String> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn address_ranges_are_read_in_every_notation() {
+        for (text, expected) in [
+            ("10.0.0.5 - 10.0.0.9", "10.0.0.5..=10.0.0.9"),
+            ("10.0.0.5", "10.0.0.5..=10.0.0.5"),
+            ("10.0.0.16/28", "10.0.0.16..=10.0.0.31"),
+            ("10.0.0.0/24", "10.0.0.1..=10.0.0.254"),
+            ("FD00::10/126", "fd00::10..=fd00::13"),
+        ] {
+            assert_eq!(format!("{:?}", address_range(text).unwrap()), expected);
+        }
+        for text in [
+            "",
+            "10.0.0.9-10.0.0.5",
+            "10.0.0.5-9",
+            "10.0.0.5-fd00::1",
+            "127.0.0.0/8",
+        ] {
+            assert!(address_range(text).is_err(), "{text}");
+        }
+    }
 
     /// `check` accepts all of the first and none of the second.
     fn hold<T: std::fmt::Debug>(check: fn(&str) -> Result<T, String>, good: &[&str], bad: &[&str]) {

@@ -44,7 +44,8 @@ const S3_DETAIL: Verdict = Ignored("it only applies to etcd-s3");
 const NO_FLANNEL: Verdict =
     Refused("the pod network is not flannel; remove the option, or use --disable=network");
 const NO_CLOUD_CONTROLLER: Verdict = Ignored("there is no cloud controller manager");
-const NO_HELM: Verdict = Ignored("there is no Helm controller");
+const NO_HELM_JOBS: Verdict =
+    Ignored("the Helm controller runs the server's helm executable, not a Job");
 const NO_LOAD_BALANCER: Verdict = Ignored("agents connect to the API server directly");
 const NO_CREDENTIAL_PROVIDERS: Verdict = Refused(
     "credential provider plugins are not supported; use imagePullSecrets or registries.yaml",
@@ -121,11 +122,9 @@ pub static OPTIONS: &[K3sOption] = &[
     // Packaged components
     option("disable-cloud-controller", Switch, Server, NO_CLOUD_CONTROLLER),
     option("kube-cloud-controller-manager-arg", Many, Server, NO_CLOUD_CONTROLLER),
-    option("disable-helm-controller", Switch, Server, NO_HELM),
-    option("helm-job-image", One, Server, NO_HELM),
-    option("helm-controller-arg", Many, Server, NO_HELM),
-    option("servicelb-namespace", One, Server, Ignored("there is no ServiceLB")),
-    option("default-local-storage-path", One, Server, Ignored("there is no local-path provisioner")),
+    option("helm-job-image", One, Server, NO_HELM_JOBS),
+    option("helm-controller-arg", Many, Server, NO_HELM_JOBS),
+    option("servicelb-namespace", One, Server, Ignored("ServiceLB needs no Pods")),
     option("embedded-registry", Switch, Server, Ignored("there is no embedded registry mirror: each node pulls its own images")),
     option("supervisor-metrics", Switch, Server, Ignored("the API server always serves /metrics")),
     option("system-default-registry", One, Both, NO_SYSTEM_IMAGES),

@@ -34,7 +34,7 @@
 //! | 2 | `installer` | `sampan install`: option merging, service files, packages, the list of installed files |
 //! | 3 | `client` | `Transport`, informers, listers, work queues, events |
 //! | 3 | `apiserver` | HTTP front, filters, the generic registry, admission, watch cache, discovery, subresources |
-//! | 4 | `controllers` `scheduler` `kubelet` `proxy` `network` `dns` | the actors: never each other, never `store` or `apiserver` |
+//! | 4 | `controllers` `scheduler` `kubelet` `proxy` `network` `dns` `ingress` `addons` | the actors: never each other, never `store` or `apiserver` |
 //! | 5 | `cluster` | joining nodes and servers, connections between servers, node identity, certificate life cycle |
 //! | 7 | `daemon` `cli` | the component table; build server and agent from settings; one file per subcommand |
 //!

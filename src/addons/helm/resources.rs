@@ -1,0 +1,233 @@
+//! The resources of `helm.cattle.io/v1`, and their CRDs.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
+use sampan_client::client::target_of;
+use sampan_client::{Client, Error, ListParams, Reconciler, Resource};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::FINALIZER;
+use crate::SYSTEM_NAMESPACE;
+
+/// On our CRDs. Those without it belong to a Helm controller that the user has installed, and so do their objects.
+const OWN_LABEL: &str = "sampan.io/helm-controller";
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct HelmChart {
+    pub(super) metadata: ObjectMeta,
+    pub(super) spec: ChartSpec,
+    pub(super) status: ChartStatus,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct HelmChartConfig {
+    pub(super) metadata: ObjectMeta,
+    pub(super) spec: Values,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ChartSpec {
+    pub(super) chart: String,
+    pub(super) chart_content: String,
+    pub(super) repo: String,
+    #[serde(rename = "repoCA")]
+    pub(super) repo_ca: String,
+    pub(super) version: String,
+    pub(super) target_namespace: String,
+    pub(super) timeout: String,
+    pub(super) create_namespace: bool,
+    pub(super) take_ownership: bool,
+    #[serde(rename = "insecureSkipTLSVerify")]
+    pub(super) insecure_skip_tls_verify: bool,
+    #[serde(rename = "plainHTTP")]
+    pub(super) plain_http: bool,
+    pub(super) auth_pass_credentials: bool,
+    pub(super) auth_secret: Option<SecretReference>,
+    pub(super) docker_registry_secret: Option<SecretReference>,
+    pub(super) set: BTreeMap<String, Value>,
+    #[serde(flatten)]
+    pub(super) values: Values,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Values {
+    pub(super) values: Value,
+    pub(super) values_content: String,
+    pub(super) values_secrets: Vec<SecretReference>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct SecretReference {
+    pub(super) name: String,
+    pub(super) keys: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ChartStatus {
+    pub(super) conditions: Vec<Condition>,
+    /// Of the arguments and files with which the release was installed.
+    pub(super) digest: Option<String>,
+    pub(super) release_namespace: Option<String>,
+    /// Helm was started and has not been seen to end.
+    pub(super) running: bool,
+}
+
+macro_rules! resource {
+    ($type:ident, $plural:literal) => {
+        impl k8s_openapi::Resource for $type {
+            const API_VERSION: &str = "helm.cattle.io/v1";
+            const GROUP: &str = "helm.cattle.io";
+            const KIND: &str = stringify!($type);
+            const VERSION: &str = "v1";
+            const URL_PATH_SEGMENT: &str = $plural;
+            type Scope = k8s_openapi::NamespaceResourceScope;
+        }
+
+        impl k8s_openapi::Metadata for $type {
+            type Ty = ObjectMeta;
+
+            fn metadata(&self) -> &ObjectMeta {
+                &self.metadata
+            }
+
+            fn metadata_mut(&mut self) -> &mut ObjectMeta {
+                &mut self.metadata
+            }
+        }
+    };
+}
+
+resource!(HelmChart, "helmcharts");
+resource!(HelmChartConfig, "helmchartconfigs");
+
+impl HelmChart {
+    /// Also the name of the release.
+    pub(super) fn name(&self) -> &str {
+        self.metadata.name.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn target_namespace(&self) -> &str {
+        Some(self.spec.target_namespace.as_str())
+            .filter(|name| !name.is_empty())
+            .unwrap_or(SYSTEM_NAMESPACE)
+    }
+
+    /// Where helm last ran.
+    pub(super) fn release_namespace(&self) -> &str {
+        self.status
+            .release_namespace
+            .as_deref()
+            .unwrap_or(self.target_namespace())
+    }
+
+    pub(super) fn has_finalizer(&self) -> bool {
+        self.metadata
+            .finalizers
+            .iter()
+            .flatten()
+            .any(|name| name == FINALIZER)
+    }
+}
+
+/// Creates the CRDs that do not exist.
+pub async fn ensure_definitions(client: &Client) -> Result<(), Error> {
+    let (text, open) = (
+        json!({"type": "string"}),
+        json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}),
+    );
+    let reference = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"name": text, "keys": {"type": "array", "items": text}}});
+    let values = json!({"values": open, "valuesContent": text, "valuesSecrets": {"type": "array", "items": reference}});
+    let mut chart = values.clone();
+    for (schema, fields) in [
+        (
+            &text,
+            "chart chartContent repo repoCA version targetNamespace timeout",
+        ),
+        (
+            &json!({"type": "boolean"}),
+            "createNamespace takeOwnership insecureSkipTLSVerify plainHTTP authPassCredentials",
+        ),
+        (&reference, "authSecret dockerRegistrySecret"),
+        (&open, "set"),
+    ] {
+        fields
+            .split(' ')
+            .for_each(|field| chart[field] = schema.clone());
+    }
+    let columns = [
+        ("Chart", ".spec.chart"),
+        ("Version", ".spec.version"),
+        ("TargetNamespace", ".spec.targetNamespace"),
+        ("Status", ".status.conditions[0].reason"),
+    ];
+    ensure::<HelmChart>(client, chart, &columns).await?;
+    ensure::<HelmChartConfig>(client, values, &[]).await
+}
+
+/// Fields of k3s that only concern its Jobs are stored and ignored.
+async fn ensure<K: Resource>(
+    client: &Client,
+    spec: Value,
+    columns: &[(&str, &str)],
+) -> Result<(), Error> {
+    let name = format!("{}.{}", K::URL_PATH_SEGMENT, K::GROUP);
+    match client
+        .get_raw(&target_of::<CustomResourceDefinition>(None, Some(&name)))
+        .await
+    {
+        Err(error) if error.is_not_found() => {}
+        found => return found.map(drop),
+    }
+    let column =
+        |(name, path): &(&str, &str)| json!({"name": name, "type": "string", "jsonPath": path});
+    let definition = json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": name, "labels": {OWN_LABEL: "true"}},
+        "spec": {
+            "group": K::GROUP, "scope": "Namespaced", "names": {"kind": K::KIND, "plural": K::URL_PATH_SEGMENT},
+            "versions": [{
+                "name": K::VERSION, "served": true, "storage": true, "subresources": {"status": {}},
+                "additionalPrinterColumns": Vec::from_iter(columns.iter().map(column)),
+                "schema": {"openAPIV3Schema": {"type": "object", "properties": {
+                    "spec": {"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": spec},
+                    "status": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
+                }}},
+            }],
+        },
+    });
+    client
+        .create_raw(
+            &target_of::<CustomResourceDefinition>(None, None),
+            definition,
+        )
+        .await
+        .map(drop)
+}
+
+/// Whether both CRDs are ours and served.
+pub(super) async fn are_ours(api: &Reconciler) -> bool {
+    let ours = api
+        .follow_with::<CustomResourceDefinition>(None, ListParams::labels(OWN_LABEL), |_| true)
+        .await;
+    let is_established = |definition: &CustomResourceDefinition| {
+        let mut conditions = definition
+            .status
+            .iter()
+            .flat_map(|status| status.conditions.iter().flatten());
+        conditions.any(|one| one.type_ == "Established" && one.status == "True")
+    };
+    ours.list(None)
+        .iter()
+        .filter(|one| is_established(one))
+        .count()
+        == 2
+}

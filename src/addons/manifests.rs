@@ -1,0 +1,312 @@
+//! Applies the files of a server's manifests directory, and prunes the objects that have left them.
+
+mod files;
+mod inventory;
+mod parse;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher as _, RandomState};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use sampan_api::{Registry, Target};
+use sampan_client::{
+    Client, DeleteOptions, Error, Patch, Propagation, Reconcile, Reconciler, Recorder,
+};
+use sampan_util::{Backoff, Shutdown};
+use serde_json::Value;
+use tokio::time::Instant;
+
+use self::files::{Scan, Watches};
+use self::inventory::{Entry, Inventory, ObjectId};
+use self::parse::{Document, Problem};
+use crate::warnings::Warnings;
+
+/// How long an object must be absent from every file. Editors and `git checkout` remove files for a moment.
+const PRUNE_DELAY: Duration = Duration::from_secs(10);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
+const CRD: (&str, &str) = ("apiextensions.k8s.io", "CustomResourceDefinition");
+const NAMESPACE: (&str, &str) = ("", "Namespace");
+/// Deleting one of these destroys data.
+const NEVER_PRUNED: [(&str, &str); 4] = [
+    CRD,
+    NAMESPACE,
+    ("", "PersistentVolumeClaim"),
+    ("", "PersistentVolume"),
+];
+
+#[derive(Clone)]
+pub struct Settings {
+    pub server_dir: PathBuf,
+    /// Tells this server's inventory from the others'.
+    pub server_name: String,
+    pub registry: Arc<Registry>,
+}
+
+fn errors_file(server_dir: &Path) -> PathBuf {
+    server_dir.join("manifest-errors")
+}
+
+/// What is wrong with the files now, as `FILE:LINE: message`.
+pub fn errors(server_dir: &Path) -> Vec<String> {
+    let text = std::fs::read_to_string(errors_file(server_dir)).unwrap_or_default();
+    text.lines().map(str::to_owned).collect()
+}
+
+pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
+    let api = Reconciler::new(client.with_field_manager("sampan-manifests"), stop);
+    let mut deployer = Deployer {
+        warnings: Warnings::new(Recorder::new(client, "manifests", &settings.server_name)),
+        watches: Watches::new(api.waker()),
+        inventory: None,
+        applied: HashMap::new(),
+        hasher: RandomState::new(),
+        absent_since: HashMap::new(),
+        failures: 0,
+        settings,
+    };
+    api.run("manifests", &mut deployer).await;
+}
+
+struct Deployer {
+    settings: Settings,
+    warnings: Warnings,
+    watches: Watches,
+    /// `None` until it has been read.
+    inventory: Option<Inventory>,
+    /// Digests of what this run has applied, so that a change of one file writes only its objects.
+    applied: HashMap<ObjectId, u64>,
+    hasher: RandomState,
+    absent_since: HashMap<ObjectId, Instant>,
+    failures: u32,
+}
+
+impl Reconcile for Deployer {
+    async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
+        let directory = self.settings.server_dir.join("manifests");
+        let mut inventory = match self.inventory.clone() {
+            Some(inventory) => inventory,
+            None => Inventory::load(&api.client, &self.settings.server_name).await?,
+        };
+        // If it has had files, an empty one in its place would prune their objects.
+        if inventory.entries.is_empty() && !directory.exists() {
+            drop(sampan_pki::files::create_private_dir(&directory));
+        }
+        let Scan {
+            mut documents,
+            skipped,
+            mut problems,
+        } = self.watches.scan(directory).await;
+        let is_complete = problems.is_empty();
+        documents.sort_by_key(|document| {
+            ![CRD, NAMESPACE].contains(&(document.group(), document.kind()))
+        });
+        let present = self
+            .apply_all(&documents, &mut inventory, &mut problems, &api.client)
+            .await;
+        self.applied.retain(|id, _| present.contains(id));
+        for (id, entry) in &mut inventory.entries {
+            entry.absent = is_complete && !present.contains(id) && !skipped.contains(&entry.file);
+        }
+        // Saved first: if two servers lose a file together, neither may wait for the other.
+        let mut result = inventory.save(&api.client).await;
+        result = result.and(self.prune(&mut inventory, &mut problems, api).await);
+        result = result.and(inventory.save(&api.client).await);
+        self.report(&problems, &inventory, api);
+        self.inventory = Some(inventory);
+        result
+    }
+}
+
+impl Deployer {
+    /// Returns the objects that the files have, applied or not.
+    async fn apply_all(
+        &mut self,
+        documents: &[Document],
+        inventory: &mut Inventory,
+        problems: &mut Vec<Problem>,
+        client: &Client,
+    ) -> BTreeSet<ObjectId> {
+        let mut present = BTreeSet::new();
+        let mut first_of = HashMap::<ObjectId, &Document>::new();
+        for document in documents {
+            let snapshot = self.settings.registry.snapshot();
+            let Some(resource) =
+                snapshot.by_kind(document.group(), document.version(), document.kind())
+            else {
+                present.extend([true, false].map(|namespaced| ObjectId::of(document, namespaced)));
+                problems.push(document.problem(format!(
+                    "the server has no kind {} in {}",
+                    document.kind(),
+                    document.api_version()
+                )));
+                continue;
+            };
+            let id = ObjectId::of(document, resource.is_namespaced());
+            present.insert(id.clone());
+            let first = *first_of.entry(id.clone()).or_insert(document);
+            if !std::ptr::eq(first, document) {
+                if first.object != document.object {
+                    problems.push(document.problem(format!(
+                        "{id} is already defined in {}:{}",
+                        first.file, first.line
+                    )));
+                }
+                continue;
+            }
+            let digest =
+                self.hasher
+                    .hash_one((&document.file, document.modified, &document.object));
+            if self.applied.get(&id) == Some(&digest) {
+                continue;
+            }
+            let target = id.target(document.version(), &resource.plural);
+            match apply(client, &target, document.object.clone()).await {
+                Ok(uid) => {
+                    self.applied.insert(id.clone(), digest);
+                    inventory.entries.insert(
+                        id,
+                        Entry {
+                            file: document.file.clone(),
+                            uid,
+                            absent: false,
+                        },
+                    );
+                }
+                Err(error) => problems.push(document.problem(format!("{id}: {error}"))),
+            }
+        }
+        present
+    }
+
+    async fn prune(
+        &mut self,
+        inventory: &mut Inventory,
+        problems: &mut Vec<Problem>,
+        api: &Reconciler,
+    ) -> Result<(), Error> {
+        self.absent_since
+            .retain(|id, _| inventory.entries.get(id).is_some_and(|entry| entry.absent));
+        let mut due = Vec::new();
+        for (id, entry) in inventory.entries.iter().filter(|(_, entry)| entry.absent) {
+            let since = self
+                .absent_since
+                .entry(id.clone())
+                .or_insert_with(Instant::now);
+            match PRUNE_DELAY.checked_sub(since.elapsed()) {
+                Some(left) if !left.is_zero() => api.again_after(left),
+                _ => due.push((id.clone(), entry.clone())),
+            }
+        }
+        if due.is_empty() {
+            return Ok(());
+        }
+        let elsewhere = inventory.held_by_others(&api.client).await?;
+        for (id, Entry { file, uid, .. }) in due {
+            let (reason, outcome) = if elsewhere.contains(&id) {
+                ("NotPruned", "was left: another server's manifests have it")
+            } else if NEVER_PRUNED.contains(&(&id.group, &id.kind)) {
+                ("NotPruned", "was left: deleting it could destroy data")
+            } else if let Err(error) = self.delete(&id, uid, &api.client).await {
+                problems.push(Problem::of_file(
+                    &file,
+                    format!("cannot prune {id}: {error}"),
+                ));
+                continue;
+            } else {
+                ("Pruned", "was deleted")
+            };
+            let message = format!("{id} is no longer in {file} and {outcome}");
+            tracing::info!("{message}");
+            self.warnings
+                .recorder
+                .record(inventory.reference(), false, reason, message);
+            inventory.entries.remove(&id);
+        }
+        Ok(())
+    }
+
+    async fn delete(&self, id: &ObjectId, uid: String, client: &Client) -> Result<(), Error> {
+        let snapshot = self.settings.registry.snapshot();
+        let found = snapshot
+            .with_objects()
+            .filter(|resource| resource.kind == id.kind)
+            .find_map(|resource| {
+                let served = resource
+                    .versions
+                    .iter()
+                    .find(|one| one.served && one.group == id.group)?;
+                Some(id.target(&served.version, &resource.plural))
+            });
+        // Without its CRD the object is gone.
+        let Some(target) = found else { return Ok(()) };
+        let options = DeleteOptions::uid(uid).propagation(Propagation::Background);
+        match client.delete_raw(&target, &options).await {
+            // The name now belongs to an object that a user has created.
+            Err(error) if error.is_conflict() => Ok(()),
+            deleted => crate::unless_gone(deleted),
+        }
+    }
+
+    fn report(&mut self, problems: &[Problem], inventory: &Inventory, api: &Reconciler) {
+        self.failures = if problems.is_empty() {
+            0
+        } else {
+            self.failures + 1
+        };
+        if self.failures > 0 {
+            api.again_after(RETRY.delay(self.failures - 1));
+        }
+        // The first failure is often a custom resource whose CRD is not served yet.
+        if self.failures == 1 {
+            return;
+        }
+        let lines: Vec<String> = problems
+            .iter()
+            .map(|problem| problem.to_string().replace('\n', " "))
+            .collect();
+        for line in &lines {
+            self.warnings
+                .raise_about(inventory.reference(), "ApplyManifestFailed", line.clone());
+        }
+        self.warnings.finish(api);
+        if lines == errors(&self.settings.server_dir) {
+            return;
+        }
+        lines
+            .iter()
+            .for_each(|line| tracing::warn!("manifest {line}"));
+        let path = errors_file(&self.settings.server_dir);
+        if let Err(error) =
+            sampan_pki::files::write_atomic(&path, lines.join("\n").as_bytes(), 0o600)
+        {
+            tracing::warn!(%error, "cannot record the manifest errors");
+        }
+    }
+}
+
+/// Returns the object's UID.
+async fn apply(client: &Client, target: &Target, mut object: Value) -> Result<String, Error> {
+    // Files made with `kubectl get -o yaml` have what only the server sets.
+    if let Some(metadata) = object["metadata"].as_object_mut() {
+        for field in [
+            "resourceVersion",
+            "uid",
+            "managedFields",
+            "creationTimestamp",
+            "namespace",
+        ] {
+            metadata.remove(field);
+        }
+    }
+    let applied = client.patch_raw(target, &Patch::Apply(object)).await?;
+    let applied: Value =
+        serde_json::from_slice(&applied).map_err(|error| Error::Malformed(error.to_string()))?;
+    Ok(applied["metadata"]["uid"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned())
+}

@@ -1,0 +1,165 @@
+//! Reads and watches the manifests directory.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::select_all;
+use sampan_util::inotify::{FileWatch, FileWatcher};
+use tokio::task::JoinSet;
+
+use super::parse::{Document, Problem, parse};
+
+const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+const MAX_FILE_BYTES: u64 = 16 << 20;
+/// Also ends a loop of symbolic links.
+const MAX_DEPTH: usize = 8;
+/// A file is read once it has been quiet for this long, not while it is being written.
+const SETTLE: Duration = Duration::from_millis(300);
+
+#[derive(Default)]
+pub(super) struct Scan {
+    /// In the order of the files' names.
+    pub(super) documents: Vec<Document>,
+    /// Files with a `.skip` file beside them.
+    pub(super) skipped: BTreeSet<String>,
+    pub(super) problems: Vec<Problem>,
+}
+
+pub(super) struct Watches {
+    watcher: Option<FileWatcher>,
+    wake: Arc<dyn Fn() + Send + Sync>,
+    waiting: JoinSet<()>,
+}
+
+impl Watches {
+    pub(super) fn new(wake: impl Fn() + Send + Sync + 'static) -> Self {
+        Self {
+            watcher: None,
+            wake: Arc::new(wake),
+            waiting: JoinSet::new(),
+        }
+    }
+
+    /// Reads everything, and wakes once when any of it changes.
+    pub(super) async fn scan(&mut self, root: PathBuf) -> Scan {
+        self.watcher = self.watcher.take().or_else(|| FileWatcher::new().ok());
+        let mut walker = Walker {
+            watcher: self.watcher.clone(),
+            watches: Vec::new(),
+            scan: Scan::default(),
+        };
+        let walked = tokio::task::spawn_blocking(move || {
+            if let Err(error) = walker.directory(&root, "", 0) {
+                walker
+                    .scan
+                    .problems
+                    .push(Problem::of_file(&root.to_string_lossy(), error));
+            }
+            walker
+        });
+        let Walker { watches, scan, .. } = match walked.await {
+            Ok(walker) => walker,
+            Err(error) => {
+                return Scan {
+                    problems: vec![Problem::of_file("manifests", error)],
+                    ..Scan::default()
+                };
+            }
+        };
+        let wake = Arc::clone(&self.wake);
+        self.waiting = JoinSet::new();
+        if !watches.is_empty() {
+            self.waiting.spawn(async move {
+                let changed = || select_all(watches.iter().map(|watch| Box::pin(watch.changed())));
+                changed().await;
+                while tokio::time::timeout(SETTLE, changed()).await.is_ok() {}
+                wake();
+            });
+        }
+        scan
+    }
+}
+
+struct Walker {
+    watcher: Option<FileWatcher>,
+    watches: Vec<FileWatch>,
+    scan: Scan,
+}
+
+impl Walker {
+    /// Before it is read, so that no change is missed. Without a watch the problem makes the caller poll.
+    fn watch(&mut self, path: &Path) {
+        let watcher = self
+            .watcher
+            .as_ref()
+            .ok_or_else(|| io::Error::other("out of inotify instances"));
+        match watcher.and_then(|watcher| watcher.watch(path)) {
+            Ok(watch) => self.watches.push(watch),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => self.scan.problems.push(Problem::of_file(
+                &path.to_string_lossy(),
+                format!("cannot watch it: {error}"),
+            )),
+        }
+    }
+
+    fn directory(&mut self, path: &Path, prefix: &str, depth: usize) -> io::Result<()> {
+        if depth > MAX_DEPTH {
+            return Err(io::Error::other(format!(
+                "directories are nested deeper than {MAX_DEPTH} levels"
+            )));
+        }
+        self.watch(path);
+        let names = fs::read_dir(path)?.map(|entry| Ok(entry?.file_name()));
+        for name in names.collect::<io::Result<BTreeSet<_>>>()? {
+            let (path, name) = (path.join(&name), name.to_string_lossy());
+            let relative = format!("{prefix}{name}");
+            let extension = name
+                .rsplit_once('.')
+                .map(|(_, last)| last.to_ascii_lowercase())
+                .unwrap_or_default();
+            let read = if name.starts_with('.') {
+                Ok(())
+            } else if let Some(skipped) = relative.strip_suffix(".skip") {
+                self.scan.skipped.insert(skipped.to_owned());
+                Ok(())
+            } else if path.is_dir() {
+                self.directory(&path, &format!("{relative}/"), depth + 1)
+            } else if EXTENSIONS.contains(&extension.as_str()) {
+                self.file(&path, &relative)
+            } else {
+                // A dangling link may stand for a directory on a disk that is not mounted.
+                fs::metadata(&path).map(drop)
+            };
+            if let Err(error) = read {
+                self.scan.problems.push(Problem::of_file(&relative, error));
+            }
+        }
+        Ok(())
+    }
+
+    fn file(&mut self, path: &Path, name: &str) -> io::Result<()> {
+        if path.with_added_extension("skip").symlink_metadata().is_ok() {
+            return Ok(());
+        }
+        if path.is_symlink() {
+            self.watch(path);
+        }
+        let metadata = fs::metadata(path)?;
+        if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
+            return Err(io::Error::other(format!(
+                "expected a regular file of at most {} MiB",
+                MAX_FILE_BYTES >> 20
+            )));
+        }
+        match parse(name, &fs::read(path)?, metadata.modified().ok()) {
+            Ok(documents) => self.scan.documents.extend(documents),
+            Err(problem) => self.scan.problems.push(problem),
+        }
+        Ok(())
+    }
+}

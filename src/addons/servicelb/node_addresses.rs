@@ -1,0 +1,111 @@
+//! Shares the nodes' addresses among Services, port by port. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Node, Service};
+use sampan_client::{ObjectKey, nodes};
+
+use super::{
+    Assignment, PortReport, REPORT_ANNOTATION, entries, external_addresses, has_family,
+    is_selected, port_name, ports,
+};
+
+const INGRESS: &str = "the ingress controller (--disable=ingress frees it)";
+
+pub(super) struct Wish {
+    pub(super) service: Arc<Service>,
+    /// See [`super::endpoint_nodes`].
+    pub(super) endpoint_nodes: Option<BTreeSet<String>>,
+}
+
+/// Whether the Service has had addresses for all of its ports. It then keeps them against an older Service.
+fn is_established(service: &Service) -> bool {
+    let served = entries(service)
+        .iter()
+        .flat_map(|entry| entry.ports.iter().flatten());
+    let served = served.map(|port| port_name(Some(&port.protocol), port.port));
+    ports(service).is_subset(&served.collect())
+}
+
+/// `wishes` are oldest first, and the result is in their order. `others` are the Services that we do not manage.
+pub(super) fn assign(
+    wishes: &[Wish],
+    others: &[Arc<Service>],
+    all: &[Arc<Node>],
+    ingress_annotation: &str,
+) -> Vec<Assignment> {
+    let mut assignments: Vec<Assignment> = wishes.iter().map(|_| Assignment::default()).collect();
+    let mut order: Vec<_> = wishes.iter().zip(&mut assignments).collect();
+    order.sort_by_key(|(wish, _)| !is_established(&wish.service));
+    for node in all {
+        let name = node.metadata.name.clone().unwrap_or_default();
+        let own = nodes::addresses(node);
+        let report = nodes::annotation(&node.metadata, REPORT_ANNOTATION);
+        let report: PortReport =
+            serde_json::from_str(report.unwrap_or_default()).unwrap_or_default();
+        let mut held: BTreeMap<String, String> = report
+            .iter()
+            .filter_map(|(port, holder)| Some((port.clone(), holder.clone()?)))
+            .collect();
+        let claim = |service: &Service| {
+            let holder = format!("Service {}", ObjectKey::of(&service.metadata));
+            ports(service)
+                .into_iter()
+                .map(move |port| (port, holder.clone()))
+        };
+        let is_here = |service: &Service| {
+            external_addresses(service)
+                .iter()
+                .any(|ip| own.contains(ip))
+        };
+        held.extend(
+            others
+                .iter()
+                .filter(|one| is_here(one))
+                .flat_map(|one| claim(one)),
+        );
+        let of_ingress = nodes::annotation(&node.metadata, ingress_annotation).unwrap_or_default();
+        let of_ingress: BTreeSet<String> = of_ingress
+            .split(',')
+            .map(|port| format!("TCP/{port}"))
+            .collect();
+        for (
+            Wish {
+                service,
+                endpoint_nodes,
+            },
+            assignment,
+        ) in &mut order
+        {
+            if !is_selected(node, service, all) {
+                continue;
+            }
+            let wanted = ports(service);
+            // If both took a port at the same moment, the ingress controller is the one that yields.
+            let outranks_ingress = is_established(service) && is_here(service);
+            let conflict = wanted.iter().find_map(|port| {
+                let ingress = (of_ingress.contains(port) && !outranks_ingress).then_some(INGRESS);
+                Some((port, held.get(port).map(String::as_str).or(ingress)?))
+            });
+            if let Some((port, holder)) = conflict {
+                let message = format!("port {port} of node {name} is used by {holder}");
+                assignment.warnings.push(("PortConflict", message));
+                continue;
+            }
+            // Also while the node or the endpoints are not ready, so that a restart does not hand the ports to another.
+            held.extend(claim(service));
+            if nodes::is_ready(node)
+                && wanted.iter().all(|port| report.contains_key(port))
+                && endpoint_nodes
+                    .as_ref()
+                    .is_none_or(|names| names.contains(&name))
+            {
+                assignment
+                    .addresses
+                    .extend(own.iter().filter(|ip| has_family(service, **ip)));
+            }
+        }
+    }
+    assignments
+}

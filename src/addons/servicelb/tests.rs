@@ -1,0 +1,187 @@
+#![allow(clippy::unwrap_used)]
+
+use sampan_client::testing::FakeServer;
+use serde_json::{Value, json};
+
+use super::node_addresses::Wish;
+use super::*;
+use crate::testing::object;
+
+const INGRESS: &str = "ingress-ports";
+
+fn node(name: &str, ip: &str, labels: Value, ingress: &str) -> Arc<Node> {
+    let report = json!({"TCP/22": "the host's process sshd", "TCP/53": null, "UDP/53": null, "TCP/80": null});
+    object(json!({
+        "metadata": {"name": name, "labels": labels, "annotations": {REPORT_ANNOTATION: report.to_string(), INGRESS: ingress}},
+        "status": {"addresses": [{"type": "InternalIP", "address": ip}], "conditions": [{"type": "Ready", "status": "True"}]},
+    }))
+}
+
+fn service(name: &str, port: &str, change: impl FnOnce(&mut Value)) -> Arc<Service> {
+    let (protocol, port) = port.split_once('/').unwrap();
+    let ports = json!([{"protocol": protocol, "port": port.parse::<i32>().unwrap()}]);
+    let mut service = json!({
+        "metadata": {"namespace": "ns", "name": name},
+        "spec": {"type": "LoadBalancer", "ipFamilies": ["IPv4"], "ports": ports},
+    });
+    change(&mut service);
+    object(service)
+}
+
+fn at(ip: &str) -> impl FnOnce(&mut Value) {
+    move |service| {
+        service["status"] = json!({
+            "loadBalancer": {"ingress": [{"ip": ip, "ports": service["spec"]["ports"]}]},
+            "conditions": [{"type": CONDITION, "status": "True", "reason": FROM_NODES, "message": ip, "lastTransitionTime": "2020-01-01T00:00:00Z"}],
+        });
+    }
+}
+
+fn shown(assignments: Vec<Assignment>) -> Vec<String> {
+    let show = |one: Assignment| {
+        let warnings = one
+            .warnings
+            .into_iter()
+            .map(|(_, message)| format!("[{message}]"));
+        listed(&one.addresses) + &warnings.collect::<String>()
+    };
+    assignments.into_iter().map(show).collect()
+}
+
+fn on_nodes(services: &[Arc<Service>], nodes: &[Arc<Node>]) -> Vec<String> {
+    let wish = |service: &Arc<Service>| Wish {
+        service: Arc::clone(service),
+        endpoint_nodes: None,
+    };
+    let wishes: Vec<Wish> = services.iter().map(wish).collect();
+    shown(node_addresses::assign(&wishes, &[], nodes, INGRESS))
+}
+
+#[test]
+fn a_port_has_one_holder_and_the_others_learn_its_name() {
+    let services = [
+        service("older", "UDP/53", |_| {}),
+        service("established", "UDP/53", at("10.0.0.1")),
+        service("tcp", "TCP/53", |_| {}),
+        service("git", "TCP/22", |_| {}),
+        service("web", "TCP/80", |_| {}),
+        service("unchecked", "TCP/81", |_| {}),
+    ];
+    let expected = [
+        "[port UDP/53 of node a is used by Service ns/established]",
+        "10.0.0.1",
+        "10.0.0.1",
+        "[port TCP/22 of node a is used by the host's process sshd]",
+        "[port TCP/80 of node a is used by the ingress controller (--disable=ingress frees it)]",
+        "",
+    ];
+    assert_eq!(
+        on_nodes(&services, &[node("a", "10.0.0.1", json!({}), "80,443")]),
+        expected
+    );
+}
+
+#[test]
+fn labels_and_local_endpoints_choose_the_nodes() {
+    let nodes = [
+        node(
+            "a",
+            "10.0.0.1",
+            json!({ENABLE_LABEL: "true", POOL_LABEL: "lan"}),
+            "",
+        ),
+        node("b", "10.0.0.2", json!({ENABLE_LABEL: "true"}), ""),
+        node("c", "10.0.0.3", json!({}), ""),
+    ];
+    let in_pool = service("lan", "TCP/53", |one| {
+        one["metadata"]["labels"] = json!({POOL_LABEL: "lan"})
+    });
+    let any = service("any", "UDP/53", |_| {});
+    assert_eq!(
+        on_nodes(&[in_pool, any.clone()], &nodes),
+        ["10.0.0.1", "10.0.0.1, 10.0.0.2"]
+    );
+    let local = Wish {
+        service: any,
+        endpoint_nodes: Some(["b".to_owned()].into()),
+    };
+    assert_eq!(
+        shown(node_addresses::assign(&[local], &[], &nodes, INGRESS)),
+        ["10.0.0.2"]
+    );
+}
+
+#[test]
+fn the_pool_keeps_then_grants_requests_then_fills() {
+    let wants = |ip: &'static str| move |one: &mut Value| one["spec"]["loadBalancerIP"] = ip.into();
+    let services = [
+        service("new", "TCP/80", |_| {}),
+        service("kept", "TCP/80", at("10.0.0.10")),
+        service("udp", "UDP/53", wants("10.0.0.11")),
+        service("tcp", "TCP/53", wants("10.0.0.11")),
+        service("late", "TCP/80", wants("10.0.0.10")),
+        service("outside", "TCP/80", wants("10.0.0.99")),
+        service("last", "TCP/80", |_| {}),
+    ];
+    let range = "10.0.0.10".parse().unwrap()..="10.0.0.13".parse().unwrap();
+    let expected = [
+        "10.0.0.13",
+        "10.0.0.10",
+        "10.0.0.11",
+        "10.0.0.11",
+        "[10.0.0.10 is used by Service ns/kept]",
+        "[10.0.0.99 is not in --lb-pool, or not of the Service's IP family]",
+        "[--lb-pool has no free IPv4 address]",
+    ];
+    let nodes = [node("a", "10.0.0.12", json!({}), "")];
+    assert_eq!(
+        shown(pool::assign(&[range], &services, &[], &nodes)),
+        expected
+    );
+}
+
+#[tokio::test]
+async fn another_controllers_services_and_addresses_are_left_alone() {
+    let classed = service("classed", "TCP/80", |one| {
+        one["spec"]["loadBalancerClass"] = "example.test/lb".into()
+    });
+    let ours = service("ours", "TCP/80", at("10.0.0.1"));
+    let taken_over = service("taken", "TCP/81", |one| {
+        at("10.0.0.1")(one);
+        one["status"]["loadBalancer"]["ingress"][0]["ip"] = "10.0.0.200".into();
+    });
+    assert_eq!(
+        [&classed, &ours, &taken_over].map(|one| is_managed(one)),
+        [false, true, false]
+    );
+    let server = FakeServer::new();
+    for service in [ours, taken_over] {
+        server.client().create(&*service).await.unwrap();
+        let status = sampan_client::Patch::Merge(json!({"status": service.status}));
+        let name = service.metadata.name.as_deref().unwrap();
+        server
+            .client()
+            .patch_status::<Service>(Some("ns"), name, &status)
+            .await
+            .unwrap();
+    }
+    controller::clean_up(&server.client()).await.unwrap();
+    let left = server.all::<Service>();
+    assert!(left.iter().all(|one| condition(one).is_none()));
+    assert_eq!(
+        left.iter()
+            .map(|one| listed(&addresses(one)))
+            .collect::<Vec<_>>(),
+        ["", "10.0.0.200"]
+    );
+}
+
+#[test]
+fn a_listener_is_found_only_at_its_address() {
+    let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = socket.local_addr().unwrap();
+    let port = format!("TCP/{}", address.port());
+    let inode = &listeners::sockets(&[address.ip()])[&port];
+    assert_eq!(listeners::owner(inode).unwrap().0, std::process::id());
+    assert!(!listeners::sockets(&["10.0.0.1".parse().unwrap()]).contains_key(&port));
+}

@@ -1,0 +1,53 @@
+//! Warning events about problems that last.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use sampan_client::recorder::reference_to;
+use sampan_client::{Reconciler, Recorder, Resource};
+use tokio::time::Instant;
+
+/// Events expire after an hour.
+const REPEAT: Duration = Duration::from_secs(30 * 60);
+
+/// Records a problem when a reconcile first finds it, and again before its event expires.
+pub(crate) struct Warnings {
+    pub(crate) recorder: Recorder,
+    earlier: BTreeMap<(Option<String>, String), Instant>,
+    current: BTreeMap<(Option<String>, String), Instant>,
+}
+
+impl Warnings {
+    pub(crate) fn new(recorder: Recorder) -> Self {
+        let (earlier, current) = Default::default();
+        Self {
+            recorder,
+            earlier,
+            current,
+        }
+    }
+
+    pub(crate) fn raise<K: Resource>(&mut self, object: &K, reason: &str, message: String) {
+        self.raise_about(reference_to(object), reason, message);
+    }
+
+    pub(crate) fn raise_about(&mut self, about: ObjectReference, reason: &str, message: String) {
+        let key = (about.uid.clone(), message.clone());
+        let recent = self.earlier.get(&key).filter(|at| at.elapsed() < REPEAT);
+        self.current.entry(key).or_insert_with(|| {
+            recent.copied().unwrap_or_else(|| {
+                self.recorder.record(about, true, reason, message);
+                Instant::now()
+            })
+        });
+    }
+
+    /// Ends a reconcile: what it has not raised is over.
+    pub(crate) fn finish(&mut self, api: &Reconciler) {
+        self.earlier = std::mem::take(&mut self.current);
+        if let Some(oldest) = self.earlier.values().min() {
+            api.again_after(REPEAT.saturating_sub(oldest.elapsed()));
+        }
+    }
+}

@@ -58,6 +58,9 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         for component in Disabled::in_effect(&settings).names() {
             print::say(format_args!("{component}: disabled"));
         }
+        for error in sampan_daemon::manifest_errors(&settings.server_dir()) {
+            print::say(format_args!("manifests: {error}"));
+        }
         checked.findings.iter().for_each(print::say);
     }
     ready?;

@@ -60,6 +60,7 @@ pub(crate) struct NodeHost {
     /// Never set if the pod network is disabled.
     pub(crate) network: SetOnce<Network>,
     pub(crate) network_health: sampan_network::Health,
+    pub(crate) ingress_metrics: Arc<sampan_ingress::metrics::Metrics>,
     /// Makes the kubelet update the Node's status now.
     pub(crate) readiness_changed: Arc<Notify>,
     /// In this or an earlier round.
@@ -263,6 +264,7 @@ impl Rounds<'_> {
                 imported: watch::Sender::new(None),
                 network: SetOnce::new(),
                 network_health: sampan_network::Health::default(),
+                ingress_metrics: Arc::default(),
                 readiness_changed: Arc::default(),
                 kubelet_has_run: Arc::clone(&kubelet_has_run),
                 process_shutdown: shutdown.clone(),

@@ -114,6 +114,7 @@ fn names(settings: &Settings, node: Option<&NodeIdentity>) -> ServerNames {
     ips.extend(crate::controlplane::advertised(settings, node));
     ips.extend(settings.bind_addresses.iter().copied());
     ips.extend(&settings.node_external_ips);
+    ips.extend(settings.api_vip);
     ips.extend(settings.kubernetes_service_address());
     if let Some(node) = node {
         dns_names.push(node.name.clone());

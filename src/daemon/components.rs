@@ -3,21 +3,28 @@
 //!
 //! To add a component, write a file below `components/` that defines its [`Component`], and list it in [`COMPONENTS`].
 
+mod addon;
+mod api_vip;
 mod certificates;
 mod checks;
 mod controllers;
 mod disable;
 mod dns;
 mod endpoint;
+mod helm;
 mod images;
+mod ingress;
 mod kubelet;
 mod launch;
 mod leader;
+mod local_storage;
+mod manifests;
 mod network;
 mod proxy;
 mod rbac;
 mod runtime;
 pub(crate) mod scheduler;
+mod servicelb;
 
 use futures_util::future::BoxFuture;
 use sampan_client::Client;
@@ -45,6 +52,15 @@ static COMPONENTS: &[Component] = &[
     proxy::COMPONENT,
     dns::COMPONENT,
     checks::COMPONENT,
+    local_storage::COMPONENT,
+    local_storage::CONTROLLER,
+    servicelb::COMPONENT,
+    servicelb::CONTROLLER,
+    ingress::COMPONENT,
+    ingress::CONTROLLER,
+    api_vip::COMPONENT,
+    manifests::COMPONENT,
+    helm::COMPONENT,
 ];
 
 pub(crate) struct Component {
@@ -97,12 +113,18 @@ enum Disable {
         aliases: &'static [&'static str],
         cleanup: Cleanup,
     },
+    /// Together with another component, whose other half it is.
+    With {
+        component: &'static str,
+        cleanup: Cleanup,
+    },
     /// By a flag of its own.
     ByFlag(fn(&Settings) -> bool),
 }
 
 /// Removes what earlier runs of a disabled component left in force, which would get in the way of its replacement.
 enum Cleanup {
+    Nothing,
     OnEveryNode(fn(&NodeHost) -> anyhow::Result<()>),
     InCluster(Bootstrap),
 }
@@ -152,7 +174,9 @@ fn enabled(disabled: &Disabled) -> impl Iterator<Item = &'static Component> {
 
 fn cleanups(disabled: &Disabled) -> Vec<(&'static str, &'static Cleanup)> {
     let all = COMPONENTS.iter().filter_map(|one| match &one.disable {
-        Disable::ByName { cleanup, .. } => Some((one.name, cleanup)),
+        Disable::ByName { cleanup, .. } | Disable::With { cleanup, .. } => {
+            Some((one.name, cleanup))
+        }
         Disable::Never | Disable::ByFlag(_) => None,
     });
     all.filter(|(name, _)| disabled.contains(name)).collect()

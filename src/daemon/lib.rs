@@ -33,6 +33,7 @@ mod started;
 pub mod uninstall;
 
 use anyhow::Context;
+pub use sampan_addons::manifests::errors as manifest_errors;
 use sampan_config::Settings;
 
 /// Runs the control plane (and an agent) until a signal ends it.

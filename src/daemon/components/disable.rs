@@ -8,9 +8,6 @@ use super::{COMPONENTS, Component, Disable};
 
 /// Packaged components of k3s that have no entry in the table, and what to tell a user who disables one.
 const NOT_BUNDLED: &[(&str, &str)] = &[
-    ("traefik", "no ingress controller is bundled"),
-    ("servicelb", "no load balancer is bundled"),
-    ("local-storage", "no volume provisioner is bundled"),
     ("runtimes", "no RuntimeClasses are created"),
     (
         "metrics-server",
@@ -63,7 +60,10 @@ impl Disabled {
     }
 
     pub fn contains(&self, name: &str) -> bool {
-        self.0.contains(name)
+        let with_other = COMPONENTS.iter().any(|one| {
+            one.name == name && matches!(one.disable, Disable::With { component, .. } if self.0.contains(component))
+        });
+        with_other || self.0.contains(name)
     }
 
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
@@ -89,7 +89,7 @@ impl Disabled {
 fn find(name: &str) -> Option<&'static Component> {
     COMPONENTS.iter().find(|component| match component.disable {
         Disable::ByName { aliases, .. } => component.name == name || aliases.contains(&name),
-        Disable::Never | Disable::ByFlag(_) => false,
+        Disable::Never | Disable::With { .. } | Disable::ByFlag(_) => false,
     })
 }
 
@@ -104,7 +104,7 @@ fn choices() -> String {
         Disable::ByName { aliases, .. } => {
             Some(format!("{} (or {})", one.name, aliases.join(", ")))
         }
-        Disable::Never | Disable::ByFlag(_) => None,
+        Disable::Never | Disable::With { .. } | Disable::ByFlag(_) => None,
     });
     choices.collect::<Vec<_>>().join(", ")
 }
@@ -145,11 +145,11 @@ mod tests {
 
     #[test]
     fn names_of_k3s_are_aliases_or_logged() {
-        let settings = settings(&["coredns", "traefik"]);
+        let settings = settings(&["coredns", "runtimes"]);
         assert_eq!(names(&Disabled::of(&settings).unwrap()), ["dns"]);
         assert_eq!(
             Disabled::notes(&settings).collect::<Vec<_>>(),
-            ["--disable=traefik has no effect: no ingress controller is bundled"]
+            ["--disable=runtimes has no effect: no RuntimeClasses are created"]
         );
         assert!(NOT_BUNDLED.iter().all(|(name, _)| find(name).is_none()));
     }

@@ -180,7 +180,7 @@ impl PreparedKubelet {
     fn server_state(&self, lookup: Arc<dyn Lookup>) -> anyhow::Result<ServerState> {
         let (node, name) = (&self.context.host, &self.settings.node_name);
         let checker = CertificateChecker::new(&node.cluster.client_authority)?;
-        let parts = node.parts.clone();
+        let (parts, ingress) = (node.parts.clone(), Arc::clone(&node.ingress_metrics));
         Ok(ServerState {
             node_name: name.clone(),
             lookup,
@@ -192,7 +192,10 @@ impl PreparedKubelet {
             machine: MachineInfo::read(),
             data_dir: self.settings.agent_dir.clone(),
             config: serde_json::json!({}),
-            metrics: vec![Arc::new(move |text| parts::measure(&parts, text))],
+            metrics: vec![
+                Arc::new(move |text| parts::measure(&parts, text)),
+                Arc::new(move |text| super::ingress::render_metrics(&ingress, text)),
+            ],
             health: self.context.health.clone(),
         })
     }

@@ -23,7 +23,9 @@ pub(super) const COMPONENT: Component = Component {
     identity: Identity::Upstream(sampan_api::user::well_known::KUBE_PROXY),
     disable: Disable::ByName {
         aliases: &[],
-        cleanup: Cleanup::OnEveryNode(remove_tables),
+        cleanup: Cleanup::OnEveryNode(|node| {
+            remove_table(node, sampan_proxy::settings::TABLE_NAME)
+        }),
     },
     bootstrap: None,
     // Upstream has metrics on the first port and health on the second; here each has both.
@@ -34,10 +36,9 @@ pub(super) const COMPONENT: Component = Component {
 };
 
 /// Rules that are no longer updated would send traffic to Pods that are gone.
-fn remove_tables(node: &NodeHost) -> anyhow::Result<()> {
+pub(super) fn remove_table(node: &NodeHost, table: &str) -> anyhow::Result<()> {
     for entry in node.journal.entries() {
-        if matches!(&entry.change, Change::NftTable { name, .. } if name == sampan_proxy::settings::TABLE_NAME)
-        {
+        if matches!(&entry.change, Change::NftTable { name, .. } if name == table) {
             sampan_network::HostNetwork
                 .undo(&entry.change)
                 .map_err(anyhow::Error::msg)?;

@@ -304,6 +304,7 @@ mod tests {
             leftovers: Vec::new(),
             journal: None,
             data: false,
+            volumes: Vec::new(),
         };
         assert_eq!(end_containers(&found), Ok(()));
         assert!(child.try_wait().unwrap().is_none(), "it runs on");

@@ -31,6 +31,8 @@ pub(super) struct Found {
     pub(super) leftovers: Vec<PathBuf>,
     pub(super) journal: Option<Journal>,
     pub(super) data: bool,
+    /// The directories of local-path volumes in the data directory.
+    pub(super) volumes: Vec<PathBuf>,
 }
 
 impl Found {
@@ -74,6 +76,22 @@ pub(super) fn look(data_dir: &Path, installed: Option<Manifest>) -> anyhow::Resu
         mounts: [mounts, found.mounts].concat(),
         ..found
     })
+}
+
+fn volumes(data_dir: &Path) -> Vec<PathBuf> {
+    let storage = data_dir.join("storage");
+    // A purge removes a link, not what it leads to.
+    let entries = std::fs::read_dir(&storage)
+        .ok()
+        .filter(|_| !storage.is_symlink());
+    let mut volumes: Vec<PathBuf> = entries
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+        .collect();
+    volumes.sort();
+    volumes
 }
 
 fn runtime_settings(data_dir: &Path) -> RuntimeSettings {
@@ -156,6 +174,7 @@ pub(super) fn look_at(places: &[Place], data_dir: &Path, journal: Option<Journal
         leftovers: states.iter().flat_map(leftovers).collect(),
         journal,
         data: data_dir.exists(),
+        volumes: volumes(data_dir),
     }
 }
 

@@ -63,6 +63,10 @@ pub(super) fn remove(found: &Found, purge: bool) -> Vec<Step> {
     };
     let unknown = found.cgroups.iter().filter(|path| !known(path)).cloned();
     steps.extend(unknown.map(|path| Step::Undo(Change::Cgroup { path })));
+    let volumes = found.volumes.iter().filter(|_| purge);
+    steps.extend(
+        volumes.map(|path| Step::Tell(format!("--purge destroys the volume {}", path.display()))),
+    );
     steps.extend(data(found, purge));
     if let Some(list) = list {
         // The executable was the first and goes after the others, then the list: as long as they are there, an uninstall
@@ -141,6 +145,7 @@ mod tests {
             leftovers: Vec::new(),
             journal: None,
             data: false,
+            volumes: Vec::new(),
         }
     }
 

@@ -1,0 +1,119 @@
+//! The Ingress controller and its reverse proxy.
+
+use std::sync::Arc;
+
+use sampan_ingress::metrics::Metrics;
+use sampan_ingress::{class, controller, node};
+use sampan_kubelet::server::metrics::Text;
+
+use super::addon::{self, EVENTS};
+use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role};
+use crate::agent::NodeHost;
+
+const INGRESSES: &str = "list,watch networking.k8s.io ingresses,ingressclasses";
+
+pub(super) const COMPONENT: Component = Component {
+    name: "ingress",
+    role: Role::EveryNode(|context| Box::pin(start(context))),
+    // The controller adds the Secrets that Ingresses name, in Roles of this user's name.
+    identity: Identity::Own(&[Grant {
+        namespace: None,
+        rules: &[
+            INGRESSES,
+            EVENTS,
+            "list,watch - services",
+            "list,watch discovery.k8s.io endpointslices",
+            "list,watch rbac.authorization.k8s.io roles sampan:agent:ingress",
+        ],
+    }]),
+    disable: Disable::ByName {
+        aliases: &["traefik"],
+        cleanup: Cleanup::OnEveryNode(|node| {
+            addon::remove_report(node, sampan_ingress::PORTS_ANNOTATION)
+        }),
+    },
+    bootstrap: Some(|client, _| {
+        Box::pin(addon::optional(
+            "the sampan IngressClass",
+            class::ensure(client),
+        ))
+    }),
+    health: None,
+};
+
+pub(super) const CONTROLLER: Component = Component {
+    name: "ingress-controller",
+    role: Role::Leader(|context| Box::pin(addon::start(context, controller::run))),
+    identity: Identity::Own(&[Grant {
+        namespace: None,
+        rules: &[
+            INGRESSES,
+            "patch networking.k8s.io ingresses/status",
+            "list,watch - nodes",
+            "list,watch,create,patch,delete,bind,escalate rbac.authorization.k8s.io roles,rolebindings sampan:agent:ingress",
+        ],
+    }]),
+    disable: Disable::With {
+        component: COMPONENT.name,
+        cleanup: Cleanup::InCluster(|client, _| {
+            Box::pin(async { Ok(controller::clean_up(client).await?) })
+        }),
+    },
+    bootstrap: None,
+    health: None,
+};
+
+async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
+    let host = Arc::clone(&context.host);
+    let settings = move || node::Settings {
+        node_name: host.identity.name.clone(),
+        node_client: host.membership.kubelet.clone(),
+        metrics: Arc::clone(&host.ingress_metrics),
+    };
+    addon::start(context, move |client, stop| {
+        node::run(client, settings(), stop)
+    })
+    .await
+}
+
+/// For the kubelet's `/metrics`, which Prometheus already scrapes on every node.
+pub(super) fn render_metrics(metrics: &Metrics, text: &mut Text) {
+    let ingresses = metrics.ingresses();
+    if ingresses.is_empty() {
+        return;
+    }
+    text.family(
+        "sampan_ingress_open_connections",
+        "gauge",
+        "Open client connections.",
+    );
+    text.sample(&[], metrics.open_connections());
+    text.family(
+        "sampan_ingress_requests_total",
+        "counter",
+        "Requests by Ingress and class of status code.",
+    );
+    for (key, counted) in &ingresses {
+        for (code, count) in counted.responses() {
+            text.sample(
+                &[
+                    ("namespace", &key.namespace),
+                    ("ingress", &key.name),
+                    ("code", code),
+                ],
+                count,
+            );
+        }
+    }
+    text.family(
+        "sampan_ingress_response_seconds_total",
+        "counter",
+        "Sum of the times until the response header.",
+    );
+    for (key, counted) in &ingresses {
+        text.sample(
+            &[("namespace", &key.namespace), ("ingress", &key.name)],
+            counted.waited().as_secs_f64(),
+        );
+    }
+}

@@ -1,0 +1,77 @@
+//! The `local-path` provisioner.
+
+use sampan_addons::local_storage::{self, controller, node};
+
+use super::addon::{self, EVENTS};
+use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role};
+use crate::agent::NodeHost;
+
+const VOLUMES: &str = "list,watch - persistentvolumeclaims,persistentvolumes";
+const CLASSES: &str = "list,watch storage.k8s.io storageclasses";
+
+pub(super) const COMPONENT: Component = Component {
+    name: "local-storage",
+    role: Role::EveryNode(|context| Box::pin(start(context))),
+    identity: Identity::Own(&[
+        Grant {
+            namespace: None,
+            rules: &[VOLUMES, CLASSES, EVENTS],
+        },
+        Grant {
+            namespace: Some("kube-system"),
+            rules: &["get - configmaps sampan-local-storage"],
+        },
+    ]),
+    disable: Disable::ByName {
+        aliases: &[],
+        cleanup: Cleanup::OnEveryNode(|node| {
+            addon::remove_report(node, local_storage::REPORT_ANNOTATION)
+        }),
+    },
+    bootstrap: Some(|client, settings| {
+        let path = settings.local_storage_path.as_deref();
+        Box::pin(addon::optional(
+            "the local-path StorageClass",
+            local_storage::bootstrap(client, path),
+        ))
+    }),
+    health: None,
+};
+
+pub(super) const CONTROLLER: Component = Component {
+    name: "local-storage-controller",
+    role: Role::Leader(|context| Box::pin(addon::start(context, controller::run))),
+    identity: Identity::Own(&[Grant {
+        namespace: None,
+        rules: &[
+            VOLUMES,
+            CLASSES,
+            EVENTS,
+            "create,delete - persistentvolumes",
+            "patch - persistentvolumeclaims",
+            "list,watch - nodes",
+        ],
+    }]),
+    disable: Disable::With {
+        component: COMPONENT.name,
+        cleanup: Cleanup::InCluster(|client, _| {
+            Box::pin(async { Ok(local_storage::remove_class(client).await?) })
+        }),
+    },
+    bootstrap: None,
+    health: None,
+};
+
+async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
+    let host = &context.host;
+    let settings = node::Settings {
+        node_name: host.identity.name.clone(),
+        node_client: host.membership.kubelet.clone(),
+        path: host.settings.local_storage_path.clone(),
+        default_path: host.settings.storage_dir(),
+    };
+    addon::start(context, move |client, stop| {
+        node::run(client, settings.clone(), stop)
+    })
+    .await
+}

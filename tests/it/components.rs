@@ -34,9 +34,12 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
         "containerd",
         "dns",
         "images",
+        "ingress",
         "kube-proxy",
         "kubelet",
+        "local-storage",
         "network",
+        "servicelb",
     ];
     wait_for_components(&cluster, &all);
     let health = cluster.kubectl("get --raw /api/v1/nodes/b/proxy/healthz?verbose");
@@ -77,8 +80,22 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
 
     // The agent is not restarted, and DNS outlives the pod network.
     cluster.server.terminate();
-    cluster.start_server_with(&["--disable=network,traefik"]);
-    wait_for_components(&cluster, &all[..6]);
+    cluster.start_server_with(&["--disable=network,traefik,servicelb,local-storage,runtimes"]);
+    wait_for_components(
+        &cluster,
+        &[
+            "checks",
+            "containerd",
+            "dns",
+            "images",
+            "kube-proxy",
+            "kubelet",
+        ],
+    );
+    assert_eq!(
+        cluster.kubectl("get storageclasses,ingressclasses -o name"),
+        ""
+    );
     let address = &cluster.nodes[1].address;
     eventually("DNS listens on the node's address", || {
         let slice = "get endpointslice -n kube-system kube-dns-b -o jsonpath={.endpoints[0].addresses[0]}:{.ports[0].port}";
@@ -97,7 +114,7 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
     let answer = run(lookup.arg(format!("{address}:10053")));
     assert!(answer.contains("10.43.0.1"), "{answer}");
     let log = std::fs::read_to_string(&cluster.server.log).unwrap();
-    assert!(log.contains("--disable=traefik has no effect"), "{log}");
+    assert!(log.contains("--disable=runtimes has no effect"), "{log}");
 
     // Nothing of a disabled component stays in force.
     cluster.kubectl("wait --for=condition=Ready=false node/b --timeout=120s");

@@ -3,6 +3,7 @@
 
 mod abuse;
 mod access;
+mod addons;
 mod admission;
 mod aggregation;
 mod audit;

@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -121,7 +121,7 @@ impl Invocation {
             command
                 .current_dir(directory.0)
                 .stdin(Stdio::null())
-                .stdout(Stdio::null())
+                .stdout(Stdio::piped())
                 .stderr(Stdio::piped());
             let running = command.kill_on_drop(true).spawn()?.wait_with_output();
             let output = tokio::time::timeout(MAX_RUN_TIME, running)
@@ -129,7 +129,7 @@ impl Invocation {
                 .map_err(|_| HelmError::Interrupted)??;
             match output.status.code() {
                 Some(0) => {}
-                Some(_) => return Err(HelmError::Failed(last_error(&output.stderr))),
+                Some(_) => return Err(HelmError::Failed(cause(arguments, &output))),
                 None => return Err(HelmError::Interrupted),
             }
         }
@@ -137,12 +137,15 @@ impl Invocation {
     }
 }
 
-/// Helm prints warnings first.
-fn last_error(stderr: &[u8]) -> String {
-    let text = String::from_utf8_lossy(stderr);
-    let error = text
-        .split_once("Error: ")
-        .map_or(&*text, |(_, error)| error);
+/// Helm prints warnings first. `helm repo update` says why it failed only on standard output, in an indented line.
+fn cause(arguments: &[String], output: &Output) -> String {
+    let [stdout, stderr] =
+        [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    let is_update = arguments.first().is_some_and(|verb| verb == "repo");
+    let detail = stdout.split_once("\n\t").filter(|_| is_update);
+    let error = detail
+        .or_else(|| stderr.split_once("Error: "))
+        .map_or(&*stderr, |(_, error)| error);
     error.trim().chars().take(MAX_MESSAGE_CHARS).collect()
 }
 

@@ -11,6 +11,7 @@ use super::command::{HelmError, Invocation, REGISTRY_FILE, REPOSITORIES_FILE};
 use super::resources::{ChartSpec, HelmChart, HelmChartConfig, Values};
 use super::set;
 
+const MAX_RELEASE_NAME: usize = 53;
 const REPOSITORY: &str = "repository";
 const CA_FILE: &str = "repo-ca.pem";
 
@@ -31,6 +32,12 @@ pub(super) fn invocation(
     config: Option<&HelmChartConfig>,
     secrets: Secrets<'_>,
 ) -> Result<Invocation, HelmError> {
+    // Helm would refuse to uninstall it too, and the HelmChart could never be deleted.
+    if chart.name().len() > MAX_RELEASE_NAME {
+        return Err(HelmError::Spec(format!(
+            "a release name has at most {MAX_RELEASE_NAME} characters"
+        )));
+    }
     let spec = &chart.spec;
     let mut run = Invocation::default();
     let mut flags = vec![

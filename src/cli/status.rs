@@ -55,10 +55,12 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     };
     let checked = check::run(&settings, &probes);
     if !is_quiet {
-        for component in Disabled::in_effect(&settings).names() {
+        let disabled = Disabled::in_effect(&settings);
+        for component in disabled.names() {
             print::say(format_args!("{component}: disabled"));
         }
-        for error in sampan_daemon::manifest_errors(&settings.server_dir()) {
+        let errors = sampan_daemon::manifest_errors(&settings.server_dir());
+        for error in errors.iter().filter(|_| !disabled.contains("manifests")) {
             print::say(format_args!("manifests: {error}"));
         }
         checked.findings.iter().for_each(print::say);

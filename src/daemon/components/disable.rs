@@ -155,6 +155,14 @@ mod tests {
     }
 
     #[test]
+    fn both_halves_of_a_packaged_component_are_disabled_together() {
+        let disabled = Disabled::of(&settings(&["traefik"])).unwrap();
+        assert_eq!(disabled.on_nodes(), ["ingress"]);
+        assert!(disabled.contains("ingress-controller"));
+        assert!(!disabled.contains("servicelb-controller"));
+    }
+
+    #[test]
     fn unknown_and_required_components_are_refused() {
         for name in ["everything", "kubelet"] {
             let error = Disabled::of(&settings(&[name])).unwrap_err().to_string();

@@ -360,6 +360,8 @@ fn hostile_texts(api: &Api) {
 #[test]
 fn plugins_admit_and_refuse() {
     let plane = ControlPlane::start(&[
+        // The test brings default classes of its own.
+        "--disable=local-storage,ingress",
         "--disable-scheduler",
         "--disable-controller-manager",
         "--kube-apiserver-arg=feature-gates=MaxUnavailableStatefulSet=true",

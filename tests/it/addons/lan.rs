@@ -1,6 +1,6 @@
 //! Machines on one switch, with no way out.
 
-use crate::support::cluster::{IMAGE, NEXT_IMAGE, wait_ready};
+use crate::support::cluster::{IMAGE, wait_ready};
 use crate::support::netns::{self, Namespace};
 use crate::support::process::{ANY_DISK, Sampan};
 use crate::support::{Scratch, attempt, image, run};
@@ -79,6 +79,22 @@ impl Lan {
         )
     }
 
+    /// Puts the test image where the nodes will import it.
+    pub fn with_image(self) -> Self {
+        let archive = |index| {
+            self.scratch
+                .path()
+                .join(node_name(index))
+                .join("d/agent/images/web.tar")
+        };
+        image::write(&archive(0), &[IMAGE]);
+        for index in 1..self.machines.len() - 1 {
+            std::fs::create_dir_all(archive(index).parent().unwrap()).unwrap();
+            std::fs::copy(archive(0), archive(index)).unwrap();
+        }
+        self
+    }
+
     pub fn server(&self, index: usize, options: &[&str]) -> Sampan {
         let kubeconfig = self
             .scratch
@@ -104,10 +120,6 @@ impl Lan {
 
     fn start(&self, role: &str, index: usize, options: &[&str]) -> Sampan {
         let folder = self.scratch.path().join(node_name(index));
-        let archive = folder.join("d/agent/images/web.tar");
-        if !archive.exists() {
-            image::write(&archive, &[IMAGE, NEXT_IMAGE]);
-        }
         let mut all = vec![
             format!("--node-name={}", node_name(index)),
             ANY_DISK.to_owned(),

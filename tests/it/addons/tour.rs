@@ -16,7 +16,7 @@ const CERTIFICATE: &str = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_cur
 
 #[test]
 fn volumes_load_balancers_and_ingresses_work_without_options() {
-    let lan = Lan::new("tour", 3);
+    let lan = Lan::new("tour", 3).with_image();
     let mut server = lan.server(0, &[]);
     let mut agent = lan.agent(1, &server);
     assert!(

@@ -26,7 +26,7 @@ fn moves(lan: &Lan, what: &str, holder: impl Fn() -> Result<usize, String>) {
 
 #[test]
 fn a_pool_address_moves_to_a_live_node() {
-    let lan = Lan::new("pool", 3);
+    let lan = Lan::new("pool", 3).with_image();
     let server = lan.server(0, &OPTIONS);
     let _agent = lan.agent(1, &server);
     let api = "curl -fsS -m 1 --cacert a/d/server/tls/server-ca.crt https://10.98.0.50:6443/livez";
@@ -35,7 +35,7 @@ fn a_pool_address_moves_to_a_live_node() {
         "{{apiVersion: apps/v1, kind: DaemonSet, metadata: {{name: web}}, spec: {{selector: {{matchLabels: {{app: web}}}}, template: {{
         metadata: {{labels: {{app: web}}}}, spec: {{terminationGracePeriodSeconds: 0, containers: [{{name: web, image: '{IMAGE}',
         env: [{{name: NODE, valueFrom: {{fieldRef: {{fieldPath: spec.nodeName}}}}}}], readinessProbe: {{tcpSocket: {{port: 80}}, periodSeconds: 1}},
-        command: [sh, -c, 'echo $NODE >/www/index.html; exec httpd -f -h /www']}}]}}}}}}}}"
+        command: [sh, -c, 'echo $NODE >/www/index.html; trap exit TERM; httpd -f -h /www & wait']}}]}}}}}}}}"
     ));
     for (name, policy, expected) in [
         ("one", "Local", "10.98.0.100"),

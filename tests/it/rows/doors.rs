@@ -374,7 +374,12 @@ impl Client {
 
 #[test]
 fn every_route_refuses_those_without_rights() {
-    let plane = ControlPlane::start(&["--disable-scheduler", "--disable-controller-manager"]);
+    // The table has the built-in resources, not those of the Helm controller's CRDs.
+    let plane = ControlPlane::start(&[
+        "--disable-scheduler",
+        "--disable-controller-manager",
+        "--disable=helm-controller",
+    ]);
     let admin = Api::admin(&plane);
     create_namespace(&admin);
     let resources = check_discovery(&admin);

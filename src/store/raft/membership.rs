@@ -142,6 +142,7 @@ impl Node {
         wire::Report {
             members: members.collect(),
             space: self.log.space() as u32,
+            process: self.progress.proposals.origin,
         }
     }
 
@@ -166,6 +167,7 @@ impl Node {
                     member: wire::Member::new(self.id, &server),
                     is_joining: self.progress.applied.borrow().index.is_none(),
                     replaces: self.options.replaces,
+                    process: self.progress.proposals.origin,
                 };
                 let send = async |member: MemberId| match member == self.id {
                     true => self
@@ -203,6 +205,24 @@ impl Node {
         announcement: Announce,
     ) -> Result<Verdict, Error> {
         let (_, server) = announcement.member.into_parts();
+        if self
+            .peers
+            .address(from)
+            .is_some_and(|known| known != server.address)
+        {
+            let report = self
+                .peers
+                .call::<wire::Report>(from, Request::Report(()), 2 * TICK)
+                .await;
+            // Two disks that vote under one id could each forget what the other has promised.
+            if report.is_ok_and(|report| report.process != announcement.process) {
+                let reason = "its data directory is a copy of a running server's. Remove <data-dir>/server, and join again";
+                return Ok(Verdict {
+                    refusal: Some(reason.to_owned()),
+                    leader: None,
+                });
+            }
+        }
         self.peers.announced(from, &server);
         let leader = self.leader.borrow().map(|term| term.leader);
         if leader != Some(self.id) {
@@ -234,7 +254,8 @@ impl Node {
         };
         let is_member = membership.get_node(&from).is_some();
         if !is_member && !announcement.is_joining {
-            return refuse("it was removed from the cluster".to_owned());
+            return refuse("it was removed from the cluster. To join as a new member, remove <data-dir>/server/db and start again; to \
+                 leave for good, run `sampan uninstall --purge`".to_owned());
         }
         let others = membership
             .nodes()
@@ -245,8 +266,8 @@ impl Node {
         {
             let name = &other.name;
             return refuse(format!(
-                "the cluster already has a server named {name}. If this machine replaces it, run `sampan member remove \
-                 {name}` on another server; otherwise set --node-name"
+                "the cluster already has a server named {name}. Give this one another --node-name; or, if that server is \
+                 dead and this one replaces it, run `sampan member remove {name}` on another server"
             ));
         }
         if let Some(old) = announcement

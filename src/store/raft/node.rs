@@ -233,8 +233,13 @@ impl Node {
             let acknowledged = self.raft.metrics().borrow_watched().last_quorum_acked;
             let acknowledged =
                 acknowledged.and_then(|at| Instant::now().checked_sub(at.into_inner().elapsed()));
+            // openraft records an acknowledgement only when another member responds.
+            let is_sole_voter = self.raft.voter_ids().eq([self.id]);
             let mut contact = lock(&self.contact);
-            *contact = acknowledged.max(*contact);
+            *contact = is_sole_voter
+                .then(Instant::now)
+                .or(acknowledged)
+                .max(*contact);
         }
         let has_quorum = self.ended.borrow().is_none()
             && self.silence().is_some_and(|time| time <= QUORUM_TIMEOUT);

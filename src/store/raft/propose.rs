@@ -52,7 +52,8 @@ impl InFlight {
 }
 
 pub(super) struct Proposals {
-    origin: u64,
+    /// Tells this process from any other with the same member id.
+    pub(super) origin: u64,
     state: Mutex<State>,
     queued: Notify,
 }

@@ -523,6 +523,9 @@ pub(super) struct Announce {
     pub(super) is_joining: bool,
     #[prost(fixed64, optional, tag = "3")]
     pub(super) replaces: Option<MemberId>,
+    /// As [`Proposal::origin`].
+    #[prost(fixed64, tag = "4")]
+    pub(super) process: u64,
 }
 
 /// The response to an announcement or a removal.
@@ -556,4 +559,7 @@ pub(super) struct Report {
     /// The responder's level of free space.
     #[prost(uint32, tag = "2")]
     pub(super) space: u32,
+    /// As [`Proposal::origin`].
+    #[prost(fixed64, tag = "3")]
+    pub(super) process: u64,
 }

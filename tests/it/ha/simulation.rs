@@ -332,3 +332,36 @@ fn a_leader_whose_disk_refuses_all_writes_stops_nothing() {
         assert_eq!(finish(&world).await, Violations::default());
     });
 }
+
+#[test]
+fn a_sole_voter_needs_no_other_member() {
+    let world = World::new(0);
+    let serves_after_a_while = async |name| {
+        sleep(Duration::from_secs(60)).await;
+        assert_eq!(world.leader(), Some(0));
+        world
+            .boot(0)
+            .unwrap()
+            .store
+            .barrier()
+            .unwrap()
+            .await
+            .unwrap();
+        let outcome = create(&world, 0, name).await;
+        assert!(
+            matches!(outcome, Some(Outcome::Acknowledged(_))),
+            "{name}: {outcome:?}"
+        );
+    };
+    simulate(async {
+        world.found(FAST_DISK).await;
+        serves_after_a_while("alone").await;
+        world.join(1).await;
+        serves_after_a_while("with-a-learner").await;
+        world.cut_power(1, Unsynced::Gone);
+        serves_after_a_while("with-a-dead-learner").await;
+        world.power_on(1, FAST_DISK).await;
+        world.join(2).await;
+        assert_eq!(finish(&world).await, Violations::default());
+    });
+}

@@ -93,14 +93,23 @@ impl World {
         }
     }
 
-    /// Converts the store of machine 0, whose disk has this latency, and joins two more.
-    pub async fn form(self: &Arc<Self>, latency: Duration) {
+    /// Converts the store of machine 0, whose disk has this latency.
+    pub async fn found(self: &Arc<Self>, latency: Duration) {
         raft::found(&self.files(0), &server(0)).unwrap();
         self.power_on(0, latency).await;
+    }
+
+    pub async fn join(self: &Arc<Self>, machine: usize) {
         let cluster_id = self.boot(0).unwrap().store.status().cluster_id;
+        raft::prepare_join(&self.files(machine), &cluster_id).unwrap();
+        self.power_on(machine, Duration::from_millis(1)).await;
+    }
+
+    /// A cluster of three voters.
+    pub async fn form(self: &Arc<Self>, latency: Duration) {
+        self.found(latency).await;
         for machine in [1, 2] {
-            raft::prepare_join(&self.files(machine), &cluster_id).unwrap();
-            self.power_on(machine, Duration::from_millis(1)).await;
+            self.join(machine).await;
         }
         self.until("three voters", || {
             let members = self.boot(1).unwrap().store.members();

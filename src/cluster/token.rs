@@ -8,6 +8,7 @@ use std::path::Path;
 
 use sampan_config::Settings;
 use sampan_pki::JoinToken;
+use sampan_pki::certificate::hex;
 use sampan_pki::files::{self, PRIVATE};
 
 #[derive(Debug, thiserror::Error)]
@@ -87,30 +88,30 @@ pub fn ensure(settings: &Settings, authority_pem: &str) -> Result<Passwords, Tok
         password(given(settings)?)?,
         password(given_for_agents(settings)?)?,
     );
-    let (server, agent) = match stored(&dir, "agent-token")? {
+    let (server, agent, given) = match stored(&dir, "agent-token")? {
         None => {
             let server = match given.clone() {
                 Some(given) => given,
                 None => or_random(stored(&dir, "token")?)?,
             };
-            (server.clone(), for_agents.unwrap_or(server))
+            (server.clone(), for_agents.unwrap_or(server), None)
         }
         Some(stored_agent) => {
             let server = or_random(stored(&dir, "token")?)?;
-            let agent_only = given.clone().filter(|given| *given != server);
+            let agent_only = agent_only(&dir, given, &server)?;
             if agent_only.is_some() {
                 tracing::info!(
                     "--token joins agents only; servers join with {}",
                     dir.join("token").display()
                 );
             }
-            let agent = for_agents.or(agent_only).unwrap_or(stored_agent);
+            let agent = for_agents.or(agent_only.clone()).unwrap_or(stored_agent);
             write(
                 &dir,
                 "agent-token",
                 &JoinToken::new(authority_pem, "node", &agent),
             )?;
-            (server, agent)
+            (server, agent, agent_only)
         }
     };
     write(
@@ -125,6 +126,26 @@ pub fn ensure(settings: &Settings, authority_pem: &str) -> Result<Passwords, Tok
     )?;
     let accepted = [server.clone(), agent].into_iter().chain(given).collect();
     Ok(Passwords { server, accepted })
+}
+
+/// `--token`, unless it is or was the server token: a service keeps the token that it joined with, and that must not
+/// live on as the agents' when the server token is replaced.
+fn agent_only(
+    dir: &Path,
+    given: Option<String>,
+    server: &str,
+) -> Result<Option<String>, TokenError> {
+    let Some(given) = given else { return Ok(None) };
+    let path = dir.join("token.digest");
+    let digest = hex(ring::digest::digest(&ring::digest::SHA256, given.as_bytes()).as_ref());
+    if files::read_private(&path)?.as_ref() == Some(&digest) {
+        return Ok(None);
+    }
+    if given != server {
+        return Ok(Some(given));
+    }
+    files::write_atomic(&path, digest.as_bytes(), PRIVATE)?;
+    Ok(None)
 }
 
 /// Gives servers a token of their own, before the first can join. An existing cluster's token is on all its agents, so it
@@ -224,6 +245,17 @@ mod tests {
             );
             std::fs::remove_dir_all(&settings.data_dir).unwrap();
         }
+    }
+
+    #[test]
+    fn a_replaced_server_token_is_void_although_it_is_still_configured() {
+        let mut settings = settings("replaced", Some("leaked"), Some("agents"));
+        separate(&settings, "ca", true).unwrap();
+        settings.agent_token = None;
+        ensure(&settings, "ca").unwrap();
+        std::fs::write(settings.server_dir().join("token"), "new").unwrap();
+        assert_eq!(ensure(&settings, "ca").unwrap().accepted, ["new", "agents"]);
+        std::fs::remove_dir_all(&settings.data_dir).unwrap();
     }
 
     #[test]

@@ -73,6 +73,9 @@ fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> {
     let matches = parse(role, &config.arguments.words()[1..])?;
     let settings = options::settings(&matches, role)
         .map_err(|error| Refusal::InvalidOptions(sampan_util::chain(&*error)))?;
+    if settings.cluster_reset {
+        return Err(Refusal::Reset.into());
+    }
     // The URL came from a configuration file, which agents and joining servers share.
     if role == Role::Server
         && settings.server.is_some()

@@ -21,6 +21,10 @@ pub enum Refusal {
     )]
     NoRole,
     #[error(
+        "--cluster-reset is no option for the service: stop it, and run `sampan server --cluster-reset` once"
+    )]
+    Reset,
+    #[error(
         "an agent needs --server https://SERVER:6443 (or SAMPAN_URL) and a token from that server"
     )]
     NoServer,

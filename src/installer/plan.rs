@@ -105,9 +105,10 @@ pub fn merge(
 
     // Every user can read a process's command line, but not its environment.
     let mut flags = [inherited.clone(), request.flags].concat();
-    inherited.retain(|flag| flag.name != "token");
-    for token in flags.extract_if(.., |flag| flag.name == "token") {
-        environment.insert(variable_of("token"), token.value.unwrap_or_default());
+    let is_secret = |flag: &Flag| matches!(flag.name.as_str(), "token" | "agent-token");
+    inherited.retain(|flag| !is_secret(flag));
+    for secret in flags.extract_if(.., |flag| is_secret(flag)) {
+        environment.insert(variable_of(&secret.name), secret.value.unwrap_or_default());
     }
     refuse_line_breaks(&flags, &environment)?;
     Ok(ServiceConfig {

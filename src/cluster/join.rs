@@ -24,7 +24,7 @@ const USER_AGENT: &str = concat!("sampan-agent/", env!("CARGO_PKG_VERSION"));
 const AUTHORITY_FILE: &str = "server-ca.crt";
 const SERVERS_FILE: &str = "servers.json";
 /// Why this machine is no node yet; there as long as it waits.
-const WAITING_FILE: &str = "waiting";
+pub(crate) const WAITING_FILE: &str = "waiting";
 /// How long a component waits for its first certificate before it starts without.
 const FIRST_CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Automatic approval takes less than this; a request that is still pending then is reported.

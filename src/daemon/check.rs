@@ -75,9 +75,12 @@ pub fn stopped(settings: &Settings) -> Option<String> {
     is_stopped.then(|| rules::not_running(&settings.data_dir))
 }
 
-/// Why an agent that runs is no node yet.
+/// Why an agent or a server that runs has not joined yet.
 pub fn waiting(settings: &Settings) -> Option<String> {
-    let why = sampan_cluster::join::why_waiting(&settings.agent_dir().join("tls"))?;
+    let directories = [settings.agent_dir().join("tls"), settings.server_dir()];
+    let why = directories
+        .iter()
+        .find_map(|directory| sampan_cluster::join::why_waiting(directory))?;
     Some(format!(
         "this machine has not joined its cluster yet: {why}"
     ))

@@ -81,6 +81,7 @@ pub(crate) async fn open(
     let files = files(settings);
     let context = || format!("cannot open the store in {}", files.directory.display());
     let start = start::plan(situation(settings))?;
+    join::stop_waiting(&settings.server_dir());
     if start == Start::Standalone {
         let store = SqliteStore::open(files.clone()).with_context(context)?;
         forget_membership(settings)?;
@@ -108,8 +109,11 @@ pub(crate) async fn open(
     if start != Start::Join {
         match open_member(settings, &own, None).await {
             Ok(member) if member.store.has_joined() => return Ok(Datastore::Member(member)),
-            // The keys that it fetched then may be out of date.
-            Ok(unfinished) => unfinished.store.shutdown().await,
+            // It holds nothing, and the keys that it fetched then may be out of date.
+            Ok(unfinished) => {
+                unfinished.store.shutdown().await;
+                std::fs::remove_dir_all(&files.directory).with_context(context)?;
+            }
             Err(error) if matches!(error.downcast_ref(), Some(Error::Corrupt { .. })) => {
                 tracing::error!(%error, "the store is damaged; joining the cluster again to get a new copy");
             }
@@ -132,12 +136,8 @@ async fn join_cluster(settings: &Settings) -> anyhow::Result<Option<MemberId>> {
         .flat_map(Record::others)
         .map(|peer| format!("https://{}", peer.address));
     let servers: Vec<String> = settings.server.iter().cloned().chain(peers).collect();
-    let bootstrap = join::fetch(
-        &servers,
-        &token::for_joining(settings)?,
-        &shared_settings(settings)?,
-    )
-    .await?;
+    let (tokens, shared) = (token::for_joining(settings)?, shared_settings(settings)?);
+    let bootstrap = join::fetch(&servers, &tokens, &shared, &directory).await?;
     let record = bootstrap.install(&directory, previous.as_ref())?;
 
     // Made aside, because for a moment the new store looks like an empty cluster of its own.
@@ -154,6 +154,7 @@ async fn join_cluster(settings: &Settings) -> anyhow::Result<Option<MemberId>> {
         let aside = directory.join(format!("db.replaced-{}", now.as_millis()));
         std::fs::rename(&current, &aside)
             .with_context(|| format!("cannot move {}", current.display()))?;
+        let _ = std::fs::remove_file(aside.join("ballast"));
         tracing::warn!(directory = %aside.display(), "moved the previous store aside; delete it once this server is ready");
     }
     std::fs::rename(&fresh, &current)

@@ -200,10 +200,7 @@ pub(crate) async fn caught_up(store: &RaftStore) -> anyhow::Result<()> {
 /// Why the process ends when its store has.
 pub(crate) fn stopped(ended: Result<(), Error>) -> anyhow::Error {
     match ended {
-        Err(error @ Error::NotMember { .. }) => anyhow::anyhow!(
-            "{error}. To join as a new member, remove <data-dir>/server/db and start again; to leave for good, run \
-             `sampan uninstall --purge`"
-        ),
+        Err(error @ Error::NotMember { .. }) => error.into(),
         Err(error) => anyhow::anyhow!("the datastore has stopped: {error}"),
         Ok(()) => anyhow::anyhow!("the datastore has stopped; see the log"),
     }

@@ -77,8 +77,9 @@ pub fn refusal_of_server(node: &str) -> String {
     };
     format!(
         "the name {node} of this server's node belongs to another machine of this cluster, or to this one before its key was \
-         lost: choose another --node-name; or start with --disable-agent, set the name free with `kubectl delete node {node}` \
-         (if there is no such node: `kubectl -n {NAMESPACE} delete secret {secret}`), and start again without --disable-agent"
+         lost: choose another --node-name; or set the name free with `kubectl delete node {node}` (if there is no such \
+         node: `kubectl -n {NAMESPACE} delete secret {secret}`). If no other server is up for that, start this one with \
+         --disable-agent meanwhile"
     )
 }
 

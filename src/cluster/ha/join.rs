@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use super::record::{Member, Record};
 use super::{NOT_REPLICATED, failure, json};
+use crate::join::WAITING_FILE;
 
 const PATH: &str = "/sampan/v1/join";
 const USER_AGENT: &str = concat!("sampan-server/", env!("CARGO_PKG_VERSION"));
@@ -179,11 +180,13 @@ fn differences(cluster: &SharedSettings, joining: &SharedSettings) -> Vec<String
     differing.collect()
 }
 
-/// Asks the servers in turn, with each token, until one responds; machines of one house boot in any order.
+/// Asks the servers in turn, with each token, until one responds; machines of one house boot in any order. Meanwhile
+/// [`why_waiting`](crate::join::why_waiting) finds the reason in `server_dir`.
 pub async fn fetch(
     servers: &[String],
     tokens: &[JoinToken],
     settings: &SharedSettings,
+    server_dir: &Path,
 ) -> Result<Bootstrap, JoinError> {
     if servers.is_empty() {
         return Err(JoinError::NoServer);
@@ -197,6 +200,15 @@ pub async fn fetch(
                     Ok(bootstrap) => return Ok(bootstrap),
                     Err(error @ JoinError::Unavailable { .. }) if failures.is_multiple_of(10) => {
                         tracing::info!(%error, "waiting for a server to join");
+                        let why = format!("waiting for the server {error}");
+                        // Only for `sampan status`.
+                        let _ = files::create_private_dir(server_dir).and_then(|()| {
+                            files::write_atomic(
+                                &server_dir.join(WAITING_FILE),
+                                why.as_bytes(),
+                                PUBLIC,
+                            )
+                        });
                     }
                     Err(JoinError::Unavailable { .. }) => {}
                     Err(error) => drop(refusal.get_or_insert(error)),
@@ -260,6 +272,11 @@ async fn fetch_once(
         .map_err(|_| JoinError::Incomplete("a valid body"))
 }
 
+/// There is no such file unless this server had to wait.
+pub fn stop_waiting(server_dir: &Path) {
+    let _ = std::fs::remove_file(server_dir.join(WAITING_FILE));
+}
+
 impl Bootstrap {
     /// The record comes first: with it, a server that is interrupted here can only go on joining.
     pub fn install(
@@ -273,6 +290,7 @@ impl Bootstrap {
         };
         files::create_private_dir(server_dir)?;
         record.write(server_dir)?;
+        stop_waiting(server_dir);
         for name in SHARED_FILES {
             let text = self.files.get(*name).ok_or(JoinError::Incomplete(name))?;
             let path = server_dir.join(name);

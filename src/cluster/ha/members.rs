@@ -88,9 +88,10 @@ async fn remove(State(store): Store, Path(name): Path<String>) -> Response {
     };
     match store.remove(member.id).await {
         Ok(()) => json(StatusCode::OK, &MemberView::from(member)),
-        Err(RemoveError::Refused(why)) => {
-            failure(Reason::Conflict, format!("cannot remove {name}: {why}"))
-        }
+        Err(RemoveError::Refused(why)) => failure(
+            Reason::Conflict,
+            format!("cannot remove {}: {why}", member.server.name),
+        ),
         Err(RemoveError::Store(Error::Unknown)) => failure(
             Reason::Timeout,
             "the removal was not confirmed in time; see `sampan member list`",

@@ -22,8 +22,8 @@ pub enum Start {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this server has a cluster of its own, so it cannot join another one. To keep that cluster, remove the option \
-     --server. To discard it with all its objects and join, run `sampan uninstall --purge` first"
+    "this server has a cluster of its own, so it cannot join another one. To go on with its own, remove the server's URL \
+     wherever it is set: --server, SAMPAN_URL, or `server:` in config.yaml. Only a machine without data can join"
 )]
 pub struct HasOwnCluster;
 

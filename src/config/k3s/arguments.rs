@@ -28,7 +28,10 @@ const EVENT_DRIVEN: Verdict = Ignored("changes are handled as they happen");
 
 const VERBOSITY: Rule = any("v", Ignored("set the log level with --debug or SAMPAN_LOG"));
 const PROFILING: Rule = any("profiling", Ignored("there is no pprof endpoint"));
-const LEADER_ELECTION: Rule = any("leader-elect*", Ignored("there is only one server"));
+const LEADER_ELECTION: Rule = any(
+    "leader-elect*",
+    Ignored("the component runs on the Raft leader"),
+);
 const CIPHERS: Rule = any(
     "tls-cipher-suites",
     Ignored("only AEAD cipher suites with forward secrecy are offered"),

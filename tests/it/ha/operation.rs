@@ -152,6 +152,15 @@ fn a_cluster_is_repaired_and_reset() {
     std::fs::remove_dir_all(servers.directory(2).join("d")).unwrap();
     servers.join(2, 0);
     assert_contains(&servers.wait_failed(2), "run `sampan member remove s2`");
+    // A service manager restarts it for ever, so an attempt must leave nothing behind.
+    servers.join(2, 0);
+    servers.wait_failed(2);
+    let left = std::fs::read_dir(servers.file(2, "")).unwrap().flatten();
+    assert_eq!(
+        left.filter(|entry| entry.file_name().to_string_lossy().starts_with("db"))
+            .count(),
+        1
+    );
     eventually("s2 is seen to be down", || {
         let list = attempt(&mut servers.sampan(0, "member list"))?;
         list.contains("one more failure stops the API")
@@ -166,6 +175,15 @@ fn a_cluster_is_repaired_and_reset() {
     servers.join(2, 0);
     servers.wait_healthy();
     assert_has_data(&servers, 2);
+
+    // A clone of a running server's card.
+    servers.process_mut(2).terminate();
+    run(Command::new("cp")
+        .arg("-a")
+        .args([servers.directory(2), servers.directory(3)]));
+    servers.start(2, &[]);
+    servers.wait_healthy();
+    assert_contains(&servers.refusal(3, &[]), "is a copy of a running server's");
 
     // A server that is removed while it runs, and leads, ends.
     let removed = servers.leader(0);

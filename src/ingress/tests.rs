@@ -495,6 +495,27 @@ async fn http2_clients_reach_grpc_and_http1_backends() {
     }
 }
 
+#[tokio::test]
+async fn an_https_backend_needs_no_trusted_certificate() {
+    let mut cluster = Cluster::with(&["web"]).await;
+    // A second proxy with its fallback certificate is the backend.
+    let (inner, _) = cluster.serve(&[ingress("web", &[], &[" Prefix / web"])]);
+    let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    cluster
+        .services
+        .insert("secure", vec![socket.local_addr().unwrap()]);
+    let tls = crate::tls::acceptor(Arc::clone(&inner)).unwrap();
+    tokio::spawn(listener::accept(socket, Some(tls), inner, Shutdown::new()));
+    for protocol in ["HTTPS", "GRPCS"] {
+        let (proxy, _) = cluster.serve(&[ingress(
+            "a",
+            &[("backend-protocol", protocol)],
+            &["a.test Prefix / secure"],
+        )]);
+        expect(&proxy, &[("a.test/", r#""x-forwarded-proto": "https""#); 2]).await;
+    }
+}
+
 #[test]
 fn other_controllers_keep_their_ingresses() {
     let class = |name: &str, controller: &str, default: &str| -> Arc<IngressClass> {

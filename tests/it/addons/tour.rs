@@ -54,6 +54,34 @@ fn volumes_load_balancers_and_ingresses_work_without_options() {
     deletion_frees_the_volume_and_the_ports(&lan, &server, &agent);
 }
 
+#[test]
+fn the_ingress_leaves_a_port_to_the_hosts_web_server() {
+    let lan = Lan::new("host", 2);
+    std::fs::write(lan.scratch.path().join("index.html"), "the host's").unwrap();
+    let mut httpd = lan.machines[0].command(&busybox());
+    let _httpd = Ended(
+        httpd
+            .args(["httpd", "-f", "-p", "10.98.0.1:80", "-h"])
+            .arg(lan.scratch.path())
+            .spawn()
+            .unwrap(),
+    );
+    let page = || lan.on_client("curl -fsS http://10.98.0.1/");
+    eventually("the host's server listens", page);
+    let server = lan.server(0, &[]);
+    run(&mut server.kubectl("create ingress web --rule=/*=missing:80"));
+    shows(
+        &server,
+        "get events",
+        "node a does not serve port 80: it is or was just used by a process",
+    );
+    shows(&server, "get events", "Service missing does not exist");
+    eventually("port 443 is ours", || {
+        containing("503", lan.on_client("curl -sSk https://10.98.0.1/"))
+    });
+    assert_eq!(page().unwrap(), "the host's");
+}
+
 fn busybox() -> String {
     tools().join("busybox/bin/busybox").display().to_string()
 }
@@ -170,7 +198,7 @@ fn a_rolling_update_loses_no_request(lan: &Lan, server: &Sampan) {
         .stdout(std::process::Stdio::piped());
     let wrk = long().then(|| Ended(wrk.spawn().unwrap()));
     for _ in 0..if long() { 5 } else { 1 } {
-        run(&mut server
+        run(server
             .kubectl("set env deployment/app --overwrite")
             .arg(format!("ROUND={}", rand::random::<u32>())));
         run(&mut server.kubectl("rollout status deployment/app --timeout=180s"));

@@ -41,3 +41,20 @@ pub(crate) fn follow(node_ips: &[IpAddr], journal: &Journal) -> anyhow::Result<(
         network,
     })?)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::datastore::peer_address;
+    use crate::node::NodeIdentity;
+
+    #[test]
+    fn an_ha_server_does_not_announce_it() {
+        let announced = |ip| {
+            let (name, ips) = ("a".to_owned(), vec![ip]);
+            peer_address(&Default::default(), Some(&NodeIdentity { name, ips })).ok()
+        };
+        assert_eq!(announced(ADDRESS), None);
+        assert!(announced([10, 0, 0, 1].into()).is_some_and(|at| at.starts_with("10.0.0.1:")));
+    }
+}

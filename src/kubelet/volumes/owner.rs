@@ -46,16 +46,19 @@ fn open(folder: BorrowedFd<'_>, name: impl rustix::path::Arg) -> rustix::io::Res
     openat(folder, name, flags, Mode::empty())
 }
 
+/// NFS with root squash, exFAT and read-only mounts refuse new owners and modes. As upstream, the Pod starts anyway.
+fn unless_refused(result: rustix::io::Result<()>) -> rustix::io::Result<()> {
+    match result {
+        Err(Errno::PERM | Errno::ACCESS | Errno::ROFS | Errno::NOTSUP | Errno::INVAL) => Ok(()),
+        result => result,
+    }
+}
+
 fn give(file: &OwnedFd, group: u32, access: u32) -> rustix::io::Result<()> {
     let found = fstat(file)?;
     let kind = FileType::from_raw_mode(found.st_mode);
-    chownat(
-        file,
-        "",
-        None,
-        Some(Gid::from_raw(group)),
-        AtFlags::EMPTY_PATH,
-    )?;
+    let gid = Some(Gid::from_raw(group));
+    unless_refused(chownat(file, "", None, gid, AtFlags::EMPTY_PATH))?;
     if kind == FileType::Symlink {
         return Ok(());
     }
@@ -63,7 +66,7 @@ fn give(file: &OwnedFd, group: u32, access: u32) -> rustix::io::Result<()> {
     let mode = wanted(found.st_mode & 0o7777, is_folder, access);
     // Such a handle takes no mode itself.
     let itself = format!("/proc/self/fd/{}", file.as_raw_fd());
-    rustix::fs::chmod(itself, Mode::from_raw_mode(mode))?;
+    unless_refused(rustix::fs::chmod(itself, Mode::from_raw_mode(mode)))?;
     if !is_folder {
         return Ok(());
     }
@@ -112,5 +115,21 @@ mod tests {
         assert_eq!(mode(&outside.join("key")), 0o600);
         assert!(is_set(&volume, group) && !is_set(&volume, group + 1));
         fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn a_file_that_refuses_the_group_does_not_fail_the_volume() {
+        use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+        let volume = std::env::temp_dir().join(format!("sampan-refuse-{}", std::process::id()));
+        fs::create_dir_all(&volume).unwrap();
+        let file = fs::File::create(volume.join("fixed")).unwrap();
+        // Root is refused by the flag, anybody else by the foreign group.
+        let flags = ioctl_getflags(&file).unwrap_or(IFlags::empty());
+        let _only_root = ioctl_setflags(&file, flags | IFlags::IMMUTABLE);
+        let result = set(&volume, Some(54321), false);
+        let _only_root = ioctl_setflags(&file, flags);
+        assert!(result.is_ok(), "{result:?}");
+        assert_eq!(fs::metadata(&volume).unwrap().mode() & 0o2070, 0o2070);
+        fs::remove_dir_all(volume).unwrap();
     }
 }

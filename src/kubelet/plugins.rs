@@ -38,15 +38,21 @@ fn link(root: &Path, link: &Path, journal: Option<&Journal>) -> io::Result<()> {
     if link.canonicalize().is_ok_and(|target| target == root) {
         return Ok(());
     }
-    match fs::remove_dir(link) {
+    let change = Change::File {
+        path: link.to_owned(),
+    };
+    // Our own link leads elsewhere once the data directory has been moved.
+    let is_ours = link.is_symlink() && journal.is_some_and(|journal| journal.contains(&change));
+    let removed = match is_ours {
+        true => fs::remove_file(link),
+        false => fs::remove_dir(link),
+    };
+    match removed {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
     if let Some(journal) = journal {
-        let path = link.to_owned();
-        journal
-            .record(Change::File { path })
-            .map_err(io::Error::other)?;
+        journal.record(change).map_err(io::Error::other)?;
     }
     std::os::unix::fs::symlink(root, link)
 }
@@ -147,6 +153,26 @@ mod tests {
             dirs.root
         );
         assert!(base.join("taken/pods").exists());
+        fs::remove_dir_all(base).unwrap();
+    }
+
+    #[test]
+    fn our_link_follows_a_moved_data_directory_and_a_foreign_link_stays() {
+        let base = std::env::temp_dir().join(format!("sampan-moved-{}", rand::random::<u64>()));
+        fs::create_dir_all(base.join("card")).unwrap();
+        let journal = Journal::open(base.join("journal")).unwrap();
+        let (ours, foreign) = (base.join("ours"), base.join("foreign"));
+        std::os::unix::fs::symlink("unmounted-disk", &foreign).unwrap();
+        public_root(&Dirs::new(&base.join("card")), Some(&ours), Some(&journal));
+        fs::rename(base.join("card"), base.join("ssd")).unwrap();
+        let dirs = Dirs::new(&base.join("ssd"));
+        assert_eq!(public_root(&dirs, Some(&ours), Some(&journal)), ours);
+        assert_eq!(ours.canonicalize().unwrap(), dirs.root);
+        assert_eq!(
+            public_root(&dirs, Some(&foreign), Some(&journal)),
+            dirs.root
+        );
+        assert_eq!(foreign.read_link().unwrap(), Path::new("unmounted-disk"));
         fs::remove_dir_all(base).unwrap();
     }
 }

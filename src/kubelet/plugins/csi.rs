@@ -344,7 +344,11 @@ impl CsiManager {
             .client
             .patch_status::<PersistentVolumeClaim>(namespace, name, &patch)
             .await;
-        patched.map_err(|error| error.to_string())?;
+        match patched {
+            // Another Pod of the claim was first; if not, the next poll tries again.
+            Err(error) if error.is_conflict() => return Ok(()),
+            patched => patched.map_err(|error| error.to_string())?,
+        };
         let message = format!(
             "MountVolume.NodeExpandVolume succeeded for volume {:?}",
             volume.name

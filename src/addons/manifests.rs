@@ -89,7 +89,7 @@ impl Reconcile for Deployer {
         let directory = self.settings.server_dir.join("manifests");
         let mut inventory = match self.inventory.clone() {
             Some(inventory) => inventory,
-            None => Inventory::load(&api.client, &self.settings.server_name).await?,
+            None => self.load_inventory(&api.client).await?,
         };
         // If it has had files, an empty one in its place would prune their objects.
         if inventory.entries.is_empty() && !directory.exists() {
@@ -100,13 +100,14 @@ impl Reconcile for Deployer {
             skipped,
             mut problems,
         } = self.watches.scan(directory).await;
-        let is_complete = problems.is_empty();
         documents.sort_by_key(|document| {
             ![CRD, NAMESPACE].contains(&(document.group(), document.kind()))
         });
         let present = self
             .apply_all(&documents, &mut inventory, &mut problems, &api.client)
             .await;
+        // An object with a mistyped kind or namespace is not absent, it only looks so.
+        let is_complete = problems.is_empty();
         self.applied.retain(|id, _| present.contains(id));
         for (id, entry) in &mut inventory.entries {
             entry.absent = is_complete && !present.contains(id) && !skipped.contains(&entry.file);
@@ -122,6 +123,19 @@ impl Reconcile for Deployer {
 }
 
 impl Deployer {
+    /// A new machine under a dead server's name never had that server's files, so their absence prunes nothing.
+    async fn load_inventory(&self, client: &Client) -> Result<Inventory, Error> {
+        let mut inventory = Inventory::load(client, &self.settings.server_name).await?;
+        let marker = self.settings.server_dir.join("manifests.owned");
+        if !marker.exists() {
+            inventory.entries.clear();
+            inventory.save(client).await?;
+            // If this fails, the next start forgets again, which errs on the safe side.
+            drop(std::fs::write(marker, ""));
+        }
+        Ok(inventory)
+    }
+
     /// Returns the objects that the files have, applied or not.
     async fn apply_all(
         &mut self,

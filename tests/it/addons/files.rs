@@ -99,6 +99,30 @@ fn manifests_are_applied_and_pruned_with_care() {
     let left = run(&mut server.kubectl("get configmaps -o jsonpath={.items[*].metadata.name}"));
     assert_eq!(left, "kube-root-ca.crt moved shared skipped");
     assert!(!status().contains("manifests"));
+
+    // A file that parses but cannot be applied prunes nothing either.
+    write(
+        "apps/moved.yml",
+        &config_map("moved", "first").replace("ConfigMap", "Configmap"),
+    );
+    shows(server, "get events -n kube-system", "no kind Configmap");
+    let inventory = run(&mut server.kubectl("get configmap manifests-a -n kube-system -o json"));
+    assert!(
+        inventory.contains("moved.yml") && !inventory.contains("true"),
+        "{inventory}"
+    );
+
+    // Nor does a new machine of the same name, which has other files.
+    plane.sampan.terminate();
+    fs::remove_dir_all(&directory).unwrap();
+    fs::remove_file(directory.with_extension("owned")).unwrap();
+    fs::create_dir(&directory).unwrap();
+    write("new.yaml", &config_map("new", "first"));
+    plane.start_again();
+    let get = "get configmap manifests-a -n kube-system -o json";
+    shows(&plane.sampan, get, "new.yaml");
+    assert!(!run(&mut plane.sampan.kubectl(get)).contains("moved.yml"));
+    run(&mut plane.sampan.kubectl("get configmap moved"));
 }
 
 /// A chart with a hook that never ends while `hang` is set: this server has no node to run it.

@@ -97,7 +97,10 @@ impl Options {
         if let Some(key) = restrictions.find(|key| annotation(metadata, key).is_some()) {
             return Err(AnnotationError::Unsupported(key));
         }
-        let mut options = Self::default();
+        let mut options = Self {
+            ssl_redirect: is_https_only_for_traefik(metadata),
+            ..Self::default()
+        };
         for (name, expected, apply) in ANNOTATIONS {
             let mut keys = PREFIXES.iter().map(|prefix| format!("{prefix}{name}"));
             let found = keys.find_map(|key| Some((annotation(metadata, &key)?.trim(), key)));
@@ -114,6 +117,19 @@ impl Options {
         }
         Ok(options)
     }
+}
+
+/// Traefik would not serve such an Ingress over plain HTTP.
+fn is_https_only_for_traefik(metadata: &ObjectMeta) -> bool {
+    let value = |name| {
+        annotation(
+            metadata,
+            &format!("traefik.ingress.kubernetes.io/router.{name}"),
+        )
+    };
+    value("tls").and_then(|value| switch(value.trim())) == Some(true)
+        || value("entrypoints")
+            .is_some_and(|names| names.split(',').all(|name| name.trim() != "web"))
 }
 
 fn switch(value: &str) -> Option<bool> {
@@ -154,4 +170,30 @@ pub(crate) fn is_name(value: &str) -> bool {
 fn is_realm(value: &str) -> bool {
     let legal = |c: char| (' '..='~').contains(&c) && c != '"' && c != '\\';
     value.len() <= 256 && value.chars().all(legal)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_traefik_serves_only_with_tls_is_redirected() {
+        for (name, value, is_redirected) in [
+            ("tls", "true", true),
+            ("tls", "false", false),
+            ("entrypoints", "websecure", true),
+            ("entrypoints", "web, websecure", false),
+        ] {
+            let key = format!("traefik.ingress.kubernetes.io/router.{name}");
+            let metadata = ObjectMeta {
+                annotations: Some([(key, value.to_owned())].into()),
+                ..ObjectMeta::default()
+            };
+            assert_eq!(
+                Options::of(&metadata).map(|options| options.ssl_redirect),
+                Ok(is_redirected),
+                "{name}: {value}"
+            );
+        }
+    }
 }

@@ -75,6 +75,14 @@ impl Limited {
         self.upload.progressed.store(true, Ordering::Relaxed);
         Poll::Ready(frame.map(|frame| {
             let frame = frame.map_err(|_| StatusCode::BAD_REQUEST)?;
+            // Some backends merge trailers into the headers.
+            let mut trailers = frame
+                .trailers_ref()
+                .into_iter()
+                .flat_map(http::HeaderMap::keys);
+            if trailers.any(|name| crate::headers::is_set_by_proxies(name.as_str())) {
+                return Err(StatusCode::BAD_REQUEST);
+            }
             let length = frame.data_ref().map_or(0, Bytes::len) as u64;
             let remaining = self.remaining.checked_sub(length);
             self.remaining = remaining.ok_or(StatusCode::PAYLOAD_TOO_LARGE)?;

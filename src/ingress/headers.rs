@@ -30,11 +30,12 @@ fn is_hop_by_hop(name: &str) -> bool {
 }
 
 /// Headers that backends believe because only a proxy sets them. CGI and WSGI read `_` as `-`.
-fn is_set_by_proxies(name: &str) -> bool {
+pub(crate) fn is_set_by_proxies(name: &str) -> bool {
     if name.contains('_') {
         return is_set_by_proxies(&name.replace('_', "-"));
     }
-    name.starts_with("x-forwarded-") || name == "x-real-ip" || name == "forwarded"
+    // `Proxy` would become a CGI program's HTTP_PROXY.
+    name.starts_with("x-forwarded-") || matches!(name, "x-real-ip" | "forwarded" | "proxy")
 }
 
 /// Removes the hop-by-hop headers, those that `Connection` names, and those that `also` picks.

@@ -118,15 +118,36 @@ impl Table {
     }
 }
 
-/// The path as a backend will read it: percent-decoded, with repeated slashes merged. Otherwise `//admin` would miss the
-/// route that protects `/admin`. `None` if it has `.` or `..` elements, which backends resolve in different ways.
+/// The path as a backend will read it: percent-decoded, without `;` parameters, with repeated slashes merged. Otherwise
+/// `//admin` would miss the route that protects `/admin`. `None` if it has `.` or `..` elements, which backends resolve in different ways.
 pub(crate) fn normalize(path: &str) -> Option<Cow<'_, [u8]>> {
     let mut path: Cow<'_, [u8]> = percent_encoding::percent_decode_str(path).into();
+    if path.contains(&b';') {
+        let mut is_parameter = false;
+        path.to_mut().retain(|byte| {
+            is_parameter = *byte == b';' || (is_parameter && *byte != b'/');
+            !is_parameter
+        });
+    }
     if path.windows(2).any(|pair| pair == b"//") {
         path.to_mut()
             .dedup_by(|one, other| *one == b'/' && *other == b'/');
     }
-    let is_dots = |element: &[u8]| matches!(element, b"." | b"..") || element.starts_with(b"..;");
+    let is_dots = |element: &[u8]| matches!(element, b"." | b"..");
     let climbs = path.split(|byte| matches!(byte, b'/' | b'\\')).any(is_dots);
     (!climbs).then_some(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_parameters_hide_no_element() {
+        assert_eq!(
+            normalize("/;a/admin;x=1/y").as_deref(),
+            Some(&b"/admin/y"[..])
+        );
+        assert_eq!(normalize("/open/..;/admin"), None);
+    }
 }

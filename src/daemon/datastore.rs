@@ -241,6 +241,10 @@ pub(crate) fn shared_settings(settings: &Settings) -> anyhow::Result<SharedSetti
     let dns = settings
         .cluster_dns_address()
         .map(|address| address.to_string());
+    let pool = settings
+        .lb_pool
+        .iter()
+        .map(|range| format!("{}-{}", range.start(), range.end()));
     let all = [
         ("cluster-cidr", ranges(&settings.cluster_cidrs)),
         ("service-cidr", ranges(&settings.service_cidrs)),
@@ -252,6 +256,14 @@ pub(crate) fn shared_settings(settings: &Settings) -> anyhow::Result<SharedSetti
         ),
         ("https-listen-port", settings.https_listen_port.to_string()),
         ("disable", disabled.join(",")),
+        ("lb-pool", pool.collect::<Vec<_>>().join(",")),
+        (
+            "api-vip",
+            settings
+                .api_vip
+                .map(|address| address.to_string())
+                .unwrap_or_default(),
+        ),
         ("raft-profile", settings.raft_profile.name().to_owned()),
         (
             "kube-apiserver-arg=service-account-issuer",

@@ -86,6 +86,14 @@ impl Membership {
         Ok(())
     }
 
+    /// The role of the server in this process; `None` on an agent.
+    pub(crate) fn server_role(&self) -> Option<tokio::sync::watch::Receiver<sampan_store::Role>> {
+        match &self.server {
+            ServerLocation::InProcess(plane) => Some(plane.datastore.store().role()),
+            ServerLocation::Remote(_) => None,
+        }
+    }
+
     /// Responses to the old address no longer arrive, so requests need new connections.
     pub(super) fn reconnect(&self) -> anyhow::Result<()> {
         if let ServerLocation::Remote(joined) = &self.server {

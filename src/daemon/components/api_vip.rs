@@ -1,7 +1,9 @@
 //! `--api-vip`. It runs on a server's node, which has the privileges and the journal for changes to the host.
 
 use anyhow::Context as _;
+use futures_util::FutureExt as _;
 use sampan_addons::api_vip;
+use sampan_store::Role as ServerRole;
 
 use super::{Component, Context, Disable, Identity, Instance, Role, proxy};
 use crate::agent::NodeHost;
@@ -36,12 +38,23 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         local != vip,
         "option --api-vip={vip}: this is the node's own address; choose a free one"
     );
+    let role = node
+        .membership
+        .server_role()
+        .context("option --api-vip needs a server")?;
     Ok(Some(Instance::new(move |stop| {
-        let journal = node.journal.clone();
+        let (journal, mut role) = (node.journal.clone(), role.clone());
+        // A server without a quorum only answers 503, so it leaves the address to the others.
         async move {
-            api_vip::run(vip, local, &journal, stop)
-                .await
-                .context("API address")
+            loop {
+                let has_quorum = *role.borrow_and_update() != ServerRole::NoQuorum;
+                let changed = role.wait_for(|role| (*role != ServerRole::NoQuorum) != has_quorum);
+                tokio::select! {
+                    ended = api_vip::run(vip, local, &journal, stop.clone()), if has_quorum => return ended.context("API address"),
+                    () = changed.map(drop) => {}
+                    () = stop.wait() => return Ok(()),
+                }
+            }
         }
     })))
 }

@@ -49,5 +49,5 @@ apiVersion: discovery.k8s.io/v1
 kind: EndpointSlice
 metadata: {name: dns, labels: {kubernetes.io/service-name: dns}}
 addressType: IPv4
-ports: [{port: 53, protocol: UDP}]
+ports: [{port: 10053, protocol: UDP}]
 endpoints: [{addresses: [10.42.0.1]}]

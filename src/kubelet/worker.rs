@@ -10,6 +10,7 @@ pub(crate) mod disk;
 pub(crate) mod jobs;
 pub(crate) mod mailbox;
 mod memory;
+mod memory_limits;
 mod probing;
 mod resize_state;
 mod volume_state;

@@ -378,6 +378,33 @@ impl Scope {
     /// Gives running containers what they ask for, within a pod cgroup that holds it.
     pub async fn resize(self, runs: Vec<(String, String)>, failures: u32) -> Done {
         self.note_resize("ResizeStarted", "Pod resize started", "");
+        let outcome = match self.check_memory_limits(&runs).await {
+            Ok(()) => self.apply_resize(runs).await,
+            Err(error) => ResizeOutcome {
+                error: Some(error),
+                ..ResizeOutcome::default()
+            },
+        };
+        match &outcome.error {
+            None => self.note_resize("ResizeCompleted", "Pod resize completed", ""),
+            Some(error) => {
+                self.note_resize("ResizeError", "Pod resize error", error);
+                pause(failures).await;
+            }
+        }
+        Done::Resized(Box::new(outcome))
+    }
+
+    async fn check_memory_limits(&self, runs: &[(String, String)]) -> Result<(), String> {
+        let Some(cgroups) = self.context.cgroups.clone() else {
+            return Ok(());
+        };
+        let (pod, runs) = (Arc::clone(&self.pod), runs.to_vec());
+        let check = move || super::memory_limits::check(&cgroups, &pod, &runs);
+        self.disk.run(check).await.unwrap_or(Ok(()))
+    }
+
+    async fn apply_resize(&self, runs: Vec<(String, String)>) -> ResizeOutcome {
         // Growing needs the pod's bounds to grow first, shrinking needs them to shrink last.
         let _grown = self.prepare_cgroup().await;
         let mut outcome = ResizeOutcome {
@@ -393,14 +420,7 @@ impl Scope {
         if let Err(error) = self.prepare_cgroup().await {
             outcome.error.get_or_insert(error);
         }
-        match &outcome.error {
-            None => self.note_resize("ResizeCompleted", "Pod resize completed", ""),
-            Some(error) => {
-                self.note_resize("ResizeError", "Pod resize error", error);
-                pause(failures).await;
-            }
-        }
-        Done::Resized(Box::new(outcome))
+        outcome
     }
 
     async fn resize_container(&self, id: &str, name: &str) -> Result<ResourceRequirements, String> {

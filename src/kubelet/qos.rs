@@ -85,11 +85,23 @@ pub fn oom_score_adjust(pod: &Pod, container: &Container, node_memory: i64) -> i
         BEST_EFFORT => return 1000,
         _ => {}
     }
-    let requests = container
-        .resources
-        .as_ref()
-        .and_then(|r| r.requests.as_ref());
-    let request = i128::from(amount(requests, "memory").value());
+    let memory = |resources: Option<&ResourceRequirements>| {
+        amount(resources.and_then(|r| r.requests.as_ref()), "memory")
+    };
+    let of = |container: &Container| memory(container.resources.as_ref());
+    let spec = pod::spec(pod);
+    let init = pod::init_containers(pod);
+    let mut request = of(container).value();
+    // A sidecar is not to be killed before the containers that it serves.
+    if pod::is_sidecar(container) && init.iter().any(|c| c.name == container.name) {
+        let least = spec.containers.iter().map(|c| of(c).value()).min();
+        request = request.max(least.unwrap_or(0));
+    }
+    // What the pod requests beyond its containers is divided among them.
+    let claimed = crate::cgroup::resources::peak(pod, of).value();
+    let spare = i128::from(memory(spec.resources.as_ref()).value()) - i128::from(claimed);
+    let count = i128::try_from(spec.containers.len() + init.len()).unwrap_or(1);
+    let request = i128::from(request) + spare.max(0) / count.max(1);
     let share = 1000 - (1000 * request) / i128::from(node_memory.max(1));
     let score = i64::try_from(share).unwrap_or(0);
     // A container that asked for something stays between the two other classes.
@@ -113,6 +125,17 @@ mod tests {
         assert_eq!(class(&pod(json!({"requests": {"cpu": "1"}}))), BURSTABLE);
         let full = json!({"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "1000m", "memory": "1Gi"}});
         assert_eq!(class(&pod(full)), GUARANTEED);
+    }
+
+    #[test]
+    fn scores_count_pod_level_requests_and_protect_sidecars() {
+        let of = |memory| json!({"requests": {"memory": memory}});
+        let pod = crate::fixture::pod_of(json!({"resources": of("768Mi"),
+            "initContainers": [{"name": "s", "restartPolicy": "Always"}],
+            "containers": [{"name": "a", "resources": of("256Mi")}]}));
+        let score = |container| oom_score_adjust(&pod, container, 1 << 30);
+        assert_eq!(score(&pod::spec(&pod).containers[0]), 500);
+        assert_eq!(score(&pod::init_containers(&pod)[0]), 500);
     }
 
     #[test]

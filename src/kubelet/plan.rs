@@ -100,6 +100,10 @@ pub struct Observed<'a> {
     pub redefined: &'a HashSet<String>,
     /// What runs of containers were given, by id.
     pub actuated: &'a HashMap<String, ResourceRequirements>,
+    /// The pod-level resources under which they were given that, by id.
+    pub inherited: &'a HashMap<String, ResourceRequirements>,
+    /// The pod-level resources that the pod's cgroup has, if known.
+    pub pod_actuated: Option<&'a ResourceRequirements>,
     /// The node cannot give what the pod asks for.
     pub resize_pending: Option<&'a ResizePending>,
     /// `spec.resources` is not what the pod's cgroup has.

@@ -42,6 +42,7 @@ pub enum Progress {
 pub struct Running {
     pub id: String,
     pub resources: ResourceRequirements,
+    pub pod_resources: Option<ResourceRequirements>,
 }
 
 /// A sequence of containers to start in one sandbox.
@@ -153,6 +154,7 @@ impl Sequence {
         report(Progress::Running(Box::new(Running {
             id: id.clone(),
             resources: container.resources.clone().unwrap_or_default(),
+            pod_resources: pod::spec(&self.pod).resources.clone(),
         })));
         self.link_log(container, &id, restart_count);
         self.after_start(container, &id).await

@@ -81,7 +81,7 @@ pub fn render(observed: &Observed<'_>, verdict: Option<&Verdict>) -> Rendered {
         status.message = Some(verdict.message.clone());
     }
     set_addresses(observed, &mut status);
-    resources::render(observed.pod, &mut status);
+    resources::render(observed.pod, observed.pod_actuated, &mut status);
     conditions::render(observed, &mut status);
     Rendered {
         status,

@@ -237,7 +237,8 @@ impl Worker {
         match progress {
             Progress::Running(run) => {
                 self.due.containers.push(run.id.clone());
-                self.memory.resize.containers.insert(run.id, run.resources);
+                let resize = &mut self.memory.resize;
+                resize.note(run.id, run.resources, run.pod_resources);
             }
             Progress::Started(name) => {
                 self.memory.busy.starting.remove(&name);

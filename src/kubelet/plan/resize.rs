@@ -27,14 +27,16 @@ pub fn resize_of(observed: &Observed<'_>, container: &Container, run: &Instance)
     if run.state != RunState::Running {
         return None;
     }
-    let has = observed.actuated.get(&run.id)?;
+    let has = observed.actuated.get(&run.id)?.clone();
+    let has = effective(has, observed.inherited.get(&run.id));
     let wanted = container.resources.clone().unwrap_or_default();
+    let wanted = effective(wanted, pod::spec(observed.pod).resources.as_ref());
     let changed: Vec<&str> = RESIZABLE
         .into_iter()
-        .filter(|name| differs(has, &wanted, name))
+        .filter(|name| differs(&has, &wanted, name))
         .collect();
     if changed.is_empty() {
-        // A container without limits of its own has those of its pod.
+        // The pod's own cgroup is resized along with its containers.
         return observed.is_pod_resize_due.then_some(Resize::InPlace);
     }
     let policies = container.resize_policy.iter().flatten();
@@ -47,6 +49,20 @@ pub fn resize_of(observed: &Observed<'_>, container: &Container, run: &Instance)
     } else {
         Resize::InPlace
     })
+}
+
+/// A container without limits of its own has those of its pod.
+fn effective(
+    mut own: ResourceRequirements,
+    of_pod: Option<&ResourceRequirements>,
+) -> ResourceRequirements {
+    for (name, limit) in of_pod.iter().flat_map(|r| r.limits.iter().flatten()) {
+        if amount(own.limits.as_ref(), name).is_zero() {
+            let limits = own.limits.get_or_insert_default();
+            limits.insert(name.clone(), limit.clone());
+        }
+    }
+    own
 }
 
 fn differs(has: &ResourceRequirements, wanted: &ResourceRequirements, name: &str) -> bool {
@@ -66,4 +82,36 @@ pub fn is_resizing(observed: &Observed<'_>) -> bool {
             let run = observed.runtime.latest(&container.name);
             run.is_some_and(|run| resize_of(observed, container, run).is_some())
         })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use crate::fixture::World;
+    use crate::state::RunState::Running;
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn a_pod_level_limit_follows_the_resize_policy_of_containers_that_inherit_it() {
+        let policy = json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
+        for (own, had, wanted) in [
+            (json!({}), ["1", "1Gi"], "kill a in 30s"),
+            (json!({}), ["2", "2Gi"], "resize a"),
+            (json!({}), ["1", "2Gi"], ""),
+            (json!({"limits": {"memory": "1Mi"}}), ["1", "1Gi"], ""),
+        ] {
+            let mut world = World::new(
+                json!({"resources": {"limits": {"cpu": "1", "memory": "2Gi"}},
+                "terminationGracePeriodSeconds": 30,
+                "containers": [{"name": "a", "resizePolicy": policy, "resources": own}]}),
+            )
+            .with_sandbox()
+            .run("a", Running, 0);
+            let id = world.runtime.instances[0].id.clone();
+            let of_pod = json!({"limits": {"cpu": had[0], "memory": had[1]}});
+            world.actuated.insert(id.clone(), from_value(own).unwrap());
+            world.inherited.insert(id, from_value(of_pod).unwrap());
+            assert_eq!(world.actions(), wanted, "{had:?}");
+        }
+    }
 }

@@ -9,10 +9,12 @@ use std::collections::BTreeSet;
 
 type List = for<'a> fn(&'a ResourceRequirements) -> Option<&'a Amounts>;
 
-pub(super) fn render(pod: &Pod, status: &mut PodStatus) {
-    let requests = total(pod, |r| r.requests.as_ref());
-    let limits = total(pod, |r| r.limits.as_ref());
-    status.allocated_resources = requests.clone();
+/// `actuated` are the pod-level resources in force, which lag behind the spec during a resize.
+pub(super) fn render(pod: &Pod, actuated: Option<&ResourceRequirements>, status: &mut PodStatus) {
+    let asked = pod::spec(pod).resources.as_ref();
+    let requests = total(pod, actuated.or(asked), |r| r.requests.as_ref());
+    let limits = total(pod, actuated.or(asked), |r| r.limits.as_ref());
+    status.allocated_resources = total(pod, asked, |r| r.requests.as_ref());
     status.resources = Some(ResourceRequirements {
         requests,
         limits,
@@ -21,9 +23,9 @@ pub(super) fn render(pod: &Pod, status: &mut PodStatus) {
 }
 
 /// The sum over all containers, where the pod does not say itself what it wants.
-fn total(pod: &Pod, list: List) -> Option<Amounts> {
+fn total(pod: &Pod, own: Option<&ResourceRequirements>, list: List) -> Option<Amounts> {
     let spec = pod::spec(pod);
-    let own = spec.resources.as_ref().and_then(list);
+    let own = own.and_then(list);
     let containers = pod::init_containers(pod).iter().chain(&spec.containers);
     let lists = containers.filter_map(|c| c.resources.as_ref().and_then(list));
     let names: BTreeSet<&String> = lists.flat_map(|l| l.keys()).collect();
@@ -49,12 +51,25 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    fn a_pod_level_resize_shows_only_once_it_is_in_force() {
+        let of = |memory| json!({"requests": {"memory": memory}, "limits": {"memory": memory}});
+        let pod = pod_of(json!({"resources": of("10Ki"), "containers": [{"name": "a"}]}));
+        let actuated = serde_json::from_value(of("1Gi")).ok();
+        let mut status = PodStatus::default();
+        render(&pod, actuated.as_ref(), &mut status);
+        assert_eq!(
+            json!(status),
+            json!({"allocatedResources": {"memory": "10Ki"}, "resources": of("1Gi")})
+        );
+    }
+
+    #[test]
     fn containers_add_up() {
         let pod = pod_of(json!({"containers": [
             {"name": "a", "resources": {"requests": {"cpu": "100m"}, "limits": {"cpu": "1"}}},
             {"name": "b", "resources": {"requests": {"cpu": "200m", "memory": "1Mi"}}}]}));
         let mut status = PodStatus::default();
-        render(&pod, &mut status);
+        render(&pod, None, &mut status);
         assert_eq!(
             serde_json::json!(status),
             json!({"allocatedResources": {"cpu": "300m", "memory": "1Mi"},

@@ -90,6 +90,8 @@ impl Memory {
             crashes: &self.crashes,
             redefined: &self.redefined,
             actuated: &self.resize.containers,
+            inherited: &self.resize.inherited,
+            pod_actuated: self.resize.pod.as_ref(),
             resize_pending: self.resize.pending.as_ref(),
             is_pod_resize_due: self.resize.is_pod_resize_due(&self.pod),
             resize_error: self.resize.error.as_deref(),
@@ -193,6 +195,9 @@ impl Memory {
         self.resize
             .containers
             .retain(|id, _| state.instances.iter().any(|i| i.id == *id));
+        self.resize
+            .inherited
+            .retain(|id, _| state.instances.iter().any(|i| i.id == *id));
         self.probes
             .retain(|id, _| state.instances.iter().any(|i| i.id == *id));
         self.end_failures.retain(|id, _| {
@@ -219,7 +224,8 @@ impl Memory {
             };
             let has = known.and_then(|row| row.resources.clone());
             let has = has.or_else(asked).unwrap_or_default();
-            self.resize.containers.insert(run.id.clone(), has);
+            let of_pod = pod::spec(&self.pod).resources.clone();
+            self.resize.note(run.id.clone(), has, of_pod);
         }
     }
 

@@ -10,8 +10,10 @@ use std::collections::HashMap;
 pub(super) struct ResizeState {
     /// By container id.
     pub containers: HashMap<String, ResourceRequirements>,
+    /// By container id: the pod-level resources at the time, whose limits stand in for those that it lacks.
+    pub inherited: HashMap<String, ResourceRequirements>,
     /// The pod-level resources that its cgroup has.
-    pod: Option<ResourceRequirements>,
+    pub pod: Option<ResourceRequirements>,
     pub pending: Option<ResizePending>,
     /// Of the last attempt.
     pub error: Option<String>,
@@ -36,8 +38,21 @@ impl ResizeState {
         self.pod != pod::spec(pod).resources
     }
 
+    pub fn note(
+        &mut self,
+        id: String,
+        own: ResourceRequirements,
+        of_pod: Option<ResourceRequirements>,
+    ) {
+        self.inherited
+            .extend(of_pod.map(|of_pod| (id.clone(), of_pod)));
+        self.containers.insert(id, own);
+    }
+
     pub fn finish(&mut self, outcome: ResizeOutcome) {
-        self.containers.extend(outcome.given);
+        for (id, own) in outcome.given {
+            self.note(id, own, outcome.pod_resources.clone());
+        }
         self.error = outcome.error;
         if self.error.is_some() {
             self.failures += 1;

@@ -259,8 +259,17 @@ async fn fetch_once(
     let credentials = Credentials::Token(token.password.clone());
     let transport =
         HttpsTransport::new(server, Some(&authority), &credentials, USER_AGENT).map_err(failed)?;
-    // A server that has just started has not created the role for this request yet.
-    transport.get_path("/readyz").await.map_err(failed)?;
+    // A server that has just started, or is joining itself, has no role for these requests yet.
+    transport
+        .get_path("/readyz")
+        .await
+        .map_err(|error| match error.status() {
+            Some(status) if status.code != 401 => JoinError::Unavailable {
+                server: server.to_owned(),
+                reason: "it is not ready; see `sampan status` there".to_owned(),
+            },
+            _ => failed(error),
+        })?;
     let body = serde_json::to_vec(&JoinRequest {
         settings: settings.clone(),
     })

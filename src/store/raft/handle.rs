@@ -52,8 +52,10 @@ impl RaftStore {
     }
 
     /// Serves a request that the transport has verified to come from `member`.
-    pub async fn handle(&self, member: MemberId, request: Bytes) -> Result<Bytes, Error> {
-        self.node.handle(member, request).await
+    pub fn handle(&self, member: MemberId, request: Bytes) -> StoreFuture<Bytes> {
+        // Boxed here, or the caller's crate would compile this hot path, and that one is optimised for size.
+        let node = Arc::clone(&self.node);
+        Box::pin(async move { node.handle(member, request).await })
     }
 
     /// The members as this one sees them; only a leader knows their health.

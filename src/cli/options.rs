@@ -218,7 +218,7 @@ fn parse_service(words: &str) -> Option<Service> {
         row.is_some_and(|row| row.role.covers(Role::Server))
     };
     let mut flags = flags(&matches, role);
-    flags.retain(|(name, _)| is_known(name));
+    flags.retain(|(name, _)| is_known(name) && (role == Role::Server || name != "server"));
     Some(Service {
         config: matches.get_one(CONFIG).cloned(),
         flags,
@@ -268,9 +268,9 @@ mod tests {
         assert_eq!(server.notices.len(), 2, "{:?}", server.notices);
         let agent = parse(Role::Agent, &format!("{line} -s https://a")).unwrap();
         assert_eq!(agent.server.as_deref(), Some("https://a:6443"));
-        let error = parse(Role::Server, &format!("{line} --cluster-init")).unwrap_err();
+        let error = parse(Role::Server, &format!("{line} --disable-etcd")).unwrap_err();
         let text = error.to_string();
-        assert!(text.starts_with("option --cluster-init (flag): "), "{text}");
+        assert!(text.starts_with("option --disable-etcd (flag): "), "{text}");
     }
 
     #[test]

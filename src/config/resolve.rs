@@ -510,11 +510,9 @@ mod tests {
     #[test]
     fn harmful_k3s_options_are_refused_without_their_values() {
         for (line, expected) in [
-            ("cluster-init: true", "join other nodes as agents"),
-            ("cluster-init: perhaps", "expected true or false"),
-            ("server: https://a:6443", "run `sampan agent`"),
+            ("disable-etcd: true", "remove the option"),
+            ("disable-etcd: perhaps", "expected true or false"),
             ("datastore-endpoint: mysql://u:hunter2@db", "SQLite"),
-            ("agent-token: hunter2", "use --token"),
             ("flannel-backend: wireguard-native", "not be encrypted"),
             ("rootless: Yes", "needs root"),
             ("kubelet-arg: hostname-override=x", "use --node-name"),

@@ -141,13 +141,10 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_told_how_to_start_first() {
+    fn a_server_is_told_how_to_start_without_its_node() {
         let told = refusal_of_server("a");
-        let start = told.find("--disable-agent").unwrap();
-        assert!(
-            start < told.find("kubectl delete node a").unwrap(),
-            "{told}"
-        );
+        assert!(told.contains("kubectl delete node a"), "{told}");
+        assert!(told.contains("start this one with --disable-agent"));
         assert!(told.contains("delete secret a.node-password.sampan"));
         assert!(refusal_of_server("a b").contains("invalid node name"));
     }

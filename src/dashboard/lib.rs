@@ -1,0 +1,1 @@
+//! `sampan dashboard`: one read-only page.

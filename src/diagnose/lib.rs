@@ -1,0 +1,1 @@
+//! `sampan why`: gathers facts about an object and names the first broken layer.

@@ -9,6 +9,7 @@ pub mod netns;
 pub mod process;
 pub mod registry;
 pub mod rest;
+pub mod router;
 pub mod scenarios;
 pub mod webhook;
 

@@ -7,7 +7,7 @@ use super::run;
 
 /// A namespace that goes away with the test.
 pub struct Namespace {
-    name: String,
+    pub(super) name: String,
     pub address: String,
 }
 
@@ -31,7 +31,7 @@ impl Namespace {
         self.bring_up();
     }
 
-    fn new(name: String, address: String) -> Self {
+    pub(super) fn new(name: String, address: String) -> Self {
         ip(&["netns", "add", &name]);
         ip(&["-n", &name, "link", "set", "lo", "up"]);
         let namespace = Self { name, address };
@@ -78,7 +78,7 @@ impl Drop for Namespace {
     }
 }
 
-fn ip(arguments: &[&str]) {
+pub(super) fn ip(arguments: &[&str]) {
     run(Command::new("ip").args(arguments));
 }
 

@@ -12,9 +12,12 @@
 //! | [`nft`] | tables, chains, sets, rules, and how one rule set becomes another |
 //! | [`conntrack`] | tracked connections: list, delete |
 //! | [`route`] | links, addresses, routes, neighbours |
+//! | [`wireguard`] | keys and peers of a WireGuard link |
+//! | [`echo`] | ICMP probes of a path and its MTU |
 //! | [`monitor`] | news of other programs' changes |
 
 pub mod conntrack;
+pub mod echo;
 pub mod error;
 pub mod message;
 pub mod monitor;
@@ -22,6 +25,7 @@ pub mod namespace;
 pub mod nft;
 pub mod route;
 pub mod socket;
+pub mod wireguard;
 
 pub use error::Error;
 pub use ipnet::IpNet;

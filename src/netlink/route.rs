@@ -1,17 +1,19 @@
 //! Links, addresses, routes and neighbours (`NETLINK_ROUTE`).
 
 mod address;
-mod encode;
+pub(crate) mod encode;
 mod event;
 mod link;
 mod neighbour;
 mod routes;
+mod tunnel;
 
 pub use address::Address;
 pub use event::Event;
 pub use link::{Link, LinkChange, MacAddress, Veth, VethPeer};
 pub use neighbour::Neighbour;
 pub use routes::{Route, Scope};
+pub use tunnel::Vxlan;
 
 use crate::{Error, Namespace, Protocol, Socket};
 

@@ -32,6 +32,7 @@ const TIMEOUT_SECS: libc::time_t = 120;
 pub enum Protocol {
     Route,
     Netfilter,
+    Generic,
 }
 
 #[derive(Debug)]
@@ -54,6 +55,7 @@ impl Socket {
         let number = match protocol {
             Protocol::Route => libc::NETLINK_ROUTE,
             Protocol::Netfilter => libc::NETLINK_NETFILTER,
+            Protocol::Generic => libc::NETLINK_GENERIC,
         };
         let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC;
         // SAFETY: plain system call; the descriptor is owned from here on.

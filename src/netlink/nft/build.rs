@@ -1,6 +1,7 @@
 //! The expressions that rules are made of, as small functions named after what they test or do.
 
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -18,6 +19,7 @@ pub const SCTP: u8 = 132;
 
 const RTN_LOCAL: u32 = 2;
 const CT_INVALID: u32 = 1;
+const CT_ESTABLISHED_OR_RELATED: u32 = 0b110;
 const CT_NEW: u32 = 1 << 3;
 const CT_STATUS_DNAT: u32 = 1 << 5;
 
@@ -132,6 +134,33 @@ pub fn destination_port(port: u16) -> Vec<Expr> {
     ]
 }
 
+/// `th dport 8000-8080`
+pub fn destination_ports(ports: &RangeInclusive<u16>) -> Vec<Expr> {
+    if ports.start() == ports.end() {
+        return destination_port(*ports.start());
+    }
+    let bound = |op, port: &u16| compare(op, port.to_be_bytes().to_vec());
+    vec![
+        Field::DestinationPort.load(FIRST_REGISTER),
+        bound(CompareOp::GreaterOrEqual, ports.start()),
+        bound(CompareOp::LessOrEqual, ports.end()),
+    ]
+}
+
+/// `ct original daddr 10.0.0.1 ct original proto-dst 53`: what the client asked for before DNAT.
+pub fn originally_to(address: IpAddr, port: u16) -> Vec<Expr> {
+    let load = |key| Expr::Ct {
+        key,
+        to: FIRST_REGISTER,
+    };
+    vec![
+        load(CtKey::OriginalDestination),
+        compare(CompareOp::Equal, octets(address)),
+        load(CtKey::OriginalDestinationPort),
+        compare(CompareOp::Equal, port.to_be_bytes().to_vec()),
+    ]
+}
+
 /// `iifname "eth0"` / `oifname`, or its negation.
 pub fn interface(field: Field, name: &str, equal: bool) -> Vec<Expr> {
     let op = if equal {
@@ -147,6 +176,11 @@ pub fn interface(field: Field, name: &str, equal: bool) -> Vec<Expr> {
 /// `ct state new`
 pub fn new_connection() -> Vec<Expr> {
     ct_bits(CtKey::State, CT_NEW)
+}
+
+/// `ct state established,related`
+pub fn known_connection() -> Vec<Expr> {
+    ct_bits(CtKey::State, CT_ESTABLISHED_OR_RELATED)
 }
 
 /// `ct state invalid`: the kernel cannot say which connection the packet belongs to, and leaves its addresses alone.
@@ -236,6 +270,15 @@ fn change_mark(mask: u32, xor: u32) -> Vec<Expr> {
 /// `field . field @set`
 pub fn in_set(fields: &[Field], set: &str) -> Vec<Expr> {
     lookup(fields, set, None)
+}
+
+/// `field . field != @set`
+pub fn not_in_set(fields: &[Field], set: &str) -> Vec<Expr> {
+    let mut all = in_set(fields, set);
+    if let Some(Expr::Lookup { invert, .. }) = all.last_mut() {
+        *invert = true;
+    }
+    all
 }
 
 /// `field . field vmap @map`

@@ -51,6 +51,9 @@ pub enum CtKey {
     Direction = 1,
     Status = 2,
     Mark = 3,
+    /// Before DNAT; only in `ip` and `ip6` tables.
+    OriginalDestination = 9,
+    OriginalDestinationPort = 12,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -325,6 +328,9 @@ impl Expr {
             Self::Ct { key, to } => {
                 w.be32(1, *to);
                 w.be32(2, *key as u32);
+                if let CtKey::OriginalDestination | CtKey::OriginalDestinationPort = key {
+                    w.u8(3, 0);
+                }
             }
             Self::Reject(with) => match with {
                 RejectWith::TcpReset => w.be32(1, 1),

@@ -40,6 +40,8 @@ pub struct RuleInfo {
     pub conditions: Vec<Condition>,
     /// Rejecting is dropping. `None`: it counts, logs, marks, or looks its verdict up.
     pub verdict: Option<Verdict>,
+    /// What its counter has seen, if it has one.
+    pub packets: u64,
 }
 
 impl RuleInfo {
@@ -67,6 +69,7 @@ impl RuleInfo {
             comment: attributes.find(7).and_then(comment).or(reader.comment),
             conditions: reader.conditions,
             verdict: reader.verdict,
+            packets: reader.packets,
         }
     }
 }
@@ -93,6 +96,7 @@ struct Reader {
     comment: Option<String>,
     conditions: Vec<Condition>,
     verdict: Option<Verdict>,
+    packets: u64,
 }
 
 impl Reader {
@@ -135,7 +139,8 @@ impl Reader {
                         .push(xtables_ports(name, info).unwrap_or(Condition::Other)),
                 }
             }
-            "counter" | "immediate" | "log" => {}
+            "counter" => self.packets = data.find(2).map_or(0, be64_of),
+            "immediate" | "log" => {}
             _ => {
                 self.loaded = Loaded::Other;
                 self.conditions.push(Condition::Other);

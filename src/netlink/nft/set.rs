@@ -162,6 +162,13 @@ impl Key {
         self
     }
 
+    #[must_use]
+    pub fn interface(mut self, name: &str) -> Self {
+        let padded = name.bytes().chain(std::iter::repeat(0));
+        self.0.extend(padded.take(16));
+        self
+    }
+
     pub fn bytes(self) -> Vec<u8> {
         self.0
     }

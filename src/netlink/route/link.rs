@@ -11,13 +11,13 @@ use crate::message::{Message, Writer, string_of, u32_of};
 use crate::socket::{CREATE, EXCLUSIVE};
 
 const ADDRESS: u16 = 1;
-const NAME: u16 = 3;
+pub(super) const NAME: u16 = 3;
 const MTU: u16 = 4;
 const MASTER: u16 = 10;
-const LINK_INFO: u16 = 18;
+pub(super) const LINK_INFO: u16 = 18;
 const NAMESPACE_FD: u16 = 28;
-const INFO_KIND: u16 = 1;
-const INFO_DATA: u16 = 2;
+pub(super) const INFO_KIND: u16 = 1;
+pub(super) const INFO_DATA: u16 = 2;
 const VETH_PEER: u16 = 1;
 const UP: u32 = libc::IFF_UP as u32;
 /// The kernel's limit, without the terminating zero.
@@ -163,7 +163,7 @@ impl Connection {
     }
 }
 
-fn check_name(name: &str) -> Result<(), Error> {
+pub(super) fn check_name(name: &str) -> Result<(), Error> {
     let legal = !name.is_empty()
         && name.len() <= MAX_NAME_LEN
         && name != "."

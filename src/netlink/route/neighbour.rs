@@ -10,9 +10,9 @@ use crate::error::Error;
 use crate::message::{Message, Writer, u32_of};
 use crate::socket::{CREATE, REPLACE};
 
-const DESTINATION: u16 = 1;
-const LINK_ADDRESS: u16 = 2;
-const STATE_PERMANENT: u16 = 0x80;
+pub(super) const DESTINATION: u16 = 1;
+pub(super) const LINK_ADDRESS: u16 = 2;
+pub(super) const STATE_PERMANENT: u16 = 0x80;
 
 /// A permanent entry: the kernel never asks for the address and never forgets it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,20 +1,19 @@
-//! Makes the kernel match a node's plan: link, addresses, routes, table.
+//! Makes the kernel match a node's plan: links, addresses and routes.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use sampan_host::change::current_namespace;
 use sampan_host::{Change as HostChange, Journal, sysctl};
+use sampan_netlink::Error as NetlinkError;
 use sampan_netlink::error::allow_missing;
-use sampan_netlink::nft::{self, Family, Fingerprint, Ruleset};
 use sampan_netlink::route::{Address, Connection, Link, Route, Veth, VethPeer};
-use sampan_netlink::{Error as NetlinkError, nft::Table};
 
-use crate::ipam::Allocation;
+use crate::key::PrivateKey;
+use crate::overlay::links::Overlay;
+use crate::overlay::{self, LINKS};
 use crate::plan::NodePlan;
-use crate::rules;
-use crate::settings::{NODE_LINK, NODE_LINK_PEER, ROUTE_PROTOCOL, Settings, TABLE_NAME, table};
+use crate::settings::{NODE_LINK, NODE_LINK_PEER, ROUTE_PROTOCOL};
 
 const FORWARDING_IPV6: &str = "net.ipv6.conf.all.forwarding";
 /// Of routes that routers advertise (`RTPROT_RA`).
@@ -26,6 +25,10 @@ pub enum Error {
     Netlink(#[from] NetlinkError),
     #[error(transparent)]
     Host(#[from] sampan_host::Error),
+    #[error(
+        "the kernel has no {0} module; install it (on Ubuntu it may be in linux-modules-extra), or choose another --flannel-backend"
+    )]
+    MissingModule(&'static str),
 }
 
 /// A route that the kernel does not take, such as one to a node in a network that this machine has no part in. The rest
@@ -53,12 +56,33 @@ impl Links {
         })
     }
 
+    /// Comes before [`Links::apply`], which routes through these links.
+    pub fn apply_overlay(
+        &mut self,
+        plan: &NodePlan,
+        key: Option<&PrivateKey>,
+    ) -> Result<(), Error> {
+        let (kernel, journal) = (&mut self.kernel, &self.journal);
+        Overlay {
+            kernel,
+            journal,
+            plan,
+        }
+        .apply(key)
+    }
+
+    /// Removes the overlay's links, whose routes would compete with those of another CNI plugin.
+    pub fn remove_overlay(&mut self) -> Result<(), Error> {
+        let remove = |name| overlay::links::remove(&mut self.kernel, &self.journal, name);
+        LINKS.into_iter().try_for_each(remove)
+    }
+
     /// Applies the plan, save for the routes that the kernel refuses.
     pub fn apply(&mut self, plan: &NodePlan) -> Result<Vec<Refused>, Error> {
         self.forwarding(plan)?;
         let link = self.node_link()?;
         self.node_addresses(&link, plan)?;
-        let wanted = wanted_routes(plan, &link);
+        let wanted = wanted_routes(plan, &link, &self.kernel.links()?);
         self.remove_stale_routes(&wanted)?;
         let mut refused = Vec::new();
         for (route, change) in self.describe(wanted) {
@@ -79,7 +103,9 @@ impl Links {
 
     /// Whether link, addresses and routes are as the plan in place wants them, but for what was refused.
     pub fn is_intact(&mut self, plan: &NodePlan, refused: &[Refused]) -> Result<bool, Error> {
-        for name in [NODE_LINK_PEER, NODE_LINK] {
+        let of_overlay = plan.paths.hops.values().filter_map(|hop| hop.link());
+        let names: std::collections::BTreeSet<_> = of_overlay.collect();
+        for name in names.into_iter().chain([NODE_LINK_PEER, NODE_LINK]) {
             if !self.kernel.find_link(name)?.is_some_and(|link| link.up) {
                 return Ok(false);
             }
@@ -91,13 +117,14 @@ impl Links {
             addresses.iter().any(is_it)
         };
         let routes = self.kernel.routes()?;
-        let mut wanted = wanted_routes(plan, &link);
+        let mut wanted = wanted_routes(plan, &link, &self.kernel.links()?);
         wanted.retain(|route| {
             !refused
                 .iter()
                 .any(|r| r.route.destination == route.destination)
         });
-        Ok(plan.gateways.iter().all(held) && wanted.iter().all(|route| is_among(route, &routes)))
+        Ok(plan.own_addresses().iter().all(held)
+            && wanted.iter().all(|route| is_among(route, &routes)))
     }
 
     fn forwarding(&mut self, plan: &NodePlan) -> Result<(), Error> {
@@ -159,7 +186,7 @@ impl Links {
     }
 
     fn node_addresses(&mut self, link: &Link, plan: &NodePlan) -> Result<(), Error> {
-        let wanted: Vec<_> = plan.gateways.iter().map(|g| IpNet::from(*g)).collect();
+        let wanted: Vec<_> = plan.own_addresses().into_iter().map(IpNet::from).collect();
         for address in self.kernel.addresses()? {
             let stale = address.link == link.index && !wanted.contains(&address.network);
             if stale && !is_link_local(address.network.addr()) {
@@ -179,9 +206,14 @@ impl Links {
     /// Our routes that nobody wants any more; those of pods' links are not ours to judge.
     fn remove_stale_routes(&mut self, wanted: &[Route]) -> Result<(), Error> {
         let links = self.kernel.links()?;
-        let node_link = links.iter().find(|l| l.name == NODE_LINK).map(|l| l.index);
+        let is_shared = |link: &&Link| link.name == NODE_LINK || LINKS.contains(&&*link.name);
+        let shared: Vec<_> = links
+            .iter()
+            .filter(is_shared)
+            .map(|l| Some(l.index))
+            .collect();
         for route in self.kernel.routes()? {
-            let judged = route.gateway.is_some() || route.link == node_link;
+            let judged = route.gateway.is_some() || shared.contains(&route.link);
             if route.protocol != ROUTE_PROTOCOL || !judged {
                 continue;
             }
@@ -209,22 +241,6 @@ impl Links {
             namespace: self.namespace,
         }
     }
-
-    /// The MTU of the link that holds one of the node's addresses, or of the default route's.
-    pub fn uplink_mtu(&mut self, settings: &Settings) -> Result<Option<u32>, Error> {
-        let addresses = self.kernel.addresses()?;
-        let holds = |a: &&Address| settings.node_ips.contains(&a.network.addr());
-        let by_address = addresses.iter().find(holds).map(|a| a.link);
-        let routes = self.kernel.routes()?;
-        let default = || routes.iter().find(|r| r.destination.prefix_len() == 0);
-        let index = by_address.or_else(|| default().and_then(|r| r.link));
-        let links = self.kernel.links()?;
-        let link = links
-            .into_iter()
-            .find(|l| Some(l.index) == index && !l.loopback);
-        // A node without a network has its address there.
-        Ok(link.filter(|l| !l.loopback).map(|l| l.mtu))
-    }
 }
 
 /// Network cards, and whatever else a router has been heard on.
@@ -249,96 +265,17 @@ fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local())
 }
 
-fn wanted_routes(plan: &NodePlan, link: &Link) -> Vec<Route> {
-    let to_peer =
-        |(cidr, via): (&IpNet, &IpAddr)| Route::to(*cidr).via(*via).protocol(ROUTE_PROTOCOL);
+fn wanted_routes(plan: &NodePlan, link: &Link, links: &[Link]) -> Vec<Route> {
+    let to_peer = |(cidr, hop)| overlay::links::route(plan, cidr, hop, links);
     let to_services = |cidr: &IpNet| {
         let source = plan.gateway(cidr.addr().is_ipv6())?;
         let route = Route::to(*cidr).on_link(link.index).from_source(source);
         Some(route.protocol(ROUTE_PROTOCOL))
     };
     let services = plan.service_cidrs.iter().filter_map(to_services);
-    services.chain(plan.peers.iter().map(to_peer)).collect()
-}
-
-/// The node's nftables tables.
-#[derive(Debug)]
-pub struct Tables {
-    kernel: nft::Connection,
-    journal: Journal,
-    namespace: u64,
-    /// What the kernel holds, and what that looked like; nothing known: replace it all.
-    applied: BTreeMap<Family, (Ruleset, Option<Fingerprint>)>,
-}
-
-impl Tables {
-    pub fn open(journal: &Journal) -> Result<Self, Error> {
-        Ok(Self {
-            kernel: nft::Connection::open()?,
-            journal: journal.clone(),
-            namespace: current_namespace(),
-            applied: BTreeMap::new(),
-        })
-    }
-
-    /// Makes the tables hold what plan and allocations ask for, each in one step.
-    pub fn apply<'a>(
-        &mut self,
-        families: &[Family],
-        plan: &NodePlan,
-        allocations: impl Iterator<Item = &'a Allocation> + Clone,
-    ) -> Result<(), Error> {
-        for family in families {
-            let wanted = rules::render(plan, allocations.clone(), *family);
-            self.commit(*family, wanted)?;
-        }
-        Ok(())
-    }
-
-    /// Whether the tables are still those that we left.
-    pub fn is_intact(&mut self) -> Result<bool, Error> {
-        for (family, (held, left)) in &self.applied {
-            let table = table(*family);
-            if self.kernel.fingerprint(&table)? != *left || !self.kernel.holds(&table, held)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Nothing is known of the kernel's state any more: the next change replaces it all.
-    pub fn forget(&mut self) {
-        self.applied.clear();
-    }
-
-    fn commit(&mut self, family: Family, wanted: Ruleset) -> Result<(), Error> {
-        let table: Table = table(family);
-        match self.applied.remove(&family) {
-            None => {
-                self.journal.record(HostChange::NftTable {
-                    family: family.as_str().to_owned(),
-                    name: TABLE_NAME.to_owned(),
-                    namespace: self.namespace,
-                })?;
-                self.kernel.commit(&wanted.replace(&table))?;
-            }
-            Some((old, left)) => {
-                let change = old.diff(&wanted, &table);
-                if change.main.is_empty() {
-                    self.applied.insert(family, (wanted, left));
-                    return Ok(());
-                }
-                if let Err(error) = self.kernel.commit(&change.main) {
-                    // Somebody has changed or removed the table: put it in place as a whole.
-                    tracing::warn!(%error, "nftables table {TABLE_NAME} was changed by another program; replacing it");
-                    self.kernel.commit(&wanted.replace(&table))?;
-                }
-            }
-        }
-        let left = self.kernel.fingerprint(&table)?;
-        self.applied.insert(family, (wanted, left));
-        Ok(())
-    }
+    services
+        .chain(plan.paths.hops.iter().filter_map(to_peer))
+        .collect()
 }
 
 #[cfg(test)]

@@ -2,16 +2,19 @@
 //!
 //! `PodNetworkObstructed` names what drops Pod traffic, such as rules of ufw or firewalld, and the command that helps.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
+use sampan_client::nodes::annotation;
 use sampan_client::{Client, Lister, Patch};
 use sampan_util::{Backoff, Shutdown};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::Health;
+use crate::overlay::ANNOTATION;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 
@@ -24,7 +27,8 @@ pub struct Condition {
     pub message: String,
 }
 
-/// Keeps `PodNetworkObstructed` of the node `name` true to `health` until shutdown; `client` may write that node's status.
+/// Keeps `PodNetworkObstructed` and the overlay's annotation of the node `name` true to `health` until shutdown; `client` acts
+/// as that node.
 pub async fn publish(
     client: Client,
     nodes: Lister<Node>,
@@ -56,6 +60,45 @@ pub async fn publish(
         biased;
         () = shutdown.wait() => {}
         () = obstructed => {}
+        () = annotate(&client, &nodes, &name, &health) => {}
+    }
+}
+
+/// Keeps the overlay's report on the Node, also on one that is registered again.
+async fn annotate(client: &Client, nodes: &Lister<Node>, name: &str, health: &Health) {
+    let (mut states, mut failures) = (health.subscribe(), 0);
+    loop {
+        let report = states
+            .borrow_and_update()
+            .report
+            .as_ref()
+            .map(|report| json!(report).to_string());
+        let is_outdated = |nodes: &Lister<Node>| {
+            let differs =
+                |node: Arc<Node>| annotation(&node.metadata, ANNOTATION) != report.as_deref();
+            report.is_some() && nodes.get(None, name).is_some_and(differs)
+        };
+        tokio::select! {
+            _ = states.changed() => continue,
+            () = nodes.wait_until(is_outdated) => {}
+        }
+        if !is_outdated(nodes) {
+            tokio::task::yield_now().await;
+            continue;
+        }
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: report}}}));
+        match client.patch::<Node>(None, name, &patch).await {
+            Ok(node) => {
+                failures = 0;
+                let version = node.metadata.resource_version.unwrap_or_default();
+                nodes.wait_for(version.parse().unwrap_or_default()).await;
+            }
+            Err(error) => {
+                tracing::debug!(%error, "failed to annotate the node");
+                tokio::time::sleep(RETRY.delay(failures)).await;
+                failures += 1;
+            }
+        }
     }
 }
 

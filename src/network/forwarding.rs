@@ -13,8 +13,8 @@ use std::fmt;
 use ipnet::IpNet;
 use sampan_netlink::nft::{ChainInfo, Connection, Family, RuleInfo};
 
-pub use packet::Uplink;
 use packet::{Packet, Side};
+pub use packet::{Port, Uplink};
 use remedy::Program;
 
 const HOOK_INPUT: u32 = 1;
@@ -115,13 +115,13 @@ impl Firewall {
         self.chains.iter().filter_map(find).collect()
     }
 
-    /// Chains that keep the other machines of the local network from these TCP ports.
-    pub fn closed_ports(&self, uplink: &Uplink, ports: &[u16]) -> Vec<Obstacle> {
+    /// Chains that keep the other machines of the local network from these ports.
+    pub fn closed_ports(&self, uplink: &Uplink, ports: &[Port]) -> Vec<Obstacle> {
         let find = |chain: &ChainInfo| {
-            let packet = |port: &u16| Packet::Neighbour(uplink, *port);
-            let is_closed = |port: &&u16| packet(port).is_dropped(chain, &self.rules);
-            let closed: Vec<&u16> = ports.iter().filter(is_closed).collect();
-            let names: Vec<String> = closed.iter().map(|port| format!("{port}/tcp")).collect();
+            let packet = |port: &Port| Packet::Neighbour(uplink, *port);
+            let is_closed = |port: &&Port| packet(port).is_dropped(chain, &self.rules);
+            let closed: Vec<&Port> = ports.iter().filter(is_closed).collect();
+            let names: Vec<String> = closed.iter().map(ToString::to_string).collect();
             let packets: Vec<Packet<'_>> = closed.into_iter().map(packet).collect();
             let symptom = format!("blocks {} for other nodes", names.join(" and "));
             self.obstacle(chain, symptom, &packets)
@@ -337,7 +337,8 @@ mod tests {
             ];
             let rules = usual.into_iter().chain([added]);
             let rules: Vec<RuleInfo> = rules.map(|text| rule(IP, "filter", text)).collect();
-            let found = firewall(&chains, &rules).closed_ports(&uplink, &[6443, 10250]);
+            let found =
+                firewall(&chains, &rules).closed_ports(&uplink, &[6443, 10250].map(Port::Tcp));
             let commands: Vec<String> = found.into_iter().flat_map(|o| o.commands).collect();
             assert_eq!(commands, expected, "{added}");
         }

@@ -1,10 +1,10 @@
-//! Pod network: CNI plugin, addresses, routes, masquerade.
+//! Pod network: CNI plugin, addresses, routes, overlay, masquerade, NetworkPolicy.
 //!
 //! The agent's process does all the work. The runtime calls our executable as a CNI plugin, which
 //! passes the call on through a private socket ([`shim`] → [`cni`]): [`ipam`] gives the pod an
 //! address, [`attach`] makes its link. [`plan`] says what a node needs (addresses, routes to other
 //! nodes), [`rules`] what its nftables table holds, [`apply`] makes it so, [`run`](run()) does that
-//! whenever the API reports a change.
+//! whenever the API reports a change. [`overlay`] connects nodes that share no segment; [`policy`] filters.
 //!
 //! A pod has a point-to-point link to its node and a route through it; there is no bridge, so all
 //! traffic between pods is routed and meets the service rules. Every change outside the data
@@ -18,13 +18,17 @@ pub mod condition;
 pub mod forwarding;
 pub mod install;
 pub mod ipam;
+pub mod key;
 pub mod names;
+pub mod overlay;
 mod own;
 pub mod plan;
+pub mod policy;
 pub mod rules;
 mod run;
 pub mod settings;
 pub mod shim;
+mod tables;
 pub mod undo;
 mod watch;
 

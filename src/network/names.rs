@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use sampan_netlink::route::MacAddress;
 
 /// The host's end of a pod's link: 15 bytes are all the kernel allows.
@@ -38,6 +39,21 @@ pub fn gateway(is_ipv6: bool) -> IpAddr {
         Ipv6Addr::new(0xfe80, 0, 0, 0, 0x0858, 0xa9ff, 0xfefe, 0x0101).into()
     } else {
         Ipv4Addr::new(169, 254, 1, 1).into()
+    }
+}
+
+/// Of the VXLAN link of the node with this first Pod CIDR. Every node derives it, so it must never change.
+pub fn vxlan_mac(pod_cidr: &IpNet) -> MacAddress {
+    let [.., a, b, c, d, e] = fnv1a(pod_cidr.trunc().to_string().as_bytes()).to_be_bytes();
+    MacAddress([0x0e, a, b, c, d, e])
+}
+
+/// The gateway of a route over VXLAN; it only selects a neighbour entry. For IPv6 the kernel wants a link-local one.
+pub fn vxlan_next_hop(pod_cidr: &IpNet, mac: MacAddress) -> IpAddr {
+    let [a, b, c, d, e, f] = mac.0;
+    match pod_cidr {
+        IpNet::V4(_) => pod_cidr.network(),
+        IpNet::V6(_) => [0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, a, b, c, d, e, f].into(),
     }
 }
 

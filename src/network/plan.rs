@@ -1,6 +1,5 @@
 //! What a node's network must look like, from the cluster's nodes. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -8,7 +7,9 @@ use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};
 
 use crate::ipam;
-use crate::settings::{Settings, family_of};
+use crate::overlay::paths::{Local, Paths};
+use crate::overlay::{ANNOTATION, Report, Uplink};
+use crate::settings::Settings;
 
 /// What a node says of itself, as far as routes depend on it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,6 +17,11 @@ pub struct NodeFacts {
     pub name: String,
     pub pod_cidrs: Vec<IpNet>,
     pub addresses: Vec<IpAddr>,
+    #[serde(default)]
+    pub external_addresses: Vec<IpAddr>,
+    /// `None` of a node that is starting, or whose release has no overlay.
+    #[serde(default)]
+    pub report: Option<Report>,
 }
 
 impl NodeFacts {
@@ -30,18 +36,24 @@ impl NodeFacts {
         };
         let status = node.status.as_ref();
         let addresses = status.and_then(|s| s.addresses.as_ref());
-        let internal = |a: &&k8s_openapi::api::core::v1::NodeAddress| a.type_ == "InternalIP";
+        let of_type = |kind: &str| {
+            let matching = addresses.into_iter().flatten().filter(|a| a.type_ == kind);
+            matching.filter_map(|a| a.address.parse().ok()).collect()
+        };
+        let report = sampan_client::nodes::annotation(&node.metadata, ANNOTATION);
         Self {
             name: node.metadata.name.clone().unwrap_or_default(),
             pod_cidrs: texts.iter().filter_map(|t| t.parse().ok()).collect(),
-            addresses: addresses
-                .into_iter()
-                .flatten()
-                .filter(internal)
-                .filter_map(|a| a.address.parse().ok())
-                .collect(),
+            addresses: of_type("InternalIP"),
+            external_addresses: of_type("ExternalIP"),
+            report: report.and_then(|text| serde_json::from_str(text).ok()),
         }
     }
+}
+
+/// The source address of a node's ingress, by which NetworkPolicies tell it from the kubelet.
+pub fn ingress_address(pod_cidr: IpNet) -> Option<IpAddr> {
+    ipam::offset(pod_cidr, 0)
 }
 
 /// The wanted state of this node.
@@ -51,15 +63,21 @@ pub struct NodePlan {
     pub pod_cidrs: Vec<IpNet>,
     /// The first address of each: the node's own among its pods.
     pub gateways: Vec<IpAddr>,
-    /// Other nodes' ranges, and through which address each is reached.
-    pub peers: BTreeMap<IpNet, IpAddr>,
-    /// Addresses of all nodes: pods reach them under their own address.
-    pub node_addresses: BTreeSet<IpAddr>,
+    /// To the other nodes.
+    pub paths: Paths,
+    /// What this node tells them.
+    pub report: Report,
     pub service_cidrs: Vec<IpNet>,
     pub cluster_cidrs: Vec<IpNet>,
 }
 
 impl NodePlan {
+    /// The addresses that the node has in its own ranges.
+    pub fn own_addresses(&self) -> Vec<IpAddr> {
+        let of_ingress = self.pod_cidrs.iter().copied().filter_map(ingress_address);
+        self.gateways.iter().copied().chain(of_ingress).collect()
+    }
+
     pub fn gateway(&self, is_ipv6: bool) -> Option<IpAddr> {
         self.gateways
             .iter()
@@ -69,7 +87,7 @@ impl NodePlan {
 }
 
 /// `None` until this node has been given a pod range.
-pub fn plan_node(settings: &Settings, nodes: &[NodeFacts]) -> Option<NodePlan> {
+pub fn plan_node(settings: &Settings, uplink: &Uplink, nodes: &[NodeFacts]) -> Option<NodePlan> {
     let own = nodes.iter().find(|n| n.name == settings.node_name)?;
     let gateways: Vec<_> = own
         .pod_cidrs
@@ -79,45 +97,28 @@ pub fn plan_node(settings: &Settings, nodes: &[NodeFacts]) -> Option<NodePlan> {
     if gateways.is_empty() {
         return None;
     }
-    let mut peers = BTreeMap::new();
-    let mut node_addresses: BTreeSet<_> = settings.node_ips.iter().copied().collect();
-    for node in nodes {
-        node_addresses.extend(node.addresses.iter().copied());
-        if node.name != own.name {
-            peers.extend(routes_to(node, &own.pod_cidrs, &settings.node_ips));
-        }
-    }
+    let local = Local {
+        settings,
+        facts: own,
+        uplink,
+    };
     Some(NodePlan {
         pod_cidrs: own.pod_cidrs.clone(),
         gateways,
-        peers,
-        node_addresses,
+        paths: local.paths(nodes),
+        report: local.report(nodes),
         service_cidrs: settings.service_cidrs.clone(),
         cluster_cidrs: settings.cluster_cidrs.clone(),
     })
-}
-
-/// A node that claims our range or our address is misconfigured or a leftover: a route to it would
-/// cut off our own pods.
-fn routes_to(node: &NodeFacts, own: &[IpNet], own_addresses: &[IpAddr]) -> Vec<(IpNet, IpAddr)> {
-    let via = |cidr: &IpNet| {
-        let same_family = |a: &&IpAddr| family_of(**a) == family_of(cidr.addr());
-        node.addresses.iter().find(same_family).copied()
-    };
-    let overlaps = |cidr: &IpNet| own.iter().any(|o| o.contains(cidr) || cidr.contains(o));
-    node.pod_cidrs
-        .iter()
-        .filter(|cidr| !overlaps(cidr))
-        .filter_map(|cidr| Some((cidr.trunc(), via(cidr)?)))
-        .filter(|(_, via)| !own_addresses.contains(via))
-        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::overlay::paths::Hop;
     use serde_json::json;
+    use std::collections::BTreeMap;
 
     fn settings() -> Settings {
         let mut settings = Settings::new("/d/agent".as_ref(), "here", "/bin/sampan".into());
@@ -141,21 +142,25 @@ mod tests {
             node("there", "10.42.1.0/24", "192.0.2.2"),
             node("new", "", "192.0.2.3"),
         ];
-        let plan = plan_node(&settings(), &nodes).unwrap();
+        let plan = plan_node(&settings(), &Uplink::default(), &nodes).unwrap();
         assert_eq!(plan.gateways, ["10.42.0.1".parse::<IpAddr>().unwrap()]);
         let route = (
             "10.42.1.0/24".parse().unwrap(),
-            "192.0.2.2".parse().unwrap(),
+            Hop::Direct("192.0.2.2".parse().unwrap()),
         );
-        assert_eq!(plan.peers, BTreeMap::from([route]));
-        assert_eq!(plan.node_addresses.len(), 3);
+        assert_eq!(plan.paths.hops, BTreeMap::from([route]));
+        assert_eq!(plan.paths.direct_addresses.len(), 2);
     }
 
     #[test]
     fn without_a_range_there_is_no_plan() {
-        assert_eq!(plan_node(&settings(), &[]), None);
+        assert_eq!(plan_node(&settings(), &Uplink::default(), &[]), None);
         assert_eq!(
-            plan_node(&settings(), &[node("here", "", "192.0.2.1")]),
+            plan_node(
+                &settings(),
+                &Uplink::default(),
+                &[node("here", "", "192.0.2.1")]
+            ),
             None
         );
     }
@@ -169,7 +174,10 @@ mod tests {
             node("ghost", "10.42.3.0/24", "192.0.2.1"),
         ];
         assert_eq!(
-            plan_node(&settings(), &nodes).unwrap().peers,
+            plan_node(&settings(), &Uplink::default(), &nodes)
+                .unwrap()
+                .paths
+                .hops,
             BTreeMap::new()
         );
     }

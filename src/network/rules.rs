@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use sampan_netlink::nft::build::{
-    Field, SCTP, TCP, UDP, dnat, in_network, in_set, interface, masquerade, to_local_address,
-    value_map, was_redirected,
+    Field, SCTP, TCP, UDP, destination_port, dnat, in_network, in_set, interface, masquerade,
+    not_in_set, protocol, to_local_address, value_map, was_redirected,
 };
 use sampan_netlink::nft::expr::FIRST_REGISTER;
 use sampan_netlink::nft::set::Key;
@@ -15,10 +15,12 @@ use sampan_netlink::nft::{
 };
 
 use crate::ipam::{Allocation, PortMapping};
+use crate::overlay::VXLAN_PORT;
 use crate::plan::NodePlan;
 use crate::settings::{NODE_LINK, family_of};
 
 const NODE_ADDRESSES: &str = "node-addresses";
+const VXLAN_PEERS: &str = "vxlan-peers";
 const HOST_PORTS: &str = "host-ports";
 const HOST_PORTS_BY_ADDRESS: &str = "host-ports-by-address";
 const HAIRPIN: &str = "hairpin-connections";
@@ -34,7 +36,7 @@ pub fn render<'a>(
     let mut rules = Ruleset::default();
     define_sets(&mut rules, family);
     let ours = |address: &&IpAddr| family_of(**address) == family;
-    for address in plan.node_addresses.iter().filter(ours) {
+    for address in plan.paths.direct_addresses.iter().filter(ours) {
         rules.element(NODE_ADDRESSES, Key::new().address(*address).bytes(), None);
     }
     for allocation in allocations {
@@ -51,6 +53,7 @@ pub fn render<'a>(
     rules.chain("nat-postrouting", chain(base, masquerading(plan, family)));
     let base = Base::new(ChainType::Filter, Hook::Prerouting, priority::RAW);
     rules.chain("raw-prerouting", chain(base, vec![guard_loopback(family)]));
+    guard_vxlan(&mut rules, plan, family);
     rules
 }
 
@@ -185,6 +188,49 @@ fn guard_loopback(family: Family) -> Rule {
             true,
         ))
         .verdict(Verdict::Drop)
+}
+
+/// VXLAN has no authentication: whoever may send to its port can pose as any Pod. That includes Pods, which are masqueraded
+/// as their node.
+fn guard_vxlan(rules: &mut Ruleset, plan: &NodePlan, family: Family) {
+    let peers = plan.paths.vxlan_addresses.iter();
+    let peers: Vec<_> = peers.filter(|peer| family_of(**peer) == family).collect();
+    if peers.is_empty() {
+        return;
+    }
+    rules.set(
+        VXLAN_PEERS,
+        Set::new([KeyType::address(family == Family::Ip6)]),
+    );
+    for peer in peers {
+        rules.element(VXLAN_PEERS, Key::new().address(*peer).bytes(), None);
+    }
+    let (source, destination) = (
+        Field::SourceAddress(family),
+        Field::DestinationAddress(family),
+    );
+    let vxlan = || {
+        Rule::new()
+            .with(protocol(UDP))
+            .with(destination_port(VXLAN_PORT))
+    };
+    let strangers = vxlan().with(not_in_set(&[source], VXLAN_PEERS));
+    let base = Base::new(ChainType::Filter, Hook::Input, priority::FILTER);
+    rules.chain(
+        "vxlan-input",
+        chain(base, vec![strangers.verdict(Verdict::Drop)]),
+    );
+    let own = plan
+        .pod_cidrs
+        .iter()
+        .filter(|cidr| family_of(cidr.addr()) == family);
+    let from_pods = own.map(|cidr| {
+        let rule = vxlan().with(in_network(source, *cidr, true));
+        rule.with(in_set(&[destination], VXLAN_PEERS))
+            .verdict(Verdict::Drop)
+    });
+    let base = Base::new(ChainType::Filter, Hook::Forward, priority::FILTER);
+    rules.chain("vxlan-forward", chain(base, from_pods.collect()));
 }
 
 fn loopback(family: Family) -> IpNet {

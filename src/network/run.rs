@@ -11,13 +11,16 @@ use sampan_host::Journal;
 use sampan_util::{Backoff, Shutdown};
 use tokio::sync::{Notify, watch};
 
-use crate::apply::{Links, Refused, Tables};
+use crate::apply::{Links, Refused};
 use crate::attach::NodeSide;
 use crate::cni::{self, Server};
 use crate::forwarding::{Firewall, accept};
 use crate::ipam::{self, Ipam, replace_file};
+use crate::overlay::{Backend, Report, Uplink};
 use crate::plan::{NodeFacts, NodePlan, plan_node};
-use crate::settings::{Paths, Settings};
+use crate::policy::Enforcer;
+use crate::settings::{Paths, Settings, TABLE_NAME};
+use crate::tables::Tables;
 use crate::watch::Watch;
 use crate::{apply, install};
 
@@ -31,6 +34,8 @@ const SETTLE: Duration = Duration::from_millis(300);
 pub enum Error {
     #[error("{0}; the pod network needs root (CAP_NET_ADMIN) and a kernel with nf_tables and veth")]
     Kernel(#[from] apply::Error),
+    #[error("cannot set up WireGuard: {0}")]
+    WireGuard(apply::Error),
     #[error(transparent)]
     Addresses(#[from] ipam::Error),
     #[error(transparent)]
@@ -56,6 +61,9 @@ pub struct State {
     pub ready: bool,
     /// The node's own addresses among its pods (where its DNS listens).
     pub gateways: Vec<std::net::IpAddr>,
+    pub pod_cidrs: Vec<ipnet::IpNet>,
+    /// What the other nodes are to be told.
+    pub report: Option<Report>,
     /// What stands in the way, for people.
     pub complaints: Vec<String>,
     /// Why the last attempt to set up the network failed.
@@ -103,7 +111,7 @@ pub async fn run(
     health: Health,
     shutdown: Shutdown,
 ) -> Result<(), Error> {
-    let network = Network::open(settings, journal)?;
+    let network = Network::open(settings, journal, None)?;
     network.run(informers, health, shutdown).await
 }
 
@@ -117,9 +125,13 @@ pub struct Network {
 
 impl Network {
     /// Reads what was given out before; nothing on the host is changed yet.
-    pub fn open(settings: Settings, journal: &Journal) -> Result<Self, Error> {
+    pub fn open(
+        settings: Settings,
+        journal: &Journal,
+        policy: Option<Enforcer>,
+    ) -> Result<Self, Error> {
         Ok(Self {
-            server: start(&settings, journal)?,
+            server: start(&settings, journal, policy)?,
             settings: Arc::new(settings),
             journal: journal.clone(),
         })
@@ -154,14 +166,19 @@ impl Network {
     }
 }
 
-fn start(settings: &Settings, journal: &Journal) -> Result<Server, Error> {
+fn start(
+    settings: &Settings,
+    journal: &Journal,
+    policy: Option<Enforcer>,
+) -> Result<Server, Error> {
     let ipam = Ipam::open(settings.paths.addresses())?;
-    let tables = Tables::open(journal)?;
+    let tables = Tables::open(TABLE_NAME, journal)?;
     Ok(Server::new(
         ipam,
         tables,
         settings.families(),
         journal.clone(),
+        policy,
     ))
 }
 
@@ -263,7 +280,9 @@ impl Follower<'_> {
                 // News of our own changes come late, and others' changes need not concern us.
                 Wake::Links => {
                     let intact = self.links_are_intact();
-                    self.again_unless(intact)
+                    let again = self.again_unless(intact);
+                    // The uplink's subnets or its MTU may have changed.
+                    self.wanted().or(again)
                 }
                 Wake::Tables => {
                     if let Some(plan) = &self.applied {
@@ -302,11 +321,11 @@ impl Follower<'_> {
     /// The plan, if it is another than the one in place.
     fn wanted(&self) -> Option<NodePlan> {
         if !self.nodes.is_synced() {
-            return read_last(self.settings).filter(|_| self.applied.is_none());
+            return read_last(self.settings).filter(|plan| self.applied.as_ref() != Some(plan));
         }
         let nodes = self.nodes.list(None);
         let facts: Vec<_> = nodes.iter().map(|n| NodeFacts::of(n)).collect();
-        let plan = plan_node(self.settings, &facts)?;
+        let plan = plan(self.settings, &facts)?;
         write_last(self.settings, &facts);
         (self.applied.as_ref() != Some(&plan)).then_some(plan)
     }
@@ -371,7 +390,7 @@ impl Follower<'_> {
 #[derive(Debug, Default)]
 struct Outcome {
     refused: Vec<Refused>,
-    /// Why routes of pods that had gone are not back.
+    /// Why the overlay, or routes of Pods that had gone, are missing.
     unconnected: Option<String>,
 }
 
@@ -386,14 +405,20 @@ async fn execute(
     let task = tokio::task::spawn_blocking(move || {
         accept_pod_traffic(&journal, &plan);
         let mut links = Links::open(&journal)?;
-        let refused = links.apply(&plan)?;
-        let mtu = match settings.mtu {
-            Some(mtu) => Some(mtu),
-            None => links.uplink_mtu(&settings)?,
+        let overlay = match links.apply_overlay(&plan, settings.wireguard_key.as_ref()) {
+            // Without the link, the default route would carry Pod traffic in the clear.
+            Err(error) if settings.backend == Backend::WireguardNative => {
+                return Err(Error::WireGuard(error));
+            }
+            // The Pods of this node and of its segment do not need VXLAN.
+            other => other
+                .err()
+                .map(|error| format!("cannot set up VXLAN: {error}")),
         };
+        let refused = links.apply(&plan)?;
         let side = NodeSide {
             gateways: plan.gateways.clone(),
-            mtu,
+            mtu: plan.paths.mtu,
         };
         server.set_node(&plan, side)?;
         if let Err(failure) = server.release_dead() {
@@ -403,7 +428,7 @@ async fn execute(
         install::install(&settings.paths, &settings.executable)?;
         Ok(Outcome {
             refused,
-            unconnected: unconnected.map(|error| error.to_string()),
+            unconnected: unconnected.map(|error| error.to_string()).or(overlay),
         })
     });
     task.await?
@@ -422,11 +447,13 @@ fn report(health: &Health, plan: &NodePlan, result: &Result<Outcome, Error>) {
             let mut texts = complaints(plan, &outcome.refused);
             texts.extend(outcome.unconnected.clone());
             complain(health, texts);
-            tracing::info!(ranges = ?plan.pod_cidrs, peers = plan.peers.len(), "pod network configured");
+            tracing::info!(ranges = ?plan.pod_cidrs, peers = plan.paths.hops.len(), "pod network configured");
             health.0.send_modify(|state| {
                 state.ready = true;
                 state.error = None;
                 state.gateways = plan.gateways.clone();
+                state.pod_cidrs = plan.pod_cidrs.clone();
+                state.report = Some(plan.report.clone());
             });
         }
         Err(error) => {
@@ -462,7 +489,15 @@ fn complain(health: &Health, texts: Vec<String>) {
 
 /// What the cluster looked like when the API was last seen.
 fn read_last(settings: &Settings) -> Option<NodePlan> {
-    plan_node(settings, &known_nodes(&settings.paths)?)
+    plan(settings, &known_nodes(&settings.paths)?)
+}
+
+fn plan(settings: &Settings, nodes: &[NodeFacts]) -> Option<NodePlan> {
+    let uplink = Uplink::read(&settings.node_ips).unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot read the machine's links and routes");
+        Uplink::default()
+    });
+    plan_node(settings, &uplink, nodes)
 }
 
 /// The cluster's nodes as last seen in the API.

@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 use ipnet::IpNet;
 use sampan_netlink::nft::{Family, Table};
 
+use crate::key::PrivateKey;
+use crate::overlay::Backend;
+
 pub const TABLE_NAME: &str = "sampan-network";
 /// The link that holds the node's address in its pod range and the route for services.
 pub const NODE_LINK: &str = "sampan0";
@@ -23,8 +26,11 @@ pub struct Settings {
     pub service_cidrs: Vec<IpNet>,
     /// What the runtime is to run as CNI plugin: our own executable.
     pub executable: PathBuf,
-    /// Of pods' links; `None`: that of the link which holds the node's address.
-    pub mtu: Option<u32>,
+    pub backend: Backend,
+    /// `--flannel-external-ip`.
+    pub use_external_ips: bool,
+    /// Set if the backend is WireGuard.
+    pub wireguard_key: Option<PrivateKey>,
 }
 
 /// Where things are, below the agent's data directory.
@@ -56,6 +62,10 @@ impl Paths {
         self.state.join("addresses")
     }
 
+    pub fn wireguard_key(&self) -> PathBuf {
+        self.state.join("wireguard.key")
+    }
+
     /// The node's last known pod range, for a start without the API.
     pub fn last_node(&self) -> PathBuf {
         self.state.join("node.json")
@@ -71,7 +81,9 @@ impl Settings {
             cluster_cidrs: Vec::new(),
             service_cidrs: Vec::new(),
             executable,
-            mtu: None,
+            backend: Backend::default(),
+            use_external_ips: false,
+            wireguard_key: None,
         }
     }
 

@@ -2,7 +2,7 @@
 //! (needs root).
 #![allow(clippy::unwrap_used)]
 
-mod lab;
+pub(crate) mod lab;
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use crate::apply::Links;
 use crate::cni::protocol::{Reply, code};
+use crate::overlay::paths::Hop;
 use crate::{Health, HostNetwork, run, undo};
 use lab::{Lab, Pod};
 
@@ -441,7 +442,9 @@ fn a_route_that_is_refused_is_all_that_is_tried_again() {
     let lab = Lab::bare("refused");
     let mut plan = lab.plan();
     let far = "198.51.100.7".parse().unwrap();
-    plan.peers.insert("10.42.9.0/24".parse().unwrap(), far);
+    plan.paths
+        .hops
+        .insert("10.42.9.0/24".parse().unwrap(), Hop::Direct(far));
     let work = || {
         let mut links = Links::open(&lab.journal).unwrap();
         let refused = links.apply(&plan).unwrap();

@@ -7,6 +7,7 @@ use sampan_netlink::route::{Address, Connection, Link, Route};
 use sampan_netlink::{Error, IpNet};
 
 use crate::forwarding::{HOOK_FORWARD, accept, is_ours};
+use crate::overlay::WIREGUARD_LINK;
 use crate::settings::ROUTE_PROTOCOL;
 
 /// The calling thread's network namespace.
@@ -29,13 +30,13 @@ impl NetworkUndo for HostNetwork {
     }
 }
 
-/// Links that carry what others send: containers, virtual machines, tunnels. We make none of them.
+/// Links that carry what others send: containers, virtual machines, tunnels. Ours do not count.
 const CARRIERS: &[&str] = &["bridge", "ppp", "tun", "wireguard", "xfrm"];
 
 fn carrier(links: &[Link]) -> Option<String> {
     let found = links.iter().find_map(|link| {
         let kind = link.kind.as_deref()?;
-        CARRIERS.contains(&kind).then_some((kind, &link.name))
+        (CARRIERS.contains(&kind) && link.name != WIREGUARD_LINK).then_some((kind, &link.name))
     });
     found.map(|(kind, name)| format!("the {kind} link {name}"))
 }

@@ -5,6 +5,8 @@ use sampan_netlink::{Group, Monitor, Protocol, nft};
 
 use crate::forwarding::is_ours;
 use crate::names::is_host_link;
+use crate::overlay::LINKS;
+use crate::overlay::uplink::is_connected;
 use crate::plan::NodePlan;
 use crate::run::Wake;
 use crate::settings::{NODE_LINK, NODE_LINK_PEER, ROUTE_PROTOCOL, TABLE_NAME};
@@ -77,22 +79,22 @@ async fn changed(monitor: &mut Option<Monitor>, plan: Option<&NodePlan>, links: 
 /// Pods' own links come and go all the time and are the plugin's business. Of others' links those
 /// that (re)appear matter: routes through them have vanished without a word.
 fn matters(event: &Event, plan: &NodePlan) -> bool {
-    let ours = |name: &str| name == NODE_LINK || name == NODE_LINK_PEER;
+    let ours = |name: &str| name == NODE_LINK || name == NODE_LINK_PEER || LINKS.contains(&name);
     match event {
         Event::LinkGone(link) => ours(&link.name),
         Event::Link(link) if ours(&link.name) => !link.up,
         Event::Link(link) => link.up && !link.loopback && !is_host_link(&link.name),
-        Event::AddressGone(address) => plan.gateways.contains(&address.network.addr()),
+        Event::AddressGone(address) => plan.own_addresses().contains(&address.network.addr()),
         Event::RouteGone(route) => {
-            let wanted = plan.peers.get(&route.destination).copied() == route.gateway;
+            let wanted = plan.paths.hops.contains_key(&route.destination);
             let services = plan.service_cidrs.contains(&route.destination);
             let pod = plan
                 .pod_cidrs
                 .iter()
                 .any(|c| c.contains(&route.destination));
-            let ours = wanted && route.gateway.is_some() || services || pod;
-            route.protocol == ROUTE_PROTOCOL && ours
+            (route.protocol == ROUTE_PROTOCOL && (wanted || services || pod)) || is_connected(route)
         }
-        Event::Address(_) | Event::Route(_) => false,
+        Event::Route(route) => is_connected(route),
+        Event::Address(_) => false,
     }
 }

@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use sampan_client::ObjectKey;
 use sampan_host::Journal;
 use sampan_netlink::conntrack::Conntrack;
 use sampan_netlink::nft::Family;
@@ -18,11 +19,12 @@ use tokio::net::{UnixListener, UnixStream};
 
 use super::protocol::{Attached, Failure, Reply, Request, VERSIONS, code, versions};
 use super::socket::with_short_path;
-use crate::apply::Tables;
 use crate::attach::{self, NodeSide};
 use crate::ipam::{Allocation, Attachment, Ipam, PortMapping};
 use crate::plan::NodePlan;
-use crate::rules::protocol_number;
+use crate::policy::Enforcer;
+use crate::rules::{self, protocol_number};
+use crate::tables::Tables;
 use crate::{names, own};
 
 /// A call is one line; a configuration is far smaller than this.
@@ -37,6 +39,8 @@ pub struct Server(Arc<Inner>);
 struct Inner {
     journal: Journal,
     families: Vec<Family>,
+    /// `None` if NetworkPolicies are not enforced.
+    policy: Option<Enforcer>,
     state: Mutex<State>,
 }
 
@@ -48,9 +52,19 @@ struct State {
 }
 
 impl Server {
-    pub fn new(ipam: Ipam, tables: Tables, families: Vec<Family>, journal: Journal) -> Self {
+    pub fn new(
+        ipam: Ipam,
+        tables: Tables,
+        families: Vec<Family>,
+        journal: Journal,
+        policy: Option<Enforcer>,
+    ) -> Self {
+        if let Some(policy) = &policy {
+            policy.set_allocations(ipam.all());
+        }
         Self(Arc::new(Inner {
             journal,
+            policy,
             families,
             state: Mutex::new(State {
                 ipam,
@@ -188,7 +202,7 @@ impl Server {
         let Some((plan, side)) = state.ready.clone() else {
             return Err(Failure::new(code::TRY_AGAIN, NOT_READY));
         };
-        if let Some(port) = own::taken(&port_mappings, &plan.node_addresses) {
+        if let Some(port) = own::taken(&port_mappings, &plan.paths.direct_addresses) {
             let text = format!(
                 "host port {port} is reserved: the node's API server or kubelet listens on it"
             );
@@ -203,7 +217,33 @@ impl Server {
             port_mappings,
         };
         let allocation = state.ipam.allocate(attachment, describe).map_err(failed)?;
+        self.tell_policy(&state);
         Ok((allocation, side))
+    }
+
+    fn tell_policy(&self, state: &State) {
+        if let Some(policy) = &self.0.policy {
+            policy.set_allocations(state.ipam.all());
+        }
+    }
+
+    /// The runtime starts no container before it has the reply to ADD, so that is held back until the policies apply.
+    pub(crate) async fn answer_with_policy(&self, request: Request) -> io::Result<Reply> {
+        let arg = |name| request.arg(name).unwrap_or_default();
+        let pod = ObjectKey::new(arg("K8S_POD_NAMESPACE"), arg("K8S_POD_NAME"));
+        let uid = arg("K8S_POD_UID").to_owned();
+        let policy = self.0.policy.as_ref().filter(|_| request.command == "ADD");
+        let server = self.clone();
+        let reply = tokio::task::spawn_blocking(move || server.answer(&request)).await?;
+        if let (Reply::Result(_), Some(policy)) = (&reply, policy)
+            && let Err(error) = policy.admit(pod, uid).await
+        {
+            return Ok(Reply::Error(Failure::new(
+                code::TRY_AGAIN,
+                error.to_string(),
+            )));
+        }
+        Ok(reply)
     }
 
     fn open_ports(&self, allocation: &Allocation) -> Result<(), Failure> {
@@ -233,6 +273,7 @@ impl Server {
         attach::detach(&allocation.host_link, &self.0.journal).map_err(failed)?;
         let mut state = self.state();
         state.ipam.release(&allocation.attachment).map_err(failed)?;
+        self.tell_policy(&state);
         if !allocation.port_mappings.is_empty() {
             state.refresh(&self.0.families).map_err(failed)?;
             drop(state);
@@ -329,8 +370,10 @@ impl State {
         families: &[Family],
         plan: &NodePlan,
     ) -> Result<(), crate::apply::Error> {
-        let allocations: Vec<_> = self.ipam.all().collect();
-        self.tables.apply(families, plan, allocations.into_iter())
+        families.iter().try_for_each(|family| {
+            let wanted = rules::render(plan, self.ipam.all(), *family);
+            self.tables.commit(*family, wanted)
+        })
     }
 }
 
@@ -456,8 +499,7 @@ async fn converse(server: &Server, stream: UnixStream) -> io::Result<()> {
     let mut limited = BufReader::new(read.take(LONGEST_REQUEST));
     limited.read_line(&mut line).await?;
     let request: Request = serde_json::from_str(&line)?;
-    let server = server.clone();
-    let reply = tokio::task::spawn_blocking(move || server.answer(&request)).await?;
+    let reply = server.answer_with_policy(request).await?;
     let mut bytes = serde_json::to_vec(&reply)?;
     bytes.push(b'\n');
     write.write_all(&bytes).await?;

@@ -150,7 +150,7 @@ COMMIT
             address: "192.0.2.1/24".parse().unwrap(),
         };
         let mut found = firewall.obstacles(&["10.42.0.0/16".parse().unwrap()]);
-        found.extend(firewall.closed_ports(&uplink, &[6443, 10250]));
+        found.extend(firewall.closed_ports(&uplink, &[6443, 10250].map(super::super::Port::Tcp)));
         let commands: Vec<String> = found.into_iter().flat_map(|o| o.commands).collect();
         let expected = [
             "iptables-legacy -I FORWARD -d 10.42.0.0/16 -j ACCEPT",

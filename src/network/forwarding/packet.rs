@@ -1,7 +1,7 @@
 //! Simulates what a chain does with the first packet of a connection, of which only some fields are known.
 
 use ipnet::IpNet;
-use sampan_netlink::nft::build::TCP;
+use sampan_netlink::nft::build::{TCP, UDP};
 use sampan_netlink::nft::{ChainInfo, Condition, Family, RuleInfo, Verdict};
 
 use crate::settings::family_of;
@@ -25,11 +25,34 @@ pub struct Uplink {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Port {
+    Tcp(u16),
+    Udp(u16),
+}
+
+impl Port {
+    /// The protocol's name and number, and the port.
+    pub(super) fn parts(self) -> (&'static str, u8, u16) {
+        match self {
+            Self::Tcp(port) => ("tcp", TCP, port),
+            Self::Udp(port) => ("udp", UDP, port),
+        }
+    }
+}
+
+impl std::fmt::Display for Port {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (protocol, _, port) = self.parts();
+        write!(f, "{port}/{protocol}")
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Packet<'a> {
     /// Any packet from or to any Pod of this range.
     Pod(Side, IpNet),
-    /// A TCP packet from some machine of the local network to a port of this node.
-    Neighbour(&'a Uplink, u16),
+    /// A packet from some machine of the local network to a port of this node.
+    Neighbour(&'a Uplink, Port),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,9 +168,11 @@ impl Packet<'_> {
                     None => uplink.name == *name,
                 })
             }
-            (Self::Neighbour(..), Condition::Protocol(number)) => Some(*number == TCP),
+            (Self::Neighbour(_, port), Condition::Protocol(number)) => {
+                Some(*number == port.parts().1)
+            }
             (Self::Neighbour(_, port), Condition::Ports(ranges)) => {
-                Some(ranges.iter().any(|range| range.contains(port)))
+                Some(ranges.iter().any(|range| range.contains(&port.parts().2)))
             }
             _ => None,
         }

@@ -65,12 +65,15 @@ impl Program {
                     format!("ip{six} {address} {cidr}"),
                 ]
             }
-            Packet::Neighbour(_, port) => [
-                format!("--add-port={port}/tcp"),
-                format!("{port}/tcp"),
-                format!("-p tcp --dport {port}"),
-                format!("tcp dport {port}"),
-            ],
+            Packet::Neighbour(_, port) => {
+                let (protocol, _, number) = port.parts();
+                [
+                    format!("--add-port={port}"),
+                    port.to_string(),
+                    format!("-p {protocol} --dport {number}"),
+                    format!("{protocol} dport {number}"),
+                ]
+            }
         };
         let ChainInfo { table, name, .. } = chain;
         match self {

@@ -11,13 +11,15 @@ use sampan_netlink::route::{Address, Connection, Veth, VethPeer};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt};
 
-use crate::apply::{Links, Tables};
+use crate::apply::Links;
 use crate::attach::NodeSide;
 use crate::cni::Server;
 use crate::cni::protocol::{Reply, Request};
 use crate::ipam::Ipam;
+use crate::overlay::Uplink;
 use crate::plan::{NodeFacts, NodePlan, plan_node};
-use crate::settings::Settings;
+use crate::settings::{Settings, TABLE_NAME};
+use crate::tables::Tables;
 
 const TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -35,7 +37,7 @@ pub(crate) struct Lab {
 pub(crate) struct Pod {
     pub(crate) namespace: Namespace,
     pub(crate) name: String,
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     _handle: std::os::fd::OwnedFd,
 }
 
@@ -123,12 +125,12 @@ impl Lab {
             assert_eq!(links.apply(&plan).unwrap(), []);
             let side = NodeSide {
                 gateways: plan.gateways.clone(),
-                mtu: links.uplink_mtu(&self.settings).unwrap(),
+                mtu: plan.paths.mtu,
             };
             let ipam = Ipam::open(self.settings.paths.addresses()).unwrap();
-            let tables = Tables::open(&self.journal).unwrap();
+            let tables = Tables::open(TABLE_NAME, &self.journal).unwrap();
             let families = self.settings.families();
-            let server = Server::new(ipam, tables, families, self.journal.clone());
+            let server = Server::new(ipam, tables, families, self.journal.clone(), None);
             server.set_node(&plan, side).unwrap();
             assert!(server.tables_are_intact().unwrap());
             server.release_dead().unwrap();
@@ -144,8 +146,11 @@ impl Lab {
             name: "here".into(),
             pod_cidrs: vec!["10.42.0.0/24".parse().unwrap()],
             addresses: self.settings.node_ips.clone(),
+            external_addresses: Vec::new(),
+            report: None,
         };
-        plan_node(&self.settings, &[facts]).unwrap()
+        let uplink = self.node.run(|| Uplink::read(&self.settings.node_ips));
+        plan_node(&self.settings, &uplink.unwrap().unwrap(), &[facts]).unwrap()
     }
 
     pub(crate) fn request(&self, command: &str, pod: &Pod, extra: Value) -> Request {

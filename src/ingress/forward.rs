@@ -16,6 +16,7 @@ use crate::body::{RequestBody, ResponseBody, Upload};
 use crate::headers;
 use crate::listener::Peer;
 use crate::metrics::Metrics;
+use crate::node::SourceAddress;
 use crate::routes::{Access, Route, Table, normalize};
 use crate::upstream::Lease;
 
@@ -47,12 +48,17 @@ impl Refusal {
 pub(crate) struct Proxy {
     table: RwLock<Arc<Table>>,
     pub(crate) metrics: Arc<Metrics>,
+    source: SourceAddress,
 }
 
 impl Proxy {
-    pub(crate) fn new(metrics: Arc<Metrics>) -> Arc<Self> {
+    pub(crate) fn new(metrics: Arc<Metrics>, source: SourceAddress) -> Arc<Self> {
         let table = RwLock::default();
-        Arc::new(Self { table, metrics })
+        Arc::new(Self {
+            table,
+            metrics,
+            source,
+        })
     }
 
     pub(crate) fn table(&self) -> Arc<Table> {
@@ -166,7 +172,7 @@ async fn forward(
         .or((!protocol.http2).then_some(DEFAULT_SEND_TIMEOUT));
     let body = RequestBody::new(body, options.max_body_bytes, max_pause);
     let upload = body.upload();
-    let exchange = exchange(route, Request::from_parts(head, body));
+    let exchange = exchange(route, &peer.proxy.source, Request::from_parts(head, body));
     let exchanged = within(options.read_timeout, upload.as_deref(), exchange).await;
     let refusal = upload.and_then(|upload| upload.refusal.get().copied());
     let (mut response, lease) = exchanged.map_err(|status| refusal.unwrap_or(status))?;
@@ -203,7 +209,11 @@ async fn within(
 
 /// Tries another endpoint if the request was not sent, or if it is idempotent and has no body. That hides the moment
 /// between a Pod's exit and the update of its EndpointSlice.
-async fn exchange(route: &Route, mut request: Request<RequestBody>) -> Exchanged {
+async fn exchange(
+    route: &Route,
+    source: &SourceAddress,
+    mut request: Request<RequestBody>,
+) -> Exchanged {
     let mut tried = None;
     for _ in 0..MAX_ATTEMPTS {
         let endpoint = route
@@ -220,7 +230,9 @@ async fn exchange(route: &Route, mut request: Request<RequestBody>) -> Exchanged
         let connection = match (!is_repeated).then(|| endpoint.pooled()).flatten() {
             Some(connection) => connection,
             // Boxed, because the state of a TLS handshake would make every request's future kilobytes larger.
-            None => match Box::pin(endpoint.connect(route.policy.options.connect_timeout)).await {
+            None => match Box::pin(endpoint.connect(source, route.policy.options.connect_timeout))
+                .await
+            {
                 Ok(connection) => connection,
                 Err(error) => {
                     failed(&error);

@@ -24,11 +24,16 @@ const HTTPS_PORT: u16 = 443;
 const PORT_RETRY: Duration = Duration::from_secs(30);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The address from which to connect to an endpoint; `None` leaves the choice to the kernel.
+pub type SourceAddress =
+    Arc<dyn Fn(std::net::IpAddr) -> std::io::Result<Option<std::net::IpAddr>> + Send + Sync>;
+
 pub struct Settings {
     pub node_name: String,
     /// Acts as the node.
     pub node_client: Client,
     pub metrics: Arc<Metrics>,
+    pub source: SourceAddress,
 }
 
 pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
@@ -36,7 +41,7 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
     let mut controller = NodeController {
         recorder: Recorder::new(client, "ingress", &settings.node_name),
         node: OwnNode::new(&settings.node_name, api.with_client(settings.node_client)),
-        proxy: Proxy::new(settings.metrics),
+        proxy: Proxy::new(settings.metrics, settings.source),
         retained: Arc::default(),
         secrets: Secrets::default(),
         ports: None,

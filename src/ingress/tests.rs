@@ -94,7 +94,7 @@ impl Cluster {
 
     /// The proxy for these Ingresses, and their problems.
     fn serve(&self, ingresses: &[Arc<Ingress>]) -> (Arc<Proxy>, Vec<String>) {
-        let proxy = Proxy::new(Arc::default());
+        let proxy = Proxy::new(Arc::default(), Arc::new(|_| Ok(None)));
         let compiled = compile(ingresses, self, &Retained::default(), &proxy.metrics);
         proxy.replace(compiled.table);
         (
@@ -393,7 +393,7 @@ async fn large_and_slow_requests_are_bounded() {
 
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_never_completes_a_request_is_closed() {
-    let proxy = Proxy::new(Arc::default());
+    let proxy = Proxy::new(Arc::default(), Arc::new(|_| Ok(None)));
     let mut stream = connect(&proxy);
     stream
         .write_all(b"GET / HTTP/1.1\r\nHost: a.test\r\nX-Slow")

@@ -5,6 +5,7 @@
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
@@ -18,11 +19,12 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::pki_types::ServerName;
 use sampan_net::{BoxError, ClientTls, Trust};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::TcpSocket;
 use tokio_rustls::TlsConnector;
 
 use crate::body::RequestBody;
 use crate::lock;
+use crate::node::SourceAddress;
 
 const MAX_IDLE_CONNECTIONS: usize = 256;
 /// Calls of [`Endpoint::sweep`] that an idle connection survives.
@@ -179,6 +181,17 @@ impl Connection {
     }
 }
 
+/// `IP_BIND_ADDRESS_NO_PORT`, which applies to IPv6 sockets too.
+fn defer_port_choice(socket: &TcpSocket) -> std::io::Result<()> {
+    let (on, option): (libc::c_int, _) = (1, libc::IP_BIND_ADDRESS_NO_PORT);
+    let (value, length) = ((&raw const on).cast(), size_of_val(&on) as libc::socklen_t);
+    // SAFETY: pointer and length describe `on`.
+    match unsafe { libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_IP, option, value, length) } {
+        0 => Ok(()),
+        _ => Err(std::io::Error::last_os_error()),
+    }
+}
+
 impl Endpoint {
     pub(crate) fn new(address: SocketAddr, protocol: Protocol) -> Arc<Self> {
         Arc::new(Self {
@@ -216,17 +229,27 @@ impl Endpoint {
 
     pub(crate) async fn connect(
         self: &Arc<Self>,
+        source: &SourceAddress,
         timeout: Duration,
     ) -> Result<Connection, BoxError> {
-        let connected = tokio::time::timeout(timeout, self.dial()).await;
+        let connected = tokio::time::timeout(timeout, self.dial(source)).await;
         let connected = connected.unwrap_or_else(|_| Err("connect timed out".into()));
         self.unreachable
             .store(connected.is_err(), Ordering::Relaxed);
         connected.map(Connection)
     }
 
-    async fn dial(self: &Arc<Self>) -> Result<Sender, BoxError> {
-        let stream = TcpStream::connect(self.address).await?;
+    async fn dial(self: &Arc<Self>, source: &SourceAddress) -> Result<Sender, BoxError> {
+        let socket = match self.address {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        if let Some(address) = source(self.address.ip())? {
+            // With a port chosen at `bind`, all endpoints together would share one range of ports.
+            defer_port_choice(&socket)?;
+            socket.bind(SocketAddr::new(address, 0))?;
+        }
+        let stream = socket.connect(self.address).await?;
         stream.set_nodelay(true)?;
         if !self.protocol.tls {
             return self.handshake(stream).await;

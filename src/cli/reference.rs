@@ -123,9 +123,6 @@ fn rule_table(rules: impl IntoIterator<Item = &'static Rule>, prefix: &str) -> S
     let rows = lines.into_iter().map(|(names, verdict)| match verdict {
         Verdict::Ignored(reason) => [names, "accepted".into(), reason.into()],
         Verdict::Refused(remedy) => [names, "refused".into(), remedy.into()],
-        Verdict::Disables { component, hint } => {
-            [names, format!("`--disable={component}`"), hint.into()]
-        }
     });
     table(["name", "result", "reason or remedy"], rows)
 }

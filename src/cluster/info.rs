@@ -35,6 +35,11 @@ pub struct ClusterInfo {
     /// The node components that the server disables on all nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disabled: Vec<String>,
+    /// `None` from a server whose release has neither overlay nor NetworkPolicy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flannel_backend: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub flannel_external_ip: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -72,8 +77,8 @@ pub async fn read(client: &Client) -> Result<ClusterInfo, InfoError> {
     parse(&client.get(Some(NAMESPACE), NAME).await?)
 }
 
-/// Returns the cluster's settings once they disable other components than `current` does.
-pub async fn disabled_changed(informers: &Informers, current: &ClusterInfo) -> ClusterInfo {
+/// Returns the cluster's settings once they disable other components than `current` does, or choose another overlay.
+pub async fn changed(informers: &Informers, current: &ClusterInfo) -> ClusterInfo {
     let by_name = ListParams::fields(format!("metadata.name={NAME}"));
     let configs = informers.lister_with::<ConfigMap>(Some(NAMESPACE), by_name);
     let (sender, mut published) = tokio::sync::watch::channel(current.clone());
@@ -82,7 +87,11 @@ pub async fn disabled_changed(informers: &Informers, current: &ClusterInfo) -> C
             sender.send_replace(info);
         }
     });
-    let changed = published.wait_for(|info| info.disabled != current.disabled);
+    let changed = published.wait_for(|info| {
+        info.disabled != current.disabled
+            || info.flannel_backend != current.flannel_backend
+            || info.flannel_external_ip != current.flannel_external_ip
+    });
     let changed = changed.await.map(|info| info.clone());
     match changed {
         Ok(info) => info,
@@ -236,6 +245,8 @@ mod tests {
             cluster_domain: domain.to_owned(),
             client_authority: String::new(),
             disabled: Vec::new(),
+            flannel_backend: None,
+            flannel_external_ip: false,
         }
     }
 

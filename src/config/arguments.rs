@@ -168,7 +168,6 @@ fn screen<'a>(
         Verdict::Ignored(reason) => {
             settings.note(format!("ignoring {component} argument {name}: {reason}"));
         }
-        Verdict::Disables { component, hint } => settings.disable_with_hint(name, component, hint),
         Verdict::Refused(remedy) => return Err(remedy.to_owned()),
     }
     Ok(None)

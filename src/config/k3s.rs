@@ -18,11 +18,6 @@ pub enum Verdict {
     Ignored(&'static str),
     /// An error with this remedy.
     Refused(&'static str),
-    /// The same as `--disable` with this component; the hint is logged.
-    Disables {
-        component: &'static str,
-        hint: &'static str,
-    },
 }
 
 /// The verdict on one option or argument, which may depend on its value.

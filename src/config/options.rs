@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::settings::{RaftProfile, Settings};
+use crate::settings::{FlannelBackend, RaftProfile, Settings};
 use crate::values::{
     absolute_directory, address_range, any_address, boolean, data_dir, domain, file_mode,
     host_name, key_value, lifetime, net, node_address, node_name, non_empty, port, port_range,
@@ -240,9 +240,9 @@ pub static OPTIONS: &[OptionRow] = &[
         "bind-address",
         List,
         "IP",
-        Some("0.0.0.0"),
+        None,
         Server,
-        "Address that the API server listens on",
+        "Address that the API server listens on (default: 0.0.0.0, or :: if the first --service-cidr or --node-ip is IPv6)",
         |s, v| {
             s.bind_addresses.push(any_address(v)?);
             Ok(())
@@ -377,6 +377,32 @@ pub static OPTIONS: &[OptionRow] = &[
         "Network interface whose address is the node IP, unless --node-ip is set",
         |s, v| {
             s.node_interface = Some(non_empty(v)?);
+            Ok(())
+        },
+    ),
+    row(
+        "flannel-backend",
+        One,
+        "BACKEND",
+        Some("vxlan"),
+        Server,
+        "How Pod traffic travels between nodes: vxlan, host-gw, wireguard-native, or none for a CNI plugin of your own",
+        |s, v| {
+            s.flannel_backend = FlannelBackend::parse(v)?;
+            let is_none = s.flannel_backend == FlannelBackend::None;
+            s.disable.extend(is_none.then(|| "network".to_owned()));
+            Ok(())
+        },
+    ),
+    row(
+        "flannel-external-ip",
+        Switch,
+        "",
+        Some("false"),
+        Server,
+        "Send Pod traffic to the --node-external-ip of other nodes",
+        |s, v| {
+            s.flannel_external_ip = boolean(v)?;
             Ok(())
         },
     ),
@@ -558,6 +584,19 @@ pub static OPTIONS: &[OptionRow] = &[
         |s, v| {
             s.disable
                 .extend(boolean(v)?.then(|| "kube-proxy".to_owned()));
+            Ok(())
+        },
+    ),
+    row(
+        "disable-network-policy",
+        Switch,
+        "",
+        Some("false"),
+        Server,
+        "The same as --disable=network-policy",
+        |s, v| {
+            s.disable
+                .extend(boolean(v)?.then(|| "network-policy".to_owned()));
             Ok(())
         },
     ),

@@ -139,6 +139,7 @@ fn read(role: Role, sources: &Sources<'_>) -> (Settings, Vec<ConfigError>) {
     for option in k3s::OPTIONS.iter().filter(|o| o.role.covers(role)) {
         resolver.judge(option);
     }
+    resolver.settings.default_bind_address();
     (resolver.settings, resolver.errors)
 }
 
@@ -253,9 +254,6 @@ impl Resolver<'_> {
                 Verdict::Ignored(reason) => {
                     let notice = format!("ignoring option --{name}: {reason}");
                     self.settings.note(notice);
-                }
-                Verdict::Disables { component, hint } => {
-                    self.settings.disable_with_hint(name, component, hint)
                 }
                 Verdict::Refused(remedy) => self.errors.push(ConfigError::Refused {
                     name,
@@ -496,7 +494,7 @@ mod tests {
         assert_eq!(settings.disable, ["traefik", "kube-proxy"]);
         let names = settings.notices.iter();
         let names: Vec<_> = names.filter_map(|n| n.split([' ', ':']).nth(2)).collect();
-        let expected = "--etcd-arg --flannel-backend --secrets-encryption --docker --v";
+        let expected = "--etcd-arg --secrets-encryption --docker --v";
         assert_eq!(names.join(" "), expected);
     }
 
@@ -504,7 +502,6 @@ mod tests {
     fn flannel_backend_none_disables_the_pod_network() {
         let settings = run(Role::Server, &[("flannel-backend", "none")], &[], None).unwrap();
         assert_eq!(settings.disable, ["network"]);
-        assert!(settings.notices[0].contains("agent/cni/conf"));
     }
 
     #[test]
@@ -513,7 +510,7 @@ mod tests {
             ("disable-etcd: true", "remove the option"),
             ("disable-etcd: perhaps", "expected true or false"),
             ("datastore-endpoint: mysql://u:hunter2@db", "SQLite"),
-            ("flannel-backend: wireguard-native", "not be encrypted"),
+            ("flannel-backend: ipsec", "expected vxlan, host-gw"),
             ("rootless: Yes", "needs root"),
             ("kubelet-arg: hostname-override=x", "use --node-name"),
         ] {

@@ -36,6 +36,8 @@ pub struct Settings {
     pub node_external_dns: Vec<String>,
     /// `--flannel-iface`.
     pub node_interface: Option<String>,
+    pub flannel_backend: FlannelBackend,
+    pub flannel_external_ip: bool,
     pub node_labels: Vec<(String, String)>,
     pub node_taints: Vec<Taint>,
     pub cluster_cidrs: Vec<IpNet>,
@@ -95,6 +97,32 @@ impl RaftProfile {
     }
 }
 
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum FlannelBackend {
+    #[default]
+    Vxlan,
+    HostGw,
+    WireguardNative,
+    None,
+}
+
+impl FlannelBackend {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Vxlan => "vxlan",
+            Self::HostGw => "host-gw",
+            Self::WireguardNative => "wireguard-native",
+            Self::None => "none",
+        }
+    }
+
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        let mut all = [Self::Vxlan, Self::HostGw, Self::WireguardNative, Self::None].into_iter();
+        all.find(|one| one.name().eq_ignore_ascii_case(text))
+            .ok_or_else(|| "expected vxlan, host-gw, wireguard-native or none".to_owned())
+    }
+}
+
 /// Lengths of the prefixes that a node gets of the cluster's ranges.
 pub const NODE_PREFIX_V4: u8 = 24;
 pub const NODE_PREFIX_V6: u8 = 64;
@@ -131,9 +159,19 @@ impl Settings {
         }
     }
 
-    pub(crate) fn disable_with_hint(&mut self, option: &str, component: &str, hint: &str) {
-        self.disable.push(component.to_owned());
-        self.note(format!("{option} implies --disable={component}: {hint}"));
+    /// Pods and agents reach the API by the cluster's primary address family.
+    pub(crate) fn default_bind_address(&mut self) {
+        let services = self.service_cidrs.first().map(IpNet::addr);
+        let is_ipv6 = services
+            .iter()
+            .chain(self.node_ips.first())
+            .any(IpAddr::is_ipv6);
+        if self.bind_addresses.is_empty() {
+            self.bind_addresses.push(match is_ipv6 {
+                true => std::net::Ipv6Addr::UNSPECIFIED.into(),
+                false => Ipv4Addr::UNSPECIFIED.into(),
+            });
+        }
     }
 
     pub(crate) fn note(&mut self, notice: String) {

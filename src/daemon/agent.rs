@@ -1,7 +1,7 @@
 //! A node: runs the node components of the [component table](crate::components).
 //!
 //! An agent and the node of a server run the same components; they differ only in how they reach the API. The components
-//! run in rounds: a new round starts when the node's addresses or the cluster's disabled components change. The container
+//! run in rounds: a new round starts when the node's addresses or the server's settings for nodes change. The container
 //! runtime and all containers keep running across rounds.
 
 pub(crate) mod membership;
@@ -60,6 +60,7 @@ pub(crate) struct NodeHost {
     /// Never set if the pod network is disabled.
     pub(crate) network: SetOnce<Network>,
     pub(crate) network_health: sampan_network::Health,
+    pub(crate) network_policy: sampan_network::policy::Enforcer,
     pub(crate) ingress_metrics: Arc<sampan_ingress::metrics::Metrics>,
     /// Makes the kubelet update the Node's status now.
     pub(crate) readiness_changed: Arc<Notify>,
@@ -264,6 +265,7 @@ impl Rounds<'_> {
                 imported: watch::Sender::new(None),
                 network: SetOnce::new(),
                 network_health: sampan_network::Health::default(),
+                network_policy: sampan_network::policy::Enforcer::default(),
                 ingress_metrics: Arc::default(),
                 readiness_changed: Arc::default(),
                 kubelet_has_run: Arc::clone(&kubelet_has_run),
@@ -279,8 +281,8 @@ impl Rounds<'_> {
                     identity.ips = ips;
                     self.membership.reconnect()?;
                 }
-                changed = self.disabled_changed(&host) => {
-                    tracing::info!(disabled = ?changed.disabled, "the server changed which components are disabled");
+                changed = self.cluster_changed(&host) => {
+                    tracing::info!(disabled = ?changed.disabled, backend = changed.flannel_backend, "the server changed the settings of nodes");
                     cluster = changed;
                 }
             }
@@ -296,12 +298,12 @@ impl Rounds<'_> {
         }
     }
 
-    async fn disabled_changed(&self, host: &NodeHost) -> ClusterInfo {
+    async fn cluster_changed(&self, host: &NodeHost) -> ClusterInfo {
         let Some(cache) = &self.cluster_cache else {
             return std::future::pending().await;
         };
         let informers = Informers::new(self.membership.kubelet.clone(), host.round.clone());
-        let changed = info::disabled_changed(&informers, &host.cluster).await;
+        let changed = info::changed(&informers, &host.cluster).await;
         info::keep(cache, &changed);
         changed
     }

@@ -20,6 +20,7 @@ mod leader;
 mod local_storage;
 mod manifests;
 mod network;
+mod network_policy;
 mod proxy;
 mod rbac;
 mod runtime;
@@ -49,6 +50,7 @@ static COMPONENTS: &[Component] = &[
     images::COMPONENT,
     kubelet::COMPONENT,
     network::COMPONENT,
+    network_policy::COMPONENT,
     proxy::COMPONENT,
     dns::COMPONENT,
     checks::COMPONENT,

@@ -586,7 +586,12 @@ async fn bind(settings: &Settings) -> anyhow::Result<TcpListener> {
         .copied()
         .unwrap_or(IpAddr::from([0, 0, 0, 0]));
     let address = SocketAddr::new(address, settings.https_listen_port);
-    TcpListener::bind(address).await.with_context(|| {
+    let listener = match address.is_ipv6() && address.ip().is_unspecified() {
+        // Local clients use 127.0.0.1, whatever net.ipv6.bindv6only says.
+        true => sampan_net::listen_everywhere(address.port()),
+        false => TcpListener::bind(address).await,
+    };
+    listener.with_context(|| {
         format!(
             "cannot listen on {address}; is something else there? Choose another port with --https-listen-port"
         )
@@ -649,6 +654,8 @@ pub(crate) fn cluster_info(
         cluster_domain: settings.cluster_domain.clone(),
         client_authority,
         disabled: Disabled::of(settings)?.on_nodes(),
+        flannel_backend: Some(settings.flannel_backend.name().to_owned()),
+        flannel_external_ip: settings.flannel_external_ip,
     })
 }
 

@@ -256,6 +256,14 @@ pub(crate) fn shared_settings(settings: &Settings) -> anyhow::Result<SharedSetti
         ),
         ("https-listen-port", settings.https_listen_port.to_string()),
         ("disable", disabled.join(",")),
+        (
+            "flannel-backend",
+            settings.flannel_backend.name().to_owned(),
+        ),
+        (
+            "flannel-external-ip",
+            settings.flannel_external_ip.to_string(),
+        ),
         ("lb-pool", pool.collect::<Vec<_>>().join(",")),
         (
             "api-vip",

@@ -103,8 +103,8 @@ fn check_status_and_condition_agree_on_a_broken_node() {
          iptables -A INPUT -i lo -j ACCEPT
          iptables -A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
          iptables -A INPUT -j ufw-user-input
-         iptables -A ufw-user-input -p tcp -m multiport --dports 22,6400:6500 -j ACCEPT
-         iptables -A ufw-user-input -p udp --dport 10250 -j ACCEPT
+         iptables -A ufw-user-input -p tcp -m multiport --dports 22,6500:6600 -j ACCEPT
+         iptables -A ufw-user-input -p udp --dport 6443 -j ACCEPT
          iptables -P INPUT DROP
          iptables-legacy -P FORWARD DROP",
     );
@@ -116,7 +116,7 @@ fn check_status_and_condition_agree_on_a_broken_node() {
             "problem: IP forwarding: net.ipv4.ip_forward is 0",
             "run: iptables-legacy -I FORWARD -s 10.42.0.0/16 -j ACCEPT",
             "run: ufw allow from 10.42.0.0/16",
-            "warning: firewall: chain ip filter INPUT blocks 10250/tcp for other nodes; run: ufw allow 10250/tcp",
+            "warning: firewall: chain ip filter INPUT blocks 6443/tcp for other nodes; run: ufw allow 6443/tcp",
             "warning: upstream DNS: no name server",
         ],
     );
@@ -126,7 +126,7 @@ fn check_status_and_condition_agree_on_a_broken_node() {
         "sysctl -w net.ipv4.ip_forward=1
          iptables-legacy -I FORWARD -s 10.42.0.0/16 -j ACCEPT
          iptables-legacy -I FORWARD -d 10.42.0.0/16 -j ACCEPT
-         iptables -A ufw-user-input -p tcp --dport 10250 -j ACCEPT
+         iptables -A ufw-user-input -p tcp -m multiport --dports 6400:6500 -j ACCEPT
          iptables -A ufw-user-input -s 10.42.0.0/16 -j ACCEPT",
     );
     drop(owner.stdin.take());

@@ -190,8 +190,8 @@ fn refusals(machine: &Machine, data: &str) -> usize {
         (&["--kubelet-arg=max-pods=x"], "--kubelet-arg=max-pods=x"),
         (&["--clutser-cidr=10.44.0.0/16"], "--clutser-cidr"),
         (
-            &["--flannel-backend", "wireguard-native"],
-            "would not be encrypted",
+            &["--flannel-backend", "ipsec"],
+            "expected vxlan, host-gw, wireguard-native or none",
         ),
         (&["surplus"], "surplus"),
         (&["--tls-san"], "a value is required for '--tls-san"),

@@ -32,6 +32,7 @@ mod neighbours;
 mod node;
 mod node_churn;
 mod outages;
+mod overlay;
 mod own_service;
 mod plugins;
 mod policies;

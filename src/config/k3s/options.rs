@@ -1,6 +1,6 @@
 //! The k3s flags that have no row in [`crate::options::OPTIONS`].
 
-use super::Verdict::{Disables, Ignored, Refused};
+use super::Verdict::{Ignored, Refused};
 use super::{K3sOption, Rule, Verdict};
 use crate::options::Arity::{self, Many, One, Switch};
 use crate::options::Role::{self, Both, Server};
@@ -42,7 +42,7 @@ const NO_RESTORE: Verdict = Refused(
 );
 const S3_DETAIL: Verdict = Ignored("it only applies to etcd-s3");
 const NO_FLANNEL: Verdict =
-    Refused("the pod network is not flannel; remove the option, or use --disable=network");
+    Refused("the pod network is not flannel; remove the option, or use --flannel-backend=none");
 const NO_CLOUD_CONTROLLER: Verdict = Ignored("there is no cloud controller manager");
 const NO_HELM_JOBS: Verdict =
     Ignored("the Helm controller runs the server's helm executable, not a Job");
@@ -50,8 +50,9 @@ const NO_LOAD_BALANCER: Verdict = Ignored("agents connect to the API server dire
 const NO_CREDENTIAL_PROVIDERS: Verdict = Refused(
     "credential provider plugins are not supported; use imagePullSecrets or registries.yaml",
 );
-const NO_VPN: Verdict =
-    Refused("VPN integration is not supported; nodes must share a network segment");
+const NO_VPN: Verdict = Refused(
+    "VPN integration is not supported; join the VPN yourself and set --flannel-iface, or use --flannel-backend=wireguard-native",
+);
 const NO_SYSTEM_IMAGES: Verdict = Ignored("no system images are pulled");
 const VERBOSITY: Verdict = Ignored("set the log level with --debug or SAMPAN_LOG");
 const STDERR: Verdict = Ignored("logs go to standard error, which the service manager collects");
@@ -103,19 +104,11 @@ pub static OPTIONS: &[K3sOption] = &[
     option("disable-apiserver-lb", Switch, Both, NO_LOAD_BALANCER),
     option("egress-selector-mode", One, Server, Ignored("there is no tunnel: the server connects to kubelets and Pods directly")),
     // Pod network
-    option("flannel-backend", One, Server, Refused("traffic between nodes would not be encrypted; use host-gw or vxlan on a trusted network, or none with a CNI plugin that encrypts"))
-        .except(&[
-            ("host-gw", Ignored("the built-in pod network uses host routes")),
-            ("vxlan", Ignored("the built-in pod network uses host routes, so nodes must share a network segment")),
-            ("none", Disables { component: "network", hint: "install your CNI plugin's executables in DATA-DIR/agent/cni/bin and its configuration in DATA-DIR/agent/cni/conf" }),
-        ]),
     option("flannel-ipv6-masq", Switch, Server, Ignored("IPv6 traffic that leaves the cluster is always masqueraded")),
-    option("flannel-external-ip", Switch, Server, Refused("Pod traffic is routed to node IPs; remove the option, and set --node-ip to an address on the shared network segment")),
     option("flannel-conf", One, Both, NO_FLANNEL),
     option("flannel-cni-conf", One, Both, NO_FLANNEL),
     option("vpn-auth", One, Both, NO_VPN),
     option("vpn-auth-file", One, Both, NO_VPN),
-    option("disable-network-policy", Switch, Server, Ignored("NetworkPolicies are stored but never enforced")),
     // Secrets
     option("secrets-encryption", Switch, Server, Ignored("Secrets are always encrypted at rest")),
     option("secrets-encryption-provider", One, Server, Ignored("Secrets are always encrypted at rest; to choose the provider, use --kube-apiserver-arg=encryption-provider-config=FILE")),

@@ -62,6 +62,17 @@ impl CachingTransport {
                 target.name.as_deref()?,
                 "get",
             )),
+            // For NetworkPolicies. All Pods are stored under another name, as the node's own decide which Secrets are kept.
+            (Verb::List | Verb::Watch, None, _)
+                if !self.is_kubelet && namespace.is_empty() && resource == "pods" =>
+            {
+                Some(Query::new("peers", "", "", ""))
+            }
+            (Verb::List | Verb::Watch, None, _)
+                if namespace.is_empty() && resource == "networkpolicies" =>
+            {
+                Some(Query::new(resource, "", "", ""))
+            }
             (Verb::List | Verb::Watch, None, _)
                 if is_of_pods || OF_EVERY_COMPONENT.contains(&resource) =>
             {

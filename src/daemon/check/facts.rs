@@ -9,7 +9,8 @@ use sampan_config::Settings;
 use sampan_kubelet::cgroup::Hierarchy;
 use sampan_kubelet::runtime::binaries;
 use sampan_netlink::route::Connection;
-use sampan_network::forwarding::{Firewall, Obstacle, Uplink, legacy};
+use sampan_network::forwarding::{Firewall, Obstacle, Port, Uplink, legacy};
+use sampan_network::overlay;
 use sampan_network::plan::NodeFacts;
 use sampan_network::settings::{NODE_LINK, ROUTE_PROTOCOL};
 use sampan_pki::CertificateInfo;
@@ -17,8 +18,6 @@ use sampan_pki::CertificateInfo;
 use super::{Probes, boot};
 use crate::components::Disabled;
 use crate::host_facts;
-
-pub(super) const KUBELET_PORT: u16 = 10250;
 
 #[derive(Debug, Default)]
 pub(super) struct Facts {
@@ -215,9 +214,12 @@ impl Filter {
                 };
             }
         };
-        let api = (!is_agent(settings)).then_some(settings.https_listen_port);
-        let kubelet = (!settings.disable_agent).then_some(KUBELET_PORT);
-        let ports: Vec<u16> = api.into_iter().chain(kubelet).collect();
+        let api = (!is_agent(settings)).then_some(Port::Tcp(settings.https_listen_port));
+        let mut in_use = overlay::LINKS
+            .into_iter()
+            .filter(|link| !firewall.is_empty() && has_link(link));
+        let overlay = in_use.find_map(overlay::probe::port_of).map(Port::Udp);
+        let ports: Vec<Port> = api.into_iter().chain(overlay).collect();
         let uplink = (!firewall.is_empty()).then(|| uplink(settings)).flatten();
         Self {
             read_error: None,
@@ -240,6 +242,21 @@ pub(super) fn other_nodes(settings: &Settings) -> Vec<NodeFacts> {
     let own = super::node_name(settings);
     nodes.retain(|node| Some(&node.name) != own.as_ref() && !node.addresses.is_empty());
     nodes
+}
+
+/// The Pod CIDRs of this node, if the built-in pod network runs.
+pub(super) fn own_pod_cidrs(settings: &Settings) -> Vec<IpNet> {
+    if Disabled::in_effect(settings).contains("network") || !has_link(NODE_LINK) {
+        return Vec::new();
+    }
+    let paths = sampan_network::Paths::new(&settings.agent_dir());
+    let (nodes, own) = (
+        sampan_network::known_nodes(&paths),
+        super::node_name(settings),
+    );
+    let mut nodes = nodes.into_iter().flatten();
+    let node = nodes.find(|node| Some(&node.name) == own.as_ref());
+    node.map(|node| node.pod_cidrs).unwrap_or_default()
 }
 
 fn has_link(name: &str) -> bool {

@@ -5,12 +5,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use ipnet::IpNet;
 use sampan_config::Settings;
 use sampan_dns::forward;
+use sampan_network::overlay::probe::{self, Fault};
 use tokio::net::{TcpStream, ToSocketAddrs};
 use tokio::time::Instant;
 
-use super::facts::{self, KUBELET_PORT};
+use super::facts;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Keeps the traffic of a large cluster from growing with the square of its size.
@@ -24,7 +26,7 @@ const RESOLVERS_TTL: [Duration; 2] = [Duration::from_secs(3600), Duration::from_
 #[derive(Debug, Clone, Default)]
 pub struct Probes {
     pub(super) servers: Option<Vec<Probe>>,
-    pub(super) nodes: Option<Vec<Probe>>,
+    pub(super) nodes: Option<Vec<PathProbe>>,
     pub(super) resolvers: Option<Resolvers>,
 }
 
@@ -32,6 +34,15 @@ pub struct Probes {
 pub(super) struct Probe {
     pub(super) target: String,
     pub(super) error: Option<String>,
+}
+
+/// Of the path to the Pods of another node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct PathProbe {
+    pub(super) node: String,
+    pub(super) cidr: IpNet,
+    /// An error says why no packet could be sent.
+    pub(super) fault: Option<Result<Fault, String>>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -77,7 +88,7 @@ impl ProbeSchedule {
                 .nodes
                 .iter()
                 .flatten()
-                .any(|probe| probe.error.is_some());
+                .any(|probe| probe.fault.is_some());
             self.nodes_due = Some(now + NODES_TTL[usize::from(failed)]);
         }
         let listed = Resolvers::read(settings);
@@ -119,13 +130,31 @@ async fn servers(settings: &Settings) -> Option<Vec<Probe>> {
     (!probes.is_empty()).then_some(probes)
 }
 
-async fn nodes(settings: &Settings) -> Option<Vec<Probe>> {
-    let others = facts::other_nodes(settings).into_iter().take(MAX_NODES);
-    let probes = others.filter_map(|node| {
-        let address = SocketAddr::new(*node.addresses.first()?, KUBELET_PORT);
-        Some(connect(format!("{} at {address}", node.name), address))
-    });
-    let probes = join_all(probes).await;
+/// One probe for each address family of each node.
+async fn nodes(settings: &Settings) -> Option<Vec<PathProbe>> {
+    let others = facts::other_nodes(settings);
+    if others.is_empty() {
+        return None;
+    }
+    let mut running = Vec::new();
+    for own in facts::own_pod_cidrs(settings) {
+        let of_family = |cidr: &&IpNet| cidr.addr().is_ipv6() == own.addr().is_ipv6();
+        for node in others.iter().take(MAX_NODES) {
+            let Some(&cidr) = node.pod_cidrs.iter().find(of_family) else {
+                continue;
+            };
+            let node = node.name.clone();
+            running.push(tokio::task::spawn_blocking(move || {
+                let fault = probe::probe(own, cidr).map_err(|error| error.to_string());
+                PathProbe {
+                    node,
+                    cidr,
+                    fault: fault.transpose(),
+                }
+            }));
+        }
+    }
+    let probes: Vec<_> = join_all(running).await.into_iter().flatten().collect();
     (!probes.is_empty()).then_some(probes)
 }
 

@@ -3,10 +3,12 @@
 use std::path::Path;
 
 use k8s_openapi::jiff::Timestamp;
+use sampan_network::overlay::VXLAN_PORT;
+use sampan_network::overlay::probe::Fault;
 
 use super::Severity::{self, Error, Warning};
 use super::facts::{Clock, Facts, Filter};
-use super::probes::Probe;
+use super::probes::{PathProbe, Probe};
 use super::{Finding, Report};
 
 /// The findings; `None` if the check does not apply to this machine.
@@ -186,16 +188,48 @@ fn legacy(facts: &Facts) -> Outcome {
 fn other_nodes(facts: &Facts) -> Outcome {
     let unrouted = facts
         .network
-        .iter()
-        .flat_map(|network| &network.unrouted_nodes);
-    let unrouted = unrouted.map(|name| {
-        format!("no route to the Pods of {name}; nodes must be on the same layer 2 network")
+        .as_ref()
+        .map_or(&[][..], |network| &network.unrouted_nodes);
+    let no_route = unrouted.iter().map(|name| {
+        format!(
+            "no route to the Pods of {name}; nodes need addresses of the same family, and with --flannel-backend=host-gw the same \
+             layer 2 network"
+        )
     });
-    let unreachable = facts.probes.nodes.iter().flatten().filter_map(failed);
-    let unreachable = unreachable
-        .map(|text| format!("{text}; check that it is running, and run `sampan check` there"));
-    let findings = all(Warning, unrouted.chain(unreachable));
+    let probes = facts.probes.nodes.iter().flatten();
+    let faults = probes
+        .filter(|probe| !unrouted.contains(&probe.node))
+        .filter_map(path_fault);
+    let findings = all(Warning, no_route.chain(faults));
     (facts.probes.nodes.is_some() || !findings.is_empty()).then_some(findings)
+}
+
+fn path_fault(probe: &PathProbe) -> Option<String> {
+    let pods = format!("the Pods of {} ({})", probe.node, probe.cidr);
+    Some(match probe.fault.as_ref()? {
+        Err(error) => format!("cannot probe {pods}: {error}"),
+        Ok(Fault::NoAnswer { port: None }) => {
+            format!(
+                "cannot reach {pods}; check that the node is running, and run `sampan check` there"
+            )
+        }
+        Ok(Fault::NoAnswer { port: Some(port) }) => {
+            let nat = match *port == VXLAN_PORT {
+                true => ". A node behind NAT needs --flannel-backend=wireguard-native",
+                false => {
+                    ". One of two nodes must be reachable from the other; set its --node-external-ip"
+                }
+            };
+            format!(
+                "cannot reach {pods}; if the node is running, port {port}/udp is blocked between the two{nat}"
+            )
+        }
+        Ok(Fault::Mtu { largest, mtu }) => format!(
+            "wrong MTU on the path to {pods}: packets of {largest} bytes pass, but the MTU is {mtu}, so large transfers hang. Lower \
+             the MTU of this node's interface by {} (ip link set INTERFACE mtu N)",
+            mtu - largest
+        ),
+    })
 }
 
 fn resolvers(facts: &Facts) -> Outcome {
@@ -237,6 +271,14 @@ mod tests {
         }
     }
 
+    fn path(fault: Option<Fault>) -> Option<Vec<PathProbe>> {
+        Some(vec![PathProbe {
+            node: "b".to_owned(),
+            cidr: "10.42.1.0/24".parse().unwrap(),
+            fault: fault.map(Ok),
+        }])
+    }
+
     fn healthy() -> Facts {
         let mut facts = Facts {
             is_running: Some(true),
@@ -249,7 +291,7 @@ mod tests {
             ..Facts::default()
         };
         facts.probes.servers = Some(vec![probe(None)]);
-        facts.probes.nodes = Some(vec![probe(None)]);
+        facts.probes.nodes = path(None);
         facts.probes.resolvers = Some(Resolvers {
             all: vec!["192.0.2.53:53".parse().unwrap()],
             ..Resolvers::default()
@@ -282,8 +324,8 @@ mod tests {
 
     #[test]
     fn each_fault_is_one_finding_with_its_severity_and_remedy() {
-        type Fault = fn(&mut Facts);
-        let rows: &[(Fault, &str, &str)] = &[
+        type Break = fn(&mut Facts);
+        let rows: &[(Break, &str, &str)] = &[
             (
                 |f| f.is_running = Some(false),
                 "problem: process",
@@ -348,9 +390,19 @@ mod tests {
                 "b: refused",
             ),
             (
-                |f| f.probes.nodes = Some(vec![probe(Some("timed out"))]),
+                |f| f.probes.nodes = path(Some(Fault::NoAnswer { port: Some(8472) })),
                 "warning: other nodes",
-                "b: timed out",
+                "port 8472/udp is blocked",
+            ),
+            (
+                |f| {
+                    f.probes.nodes = path(Some(Fault::Mtu {
+                        largest: 1350,
+                        mtu: 1450,
+                    }))
+                },
+                "warning: other nodes",
+                "interface by 100",
             ),
             (
                 |f| f.network.as_mut().unwrap().unrouted_nodes.push("c".into()),

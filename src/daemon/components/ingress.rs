@@ -1,13 +1,17 @@
 //! The Ingress controller and its reverse proxy.
 
+use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use sampan_ingress::metrics::Metrics;
 use sampan_ingress::{class, controller, node};
 use sampan_kubelet::server::metrics::Text;
 
+use sampan_network::plan::ingress_address;
+
 use super::addon::{self, EVENTS};
-use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role};
+use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role, network};
 use crate::agent::NodeHost;
 
 const INGRESSES: &str = "list,watch networking.k8s.io ingresses,ingressclasses";
@@ -65,15 +69,36 @@ pub(super) const CONTROLLER: Component = Component {
 
 async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let host = Arc::clone(&context.host);
+    let source = source_address(&host)?;
     let settings = move || node::Settings {
         node_name: host.identity.name.clone(),
         node_client: host.membership.kubelet.clone(),
         metrics: Arc::clone(&host.ingress_metrics),
+        source: Arc::clone(&source),
     };
     addon::start(context, move |client, stop| {
         node::run(client, settings(), stop)
     })
     .await
+}
+
+/// Pods see the ingress under an address of its own, so that NetworkPolicies can select it.
+fn source_address(node: &NodeHost) -> anyhow::Result<node::SourceAddress> {
+    let mut cluster_cidrs = node.cluster_cidrs()?;
+    cluster_cidrs.retain(|_| network::is_enabled(node));
+    let health = node.network_health.clone();
+    Ok(Arc::new(move |endpoint: IpAddr| {
+        if !cluster_cidrs.iter().any(|cidr| cidr.contains(&endpoint)) {
+            return Ok(None);
+        }
+        let mut own = health
+            .state()
+            .pod_cidrs
+            .into_iter()
+            .filter_map(ingress_address);
+        let address = own.find(|address| address.is_ipv6() == endpoint.is_ipv6());
+        address.map(Some).ok_or(ErrorKind::AddrNotAvailable.into())
+    }))
 }
 
 /// For the kubelet's `/metrics`, which Prometheus already scrapes on every node.

@@ -181,6 +181,7 @@ impl PreparedKubelet {
         let (node, name) = (&self.context.host, &self.settings.node_name);
         let checker = CertificateChecker::new(&node.cluster.client_authority)?;
         let (parts, ingress) = (node.parts.clone(), Arc::clone(&node.ingress_metrics));
+        let policy = node.network_policy.clone();
         Ok(ServerState {
             node_name: name.clone(),
             lookup,
@@ -195,6 +196,7 @@ impl PreparedKubelet {
             metrics: vec![
                 Arc::new(move |text| parts::measure(&parts, text)),
                 Arc::new(move |text| super::ingress::render_metrics(&ingress, text)),
+                Arc::new(move |text| super::network_policy::render_metrics(&policy, text)),
             ],
             health: self.context.health.clone(),
         })

@@ -1,4 +1,4 @@
-//! The pod network: the CNI plugin's server, and routes to the Pods of other nodes.
+//! The pod network: the CNI plugin's server, and routes or an overlay to the Pods of other nodes.
 
 use std::sync::atomic::Ordering;
 
@@ -7,10 +7,15 @@ use sampan_client::Informers;
 use sampan_cri::Runtime;
 use sampan_cri::runtime::v1::ListPodSandboxRequest;
 use sampan_network::Network;
+use sampan_network::apply::Links;
+use sampan_network::key::PrivateKey;
+use sampan_network::overlay::Backend;
 use sampan_network::settings::Settings;
 use sampan_util::task;
 
-use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role};
+use super::{
+    Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role, network_policy,
+};
 use crate::agent::NodeHost;
 use crate::parts::report_errors;
 
@@ -23,7 +28,7 @@ pub(super) const COMPONENT: Component = Component {
     }]),
     disable: Disable::ByName {
         aliases: &[],
-        cleanup: Cleanup::OnEveryNode(remove_cni_config),
+        cleanup: Cleanup::OnEveryNode(clean_up),
     },
     bootstrap: None,
     health: None,
@@ -31,7 +36,13 @@ pub(super) const COMPONENT: Component = Component {
 
 async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let node = context.host.clone();
-    let network = Network::open(settings(&node)?, &node.journal).context("pod network")?;
+    let mut settings = settings(&node)?;
+    if settings.backend == Backend::WireguardNative {
+        let key = PrivateKey::load_or_create(&settings.paths.wireguard_key());
+        settings.wireguard_key = Some(key.context("WireGuard key")?);
+    }
+    let policy = network_policy::enforcer(&node);
+    let network = Network::open(settings, &node.journal, policy).context("pod network")?;
     let shared = node.network.set(network.clone());
     anyhow::ensure!(shared.is_ok(), "the pod network was started twice");
     let informers = Informers::new(context.client().await?, context.shutdown.clone());
@@ -68,17 +79,24 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
 }
 
 /// With the configuration in place the node would stay Ready, although no sandbox can start.
-fn remove_cni_config(node: &NodeHost) -> anyhow::Result<()> {
+fn clean_up(node: &NodeHost) -> anyhow::Result<()> {
     let paths = sampan_network::Paths::new(&node.settings.agent_dir());
-    Ok(sampan_network::install::uninstall(&paths)?)
+    sampan_network::install::uninstall(&paths)?;
+    Ok(Links::open(&node.journal)?.remove_overlay()?)
 }
 
-fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
+pub(super) fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
     let executable = std::env::current_exe().context("cannot find our own executable")?;
     let mut settings = Settings::new(&node.settings.agent_dir(), &node.identity.name, executable);
     settings.node_ips = node.identity.ips.clone();
     settings.cluster_cidrs = node.cluster_cidrs()?;
     settings.service_cidrs = node.service_cidrs()?;
+    if let Some(name) = &node.cluster.flannel_backend {
+        settings.backend = Backend::parse(name).with_context(|| {
+            format!("the server uses --flannel-backend={name}, which this version lacks; run `sampan upgrade`")
+        })?;
+    }
+    settings.use_external_ips = node.cluster.flannel_external_ip;
     Ok(settings)
 }
 

@@ -10,6 +10,7 @@ use anyhow::Context as _;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use sampan_client::Client;
 use sampan_config::Settings;
+use sampan_config::settings::FlannelBackend;
 use sampan_host::{Change, Journal};
 use sampan_kubelet::runtime::binaries::OTHER_RUNTIMES;
 use sampan_kubelet::runtime::supervisor::{self, RuntimeHandle, RuntimeSettings};
@@ -20,6 +21,8 @@ use super::{Component, Context, Disable, Identity, Instance, Role};
 use crate::agent::{NodeHost, results};
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+const CNI_BIN: &str = "/opt/cni/bin";
+const CNI_CONF: &str = "/etc/cni/net.d";
 /// Created by the first containerd or shim on a machine, wherever its own state is; later ones use them too.
 const SHARED_DIRECTORIES: [&str; 4] = [
     "/run/containerd",
@@ -125,8 +128,18 @@ async fn start_with_retries(node: &NodeHost) -> anyhow::Result<RuntimeHandle> {
     }
 }
 
+/// Charts of CNI plugins install there. A configuration that a user has put into the data directory still wins.
+fn uses_standard_cni_directories(node: &NodeHost) -> bool {
+    let paths = sampan_network::Paths::new(&node.settings.agent_dir());
+    let has_own = std::fs::read_dir(paths.cni_conf).is_ok_and(|mut files| files.next().is_some());
+    node.cluster.flannel_backend.as_deref() == Some(FlannelBackend::None.name()) && !has_own
+}
+
 async fn start_once(node: &NodeHost) -> anyhow::Result<RuntimeHandle> {
-    let settings = settings(&node.settings);
+    let mut settings = settings(&node.settings);
+    if uses_standard_cni_directories(node) {
+        (settings.cni_bin, settings.cni_conf) = (CNI_BIN.into(), CNI_CONF.into());
+    }
     if settings.endpoint.is_none() {
         record_directories(&node.journal, &settings.state_dir())?;
     }

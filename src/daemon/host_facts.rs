@@ -5,6 +5,7 @@ use std::net::{IpAddr, UdpSocket};
 use anyhow::Context;
 use sampan_netlink::route::{Address, Connection, Link};
 use sampan_network::names::is_host_link;
+use sampan_network::overlay;
 use sampan_network::settings::{NODE_LINK, NODE_LINK_PEER};
 
 /// The host name as a node name: lower case, nothing illegal.
@@ -134,7 +135,8 @@ fn successor(
 /// and never what the pod network has made.
 fn choose_address(links: &[Link], addresses: &[Address]) -> Option<IpAddr> {
     let usable = |link: &&Link| {
-        let ours = [NODE_LINK, NODE_LINK_PEER].contains(&link.name.as_str());
+        let name = link.name.as_str();
+        let ours = [NODE_LINK, NODE_LINK_PEER].contains(&name) || overlay::LINKS.contains(&name);
         link.up && !link.loopback && !ours && !is_host_link(&link.name)
     };
     let mut candidates: Vec<(bool, bool, u32, IpAddr)> = Vec::new();
@@ -225,9 +227,11 @@ mod tests {
             link(3, "docker0", Some("bridge")),
             link(4, "sp0123456789abc", Some("veth")),
             link(5, "eth0", Some("veth")),
+            link(6, "sampan-vx4", Some("vxlan")),
         ];
         let all = [
             address(1, "127.0.0.1/8"),
+            address(6, "10.42.0.1/32"),
             address(2, "10.42.0.1/32"),
             address(3, "172.17.0.1/16"),
             address(5, "fe80::1/64"),
@@ -235,7 +239,7 @@ mod tests {
         ];
         let chosen = |addresses: &[Address]| choose_address(&links, addresses);
         assert_eq!(chosen(&all), Some(IpAddr::from([192, 0, 2, 7])));
-        assert_eq!(chosen(&all[..3]), Some(IpAddr::from([172, 17, 0, 1])));
-        assert_eq!(chosen(&all[..2]), None);
+        assert_eq!(chosen(&all[..4]), Some(IpAddr::from([172, 17, 0, 1])));
+        assert_eq!(chosen(&all[..3]), None);
     }
 }

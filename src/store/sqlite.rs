@@ -14,6 +14,7 @@ mod place;
 mod replica;
 mod rewrite;
 mod rows;
+mod snapshot;
 pub(crate) mod sum;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ pub(crate) use database::{Database, Durability};
 pub(crate) use file::{has_data, is_replica, remove, sync_directory};
 pub use handle::SqliteStore;
 pub(crate) use replica::{Replica, State};
+pub use snapshot::{Loader, Snapshot};
 
 use std::path::PathBuf;
 use std::time::Duration;

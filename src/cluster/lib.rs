@@ -1,5 +1,6 @@
-//! Joining nodes and servers, node identity and certificate life cycle.
+//! Joining nodes and servers, node identity, certificate life cycle and the backup file.
 
+pub mod backup;
 pub mod bootstrap_token;
 pub mod ha;
 pub mod identity;

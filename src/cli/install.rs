@@ -49,7 +49,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     Ok(install(named, &words)?)
 }
 
-fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> {
+pub(crate) fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> {
     let previous = Previous::read()?;
     let caller = environment::current();
     let has_server_flag = words
@@ -73,7 +73,7 @@ fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> {
     let matches = parse(role, &config.arguments.words()[1..])?;
     let settings = options::settings(&matches, role)
         .map_err(|error| Refusal::InvalidOptions(sampan_util::chain(&*error)))?;
-    if settings.cluster_reset {
+    if settings.cluster_reset || settings.cluster_reset_restore_path.is_some() {
         return Err(Refusal::Reset.into());
     }
     // The URL came from a configuration file, which agents and joining servers share.

@@ -1,14 +1,17 @@
 //! One file per subcommand, listed once in [`COMMANDS`].
 
 mod agent;
+mod backup;
 mod check;
 mod completion;
+mod connection;
 mod install;
 mod member;
 mod options;
 mod print;
 #[cfg(test)]
 mod reference;
+mod restore;
 mod secrets_encrypt;
 mod server;
 mod status;
@@ -56,6 +59,14 @@ static COMMANDS: &[Subcommand] = &[
     Subcommand {
         cli: secrets_encrypt::cli,
         run: secrets_encrypt::run,
+    },
+    Subcommand {
+        cli: backup::cli,
+        run: backup::run,
+    },
+    Subcommand {
+        cli: restore::cli,
+        run: restore::run,
     },
     Subcommand {
         cli: || tools::KUBECTL.cli(),

@@ -5,13 +5,11 @@ use clap::{Arg, ArgMatches, Command};
 use sampan_client::HttpsTransport;
 use sampan_cluster::ha::members::{MemberList, MemberView, PATH};
 
-use crate::options::{Installation, looking_command};
+use crate::connection::{self, SERVER_OPTIONS};
+use crate::options::looking_command;
 use crate::print;
-use crate::status::Asker;
 
 const NAME: &str = "NAME";
-/// Options that say which server is asked.
-const OWN: &[&str] = &["data-dir", "bind-address", "https-listen-port"];
 
 pub(crate) fn cli() -> Command {
     let name = Arg::new(NAME)
@@ -22,10 +20,11 @@ pub(crate) fn cli() -> Command {
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(
-            looking_command("list", OWN).about("List the servers with their role, health and lag"),
+            looking_command("list", SERVER_OPTIONS)
+                .about("List the servers with their role, health and lag"),
         )
         .subcommand(
-            looking_command("remove", OWN)
+            looking_command("remove", SERVER_OPTIONS)
                 .about("Remove a server from the cluster for good")
                 .arg(name),
         )
@@ -33,20 +32,9 @@ pub(crate) fn cli() -> Command {
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let (action, matches) = matches.subcommand().context("no action was given")?;
-    let Installation { settings, problems } = Installation::of(matches)?;
-    for problem in problems {
-        print::warn(format_args!("sampan: warning: {problem}"));
-    }
-    let asker = Asker::of(&settings)?;
-    anyhow::ensure!(
-        !asker.is_agent(),
-        "this machine is an agent: run this on a server"
-    );
-    let transport = asker.transport("sampan-member")?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(async {
+    let settings = connection::settings(matches)?;
+    let transport = connection::admin(&settings, "member")?;
+    connection::block_on(async {
         let members = list(&transport).await?;
         anyhow::ensure!(
             !members.is_empty(),

@@ -5,19 +5,18 @@ use clap::{Arg, ArgMatches, Command};
 use sampan_client::HttpsTransport;
 use serde_json::Value;
 
-use crate::options::{Installation, looking_command};
+use crate::connection::{self, SERVER_OPTIONS};
+use crate::options::looking_command;
 use crate::print;
 use crate::status::Asker;
 
 const ACTION: &str = "ACTION";
 const STATUS: &str = "status";
 const ROTATE: &str = "rotate-keys";
-/// Options that say which server is asked.
-const OWN: &[&str] = &["data-dir", "bind-address", "https-listen-port"];
 const PATH: &str = "/sampan/v1/encryption";
 
 pub(crate) fn cli() -> Command {
-    looking_command("secrets-encrypt", OWN)
+    looking_command("secrets-encrypt", SERVER_OPTIONS)
         .about("Show or rotate the encryption keys")
         .arg(
             Arg::new(ACTION)
@@ -32,21 +31,10 @@ pub(crate) fn cli() -> Command {
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let Installation { settings, problems } = Installation::of(matches)?;
-    for problem in problems {
-        print::warn(format_args!("sampan: warning: {problem}"));
-    }
-    let asker = Asker::of(&settings)?;
-    anyhow::ensure!(
-        !asker.is_agent(),
-        "this machine is an agent: run this on the server"
-    );
-    let transport = asker.transport("sampan-secrets-encrypt")?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let settings = connection::settings(matches)?;
+    let transport = connection::admin(&settings, "secrets-encrypt")?;
     let action = matches.get_one::<String>(ACTION).map(String::as_str);
-    runtime.block_on(async {
+    connection::block_on(async {
         match action {
             Some(STATUS) => status(&transport).await,
             _ => {
@@ -54,7 +42,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
                 match members.iter().find(|member| member.leader) {
                     Some(leader) => {
                         rotate(
-                            &asker
+                            &Asker::of(&settings)?
                                 .at(&leader.address)
                                 .transport("sampan-secrets-encrypt")?,
                         )

@@ -14,5 +14,8 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     if crate::options::is_check_only(matches) {
         return crate::options::checked(settings, sampan_daemon::check_server);
     }
+    if let Some(file) = &settings.cluster_reset_restore_path {
+        return crate::restore::at_reset(&settings, file);
+    }
     sampan_daemon::run_server(settings)
 }

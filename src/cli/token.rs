@@ -13,9 +13,9 @@ use sampan_duration::Syntax;
 use sampan_pki::JoinToken;
 use serde_json::Value;
 
-use crate::options::{Installation, looking_command};
+use crate::connection::{self, SERVER_OPTIONS};
+use crate::options::looking_command;
 use crate::print;
-use crate::status::Asker;
 
 const CREATE: &str = "create";
 const LIST: &str = "list";
@@ -24,12 +24,9 @@ const TTL: &str = "ttl";
 const DESCRIPTION: &str = "description";
 const PRINT_JOIN_COMMAND: &str = "print-join-command";
 const TOKENS: &str = "ID";
-const USER_AGENT: &str = "sampan-token";
-/// Options that locate the server.
-const OWN: &[&str] = &["data-dir", "bind-address", "https-listen-port"];
 
 pub(crate) fn cli() -> Command {
-    let create = looking_command(CREATE, OWN)
+    let create = looking_command(CREATE, SERVER_OPTIONS)
         .about("Create a token and print it")
         .args([
             Arg::new(TTL)
@@ -47,8 +44,9 @@ pub(crate) fn cli() -> Command {
                 .action(ArgAction::SetTrue)
                 .help("Print the command that installs an agent from this server, instead of the token alone"),
         ]);
-    let list = looking_command(LIST, OWN).about("List the tokens, without their secrets");
-    let delete = looking_command(DELETE, OWN)
+    let list =
+        looking_command(LIST, SERVER_OPTIONS).about("List the tokens, without their secrets");
+    let delete = looking_command(DELETE, SERVER_OPTIONS)
         .about("Delete tokens; nodes that joined with them keep working")
         .arg(
             Arg::new(TOKENS)
@@ -72,21 +70,10 @@ fn ttl(text: &str) -> Result<Duration, &'static str> {
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let (action, matches) = matches.subcommand().context("no action was given")?;
-    let Installation { settings, problems } = Installation::of(matches)?;
-    for problem in problems {
-        print::warn(format_args!("sampan: warning: {problem}"));
-    }
-    let asker = Asker::of(&settings)?;
-    anyhow::ensure!(
-        !asker.is_agent(),
-        "this machine is an agent: run this on the server"
-    );
-    let transport = asker.transport(USER_AGENT)?;
+    let settings = connection::settings(matches)?;
+    let transport = connection::admin(&settings, "token")?;
     let client = Client::new(Arc::new(transport.clone()));
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(async {
+    connection::block_on(async {
         match action {
             CREATE => create(&client, &transport, &settings, matches).await,
             DELETE => delete(&client, matches).await,

@@ -225,6 +225,66 @@ pub static OPTIONS: &[OptionRow] = &[
         },
     ),
     row(
+        "cluster-reset-restore-path",
+        One,
+        "FILE",
+        None,
+        Server,
+        "With --cluster-reset: restore this backup, as `sampan restore --skip-config --no-start` does",
+        |s, v| {
+            s.cluster_reset_restore_path = Some(PathBuf::from(non_empty(v)?));
+            Ok(())
+        },
+    ),
+    row(
+        "etcd-disable-snapshots",
+        Switch,
+        "",
+        Some("false"),
+        Server,
+        "Disable scheduled backups",
+        |s, v| {
+            s.backups.disabled = boolean(v)?;
+            Ok(())
+        },
+    ),
+    row(
+        "etcd-snapshot-schedule-cron",
+        One,
+        "CRON",
+        Some("0 */12 * * *"),
+        Server,
+        "Schedule of backups, in local time; one is skipped if nothing has changed",
+        |s, v| {
+            s.backups.schedule = non_empty(v)?;
+            Ok(())
+        },
+    ),
+    row(
+        "etcd-snapshot-retention",
+        One,
+        "COUNT",
+        Some("5"),
+        Server,
+        "Number of scheduled backups to retain; 0 retains all",
+        |s, v| {
+            s.backups.retention = v.parse().map_err(|_| "expected a number, such as 5")?;
+            Ok(())
+        },
+    ),
+    row(
+        "etcd-snapshot-dir",
+        One,
+        "DIR",
+        None,
+        Server,
+        "Directory for backups (default: DATA-DIR/backups)",
+        |s, v| {
+            s.backups.directory = Some(absolute_directory(v)?);
+            Ok(())
+        },
+    ),
+    row(
         "raft-profile",
         One,
         "PROFILE",

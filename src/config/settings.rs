@@ -22,6 +22,9 @@ pub struct Settings {
     pub agent_token_file: Option<PathBuf>,
     pub cluster_init: bool,
     pub cluster_reset: bool,
+    /// The backup that `--cluster-reset` restores.
+    pub cluster_reset_restore_path: Option<PathBuf>,
+    pub backups: Backups,
     pub raft_profile: RaftProfile,
     pub bind_addresses: Vec<IpAddr>,
     pub https_listen_port: u16,
@@ -73,6 +76,19 @@ pub struct Settings {
     pub debug: bool,
     /// One line for each option that has no effect, or another one than in k3s; logged at start.
     pub notices: Vec<String>,
+    /// The configuration file and its drop-ins, as far as they exist.
+    pub config_files: Vec<PathBuf>,
+}
+
+/// Scheduled backups.
+#[derive(Debug, Clone, Default)]
+pub struct Backups {
+    pub disabled: bool,
+    /// A cron expression, which the daemon parses.
+    pub schedule: String,
+    /// 0 retains all.
+    pub retention: usize,
+    pub directory: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -186,6 +202,34 @@ impl Settings {
 
     pub fn agent_dir(&self) -> PathBuf {
         self.data_dir.join("agent")
+    }
+
+    /// Outside the server directory, which a restore replaces.
+    pub fn backup_dir(&self) -> PathBuf {
+        let given = self.backups.directory.clone();
+        given.unwrap_or_else(|| self.data_dir.join("backups"))
+    }
+
+    /// The files that a server with these settings reads; they need not exist.
+    pub fn input_files(&self) -> impl Iterator<Item = &PathBuf> {
+        let api = &self.apiserver;
+        let named = [
+            &self.token_file,
+            &self.agent_token_file,
+            &self.scheduler_config,
+            &api.access.configuration_file,
+            &api.access.webhook.kubeconfig,
+            &api.admission.configuration_file,
+            &api.audit.policy_file,
+            &api.audit.webhook.kubeconfig,
+            &api.encryption.configuration_file,
+            &api.identity.configuration_file,
+            &api.identity.oidc.ca_file,
+            &api.identity.token_auth_file,
+            &api.identity.webhook.kubeconfig,
+        ];
+        let own = self.config_files.iter().chain([&self.private_registry]);
+        own.chain(named.into_iter().flatten())
     }
 
     /// Where local-path volumes are unless `--default-local-storage-path` is set.

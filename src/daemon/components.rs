@@ -5,6 +5,7 @@
 
 mod addon;
 mod api_vip;
+mod backup;
 mod certificates;
 mod checks;
 mod controllers;
@@ -44,6 +45,7 @@ use crate::server::ServerHost;
 /// The order has no meaning: all start at once, and each waits for what it needs.
 static COMPONENTS: &[Component] = &[
     certificates::COMPONENT,
+    backup::COMPONENT,
     controllers::COMPONENT,
     scheduler::COMPONENT,
     runtime::COMPONENT,

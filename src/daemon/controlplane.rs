@@ -456,6 +456,7 @@ impl Front {
         };
         let routes = sampan_cluster::release::router(settings, pki.server_ca.certificate_pem())
             .merge(join::router(admission))
+            .merge(crate::backup::router(settings, given.datastore.store()))
             .merge(members::router(raft));
         let front = ApiFront::new(FrontConfig {
             registry: self.server.core().registry.clone(),

@@ -34,7 +34,7 @@ fn rules(settings: &Settings) -> anyhow::Result<Rules> {
     }
 }
 
-fn read(path: &Path) -> anyhow::Result<Rules> {
+pub(crate) fn read(path: &Path) -> anyhow::Result<Rules> {
     let context = || format!("encryption-provider-config {}", path.display());
     let text = file::read_text(path).with_context(context)?;
     let rules = Rules::parse(&text).map_err(anyhow::Error::msg);

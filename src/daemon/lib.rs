@@ -7,6 +7,7 @@ mod addresses;
 mod admission;
 mod agent;
 mod audit;
+pub mod backup;
 mod certificates;
 pub mod check;
 pub mod components;

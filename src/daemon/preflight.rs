@@ -42,6 +42,7 @@ pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>
     identity::check(settings)?;
     access::check(settings)?;
     encryption::check(settings)?;
+    crate::backup::schedule::parse(settings)?;
     admission::configuration(settings)?;
     components::scheduler::configuration(settings)?;
     if let Some(before) = info::kept_before(&controlplane::cluster_file(settings)) {

@@ -4,7 +4,7 @@ use std::fmt;
 
 use sampan_config::Role;
 
-pub(crate) const ARGUMENTS_FILE: &str = "/etc/sampan/arguments";
+pub const ARGUMENTS_FILE: &str = "/etc/sampan/arguments";
 
 /// One option. A switch has no value.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{Error, files};
 
-pub(crate) const ENVIRONMENT_FILE: &str = "/etc/sampan/sampan.env";
+pub const ENVIRONMENT_FILE: &str = "/etc/sampan/sampan.env";
 
 pub(crate) const URL: &str = "SAMPAN_URL";
 pub(crate) const BIN_DIR: &str = "SAMPAN_BIN_DIR";

@@ -55,6 +55,15 @@ impl Manager {
         commands.iter().copied().try_for_each(run)
     }
 
+    /// Stops the service and waits for it. Containers keep running.
+    pub fn stop(self) -> Result<(), Error> {
+        match self {
+            Self::Systemd => run("systemctl stop sampan"),
+            Self::OpenRc => run("rc-service --ifstarted sampan stop"),
+            Self::None => stop_background(),
+        }
+    }
+
     /// Restarts the service without waiting for it. `service` is run only if there is no service manager.
     pub(crate) fn restart(self, service: Command) -> Result<Started, Error> {
         let mut started = Started {

@@ -1,5 +1,6 @@
 //! High availability: the Raft store under simulation, and clusters of real servers under faults.
 
+mod backup;
 mod failover;
 mod faults;
 mod history;

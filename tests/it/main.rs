@@ -7,6 +7,7 @@ mod addons;
 mod admission;
 mod aggregation;
 mod audit;
+mod backup;
 mod check;
 mod churn;
 mod clients;

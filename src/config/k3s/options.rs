@@ -34,11 +34,8 @@ const NO_EXTERNAL_DATASTORE: Verdict =
     Refused("external datastores are not supported; remove the option to use the built-in SQLite");
 const DATASTORE_DETAIL: Verdict = Ignored("it only applies to an external datastore");
 const NO_ETCD: Verdict = Ignored("there is no etcd");
-const NO_SNAPSHOTS: Verdict = Refused(
-    "no snapshots would be taken; remove the option, and back up DATA-DIR/server while the server is stopped",
-);
-const NO_RESTORE: Verdict = Refused(
-    "there are no etcd snapshots; to restore, stop the server and put a backup of DATA-DIR/server in place",
+const NO_S3: Verdict = Refused(
+    "backups would not be uploaded; remove the option, and copy them from --etcd-snapshot-dir with a tool such as rclone",
 );
 const S3_DETAIL: Verdict = Ignored("it only applies to etcd-s3");
 const NO_FLANNEL: Verdict =
@@ -61,7 +58,6 @@ const ONE_PORT: Verdict = Refused("the API server has one port; use --https-list
 #[rustfmt::skip]
 pub static OPTIONS: &[K3sOption] = &[
     // Cluster and datastore
-    option("cluster-reset-restore-path", One, Server, NO_RESTORE),
     option("disable-apiserver", Switch, Server, NO_SPLIT_ROLES),
     option("disable-etcd", Switch, Server, NO_SPLIT_ROLES),
     option("datastore-endpoint", One, Server, NO_EXTERNAL_DATASTORE),
@@ -71,14 +67,10 @@ pub static OPTIONS: &[K3sOption] = &[
     option("kine-tls", Switch, Server, Ignored("the datastore runs in the API server's process")),
     option("etcd-arg", Many, Server, NO_ETCD),
     option("etcd-expose-metrics", Switch, Server, NO_ETCD),
-    option("etcd-disable-snapshots", Switch, Server, NO_ETCD),
-    option("etcd-snapshot-compress", Switch, Server, NO_ETCD),
-    option("etcd-snapshot-name", One, Server, NO_ETCD),
-    option("etcd-snapshot-reconcile-interval", One, Server, NO_ETCD),
-    option("etcd-snapshot-schedule-cron", One, Server, NO_SNAPSHOTS),
-    option("etcd-snapshot-retention", One, Server, NO_SNAPSHOTS),
-    option("etcd-snapshot-dir", One, Server, NO_SNAPSHOTS),
-    option("etcd-s3", Switch, Server, NO_SNAPSHOTS),
+    option("etcd-snapshot-compress", Switch, Server, Ignored("backups are always compressed")),
+    option("etcd-snapshot-name", One, Server, Ignored("backups are named after the server and the time")),
+    option("etcd-snapshot-reconcile-interval", One, Server, Ignored("backups are not recorded in the API; see `sampan backup list`")),
+    option("etcd-s3", Switch, Server, NO_S3),
     option("etcd-s3-endpoint", One, Server, S3_DETAIL),
     option("etcd-s3-endpoint-ca", One, Server, S3_DETAIL),
     option("etcd-s3-skip-ssl-verify", Switch, Server, S3_DETAIL),

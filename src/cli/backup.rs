@@ -1,0 +1,241 @@
+//! `sampan backup`: takes, lists and verifies backups.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::{Arg, ArgMatches, Command, ValueHint, value_parser};
+use jiff::Timestamp;
+use sampan_cluster::backup::{Error, Manifest, read_manifest};
+use sampan_config::Settings;
+use sampan_daemon::backup::{self, Capture, FLUSH_PATH, Flushed, Sources, Verified};
+
+use crate::connection::{self, SERVER_OPTIONS};
+use crate::options::looking_command;
+use crate::print;
+
+pub(crate) const FILE: &str = "FILE";
+const OUTPUT: &str = "output";
+const PASSPHRASE_FILE: &str = "passphrase-file";
+pub(crate) const NO_VOLUMES: &str =
+    "Volume data is not included: back up PersistentVolumes and hostPath directories separately.";
+
+pub(crate) fn cli() -> Command {
+    let list = looking_command("list", &["data-dir", "etcd-snapshot-dir"])
+        .about("List the backups in the backup directory");
+    let verify = Command::new("verify")
+        .about("Rehearse a restore in a temporary directory")
+        .args([file_argument(), passphrase_argument()]);
+    looking_command("backup", &[SERVER_OPTIONS, &["etcd-snapshot-dir"]].concat())
+        .about("Back up this server's objects, keys, tokens, configuration and manifests; not volume data")
+        // Here -o is not k3s's --write-kubeconfig.
+        .mut_arg("write-kubeconfig", |argument| argument.short(None))
+        .args([output_argument("a new file in the backup directory"), passphrase_argument()])
+        .args_conflicts_with_subcommands(true)
+        .subcommands([list, verify])
+}
+
+fn path_argument(name: &'static str) -> Arg {
+    Arg::new(name)
+        .value_name("FILE")
+        .value_parser(value_parser!(PathBuf))
+        .value_hint(ValueHint::FilePath)
+}
+
+pub(crate) fn file_argument() -> Arg {
+    path_argument(FILE).required(true).help("The backup")
+}
+
+pub(crate) fn output_argument(default: &str) -> Arg {
+    let help = format!("File to write [default: {default}]");
+    path_argument(OUTPUT).long(OUTPUT).short('o').help(help)
+}
+
+pub(crate) fn output(matches: &ArgMatches) -> Option<PathBuf> {
+    matches.get_one::<PathBuf>(OUTPUT).cloned()
+}
+
+pub(crate) fn passphrase_argument() -> Arg {
+    path_argument(PASSPHRASE_FILE)
+        .long(PASSPHRASE_FILE)
+        .help("File or pipe whose first line is the passphrase that encrypts the backup")
+}
+
+pub(crate) fn passphrase(matches: &ArgMatches) -> anyhow::Result<Option<String>> {
+    let Some(path) = matches.get_one::<PathBuf>(PASSPHRASE_FILE) else {
+        return Ok(None);
+    };
+    let context = || format!("option --{PASSPHRASE_FILE}: {}", path.display());
+    let text = sampan_util::file::read_text(path).with_context(context)?;
+    let line = text.lines().next().filter(|line| !line.is_empty());
+    let line = line.context("its first line is empty");
+    Ok(Some(line.with_context(context)?.to_owned()))
+}
+
+pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    match matches.subcommand() {
+        Some(("verify", matches)) => verify(matches),
+        Some((_, matches)) => list(&connection::settings(matches)?),
+        None => save(matches),
+    }
+}
+
+fn save(matches: &ArgMatches) -> anyhow::Result<()> {
+    let (settings, passphrase) = (connection::settings(matches)?, passphrase(matches)?);
+    let capture = connection::block_on(capture(&settings))?;
+    let path = output(matches).unwrap_or_else(|| {
+        let path = backup::default_path(&settings, "manual", &capture.manifest.server);
+        match passphrase {
+            Some(_) => path.with_added_extension("age"),
+            None => path,
+        }
+    });
+    let bytes = capture.write(&path, passphrase.as_deref())?;
+    let (objects, size) = (capture.manifest.objects, size(bytes));
+    print::say(format_args!(
+        "wrote {}: {objects} objects, {size}\n{NO_VOLUMES}",
+        path.display()
+    ));
+    if passphrase.is_none() {
+        print::say(
+            "The file holds the cluster's keys unencrypted. Copy it to a safe place off this machine.",
+        );
+    }
+    Ok(())
+}
+
+/// Asks the server to flush its datastore. One that does not answer is backed up as it is on disk.
+pub(crate) async fn flush(settings: &Settings) -> anyhow::Result<Flushed> {
+    let transport = connection::admin(settings, "backup")?;
+    let request = async {
+        let json = "application/json";
+        let body = transport.raw("POST".parse()?, FLUSH_PATH, json, Vec::new().into());
+        anyhow::Ok(serde_json::from_slice::<Flushed>(&body.await?)?)
+    };
+    let flushed = match sampan_daemon::check::stopped(settings) {
+        Some(_) => Err(anyhow::anyhow!("the server is not running")),
+        None => request.await,
+    };
+    Ok(flushed.unwrap_or_else(|error| Flushed {
+        sources: Sources::of(settings),
+        problem: Some(sampan_util::chain(&*error)),
+    }))
+}
+
+pub(crate) async fn capture(settings: &Settings) -> anyhow::Result<Capture> {
+    let Flushed { sources, problem } = flush(settings).await?;
+    let capture = Capture::take(&sources)?;
+    // A single server's database has every durable write at all times.
+    if let Some(problem) = problem.filter(|_| capture.manifest.peer_address.is_some()) {
+        print::warn(format_args!(
+            "sampan: warning: the backup may lack the cluster's latest writes: {problem}"
+        ));
+    }
+    Ok(capture)
+}
+
+fn verify(matches: &ArgMatches) -> anyhow::Result<()> {
+    let file = matches.get_one::<PathBuf>(FILE).context("no file")?;
+    // /tmp is often in memory.
+    let on_disk = Some(Path::new("/var/tmp")).filter(|path| path.is_dir());
+    let on_disk = on_disk.filter(|_| std::env::var_os("TMPDIR").is_none());
+    let parent = on_disk.map_or_else(std::env::temp_dir, Path::to_owned);
+    let verified = backup::rehearse(file, passphrase(matches)?.as_deref(), &parent)
+        .with_context(|| format!("{} cannot be restored", file.display()))?;
+    describe(&verified);
+    print::say(format_args!("{} can be restored", file.display()));
+    Ok(())
+}
+
+pub(crate) fn describe(verified: &Verified) {
+    let manifest = &verified.manifest;
+    print::say(format_args!(
+        "backup of server {} by sampan {}, taken {}\n{} objects ({} decrypted as a check), {} files\n{NO_VOLUMES}",
+        manifest.server,
+        manifest.version,
+        taken(manifest),
+        manifest.objects,
+        verified.decrypted,
+        verified.files.len(),
+    ));
+    if verified.foreign > 0 {
+        print::warn(format_args!(
+            "sampan: warning: {} objects are encrypted with keys that are not in the backup; the server needs its \
+             EncryptionConfiguration and any KMS plugin",
+            verified.foreign
+        ));
+    }
+}
+
+fn list(settings: &Settings) -> anyhow::Result<()> {
+    let directory = settings.backup_dir();
+    let entries = match std::fs::read_dir(&directory) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+        read => Some(read.with_context(|| format!("cannot read {}", directory.display()))?),
+    };
+    let row = |path: PathBuf| {
+        let metadata = path.metadata().ok().filter(|found| found.is_file())?;
+        let about = match File::open(&path).map(|file| read_manifest(file, None)) {
+            Ok(Ok(manifest)) => format!("{} objects, {}", manifest.objects, taken(&manifest)),
+            Ok(Err(Error::NotABackup)) => return None,
+            Ok(Err(Error::NeedsPassphrase)) => "encrypted".to_owned(),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        let line = format!("{}  {}, {about}", path.display(), size(metadata.len()));
+        Some((metadata.modified().ok(), line))
+    };
+    let entries = entries.into_iter().flatten().flatten();
+    let visible = entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
+    let mut rows: Vec<_> = visible.filter_map(|entry| row(entry.path())).collect();
+    rows.sort();
+    if rows.is_empty() {
+        print::warn(format_args!("no backups in {}", directory.display()));
+    }
+    rows.iter().for_each(|(_, line)| print::say(line));
+    Ok(())
+}
+
+fn taken(manifest: &Manifest) -> String {
+    let created = Timestamp::from_second(manifest.created).unwrap_or_default();
+    format!("{created} ({})", relative(created, Timestamp::now()))
+}
+
+/// `3 hours ago` or `in 20 days`.
+pub(crate) fn relative(time: Timestamp, now: Timestamp) -> String {
+    let seconds = now.as_second().abs_diff(time.as_second());
+    let units = [(86_400, "day"), (3_600, "hour"), (60, "minute")];
+    let unit = units.into_iter().find(|(length, _)| seconds >= 2 * length);
+    let (length, name) = unit.unwrap_or((1, "second"));
+    let plural = if seconds == 1 { "" } else { "s" };
+    match time > now {
+        true => format!("in {} {name}{plural}", seconds / length),
+        false => format!("{} {name}{plural} ago", seconds / length),
+    }
+}
+
+pub(crate) fn size(bytes: u64) -> String {
+    match bytes >= 1 << 20 {
+        true => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
+        false => format!("{} KiB", bytes.div_ceil(1024)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ages_use_the_largest_unit_that_fits_twice() {
+        let now = Timestamp::constant(1_000_000, 0);
+        for (offset, expected) in [
+            (-1, "1 second ago"),
+            (-119, "119 seconds ago"),
+            (-47 * 3_600, "47 hours ago"),
+            (3 * 86_400, "in 3 days"),
+        ] {
+            let time = Timestamp::constant(1_000_000 + offset, 0);
+            assert_eq!(relative(time, now), expected);
+        }
+    }
+}

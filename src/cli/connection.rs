@@ -1,0 +1,36 @@
+//! The set-up that subcommands share when they talk to this machine's server.
+
+use clap::ArgMatches;
+use sampan_client::HttpsTransport;
+use sampan_config::Settings;
+
+use crate::options::Installation;
+use crate::print;
+use crate::status::Asker;
+
+/// The options that locate the server.
+pub(crate) const SERVER_OPTIONS: &[&str] = &["data-dir", "bind-address", "https-listen-port"];
+
+/// The settings of this machine. What cannot be understood in them is a warning.
+pub(crate) fn settings(matches: &ArgMatches) -> anyhow::Result<Settings> {
+    let Installation { settings, problems } = Installation::of(matches)?;
+    for problem in problems {
+        print::warn(format_args!("sampan: warning: {problem}"));
+    }
+    Ok(settings)
+}
+
+/// Connects as the administrator. `command` goes into the user agent.
+pub(crate) fn admin(settings: &Settings, command: &str) -> anyhow::Result<HttpsTransport> {
+    let asker = Asker::of(settings)?;
+    anyhow::ensure!(
+        !asker.is_agent(),
+        "this machine is an agent: run this on a server"
+    );
+    asker.transport(&format!("sampan-{command}"))
+}
+
+pub(crate) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_all().build()?.block_on(future)
+}

@@ -1,0 +1,136 @@
+//! `sampan restore`: brings a server back from a backup.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::{Arg, ArgAction, ArgMatches, Command};
+use sampan_cluster::backup::Manifest;
+use sampan_config::Settings;
+use sampan_daemon::backup::{self, Restore};
+use sampan_daemon::uninstall::DEFAULT_DATA_DIR;
+use sampan_installer::arguments::ARGUMENTS_FILE;
+
+use crate::backup::{FILE, describe, file_argument, passphrase, passphrase_argument};
+use crate::options::looking_command;
+use crate::{connection, print};
+
+const NO_START: &str = "no-start";
+const SKIP_CONFIG: &str = "skip-config";
+
+pub(crate) fn cli() -> Command {
+    let switch = |name| Arg::new(name).long(name).action(ArgAction::SetTrue);
+    looking_command("restore", &["data-dir"])
+        .about("Restore this server from a backup, and start it; what is replaced is kept")
+        .args([
+            file_argument(),
+            passphrase_argument(),
+            switch(SKIP_CONFIG).help("Leave the files outside the data directory as they are"),
+            switch(NO_START).help("Do not install or start the service"),
+        ])
+}
+
+pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    let file = matches.get_one::<PathBuf>(FILE).context("no file")?;
+    let is_named = matches.contains_id("data-dir") || std::env::var_os("SAMPAN_DATA_DIR").is_some();
+    let request = Request {
+        file,
+        passphrase: passphrase(matches)?,
+        is_data_dir_named: is_named,
+        with_config: !matches.get_flag(SKIP_CONFIG),
+        start: !matches.get_flag(NO_START),
+    };
+    restore(&connection::settings(matches)?, &request)
+}
+
+/// k3s's `server --cluster-reset --cluster-reset-restore-path=FILE`.
+pub(crate) fn at_reset(settings: &Settings, file: &Path) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        settings.cluster_reset,
+        "option --cluster-reset-restore-path needs --cluster-reset; or use `sampan restore FILE`"
+    );
+    let request = Request {
+        file,
+        passphrase: None,
+        is_data_dir_named: true,
+        with_config: false,
+        start: false,
+    };
+    restore(settings, &request)
+}
+
+struct Request<'a> {
+    file: &'a Path,
+    passphrase: Option<String>,
+    is_data_dir_named: bool,
+    with_config: bool,
+    start: bool,
+}
+
+fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
+    let (file, passphrase) = (request.file, request.passphrase.as_deref());
+    let refused = || format!("nothing was changed: cannot restore {}", file.display());
+    let manifest = backup::verify_checksums(file, passphrase).with_context(refused)?;
+    let installed = sampan_installer::Manifest::read()?;
+    let data_dir = match request.is_data_dir_named || installed.is_some() {
+        true => std::path::absolute(&settings.data_dir)?,
+        false => unnamed_data_dir(settings, &manifest),
+    };
+    let restore = Restore::prepare(file, passphrase, &data_dir).with_context(refused)?;
+    describe(&restore.verified);
+    let revision = restore.verified.revision;
+
+    let service = installed.as_ref().filter(|it| it.data_dir == data_dir);
+    if let Some(service) = service {
+        print::say("stopping the service; containers keep running");
+        service.manager.stop()?;
+    }
+    let restored = restore.apply(request.with_config)?;
+    print::say(format_args!(
+        "restored {} at revision {revision}",
+        data_dir.display()
+    ));
+    for path in &restored.config {
+        print::say(format_args!("restored {}", path.display()));
+    }
+    if let Some(path) = &restored.replaced {
+        print::say(format_args!(
+            "what was replaced is kept in {}; delete it once the cluster works",
+            path.display()
+        ));
+    }
+    if let Some(path) = &restored.skipped_config {
+        print::say(format_args!(
+            "the backup's configuration files were not restored; they are in {}",
+            path.display()
+        ));
+    }
+    if manifest.peer_address.is_some() {
+        print::say(format_args!(
+            "This server is now the only member of its cluster. On each other server: stop sampan, remove {}, and join again.",
+            data_dir.join("server/db").display()
+        ));
+    }
+    let has_arguments = restored.config.iter().any(|path| path == ARGUMENTS_FILE);
+    if service.is_none() && !has_arguments {
+        print::say(format_args!(
+            "Start the server with its usual options and --data-dir={}",
+            data_dir.display()
+        ));
+        return Ok(());
+    }
+    if !request.start {
+        print::say("Start the server with `sampan install`.");
+        return Ok(());
+    }
+    let started = crate::install::install(None, &[]);
+    started.context("the backup is restored, but `sampan install` failed")
+}
+
+/// A machine without any trace of Sampan gets the backup's data directory, which its volumes' paths may name.
+fn unnamed_data_dir(settings: &Settings, manifest: &Manifest) -> PathBuf {
+    let data_dir = &settings.data_dir;
+    match data_dir == Path::new(DEFAULT_DATA_DIR) && !data_dir.join("server").exists() {
+        true => manifest.data_dir.clone(),
+        false => data_dir.clone(),
+    }
+}

@@ -1,0 +1,170 @@
+//! Puts a backup in place of a server's state, and keeps what it replaces.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+use sampan_cluster::backup::{self, CONFIG, DATA, Manifest};
+use sampan_pki::files::{create_private_dir, write_atomic};
+use sampan_store::raft;
+use sampan_store::sqlite::Snapshot;
+
+use super::stage::{self, Scratch, Verified};
+
+/// Proves to the cluster that this machine owns its node's name.
+const NODE_NAME_KEY: &str = "tls/node-name.key";
+/// Directories that no backup holds and that move on to the restored server.
+const CARRIED_OVER: &[&str] = &["release", "logs"];
+
+/// Reads the whole backup and writes nothing.
+pub fn verify_checksums(file: &Path, passphrase: Option<&str>) -> anyhow::Result<Manifest> {
+    Ok(backup::read(File::open(file)?, passphrase, |_| Ok(()))?)
+}
+
+/// A backup that is unpacked and verified, inside the data directory. Dropping it leaves everything as it was.
+pub struct Restore {
+    pub verified: Verified,
+    data_dir: PathBuf,
+    scratch: Scratch,
+}
+
+#[derive(Debug, Default)]
+pub struct Restored {
+    /// Holds what was replaced.
+    pub replaced: Option<PathBuf>,
+    /// The configuration files that were written.
+    pub config: Vec<PathBuf>,
+    /// Holds the configuration files that were not restored, and differ from this machine's.
+    pub skipped_config: Option<PathBuf>,
+}
+
+impl Restore {
+    /// The server may still run.
+    pub fn prepare(file: &Path, passphrase: Option<&str>, data_dir: &Path) -> anyhow::Result<Self> {
+        let data_dir = super::sources::absolute(data_dir);
+        let server_dir = data_dir.join("server");
+        anyhow::ensure!(
+            server_dir.exists() || !data_dir.join("agent/tls/server-ca.crt").exists(),
+            "this machine is an agent: run `sampan uninstall --purge` first to make it the server"
+        );
+        fs::create_dir_all(&data_dir)
+            .with_context(|| format!("cannot create {}", data_dir.display()))?;
+        let scratch = Scratch::create(&data_dir, "restore")?;
+        // A store that cannot be read is the usual reason for a restore.
+        let current = Snapshot::open(&super::database(&server_dir));
+        let seen = current.and_then(|current| current.check()).unwrap_or(0);
+        let staged = scratch.path.join("backup");
+        let verified = stage::unpack(file, passphrase, &staged, seen)?;
+        // As a member it resumes whatever its options say; as a single server it would refuse a --server option.
+        if let Some(address) = verified.manifest.peer_address.clone() {
+            let database = super::database(&staged.join(DATA).join("server"));
+            let name = verified.manifest.server.clone();
+            raft::found(&database, &raft::Server { name, address })?;
+            drop(fs::remove_file(
+                database.directory.join("state.db.before-raft"),
+            ));
+        }
+        Ok(Self {
+            verified,
+            data_dir,
+            scratch,
+        })
+    }
+
+    /// The server must be stopped. Configuration files outside the data directory are restored if `with_config` is set, unless
+    /// they describe another data directory or another server of this machine's cluster.
+    pub fn apply(mut self, with_config: bool) -> anyhow::Result<Restored> {
+        let _lock = crate::process::lock(&self.data_dir)?;
+        let staged = self.scratch.path.join("backup");
+        let replaced = self.scratch.path.join("replaced");
+        let (old, new) = (
+            self.data_dir.join("server"),
+            staged.join(DATA).join("server"),
+        );
+        let is_same = |name: &str| has_same_content(&old.join(name), &new.join(name));
+        let is_peer = is_same("tls/server-ca.crt")
+            && old.join(NODE_NAME_KEY).exists()
+            && !is_same(NODE_NAME_KEY);
+        if is_peer {
+            fs::copy(old.join(NODE_NAME_KEY), new.join(NODE_NAME_KEY))?;
+        }
+        let with_config =
+            with_config && !is_peer && self.verified.manifest.data_dir == self.data_dir;
+        rustix::fs::syncfs(File::open(&staged)?)?;
+
+        self.scratch.is_retained = true;
+        let failed = || format!("what was replaced so far is in {}", replaced.display());
+        replace_directory(&old, &new, &replaced.join("server"))
+            .with_context(|| format!("cannot replace {}", old.display()))?;
+        let mut restored = Restored::default();
+        for name in &self.verified.files {
+            let source = staged.join(name);
+            let (target, is_config) = match name.strip_prefix(DATA) {
+                Ok(below) if below.starts_with("server") || is_peer => continue,
+                Ok(below) => (self.data_dir.join(below), false),
+                Err(_) => (Path::new("/").join(name.strip_prefix(CONFIG)?), true),
+            };
+            if has_same_content(&source, &target) {
+                continue;
+            }
+            if is_config && !with_config {
+                restored.skipped_config = Some(staged.join(CONFIG));
+                continue;
+            }
+            replace_file(&target, &source, &replaced.join(name)).with_context(failed)?;
+            restored.config.extend(is_config.then_some(target));
+        }
+        drop(fs::remove_dir_all(match restored.skipped_config {
+            Some(_) => staged.join(DATA),
+            None => staged,
+        }));
+        // Only if it is empty.
+        drop(fs::remove_dir(&self.scratch.path));
+        restored.replaced = replaced.exists().then_some(replaced);
+        Ok(restored)
+    }
+}
+
+fn has_same_content(one: &Path, other: &Path) -> bool {
+    let read = |path: &Path| path.is_file().then(|| fs::read(path).ok()).flatten();
+    read(one).is_some_and(|content| Some(content) == read(other))
+}
+
+/// In one step where the file system can: a server that started in between would create an empty cluster.
+fn replace_directory(target: &Path, source: &Path, aside: &Path) -> anyhow::Result<()> {
+    if !target.exists() {
+        fs::rename(source, target)?;
+    } else {
+        create_private_dir(aside.parent().unwrap_or(aside))?;
+        fs::rename(source, aside)?;
+        match renameat_with(CWD, aside, CWD, target, RenameFlags::EXCHANGE) {
+            Err(Errno::INVAL | Errno::NOSYS) => {
+                fs::rename(aside, source)?;
+                fs::rename(target, aside)?;
+                fs::rename(source, target)?;
+            }
+            result => result.map_err(io::Error::from)?,
+        }
+        for name in CARRIED_OVER {
+            drop(fs::rename(aside.join(name), target.join(name)));
+        }
+    }
+    Ok(File::open(target.parent().unwrap_or(target))?.sync_all()?)
+}
+
+fn replace_file(target: &Path, source: &Path, aside: &Path) -> anyhow::Result<()> {
+    let copy = |from: &Path, to: &Path| -> anyhow::Result<()> {
+        let mode = fs::metadata(from)?.mode() & 0o777;
+        Ok(write_atomic(to, &fs::read(from)?, mode)?)
+    };
+    if target.is_file() {
+        copy(target, aside)?;
+    }
+    // Not private: users read the kubeconfig in /etc/sampan.
+    fs::create_dir_all(target.parent().unwrap_or(target))?;
+    copy(source, target)
+}

@@ -1,0 +1,110 @@
+//! The files that go into a backup.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Component, Path, PathBuf};
+
+use anyhow::Context as _;
+use sampan_cluster::backup::{CONFIG, DATA};
+use sampan_config::Settings;
+use sampan_installer::arguments::ARGUMENTS_FILE;
+use sampan_installer::environment::ENVIRONMENT_FILE;
+use serde::{Deserialize, Serialize};
+
+/// Below the data directory, with everything in them. The certificate records the node's name.
+const TREES: &[&str] = &[
+    "server/tls",
+    "server/cred",
+    "server/manifests",
+    "server/static",
+    "agent/pod-manifests",
+    "agent/tls/serving-kubelet.crt",
+    "agent/tls/serving-kubelet.key",
+];
+/// All other files directly in the server directory are included.
+const TRANSIENT: &[&str] = &["member.json", "waiting", "manifest-errors"];
+/// Symbolic links are followed, and may form a cycle.
+const MAX_DEPTH: usize = 16;
+
+/// What a backup needs to know of a server's settings.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Sources {
+    pub server: String,
+    pub data_dir: PathBuf,
+    input_files: Vec<PathBuf>,
+    pub(super) encryption_config: Option<PathBuf>,
+}
+
+impl Sources {
+    pub fn of(settings: &Settings) -> Self {
+        let name = crate::node::noted_name(settings);
+        let name = name.or_else(|| crate::node::server_name(settings, None).ok());
+        let encryption = &settings.apiserver.encryption;
+        Self {
+            server: name.unwrap_or_else(|| "server".to_owned()),
+            data_dir: absolute(&settings.data_dir),
+            input_files: settings.input_files().map(|path| absolute(path)).collect(),
+            encryption_config: encryption.configuration_file.as_deref().map(absolute),
+        }
+    }
+
+    /// The regular files that exist, by their names in the backup.
+    pub(super) fn files(&self) -> anyhow::Result<BTreeMap<PathBuf, PathBuf>> {
+        let mut roots: Vec<(PathBuf, usize)> = Vec::new();
+        roots.extend(
+            TREES
+                .iter()
+                .map(|tree| (self.data_dir.join(tree), MAX_DEPTH)),
+        );
+        roots.push((self.data_dir.join("server"), 1));
+        roots.extend(self.input_files.iter().map(|path| (path.clone(), 0)));
+        if crate::uninstall::installed_data_dir().as_ref() == Some(&self.data_dir) {
+            roots.extend([ARGUMENTS_FILE, ENVIRONMENT_FILE].map(|path| (path.into(), 0)));
+        }
+        let mut paths = Vec::new();
+        for (root, depth) in roots {
+            walk(&root, depth, &mut paths)
+                .with_context(|| format!("cannot read {}", root.display()))?;
+        }
+        let transient = |name| self.data_dir.join("server").join(name);
+        paths.retain(|path| !TRANSIENT.iter().any(|name| *path == transient(name)));
+        let named = paths.into_iter().map(|path| (self.name_of(&path), path));
+        Ok(named.collect())
+    }
+
+    pub(super) fn name_of(&self, path: &Path) -> PathBuf {
+        match path.strip_prefix(&self.data_dir) {
+            Ok(below) => Path::new(DATA).join(below),
+            Err(_) => Path::new(CONFIG).join(path.strip_prefix("/").unwrap_or(path)),
+        }
+    }
+}
+
+/// Without `..`, but otherwise as the user named it: a symbolic link is restored as a file of that name.
+pub(super) fn absolute(path: &Path) -> PathBuf {
+    let resolved = match path.components().any(|part| part == Component::ParentDir) {
+        true => fs::canonicalize(path),
+        false => std::path::absolute(path),
+    };
+    resolved.unwrap_or_else(|_| path.to_owned())
+}
+
+fn walk(path: &Path, depth: usize, found: &mut Vec<PathBuf>) -> io::Result<()> {
+    match fs::metadata(path) {
+        Ok(metadata) if metadata.is_file() => found.push(path.to_owned()),
+        Ok(metadata) if metadata.is_dir() && depth > 0 => {
+            for entry in fs::read_dir(path)? {
+                let entry = entry?;
+                // Editors' and our own temporary files, and `.git`.
+                if !entry.file_name().as_encoded_bytes().starts_with(b".") {
+                    walk(&entry.path(), depth - 1, found)?;
+                }
+            }
+        }
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    Ok(())
+}

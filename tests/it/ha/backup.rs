@@ -1,0 +1,35 @@
+//! A follower's backup brings a cluster of three back after all of them are lost.
+
+use super::servers::Servers;
+use crate::support::run;
+
+#[test]
+fn a_followers_backup_restores_the_cluster() {
+    let mut servers = Servers::new("ha-backup", &["--disable-agent"]);
+    servers.form();
+    let leader = servers.leader(0);
+    let follower = if leader == 1 { 2 } else { 1 };
+    let file = servers.directory(follower).join("backup");
+    servers.kubectl(leader, "create secret generic last --from-literal=k=v");
+    run(&mut servers.sampan(follower, &format!("backup --output={}", file.display())));
+    servers.kubectl(leader, "create secret generic too-late");
+    let token = format!("--token={}", servers.token(0, "token"));
+    for server in 0..3 {
+        servers.process_mut(server).kill();
+        std::fs::remove_dir_all(servers.directory(server).join("d")).unwrap();
+    }
+
+    let said = run(&mut servers.sampan(follower, &format!("restore {}", file.display())));
+    assert!(said.contains("the only member"), "{said}");
+    // With the options that it joined with.
+    servers.start(follower, &[&format!("--server={}", servers.url(0)), &token]);
+    servers.wait_ready(follower);
+    for other in (0..3).filter(|server| *server != follower) {
+        servers.join(other, follower);
+    }
+    servers.wait_healthy();
+    let secrets = "get secrets -o jsonpath={.items[*].metadata.name}={.items[*].data.k}";
+    for server in 0..3 {
+        assert_eq!(servers.kubectl(server, secrets).trim(), "last=dg==");
+    }
+}

@@ -58,8 +58,8 @@ pub enum Error {
     /// What is left can be anything, down to an empty cluster: somebody has to want it.
     #[error(
         "the database {path} was truncated by another process while it was in use, and acknowledged writes are lost. To \
-         restore a backup: copy it to {path}, remove {path}-wal, {path}-shm and {mark}. To continue with what is left, \
-         which may be nothing: remove {mark}. Then start again. {path}.good, if it exists, is an earlier copy"
+         restore a backup: `sampan restore FILE`, or copy a database to {path} and remove {path}-wal, {path}-shm and {mark}. \
+         To continue with what is left, which may be nothing: remove {mark}. Then start again. {path}.good, if it exists, is an earlier copy"
     )]
     WasCut { path: String, mark: String },
     /// Another process holds the database's own lock.

@@ -72,8 +72,8 @@ pub enum JoinError {
     )]
     NoToken,
     #[error(
-        "this server has lost its store and knows no other server to get it from. Pass --server, restore a backup of \
-         <data-dir>/server, or remove <data-dir>/server to begin with an empty cluster"
+        "this server has lost its store and knows no other server to get it from. Pass --server, run `sampan restore \
+         FILE`, or remove <data-dir>/server to begin with an empty cluster"
     )]
     NoServer,
     #[error(

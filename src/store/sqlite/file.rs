@@ -359,8 +359,7 @@ fn recover(options: &SqliteOptions, path: &Path, what: &str) -> Result<(Connecti
     let refuse = |why: String| Error::Corrupt {
         path: path.display().to_string(),
         what: format!(
-            "{what}; {why}. Restore a backup as {}, or move {} away to begin with an empty cluster",
-            path.display(),
+            "{what}; {why}. Restore a backup with `sampan restore FILE`, or move {} away to begin with an empty cluster",
             options.directory.display()
         ),
     };

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::{Arg, ArgMatches, Command, ValueHint, value_parser};
 use jiff::Timestamp;
+use sampan_client::HttpsTransport;
 use sampan_cluster::backup::{Error, Manifest, read_manifest};
 use sampan_config::Settings;
 use sampan_daemon::backup::{self, Capture, FLUSH_PATH, Flushed, Sources, Verified};
@@ -13,6 +14,7 @@ use sampan_daemon::backup::{self, Capture, FLUSH_PATH, Flushed, Sources, Verifie
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::looking_command;
 use crate::print;
+use crate::status::Asker;
 
 pub(crate) const FILE: &str = "FILE";
 const OUTPUT: &str = "output";
@@ -106,16 +108,24 @@ fn save(matches: &ArgMatches) -> anyhow::Result<()> {
 
 /// Asks the server to flush its datastore. One that does not answer is backed up as it is on disk.
 pub(crate) async fn flush(settings: &Settings) -> anyhow::Result<Flushed> {
-    let transport = connection::admin(settings, "backup")?;
-    let request = async {
+    let request = async |transport: HttpsTransport| {
         let json = "application/json";
         let body = transport.raw("POST".parse()?, FLUSH_PATH, json, Vec::new().into());
         anyhow::Ok(serde_json::from_slice::<Flushed>(&body.await?)?)
     };
-    let flushed = match sampan_daemon::check::stopped(settings) {
+    let transport = connection::admin(settings, "backup")?;
+    let mut flushed = match sampan_daemon::check::stopped(settings) {
         Some(_) => Err(anyhow::anyhow!("the server is not running")),
-        None => request.await,
+        None => request(transport).await,
     };
+    // A member records where it listens, which the caller may not have said.
+    if flushed.is_err()
+        && sampan_daemon::check::stopped(settings).is_none()
+        && let Some(address) = backup::member_address(&settings.server_dir())
+    {
+        let member = Asker::of(settings)?.at(&address);
+        flushed = request(member.transport("sampan-backup")?).await;
+    }
     Ok(flushed.unwrap_or_else(|error| Flushed {
         sources: Sources::of(settings),
         problem: Some(sampan_util::chain(&*error)),
@@ -126,9 +136,14 @@ pub(crate) async fn capture(settings: &Settings) -> anyhow::Result<Capture> {
     let Flushed { sources, problem } = flush(settings).await?;
     let capture = Capture::take(&sources)?;
     // A single server's database has every durable write at all times.
-    if let Some(problem) = problem.filter(|_| capture.manifest.peer_address.is_some()) {
+    let risk = match capture.manifest.peer_address {
+        Some(_) => Some("the cluster's latest writes"),
+        None if sampan_daemon::check::stopped(settings).is_some() => None,
+        None => Some("the files that the server's options name"),
+    };
+    if let Some((problem, risk)) = problem.zip(risk) {
         print::warn(format_args!(
-            "sampan: warning: the backup may lack the cluster's latest writes: {problem}"
+            "sampan: warning: the backup may lack {risk}: {problem}"
         ));
     }
     Ok(capture)

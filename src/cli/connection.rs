@@ -30,7 +30,9 @@ pub(crate) fn admin(settings: &Settings, command: &str) -> anyhow::Result<HttpsT
     asker.transport(&format!("sampan-{command}"))
 }
 
+/// Connections have a thread of their own: a server that shuts down waits for them, while `future` may block.
 pub(crate) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let mut builder = tokio::runtime::Builder::new_current_thread();
-    builder.enable_all().build()?.block_on(future)
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.worker_threads(1).enable_all().build()?;
+    runtime.block_on(future)
 }

@@ -18,6 +18,7 @@ mod status;
 mod token;
 mod tools;
 mod uninstall;
+mod upgrade;
 mod version;
 
 use std::ffi::OsString;
@@ -67,6 +68,10 @@ static COMMANDS: &[Subcommand] = &[
     Subcommand {
         cli: restore::cli,
         run: restore::run,
+    },
+    Subcommand {
+        cli: upgrade::cli,
+        run: upgrade::run,
     },
     Subcommand {
         cli: || tools::KUBECTL.cli(),

@@ -84,7 +84,9 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
         print::say("stopping the service; containers keep running");
         service.manager.stop()?;
     }
-    let restored = restore.apply(request.with_config)?;
+    // The configuration of a service with another data directory is not ours to replace.
+    let with_config = request.with_config && (service.is_some() || installed.is_none());
+    let restored = restore.apply(with_config)?;
     print::say(format_args!(
         "restored {} at revision {revision}",
         data_dir.display()

@@ -103,7 +103,7 @@ impl Tool {
 }
 
 /// The settings of the installed service, as far as this user may read them, under the caller's own variables.
-fn node_settings() -> anyhow::Result<Settings> {
+pub(crate) fn node_settings() -> anyhow::Result<Settings> {
     let mut variables = environment::installed().unwrap_or_default();
     variables.extend(environment::current());
     crate::install::adopt_environment(&variables);

@@ -24,7 +24,7 @@ use sampan_pki::JoinToken;
 use tokio::sync::OnceCell;
 use tokio_util::io::ReaderStream;
 
-const BASE: &str = "/sampan/v1/release";
+pub const BASE: &str = "/sampan/v1/release";
 const INSTALLER: &str = include_str!("../../install.sh");
 const MARKER: &str = "# @RELEASE@\n";
 /// Stays the running executable when an upgrade replaces the file.
@@ -195,11 +195,18 @@ fn servable(sums: &str, own: &str) -> Vec<(String, String)> {
                 || (*arch != own && executable == format!("sampan-linux-{arch}"))
         })
     };
+    let mut files = checksums(sums);
+    files.retain(|(_, name)| is_servable(name));
+    files
+}
+
+/// Checksum and name of each line of a `SHA256SUMS`.
+pub fn checksums(sums: &str) -> Vec<(String, String)> {
     let entry = |line: &str| {
         let (sum, name) = line.trim().split_once(' ')?;
         let name = name.trim_start_matches([' ', '*']);
         let is_sum = sum.len() == 64 && sum.bytes().all(|byte| byte.is_ascii_hexdigit());
-        (is_sum && is_servable(name)).then(|| (sum.to_ascii_lowercase(), name.to_owned()))
+        is_sum.then(|| (sum.to_ascii_lowercase(), name.to_owned()))
     };
     sums.trim_start_matches('\u{feff}')
         .lines()
@@ -215,7 +222,8 @@ fn own_architecture() -> &'static str {
     }
 }
 
-fn own_file() -> String {
+/// The name of the executable for this architecture in a release.
+pub fn own_file() -> String {
     format!("sampan-linux-{}", own_architecture())
 }
 
@@ -227,7 +235,8 @@ fn bearer_token(request: &Request) -> Option<JoinToken> {
         .filter(|_| scheme.eq_ignore_ascii_case("bearer"))
 }
 
-fn checksum(path: &Path) -> io::Result<String> {
+/// SHA-256, in hex.
+pub fn checksum(path: &Path) -> io::Result<String> {
     let mut file = std::fs::File::open(path)?;
     let mut hash = digest::Context::new(&digest::SHA256);
     let mut chunk = vec![0; CHUNK_BYTES];

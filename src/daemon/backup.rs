@@ -16,6 +16,7 @@ use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::post;
 use k8s_openapi::jiff::Timestamp;
+use sampan_cluster::ha::record::Record;
 use sampan_config::Settings;
 use sampan_store::{SqliteOptions, Store};
 use serde::{Deserialize, Serialize};
@@ -56,8 +57,15 @@ async fn flush(store: &dyn Store) -> Result<(), sampan_store::Error> {
     store.flush().await.and(caught_up)
 }
 
-fn database(server_dir: &Path) -> SqliteOptions {
+pub(crate) fn database(server_dir: &Path) -> SqliteOptions {
     SqliteOptions::new(server_dir.join("db"))
+}
+
+/// Where this server listens, if it is a Raft member.
+pub fn member_address(server_dir: &Path) -> Option<String> {
+    let Record { id, members } = Record::read(server_dir)?;
+    let own = members.into_iter().find(|member| Some(member.id) == id);
+    own.map(|member| member.address)
 }
 
 /// Sorts by time.

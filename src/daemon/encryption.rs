@@ -27,6 +27,20 @@ pub(crate) fn keys(settings: &Settings) -> anyhow::Result<Keys> {
     Ok(Keys::new(own, rules(settings)?).bearing_loss(bears_loss))
 }
 
+/// For reading a store without a server: creates no key.
+pub(crate) fn existing_keys(
+    server_dir: &Path,
+    configuration: Option<&Path>,
+) -> anyhow::Result<Keys> {
+    let directory = server_dir.join("cred");
+    anyhow::ensure!(
+        directory.join("encryption-keys").exists(),
+        "server/cred/encryption-keys is missing"
+    );
+    let rules = configuration.map(read).transpose()?.unwrap_or_default();
+    Ok(Keys::new(Keyring::load_or_create(&directory)?, rules))
+}
+
 fn rules(settings: &Settings) -> anyhow::Result<Rules> {
     match &settings.apiserver.encryption.configuration_file {
         Some(path) => read(path),
@@ -34,7 +48,7 @@ fn rules(settings: &Settings) -> anyhow::Result<Rules> {
     }
 }
 
-pub(crate) fn read(path: &Path) -> anyhow::Result<Rules> {
+fn read(path: &Path) -> anyhow::Result<Rules> {
     let context = || format!("encryption-provider-config {}", path.display());
     let text = file::read_text(path).with_context(context)?;
     let rules = Rules::parse(&text).map_err(anyhow::Error::msg);

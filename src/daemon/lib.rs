@@ -32,6 +32,7 @@ mod process;
 mod server;
 mod started;
 pub mod uninstall;
+pub mod upgrade;
 
 use anyhow::Context;
 pub use sampan_addons::manifests::errors as manifest_errors;
@@ -123,6 +124,9 @@ where
     }
     sampan_net::install_crypto_provider();
     let settings = prepared(settings)?;
+    if let Some(replaced) = upgrade::finish(&settings)? {
+        tracing::warn!(replaced = %replaced.display(), "an interrupted upgrade had changed the datastore's format; restored the backup from before it");
+    }
     let node = preflight(&settings)?;
     for note in components::Disabled::notes(&settings) {
         tracing::info!("{note}");

@@ -30,6 +30,14 @@ pub enum Refusal {
     NoServer,
     #[error("{0} contains a line break: put the value into /etc/sampan/config.yaml")]
     LineBreak(String),
+    #[error("sampan is not installed as a service: see `sampan install`")]
+    NotInstalled,
+    #[error("the executable belongs to a package: run `sampan backup`, then upgrade the package")]
+    Packaged,
+    #[error("another upgrade is running on this machine")]
+    UpgradeRunning,
+    #[error("the file is not a sampan executable that runs on this machine: {0}")]
+    NotSampan(String),
     #[error("{0}")]
     InvalidOptions(String),
     #[error(

@@ -2,7 +2,7 @@
 //!
 //! [`plan`] merges the request with the previous installation and is pure. [`install`] validates the result, installs
 //! packages and files, starts the service and waits until the node works. The [`Manifest`] lists what `sampan uninstall`
-//! removes.
+//! removes. An [`Upgrade`] replaces the executable on trial.
 
 pub mod arguments;
 pub mod environment;
@@ -17,12 +17,14 @@ pub mod programs;
 mod proxy;
 mod service;
 mod templates;
+mod upgrade;
 mod wait;
 
 pub use error::{Error, Refusal};
 pub use install::{Outcome, Previous, install};
 pub use manifest::{Manager, Manifest};
 pub use templates::SYSTEMD_UNIT;
+pub use upgrade::Upgrade;
 
 /// Receives one line of progress for the user.
 pub type Report<'a> = &'a mut dyn FnMut(String);

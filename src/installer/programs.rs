@@ -24,7 +24,7 @@ pub fn find(name: &str, extra: Option<&Path>) -> Option<PathBuf> {
 }
 
 /// A command from a line of plain words.
-pub(crate) fn command(line: &str) -> Command {
+pub fn command(line: &str) -> Command {
     let mut words = line.split(' ');
     let name = words.next().unwrap_or_default();
     let mut command = Command::new(find(name, None).unwrap_or_else(|| name.into()));
@@ -33,7 +33,7 @@ pub(crate) fn command(line: &str) -> Command {
 }
 
 /// Runs a command without standard input. Both variants hold everything it printed.
-pub(crate) fn capture(command: &mut Command) -> Result<String, String> {
+pub fn capture(command: &mut Command) -> Result<String, String> {
     let output = command.output().map_err(|error| error.to_string())?;
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8_lossy(&text).trim_end().to_owned();

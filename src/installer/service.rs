@@ -107,6 +107,12 @@ impl Started {
         }
     }
 
+    /// Kills the process if we started it ourselves; whether we did.
+    pub(crate) fn kill(self) -> bool {
+        let kill = |mut child: Child| child.kill().and_then(|()| child.wait()).is_ok();
+        self.child.is_some_and(kill)
+    }
+
     /// What was logged since the start; empty if the log cannot be read.
     pub(crate) fn log(&self) -> String {
         if self.manager == Manager::Systemd {

@@ -30,7 +30,7 @@ fn a_wiped_server_comes_back_and_its_agent_returns() {
     let mut cluster = Cluster::start("backup");
     let pod = |name: &str| {
         format!(
-            "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{nodeName: b, \
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{nodeName: b, terminationGracePeriodSeconds: 0, \
              containers: [{{name: main, image: '{IMAGE}'}}]}}}}"
         )
     };
@@ -70,6 +70,11 @@ fn a_wiped_server_comes_back_and_its_agent_returns() {
         let create = format!("create configmap {name} -o jsonpath={{.metadata.resourceVersion}}");
         cluster.kubectl(&create).parse().unwrap()
     };
+    cluster.server.apply(&pod("lost"));
+    cluster.kubectl("wait --for=condition=Ready pod/lost --timeout=180s");
+    let lost = cluster.kubectl("get pod lost -o jsonpath={.metadata.uid}");
+    let lost = cluster.agent.data_dir.join("agent/pods").join(lost);
+    assert!(lost.exists());
     let revision_before = revision(&cluster, "too-late");
 
     cluster.server.terminate();
@@ -95,6 +100,9 @@ fn a_wiped_server_comes_back_and_its_agent_returns() {
     cluster.server.apply(&pod("after"));
     cluster.kubectl("wait --for=condition=Ready pod/after --timeout=180s");
     assert_eq!(cluster.kubectl(container), container_before);
+    eventually("the Pod from after the backup is removed", || {
+        (!lost.exists()).then_some(()).ok_or_else(String::new)
+    });
     println!("backup: {restored} Secrets and all objects restored, the agent runs a new Pod");
 }
 

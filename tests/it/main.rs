@@ -43,6 +43,7 @@ mod support;
 mod symptoms;
 mod tokens;
 mod two_nodes;
+mod upgrade;
 mod verdicts;
 mod webhooks;
 mod workloads;

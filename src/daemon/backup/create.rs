@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_cluster::backup::{self, Checksum, Error, MAX_ENTRY_BYTES, Manifest};
-use sampan_cluster::ha::record::Record as Membership;
 use sampan_store::Record;
 use sampan_store::sqlite::Snapshot;
 use serde_json::Value;
@@ -216,9 +215,7 @@ fn load(name: &Path, path: &Path) -> io::Result<backup::File> {
 
 /// Only a first guess for the restored member, which announces its real address when it starts.
 fn peer_address(server_dir: &Path) -> String {
-    let Membership { id, members } = Membership::read(server_dir).unwrap_or_default();
-    let own = members.into_iter().find(|member| Some(member.id) == id);
-    own.map_or_else(|| "127.0.0.1:6443".to_owned(), |member| member.address)
+    super::member_address(server_dir).unwrap_or_else(|| "127.0.0.1:6443".to_owned())
 }
 
 /// The part of an object that is worth a new backup. The rest changes in an idle cluster too.

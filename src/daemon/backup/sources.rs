@@ -34,7 +34,7 @@ pub struct Sources {
     pub server: String,
     pub data_dir: PathBuf,
     input_files: Vec<PathBuf>,
-    pub(super) encryption_config: Option<PathBuf>,
+    pub(crate) encryption_config: Option<PathBuf>,
 }
 
 impl Sources {

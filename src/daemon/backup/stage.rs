@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
-use sampan_apiserver::encryption::{Keyring, Keys, Rules};
 use sampan_cluster::backup::{self, DATA, Item, Manifest};
 use sampan_store::Revision;
 use sampan_store::sqlite::{Loader, Snapshot};
@@ -19,7 +18,6 @@ const REQUIRED: &[&str] = &[
     "tls/client-ca.crt",
     "tls/client-ca.key",
     "tls/service.key",
-    "cred/encryption-keys",
     "token",
 ];
 /// More than a cluster writes. Each restore of one backup thus starts above the revisions of the one before.
@@ -101,11 +99,9 @@ pub(super) fn unpack(
         anyhow::bail!("it lacks server/{missing}");
     }
 
-    let rules = match &manifest.encryption_config {
-        Some(name) => crate::encryption::read(&directory.join(name))?,
-        None => Rules::default(),
-    };
-    let keys = Keys::new(Keyring::load_or_create(&server_dir.join("cred"))?, rules);
+    let configuration = manifest.encryption_config.as_ref();
+    let configuration = configuration.map(|name| directory.join(name));
+    let keys = crate::encryption::existing_keys(&server_dir, configuration.as_deref())?;
     let bears_loss = server_dir.join("cred/start-without-lost-objects").exists();
     let snapshot = Snapshot::open(&database)?;
     snapshot.check()?;

@@ -1,0 +1,70 @@
+//! The node's side of `sampan upgrade`: the health [`gate`], and the data after a rollback.
+
+pub mod gate;
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use sampan_config::Settings;
+use sampan_store::raft::{self, Contents};
+use sampan_store::sqlite::Snapshot;
+use serde::{Deserialize, Serialize};
+
+use crate::backup::{self, Restore};
+
+/// Below the data directory, from the start of a trial until [`finish`].
+const RECORD_FILE: &str = "upgrade.json";
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    /// A file that exists as long as the new executable is on trial.
+    trial_marker: PathBuf,
+    backup: Option<PathBuf>,
+}
+
+pub fn begin(
+    data_dir: &Path,
+    trial_marker: PathBuf,
+    backup: Option<PathBuf>,
+) -> anyhow::Result<()> {
+    let record = serde_json::to_vec(&Record {
+        trial_marker,
+        backup,
+    })?;
+    let path = data_dir.join(RECORD_FILE);
+    Ok(sampan_pki::files::write_atomic(&path, &record, 0o600)?)
+}
+
+/// Cleans up after a trial that has ended; every start calls this, in case of a power cut. If the trial left a single server's
+/// datastore in a format that this executable cannot read, restores the backup and returns where the replaced data is. A Raft
+/// member's data never goes back: it may hold votes and acknowledged entries.
+pub fn finish(settings: &Settings) -> anyhow::Result<Option<PathBuf>> {
+    let data_dir = &settings.data_dir;
+    let path = data_dir.join(RECORD_FILE);
+    let Ok(record) = std::fs::read(&path) else {
+        return Ok(None);
+    };
+    let record: Record = serde_json::from_slice(&record)
+        .with_context(|| format!("{} is damaged; delete it", path.display()))?;
+    if record.trial_marker.exists() {
+        return Ok(None);
+    }
+    drop(std::fs::remove_file(gate::static_pod_path(settings)));
+    let database = backup::database(&data_dir.join("server"));
+    let must_go_back = |_: &PathBuf| {
+        raft::inspect(&database, false) == Contents::Standalone
+            && matches!(
+                Snapshot::open(&database),
+                Err(sampan_store::Error::Format { .. })
+            )
+    };
+    let mut replaced = None;
+    if let Some(file) = record.backup.filter(must_go_back) {
+        let restored = Restore::prepare(&file, None, data_dir).and_then(|it| it.apply(false));
+        let context = || format!("cannot roll the datastore back to {}", file.display());
+        replaced = restored.with_context(context)?.replaced;
+    }
+    drop(std::fs::remove_file(path));
+    Ok(replaced)
+}

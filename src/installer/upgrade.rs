@@ -1,0 +1,199 @@
+//! Replaces the installed executable on trial.
+//!
+//! During the trial a shell script stands at the executable's path. It runs the new executable only while the upgrading
+//! process lives, and otherwise puts the old one back. So recovery from a power cut depends on neither executable.
+
+use std::fs::{self, File, Permissions};
+use std::io::Read as _;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::arguments::Arguments;
+use crate::environment::Variables;
+use crate::programs::capture;
+use crate::service::{FATAL, Started};
+use crate::templates::shell_quote;
+use crate::wait::Node;
+use crate::{Error, Manifest, Previous, Refusal, Report, files};
+
+/// Beside the executable, because renames must stay on one file system.
+const DIRECTORY: &str = ".sampan-upgrade";
+const DOWNLOAD: &str = "download";
+/// The new executable during the trial. Afterwards a link to the installed one, which the CNI plugin's links lead through.
+const CANDIDATE: &str = "sampan";
+/// The old executable during the trial, and after it.
+const ROLLBACK: &str = "rollback";
+const PREVIOUS: &str = "previous";
+const SCRIPT_HEAD: &str = "#!/bin/sh\n# Stands in for sampan during `sampan upgrade`.\n";
+
+pub struct Upgrade {
+    manifest: Manifest,
+    executable: PathBuf,
+    arguments: Arguments,
+    environment: Variables,
+    started: Option<Started>,
+    /// The script takes this open file as the sign that the trial is on.
+    candidate: Option<File>,
+    _lock: File,
+}
+
+impl Upgrade {
+    pub fn begin() -> Result<Self, Error> {
+        let previous = Previous::read()?;
+        let installed = previous.manifest.zip(previous.arguments);
+        let (manifest, arguments) = installed.ok_or(Refusal::NotInstalled)?;
+        let executable = manifest.executables().next().ok_or(Refusal::Packaged)?;
+        let lock = File::open("/etc/sampan").map_err(Error::io("read", "/etc/sampan"))?;
+        lock.try_lock().map_err(|_| Refusal::UpgradeRunning)?;
+        let upgrade = Self {
+            executable: executable.to_owned(),
+            manifest,
+            arguments,
+            environment: previous.environment,
+            started: None,
+            candidate: None,
+            _lock: lock,
+        };
+        upgrade.put_back()?;
+        let directory = upgrade.path("");
+        fs::create_dir_all(&directory).map_err(Error::io("create", directory))?;
+        Ok(upgrade)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.executable.with_file_name(DIRECTORY).join(name)
+    }
+
+    pub fn executable(&self) -> &Path {
+        &self.executable
+    }
+
+    pub fn data_dir(&self) -> &Path {
+        &self.manifest.data_dir
+    }
+
+    /// Where the caller puts the new executable.
+    pub fn download_path(&self) -> PathBuf {
+        self.path(DOWNLOAD)
+    }
+
+    /// Exists from [`Upgrade::swap`] until the trial has ended, either way.
+    pub fn trial_marker(&self) -> PathBuf {
+        self.path(ROLLBACK)
+    }
+
+    /// Checks that the download runs here and accepts the service's options. Returns its version.
+    pub fn validate(&self) -> Result<String, Error> {
+        let path = self.download_path();
+        fs::set_permissions(&path, Permissions::from_mode(files::EXECUTABLE))
+            .and_then(|()| File::open(&path)?.sync_all())
+            .map_err(Error::io("write", &path))?;
+        let version = capture(Command::new(&path).arg("version"));
+        let version = version.map_err(Refusal::NotSampan)?;
+        if !version.starts_with("sampan ") {
+            return Err(Refusal::NotSampan(format!("`version` printed {version:?}")).into());
+        }
+        capture(self.service(&path).arg("--check")).map_err(|output| {
+            let why = output.replace(FATAL, "");
+            Refusal::InvalidOptions(format!("{version} refuses the service's options: {why}"))
+        })?;
+        Ok(version)
+    }
+
+    fn service(&self, executable: &Path) -> Command {
+        let mut command = Command::new(executable);
+        command.args(self.arguments.words()).envs(&self.environment);
+        command
+    }
+
+    /// Begins the trial. It takes effect when the service restarts.
+    pub fn swap(&mut self) -> Result<(), Error> {
+        let names = [DOWNLOAD, CANDIDATE, ROLLBACK, PREVIOUS];
+        let paths = names.map(|name| self.path(name));
+        let directory = self.executable.with_file_name(DIRECTORY);
+        self.manifest.files.extend(paths.clone());
+        self.manifest.directories.push(directory);
+        self.manifest.write()?;
+
+        let [download, candidate, rollback, _] = paths;
+        fs::hard_link(&self.executable, &rollback).map_err(Error::io("create", &rollback))?;
+        rename(&download, &candidate)?;
+        let held = File::open(&candidate).map_err(Error::io("read", &candidate))?;
+        let proof = format!("/proc/{}/fd/{}", std::process::id(), held.as_raw_fd());
+        self.candidate = Some(held);
+        let script = script(&proof, &candidate, &rollback, &self.executable);
+        files::write(&self.executable, files::EXECUTABLE, script.as_bytes())
+    }
+
+    /// Restarts the service and waits until its node is ready.
+    pub fn restart(&mut self, report: Report) -> Result<(), Error> {
+        let node = Node::before_start(&self.executable, &self.manifest.data_dir);
+        let service = self.service(&self.executable);
+        let started = self.started.insert(self.manifest.manager.restart(service)?);
+        node.wait_until_working(started, report)
+    }
+
+    /// Makes the new executable the installed one, without another restart. Returns where the old one is.
+    pub fn commit(&mut self) -> Result<PathBuf, Error> {
+        let [temporary, candidate] = [DOWNLOAD, CANDIDATE].map(|name| self.path(name));
+        fs::hard_link(&candidate, &temporary).map_err(Error::io("create", &temporary))?;
+        rename(&temporary, &self.executable)?;
+        rename(&self.path(ROLLBACK), &self.path(PREVIOUS))?;
+        std::os::unix::fs::symlink(&self.executable, &temporary)
+            .map_err(Error::io("create", &temporary))?;
+        rename(&temporary, &candidate)?;
+        Ok(self.path(PREVIOUS))
+    }
+
+    /// Puts the old executable back and stops the service.
+    pub fn roll_back(&mut self) -> Result<(), Error> {
+        self.put_back()?;
+        let stopped = self.manifest.manager.stop();
+        // An executable that hangs may also ignore SIGTERM.
+        if !self.started.take().is_some_and(Started::kill) {
+            stopped?;
+        }
+        drop(fs::remove_file(self.path(CANDIDATE)));
+        Ok(())
+    }
+
+    /// Ends a trial, also one that was interrupted.
+    fn put_back(&self) -> Result<(), Error> {
+        let mut head = [0; SCRIPT_HEAD.len()];
+        let read = File::open(&self.executable).and_then(|mut file| file.read_exact(&mut head));
+        if read.is_ok() && head == SCRIPT_HEAD.as_bytes() {
+            return rename(&self.path(ROLLBACK), &self.executable);
+        }
+        drop(fs::remove_file(self.path(ROLLBACK)));
+        Ok(())
+    }
+}
+
+impl Drop for Upgrade {
+    fn drop(&mut self) {
+        drop(fs::remove_file(self.download_path()));
+        // Only if it is empty.
+        drop(fs::remove_dir(self.path("")));
+    }
+}
+
+fn rename(from: &Path, to: &Path) -> Result<(), Error> {
+    let sync = || File::open(to.parent().unwrap_or(to))?.sync_all();
+    let renamed = fs::rename(from, to).and_then(|()| sync());
+    renamed.map_err(Error::io("replace", to))
+}
+
+/// Users other than root can neither see `proof` nor rename, and run the old executable where it is.
+fn script(proof: &str, candidate: &Path, rollback: &Path, installed: &Path) -> String {
+    let [candidate, rollback, installed] =
+        [candidate, rollback, installed].map(|path| shell_quote(&path.to_string_lossy()));
+    format!(
+        "{SCRIPT_HEAD}\
+         [ {proof} -ef {candidate} ] && exec {candidate} \"$@\"\n\
+         mv -f {rollback} {installed} 2>/dev/null || exec {rollback} \"$@\"\n\
+         echo 'an upgrade was interrupted; the previous executable is back' >&2\n\
+         exec {installed} \"$@\"\n"
+    )
+}

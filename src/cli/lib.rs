@@ -2,6 +2,7 @@
 
 mod agent;
 mod backup;
+mod certificate;
 mod check;
 mod completion;
 mod connection;
@@ -72,6 +73,10 @@ static COMMANDS: &[Subcommand] = &[
     Subcommand {
         cli: upgrade::cli,
         run: upgrade::run,
+    },
+    Subcommand {
+        cli: certificate::cli,
+        run: certificate::run,
     },
     Subcommand {
         cli: || tools::KUBECTL.cli(),

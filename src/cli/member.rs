@@ -130,15 +130,7 @@ fn table(members: &[MemberView]) -> Vec<String> {
     let rows: Vec<[String; 6]> = std::iter::once(head)
         .chain(members.iter().map(row))
         .collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0) + 3;
-    let line = |row: &[String; 6]| {
-        let cells = row
-            .iter()
-            .enumerate()
-            .map(|(column, cell)| format!("{cell:<0$}", width(column)));
-        cells.collect::<String>().trim_end().to_owned()
-    };
-    rows.iter().map(line).collect()
+    print::table(&rows)
 }
 
 /// What the next failure would mean.

@@ -1,0 +1,93 @@
+//! `sampan certificate check`: this machine's certificates and when they expire.
+
+use std::path::Path;
+use std::time::SystemTime;
+
+use anyhow::Context as _;
+use clap::{ArgMatches, Command};
+use jiff::Timestamp;
+use sampan_pki::CertificateInfo;
+use sampan_pki::certificate::certificates_from_pem;
+
+use crate::options::looking_command;
+use crate::{connection, print};
+
+pub(crate) fn cli() -> Command {
+    let check = looking_command("check", &["data-dir"])
+        .about("List this machine's certificates with their expiry; fail if one is not valid");
+    Command::new("certificate")
+        .about("Inspect this machine's certificates, which renew themselves")
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .subcommand(check)
+}
+
+pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    let (_, matches) = matches.subcommand().context("no action was given")?;
+    let data_dir = connection::settings(matches)?.data_dir;
+    let mut rows = vec![["FILE", "SUBJECT", "EXPIRES", "", "STATUS"].map(str::to_owned)];
+    let mut invalid = 0;
+    for name in certificate_files(&data_dir)? {
+        let certificates = read(&data_dir.join(&name)).unwrap_or_else(|error| {
+            print::warn(format_args!("{name}: {}", sampan_util::chain(&*error)));
+            invalid += 1;
+            Vec::new()
+        });
+        for certificate in certificates {
+            let now = SystemTime::now();
+            invalid += usize::from(!certificate.is_valid(now));
+            let expires = Timestamp::try_from(certificate.not_after).unwrap_or(Timestamp::MAX);
+            rows.push([
+                name.clone(),
+                certificate.common_name.clone(),
+                expires.to_string(),
+                crate::backup::relative(expires, Timestamp::now()),
+                status(&certificate, now).to_owned(),
+            ]);
+        }
+    }
+    print::table(&rows).iter().for_each(print::say);
+    anyhow::ensure!(invalid == 0, "certificates that are not valid: {invalid}");
+    Ok(())
+}
+
+/// Relative to the data directory.
+fn certificate_files(data_dir: &Path) -> anyhow::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for directory in ["server/tls", "agent/tls"] {
+        let path = data_dir.join(directory);
+        let entries = match std::fs::read_dir(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+            read => {
+                read.with_context(|| format!("cannot read {}; are you root?", path.display()))?
+            }
+        };
+        let files = entries.flatten().map(|entry| entry.file_name());
+        names.extend(files.map(|file| format!("{directory}/{}", file.display())));
+    }
+    names.retain(|name| name.ends_with(".crt"));
+    names.sort();
+    anyhow::ensure!(
+        !names.is_empty(),
+        "there are no certificates in {}: has sampan been started with this --data-dir?",
+        data_dir.display()
+    );
+    Ok(names)
+}
+
+fn read(path: &Path) -> anyhow::Result<Vec<CertificateInfo>> {
+    let chain = certificates_from_pem(&sampan_util::file::read_text(path)?)?;
+    anyhow::ensure!(!chain.is_empty(), "it holds no certificate");
+    let parsed = chain.iter().map(|der| CertificateInfo::from_der(der));
+    Ok(parsed.collect::<Result<_, _>>()?)
+}
+
+fn status(certificate: &CertificateInfo, now: SystemTime) -> &'static str {
+    match (certificate.is_valid(now), certificate.is_due(now)) {
+        (false, _) if certificate.has_expired(now) => "expired",
+        (false, _) => "not valid yet: check the clock",
+        (true, true) if certificate.is_authority => "expires soon: a CA is not renewed",
+        (true, true) => "due for renewal",
+        (true, false) => "ok",
+    }
+}

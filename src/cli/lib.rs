@@ -6,6 +6,7 @@ mod certificate;
 mod check;
 mod completion;
 mod connection;
+mod inspect;
 mod install;
 mod member;
 mod options;
@@ -77,6 +78,10 @@ static COMMANDS: &[Subcommand] = &[
     Subcommand {
         cli: certificate::cli,
         run: certificate::run,
+    },
+    Subcommand {
+        cli: inspect::cli,
+        run: inspect::run,
     },
     Subcommand {
         cli: || tools::KUBECTL.cli(),

@@ -21,6 +21,7 @@ mod group;
 mod ha;
 mod host_facts;
 mod identity;
+pub mod inspect;
 mod logging;
 mod memory;
 mod node;

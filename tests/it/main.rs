@@ -23,6 +23,7 @@ mod faults;
 mod fuzz;
 mod ha;
 mod identity;
+mod inspect;
 mod install;
 mod join;
 mod k3s;

@@ -31,11 +31,11 @@
 //! | 1 | `host` | journal of every change made to the host, with its inverse |
 //! | 2 | `net` | TLS, HTTP server and client, the axum adapter, health pages, the reverse proxy, upgraded streams, dialers |
 //! | 2 | `store` | revisioned key-value log with watch, on SQLite or Raft; bytes only |
-//! | 2 | `installer` | `sampan install`: option merging, service files, packages, the list of installed files |
+//! | 2 | `installer` | `sampan install`: option merging, service files, packages, the list of installed files; the swap of `sampan upgrade` |
 //! | 3 | `client` | `Transport`, informers, listers, work queues, events |
 //! | 3 | `apiserver` | HTTP front, filters, the generic registry, admission, watch cache, discovery, subresources |
 //! | 4 | `controllers` `scheduler` `kubelet` `proxy` `network` `dns` `ingress` `addons` | the actors: never each other, never `store` or `apiserver` |
-//! | 5 | `cluster` | joining nodes and servers, connections between servers, node identity, certificate life cycle |
+//! | 5 | `cluster` | joining nodes and servers, connections between servers, node identity, certificate life cycle, the backup file |
 //! | 7 | `daemon` `cli` | the component table; build server and agent from settings; one file per subcommand |
 //!
 //! ## Invariants

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::support::cluster::{Cluster, IMAGE};
 use crate::support::machine::{Machine, fails};
 use crate::support::process::{ControlPlane, Sampan};
-use crate::support::{attempt, eventually, run};
+use crate::support::{Scratch, attempt, eventually, run};
 
 /// A subcommand on the machine and data directory of `node`.
 pub fn sampan(node: &Sampan, arguments: &str) -> Command {
@@ -172,6 +172,56 @@ fn a_bad_backup_touches_nothing_and_a_good_one_keeps_what_it_replaces() {
     std::fs::remove_dir_all(data.join("server")).unwrap();
     std::fs::rename(kept.join("server"), data.join("server")).unwrap();
     assert_eq!(secrets(&mut plane), "secret/new\nsecret/old\n");
+}
+
+#[test]
+fn files_that_options_name_come_back_except_onto_another_server_of_the_cluster() {
+    const CONFIGURATION: &str = "{apiVersion: apiserver.config.k8s.io/v1, kind: EncryptionConfiguration, resources: [{resources: \
+        [secrets], providers: [{aesgcm: {keys: [{name: k, secret: MDEyMzQ1Njc4OWFiY2RlZg==}]}}, {identity: {}}]}]}";
+    let scratch = Scratch::new("named");
+    let [file, backup] = ["encryption.yaml", "backup"].map(|name| scratch.path().join(name));
+    std::fs::write(&file, CONFIGURATION).unwrap();
+    let option = format!(
+        "--kube-apiserver-arg=encryption-provider-config={}",
+        file.display()
+    );
+    let mut plane = ControlPlane::start(&[&option]);
+    let name_key = plane.sampan.data_dir.join("server/tls/node-name.key");
+    let port = plane.url.rsplit(':').next().unwrap();
+    run(&mut plane.sampan.kubectl("create secret generic s"));
+    let command = format!("backup --https-listen-port={port} -o {}", backup.display());
+    run(&mut sampan(&plane.sampan, &command));
+    plane.sampan.terminate();
+    let restore = format!("restore {}", backup.display());
+    let read = |path: &Path| std::fs::read_to_string(path).unwrap();
+
+    std::fs::write(&file, "edited").unwrap();
+    std::fs::write(&name_key, "another server's").unwrap();
+    let said = run(&mut sampan(&plane.sampan, &restore));
+    assert!(
+        said.contains("configuration files were not restored"),
+        "{said}"
+    );
+    assert_eq!(
+        [read(&file), read(&name_key)],
+        ["edited", "another server's"]
+    );
+
+    std::fs::remove_dir_all(&plane.sampan.data_dir).unwrap();
+    let said = run(&mut sampan(&plane.sampan, &restore));
+    assert!(said.contains("(1 decrypted"), "{said}");
+    let kept = format!(
+        "cat {}/restore-*/replaced/config{}",
+        plane.sampan.data_dir.display(),
+        file.display()
+    );
+    assert_eq!(run(&mut plane.sampan.shell(&kept)), "edited");
+    plane.start_again();
+    plane.wait_ready();
+    assert_eq!(
+        run(&mut plane.sampan.kubectl("get secrets -o name")),
+        "secret/s\n"
+    );
 }
 
 #[test]

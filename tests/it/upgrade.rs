@@ -165,6 +165,9 @@ fn an_agent_takes_the_executable_of_its_server() {
     machine.shell(&format!("cmp {SAMPAN} /usr/local/bin/sampan"));
     // Pods still start: the CNI plugin's links have survived the end of the trial.
     run(&mut machine.sampan(&["upgrade", "--check", &old]));
+    run(&mut machine.sampan(&["inspect", "--output=/var/lib/bundle"]));
+    let bundle = machine.shell("tar xzOf /var/lib/bundle");
+    assert!(bundle.contains("agent/tls/client-kubelet.crt"));
     let manifests = format!("ls -A {}/agent/pod-manifests", machine.data_dir);
     assert_eq!(machine.shell(&manifests), "");
 }

@@ -136,10 +136,10 @@ pub(crate) async fn capture(settings: &Settings) -> anyhow::Result<Capture> {
     let Flushed { sources, problem } = flush(settings).await?;
     let capture = Capture::take(&sources)?;
     // A single server's database has every durable write at all times.
-    let risk = match capture.manifest.peer_address {
-        Some(_) => Some("the cluster's latest writes"),
-        None if sampan_daemon::check::stopped(settings).is_some() => None,
-        None => Some("the files that the server's options name"),
+    let risk = match capture.manifest.replicated {
+        true => Some("the cluster's latest writes"),
+        false if sampan_daemon::check::stopped(settings).is_some() => None,
+        false => Some("the files that the server's options name"),
     };
     if let Some((problem, risk)) = problem.zip(risk) {
         print::warn(format_args!(

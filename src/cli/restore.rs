@@ -106,9 +106,9 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
             path.display()
         ));
     }
-    if manifest.peer_address.is_some() {
+    if manifest.replicated {
         print::say(format_args!(
-            "This server is now the only member of its cluster. On each other server: stop sampan, remove {}, and join again.",
+            "This server starts as the only member of its cluster. On each other server: stop sampan, remove {}, and join again.",
             data_dir.join("server/db").display()
         ));
     }

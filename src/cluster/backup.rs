@@ -65,8 +65,8 @@ pub struct Manifest {
     pub created: i64,
     /// The server's name.
     pub server: String,
-    /// The server's address, if it was a Raft member.
-    pub peer_address: Option<String>,
+    /// The server was a Raft member.
+    pub replicated: bool,
     pub data_dir: PathBuf,
     /// The entry that holds the EncryptionConfiguration.
     pub encryption_config: Option<PathBuf>,

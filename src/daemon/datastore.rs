@@ -20,6 +20,10 @@ use crate::components::Disabled;
 use crate::node::NodeIdentity;
 use crate::{certificates, controlplane};
 
+/// In the server directory, from the restore of a member's backup until the next start. That start founds a new cluster on the
+/// data, even if the options still name a server to join.
+pub(crate) const RESTORED_MEMBER: &str = "restored-member";
+
 #[derive(Clone)]
 pub(crate) enum Datastore {
     Standalone(Arc<SqliteStore>),
@@ -54,11 +58,14 @@ fn files(settings: &Settings) -> SqliteOptions {
 
 fn situation(settings: &Settings) -> Situation {
     let was_member = record::path(&settings.server_dir()).exists();
+    let contents = raft::inspect(&files(settings), was_member);
+    let is_restored =
+        contents == Contents::Standalone && settings.server_dir().join(RESTORED_MEMBER).exists();
     Situation {
-        contents: raft::inspect(&files(settings), was_member),
+        contents,
         was_member,
-        has_server_url: settings.server.is_some(),
-        cluster_init: settings.cluster_init,
+        has_server_url: settings.server.is_some() && !is_restored,
+        cluster_init: settings.cluster_init || is_restored,
     }
 }
 
@@ -106,6 +113,9 @@ pub(crate) async fn open(
             "this server is the first member of an HA cluster now"
         );
     }
+    drop(std::fs::remove_file(
+        settings.server_dir().join(RESTORED_MEMBER),
+    ));
     if start != Start::Join {
         match open_member(settings, &own, None).await {
             Ok(member) if member.store.has_joined() => return Ok(Datastore::Member(member)),

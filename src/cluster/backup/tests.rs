@@ -11,7 +11,7 @@ fn manifest() -> Manifest {
         version: "0.1.0".into(),
         created: 1_790_000_000,
         server: "pi".into(),
-        peer_address: Some("192.0.2.1:6443".into()),
+        replicated: true,
         data_dir: "/var/lib/sampan".into(),
         encryption_config: None,
         revision: 9,

@@ -56,7 +56,7 @@ impl Capture {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             created: Timestamp::now().as_second(),
             server: sources.server.clone(),
-            peer_address: snapshot.is_replicated().then(|| peer_address(&server_dir)),
+            replicated: snapshot.is_replicated(),
             data_dir: sources.data_dir.clone(),
             encryption_config: encryption_config
                 .and_then(|path| Some(keys.get(path)?.name.clone())),
@@ -211,11 +211,6 @@ fn load(name: &Path, path: &Path) -> io::Result<backup::File> {
     };
     let named = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
     read().map_err(named)
-}
-
-/// Only a first guess for the restored member, which announces its real address when it starts.
-fn peer_address(server_dir: &Path) -> String {
-    super::member_address(server_dir).unwrap_or_else(|| "127.0.0.1:6443".to_owned())
 }
 
 /// The part of an object that is worth a new backup. The rest changes in an idle cluster too.

@@ -10,7 +10,6 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use sampan_cluster::backup::{self, CONFIG, DATA, Manifest};
 use sampan_pki::files::{create_private_dir, write_atomic};
-use sampan_store::raft;
 use sampan_store::sqlite::Snapshot;
 
 use super::stage::{self, Scratch, Verified};
@@ -59,14 +58,9 @@ impl Restore {
         let seen = current.and_then(|current| current.check()).unwrap_or(0);
         let staged = scratch.path.join("backup");
         let verified = stage::unpack(file, passphrase, &staged, seen)?;
-        // As a member it resumes whatever its options say; as a single server it would refuse a --server option.
-        if let Some(address) = verified.manifest.peer_address.clone() {
-            let database = super::database(&staged.join(DATA).join("server"));
-            let name = verified.manifest.server.clone();
-            raft::found(&database, &raft::Server { name, address })?;
-            drop(fs::remove_file(
-                database.directory.join("state.db.before-raft"),
-            ));
+        if verified.manifest.replicated {
+            let server_dir = staged.join(DATA).join("server");
+            fs::write(server_dir.join(crate::datastore::RESTORED_MEMBER), "")?;
         }
         Ok(Self {
             verified,

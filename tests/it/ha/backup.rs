@@ -19,13 +19,14 @@ fn a_followers_backup_restores_the_cluster() {
         std::fs::remove_dir_all(servers.directory(server).join("d")).unwrap();
     }
 
-    let said = run(&mut servers.sampan(follower, &format!("restore {}", file.display())));
+    // On a machine with another name and address, whose options name a server that is gone.
+    let said = run(&mut servers.sampan(leader, &format!("restore {}", file.display())));
     assert!(said.contains("the only member"), "{said}");
-    // With the options that it joined with.
-    servers.start(follower, &[&format!("--server={}", servers.url(0)), &token]);
-    servers.wait_ready(follower);
-    for other in (0..3).filter(|server| *server != follower) {
-        servers.join(other, follower);
+    let gone = format!("--server={}", servers.url(follower));
+    servers.start(leader, &[&gone, &token]);
+    servers.wait_ready(leader);
+    for other in (0..3).filter(|server| *server != leader) {
+        servers.join(other, leader);
     }
     servers.wait_healthy();
     let secrets = "get secrets -o jsonpath={.items[*].metadata.name}={.items[*].data.k}";

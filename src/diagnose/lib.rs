@@ -1,1 +1,22 @@
-//! `sampan why`: gathers facts about an object and names the first broken layer.
+//! `sampan why`: follows the chain from the API to DNS and names the first broken layer.
+//!
+//! A diagnosis is a pure function of [`Facts`](facts::Facts). The `rules` read facts through a `Reader`, which records
+//! those that are missing. [`Source`] fetches them concurrently and evaluates the rules again until none is missing, so
+//! a rule is the only place that says what it needs, and whatever it could not read ends up in the report.
+
+mod disk;
+pub mod facts;
+mod gather;
+pub mod json;
+pub mod kind;
+pub mod kubeconfig;
+mod reader;
+pub mod report;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+pub use facts::{Failure, LocalNode, Query};
+pub use gather::Source;
+pub use kind::{Kind, Subject};
+pub use report::{Diagnosis, Layer, Overview};

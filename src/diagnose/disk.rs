@@ -1,0 +1,72 @@
+//! Finds what fills the file system of the data directory, like `du -x` with a time limit.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+const NAMED: usize = 3;
+const MAX_DEPTH: usize = 64;
+
+/// `{"paths": [{"path", "bytes"}], "complete"}`. A whole root file system takes too long, so the data directory stands in.
+pub(crate) fn largest(data_dir: &Path, budget: Duration) -> std::io::Result<Value> {
+    let data_dir = data_dir.canonicalize()?;
+    let device = data_dir.metadata()?.dev();
+    let is_on_device = |path: &&Path| path.metadata().is_ok_and(|one| one.dev() == device);
+    let mount = data_dir.ancestors().take_while(is_on_device).last();
+    let root = mount.filter(|mount| mount.parent().is_some());
+    let deadline = Instant::now() + budget;
+    let (_, largest) = scan(root.unwrap_or(&data_dir), device, deadline, 0);
+    let paths = largest.iter();
+    let paths: Value = paths
+        .map(|(bytes, path)| json!({"path": path.to_string_lossy(), "bytes": bytes}))
+        .collect();
+    Ok(json!({"paths": paths, "complete": Instant::now() < deadline}))
+}
+
+/// The bytes below `path`, and the deepest paths that explain most of them.
+fn scan(path: &Path, device: u64, deadline: Instant, depth: usize) -> (u64, Vec<(u64, PathBuf)>) {
+    let metadata = path.symlink_metadata().ok();
+    let Some(metadata) = metadata.filter(|one| one.dev() == device) else {
+        return (0, Vec::new());
+    };
+    let (mut total, mut largest) = (metadata.blocks() * 512, Vec::new());
+    if metadata.is_dir() && depth < MAX_DEPTH {
+        let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
+        for entry in entries.take_while(|_| Instant::now() < deadline) {
+            let (bytes, below) = scan(&entry.path(), device, deadline, depth + 1);
+            total += bytes;
+            largest.extend(below);
+            largest.sort_by(|a, b| b.cmp(a));
+            largest.truncate(NAMED);
+        }
+    }
+    let explained: u64 = largest.iter().map(|(bytes, _)| bytes).sum();
+    if largest.is_empty() || (depth > 0 && explained < total / 2) {
+        largest = vec![(total, path.to_owned())];
+    }
+    (total, largest)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_large_file_is_named_and_many_small_ones_by_their_directory() {
+        let root = std::env::temp_dir().join(format!("sampan-disk-{}", std::process::id()));
+        std::fs::create_dir_all(root.join("a/b")).unwrap();
+        std::fs::create_dir_all(root.join("many")).unwrap();
+        std::fs::write(root.join("a/b/large"), vec![1; 2 << 20]).unwrap();
+        for index in 0..20 {
+            std::fs::write(root.join(format!("many/{index}")), vec![1; 32 << 10]).unwrap();
+        }
+        let deadline = Instant::now() + Duration::from_secs(600);
+        let (_, largest) = scan(&root, root.metadata().unwrap().dev(), deadline, 0);
+        std::fs::remove_dir_all(&root).unwrap();
+        let paths: Vec<PathBuf> = largest.into_iter().map(|(_, path)| path).collect();
+        assert_eq!(paths, [root.join("a/b/large"), root.join("many")]);
+    }
+}

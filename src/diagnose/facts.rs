@@ -1,0 +1,169 @@
+//! What is known of a cluster: the response, or the failure, of each query.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+
+use crate::kind::Kind;
+
+const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
+const MAX_LOG_BYTES: usize = 256 << 10;
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Query {
+    /// Kind, namespace and name.
+    Get(Kind, String, String),
+    /// An empty namespace lists all.
+    List(Kind, String),
+    Readyz,
+    /// The reason for a failed check, which `/readyz` withholds.
+    ReadyzCheck(String),
+    Members,
+    KubeletMetrics(String),
+    KubeletSummary(String),
+    Log {
+        namespace: String,
+        pod: String,
+        container: String,
+        previous: bool,
+        lines: u32,
+    },
+    /// One HTTP request through the API server, to see whether anything listens.
+    Port {
+        namespace: String,
+        pod: String,
+        /// Tells Pods of one name apart.
+        uid: String,
+        port: i64,
+    },
+    /// The largest paths on the disk of this machine's data directory.
+    LocalDisk,
+}
+
+impl Query {
+    /// `None` for what is no request.
+    pub(crate) fn path(&self) -> Option<String> {
+        let encoded = |text: &str| utf8_percent_encode(text, SEGMENT).to_string();
+        let list = |kind: Kind, namespace: &str| match kind.resource() {
+            (group, plural, true) if !namespace.is_empty() => {
+                format!("{group}/namespaces/{}/{plural}", encoded(namespace))
+            }
+            (group, plural, _) => format!("{group}/{plural}"),
+        };
+        let object = |kind, namespace, name| format!("{}/{}", list(kind, namespace), encoded(name));
+        Some(match self {
+            Self::Get(kind, namespace, name) => object(*kind, namespace, name),
+            Self::List(kind, namespace) => list(*kind, namespace),
+            Self::Readyz => "/readyz?verbose".to_owned(),
+            Self::ReadyzCheck(name) => format!("/readyz/{}", encoded(name)),
+            Self::Members => "/sampan/v1/members".to_owned(),
+            Self::KubeletMetrics(node) => object(Kind::Node, "", node) + "/proxy/metrics",
+            Self::KubeletSummary(node) => object(Kind::Node, "", node) + "/proxy/stats/summary",
+            Self::Log {
+                namespace,
+                pod,
+                container,
+                previous,
+                lines,
+            } => format!(
+                "{}/log?container={}&previous={previous}&tailLines={lines}&limitBytes={MAX_LOG_BYTES}",
+                object(Kind::Pod, namespace, pod),
+                encoded(container)
+            ),
+            Self::Port {
+                namespace,
+                pod,
+                port,
+                ..
+            } => format!(
+                "{}:{port}/proxy/sampan-why",
+                object(Kind::Pod, namespace, pod)
+            ),
+            Self::LocalDisk => return None,
+        })
+    }
+
+    pub(crate) fn is_json(&self) -> bool {
+        matches!(
+            self,
+            Self::Get(..) | Self::List(..) | Self::Members | Self::KubeletSummary(_)
+        )
+    }
+
+    /// Whether the API server passes it on to another machine, which may be dead.
+    pub(crate) fn is_relayed(&self) -> bool {
+        matches!(
+            self,
+            Self::Members
+                | Self::KubeletMetrics(_)
+                | Self::KubeletSummary(_)
+                | Self::Log { .. }
+                | Self::Port { .. }
+                | Self::List(Kind::NodeMetrics, _)
+        )
+    }
+}
+
+impl fmt::Display for Query {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Get(kind, _, name) => write!(out, "{kind} {name}"),
+            Self::List(kind, namespace) if namespace.is_empty() => out.write_str(kind.resource().1),
+            Self::List(kind, namespace) => write!(out, "{} in {namespace}", kind.resource().1),
+            Self::Readyz => out.write_str("the health of the API server"),
+            Self::ReadyzCheck(name) => write!(out, "the health check {name}"),
+            Self::Members => out.write_str("the Raft members"),
+            Self::KubeletMetrics(node) => write!(out, "the components of node {node}"),
+            Self::KubeletSummary(node) => write!(out, "the disk usage of node {node}"),
+            Self::Log { pod, container, .. } => write!(out, "the log of {pod}/{container}"),
+            Self::Port { pod, port, .. } => write!(out, "port {port} of Pod {pod}"),
+            Self::LocalDisk => out.write_str("the files on this machine's disk"),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Failure {
+    #[error("{1}")]
+    Status(u16, String),
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("no response within {0:?}")]
+    Timeout(Duration),
+}
+
+impl Failure {
+    pub fn code(&self) -> Option<u16> {
+        match self {
+            Self::Status(code, _) => Some(*code),
+            Self::Unreachable(_) | Self::Timeout(_) => None,
+        }
+    }
+}
+
+/// Text is a JSON string.
+pub type Fact = Result<Value, Failure>;
+
+/// This machine, if it belongs to the cluster that is diagnosed.
+#[derive(Debug, Clone, Default)]
+pub struct LocalNode {
+    pub name: Option<String>,
+    pub data_dir: PathBuf,
+    pub is_server: bool,
+    /// The names of the disabled components.
+    pub disabled: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Facts {
+    /// In seconds since 1970.
+    pub now: i64,
+    /// The API server's URL.
+    pub server: String,
+    pub local: Option<LocalNode>,
+    pub known: BTreeMap<Query, Fact>,
+}

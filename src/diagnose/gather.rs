@@ -1,0 +1,222 @@
+//! Fetches the facts that the rules ask for.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use sampan_client::{Error, HttpsTransport};
+use sampan_net::TcpDialer;
+use serde_json::Value;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::facts::{Fact, Facts, Failure, LocalNode, Query};
+use crate::json::Json as _;
+use crate::kind::Subject;
+use crate::kubeconfig::Connection;
+use crate::reader::{Need, Pending};
+use crate::report::{Diagnosis, Overview};
+use crate::rules;
+
+const MAX_IN_FLIGHT: usize = 64;
+/// Responses that arrive within this are evaluated together.
+const BATCH: Duration = Duration::from_millis(20);
+/// An API server that answers its health check gets this many timeouts for a list.
+const LIST_FACTOR: u32 = 5;
+/// A relayed request that the verdict does not depend on gets this fraction of the timeout.
+const DETAIL_DIVISOR: u32 = 4;
+const QUORUM_POLL: Duration = Duration::from_millis(200);
+const MAX_OPEN_PORTS: usize = 10_000;
+
+/// A cluster, as one kubeconfig sees it.
+pub struct Source {
+    transport: HttpsTransport,
+    server: String,
+    local: Option<LocalNode>,
+    timeout: Duration,
+    /// Probes that reached a listener. A dashboard must not repeat them: databases ban hosts that keep speaking HTTP.
+    open_ports: Mutex<BTreeMap<Query, Fact>>,
+}
+
+impl Source {
+    pub fn new(
+        connection: &Connection,
+        local: Option<LocalNode>,
+        timeout: Duration,
+    ) -> Result<Self, Error> {
+        let transport = HttpsTransport::with_servers(
+            vec![connection.server.clone()],
+            connection.trust.clone(),
+            &connection.credentials,
+            "sampan-why",
+            Arc::new(TcpDialer),
+        )?;
+        Ok(Self {
+            transport,
+            server: connection.server.clone(),
+            local,
+            timeout,
+            open_ports: Mutex::default(),
+        })
+    }
+
+    pub fn server(&self) -> &str {
+        &self.server
+    }
+
+    pub async fn why(&self, subject: &Subject) -> Diagnosis {
+        self.gather(|facts, pending| {
+            let diagnosis = rules::diagnose(facts, pending, subject);
+            (!diagnosis.is_healthy(), diagnosis)
+        })
+        .await
+    }
+
+    /// An empty namespace stands for the whole cluster.
+    pub async fn overview(&self, namespace: &str) -> Overview {
+        self.gather(|facts, pending| {
+            let overview = rules::overview(facts, pending, namespace);
+            (!overview.is_healthy(), overview)
+        })
+        .await
+    }
+
+    async fn gather<T>(&self, evaluate: impl Fn(&Facts, &Pending) -> (bool, T)) -> T {
+        let attempt = |known| {
+            let facts = Facts {
+                now: jiff::Timestamp::now().as_second(),
+                server: self.server.clone(),
+                local: self.local.clone(),
+                known,
+            };
+            let fetch = |query: Query| async move { self.fetch(&query).await };
+            gather(facts, self.timeout / DETAIL_DIVISOR, fetch, &evaluate)
+        };
+        tokio::select! {
+            result = attempt(BTreeMap::new()) => result,
+            members = self.quorum_loss() => attempt([(Query::Members, Ok(members))].into()).await,
+        }
+    }
+
+    /// Returns the members once they lack a quorum. Reads that began just before would wait for five seconds.
+    async fn quorum_loss(&self) -> Value {
+        loop {
+            tokio::time::sleep(QUORUM_POLL).await;
+            match self.fetch(&Query::Members).await {
+                Ok(list) if rules::cluster::lacks_quorum(list.list("members")) => return list,
+                Ok(list) if !list.list("members").is_empty() => {}
+                _ => return std::future::pending().await,
+            }
+        }
+    }
+
+    pub async fn fetch(&self, query: &Query) -> Fact {
+        let Some(path) = query.path() else {
+            return self.scan_disk().await;
+        };
+        let ports = || {
+            self.open_ports
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+        };
+        let is_port = matches!(query, Query::Port { .. });
+        if is_port {
+            if let Some(fact) = ports().get(query) {
+                return fact.clone();
+            }
+            if ports().len() >= MAX_OPEN_PORTS {
+                ports().clear();
+            }
+            // Stays if the caller gives up on a listener that never responds.
+            let silent = Err(Failure::Timeout(self.timeout / DETAIL_DIVISOR));
+            ports().insert(query.clone(), silent);
+        }
+        let fact = self.request(query, &path).await;
+        if is_port {
+            match rules::service::is_listening(&fact) {
+                Some(true) => ports().insert(query.clone(), Ok(Value::Null)),
+                _ => ports().remove(query),
+            };
+        }
+        fact
+    }
+
+    async fn request(&self, query: &Query, path: &str) -> Fact {
+        let limit = match query.is_relayed() || *query == Query::Readyz {
+            true => self.timeout,
+            false => self.timeout.saturating_mul(LIST_FACTOR),
+        };
+        let response = timeout(limit, self.transport.get_path(path)).await;
+        match response.map_err(|_| Failure::Timeout(limit))? {
+            Ok(body) if query.is_json() => serde_json::from_slice(&body).map_err(|error| {
+                Failure::Unreachable(format!("the response is not JSON: {error}"))
+            }),
+            Ok(body) => Ok(String::from_utf8_lossy(&body).into()),
+            Err(Error::Api(status)) => Err(Failure::Status(status.code, status.message)),
+            Err(Error::Unreachable(why) | Error::Malformed(why)) => Err(Failure::Unreachable(why)),
+        }
+    }
+
+    async fn scan_disk(&self) -> Fact {
+        let directory = self.local.as_ref().map(|local| local.data_dir.clone());
+        let budget = self.timeout / (2 * DETAIL_DIVISOR);
+        let scan = move || crate::disk::largest(&directory.unwrap_or_default(), budget);
+        match timeout(self.timeout, tokio::task::spawn_blocking(scan)).await {
+            Ok(Ok(Ok(largest))) => Ok(largest),
+            Ok(Ok(Err(error))) => Err(Failure::Unreachable(error.to_string())),
+            Ok(Err(_)) | Err(_) => Err(Failure::Timeout(self.timeout)),
+        }
+    }
+}
+
+/// Evaluates until no fact is missing. `evaluate` also says whether it found a problem: then, or if they are only
+/// details, relayed requests are given up after `detail_timeout`, so that a dead node does not hold up its own diagnosis.
+pub(crate) async fn gather<T, F: Future<Output = Fact>>(
+    mut facts: Facts,
+    detail_timeout: Duration,
+    fetch: impl Fn(Query) -> F,
+    evaluate: impl Fn(&Facts, &Pending) -> (bool, T),
+) -> T {
+    let mut in_flight = FuturesUnordered::new();
+    let mut started = BTreeMap::<Query, Instant>::new();
+    loop {
+        let (is_broken, result, pending) = {
+            let pending = Pending::default();
+            let (is_broken, result) = evaluate(&facts, &pending);
+            (is_broken, result, pending.into_inner())
+        };
+        if pending.is_empty() {
+            return result;
+        }
+        for query in pending.keys() {
+            if !started.contains_key(query) && in_flight.len() < MAX_IN_FLIGHT {
+                started.insert(query.clone(), Instant::now());
+                let (query, response) = (query.clone(), fetch(query.clone()));
+                in_flight.push(async move { (query, response.await) });
+            }
+        }
+        // While a request to the API server itself is open, the verdict may still change.
+        let is_settled = is_broken && pending.keys().all(Query::is_relayed);
+        let expendable: BTreeSet<(Instant, &Query)> = pending
+            .iter()
+            .filter(|(query, need)| query.is_relayed() && (is_settled || **need == Need::Detail))
+            .filter_map(|(query, _)| Some((*started.get(query)? + detail_timeout, query)))
+            .collect();
+        let mut arrived = match expendable.first() {
+            Some(&(deadline, _)) => timeout_at(deadline, in_flight.next()).await.ok().flatten(),
+            None => in_flight.next().await,
+        };
+        let batch_end = Instant::now() + BATCH;
+        while let Some((query, fact)) = arrived {
+            facts.known.entry(query).or_insert(fact);
+            arrived = timeout_at(batch_end, in_flight.next()).await.ok().flatten();
+        }
+        for (deadline, query) in expendable {
+            if deadline <= Instant::now() {
+                let fact = facts.known.entry(query.clone());
+                fact.or_insert(Err(Failure::Timeout(detail_timeout)));
+            }
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! The kinds that a diagnosis reads, and those that it can be about.
+
+use std::fmt;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::json::Json;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub enum Kind {
+    Node,
+    PersistentVolumeClaim,
+    Deployment,
+    StatefulSet,
+    DaemonSet,
+    Job,
+    Pod,
+    Service,
+    Ingress,
+    ConfigMap,
+    EndpointSlice,
+    Event,
+    IngressClass,
+    Lease,
+    MutatingWebhookConfiguration,
+    Namespace,
+    NetworkPolicy,
+    NodeMetrics,
+    PersistentVolume,
+    ReplicaSet,
+    Secret,
+    StorageClass,
+    ValidatingWebhookConfiguration,
+}
+
+/// What can be diagnosed, causes before their symptoms, each with kubectl's short name.
+pub const SUBJECTS: [(Kind, &str); 9] = [
+    (Kind::Node, "no"),
+    (Kind::PersistentVolumeClaim, "pvc"),
+    (Kind::Deployment, "deploy"),
+    (Kind::StatefulSet, "sts"),
+    (Kind::DaemonSet, "ds"),
+    (Kind::Job, "job"),
+    (Kind::Pod, "po"),
+    (Kind::Service, "svc"),
+    (Kind::Ingress, "ing"),
+];
+
+impl Kind {
+    /// The path of its API group, its plural, and whether it is namespaced.
+    #[rustfmt::skip]
+    pub(crate) fn resource(self) -> (&'static str, &'static str, bool) {
+        const CORE: &str = "/api/v1";
+        const APPS: &str = "/apis/apps/v1";
+        const NETWORKING: &str = "/apis/networking.k8s.io/v1";
+        const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
+        match self {
+            Self::Node => (CORE, "nodes", false),
+            Self::PersistentVolumeClaim => (CORE, "persistentvolumeclaims", true),
+            Self::Deployment => (APPS, "deployments", true),
+            Self::StatefulSet => (APPS, "statefulsets", true),
+            Self::DaemonSet => (APPS, "daemonsets", true),
+            Self::Job => ("/apis/batch/v1", "jobs", true),
+            Self::Pod => (CORE, "pods", true),
+            Self::Service => (CORE, "services", true),
+            Self::Ingress => (NETWORKING, "ingresses", true),
+            Self::ConfigMap => (CORE, "configmaps", true),
+            Self::EndpointSlice => ("/apis/discovery.k8s.io/v1", "endpointslices", true),
+            Self::Event => (CORE, "events", true),
+            Self::IngressClass => (NETWORKING, "ingressclasses", false),
+            Self::Lease => ("/apis/coordination.k8s.io/v1", "leases", true),
+            Self::MutatingWebhookConfiguration => (ADMISSION, "mutatingwebhookconfigurations", false),
+            Self::Namespace => (CORE, "namespaces", false),
+            Self::NetworkPolicy => (NETWORKING, "networkpolicies", true),
+            Self::NodeMetrics => ("/apis/metrics.k8s.io/v1beta1", "nodes", false),
+            Self::PersistentVolume => (CORE, "persistentvolumes", false),
+            Self::ReplicaSet => (APPS, "replicasets", true),
+            Self::Secret => (CORE, "secrets", true),
+            Self::StorageClass => ("/apis/storage.k8s.io/v1", "storageclasses", false),
+            Self::ValidatingWebhookConfiguration => (ADMISSION, "validatingwebhookconfigurations", false),
+        }
+    }
+
+    pub(crate) fn lowercase(self) -> String {
+        self.to_string().to_lowercase()
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, out)
+    }
+}
+
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+pub enum SubjectError {
+    #[error("{0:?} is not KIND/NAME, such as pod/web")]
+    Format(String),
+    #[error(
+        "cannot explain the kind {0:?}: use pod, deployment, statefulset, daemonset, job, service, ingress, pvc or node"
+    )]
+    Kind(String),
+    #[error("{0:?} is not a valid name")]
+    Name(String),
+}
+
+/// The object that a diagnosis is about.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Subject {
+    pub kind: Kind,
+    /// Empty for a Node.
+    pub namespace: String,
+    pub name: String,
+}
+
+impl Subject {
+    /// Reads `KIND/NAME` as kubectl does: singular, plural or short, in any case, with or without the API group.
+    pub fn parse(text: &str, namespace: &str) -> Result<Self, SubjectError> {
+        let (given, name) = text
+            .split_once('/')
+            .ok_or_else(|| SubjectError::Format(text.to_owned()))?;
+        let lowercase = given.to_lowercase();
+        let (word, group) = lowercase.split_once('.').unwrap_or((&lowercase, ""));
+        let is_meant = |(kind, short): &&(Kind, &str)| {
+            let (path, plural, _) = kind.resource();
+            path.contains(group.trim_start_matches("v1."))
+                && [short, plural, &kind.lowercase()].contains(&word)
+        };
+        let Some(&(kind, _)) = SUBJECTS.iter().find(is_meant) else {
+            return Err(SubjectError::Kind(given.to_owned()));
+        };
+        check_name(name)?;
+        let namespace = match kind {
+            Kind::Node => "",
+            _ => check_name(namespace)?,
+        };
+        Ok(Self {
+            kind,
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        })
+    }
+
+    pub(crate) fn of(kind: Kind, object: &Value) -> Self {
+        Self {
+            kind,
+            namespace: object.namespace().to_owned(),
+            name: object.name().to_owned(),
+        }
+    }
+
+    /// `pod/web -n default`, for commands.
+    pub fn arguments(&self) -> String {
+        match self.namespace.as_str() {
+            "" => self.to_string(),
+            namespace => format!("{self} -n {namespace}"),
+        }
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}/{}", self.kind.lowercase(), self.name)
+    }
+}
+
+/// Names end up in paths and in commands that the user will paste.
+pub fn check_name(name: &str) -> Result<&str, SubjectError> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-.".contains(c);
+    let starts_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());
+    match starts_well && name.len() <= 253 && name.chars().all(is_allowed) {
+        true => Ok(name),
+        false => Err(SubjectError::Name(name.to_owned())),
+    }
+}

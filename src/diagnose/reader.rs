@@ -1,0 +1,235 @@
+//! The rules' view of the facts. It records what they asked for in vain, and how far they got.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use crate::facts::{Fact, Facts, Failure, Query};
+use crate::json::{Json, event_time};
+use crate::kind::{Kind, Subject};
+use crate::report::{Diagnosis, Finding, Layer, State, Step};
+
+/// A fact that a rule depends on is missing; the reader knows which.
+pub(crate) struct Unseen;
+
+pub(crate) type Outcome = Result<Option<Finding>, Unseen>;
+pub(crate) type Check = fn(&Reader<'_>, &Value) -> Outcome;
+/// A check and the layer that it vouches for; `Layer::None` for one that follows the chain to other objects.
+pub(crate) type Rule = (Layer, Check);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Need {
+    /// Sharpens a verdict.
+    Detail,
+    /// No verdict without it.
+    Required,
+}
+
+/// The queries that rules have read and that have no response yet.
+pub(crate) type Pending = RefCell<BTreeMap<Query, Need>>;
+
+pub(crate) struct Reader<'a> {
+    pub(crate) facts: &'a Facts,
+    pending: &'a Pending,
+    /// Of the subject.
+    namespace: String,
+    gaps: RefCell<BTreeMap<Query, (Need, Failure)>>,
+    steps: RefCell<Vec<Step>>,
+    notes: RefCell<Vec<String>>,
+}
+
+impl<'a> Reader<'a> {
+    pub(crate) fn new(facts: &'a Facts, pending: &'a Pending, namespace: &str) -> Self {
+        Self {
+            facts,
+            pending,
+            namespace: namespace.to_owned(),
+            gaps: RefCell::default(),
+            steps: RefCell::default(),
+            notes: RefCell::default(),
+        }
+    }
+
+    /// For rules to which a failure means something. It counts as a gap only if they call [`Self::gap`].
+    pub(crate) fn fact(&self, query: &Query, need: Need) -> Result<&'a Fact, Unseen> {
+        self.facts.known.get(query).ok_or_else(|| {
+            let mut pending = self.pending.borrow_mut();
+            let entry = pending.entry(query.clone()).or_insert(need);
+            *entry = need.max(*entry);
+            Unseen
+        })
+    }
+
+    pub(crate) fn gap(&self, query: Query, need: Need, failure: &Failure) -> Unseen {
+        // A user who is confined to a namespace still gets a verdict on what is in it.
+        let is_own = matches!(&query, Query::Get(_, namespace, _) | Query::List(_, namespace) if *namespace == self.namespace);
+        let need = match failure.code() {
+            Some(403) if !is_own => Need::Detail,
+            _ => need,
+        };
+        let mut gaps = self.gaps.borrow_mut();
+        let entry = gaps.entry(query).or_insert((need, failure.clone()));
+        entry.0 = need.max(entry.0);
+        Unseen
+    }
+
+    /// An overview is only as complete as the diagnoses in it, which answer for their own required facts.
+    pub(crate) fn inherit_gaps(&self, other: &Self) {
+        for (query, (_, failure)) in &*other.gaps.borrow() {
+            self.gap(query.clone(), Need::Detail, failure);
+        }
+    }
+
+    pub(crate) fn read(&self, query: Query, need: Need) -> Result<&'a Value, Unseen> {
+        let fact = self.fact(&query, need)?.as_ref();
+        fact.map_err(|failure| self.gap(query, need, failure))
+    }
+
+    /// `None` if the object does not exist.
+    pub(crate) fn lookup(
+        &self,
+        (kind, namespace, name): (Kind, &str, &str),
+        need: Need,
+    ) -> Result<Option<&'a Value>, Unseen> {
+        let query = Query::Get(kind, namespace.to_owned(), name.to_owned());
+        match self.fact(&query, need)? {
+            Ok(object) => Ok(Some(object)),
+            Err(Failure::Status(404, _)) => Ok(None),
+            Err(failure) => Err(self.gap(query, need, failure)),
+        }
+    }
+
+    pub(crate) fn get(
+        &self,
+        kind: Kind,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<&'a Value>, Unseen> {
+        self.lookup((kind, namespace, name), Need::Required)
+    }
+
+    pub(crate) fn list(&self, kind: Kind, namespace: &str) -> Result<&'a [Value], Unseen> {
+        let list = self.read(Query::List(kind, namespace.to_owned()), Need::Required)?;
+        Ok(list.list("items"))
+    }
+
+    /// Empty if it cannot be read.
+    pub(crate) fn list_detail(&self, kind: Kind, namespace: &str) -> &'a [Value] {
+        let list = self.read(Query::List(kind, namespace.to_owned()), Need::Detail);
+        list.map_or(&[], |list| list.list("items"))
+    }
+
+    /// The events about an object, newest first.
+    pub(crate) fn events(&self, object: &Value) -> Vec<&'a Value> {
+        let is_about = |event: &&Value| match object.namespace() {
+            // Kubelets put the node's name in place of its UID.
+            "" => {
+                event.text("involvedObject.kind") == "Node"
+                    && event.text("involvedObject.name") == object.name()
+            }
+            _ => event.text("involvedObject.uid") == object.text("metadata.uid"),
+        };
+        let namespace = Some(object.namespace()).filter(|name| !name.is_empty());
+        let all = self.list_detail(Kind::Event, namespace.unwrap_or("default"));
+        let mut events: Vec<&Value> = all.iter().rev().filter(is_about).collect();
+        events.sort_by_cached_key(|event| std::cmp::Reverse(event_time(event)));
+        events
+    }
+
+    /// The newest event with one of these reasons.
+    pub(crate) fn event(&self, object: &Value, reasons: &[&str]) -> Option<&'a Value> {
+        let mut events = self.events(object).into_iter();
+        events.find(|event| reasons.contains(&event.text("reason")))
+    }
+
+    /// Seconds since a timestamp of the object.
+    pub(crate) fn age(&self, object: &Value, path: &str) -> Option<i64> {
+        Some(self.facts.now - object.time(path)?)
+    }
+
+    /// Evidence for a healthy verdict.
+    pub(crate) fn note(&self, note: String) {
+        let mut notes = self.notes.borrow_mut();
+        if !notes.contains(&note) {
+            notes.push(note);
+        }
+    }
+
+    /// Applies rules in order, up to the first that finds something.
+    pub(crate) fn apply(&self, rules: &[Rule], object: &Value) -> Option<Finding> {
+        let mut found = None;
+        for &(layer, check) in rules {
+            let state = match found.is_none().then(|| check(self, object)) {
+                None => State::Skipped,
+                Some(Err(Unseen)) => State::Unseen,
+                Some(Ok(None)) => State::Ok,
+                Some(Ok(finding)) => {
+                    found = finding;
+                    State::Skipped
+                }
+            };
+            self.record(layer, state);
+        }
+        found
+    }
+
+    /// Like [`Self::apply`], and names the object in the finding's path.
+    pub(crate) fn follow(&self, kind: Kind, rules: &[Rule], object: &Value) -> Option<Finding> {
+        let mut finding = self.apply(rules, object)?;
+        finding.path.insert(0, Subject::of(kind, object));
+        Some(finding)
+    }
+
+    fn record(&self, layer: Layer, state: State) {
+        let mut steps = self.steps.borrow_mut();
+        match steps.iter_mut().find(|step| step.layer == layer) {
+            Some(step) => step.state = state.max(step.state),
+            None if layer == Layer::None => {}
+            None => steps.push(Step { layer, state }),
+        }
+    }
+
+    /// `healthy` is the cause if nothing was found and everything was seen.
+    pub(crate) fn conclude(
+        self,
+        subject: Option<Subject>,
+        finding: Option<Finding>,
+        healthy: String,
+    ) -> Diagnosis {
+        let gaps = self.gaps.take();
+        let blocking = gaps.iter().find(|(_, (need, _))| *need == Need::Required);
+        let finding = finding.or_else(|| {
+            let (query, (_, failure)) = blocking?;
+            Some(crate::rules::cluster::unreadable(&self, query, failure))
+        });
+        let mut finding = finding.unwrap_or_else(|| {
+            let cause = match gaps.is_empty() {
+                true => healthy,
+                false => format!(
+                    "Nothing is wrong in what could be checked, which leaves out {}",
+                    crate::json::join(gaps.keys())
+                ),
+            };
+            let next = subject.as_ref().map_or_else(
+                || "kubectl get events -A".to_owned(),
+                |subject| format!("kubectl describe {}", subject.arguments()),
+            );
+            Finding::new(Layer::None, cause, next).all(self.notes.take())
+        });
+        self.record(finding.layer, State::Broken);
+        let unseen = gaps.iter();
+        let unseen = unseen.map(|(query, (_, failure))| format!("not seen: {query}: {failure}"));
+        finding.evidence.extend(unseen);
+        let mut chain = self.steps.take();
+        chain.sort_by_key(|step| step.layer);
+        // Some rules of later layers run early, but only all of them vouch for a layer.
+        for step in chain.iter_mut().filter(|step| step.layer > finding.layer) {
+            step.state = State::Skipped;
+        }
+        Diagnosis {
+            is_partial: !gaps.is_empty(),
+            ..Diagnosis::new(subject, finding, chain)
+        }
+    }
+}

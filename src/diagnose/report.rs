@@ -1,0 +1,231 @@
+//! The result of a diagnosis, and its text and JSON forms.
+
+use std::fmt::{self, Write as _};
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::json::Json;
+use crate::kind::Subject;
+
+const MAX_LINE: usize = 1000;
+
+/// Where a cause lies, in the order of the chain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Layer {
+    Api,
+    Store,
+    Controller,
+    Scheduler,
+    Storage,
+    Node,
+    Image,
+    Config,
+    Container,
+    Probe,
+    Service,
+    Policy,
+    Dns,
+    Ingress,
+    None,
+}
+
+impl fmt::Display for Layer {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// Of several checks of one layer, the greatest counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    /// The diagnosis ended before this layer.
+    Skipped,
+    Ok,
+    Unseen,
+    Broken,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct Step {
+    pub layer: Layer,
+    pub state: State,
+}
+
+/// What a rule found. It serializes as the JSON of `sampan why`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    pub layer: Layer,
+    pub cause: String,
+    pub evidence: Vec<String>,
+    pub next: String,
+    /// From the subject to the object in which the cause lies.
+    #[serde(skip)]
+    pub path: Vec<Subject>,
+}
+
+impl Finding {
+    pub fn new(layer: Layer, cause: impl Into<String>, next: impl Into<String>) -> Self {
+        Self {
+            layer,
+            cause: cause.into(),
+            evidence: Vec::new(),
+            next: next.into(),
+            path: Vec::new(),
+        }
+    }
+
+    pub(crate) fn with(self, evidence: impl Into<String>) -> Self {
+        self.all([evidence.into()])
+    }
+
+    pub(crate) fn all(mut self, evidence: impl IntoIterator<Item = String>) -> Self {
+        self.evidence.extend(evidence);
+        self
+    }
+
+    pub(crate) fn event(self, event: Option<&Value>) -> Self {
+        self.all(event.map(|event| {
+            let times = match event.int("count") {
+                count @ 2.. => format!(" (x{count})"),
+                _ => String::new(),
+            };
+            let (reason, message) = (event.text("reason"), event.text("message"));
+            format!("event {reason}{times}: {message}")
+        }))
+    }
+
+    pub(crate) fn condition(self, condition: Option<&Value>) -> Self {
+        self.all(condition.map(|one| {
+            let state = format!("condition {}={}", one.text("type"), one.text("status"));
+            let parts = [&state, one.text("reason"), one.text("message")];
+            let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+            parts.join(": ")
+        }))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Diagnosis {
+    /// `None` for the cluster itself.
+    pub subject: Option<Subject>,
+    pub finding: Finding,
+    pub chain: Vec<Step>,
+    /// Whether something could not be read.
+    pub is_partial: bool,
+}
+
+impl Diagnosis {
+    pub fn new(subject: Option<Subject>, mut finding: Finding, chain: Vec<Step>) -> Self {
+        finding.cause = one_line(finding.cause.trim_end_matches(['.', ' ', '\n'])) + ".";
+        finding.next = one_line(&finding.next);
+        for line in &mut finding.evidence {
+            *line = one_line(line);
+        }
+        Self {
+            subject,
+            finding,
+            chain,
+            is_partial: false,
+        }
+    }
+
+    pub fn is_healthy(&self) -> bool {
+        self.finding.layer == Layer::None
+    }
+
+    fn title(&self) -> String {
+        let subject = self.subject.as_ref();
+        subject.map_or_else(|| "cluster".to_owned(), Subject::arguments)
+    }
+}
+
+/// Messages and log lines come from workloads: they must not steer a terminal or fake a line of the report.
+fn one_line(text: &str) -> String {
+    let mut line = String::new();
+    for (index, character) in text.trim_end().chars().enumerate() {
+        match character {
+            _ if index == MAX_LINE => return line + "…",
+            '\n' | '\r' | '\t' => line.push(' '),
+            '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
+                line.extend(character.escape_unicode());
+            }
+            _ if character.is_control() => line.extend(character.escape_unicode()),
+            _ => line.push(character),
+        }
+    }
+    line
+}
+
+impl fmt::Display for Diagnosis {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let finding = &self.finding;
+        out.write_str(&self.title())?;
+        for step in finding.path.iter().skip(1) {
+            write!(out, " → {step}")?;
+        }
+        writeln!(out, "\n  layer:    {}", finding.layer)?;
+        writeln!(out, "  cause:    {}", finding.cause)?;
+        for (index, line) in finding.evidence.iter().enumerate() {
+            let label = if index == 0 { "evidence:" } else { "" };
+            writeln!(out, "  {label:9} {line}")?;
+        }
+        let mut chain = String::new();
+        for step in &self.chain {
+            match step.state {
+                State::Skipped => {}
+                State::Ok => write!(chain, "  {} ✓", step.layer)?,
+                State::Unseen => write!(chain, "  {} ?", step.layer)?,
+                State::Broken => write!(chain, "  {} ✗", step.layer)?,
+            }
+        }
+        if !chain.is_empty() {
+            writeln!(out, "  checked:{chain}")?;
+        }
+        write!(out, "  next:     {}", finding.next)
+    }
+}
+
+/// The diagnoses of a whole cluster or namespace.
+#[derive(Debug, Clone)]
+pub struct Overview {
+    /// The unhealthy first, and among them causes before their symptoms.
+    pub diagnoses: Vec<Diagnosis>,
+    /// The verdict if none is unhealthy.
+    pub healthy: Diagnosis,
+}
+
+impl Overview {
+    pub fn unhealthy(&self) -> impl Iterator<Item = &Diagnosis> {
+        self.diagnoses.iter().filter(|one| !one.is_healthy())
+    }
+
+    pub fn is_healthy(&self) -> bool {
+        self.unhealthy().next().is_none()
+    }
+
+    /// The fields of the first problem, and all problems under `problems`.
+    pub fn to_json(&self) -> Value {
+        let problem = |one: &Diagnosis| {
+            let mut entry = json!(one.finding);
+            entry["object"] = json!(one.subject);
+            entry
+        };
+        let first = self.unhealthy().next().unwrap_or(&self.healthy);
+        let mut all = json!(first.finding);
+        all["problems"] = self.unhealthy().map(problem).collect();
+        all
+    }
+}
+
+impl fmt::Display for Overview {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_healthy() {
+            return self.healthy.fmt(out);
+        }
+        let all: Vec<String> = self.unhealthy().map(ToString::to_string).collect();
+        out.write_str(&all.join("\n\n"))
+    }
+}

@@ -1,0 +1,136 @@
+//! One small rule per cause, in one table per kind. Within a table, causes come before their symptoms.
+
+mod claim;
+pub(crate) mod cluster;
+mod container;
+mod dns;
+mod ingress;
+mod node;
+mod pod;
+mod policy;
+mod scheduling;
+pub(crate) mod service;
+mod workload;
+
+use serde_json::Value;
+
+use crate::facts::Facts;
+use crate::json::{Json, join, plain};
+use crate::kind::{Kind, SUBJECTS, Subject};
+use crate::reader::{Outcome, Pending, Reader, Rule};
+use crate::report::{Diagnosis, Finding, Layer, Overview};
+
+fn rules_of(kind: Kind) -> &'static [Rule] {
+    match kind {
+        Kind::Node => node::RULES,
+        Kind::PersistentVolumeClaim => claim::RULES,
+        Kind::Deployment => workload::DEPLOYMENT,
+        Kind::StatefulSet => workload::STATEFUL_SET,
+        Kind::DaemonSet => workload::DAEMON_SET,
+        Kind::Job => workload::JOB,
+        Kind::Pod => pod::RULES,
+        Kind::Service => service::RULES,
+        Kind::Ingress => ingress::RULES,
+        _ => &[],
+    }
+}
+
+fn examine(reader: &Reader<'_>, kind: Kind, object: &Value) -> Option<Finding> {
+    reader.follow(kind, rules_of(kind), object)
+}
+
+pub(crate) fn diagnose(facts: &Facts, pending: &Pending, subject: &Subject) -> Diagnosis {
+    let reader = Reader::new(facts, pending, &subject.namespace);
+    let finding = reader.apply(cluster::SERVING, &Value::Null).or_else(|| {
+        let Subject {
+            kind,
+            namespace,
+            name,
+        } = subject;
+        match reader.get(*kind, namespace, name).ok()? {
+            Some(object) => examine(&reader, *kind, object),
+            None => Some(absent(subject)),
+        }
+    });
+    conclude(reader, subject.clone(), finding)
+}
+
+fn conclude(reader: Reader<'_>, subject: Subject, finding: Option<Finding>) -> Diagnosis {
+    let healthy = format!("{} {} is healthy", subject.kind, subject.name);
+    reader.conclude(Some(subject), finding, healthy)
+}
+
+fn absent(subject: &Subject) -> Finding {
+    let place = match subject.namespace.as_str() {
+        "" => String::new(),
+        namespace => format!(" in namespace {namespace}"),
+    };
+    let cause = format!("{} {} does not exist{place}", subject.kind, subject.name);
+    let next = format!("kubectl get {} -A", subject.kind.resource().1);
+    Finding::new(Layer::Api, cause, next).with("the API server responded with 404 Not Found")
+}
+
+pub(crate) fn overview(facts: &Facts, pending: &Pending, namespace: &str) -> Overview {
+    let reader = Reader::new(facts, pending, namespace);
+    let mut diagnoses = Vec::new();
+    let outage = reader.apply(cluster::SERVING, &Value::Null);
+    if outage.is_none() {
+        for rule in cluster::COMPONENTS {
+            if let Some(finding) = reader.apply(&[*rule], &Value::Null) {
+                diagnoses.push(Diagnosis::new(None, finding, Vec::new()));
+            }
+        }
+        for (kind, _) in SUBJECTS {
+            let scope = if kind == Kind::Node { "" } else { namespace };
+            let objects = reader.list(kind, scope).unwrap_or_default().iter();
+            for object in objects.filter(|one| kind != Kind::Pod || !is_covered(&reader, one)) {
+                let own = Reader::new(facts, pending, object.namespace());
+                own.apply(cluster::SERVING, &Value::Null);
+                let finding = examine(&own, kind, object);
+                reader.inherit_gaps(&own);
+                diagnoses.push(conclude(own, Subject::of(kind, object), finding));
+            }
+        }
+    }
+    let count = diagnoses.len();
+    let healthy = reader.conclude(None, outage, format!("All {count} objects are healthy"));
+    if !healthy.is_healthy() {
+        diagnoses.insert(0, healthy.clone());
+    }
+    diagnoses.sort_by_key(Diagnosis::is_healthy);
+    Overview { diagnoses, healthy }
+}
+
+/// Whether the diagnosis of a workload includes this Pod. One that is stuck in deletion has been replaced there.
+fn is_covered(reader: &Reader<'_>, pod: &Value) -> bool {
+    const STUCK_SECONDS: i64 = 30;
+    if reader.age(pod, "metadata.deletionTimestamp") > Some(STUCK_SECONDS) {
+        return false;
+    }
+    match pod.controller().map(|owner| owner.text("kind")) {
+        Some("ReplicaSet") => pod.has("metadata.labels.pod-template-hash"),
+        Some("StatefulSet" | "DaemonSet" | "Job") => true,
+        _ => false,
+    }
+}
+
+/// `kubectl VERB KIND/NAME -n NAMESPACE`.
+fn kubectl(verb: &str, kind: Kind, object: &Value) -> String {
+    format!("kubectl {verb} {}", Subject::of(kind, object).arguments())
+}
+
+/// An object that is deleted, and still there because of its finalizers.
+fn finalizers(kind: Kind, object: &Value) -> Outcome {
+    let finalizers = object.list("metadata.finalizers");
+    if !object.is_deleting() || finalizers.is_empty() {
+        return Ok(None);
+    }
+    let cause = format!(
+        "{kind} {} is deleted, but the controller of its finalizer {} has not released it",
+        object.name(),
+        join(finalizers.iter().map(plain))
+    );
+    let finding = Finding::new(Layer::Controller, cause, kubectl("describe", kind, object));
+    let since = object.text("metadata.deletionTimestamp");
+    Ok(Some(finding.with(format!("deletionTimestamp: {since}"))))
+}

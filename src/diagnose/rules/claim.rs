@@ -1,0 +1,330 @@
+//! PersistentVolumeClaims, and the Pods that wait for them.
+
+use serde_json::{Value, json};
+
+use super::{cluster, finalizers, kubectl, node, pod, scheduling};
+use crate::json::{Json, join, selects};
+use crate::kind::Kind;
+use crate::reader::{Need, Outcome, Reader, Rule, Unseen};
+use crate::report::{Finding, Layer};
+
+const CLAIM: Kind = Kind::PersistentVolumeClaim;
+const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+
+pub(super) const RULES: &[Rule] = &[
+    (
+        Layer::None,
+        |reader, claim| Ok(reader.apply(BINDING, claim)),
+    ),
+    (Layer::None, volume_node),
+    (Layer::None, first_consumer),
+];
+
+/// What keeps a claim from its volume, whichever Pod uses it.
+const BINDING: &[Rule] = &[
+    (Layer::Storage, deleted),
+    (Layer::Storage, lost),
+    (Layer::Storage, missing_class),
+    (Layer::Storage, unbound),
+];
+
+fn claim_names(pod: &Value) -> impl Iterator<Item = (String, bool)> {
+    pod.list("spec.volumes").iter().filter_map(|volume| {
+        match volume.at("persistentVolumeClaim.claimName").as_str() {
+            Some(name) => Some((name.to_owned(), false)),
+            None if volume.has("ephemeral") => {
+                Some((format!("{}-{}", pod.name(), volume.text("name")), true))
+            }
+            None => None,
+        }
+    })
+}
+
+fn consumers<'a>(reader: &Reader<'a>, claim: &Value) -> Result<Vec<&'a Value>, Unseen> {
+    let pods = reader.list(Kind::Pod, claim.namespace())?.iter();
+    let uses = |pod: &&Value| claim_names(pod).any(|(name, _)| name == claim.name());
+    Ok(pods.filter(uses).collect())
+}
+
+fn is_pending(claim: &Value) -> bool {
+    !["Bound", "Lost"].contains(&claim.text("status.phase"))
+}
+
+fn class_name(claim: &Value) -> &str {
+    let annotated = claim.annotation("volume.beta.kubernetes.io/storage-class");
+    annotated.unwrap_or(claim.text("spec.storageClassName"))
+}
+
+fn storage(claim: &Value, cause: String) -> Finding {
+    Finding::new(Layer::Storage, cause, kubectl("describe", CLAIM, claim)).with(format!(
+        "claim {} is {}",
+        claim.name(),
+        claim.text("status.phase")
+    ))
+}
+
+fn deleted(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    if !claim.is_deleting() {
+        return Ok(None);
+    }
+    let users = consumers(reader, claim)?;
+    if users.is_empty() {
+        return finalizers(CLAIM, claim);
+    }
+    let users = join(users.into_iter().map(Json::name));
+    let cause = format!(
+        "Claim {} is deleted, and stays only while Pod {users} uses it",
+        claim.name()
+    );
+    Ok(Some(storage(claim, cause)))
+}
+
+fn lost(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    let (name, volume) = (claim.name(), claim.text("spec.volumeName"));
+    if claim.text("status.phase") == "Lost" {
+        let cause = format!("Claim {name} has lost its volume {volume}");
+        return Ok(Some(
+            storage(claim, cause).event(reader.event(claim, &["ClaimLost", "ClaimMisbound"])),
+        ));
+    }
+    if volume.is_empty() || reader.get(Kind::PersistentVolume, "", volume)?.is_some() {
+        return Ok(None);
+    }
+    Ok(Some(storage(
+        claim,
+        format!("Claim {name} names the volume {volume}, which does not exist"),
+    )))
+}
+
+fn missing_class(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    let class = class_name(claim);
+    if !is_pending(claim) || class.is_empty() || claim.has("spec.volumeName") {
+        return Ok(None);
+    }
+    let classes = reader.list(Kind::StorageClass, "")?;
+    if classes.iter().any(|one| one.name() == class) {
+        return Ok(None);
+    }
+    let cause = format!(
+        "Claim {} asks for the StorageClass {class}, which does not exist",
+        claim.name()
+    );
+    let mut finding = storage(claim, cause).with(format!(
+        "StorageClasses: {}",
+        join(classes.iter().map(Json::name))
+    ));
+    finding.next = "kubectl get storageclasses".to_owned();
+    Ok(Some(
+        finding.event(reader.event(claim, &["ProvisioningFailed"])),
+    ))
+}
+
+fn class<'a>(reader: &Reader<'a>, claim: &Value) -> Option<&'a Value> {
+    let mut classes = reader.list_detail(Kind::StorageClass, "").iter();
+    classes.find(|one| one.name() == class_name(claim))
+}
+
+/// Whether the claim is pending by design, until the scheduler has chosen a node.
+fn awaits_consumer(reader: &Reader<'_>, claim: &Value) -> bool {
+    let is_deferred = || match class(reader, claim) {
+        Some(class) => class["volumeBindingMode"] == "WaitForFirstConsumer",
+        None => reader
+            .event(claim, &["WaitForFirstConsumer", "WaitForPodScheduled"])
+            .is_some(),
+    };
+    is_pending(claim)
+        && !claim.has("spec.volumeName")
+        && claim.annotation(SELECTED_NODE).is_none()
+        && is_deferred()
+}
+
+fn unbound(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    if !is_pending(claim) || awaits_consumer(reader, claim) {
+        return Ok(None);
+    }
+    let mut events = reader.events(claim).into_iter();
+    let warning = events.clone().find(|one| one["type"] == "Warning");
+    if let Some(finding) = cluster::missing(reader, cluster::CONTROLLERS) {
+        return Ok(Some(
+            finding.with(format!("claim {} is Pending", claim.name())),
+        ));
+    }
+    let provisioner =
+        class(reader, claim).map_or(NO_PROVISIONER, |class| class.text("provisioner"));
+    let why = match warning {
+        Some(event) => event.text("message").to_owned(),
+        None if class(reader, claim).is_none() && !class_name(claim).is_empty() => {
+            format!(
+                "no volume of the StorageClass {} is available",
+                class_name(claim)
+            )
+        }
+        None if provisioner == NO_PROVISIONER => {
+            "no PersistentVolume matches it, and it has no StorageClass that provisions one"
+                .to_owned()
+        }
+        None => format!("the provisioner {provisioner} has not created its volume"),
+    };
+    let cause = format!("Claim {} is not bound: {why}", claim.name());
+    Ok(Some(storage(claim, cause).event(warning.or(events.next()))))
+}
+
+/// The nodes that reach a claim's volume; `None` if it has no volume, or one without node affinity.
+fn volume_nodes<'a>(reader: &Reader<'a>, claim: &Value) -> Result<Option<Vec<&'a Value>>, Unseen> {
+    let volume = match claim.text("spec.volumeName") {
+        "" => None,
+        name => reader.get(Kind::PersistentVolume, "", name)?,
+    };
+    let terms = volume.map_or(&[][..], |one| {
+        one.list("spec.nodeAffinity.required.nodeSelectorTerms")
+    });
+    if terms.is_empty() {
+        return Ok(None);
+    }
+    let reaches = |node: &&Value| {
+        terms.iter().any(|term| {
+            let fields = json!({"matchExpressions": term["matchFields"]});
+            let mut by_name = fields.list("matchExpressions").iter();
+            selects(term, node.at("metadata.labels"))
+                && by_name.all(|one| {
+                    one.list("values").contains(&node["metadata"]["name"])
+                        == (one["operator"] == "In")
+                })
+        })
+    };
+    Ok(Some(
+        reader
+            .list(Kind::Node, "")?
+            .iter()
+            .filter(reaches)
+            .collect(),
+    ))
+}
+
+fn volume_node(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    let (name, volume) = (claim.name(), claim.text("spec.volumeName"));
+    if !is_pending(claim) {
+        reader.note(format!("claim {name} is bound to volume {volume}"));
+    }
+    match volume_nodes(reader, claim)?.as_deref() {
+        Some([]) => {
+            let cause = format!(
+                "The volume {volume} of claim {name} is on a node that is not in the cluster"
+            );
+            Ok(Some(
+                storage(claim, cause).event(reader.event(claim, &["VolumeNodeGone"])),
+            ))
+        }
+        Some([only]) => Ok(reader.follow(Kind::Node, node::ALIVE, only)),
+        _ => Ok(None),
+    }
+}
+
+fn first_consumer(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    if !awaits_consumer(reader, claim) {
+        return Ok(None);
+    }
+    match consumers(reader, claim)?
+        .into_iter()
+        .find(|one| pod::is_pending(one))
+    {
+        Some(consumer) => Ok(reader.follow(Kind::Pod, pod::RUNNING, consumer)),
+        None => {
+            reader.note("it stays Pending until a Pod uses it (WaitForFirstConsumer)".to_owned());
+            Ok(None)
+        }
+    }
+}
+
+pub(super) fn of_pod(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    if !pod::is_pending(pod) {
+        return Ok(None);
+    }
+    for (name, is_ephemeral) in claim_names(pod) {
+        let Some(claim) = reader.get(CLAIM, pod.namespace(), &name)? else {
+            let cause = format!(
+                "Pod {} waits for the claim {name}, which does not exist",
+                pod.name()
+            );
+            let finding = Finding::new(
+                Layer::Storage,
+                cause,
+                format!("kubectl get pvc -n {}", pod.namespace()),
+            );
+            let stopped = is_ephemeral
+                .then(|| cluster::missing(reader, cluster::CONTROLLERS))
+                .flatten();
+            return Ok(Some(
+                stopped
+                    .unwrap_or(finding)
+                    .condition(scheduling::refusal(pod)),
+            ));
+        };
+        if let Some(finding) = reader.follow(CLAIM, BINDING, claim) {
+            return Ok(Some(finding.condition(scheduling::refusal(pod))));
+        }
+        if pod.has("spec.nodeName") && awaits_consumer(reader, claim) {
+            let cause = format!(
+                "Claim {name} waits for the scheduler, which Pod {} bypasses with nodeName: use a nodeSelector",
+                pod.name()
+            );
+            return Ok(Some(storage(claim, cause)));
+        }
+    }
+    Ok(None)
+}
+
+pub(super) fn volume_elsewhere(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    let refusal = scheduling::refusal(pod);
+    let message = refusal.map_or("", |one| one.text("message")).to_lowercase();
+    let is_about_volumes = ["volume", "free storage", "pvc"]
+        .iter()
+        .any(|word| message.contains(word));
+    let bound_to = pod.text("spec.nodeName");
+    if !pod::is_pending(pod) || (bound_to.is_empty() && !is_about_volumes) {
+        return Ok(None);
+    }
+    for (name, _) in claim_names(pod) {
+        let claim = reader.lookup((CLAIM, pod.namespace(), &name), Need::Required)?;
+        let Some((claim, Ok(Some(nodes)))) =
+            claim.map(|claim| (claim, volume_nodes(reader, claim)))
+        else {
+            continue;
+        };
+        if nodes.iter().any(|node| node.name() == bound_to) {
+            continue;
+        }
+        let place = match &nodes[..] {
+            [] => "a node that is not in the cluster".to_owned(),
+            nodes => format!(
+                "node {}, where the Pod cannot run",
+                join(nodes.iter().map(|node| node.name()))
+            ),
+        };
+        let volume = claim.text("spec.volumeName");
+        let cause = format!(
+            "The volume {volume} of claim {name}, which Pod {} uses, is on {place}",
+            pod.name()
+        );
+        let finding = Finding::new(
+            Layer::Storage,
+            cause,
+            format!("kubectl describe pv {volume}"),
+        );
+        return Ok(Some(
+            finding
+                .condition(refusal)
+                .event(reader.event(pod, &["FailedMount"])),
+        ));
+    }
+    Ok(refusal.map(|refusal| {
+        let claims = join(claim_names(pod).map(|one| one.0));
+        let cause = format!(
+            "No node can provide the claim {claims} of Pod {}: {}",
+            pod.name(),
+            refusal.text("message")
+        );
+        Finding::new(Layer::Storage, cause, "kubectl get pv").condition(Some(refusal))
+    }))
+}

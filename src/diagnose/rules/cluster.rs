@@ -1,0 +1,291 @@
+//! The API server, the store, admission and the components of the control plane.
+
+use serde_json::Value;
+
+use super::node;
+use crate::facts::{Failure, Query};
+use crate::json::{Json, join};
+use crate::kind::Kind;
+use crate::reader::{Need, Outcome, Reader, Rule, Unseen};
+use crate::report::{Finding, Layer};
+
+pub(super) const SCHEDULER: &str = "kube-scheduler";
+pub(super) const CONTROLLERS: &str = "kube-controller-manager";
+const STATUS: &str = "sudo sampan status   # on a server";
+const MEMBERS: &str = "sudo sampan member list   # on a server";
+
+/// Nothing else can be believed unless these pass.
+pub(super) const SERVING: &[Rule] = &[
+    (Layer::Api, api_server),
+    (Layer::Store, quorum),
+    (Layer::Store, store_writes),
+];
+
+/// Problems of the cluster that no single object shows.
+pub(super) const COMPONENTS: &[Rule] = &[
+    (Layer::Store, member_down),
+    (Layer::Api, webhook_without_backend),
+    (Layer::Controller, |reader, _| stopped(reader, CONTROLLERS)),
+    (Layer::Scheduler, |reader, _| stopped(reader, SCHEDULER)),
+];
+
+/// The text of `/readyz?verbose`, which comes with status 500 if a check fails.
+fn readyz<'a>(reader: &Reader<'a>) -> Result<&'a str, Unseen> {
+    match reader.fact(&Query::Readyz, Need::Required)? {
+        Ok(text) => Ok(text.as_str().unwrap_or_default()),
+        Err(Failure::Status(500, text)) if text.contains("[-]") => Ok(text),
+        Err(failure) => Err(reader.gap(Query::Readyz, Need::Required, failure)),
+    }
+}
+
+/// The names and reasons in the lines `[-]NAME failed: REASON`.
+fn failed_checks(readyz: &str) -> impl Iterator<Item = (&str, &str)> {
+    let lines = readyz.lines();
+    lines.filter_map(|line| line.split_once("[-]")?.1.split_once(" failed: "))
+}
+
+fn api_server(reader: &Reader<'_>, _: &Value) -> Outcome {
+    if let Err(failure) = reader.fact(&Query::Readyz, Need::Required)?
+        && !matches!(failure.code(), Some(403 | 500))
+    {
+        return Ok(Some(unreadable(reader, &Query::Readyz, failure)));
+    }
+    let names: Vec<&str> = failed_checks(readyz(reader)?).map(|one| one.0).collect();
+    let is_store = names.iter().any(|name| ["etcd", "raft"].contains(name));
+    let own = names.iter().filter(|name| !name.starts_with("part/"));
+    if is_store || own.clone().next().is_none() {
+        return Ok(None);
+    }
+    let finding = Finding::new(Layer::Api, "The API server is not ready", STATUS);
+    Ok(Some(finding.with(format!("/readyz fails: {}", join(own)))))
+}
+
+/// Why a query that a verdict depends on has failed.
+pub(crate) fn unreadable(reader: &Reader<'_>, query: &Query, failure: &Failure) -> Finding {
+    let server = &reader.facts.server;
+    let api = |cause: String, next: &str| Finding::new(Layer::Api, cause, next);
+    let finding = match failure {
+        Failure::Status(_, text) if text.contains("no quorum") => lost_quorum(),
+        Failure::Status(401, _) => api(
+            format!("The API server at {server} rejects the credentials of this kubeconfig"),
+            "kubectl auth whoami",
+        ),
+        Failure::Status(403, _) => api(
+            format!("Cannot tell: this kubeconfig is forbidden to read {query}"),
+            &match query {
+                Query::Get(_, namespace, _) | Query::List(_, namespace)
+                    if !namespace.is_empty() =>
+                {
+                    format!("kubectl auth can-i --list -n {namespace}")
+                }
+                Query::List(..) => "sampan why -n NAMESPACE".to_owned(),
+                _ => "kubectl auth can-i --list".to_owned(),
+            },
+        ),
+        Failure::Unreachable(text) if text.contains("certificate") => api(
+            format!("The certificate of the API server at {server} does not match this kubeconfig"),
+            "kubectl config view --minify",
+        ),
+        Failure::Unreachable(_) => {
+            api(format!("The API server at {server} is unreachable"), STATUS)
+        }
+        Failure::Timeout(_) => api(
+            format!("The API server at {server} does not respond"),
+            STATUS,
+        ),
+        Failure::Status(..) => api(
+            format!("Cannot tell: the API server fails to serve {query}"),
+            STATUS,
+        ),
+    };
+    match query {
+        Query::Readyz => finding.with(format!("GET /readyz: {failure}")),
+        // It is listed among what was not seen.
+        _ => finding,
+    }
+}
+
+fn lost_quorum() -> Finding {
+    let cause = "The store has lost its quorum: a majority of the servers is down or cut off";
+    Finding::new(Layer::Store, cause, MEMBERS)
+}
+
+/// Empty on a single server, and for whoever may not read them: `/readyz` tells the essentials.
+fn members<'a>(reader: &Reader<'a>) -> &'a [Value] {
+    match reader.fact(&Query::Members, Need::Detail) {
+        Ok(Ok(list)) => list.list("members"),
+        _ => &[],
+    }
+}
+
+fn describe_member(member: &Value) -> String {
+    let state = match member["responsive"].as_bool() {
+        Some(true) => "up",
+        Some(false) => "down",
+        None => "unknown",
+    };
+    let (name, address) = (member.text("name"), member.text("address"));
+    format!("member {name} at {address}: {state}")
+}
+
+pub(crate) fn lacks_quorum(members: &[Value]) -> bool {
+    let voters = members.iter().filter(|one| one["voter"] == true);
+    let up = voters.clone().filter(|one| one["responsive"] != false);
+    let has_leader = members.iter().any(|one| one["leader"] == true);
+    !members.is_empty() && (!has_leader || up.count() * 2 <= voters.count())
+}
+
+/// The members show the loss at once, `/readyz` only after five seconds.
+fn quorum(reader: &Reader<'_>, _: &Value) -> Outcome {
+    let members = members(reader);
+    Ok(lacks_quorum(members).then(|| lost_quorum().all(members.iter().map(describe_member))))
+}
+
+fn store_writes(reader: &Reader<'_>, _: &Value) -> Outcome {
+    let mut failed = failed_checks(readyz(reader)?);
+    let Some((name, _)) = failed.find(|(name, _)| ["raft", "etcd"].contains(name)) else {
+        return Ok(None);
+    };
+    let reason = match reader.fact(&Query::ReadyzCheck(name.to_owned()), Need::Detail) {
+        Ok(Err(Failure::Status(500, text))) => text.rsplit("error: ").next().unwrap_or_default(),
+        _ => "",
+    };
+    let finding = store_error(reader, reason).unwrap_or_else(|| {
+        let cause = match name {
+            "raft" if reason.is_empty() => "The store has no quorum or cannot write its files",
+            _ => "The store does not accept writes",
+        };
+        Finding::new(Layer::Store, cause, STATUS)
+    });
+    Ok(Some(
+        finding.with(format!("/readyz/{name} fails: {reason}")),
+    ))
+}
+
+fn store_error(reader: &Reader<'_>, message: &str) -> Option<Finding> {
+    if message.contains("no quorum") {
+        return Some(lost_quorum());
+    }
+    if !message.contains("disk of the database is full") {
+        return None;
+    }
+    let local = reader.facts.local.as_ref();
+    let files = local.is_some_and(|local| local.is_server);
+    let cause = match files.then(|| node::largest_files(reader)).flatten() {
+        Some(files) => format!("The disk of the store is full; the largest on it: {files}"),
+        None => "The disk of the store is full".to_owned(),
+    };
+    let next = format!("{}   # on the server", node::DISK_USAGE);
+    Some(Finding::new(Layer::Store, cause, next))
+}
+
+fn member_down(reader: &Reader<'_>, _: &Value) -> Outcome {
+    let members = members(reader);
+    let down = members.iter().filter(|one| one["responsive"] == false);
+    let names: Vec<&str> = down.map(|one| one.text("name")).collect();
+    Ok((!names.is_empty()).then(|| {
+        let cause = format!(
+            "Server {} is down; the others still have a quorum",
+            join(names)
+        );
+        Finding::new(Layer::Store, cause, MEMBERS).all(members.iter().map(describe_member))
+    }))
+}
+
+/// A component of the server that `/readyz` reports as failed.
+pub(super) fn stopped(reader: &Reader<'_>, component: &str) -> Outcome {
+    let mut failed = failed_checks(readyz(reader)?);
+    let found = failed.find(|(name, _)| name.strip_prefix("part/") == Some(component));
+    Ok(found.map(|(name, reason)| {
+        let cause = format!("{} not running: {reason}", title(component));
+        Finding::new(node::layer_of(component), cause, STATUS)
+            .with(format!("/readyz: [-]{name} failed: {reason}"))
+    }))
+}
+
+/// Failed or disabled. A replacement may run elsewhere, so this only explains work that was left undone.
+pub(super) fn missing(reader: &Reader<'_>, component: &str) -> Option<Finding> {
+    let text = readyz(reader).ok()?;
+    let is_disabled = text.contains("]part/") && !text.contains(&format!("]part/{component} "));
+    if !is_disabled {
+        return stopped(reader, component).ok()?;
+    }
+    let cause = format!(
+        "{} not running: it is disabled on this server",
+        title(component)
+    );
+    let finding = Finding::new(node::layer_of(component), cause, STATUS);
+    Some(finding.with(format!("/readyz lists no part/{component}")))
+}
+
+fn title(component: &str) -> String {
+    match component {
+        SCHEDULER => "The scheduler is".to_owned(),
+        CONTROLLERS => "The controller manager is".to_owned(),
+        other => format!("The component {other} is"),
+    }
+}
+
+/// Words in a refusal, where its cause lies, who refuses, and what to list next.
+#[rustfmt::skip]
+const REFUSALS: &[(&str, Layer, &str, &str)] = &[
+    ("failed calling webhook", Layer::Api, "An admission webhook is down, which blocks", "validatingwebhookconfigurations,mutatingwebhookconfigurations"),
+    ("admission webhook", Layer::Api, "An admission webhook denies", "validatingwebhookconfigurations,mutatingwebhookconfigurations"),
+    ("exceeded quota", Layer::Api, "A ResourceQuota is exceeded by", "resourcequota"),
+    ("quota", Layer::Api, "A ResourceQuota refuses", "resourcequota"),
+    ("violates PodSecurity", Layer::Api, "Pod Security admission refuses", "namespaces --show-labels"),
+    ("AdmissionPolicy", Layer::Api, "An admission policy denies", "validatingadmissionpolicies,validatingadmissionpolicybindings"),
+    ("usage per", Layer::Api, "A LimitRange refuses", "limitrange -o yaml"),
+    ("serviceaccount \"", Layer::Config, "A missing ServiceAccount blocks", "serviceaccounts"),
+    ("no PriorityClass", Layer::Config, "A missing PriorityClass blocks", "priorityclasses"),
+    ("RuntimeClass", Layer::Config, "A RuntimeClass blocks", "runtimeclasses"),
+    ("PersistentVolumeClaim", Layer::Storage, "A claim that cannot be created blocks", "pvc"),
+    ("", Layer::Api, "The API server refuses", "events"),
+];
+
+/// Explains the API server's response to a controller's create.
+pub(super) fn refusal(reader: &Reader<'_>, owner: &Value, message: &str) -> Option<Finding> {
+    if let Some(finding) = store_error(reader, message) {
+        return Some(finding);
+    }
+    let &(_, layer, who, list) = REFUSALS.iter().find(|row| message.contains(row.0))?;
+    let separators = [
+        "is forbidden: ",
+        "Internal error occurred: ",
+        "Error creating: ",
+    ];
+    let detail = separators.iter().find_map(|one| message.split_once(one));
+    let detail = detail.map_or(message, |(_, detail)| detail);
+    let cause = format!("{who} the Pods of {}: {detail}", owner.name());
+    let next = format!("kubectl get {list} -n {}", owner.namespace());
+    Some(Finding::new(layer, cause, next))
+}
+
+fn webhook_without_backend(reader: &Reader<'_>, _: &Value) -> Outcome {
+    let kinds = [
+        Kind::MutatingWebhookConfiguration,
+        Kind::ValidatingWebhookConfiguration,
+    ];
+    let configurations = kinds.map(|kind| reader.list_detail(kind, "")).into_iter();
+    for webhook in configurations
+        .flatten()
+        .flat_map(|one| one.list("webhooks"))
+    {
+        let service = webhook.at("clientConfig.service");
+        let (namespace, name) = (service.text("namespace"), service.text("name"));
+        if service.is_null()
+            || webhook["failurePolicy"] == "Ignore"
+            || !super::service::ready_endpoints(reader, namespace, name)?.is_empty()
+        {
+            continue;
+        }
+        let cause = format!(
+            "The admission webhook {} is down, so every request that it matches fails",
+            webhook.text("name")
+        );
+        let next = format!("sampan why service/{name} -n {namespace}");
+        let evidence = format!("Service {namespace}/{name} has no ready endpoint");
+        return Ok(Some(Finding::new(Layer::Api, cause, next).with(evidence)));
+    }
+    Ok(None)
+}

@@ -1,0 +1,325 @@
+//! The node: its kubelet, its runtime, its other components and its disk.
+
+use sampan_api::Quantity;
+use serde_json::Value;
+
+use super::{cluster, kubectl};
+use crate::facts::{Failure, Query};
+use crate::json::{Json, join};
+use crate::kind::Kind;
+use crate::reader::{Need, Outcome, Reader, Rule, Unseen};
+use crate::report::{Finding, Layer};
+
+pub(super) const DISK_USAGE: &str = "sudo du -xh --max-depth=4 / | sort -h | tail -20";
+/// Kubelets renew their Lease every 10 s.
+const STALE_LEASE_SECONDS: i64 = 15;
+
+pub(super) const RULES: &[Rule] = &[
+    (Layer::None, |reader, node| Ok(reader.apply(ALIVE, node))),
+    (Layer::Node, disk_full),
+    (Layer::Node, pressure),
+    (Layer::Node, kubelet_unreachable),
+    (Layer::Node, |reader, node| {
+        component_down(reader, node, |_| true)
+    }),
+    (Layer::Node, runtime_fails),
+    (Layer::Node, failed_checks),
+    (Layer::Node, cordoned),
+];
+
+/// Unless these pass, the status of the node's Pods is history.
+pub(super) const ALIVE: &[Rule] = &[
+    (Layer::Node, not_ready),
+    (Layer::Node, stale_lease),
+    (Layer::Node, |reader, node| {
+        component_down(reader, node, |name| {
+            ["kubelet", "containerd"].contains(&name)
+        })
+    }),
+];
+
+pub(super) fn layer_of(component: &str) -> Layer {
+    match component {
+        cluster::SCHEDULER => Layer::Scheduler,
+        cluster::CONTROLLERS | "helm-controller" | "manifests" => Layer::Controller,
+        "local-storage" | "local-storage-controller" => Layer::Storage,
+        "kube-proxy" | "servicelb" | "servicelb-controller" => Layer::Service,
+        "network-policy" => Layer::Policy,
+        "dns" => Layer::Dns,
+        "ingress" | "ingress-controller" => Layer::Ingress,
+        _ => Layer::Node,
+    }
+}
+
+pub(super) fn check_there(node: &str) -> String {
+    format!("sudo sampan check   # on node {node}")
+}
+
+fn finding(node: &Value, cause: String) -> Finding {
+    Finding::new(Layer::Node, cause, check_there(node.name()))
+}
+
+/// The last word about a component, if that is its failure.
+fn failure_event<'a>(reader: &Reader<'a>, node: &Value, component: &str) -> Option<&'a Value> {
+    let last = reader.events(node).into_iter().find(|event| {
+        event.text("reason").starts_with("Part")
+            && event.text("message").split(' ').next() == Some(component)
+    });
+    last.filter(|event| event["reason"] == "PartFailed")
+}
+
+fn not_ready(reader: &Reader<'_>, node: &Value) -> Outcome {
+    if node.is_ready() {
+        return Ok(None);
+    }
+    let (name, ready) = (node.name(), node.condition("Ready"));
+    let message = ready.map_or("", |ready| ready.text("message"));
+    let cause = match ready.map(|ready| ready.text("status")) {
+        None => format!("The kubelet of node {name} has never reported"),
+        Some("Unknown") => format!(
+            "The kubelet of node {name} has stopped reporting: it is stopped, or the machine is off or cut off"
+        ),
+        _ if message.contains("runtime is down") => {
+            format!(
+                "The container runtime of node {name} is down: {}",
+                message.rsplit("is down: ").next().unwrap_or(message)
+            )
+        }
+        _ => format!("Node {name} is not ready: {message}"),
+    };
+    // The pod network waits for a range that a controller assigns.
+    if message.contains("network")
+        && !node.has("spec.podCIDR")
+        && let Some(finding) = cluster::missing(reader, cluster::CONTROLLERS)
+    {
+        return Ok(Some(
+            finding
+                .with(format!("node {name} has no podCIDR"))
+                .condition(ready),
+        ));
+    }
+    let events = ["kubelet", "containerd", "network"].map(|one| failure_event(reader, node, one));
+    let finding = finding(node, cause).condition(ready);
+    Ok(Some(events.into_iter().fold(finding, Finding::event)))
+}
+
+/// The kubelet's response overrules the Lease, as this machine's clock may be wrong.
+fn stale_lease(reader: &Reader<'_>, node: &Value) -> Outcome {
+    let name = node.name();
+    let metrics = reader.fact(&Query::KubeletMetrics(name.to_owned()), Need::Required);
+    if matches!(metrics, Ok(Ok(_))) {
+        return Ok(None);
+    }
+    let lease = reader.lookup((Kind::Lease, "kube-node-lease", name), Need::Detail)?;
+    let age = lease.and_then(|lease| reader.age(lease, "spec.renewTime"));
+    Ok(age.filter(|age| *age > STALE_LEASE_SECONDS).map(|age| {
+        let cause = format!(
+            "The kubelet of node {name} has stopped reporting: it is stopped, or the machine is off or cut off"
+        );
+        finding(node, cause)
+            .with(format!("its Lease was last renewed {age} s ago"))
+            .event(failure_event(reader, node, "kubelet"))
+    }))
+}
+
+/// Within seconds of its stop, this is all that shows of a kubelet.
+pub(super) fn kubelet_unreachable(reader: &Reader<'_>, node: &Value) -> Outcome {
+    let query = Query::KubeletMetrics(node.name().to_owned());
+    let failure = match reader.fact(&query, Need::Required)? {
+        Ok(_) => return Ok(None),
+        Err(failure @ (Failure::Timeout(_) | Failure::Status(500 | 502..=504, _))) => failure,
+        Err(failure) => return Err(reader.gap(query, Need::Detail, failure)),
+    };
+    let cause = format!(
+        "The kubelet of node {} does not respond: it is stopped, or the API server cannot reach it",
+        node.name()
+    );
+    let finding = finding(node, cause).with(format!("GET /metrics of the kubelet: {failure}"));
+    Ok(Some(finding.event(failure_event(reader, node, "kubelet"))))
+}
+
+/// The summary needs the runtime, so it fails before the node's condition changes.
+fn runtime_fails(reader: &Reader<'_>, node: &Value) -> Outcome {
+    let query = Query::KubeletSummary(node.name().to_owned());
+    let Err(Failure::Status(500, error)) = reader.fact(&query, Need::Detail)? else {
+        return Ok(None);
+    };
+    let cause = format!(
+        "The container runtime of node {} is down: its kubelet gets no statistics",
+        node.name()
+    );
+    Ok(Some(finding(node, cause).with(format!(
+        "GET /stats/summary of the kubelet: {error}"
+    ))))
+}
+
+pub(super) fn metrics<'a>(reader: &Reader<'a>, node: &str) -> Result<&'a str, Unseen> {
+    let text = reader.read(Query::KubeletMetrics(node.to_owned()), Need::Detail)?;
+    Ok(text.as_str().unwrap_or_default())
+}
+
+pub(super) fn component_down(
+    reader: &Reader<'_>,
+    node: &Value,
+    matters: impl Fn(&str) -> bool,
+) -> Outcome {
+    let name = node.name();
+    let mut down = metrics(reader, name)?.lines().filter_map(|line| {
+        line.strip_prefix("sampan_part_up{part=\"")?
+            .strip_suffix("\"} 0")
+    });
+    Ok(down.find(|one| matters(one)).map(|component| {
+        let title = match component {
+            "containerd" => "The container runtime (containerd)".to_owned(),
+            "dns" => "Cluster DNS".to_owned(),
+            "kube-proxy" => "The service proxy (kube-proxy)".to_owned(),
+            other => format!("The component {other}"),
+        };
+        let cause = format!("{title} is down on node {name}");
+        Finding::new(layer_of(component), cause, check_there(name))
+            .with(format!("sampan_part_up{{part=\"{component}\"}} is 0"))
+            .event(failure_event(reader, node, component))
+    }))
+}
+
+/// For components that serve clients on every node.
+pub(super) fn component_down_anywhere(reader: &Reader<'_>, components: &[&str]) -> Outcome {
+    let nodes = reader.list(Kind::Node, "")?.iter();
+    let outcomes: Vec<Outcome> = nodes
+        .filter(|node| node.is_ready())
+        .map(|node| component_down(reader, node, |name| components.contains(&name)))
+        .collect();
+    let is_complete = outcomes.iter().all(Result::is_ok);
+    match outcomes.into_iter().flatten().flatten().next() {
+        None if !is_complete => Err(Unseen),
+        found => Ok(found),
+    }
+}
+
+fn size(bytes: i64) -> String {
+    match bytes {
+        1_073_741_824.. => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
+        _ => format!("{} MiB", bytes >> 20),
+    }
+}
+
+/// Of this machine.
+pub(super) fn largest_files(reader: &Reader<'_>) -> Option<String> {
+    let scan = reader.read(Query::LocalDisk, Need::Detail).ok()?;
+    let paths = scan.list("paths").iter();
+    let paths = join(paths.map(|one| format!("{} ({})", one.text("path"), size(one.int("bytes")))));
+    Some(match scan["complete"] == true {
+        true => paths,
+        false => format!("{paths}, in a partial scan"),
+    })
+}
+
+/// What uses the disk according to the kubelet, largest first.
+fn consumers(summary: &Value) -> Vec<(i64, String)> {
+    let pods = summary.list("pods").iter().map(|pod| {
+        let containers = pod.list("containers").iter();
+        let used = containers.map(|one| one.int("rootfs.usedBytes") + one.int("logs.usedBytes"));
+        let (namespace, name) = (pod.text("podRef.namespace"), pod.text("podRef.name"));
+        let used = pod.int("ephemeral-storage.usedBytes").max(used.sum());
+        (used, format!("Pod {namespace}/{name}"))
+    });
+    let mut all: Vec<(i64, String)> = pods.collect();
+    let images = summary.int("node.runtime.imageFs.usedBytes");
+    let used = summary.int("node.fs.usedBytes");
+    // Some kubelets report the whole file system as the images'.
+    if images < used {
+        all.push((images, "images".to_owned()));
+    }
+    let rest = used - all.iter().map(|one| one.0).sum::<i64>();
+    all.push((rest, "volumes and files of the host".to_owned()));
+    all.retain(|one| one.0 >= 1 << 20);
+    all.sort_by(|a, b| b.cmp(a));
+    all.truncate(3);
+    all
+}
+
+pub(super) fn disk_full(reader: &Reader<'_>, node: &Value) -> Outcome {
+    let (name, condition) = (node.name(), node.holds("DiskPressure"));
+    let summary = reader.read(Query::KubeletSummary(name.to_owned()), Need::Detail);
+    let summary = summary.unwrap_or(&Value::Null);
+    let disk = summary.at("node.fs");
+    let (free, capacity) = (disk.int("availableBytes"), disk.int("capacityBytes"));
+    if condition.is_none() && free >= capacity / 100 {
+        return Ok(None);
+    }
+    let eviction = reader.event(node, &["EvictionThresholdMet"]);
+    let local = reader.facts.local.as_ref();
+    let is_local = local.is_some_and(|local| local.name.as_deref() == Some(name));
+    let consumers = consumers(summary).into_iter();
+    let consumers = consumers.map(|(bytes, what)| format!("{what} ({})", size(bytes)));
+    let mut cause = format!("The disk of node {name} is full, or was in the last minutes");
+    if capacity > 0 {
+        cause += &format!("; it holds {}", join(consumers));
+    }
+    if let Some((_, pods)) = eviction.and_then(|one| one.text("message").split_once("consumers: "))
+    {
+        cause += &format!("; the largest Pods at the last eviction: {pods}");
+    }
+    if let Some(files) = is_local.then(|| largest_files(reader)).flatten() {
+        cause += &format!("; the largest paths: {files}");
+    }
+    let space = (capacity > 0).then(|| format!("{} of {} are free", size(free), size(capacity)));
+    let finding = Finding::new(
+        Layer::Node,
+        cause,
+        format!("{DISK_USAGE}   # on node {name}"),
+    );
+    Ok(Some(
+        finding.condition(condition).all(space).event(eviction),
+    ))
+}
+
+fn pressure(reader: &Reader<'_>, node: &Value) -> Outcome {
+    let kinds = [("MemoryPressure", "memory"), ("PIDPressure", "process IDs")];
+    Ok(kinds.iter().find_map(|(kind, resource)| {
+        let condition = node.holds(kind)?;
+        let cause = format!(
+            "Node {} is short of {resource} and evicts Pods",
+            node.name()
+        );
+        let finding = Finding::new(Layer::Node, cause, "kubectl top pods -A --sort-by=memory");
+        let eviction = reader.event(node, &["EvictionThresholdMet"]);
+        Some(finding.condition(Some(condition)).event(eviction))
+    }))
+}
+
+fn failed_checks(_: &Reader<'_>, node: &Value) -> Outcome {
+    let kinds = [
+        "NetworkUnavailable",
+        "PodNetworkObstructed",
+        "NodeCheckFailed",
+    ];
+    Ok(kinds.iter().find_map(|kind| {
+        let condition = node.holds(kind)?;
+        let message = condition.text("message");
+        let problem = message
+            .lines()
+            .find_map(|line| line.strip_prefix("problem: "));
+        let cause = format!(
+            "Node {} cannot run Pods properly: {}",
+            node.name(),
+            problem.unwrap_or(message)
+        );
+        Some(finding(node, cause).condition(Some(condition)))
+    }))
+}
+
+fn cordoned(reader: &Reader<'_>, node: &Value) -> Outcome {
+    if node.at("spec.unschedulable") != true {
+        let allocatable = |name: &str| {
+            let text = node.at("status.allocatable").text(name);
+            text.parse::<Quantity>().unwrap_or(Quantity::ZERO)
+        };
+        let (cpu, memory) = (allocatable("cpu"), size(allocatable("memory").value()));
+        reader.note(format!("Ready, with {cpu} CPUs and {memory} for Pods"));
+        return Ok(None);
+    }
+    let cause = format!("Node {} is cordoned, so it gets no new Pods", node.name());
+    let finding = Finding::new(Layer::Node, cause, kubectl("uncordon", Kind::Node, node));
+    Ok(Some(finding.with("spec.unschedulable: true")))
+}

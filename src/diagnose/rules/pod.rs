@@ -1,0 +1,294 @@
+//! A Pod, from its claims to its containers.
+
+use serde_json::Value;
+
+use super::{claim, container, dns, finalizers, kubectl, node, policy, scheduling};
+use crate::json::Json;
+use crate::kind::Kind;
+use crate::reader::{Check, Need, Outcome, Reader, Rule};
+use crate::report::{Finding, Layer};
+
+pub(super) const RULES: &[Rule] = &[
+    (Layer::None, |reader, pod| Ok(reader.apply(RUNNING, pod))),
+    (Layer::Policy, policy::dns_denied),
+    (Layer::Dns, dns::for_pod),
+];
+
+/// What keeps a Pod from being ready.
+pub(super) const RUNNING: &[Rule] = &[(Layer::None, |reader, pod| {
+    if pod.text("status.phase") == "Succeeded" && !pod.is_deleting() {
+        reader.note(format!("Pod {} has completed", pod.name()));
+        return Ok(None);
+    }
+    Ok(reader.apply(UNFINISHED, pod))
+})];
+
+const UNFINISHED: &[Rule] = &[
+    (Layer::None, evicted),
+    (Layer::Storage, claim::of_pod),
+    (Layer::Storage, claim::volume_elsewhere),
+    (Layer::Scheduler, scheduling::unschedulable),
+    (Layer::Scheduler, scheduling::unattended),
+    (Layer::Node, node_alive),
+    (Layer::None, terminating),
+    (Layer::Node, disk_full),
+    (Layer::Config, missing_volume_source),
+    (Layer::Storage, mount),
+    (Layer::Node, sandbox),
+    (Layer::Config, container::configuration),
+    (Layer::Image, container::image),
+    (Layer::Container, container::cannot_start),
+    (Layer::Container, container::out_of_memory),
+    (Layer::Probe, container::killed_by_probe),
+    (Layer::Container, container::exits),
+    (Layer::Node, |reader, pod| {
+        on_node(reader, pod, node::kubelet_unreachable)
+    }),
+    (Layer::Container, container::starting),
+    (Layer::Probe, container::failing_probe),
+    (Layer::Probe, not_ready),
+];
+
+pub(super) fn is_finished(pod: &Value) -> bool {
+    ["Succeeded", "Failed"].contains(&pod.text("status.phase"))
+}
+
+pub(super) fn is_pending(pod: &Value) -> bool {
+    pod.text("status.phase") == "Pending" && !pod.is_deleting()
+}
+
+fn describe(pod: &Value) -> String {
+    kubectl("describe", Kind::Pod, pod)
+}
+
+/// Applies a rule to the node of a Pod that still needs one.
+pub(super) fn on_node(reader: &Reader<'_>, pod: &Value, check: Check) -> Outcome {
+    let name = pod.text("spec.nodeName");
+    if name.is_empty() || is_finished(pod) {
+        return Ok(None);
+    }
+    let Some(node) = reader.get(Kind::Node, "", name)? else {
+        let cause = format!(
+            "Pod {} is bound to node {name}, which does not exist",
+            pod.name()
+        );
+        let finding = Finding::new(Layer::Node, cause, "kubectl get nodes");
+        return Ok(Some(finding.with(format!("spec.nodeName: {name}"))));
+    };
+    let mut finding = check(reader, node)?;
+    if let Some(finding) = &mut finding {
+        finding.path.insert(0, crate::Subject::of(Kind::Node, node));
+    }
+    Ok(finding)
+}
+
+fn node_alive(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    on_node(reader, pod, |reader, node| {
+        Ok(reader.apply(node::ALIVE, node))
+    })
+}
+
+/// A full disk stops no container that already runs.
+fn disk_full(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    let is_affected = container::statuses(pod).any(|one| {
+        let message = one.text("state.waiting.message");
+        message.contains("no space left on device")
+    });
+    match is_affected || is_pending(pod) {
+        true => on_node(reader, pod, node::disk_full),
+        false => Ok(None),
+    }
+}
+
+/// The kubelet has evicted or rejected the Pod, and says why in its status.
+fn evicted(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    let (reason, message) = (pod.text("status.reason"), pod.text("status.message"));
+    if pod.text("status.phase") != "Failed" || reason.is_empty() || pod.is_deleting() {
+        return Ok(None);
+    }
+    let (name, node_name) = (pod.name(), pod.text("spec.nodeName"));
+    let status = format!("status {reason}: {message}");
+    let is_disk = [
+        "DiskPressure",
+        "low on resource: ephemeral-storage",
+        "inodes",
+    ];
+    if is_disk.iter().any(|words| message.contains(words))
+        && let Ok(Some(node)) = reader.lookup((Kind::Node, "", node_name), Need::Detail)
+        && let Some(finding) = reader.follow(Kind::Node, &[(Layer::Node, node::disk_full)], node)
+    {
+        return Ok(Some(finding.with(status)));
+    }
+    let is_own_limit = reason == "DeadlineExceeded" || message.contains("exceed");
+    let (layer, verb) = match reason {
+        _ if is_own_limit => (Layer::Container, "was stopped at its own limit on"),
+        "Evicted" => (Layer::Node, "was evicted from"),
+        _ => (Layer::Node, "was rejected or stopped by"),
+    };
+    let cause = format!("Pod {name} {verb} node {node_name}: {message}");
+    Ok(Some(Finding::new(layer, cause, describe(pod)).with(status)))
+}
+
+fn terminating(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    if !pod.is_deleting() {
+        return Ok(None);
+    }
+    let runs = container::statuses(pod).any(|one| one.has("state.running"));
+    if let Some(finding) = finalizers(Kind::Pod, pod)?.filter(|_| !runs) {
+        return Ok(Some(finding));
+    }
+    if let Some(finding) = on_node(reader, pod, node::kubelet_unreachable).unwrap_or_default() {
+        return Ok(Some(finding));
+    }
+    // The timestamp is the end of the grace period.
+    let (name, late) = (pod.name(), reader.age(pod, "metadata.deletionTimestamp"));
+    let finding = match late.unwrap_or_default() {
+        late @ ..=0 => {
+            let cause = format!(
+                "Pod {name} is deleted, and its containers have {} s left to stop",
+                -late
+            );
+            Finding::new(Layer::Container, cause, describe(pod))
+        }
+        late => {
+            let cause =
+                format!("Pod {name} is deleted, but its kubelet is {late} s late in removing it");
+            Finding::new(
+                Layer::Node,
+                cause,
+                node::check_there(pod.text("spec.nodeName")),
+            )
+        }
+    };
+    let event = reader.event(
+        pod,
+        &[
+            "FailedKillPod",
+            "FailedUnMount",
+            "FailedPreStopHook",
+            "Killing",
+        ],
+    );
+    Ok(Some(finding.event(event)))
+}
+
+/// Whether the kubelet has yet to set up the Pod's volumes and sandbox.
+fn awaits_sandbox(pod: &Value) -> bool {
+    let is_untouched = |status: &Value| {
+        ["ContainerCreating", "PodInitializing"].contains(&status.text("state.waiting.reason"))
+    };
+    !is_finished(pod)
+        && pod.holds("PodReadyToStartContainers").is_none()
+        && container::statuses(pod).all(is_untouched)
+}
+
+/// Read from the objects, as the kubelet's events may be old or expired.
+fn missing_volume_source(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    if !awaits_sandbox(pod) {
+        return Ok(None);
+    }
+    let volumes = pod.list("spec.volumes").iter();
+    let holders = volumes.flat_map(|one| [one].into_iter().chain(one.list("projected.sources")));
+    let sources = holders.flat_map(|one| {
+        [
+            (Kind::ConfigMap, &one["configMap"]),
+            (Kind::Secret, &one["secret"]),
+        ]
+    });
+    for (kind, source) in sources.filter(|(_, one)| one.is_object() && one["optional"] != true) {
+        let name = source["secretName"].as_str().unwrap_or(source.text("name"));
+        let Ok(object) = reader.lookup((kind, pod.namespace(), name), Need::Detail) else {
+            continue;
+        };
+        let mut keys = source.list("items").iter().map(|item| item.text("key"));
+        let problem = match object {
+            None => "does not exist".to_owned(),
+            Some(object) => {
+                match keys.find(|key| {
+                    object["data"][key].is_null() && object["binaryData"][key].is_null()
+                }) {
+                    Some(key) => format!("has no key {key}"),
+                    None => continue,
+                }
+            }
+        };
+        let cause = format!("{kind} {name}, which Pod {} mounts, {problem}", pod.name());
+        let next = format!("kubectl get {} -n {}", kind.resource().1, pod.namespace());
+        let event = reader.event(pod, &["FailedMount"]);
+        return Ok(Some(Finding::new(Layer::Config, cause, next).event(event)));
+    }
+    Ok(None)
+}
+
+/// The newest warning of a Pod that waits for its sandbox, if it has one of these reasons.
+fn setup_failure<'a>(reader: &Reader<'a>, pod: &Value, reasons: &[&str]) -> Option<&'a Value> {
+    let events = awaits_sandbox(pod).then(|| reader.events(pod))?;
+    let last = events.into_iter().find(|one| one["type"] == "Warning");
+    last.filter(|event| reasons.contains(&event.text("reason")))
+}
+
+fn mount(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    let reasons = ["FailedMount", "FailedAttachVolume", "FailedMapVolume"];
+    Ok(setup_failure(reader, pod, &reasons).map(|event| {
+        let message = event.text("message");
+        let configuration = [
+            "configmap \"",
+            "secret \"",
+            "non-existent",
+            "failed to fetch token",
+        ];
+        let layer = match configuration.iter().any(|words| message.contains(words)) {
+            true => Layer::Config,
+            false => Layer::Storage,
+        };
+        let cause = format!(
+            "A volume of Pod {} cannot be mounted: {message}",
+            pod.name()
+        );
+        Finding::new(layer, cause, describe(pod)).event(Some(event))
+    }))
+}
+
+fn sandbox(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    let reasons = [
+        "FailedCreatePodSandBox",
+        "NetworkNotReady",
+        "FailedPrepareDynamicResources",
+    ];
+    Ok(setup_failure(reader, pod, &reasons).map(|event| {
+        let (name, node) = (pod.name(), pod.text("spec.nodeName"));
+        let cause = format!(
+            "Node {node} cannot set up Pod {name}: {}",
+            event.text("message")
+        );
+        Finding::new(Layer::Node, cause, node::check_there(node)).event(Some(event))
+    }))
+}
+
+/// The last rule: a Pod that is not ready is never called healthy.
+fn not_ready(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    let name = pod.name();
+    if pod.is_ready() {
+        reader.note(format!(
+            "Pod {name} is ready on node {}",
+            pod.text("spec.nodeName")
+        ));
+        return Ok(None);
+    }
+    let gates = pod.list("spec.readinessGates").iter();
+    let mut gates = gates.map(|gate| gate.text("conditionType"));
+    let (layer, cause) = match gates.find(|gate| pod.holds(gate).is_none()) {
+        _ if is_finished(pod) => (Layer::Container, format!("Pod {name} has failed")),
+        Some(gate) => (
+            Layer::Probe,
+            format!("Pod {name} is not ready: nothing has set its readiness gate {gate}"),
+        ),
+        None => (
+            Layer::Probe,
+            format!("Pod {name} runs but is not ready yet"),
+        ),
+    };
+    Ok(Some(
+        Finding::new(layer, cause, describe(pod)).condition(pod.condition("Ready")),
+    ))
+}

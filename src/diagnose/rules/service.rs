@@ -1,0 +1,329 @@
+//! A Service: its selector, its Pods, its ports, its endpoints and the rules that reach them.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::{cluster, dns, examine, finalizers, kubectl, node, pod, policy};
+use crate::facts::{Fact, Failure, Query};
+use crate::json::{Json, has_labels, join, pairs, plain};
+use crate::kind::Kind;
+use crate::reader::{Need, Outcome, Reader, Rule, Unseen};
+use crate::report::{Finding, Layer};
+
+const MAX_PROBED_PODS: usize = 3;
+
+pub(super) const RULES: &[Rule] = &[
+    (Layer::None, |reader, service| {
+        Ok(reader.apply(BACKENDS, service))
+    }),
+    (Layer::Policy, policy::service_blocked),
+    (Layer::Service, proxy_down),
+    (Layer::Service, no_address),
+    (Layer::Dns, dns::for_service),
+];
+
+/// What an Ingress needs too, which goes straight to the endpoints.
+pub(super) const BACKENDS: &[Rule] = &[
+    (Layer::Controller, |_, service| {
+        finalizers(Kind::Service, service)
+    }),
+    (Layer::Service, selects_nothing),
+    (Layer::None, broken_pods),
+    (Layer::Service, wrong_target_port),
+    (Layer::Service, no_endpoints),
+];
+
+fn has_selector(service: &Value) -> bool {
+    let selector = service.at("spec.selector").as_object();
+    selector.is_some_and(|one| !one.is_empty()) && service.text("spec.type") != "ExternalName"
+}
+
+fn selected<'a>(reader: &Reader<'a>, service: &Value) -> Result<Vec<&'a Value>, Unseen> {
+    if !has_selector(service) {
+        return Ok(Vec::new());
+    }
+    let pods = reader.list(Kind::Pod, service.namespace())?.iter();
+    let pods = pods.filter(|pod| !pod::is_finished(pod) && !pod.is_deleting());
+    Ok(pods
+        .filter(|pod| has_labels(service.at("spec.selector"), pod.at("metadata.labels")))
+        .collect())
+}
+
+pub(super) fn ready_pods<'a>(
+    reader: &Reader<'a>,
+    service: &Value,
+) -> Result<Vec<&'a Value>, Unseen> {
+    Ok(selected(reader, service)?
+        .into_iter()
+        .filter(|pod| pod.is_ready())
+        .collect())
+}
+
+pub(super) fn ready_endpoints<'a>(
+    reader: &Reader<'a>,
+    namespace: &str,
+    name: &str,
+) -> Result<Vec<&'a Value>, Unseen> {
+    let slices = reader.list(Kind::EndpointSlice, namespace)?.iter();
+    let own =
+        slices.filter(|slice| slice.at("metadata.labels")["kubernetes.io/service-name"] == name);
+    let endpoints = own.flat_map(|slice| slice.list("endpoints"));
+    Ok(endpoints
+        .filter(|one| one.at("conditions.ready") != false)
+        .collect())
+}
+
+fn selects_nothing(reader: &Reader<'_>, service: &Value) -> Outcome {
+    if !has_selector(service) || !selected(reader, service)?.is_empty() {
+        return Ok(None);
+    }
+    let (selector, namespace) = (service.at("spec.selector"), service.namespace());
+    let mut evidence = Vec::new();
+    // The selector is right if a workload would create matching Pods.
+    for kind in [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet] {
+        for workload in reader.list_detail(kind, namespace) {
+            if has_labels(selector, workload.at("spec.template.metadata.labels")) {
+                if let Some(finding) = examine(reader, kind, workload) {
+                    return Ok(Some(finding));
+                }
+                evidence.push(format!(
+                    "{kind} {} matches, but has no Pods",
+                    workload.name()
+                ));
+            }
+        }
+    }
+    let keys: Vec<&String> = selector
+        .as_object()
+        .into_iter()
+        .flat_map(|one| one.keys())
+        .collect();
+    let labels = reader
+        .list(Kind::Pod, namespace)?
+        .iter()
+        .map(|pod| pod.at("metadata.labels"));
+    let near: BTreeSet<String> = labels
+        .flat_map(|labels| {
+            keys.iter()
+                .filter_map(move |key| Some(format!("{key}={}", labels[key].as_str()?)))
+        })
+        .collect();
+    evidence.push(format!(
+        "labels of Pods in {namespace} with these keys: {}",
+        join(near)
+    ));
+    let cause = format!(
+        "The selector {} of Service {} matches no Pod",
+        pairs(selector),
+        service.name()
+    );
+    let next = format!("kubectl get pods -n {namespace} --show-labels");
+    Ok(Some(
+        Finding::new(Layer::Service, cause, next).all(evidence),
+    ))
+}
+
+/// Traffic goes to the ready Pods, so the others only matter if there are none.
+fn broken_pods(reader: &Reader<'_>, service: &Value) -> Outcome {
+    let (all, ready) = (selected(reader, service)?, ready_pods(reader, service)?);
+    let counts = format!(
+        "Pods of Service {}: {} selected, {} ready",
+        service.name(),
+        all.len(),
+        ready.len()
+    );
+    let suspects = if ready.is_empty() { &all } else { &ready };
+    let finding = suspects
+        .iter()
+        .find_map(|pod| reader.follow(Kind::Pod, pod::RUNNING, pod));
+    if !all.is_empty() {
+        reader.note(counts.clone());
+    }
+    Ok(finding.map(|finding| finding.with(counts)))
+}
+
+pub(super) fn protocol(port: &Value) -> &str {
+    port["protocol"].as_str().unwrap_or("TCP")
+}
+
+fn declared_ports(pod: &Value) -> impl Iterator<Item = &Value> + Clone {
+    let containers = pod
+        .list("spec.containers")
+        .iter()
+        .chain(pod.list("spec.initContainers"));
+    containers.flat_map(|one| one.list("ports"))
+}
+
+/// The number that a port number or name stands for in a Pod.
+pub(super) fn resolve_port(pod: &Value, port: &Value, wanted_protocol: &str) -> Option<i64> {
+    let named =
+        || declared_ports(pod).find(|one| one["name"] == *port && protocol(one) == wanted_protocol);
+    port.as_i64().or_else(|| named()?["containerPort"].as_i64())
+}
+
+/// Reads the result of [`Query::Port`]; `None` if it says nothing about the port.
+pub(crate) fn is_listening(fact: &Fact) -> Option<bool> {
+    let text = match fact {
+        Ok(_) => return Some(true),
+        Err(Failure::Status(_, text)) => text.to_lowercase(),
+        Err(_) => return None,
+    };
+    let Some(error) = text.strip_prefix("error trying to reach service") else {
+        // Whatever is no Status of the API server comes from the Pod.
+        return text
+            .starts_with("the server responded with")
+            .then_some(true);
+    };
+    match error.contains("connect)") || error.contains("cannot connect") {
+        true => {
+            // The second is how an agent's tunnel puts it.
+            let refusals = ["connection refused", "connection was refused"];
+            refusals
+                .iter()
+                .any(|one| error.contains(one))
+                .then_some(false)
+        }
+        // It accepted the connection, and speaks no HTTP.
+        false => Some(true),
+    }
+}
+
+fn probe_port(reader: &Reader<'_>, pod: &Value, number: i64) -> Option<bool> {
+    let containers = pod.list("spec.containers").iter();
+    let mut probed = containers.flat_map(|one| {
+        ["httpGet", "tcpSocket", "grpc"].map(|handler| &one["readinessProbe"][handler]["port"])
+    });
+    if probed.any(|port| !port.is_null() && resolve_port(pod, port, "TCP") == Some(number)) {
+        return Some(true);
+    }
+    let query = Query::Port {
+        namespace: pod.namespace().to_owned(),
+        pod: pod.name().to_owned(),
+        uid: pod.text("metadata.uid").to_owned(),
+        port: number,
+    };
+    let fact = reader.fact(&query, Need::Detail).ok()?;
+    let verdict = is_listening(fact);
+    if let (None, Err(failure)) = (verdict, fact) {
+        reader.gap(query, Need::Detail, failure);
+    }
+    verdict
+}
+
+/// A containerPort is only documentation, so a connection decides; the declared ports do if none can be made.
+fn wrong_target_port(reader: &Reader<'_>, service: &Value) -> Outcome {
+    let mut findings = Vec::new();
+    for pod in ready_pods(reader, service)?
+        .into_iter()
+        .take(MAX_PROBED_PODS)
+    {
+        for port in service.list("spec.ports") {
+            let (target, declared) = (&port["targetPort"], declared_ports(pod));
+            let number = resolve_port(pod, target, protocol(port));
+            let is_declared = declared.clone().any(|one| {
+                one["containerPort"].as_i64() == number && protocol(one) == protocol(port)
+            });
+            let listens = number
+                .filter(|_| protocol(port) == "TCP")
+                .and_then(|number| probe_port(reader, pod, number));
+            let problem = match (number, listens) {
+                (None, _) => "has no port of that name",
+                (_, Some(false)) => "refuses connections on that port",
+                (_, None) if !is_declared && declared.clone().next().is_some() => {
+                    "does not declare that port"
+                }
+                _ => continue,
+            };
+            let cause = format!(
+                "Service {} sends port {} to targetPort {}, but Pod {} {problem}",
+                service.name(),
+                port.int("port"),
+                plain(target),
+                pod.name()
+            );
+            let declared = declared.map(|one| {
+                let name = one["name"].as_str().map(|name| format!(" ({name})"));
+                format!(
+                    "{}/{}{}",
+                    one.int("containerPort"),
+                    protocol(one),
+                    name.unwrap_or_default()
+                )
+            });
+            let finding = Finding::new(
+                Layer::Service,
+                cause,
+                kubectl("edit", Kind::Service, service),
+            );
+            findings.push(finding.with(format!("containerPorts of the Pod: {}", join(declared))));
+        }
+    }
+    Ok(findings.into_iter().next())
+}
+
+fn no_endpoints(reader: &Reader<'_>, service: &Value) -> Outcome {
+    let (name, namespace) = (service.name(), service.namespace());
+    if service.text("spec.type") == "ExternalName" {
+        reader.note(format!(
+            "an alias of {}, which was not looked up",
+            service.text("spec.externalName")
+        ));
+        return Ok(None);
+    }
+    if !ready_endpoints(reader, namespace, name)?.is_empty() {
+        return Ok(None);
+    }
+    let next =
+        format!("kubectl get endpointslices -n {namespace} -l kubernetes.io/service-name={name}");
+    let finding = if has_selector(service) {
+        cluster::missing(reader, cluster::CONTROLLERS).unwrap_or_else(|| {
+            let cause = format!(
+                "The EndpointSlice controller has not published the Pods of Service {name}"
+            );
+            Finding::new(Layer::Controller, cause, next)
+        })
+    } else if (namespace, name) == ("kube-system", "kube-dns") {
+        dns::not_running()
+    } else {
+        Finding::new(
+            Layer::Service,
+            format!("Service {name} has neither a selector nor endpoints"),
+            next,
+        )
+    };
+    Ok(Some(
+        finding.with(format!("Service {name} has no ready endpoint")),
+    ))
+}
+
+fn proxy_down(reader: &Reader<'_>, service: &Value) -> Outcome {
+    match service.text("spec.clusterIP") {
+        "" | "None" => Ok(None),
+        _ => node::component_down_anywhere(reader, &["kube-proxy"]),
+    }
+}
+
+fn no_address(reader: &Reader<'_>, service: &Value) -> Outcome {
+    if service.text("spec.type") != "LoadBalancer"
+        || !service.list("status.loadBalancer.ingress").is_empty()
+    {
+        return Ok(None);
+    }
+    let warning = reader
+        .events(service)
+        .into_iter()
+        .find(|one| one["type"] == "Warning");
+    let why = warning.map_or("no load balancer has given it one", |event| {
+        event.text("message")
+    });
+    let cause = format!("Service {} has no external address: {why}", service.name());
+    let finding = Finding::new(
+        Layer::Service,
+        cause,
+        kubectl("describe", Kind::Service, service),
+    );
+    Ok(Some(
+        finding.with("status.loadBalancer is empty").event(warning),
+    ))
+}

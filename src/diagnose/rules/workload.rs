@@ -1,0 +1,323 @@
+//! Deployments, StatefulSets, DaemonSets and Jobs: the controller's own work, then the Pods.
+
+use serde_json::Value;
+
+use super::cluster::{self, CONTROLLERS};
+use super::{examine, finalizers, kubectl, pod, scheduling};
+use crate::json::{Json, event_time, join};
+use crate::kind::Kind;
+use crate::reader::{Outcome, Reader, Rule, Unseen};
+use crate::report::{Finding, Layer};
+
+macro_rules! replicated {
+    ($kind:expr) => {
+        &[
+            (Layer::Controller, |_, object| finalizers($kind, object)),
+            (Layer::Api, |reader, object| {
+                Workload::read(reader, $kind, object)?.refused()
+            }),
+            (Layer::Controller, |reader, object| {
+                Workload::read(reader, $kind, object)?.unattended()
+            }),
+            (Layer::None, |reader, object| {
+                Workload::read(reader, $kind, object)?.broken_pod()
+            }),
+            (Layer::Controller, |reader, object| {
+                Workload::read(reader, $kind, object)?.incomplete()
+            }),
+            (Layer::Scheduler, |reader, object| {
+                Workload::read(reader, $kind, object)?.empty()
+            }),
+        ]
+    };
+}
+
+pub(super) const DEPLOYMENT: &[Rule] = replicated!(Kind::Deployment);
+pub(super) const STATEFUL_SET: &[Rule] = replicated!(Kind::StatefulSet);
+pub(super) const DAEMON_SET: &[Rule] = replicated!(Kind::DaemonSet);
+
+pub(super) const JOB: &[Rule] = &[
+    (Layer::Controller, |_, job| finalizers(Kind::Job, job)),
+    (Layer::None, |reader, job| {
+        if job
+            .holds("Complete")
+            .or(job.holds("SuccessCriteriaMet"))
+            .is_some()
+        {
+            reader.note(format!(
+                "complete; Pods succeeded: {}",
+                job.int("status.succeeded")
+            ));
+            return Ok(None);
+        }
+        Ok(reader.apply(UNFINISHED_JOB, job))
+    }),
+];
+
+const UNFINISHED_JOB: &[Rule] = &[
+    (Layer::None, |reader, job| {
+        Workload::read(reader, Kind::Job, job)?.failed_job()
+    }),
+    (Layer::Controller, suspended),
+    (Layer::Api, |reader, job| {
+        Workload::read(reader, Kind::Job, job)?.refused()
+    }),
+    (Layer::None, |reader, job| {
+        Workload::read(reader, Kind::Job, job)?.broken_pod()
+    }),
+    (Layer::Controller, |reader, job| {
+        Workload::read(reader, Kind::Job, job)?.idle_job()
+    }),
+];
+
+struct Workload<'r, 'a> {
+    reader: &'r Reader<'a>,
+    kind: Kind,
+    object: &'r Value,
+    /// What creates the Pods: a Deployment's ReplicaSets, or the object itself.
+    creators: Vec<&'r Value>,
+    /// Oldest first.
+    pods: Vec<&'r Value>,
+}
+
+fn is_owned_by(object: &Value, owner: &Value) -> bool {
+    object
+        .controller()
+        .is_some_and(|one| one["uid"] == owner["metadata"]["uid"])
+}
+
+fn is_live(pod: &Value) -> bool {
+    !pod::is_finished(pod) && !pod.is_deleting()
+}
+
+impl<'r, 'a> Workload<'r, 'a> {
+    fn read(reader: &'r Reader<'a>, kind: Kind, object: &'r Value) -> Result<Self, Unseen> {
+        let all = reader.list(Kind::Pod, object.namespace());
+        let creators: Vec<&Value> = match kind {
+            Kind::Deployment => {
+                let sets = reader.list(Kind::ReplicaSet, object.namespace())?.iter();
+                sets.filter(|set| is_owned_by(set, object)).collect()
+            }
+            _ => vec![object],
+        };
+        let is_own = |pod: &&Value| creators.iter().any(|one| is_owned_by(pod, one));
+        let mut pods: Vec<&Value> = all?.iter().filter(is_own).collect();
+        pods.sort_by_key(|pod| pod.text("metadata.creationTimestamp"));
+        Ok(Self {
+            reader,
+            kind,
+            object,
+            creators,
+            pods,
+        })
+    }
+
+    fn desired(&self) -> i64 {
+        self.object.int(match self.kind {
+            Kind::DaemonSet => "status.desiredNumberScheduled",
+            Kind::Job => "spec.parallelism",
+            _ => "spec.replicas",
+        })
+    }
+
+    fn live(&self) -> i64 {
+        self.pods.iter().filter(|pod| is_live(pod)).count() as i64
+    }
+
+    fn counts(&self) -> String {
+        let ready = self
+            .pods
+            .iter()
+            .filter(|pod| is_live(pod) && pod.is_ready())
+            .count();
+        format!(
+            "Pods: {} desired, {} current, {ready} ready",
+            self.desired(),
+            self.live()
+        )
+    }
+
+    fn title(&self) -> String {
+        format!("{} {}", self.kind, self.object.name())
+    }
+
+    fn controller(&self, cause: String) -> Finding {
+        Finding::new(
+            Layer::Controller,
+            cause,
+            kubectl("describe", self.kind, self.object),
+        )
+    }
+
+    /// The controller has work to do: blames it for not running if that is so.
+    fn undone(&self, cause: String) -> Finding {
+        let missing = cluster::missing(self.reader, CONTROLLERS);
+        let finding = match missing {
+            Some(finding) => finding.with(cause),
+            None => self.controller(cause),
+        };
+        finding.with(self.counts())
+    }
+
+    fn refused(&self) -> Outcome {
+        if matches!(cluster::stopped(self.reader, CONTROLLERS), Ok(Some(_))) {
+            return Ok(None);
+        }
+        if self.kind == Kind::Deployment {
+            let short = self
+                .creators
+                .iter()
+                .filter(|set| set.int("status.replicas") < set.int("spec.replicas"));
+            let progress = self.object.condition("Progressing");
+            let condition = short
+                .filter_map(|set| set.holds("ReplicaFailure"))
+                .chain(progress.filter(|one| one["reason"] == "ReplicaSetCreateError"))
+                .next();
+            return Ok(condition.and_then(|one| {
+                let finding = cluster::refusal(self.reader, self.object, one.text("message"))?;
+                Some(finding.condition(Some(one)).with(self.counts()))
+            }));
+        }
+        if self.live() >= self.desired() && self.live() > 0 {
+            return Ok(None);
+        }
+        // A refusal is over once a Pod has been created after it.
+        let newest = self
+            .pods
+            .last()
+            .and_then(|pod| pod.time("metadata.creationTimestamp"));
+        let event = self.reader.event(self.object, &["FailedCreate"]);
+        Ok(event
+            .filter(|event| Some(event_time(event)) >= newest)
+            .and_then(|event| {
+                let finding = cluster::refusal(self.reader, self.object, event.text("message"))?;
+                Some(finding.event(Some(event)).with(self.counts()))
+            }))
+    }
+
+    fn unattended(&self) -> Outcome {
+        let generation = self.object.int("metadata.generation");
+        if self.object.int("status.observedGeneration") < generation {
+            let cause = format!(
+                "The controller has not acted on generation {generation} of {}",
+                self.title()
+            );
+            return Ok(Some(self.undone(cause)));
+        }
+        let is_short = self.live() < self.desired();
+        let missing = is_short
+            .then(|| cluster::missing(self.reader, CONTROLLERS))
+            .flatten();
+        Ok(missing.map(|finding| finding.with(self.counts())))
+    }
+
+    /// Pods that have ended or are ending only matter while they leave a gap.
+    fn broken_pod(&self) -> Outcome {
+        let is_short = self.live() < self.desired() && (self.kind != Kind::Job || self.live() == 0);
+        let (live, ended): (Vec<&Value>, Vec<&Value>) =
+            self.pods.iter().partition(|pod| is_live(pod));
+        let (ready, unready): (Vec<&Value>, Vec<&Value>) =
+            live.into_iter().partition(|pod| pod.is_ready());
+        let ended = ended.into_iter().rev().take(usize::from(is_short));
+        let mut suspects = unready.into_iter().chain(ended).chain(ready);
+        let finding = suspects.find_map(|pod| examine(self.reader, Kind::Pod, pod));
+        let stalled = self
+            .object
+            .condition("Progressing")
+            .filter(|one| one["status"] == "False");
+        Ok(finding.map(|finding| finding.condition(stalled).with(self.counts())))
+    }
+
+    fn incomplete(&self) -> Outcome {
+        let (object, title, desired) = (self.object, self.title(), self.desired());
+        let (updated, available) = match self.kind {
+            Kind::DaemonSet => ("status.updatedNumberScheduled", "status.numberAvailable"),
+            _ => ("status.updatedReplicas", "status.availableReplicas"),
+        };
+        let strategy = object.at("spec.updateStrategy");
+        let to_update = match strategy.text("type") {
+            "OnDelete" => 0,
+            _ => desired - strategy.int("rollingUpdate.partition"),
+        };
+        let updated = object.int(updated);
+        if object.at("spec.paused") == true && (updated < desired || self.live() != desired) {
+            let mut finding = self.controller(format!("The rollout of {title} is paused"));
+            finding.next = kubectl("rollout resume", self.kind, object);
+            return Ok(Some(finding.with(self.counts())));
+        }
+        let cause = if self.live() < desired {
+            format!("The controller has not created all Pods of {title}")
+        } else if updated < to_update || self.live() > desired {
+            format!(
+                "The rollout of {title} is not complete: {updated} of {desired} Pods are updated"
+            )
+        } else if object.int(available) < desired {
+            let seconds = object.int("spec.minReadySeconds");
+            format!("Not all Pods of {title} count as available yet (minReadySeconds is {seconds})")
+        } else {
+            self.reader.note(self.counts());
+            return Ok(None);
+        };
+        Ok(Some(
+            self.undone(cause)
+                .condition(object.condition("Progressing")),
+        ))
+    }
+
+    /// Zero replicas are a choice; a DaemonSet without a node rarely is.
+    fn empty(&self) -> Outcome {
+        Ok((self.kind == Kind::DaemonSet && self.desired() == 0).then(|| {
+            let labels = join(scheduling::wanted_labels(self.object.at("spec.template")));
+            let cause = format!(
+                "No node is eligible for {}: each lacks its labels ({labels}) or has a taint that it does not tolerate",
+                self.title()
+            );
+            Finding::new(Layer::Scheduler, cause, "kubectl get nodes --show-labels").with("desiredNumberScheduled: 0")
+        }))
+    }
+
+    fn failed_job(&self) -> Outcome {
+        let Some(condition) = self
+            .object
+            .holds("Failed")
+            .or(self.object.holds("FailureTarget"))
+        else {
+            return Ok(None);
+        };
+        let cause = format!("{} has failed: {}", self.title(), condition.text("message"));
+        let mut own = self.controller(cause);
+        if condition["reason"] == "DeadlineExceeded" {
+            return Ok(Some(own.condition(Some(condition))));
+        }
+        own.layer = Layer::Container;
+        let mut failed = self
+            .pods
+            .iter()
+            .rev()
+            .filter(|pod| pod.text("status.phase") == "Failed" && !pod.is_deleting());
+        let finding = failed
+            .next()
+            .and_then(|pod| examine(self.reader, Kind::Pod, pod));
+        Ok(Some(finding.unwrap_or(own).condition(Some(condition))))
+    }
+
+    fn idle_job(&self) -> Outcome {
+        let cause = format!(
+            "The controller has neither started a Pod for {} nor finished it",
+            self.title()
+        );
+        Ok((self.live() == 0).then(|| self.undone(cause)))
+    }
+}
+
+fn suspended(_: &Reader<'_>, job: &Value) -> Outcome {
+    Ok((job.at("spec.suspend") == true).then(|| {
+        let next = kubectl("patch", Kind::Job, job) + r#" -p '{"spec":{"suspend":false}}'"#;
+        Finding::new(
+            Layer::Controller,
+            format!("Job {} is suspended", job.name()),
+            next,
+        )
+        .with("spec.suspend: true")
+    }))
+}

@@ -1,0 +1,234 @@
+// Everything from the cluster enters the page as a text node or an attribute value, never as markup.
+
+const INTERVAL_MS = 4000;
+const HISTORY_MS = 10 * 60 * 1000;
+const MAX_ROWS = 300;
+const STATES = { ok: ["✓", "passed"], broken: ["✕", "broken"], unseen: ["?", "not seen"], skipped: ["", "not reached"] };
+
+const $ = (id) => document.getElementById(id);
+const samples = new Map();
+const shown = new Map();
+let rows = [];
+let pods = [];
+let machines = {};
+
+function element(tag, attributes, ...children) {
+  const isShape = ["svg", "polygon", "polyline"].includes(tag);
+  const node = isShape ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes)) {
+    if (value) node.setAttribute(name, value);
+  }
+  node.append(...children.flat().filter(Boolean));
+  return node;
+}
+
+const span = (className, text) => element("span", { class: className }, text);
+const line = (...children) => element("div", { class: "line" }, ...children);
+const muted = (text) => element("p", { class: "muted" }, text);
+const stateOf = ({ layer, partial }) => (layer !== "none" ? "broken" : partial ? "unseen" : "ok");
+const linkTo = ({ kind, namespace, name }) => "#" + new URLSearchParams({ object: `${kind}/${name}`, namespace });
+
+/** Redraws only what has changed, which keeps focus, selection and scroll position. */
+function draw(id, data, build) {
+  const key = JSON.stringify(data);
+  if (shown.get(id) === key) return;
+  shown.set(id, key);
+  $(id).replaceChildren(...[build()].flat().filter(Boolean));
+}
+
+async function get(view, parameters = {}) {
+  const response = await fetch(`/api/${view}?${new URLSearchParams(parameters)}`);
+  if (!response.ok) throw new Error(await response.text());
+  return response.json();
+}
+
+/** The object in the address, or else the first that is unhealthy. */
+function chosen() {
+  const first = rows.find((row) => row.object && row.layer !== "none");
+  const parameters = new URLSearchParams((location.hash || (first ? linkTo(first.object) : "")).slice(1));
+  const object = parameters.get("object");
+  return object ? { object, namespace: parameters.get("namespace") ?? "" } : null;
+}
+
+const isChosen = (object) => JSON.stringify(object) === JSON.stringify(chosen());
+
+function drawRows() {
+  const words = $("filter").value.toLowerCase().split(/\s+/);
+  const matches = (row) => words.every((word) => `${Object.values(row.object ?? {})} ${row.layer}`.toLowerCase().includes(word));
+  const all = rows.filter((row) => row.object?.kind !== "Node" || row.layer !== "none").filter(matches);
+  const item = ({ object, layer, partial, cause, next }) => {
+    const current = object && isChosen({ object: `${object.kind}/${object.name}`, namespace: object.namespace });
+    const attributes = { class: stateOf({ layer, partial }), href: object && linkTo(object), "aria-current": current && "true" };
+    return element("li", {}, element(object ? "a" : "div", attributes,
+      line(span("dot"), element("strong", {}, object?.name ?? "Cluster"),
+        span("muted", [object?.kind, object?.namespace].filter(Boolean).join(" · ")),
+        layer !== "none" && span("pill", layer)),
+      layer !== "none" && muted(cause),
+      !object && element("code", {}, next)));
+  };
+  const rest = all.length > MAX_ROWS ? `${all.length - MAX_ROWS} more; use the filter` : !all.length && "Nothing to show";
+  draw("rows", [all, chosen()], () => [...all.slice(0, MAX_ROWS).map(item), rest && element("li", {}, muted(rest))]);
+}
+
+function graph(title, key, { used, capacity }, format) {
+  const history = samples.get(key) ?? [];
+  const [start, end] = [history[0]?.time, history.at(-1)?.time];
+  const y = ({ share }) => (98 - 96 * Math.min(share, 1)).toFixed(1);
+  const points = history.length === 1
+    ? `0,${y(history[0])} 100,${y(history[0])}`
+    : history.map((one) => `${((100 * (one.time - start)) / (end - start)).toFixed(1)},${y(one)}`).join(" ");
+  const amount = used == null ? "no data" : format(used, capacity);
+  return element("div", { class: "graph" },
+    line(element("strong", {}, title), span("muted end", amount)),
+    element("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", role: "img", "aria-label": `${title}: ${amount}` },
+      points && [element("polygon", { points: `0,100 ${points} 100,100` }), element("polyline", { points })]));
+}
+
+function drawNodes() {
+  const gib = (bytes) => (bytes / 2 ** 30).toFixed(1);
+  const card = ({ name, address, cpu, memory }) => {
+    const row = rows.find((row) => row.object?.kind === "Node" && row.object.name === name);
+    const verdict = row && { ok: "healthy", unseen: "partly checked", broken: row.layer }[stateOf(row)];
+    return element("a", { class: `card ${row ? stateOf(row) : "skipped"}`, href: linkTo({ kind: "Node", namespace: "", name }) },
+      line(span("dot"), element("strong", {}, name), span("muted", address), row && span("pill end", verdict)),
+      element("div", { class: "graphs" },
+        graph("CPU", `${name} cpu`, cpu, (used, all) => `${Math.round((100 * used) / all)} % of ${all}`),
+        graph("Memory", `${name} memory`, memory, (used, all) => `${gib(used)}/${gib(all)} GiB`)));
+  };
+  const problem = machines.error && element("div", { class: "card" }, muted(`Not seen: ${machines.error}`));
+  draw("nodes", [machines, rows], () => [...(machines.nodes ?? []).map(card), problem]);
+}
+
+function drawMembers(members) {
+  $("raft").hidden = !members.length;
+  draw("members", members, () => members.map(({ name, leader, voter, responsive, lag }) => {
+    const [state, health] = responsive == null ? ["unseen", "unknown"] : responsive ? ["ok", `lag ${lag ?? "unknown"}`] : ["broken", "down"];
+    return element("li", { class: `line ${state}` }, span("dot"), element("strong", {}, name),
+      span("muted", leader ? "leader" : voter ? "follower" : "learner"), span("muted end", health));
+  }));
+}
+
+async function refreshNodes() {
+  machines = await get("nodes");
+  const time = Date.now();
+  for (const node of machines.nodes ?? []) {
+    for (const resource of ["cpu", "memory"]) {
+      const { used, capacity } = node[resource];
+      const key = `${node.name} ${resource}`;
+      const history = (samples.get(key) ?? []).filter((one) => time - one.time < HISTORY_MS);
+      samples.set(key, used == null || !capacity ? history : [...history, { time, share: used / capacity }]);
+    }
+  }
+  drawNodes();
+  drawMembers(machines.members ?? []);
+}
+
+async function refreshOverview() {
+  const overview = await get("overview");
+  rows = overview.rows;
+  const count = rows.filter((row) => row.layer !== "none").length;
+  const isPartial = overview.partial;
+  $("server").textContent = overview.server;
+  $("verdict").textContent = count ? `${count} unhealthy` : isPartial ? "Partly checked" : "All healthy";
+  $("verdict").className = `pill ${count ? "broken" : isPartial ? "unseen" : "ok"}`;
+  $("verdict").title = count ? "" : overview.summary;
+  document.title = count ? `(${count}) Sampan` : "Sampan";
+  drawRows();
+  drawNodes();
+}
+
+function drawWhy(why, { object }) {
+  const state = stateOf(why);
+  const hop = (one) => element("a", { href: linkTo(one) }, span("muted", `${one.kind} `), element("strong", {}, one.name));
+  const path = why.path.length ? why.path.flatMap((one, index) => [index > 0 && span("muted", "→"), hop(one)]) : element("strong", {}, object);
+  const step = ({ layer, state }) => element("li", { class: state, title: `${layer}: ${STATES[state][1]}` }, element("b", {}, STATES[state][0]), layer);
+  draw("why", [why, object], () => [
+    element("div", { class: `line path ${state}` }, path),
+    element("ul", { class: "chain" }, why.chain.map(step)),
+    element("p", { class: `cause ${state}` }, why.cause),
+    element("ul", { class: "evidence" }, why.evidence.map((text) => element("li", {}, text))),
+    element("code", {}, why.next),
+  ]);
+}
+
+function age(time) {
+  const minutes = Math.floor((Date.now() / 1000 - time) / 60);
+  return minutes < 1 ? "now" : minutes < 60 ? `${minutes} min ago` : `${Math.floor(minutes / 60)} h ago`;
+}
+
+async function refreshEvents(object, names) {
+  const namespace = object && (object.namespace || "default");
+  const events = await get("events", object ? { namespace, names } : {}).catch((error) => error);
+  if (!isChosen(object)) return;
+  $("events-title").textContent = object ? "Events" : "Recent events";
+  if (events instanceof Error) return draw("events", events.message, () => element("li", {}, muted(`Not seen: ${events.message}`)));
+  const item = ({ warning, reason, kind, name, count, time, message }) => element("li", { class: warning ? "unseen" : "skipped" },
+    line(span("dot"), element("strong", {}, reason), span("muted", `${kind} ${name}`), span("muted end", (count > 1 ? `×${count} · ` : "") + age(time))),
+    element("p", {}, message));
+  draw("events", [events, events.map((one) => age(one.time))], () => (events.length ? events.map(item) : element("li", {}, muted("No events"))));
+}
+
+async function refreshLog() {
+  const object = chosen();
+  const request = () => JSON.stringify([chosen(), $("container").value, $("previous").checked]);
+  const asked = request();
+  const [pod, container] = $("container").value.split("/");
+  if (!object || !container) return;
+  const labels = pods.find((one) => one.name === pod)?.labels ?? {};
+  draw("labels", labels, () => Object.entries(labels).map((pair) => pair.join("=")).join("  ·  "));
+  const parameters = { object: `pod/${pod}`, namespace: object.namespace, container, previous: $("previous").checked };
+  const text = await get("log", parameters).catch((error) => `Not seen: ${error.message}`);
+  if (asked !== request()) return;
+  const log = $("log");
+  const follows = log.scrollTop + log.clientHeight >= log.scrollHeight - 4;
+  // Colour codes would show as noise.
+  draw("log", text, () => text.replace(/\x1b\[[0-9;]*[A-Za-z]/g, "") || "The log is empty");
+  if (follows) log.scrollTop = log.scrollHeight;
+}
+
+async function refreshDetail() {
+  const object = chosen();
+  const why = object && (await get("why", object).catch((error) => error));
+  if (!isChosen(object)) return;
+  if (!why || why instanceof Error) {
+    const text = why?.message ?? "Choose a node or a workload to follow its chain.";
+    draw("why", text, () => muted(text));
+    $("logs").hidden = true;
+    return why ? undefined : refreshEvents(null);
+  }
+  drawWhy(why, object);
+  pods = why.pods;
+  const containers = pods.flatMap((pod) => pod.containers.map((name) => `${pod.name}/${name}`));
+  const selected = $("container").value;
+  draw("container", containers, () => containers.map((name) => element("option", { selected: name === selected && "true" }, name)));
+  $("logs").hidden = !containers.length;
+  const names = [object.object.split("/")[1], ...[...why.path, ...pods].map((one) => one.name)];
+  await Promise.all([refreshEvents(object, names), refreshLog()]);
+}
+
+async function refresh() {
+  if (!document.hidden) {
+    const failure = await Promise.all([refreshNodes(), refreshOverview().then(refreshDetail)]).then(() => null, (error) => error);
+    $("banner").hidden = !failure;
+    $("banner").textContent = failure instanceof TypeError ? "No connection to sampan dashboard. What you see is out of date." : failure?.message;
+    document.body.classList.toggle("stale", Boolean(failure));
+    if (failure) Object.assign($("verdict"), { textContent: "Unknown", className: "pill unseen" });
+  }
+  setTimeout(refresh, document.hidden ? 500 : INTERVAL_MS);
+}
+
+$("filter").addEventListener("input", drawRows);
+$("container").addEventListener("change", refreshLog);
+$("previous").addEventListener("change", refreshLog);
+$("theme").addEventListener("click", () => {
+  const { dataset } = document.documentElement;
+  const isDark = dataset.theme ? dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  dataset.theme = localStorage.theme = isDark ? "light" : "dark";
+});
+addEventListener("hashchange", async () => {
+  drawRows();
+  await refreshDetail();
+  if (matchMedia("(max-width: 860px)").matches) $("detail").scrollIntoView({ behavior: "smooth" });
+});
+if (localStorage.theme) document.documentElement.dataset.theme = localStorage.theme;
+refresh();

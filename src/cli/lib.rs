@@ -4,8 +4,10 @@ mod agent;
 mod backup;
 mod certificate;
 mod check;
+mod cluster_access;
 mod completion;
 mod connection;
+mod dashboard;
 mod inspect;
 mod install;
 mod member;
@@ -22,6 +24,7 @@ mod tools;
 mod uninstall;
 mod upgrade;
 mod version;
+mod why;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -33,6 +36,11 @@ struct Subcommand {
     cli: fn() -> Command,
     run: fn(&ArgMatches) -> anyhow::Result<()>,
 }
+
+/// A failure that the subcommand's output has already explained.
+#[derive(Debug, thiserror::Error)]
+#[error("see the output")]
+struct Reported;
 
 static COMMANDS: &[Subcommand] = &[
     Subcommand {
@@ -50,6 +58,14 @@ static COMMANDS: &[Subcommand] = &[
     Subcommand {
         cli: status::cli,
         run: status::run,
+    },
+    Subcommand {
+        cli: why::cli,
+        run: why::run,
+    },
+    Subcommand {
+        cli: dashboard::cli,
+        run: dashboard::run,
     },
     Subcommand {
         cli: token::cli,
@@ -129,6 +145,7 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
     };
     match dispatch(&matches) {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) if error.is::<Reported>() => ExitCode::FAILURE,
         Err(error) => {
             print::warn(format_args!("sampan: {}", sampan_util::chain(&*error)));
             ExitCode::FAILURE

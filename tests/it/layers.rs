@@ -51,6 +51,11 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("ingress", ACTOR),
     ("addons", ACTOR),
     ("cluster", FOUNDATION),
+    ("diagnose", &["api", "util", "client", "net", "pki"]),
+    (
+        "dashboard",
+        &["api", "util", "client", "net", "pki", "diagnose"],
+    ),
     ("kubectl", &["api", "util", "client", "net"]),
 ];
 

@@ -1,0 +1,112 @@
+//! The options and credentials that `sampan why` and `sampan dashboard` share.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Arg, ArgMatches, ValueHint, value_parser};
+use sampan_config::Settings;
+use sampan_daemon::check;
+use sampan_daemon::components::Disabled;
+use sampan_diagnose::kind::check_name;
+use sampan_diagnose::kubeconfig::Connection;
+use sampan_diagnose::{LocalNode, Source};
+use sampan_net::Trust;
+
+use crate::options::{Installation, looking_command};
+
+const KUBECONFIG: &str = "kubeconfig";
+const CONTEXT: &str = "context";
+const DATA_DIR: &str = "data-dir";
+const TIMEOUT: &str = "timeout";
+const MAX_TIMEOUT: Duration = Duration::from_secs(600);
+pub(crate) const NAMESPACE: &str = "namespace";
+
+pub(crate) fn arguments() -> [Arg; 5] {
+    let option =
+        |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
+    [
+        option(NAMESPACE, "NAMESPACE")
+            .short('n')
+            .value_parser(|text: &str| check_name(text).map(str::to_owned))
+            .help("The namespace [default: the context's for one object, otherwise all]"),
+        option(KUBECONFIG, "FILE")
+            .value_hint(ValueHint::FilePath)
+            .value_parser(value_parser!(PathBuf))
+            .help(
+                "Kubeconfig to use [env: KUBECONFIG] [default: this server's, else ~/.kube/config]",
+            ),
+        option(CONTEXT, "NAME").help("Context of the kubeconfig [default: its current one]"),
+        option(DATA_DIR, "DIR")
+            .value_hint(ValueHint::DirPath)
+            .help("Data directory of this machine's server or agent [default: the installed one]"),
+        option(TIMEOUT, "DURATION")
+            .value_parser(parse_timeout)
+            .default_value("2s")
+            .help("How long the API server or a kubelet may take to respond"),
+    ]
+}
+
+fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let parsed = sampan_duration::parse(text, sampan_duration::Syntax::Go).ok();
+    let valid = parsed.filter(|timeout| !timeout.is_zero() && *timeout <= MAX_TIMEOUT);
+    valid.ok_or_else(|| "expected a duration up to 10m, such as 5s".to_owned())
+}
+
+pub(crate) struct Access {
+    pub(crate) source: Source,
+    /// Of the kubeconfig's context.
+    pub(crate) default_namespace: String,
+}
+
+impl Access {
+    pub(crate) fn of(matches: &ArgMatches) -> anyhow::Result<Self> {
+        let data_dir = matches.get_one::<String>(DATA_DIR);
+        let flag = data_dir.map(|directory| format!("--{DATA_DIR}={directory}"));
+        let words = ["why".to_owned()].into_iter().chain(flag);
+        let installed = looking_command("why", &[]).try_get_matches_from(words)?;
+        let settings = Installation::of(&installed)?.settings;
+        let context = matches.get_one::<String>(CONTEXT).map(String::as_str);
+        let connection = Connection::load(&kubeconfigs(matches, &settings), context)?;
+        let timeout = matches.get_one(TIMEOUT).copied().unwrap_or(MAX_TIMEOUT);
+        let namespace = connection.namespace.as_deref().unwrap_or("default");
+        Ok(Self {
+            default_namespace: check_name(namespace)?.to_owned(),
+            source: Source::new(&connection, local_node(&settings, &connection), timeout)?,
+        })
+    }
+}
+
+fn kubeconfigs(matches: &ArgMatches, settings: &Settings) -> Vec<PathBuf> {
+    if let Some(path) = matches.get_one::<PathBuf>(KUBECONFIG) {
+        return vec![path.clone()];
+    }
+    if let Some(list) = std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
+        let paths = std::env::split_paths(&list);
+        return paths.filter(|path| !path.as_os_str().is_empty()).collect();
+    }
+    let own = &settings.write_kubeconfig;
+    let home = std::env::home_dir().map(|home| home.join(".kube/config"));
+    let home = home.filter(|path| std::fs::File::open(own).is_err() && path.exists());
+    vec![home.unwrap_or_else(|| own.clone())]
+}
+
+/// This machine, if the kubeconfig trusts the CA of the cluster that it belongs to.
+fn local_node(settings: &Settings, connection: &Connection) -> Option<LocalNode> {
+    let Trust::Authorities(trusted) = &connection.trust else {
+        return None;
+    };
+    let has_ca = |directory: PathBuf| {
+        let own = std::fs::read_to_string(directory.join("tls/server-ca.crt"));
+        own.is_ok_and(|own| own.trim() == trusted.trim())
+    };
+    let is_server = has_ca(settings.server_dir());
+    (is_server || has_ca(settings.agent_dir())).then(|| LocalNode {
+        name: check::node_name(settings),
+        data_dir: settings.data_dir.clone(),
+        is_server,
+        disabled: Disabled::in_effect(settings)
+            .names()
+            .map(str::to_owned)
+            .collect(),
+    })
+}

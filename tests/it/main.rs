@@ -47,4 +47,5 @@ mod two_nodes;
 mod upgrade;
 mod verdicts;
 mod webhooks;
+mod why;
 mod workloads;

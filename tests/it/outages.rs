@@ -38,13 +38,13 @@ fn with_program(directory: &Path, name: &str, script: &str) -> (String, String) 
 }
 
 /// A small tmpfs with a link to it as the data directory.
-struct SmallDisk {
-    disk: PathBuf,
-    link: PathBuf,
+pub struct SmallDisk {
+    pub disk: PathBuf,
+    pub link: PathBuf,
 }
 
 impl SmallDisk {
-    fn new(directory: &Path) -> Self {
+    pub fn new(directory: &Path) -> Self {
         let (disk, link) = (directory.join("disk"), directory.join("d"));
         std::fs::create_dir(&disk).unwrap();
         run(Command::new("mount")

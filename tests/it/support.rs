@@ -1,5 +1,6 @@
 //! What the tests stand on: a running `sampan`, network namespaces, kubectl, images made from local files.
 
+pub mod browser;
 pub mod cluster;
 pub mod http;
 pub mod image;

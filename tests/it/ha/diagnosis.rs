@@ -1,0 +1,31 @@
+//! `sampan why` on servers that fail one after the other.
+
+use super::servers::Servers;
+use crate::why::{on_server, verdict};
+
+#[test]
+fn why_names_a_lost_member_a_lost_quorum_and_a_dead_api_server() {
+    let mut servers = Servers::new("whyq", &["--disable-agent"]);
+    servers.form();
+    let why = |servers: &Servers, object: &str, layer: &str, words: &str| {
+        let command = || {
+            let mut command = on_server(servers.process(0), "why");
+            command.args(object.split_whitespace());
+            command
+        };
+        println!("{words}: {}", verdict(command, layer, &[words]).1);
+    };
+    servers.process_mut(2).kill();
+    why(&servers, "", "store", "s2 is down");
+    servers.process_mut(1).kill();
+    why(&servers, "service/kubernetes", "store", "lost its quorum");
+    crate::support::eventually("the server knows it", || {
+        let ready = servers.try_kubectl(0, "get --raw /readyz");
+        ready.map_or(Ok(()), Err)
+    });
+    why(&servers, "", "store", "lost its quorum");
+    servers.signal(0, "STOP");
+    why(&servers, "pod/web", "api", "does not respond");
+    servers.process_mut(0).kill();
+    why(&servers, "pod/web", "api", "is unreachable");
+}

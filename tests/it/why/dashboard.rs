@@ -1,0 +1,183 @@
+//! `sampan dashboard` in headless Chromium. `SAMPAN_TEST_SCREENSHOTS=DIRECTORY` saves what it shows.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::{Child, Stdio};
+
+use serde_json::json;
+
+use super::{Scene, network, on_server, pods, script};
+use crate::support::browser::Browser;
+use crate::support::{eventually, run};
+
+const MARKUP: &str = "<img src=x onerror=window.injected=1><b id=injected>";
+
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ended = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+pub fn in_a_browser(scene: &Scene<'_>) {
+    let app = "echo starting shop 2.4.1; echo connecting to db:5432; echo 'fatal: password authentication failed'; exit 1";
+    scene.workload("Deployment", "shop", json!({}), script(app));
+    scene.service("shop", "shop", 8080.into());
+    network::route(scene, "shop", "shop", 80, json!({}));
+    scene.workload("Deployment", "blog", json!({}), json!({}));
+    scene.service("blog", "blog", 8080.into());
+    pods::claim(scene, "photos", "longhorn");
+
+    let mut command = on_server(&scene.cluster.server, "dashboard");
+    command
+        .args(["-n", &scene.namespace])
+        .stdout(Stdio::piped());
+    let mut dashboard = Running(command.spawn().unwrap());
+    let mut lines = BufReader::new(dashboard.0.stdout.take().unwrap()).lines();
+    let mut next_link = || {
+        lines
+            .next()
+            .unwrap()
+            .unwrap()
+            .rsplit(' ')
+            .next()
+            .unwrap()
+            .to_owned()
+    };
+    let link = next_link();
+    let base = "http://127.0.0.1:8480";
+    assert!(link.starts_with(base), "{link}");
+
+    let machine = &scene.cluster.nodes[0];
+    let browser = Browser::start(machine);
+    browser.emulate(1200, 860, "light");
+    browser.open(&link);
+    browser.wait_for("#members", "leader");
+    browser.wait_for("#nodes", "GiB");
+    browser.wait_for("#rows", "blog");
+    // The unhealthy come first, whatever their names.
+    eventually("only the healthy are last", || {
+        let states = browser
+            .evaluate("[...document.querySelectorAll('#rows a')].map(a => a.className).join()");
+        (states == "broken,broken,broken,broken,ok,ok")
+            .then_some(())
+            .ok_or(states.to_string())
+    });
+    browser.wait_for("#why .cause", "StorageClass longhorn");
+    browser.click("#rows a[href*='Ingress']");
+    browser.wait_for("#why .chain .broken", "container");
+    browser.wait_for("#why .path", "Service shop");
+    browser.wait_for("#why .evidence", "log: fatal: password");
+    browser.wait_for("#events", "BackOff");
+    browser.wait_for("#log", "connecting to db:5432");
+    browser.wait_for("#labels", "app=shop");
+    eventually("both graphs of both nodes have a line", || {
+        let count = browser.evaluate("document.querySelectorAll('.graph polyline').length");
+        (count == 4).then_some(()).ok_or(count.to_string())
+    });
+    appearance(&browser);
+
+    // The picture follows a repair by itself.
+    browser.click("#rows a[href*='Deployment%2Fshop']");
+    browser.wait_for("#why .path", "Deployment shop");
+    scene.workload("Deployment", "shop", json!({}), json!({}));
+    browser.wait_for("#why .cause", "Deployment shop is healthy");
+    markup_stays_text(scene, &browser, base);
+    assert_eq!(browser.errors(), [] as [serde_json::Value; 0]);
+    let outside = format!(
+        "performance.getEntriesByType('resource').filter(one => !one.name.startsWith('{base}/')).length"
+    );
+    assert_eq!(browser.evaluate(&outside), 0);
+
+    let jar = scene.cluster.server.data_dir.with_file_name("cookies");
+    let status = |arguments: &[&str]| {
+        let mut curl = machine.command("curl");
+        curl.args([
+            "-s",
+            "--noproxy",
+            "*",
+            "-o",
+            "/dev/null",
+            "-w",
+            "%{http_code}",
+            "-b",
+        ])
+        .arg(&jar)
+        .arg("-c")
+        .arg(&jar);
+        run(curl.args(arguments))
+    };
+    for url in [
+        link,
+        format!("{base}/"),
+        format!("{base}/api/overview"),
+        format!("{base}/login"),
+    ] {
+        assert_eq!(status(&[&url]), "401", "{url}");
+    }
+    assert_eq!(status(&[&next_link()]), "303");
+    assert_eq!(status(&[&format!("{base}/api/nodes")]), "200");
+    assert_eq!(status(&["-X", "POST", &format!("{base}/api/nodes")]), "405");
+    for query in [
+        "why?object=secret/x&namespace=a",
+        "why?object=pod/..&namespace=a",
+        "log?object=pod/a&namespace=a&container=a%26b",
+    ] {
+        assert_eq!(status(&[&format!("{base}/api/{query}")]), "400", "{query}");
+    }
+    drop(dashboard);
+    browser.wait_for("#banner", "out of date");
+}
+
+fn appearance(browser: &Browser<'_>) {
+    let directory = std::env::var_os("SAMPAN_TEST_SCREENSHOTS").map(std::path::PathBuf::from);
+    let background = || browser.evaluate("getComputedStyle(document.body).backgroundColor");
+    let mut backgrounds = Vec::new();
+    for (name, width, height, scheme) in [
+        ("phone", 375, 1900, "light"),
+        ("dark", 1200, 860, "dark"),
+        ("light", 1200, 860, "light"),
+    ] {
+        browser.emulate(width, height, scheme);
+        assert_eq!(
+            browser.evaluate("document.documentElement.scrollWidth"),
+            width,
+            "{name}"
+        );
+        backgrounds.push(background());
+        if let Some(directory) = &directory {
+            // The graphs fill as the page polls.
+            std::thread::sleep(std::time::Duration::from_secs(15));
+            browser.screenshot(&directory.join(format!("{name}.png")));
+        }
+    }
+    assert_ne!(backgrounds[1], backgrounds[2]);
+    browser.click("#theme");
+    assert_eq!(background(), backgrounds[1]);
+}
+
+/// Names and labels cannot hold markup, but log lines, image names, events and the address can.
+fn markup_stays_text(scene: &Scene<'_>, browser: &Browser<'_>, base: &str) {
+    let namespace = &scene.namespace;
+    scene.pod(
+        "noisy",
+        json!({}),
+        script(&format!("echo '{MARKUP}'; exit 1")),
+    );
+    scene.pod("odd", json!({}), json!({"image": MARKUP}));
+    scene.apply(&json!({
+        "apiVersion": "v1", "kind": "Event", "metadata": {"name": "markup"}, "type": "Warning", "reason": MARKUP, "message": MARKUP,
+        "involvedObject": {"kind": MARKUP, "namespace": namespace, "name": "noisy"},
+    }));
+    browser.open(&format!("{base}/#object=Pod/noisy&namespace={namespace}"));
+    for selector in ["#log", "#why .evidence", "#events", "#rows"] {
+        browser.wait_for(selector, MARKUP);
+    }
+    let is_clean = "!window.injected && !document.querySelector('#injected, main img')";
+    assert_eq!(browser.evaluate(is_clean), true);
+    browser.evaluate(&format!(
+        "location.hash = new URLSearchParams({{object: 'pod/{MARKUP}', namespace: 'a'}})"
+    ));
+    browser.wait_for("#why", MARKUP);
+    assert_eq!(browser.evaluate(is_clean), true);
+}

@@ -1,0 +1,100 @@
+//! Ready Pods that clients cannot reach.
+
+use serde_json::{Value, json};
+
+use super::Scene;
+
+pub fn route(scene: &Scene<'_>, name: &str, service: &str, port: u16, mut spec: Value) {
+    let backend = json!({"service": {"name": service, "port": {"number": port}}});
+    let path = json!({"path": "/", "pathType": "Prefix", "backend": backend});
+    spec["rules"] =
+        json!([{"host": format!("{name}.{}.test", scene.namespace), "http": {"paths": [path]}}]);
+    scene.create("networking.k8s.io/v1 Ingress", name, spec);
+}
+
+pub fn selector(scene: &Scene<'_>) {
+    scene.pod("web", json!({}), json!({}));
+    scene.service("web", "wbe", 8080.into());
+    route(scene, "web", "web", 80, json!({}));
+    for object in ["service/web", "ingress/web"] {
+        scene.why_with(
+            object,
+            "service",
+            &["selector app=wbe", "matches no Pod"],
+            "app=web",
+        );
+    }
+}
+
+pub fn target_port(scene: &Scene<'_>) {
+    // What it declares is wrong too, so only a connection tells the right port from the wrong one.
+    scene.pod(
+        "web",
+        json!({"nodeName": "b"}),
+        json!({"ports": [{"containerPort": 80}]}),
+    );
+    scene.service("right", "web", 8080.into());
+    scene.service("number", "web", 80.into());
+    scene.service("name", "web", "http".into());
+    scene.healthy("service/right");
+    scene.why("service/number", "service", &["targetPort 80", "refuses"]);
+    scene.why("service/name", "service", &["targetPort http"]);
+}
+
+pub fn policy(scene: &Scene<'_>) {
+    let policy = |name: &str, mut spec: Value| {
+        spec["podSelector"] = json!({});
+        scene.create("networking.k8s.io/v1 NetworkPolicy", name, spec);
+    };
+    // The API server's probe of the port then comes from the Pod's own node, which may always connect.
+    scene.pod("web", json!({"nodeName": "a"}), json!({}));
+    scene.service("web", "web", 8080.into());
+    route(scene, "web", "web", 80, json!({}));
+    policy("closed", json!({"policyTypes": ["Ingress"]}));
+    scene.why("service/web", "policy", &["NetworkPolicy closed", "8080"]);
+    scene.why(
+        "ingress/web",
+        "policy",
+        &["NetworkPolicy closed", "sampan-ingress"],
+    );
+    scene.healthy("pod/web");
+    policy("open", json!({"ingress": [{"ports": [{"port": 8080}]}]}));
+    scene.healthy("service/web");
+    policy("mute", json!({"policyTypes": ["Egress"]}));
+    scene.why("pod/web", "policy", &["NetworkPolicy mute", "DNS"]);
+}
+
+pub fn ingress(scene: &Scene<'_>) {
+    scene.pod("web", json!({}), json!({}));
+    scene.service("web", "web", 8080.into());
+    route(scene, "missing", "shop", 80, json!({}));
+    route(scene, "port", "web", 81, json!({}));
+    route(
+        scene,
+        "class",
+        "web",
+        80,
+        json!({"ingressClassName": "nginx"}),
+    );
+    route(
+        scene,
+        "tls",
+        "web",
+        80,
+        json!({"tls": [{"secretName": "certificate"}]}),
+    );
+    scene.why(
+        "ingress/missing",
+        "ingress",
+        &["Service shop", "does not exist"],
+    );
+    scene.why("ingress/port", "ingress", &["port 81"]);
+    scene.why("ingress/class", "ingress", &["IngressClass nginx"]);
+    scene.why(
+        "ingress/tls",
+        "config",
+        &["Secret certificate", "does not exist"],
+    );
+    scene.service("shop", "web", 8080.into());
+    scene.healthy("ingress/missing");
+}

@@ -15,6 +15,7 @@ pub(crate) mod configuration;
 pub mod conversion;
 pub(crate) mod custom;
 pub mod discovery;
+pub mod egress;
 pub mod encryption;
 pub mod fairness;
 pub mod http;

@@ -9,9 +9,10 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use sampan_api::{Reason, Status, meta};
-use sampan_net::{BoxedIo, Dialer, TcpDialer};
+use sampan_net::{BoxedIo, Dialer};
 use serde_json::Value;
 
+use crate::egress::Egress;
 use crate::registry::server::Core;
 
 /// Name of the Service that an EndpointSlice belongs to.
@@ -25,18 +26,35 @@ pub fn service_of(slice: &Value) -> &str {
 }
 
 /// A host and a port that can be connected to.
-pub type Address = (String, u16);
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Address {
+    host: String,
+    port: u16,
+    /// Empty unless an EndpointSlice says where it is.
+    node: String,
+}
+
+impl Address {
+    pub fn new(host: &str, port: u16) -> Self {
+        Self {
+            host: host.to_owned(),
+            port,
+            node: String::new(),
+        }
+    }
+}
 
 /// Connects to Services by name; other hosts as the machine knows them.
 pub struct Services {
     core: Arc<Core>,
     /// Where this server listens.
     own: Address,
+    egress: Arc<dyn Egress>,
 }
 
 impl Services {
-    pub fn new(core: Arc<Core>, own: Address) -> Self {
-        Self { core, own }
+    pub fn new(core: Arc<Core>, own: Address, egress: Arc<dyn Egress>) -> Self {
+        Self { core, own, egress }
     }
 
     /// One of the places that a port of a Service stands for.
@@ -77,11 +95,12 @@ impl Dialer for Services {
     fn dial(&self, host: &str, port: u16) -> BoxFuture<'static, io::Result<BoxedIo>> {
         let found = match parse_host(host) {
             Some((namespace, name)) => self.resolve(namespace, name, port),
-            None => Ok((host.to_owned(), port)),
+            None => Ok(Address::new(host, port)),
         };
+        let egress = Arc::clone(&self.egress);
         Box::pin(async move {
-            let (host, port) = found.map_err(|status| io::Error::other(status.message))?;
-            TcpDialer.dial(&host, port).await
+            let to = found.map_err(|status| io::Error::other(status.message))?;
+            egress.pod_dialer(&to.node).dial(&to.host, to.port).await
         })
     }
 }
@@ -112,7 +131,7 @@ pub fn port_name(service: &Value, port: u16) -> Result<&str, Status> {
 fn endpoint(service: &Value, slices: &[Value], port: u16, seed: usize) -> Result<Address, Status> {
     if meta::text(service, &["spec", "type"]) == "ExternalName" {
         let name = meta::text(service, &["spec", "externalName"]);
-        return Ok((name.to_owned(), port));
+        return Ok(Address::new(name, port));
     }
     let port_name = port_name(service, port)?;
     let families = meta::items(service, &["spec", "ipFamilies"]);
@@ -146,8 +165,13 @@ pub fn ready_addresses(slice: &Value, port_name: &str) -> Vec<Address> {
     meta::items(slice, &["endpoints"])
         .iter()
         .filter(|endpoint| meta::at(endpoint, &["conditions", "ready"]) != &Value::Bool(false))
-        .filter_map(|endpoint| meta::items(endpoint, &["addresses"]).first()?.as_str())
-        .map(|address| (address.to_owned(), port))
+        .filter_map(|endpoint| {
+            let host = meta::items(endpoint, &["addresses"]).first()?.as_str()?;
+            Some(Address {
+                node: meta::text(endpoint, &["nodeName"]).to_owned(),
+                ..Address::new(host, port)
+            })
+        })
         .collect()
 }
 
@@ -184,15 +208,16 @@ mod tests {
                 "IPv4",
                 "web",
                 json!([{"addresses": ["10.0.0.2"], "conditions": {"ready": false}},
-                    {"addresses": ["10.0.0.3"], "conditions": {"ready": true}},
+                    {"addresses": ["10.0.0.3"], "nodeName": "b", "conditions": {"ready": true}},
                     {"addresses": ["10.0.0.4"]}]),
             ),
         ];
         let found = |service: &Value, slices: &[Value], port, seed| {
             endpoint(service, slices, port, seed).map_err(|status| status.message)
         };
-        let address = |text: &str| Ok((text.to_owned(), 8443));
-        assert_eq!(found(&service, &slices, 443, 0), address("10.0.0.3"));
+        let address = |text: &str| Ok(Address::new(text, 8443));
+        let on_node = found(&service, &slices, 443, 0).unwrap();
+        assert_eq!((&*on_node.host, &*on_node.node), ("10.0.0.3", "b"));
         assert_eq!(found(&service, &slices, 443, 3), address("10.0.0.4"));
         slices.push(slice("IPv6", "web", json!([{"addresses": ["fd00::1"]}])));
         assert_eq!(found(&service, &slices, 443, 3), address("fd00::1"));
@@ -205,7 +230,7 @@ mod tests {
             "no endpoints available for service \"s\""
         );
         service["spec"] = json!({"type": "ExternalName", "externalName": "example.com"});
-        let elsewhere = Ok(("example.com".to_owned(), 6443));
+        let elsewhere = Ok(Address::new("example.com", 6443));
         assert_eq!(found(&service, &[], 6443, 0), elsewhere);
     }
 }

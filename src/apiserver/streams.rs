@@ -5,18 +5,20 @@
 //! and bytes are copied. Only port-forwarding inside a WebSocket is unpacked, because kubelets take
 //! it bare.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use http::Request;
 use http_body_util::{BodyExt as _, Limited};
 use sampan_api::{ResourceDef, Status};
 use sampan_net::client::ClientError;
-use sampan_net::{ClientConfig, ClientTls, Dialer, HttpClient, Trust};
+use sampan_net::{ClientConfig, ClientTls, HttpClient, Trust};
 use sampan_pki::Identity;
+use sampan_util::lru::Lru;
 use serde_json::Value;
 
 use crate::auth::ObjectSource;
+use crate::egress::Egress;
 
 pub(crate) mod forward;
 pub mod links;
@@ -25,6 +27,7 @@ pub(crate) mod upgrade;
 
 /// The largest response of a kubelet that is read into memory.
 const MAX_ANSWER: usize = 16 << 20;
+const MAX_CLIENTS: usize = 256;
 
 /// What the relay is made of.
 pub struct RelayConfig {
@@ -37,68 +40,94 @@ pub struct RelayConfig {
     /// The node of this machine, if it has one.
     pub own_node: Option<String>,
     /// How nodes are reached.
-    pub dialer: Arc<dyn Dialer>,
+    pub egress: Arc<dyn Egress>,
 }
 
 /// Reaches kubelets, pods and services.
 pub struct Relay {
     objects: Arc<dyn ObjectSource>,
     pub(crate) own_node: Option<String>,
-    dialer: Arc<dyn Dialer>,
-    kubelets: RwLock<Kubelets>,
-    /// For pods and services, whose certificates nobody knows.
-    pub(crate) backends: HttpClient,
+    egress: Arc<dyn Egress>,
+    clients: Mutex<Clients>,
 }
 
-/// Clients with the identity that kubelets know; exchanged with it.
-#[derive(Clone)]
-pub(crate) struct Kubelets {
-    pub(crate) checked: HttpClient,
-    /// For kubelets whose certificate shall not be checked (an option of logs).
-    pub(crate) unchecked: HttpClient,
+/// What a client connects to.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Backend {
+    Kubelet,
+    /// A kubelet whose certificate is not to be verified (an option of logs).
+    UnverifiedKubelet,
+    /// Pods and other ports of the node, whose certificates cannot be verified.
+    Workload,
 }
 
-fn client(
-    dialer: &Arc<dyn Dialer>,
-    trust: Trust,
-    identity: Option<&Identity>,
-) -> Result<HttpClient, ClientError> {
-    HttpClient::new(&ClientConfig {
-        tls: ClientTls {
-            trust,
-            identity: identity.cloned(),
-        },
-        dialer: Arc::clone(dialer),
-        http2: false,
-    })
+struct Clients {
+    kubelet_client: Identity,
+    kubelet_authorities: String,
+    /// Connections are pooled by address, which nodes behind NAT may share; so each node has clients of its own.
+    by_node: Lru<(String, Backend), HttpClient>,
+}
+
+impl Clients {
+    fn new(identity: &Identity, authorities: &str) -> Result<Self, ClientError> {
+        let clients = Self {
+            kubelet_client: identity.clone(),
+            kubelet_authorities: authorities.to_owned(),
+            by_node: Lru::new(MAX_CLIENTS),
+        };
+        // Bad certificates are reported now, not by each request.
+        clients.tls(Backend::Kubelet).config(&[])?;
+        Ok(clients)
+    }
+
+    fn tls(&self, backend: Backend) -> ClientTls {
+        ClientTls {
+            trust: match backend {
+                Backend::Kubelet => Trust::Authorities(self.kubelet_authorities.clone()),
+                Backend::UnverifiedKubelet | Backend::Workload => Trust::Anything,
+            },
+            identity: (backend != Backend::Workload).then(|| self.kubelet_client.clone()),
+        }
+    }
 }
 
 impl Relay {
     pub fn new(config: RelayConfig) -> Result<Self, ClientError> {
-        let authorities = config.kubelet_authorities;
-        let kubelets = Kubelets::new(&config.dialer, &authorities, &config.kubelet_client)?;
+        let clients = Clients::new(&config.kubelet_client, &config.kubelet_authorities)?;
         Ok(Self {
-            kubelets: RwLock::new(kubelets),
-            backends: client(&config.dialer, Trust::Anything, None)?,
+            clients: Mutex::new(clients),
             own_node: config.own_node,
             objects: config.objects,
-            dialer: config.dialer,
+            egress: config.egress,
         })
     }
 
     /// Requests from now on show this to kubelets and believe those authorities; running streams go on.
     pub fn replace(&self, identity: &Identity, authorities: &str) -> Result<(), ClientError> {
-        let kubelets = Kubelets::new(&self.dialer, authorities, identity)?;
-        *self
-            .kubelets
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = kubelets;
+        *self.clients() = Clients::new(identity, authorities)?;
         Ok(())
     }
 
-    pub(crate) fn kubelets(&self) -> Kubelets {
-        let kubelets = self.kubelets.read();
-        kubelets.unwrap_or_else(PoisonError::into_inner).clone()
+    fn clients(&self) -> MutexGuard<'_, Clients> {
+        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn client(&self, node: &str, backend: Backend) -> Result<HttpClient, Status> {
+        let (mut clients, key) = (self.clients(), (node.to_owned(), backend));
+        if let Some(client) = clients.by_node.get(&key) {
+            return Ok(client.clone());
+        }
+        let config = ClientConfig {
+            tls: clients.tls(backend),
+            dialer: match backend {
+                Backend::Kubelet | Backend::UnverifiedKubelet => self.egress.kubelet_dialer(node),
+                Backend::Workload => self.egress.pod_dialer(node),
+            },
+            http2: false,
+        };
+        let client = HttpClient::new(&config).map_err(Status::internal)?;
+        clients.by_node.insert(key, client.clone());
+        Ok(client)
     }
 
     pub(crate) fn object(
@@ -125,7 +154,7 @@ impl Relay {
         let url = format!("{}{path}", self.kubelet_url(node)?);
         let mut request = Request::new(sampan_net::empty());
         *request.uri_mut() = upgrade::url(&url)?;
-        let answer = self.kubelets().checked.send(request).await;
+        let answer = self.client(node, Backend::Kubelet)?.send(request).await;
         let answer = answer.map_err(|error| Status::internal(format!("Get {url:?}: {error}")))?;
         let code = answer.status();
         if !code.is_success() {
@@ -134,20 +163,6 @@ impl Relay {
         let body = Limited::new(answer.into_body(), MAX_ANSWER).collect().await;
         let body = body.map_err(|error| Status::internal(format!("Get {url:?}: {error}")))?;
         Ok(body.to_bytes())
-    }
-}
-
-impl Kubelets {
-    fn new(
-        dialer: &Arc<dyn Dialer>,
-        authorities: &str,
-        identity: &Identity,
-    ) -> Result<Self, ClientError> {
-        let checked = Trust::Authorities(authorities.to_owned());
-        Ok(Self {
-            checked: client(dialer, checked, Some(identity))?,
-            unchecked: client(dialer, Trust::Anything, Some(identity))?,
-        })
     }
 }
 

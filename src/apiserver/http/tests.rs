@@ -104,7 +104,7 @@ impl Fixture {
             kubelet_client: authority.issue(&LeafSpec::client("k", &[]), now).unwrap(),
             kubelet_authorities: authority.certificate_pem().to_owned(),
             own_node: None,
-            dialer: Arc::new(TcpDialer),
+            egress: Arc::new(TcpDialer),
         };
         let notes = Arc::new(Notes::default());
         let shutdown = Shutdown::new();

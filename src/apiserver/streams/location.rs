@@ -175,13 +175,13 @@ pub struct ServicePort<'a> {
     pub seed: usize,
 }
 
-/// `http://address:port` of one of a service's endpoints.
+/// The node and `http://address:port` of one of a service's endpoints.
 pub fn service_backend(
     service: &Value,
     endpoints: &Value,
     pod: &dyn Fn(&str) -> Option<Value>,
     wanted: &ServicePort<'_>,
-) -> Result<String, Status> {
+) -> Result<(String, String), Status> {
     let name = meta::text(service, &["metadata", "name"]);
     let unavailable = |message: String| Status::new(Reason::ServiceUnavailable, message);
     let mut port_name = wanted.port;
@@ -215,10 +215,11 @@ pub fn service_backend(
     after
         .iter()
         .chain(before)
-        .find(|(address, _)| is_of_pod(address, wanted.namespace, pod))
-        .map(|(address, port)| {
+        .find_map(|(address, port)| {
+            let pod = pod_of(address, wanted.namespace, pod)?;
+            let node = meta::text(&pod, &["spec", "nodeName"]).to_owned();
             let place = join_host_port(meta::text(address, &["ip"]), port);
-            format!("{}://{place}", scheme_or_http(wanted.scheme))
+            Some((node, format!("{}://{place}", scheme_or_http(wanted.scheme))))
         })
         .ok_or_else(|| {
             unavailable(format!(
@@ -235,14 +236,14 @@ fn port_of(subset: &Value, name: &str) -> Option<i64> {
 }
 
 /// Whoever may write endpoints could name any address: only one that its pod really has is used.
-fn is_of_pod(address: &Value, namespace: &str, pod: &dyn Fn(&str) -> Option<Value>) -> bool {
+fn pod_of(address: &Value, namespace: &str, pod: &dyn Fn(&str) -> Option<Value>) -> Option<Value> {
     let ip = meta::text(address, &["ip"]);
     let target = meta::at(address, &["targetRef"]);
     if meta::text(target, &["namespace"]) != namespace || !is_reachable(ip) {
-        return false;
+        return None;
     }
-    pod(meta::text(target, &["name"])).is_some_and(|pod| {
-        let ips = meta::items(&pod, &["status", "podIPs"]);
+    pod(meta::text(target, &["name"])).filter(|pod| {
+        let ips = meta::items(pod, &["status", "podIPs"]);
         ips.iter().any(|one| meta::text(one, &["ip"]) == ip)
     })
 }
@@ -347,7 +348,9 @@ mod tests {
             ],
         }]});
         let pod = |name: &str| {
-            (name == "p").then(|| json!({"status": {"podIPs": [{"ip": "10.42.0.9"}]}}))
+            (name == "p").then(
+                || json!({"spec": {"nodeName": "b"}, "status": {"podIPs": [{"ip": "10.42.0.9"}]}}),
+            )
         };
         for seed in 0..9 {
             let find = |port| {
@@ -360,8 +363,9 @@ mod tests {
                 };
                 service_backend(&service, &endpoints, &pod, &wanted)
             };
-            assert_eq!(find("80").unwrap(), "http://10.42.0.9:8080");
-            assert_eq!(find("web").unwrap(), "http://10.42.0.9:8080");
+            let expected = ("b".to_owned(), "http://10.42.0.9:8080".to_owned());
+            assert_eq!(find("80").unwrap(), expected);
+            assert_eq!(find("web").unwrap(), expected);
             assert_eq!(
                 find("").unwrap_err().message,
                 "no endpoints available for service \"s:x\""

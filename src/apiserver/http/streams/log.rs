@@ -14,7 +14,7 @@ use crate::http::Context;
 use crate::http::messages::{Form, Upgrade};
 use crate::http::query::Query;
 use crate::streams::location::{self, encode};
-use crate::streams::{Relay, upgrade};
+use crate::streams::{Backend, Relay, upgrade};
 
 /// How much of a kubelet's complaint is passed on.
 const MAX_COMPLAINT: usize = 4096;
@@ -73,12 +73,12 @@ async fn fetch(relay: &Relay, context: &Context) -> Result<Response<Body>, Statu
     );
     let mut request = Request::new(empty());
     *request.uri_mut() = upgrade::url(&url)?;
-    let kubelets = relay.kubelets();
-    let client = if options.unchecked {
-        &kubelets.unchecked
+    let backend = if options.unchecked {
+        Backend::UnverifiedKubelet
     } else {
-        &kubelets.checked
+        Backend::Kubelet
     };
+    let client = relay.client(node, backend)?;
     let answer = client.send(request).await.map_err(|error| {
         tracing::info!(node, %error, "failed to fetch a container log");
         Status::internal(format!("Get {url:?}: {error}"))

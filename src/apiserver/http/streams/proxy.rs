@@ -3,7 +3,7 @@
 use http::header::LOCATION;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
-use sampan_api::Status;
+use sampan_api::{Status, meta};
 use sampan_net::{Body, HttpClient, empty, reverse_proxy};
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ use super::subpath;
 use crate::http::Context;
 use crate::streams::forward::{self, Destination};
 use crate::streams::links::Origin;
-use crate::streams::{Relay, location, upgrade};
+use crate::streams::{Backend, Relay, location, upgrade};
 
 /// `changed` is the path behind `/proxy` if it shall be another one than the client's.
 pub(super) async fn answer(
@@ -68,19 +68,18 @@ fn backend(relay: &Relay, context: &Context) -> Result<(HttpClient, String), Sta
             let node = read("nodes", "", name)?;
             let is_own = relay.own_node.as_deref() == Some(name);
             let (is_kubelet, url) = location::node_backend(&node, is_own, scheme, port)?;
-            let client = if is_kubelet {
-                relay.kubelets().checked
+            let backend = if is_kubelet {
+                Backend::Kubelet
             } else {
-                relay.backends.clone()
+                Backend::Workload
             };
-            Ok((client, url))
+            Ok((relay.client(name, backend)?, url))
         }
         "pods" => {
             let pod = read("pods", &info.namespace, name)?;
-            Ok((
-                relay.backends.clone(),
-                location::pod_backend(&pod, scheme, port)?,
-            ))
+            let url = location::pod_backend(&pod, scheme, port)?;
+            let node = meta::text(&pod, &["spec", "nodeName"]);
+            Ok((relay.client(node, Backend::Workload)?, url))
         }
         _ => {
             let wanted = location::ServicePort {
@@ -93,8 +92,8 @@ fn backend(relay: &Relay, context: &Context) -> Result<(HttpClient, String), Sta
             let service = read("services", &info.namespace, name)?;
             let endpoints = read("endpoints", &info.namespace, name)?;
             let pod = |name: &str| read("pods", &info.namespace, name).ok();
-            let url = location::service_backend(&service, &endpoints, &pod, &wanted)?;
-            Ok((relay.backends.clone(), url))
+            let (node, url) = location::service_backend(&service, &endpoints, &pod, &wanted)?;
+            Ok((relay.client(&node, Backend::Workload)?, url))
         }
     }
 }

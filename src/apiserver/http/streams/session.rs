@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::http::Context;
 use crate::streams::forward::Destination;
 use crate::streams::location::{self, encode};
-use crate::streams::{Relay, upgrade};
+use crate::streams::{Backend, Relay, upgrade};
 
 /// Port-forwarding as newer clients ask for it.
 const TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
@@ -42,8 +42,8 @@ pub(super) async fn answer(
     if !reverse_proxy::wants_upgrade(request.headers()) {
         return Err(Status::bad_request("Upgrade request required"));
     }
+    let client = &relay.client(node, Backend::Kubelet)?;
     if is_forward && asks_for_tunnel(request.headers()) {
-        let client = &relay.kubelets().checked;
         return upgrade::tunnel_spdy(
             client,
             request,
@@ -55,7 +55,7 @@ pub(super) async fn answer(
     }
     let from = context.peer.address.ip();
     let to = Destination::new(target);
-    upgrade::relay_upgrade(&relay.kubelets().checked, request, from, to).await
+    upgrade::relay_upgrade(client, request, from, to).await
 }
 
 fn asks_for_tunnel(headers: &HeaderMap) -> bool {

@@ -186,7 +186,8 @@ impl Connector {
                 http2: false,
             });
         }
-        let name = ServerName::try_from(place.host.clone()).map_err(io::Error::other)?;
+        let name = self.dialer.server_name().unwrap_or(&place.host);
+        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
         let connector = if for_upgrade {
             &self.upgrade_tls
         } else {

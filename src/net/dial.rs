@@ -11,6 +11,11 @@ use crate::io::BoxedIo;
 pub trait Dialer: Send + Sync + 'static {
     /// `host` is a name or an address (an IPv6 one without brackets).
     fn dial(&self, host: &str, port: u16) -> BoxFuture<'static, io::Result<BoxedIo>>;
+
+    /// The name that the server's certificate must have, if that is not the host.
+    fn server_name(&self) -> Option<&str> {
+        None
+    }
 }
 
 /// TCP by the host's own routes and resolver.

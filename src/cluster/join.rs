@@ -31,6 +31,9 @@ const FIRST_CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
 const APPROVAL_GRACE: Duration = Duration::from_secs(2);
 /// How often a pending request is read, to notice what its watch hides: a token that is no longer valid.
 const PENDING_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a request for a certificate with addresses may be pending before one without them is requested.
+const ADDRESS_APPROVAL_GRACE: Duration = Duration::from_secs(5);
+const ADDRESS_RETRY: Duration = Duration::from_secs(3600);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
 #[derive(Debug, thiserror::Error)]
@@ -418,14 +421,43 @@ impl Membership {
             renew: Box::new(move || {
                 let (membership, spec) = (membership.clone(), spec.clone());
                 let apply = Arc::clone(&apply);
-                Box::pin(async move {
-                    let identity = membership.renew(&spec).await;
-                    let identity = identity.map_err(|error| error.to_string())?;
-                    apply(&identity)?;
-                    Ok(spec.due_at(&identity))
-                })
+                Box::pin(async move { membership.renew_and_apply(&spec, &apply).await })
             }),
         }
+    }
+
+    /// Returns when the certificate is due next.
+    ///
+    /// The cluster signs no address that another node has too, as nodes behind different NATs may. The API server needs only
+    /// the node's name, so a certificate without addresses stands in.
+    async fn renew_and_apply(
+        &self,
+        spec: &CertificateSpec,
+        apply: &Apply,
+    ) -> Result<SystemTime, String> {
+        let install = |spec: &CertificateSpec, renewed: Result<Identity, JoinError>| {
+            let identity = renewed.map_err(|error| error.to_string())?;
+            apply(&identity)?;
+            Ok(spec.due_at(&identity))
+        };
+        let mut full = std::pin::pin!(self.renew(spec));
+        if spec.subject.ips.is_empty() {
+            return install(spec, full.await);
+        }
+        if let Ok(renewed) = tokio::time::timeout(ADDRESS_APPROVAL_GRACE, &mut full).await {
+            return install(spec, renewed);
+        }
+        let mut by_name = spec.clone();
+        by_name.subject.ips.clear();
+        let stand_in = install(&by_name, self.renew(&by_name).await);
+        install(spec, full.await).or_else(|error: String| {
+            let due = stand_in?;
+            tracing::info!(
+                error,
+                "the kubelet's certificate has no addresses; does another node have the same?"
+            );
+            Ok(due.min(SystemTime::now() + ADDRESS_RETRY))
+        })
     }
 
     /// As the node itself; should its own certificate have expired (a clock was set), with the token.

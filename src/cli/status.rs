@@ -6,9 +6,10 @@ use anyhow::Context;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::{Client, Credentials, HttpsTransport, ListParams};
+use sampan_cluster::tunnel::{self, TunnelList};
 use sampan_config::Settings;
 use sampan_daemon::check::{self, Probes};
-use sampan_daemon::components::Disabled;
+use sampan_daemon::components::{Disabled, tunnel_status};
 use sampan_net::{TcpDialer, Trust};
 use sampan_pki::Identity;
 
@@ -85,7 +86,11 @@ async fn show_readiness(settings: &Settings, is_quiet: bool) -> anyhow::Result<(
             .iter()
             .for_each(print::say);
     }
-    let (health, nodes) = ask(asker).await?;
+    let shows_tunnels = !is_quiet && !Disabled::in_effect(settings).contains("tunnel");
+    if shows_tunnels && !settings.disable_agent {
+        tunnel_status(settings).iter().for_each(print::say);
+    }
+    let (health, nodes) = ask(&asker).await?;
     let own = Own {
         name: check::node_name(settings),
         since: check::running_since(settings),
@@ -93,6 +98,15 @@ async fn show_readiness(settings: &Settings, is_quiet: bool) -> anyhow::Result<(
     let report = Report::of(&health, &nodes, &own);
     if !is_quiet {
         report.print();
+    }
+    // A server that has not been restarted since an upgrade has no such list.
+    if shows_tunnels
+        && !asker.is_agent
+        && let Ok(tunnels) = list_tunnels(&asker).await
+    {
+        tunnel_lines(&tunnels, &nodes, &own)
+            .iter()
+            .for_each(print::say);
     }
     if !settings.disable_agent && !report.is_ready {
         anyhow::bail!("the node of this machine is not ready");
@@ -186,15 +200,15 @@ impl Asker {
 }
 
 /// What the server says of its parts, and the nodes.
-async fn ask(asker: Asker) -> anyhow::Result<(String, Vec<Node>)> {
+async fn ask(asker: &Asker) -> anyhow::Result<(String, Vec<Node>)> {
     let transport = asker.transport("sampan-status")?;
     let health = transport
         .get_path("/readyz?verbose")
         .await
         .with_context(|| format!("the server at {} is not ready", asker.servers.join(", ")))?;
     let client = Client::new(Arc::new(transport));
-    let nodes = match asker.node {
-        Some(name) => vec![client.get(None, &name).await.map_err(|error| {
+    let nodes = match &asker.node {
+        Some(name) => vec![client.get(None, name).await.map_err(|error| {
             if error.is_not_found() {
                 anyhow::anyhow!(
                     "the node {name} has been deleted from the cluster: it registers anew within five minutes, or at once when sampan is restarted"
@@ -206,6 +220,24 @@ async fn ask(asker: Asker) -> anyhow::Result<(String, Vec<Node>)> {
         None => client.list(None, &ListParams::default()).await?,
     };
     Ok((String::from_utf8_lossy(&health).into_owned(), nodes))
+}
+
+async fn list_tunnels(asker: &Asker) -> anyhow::Result<TunnelList> {
+    let transport = asker.transport("sampan-status")?;
+    Ok(serde_json::from_slice(
+        &transport.get_path(tunnel::PATH).await?,
+    )?)
+}
+
+/// How this server reaches each of the other nodes.
+fn tunnel_lines(tunnels: &TunnelList, nodes: &[Node], own: &Own) -> Vec<String> {
+    let names = nodes.iter().filter_map(|node| node.metadata.name.as_ref());
+    let line = |name: &String| match tunnels.nodes.get(name) {
+        Some(from) => format!("tunnel from {name}: connected ({})", from.ip()),
+        None => format!("tunnel from {name}: none; its kubelet and Pods are dialed directly"),
+    };
+    let others = names.filter(|name| Some(*name) != own.name.as_ref());
+    others.map(line).collect()
 }
 
 struct Report {

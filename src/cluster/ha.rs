@@ -13,7 +13,7 @@ use http::header::CONTENT_TYPE;
 use sampan_api::{Reason, Status};
 use serde::Serialize;
 
-fn json(code: StatusCode, document: &impl Serialize) -> Response {
+pub(crate) fn json(code: StatusCode, document: &impl Serialize) -> Response {
     match serde_json::to_vec(document) {
         Ok(body) => (code, [(CONTENT_TYPE, "application/json")], body).into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),

@@ -1,4 +1,4 @@
-//! Joining nodes and servers, node identity, certificate life cycle and the backup file.
+//! Joining nodes and servers, node identity, certificate life cycle, the tunnel and the backup file.
 
 pub mod backup;
 pub mod bootstrap_token;
@@ -11,3 +11,4 @@ pub mod release;
 pub mod renew;
 pub mod servers;
 pub mod token;
+pub mod tunnel;

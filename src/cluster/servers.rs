@@ -85,7 +85,7 @@ impl Servers {
 }
 
 /// Where the endpoints of the `kubernetes` Service are, sorted.
-fn urls<'a>(slices: impl Iterator<Item = &'a EndpointSlice>) -> Vec<String> {
+pub fn urls<'a>(slices: impl Iterator<Item = &'a EndpointSlice>) -> Vec<String> {
     let mut all = Vec::new();
     for slice in slices.filter(|slice| is_of_servers(slice)) {
         let port = slice.ports.iter().flatten().find_map(|port| port.port);

@@ -27,6 +27,7 @@ mod rbac;
 mod runtime;
 pub(crate) mod scheduler;
 mod servicelb;
+mod tunnel;
 
 use futures_util::future::BoxFuture;
 use sampan_client::Client;
@@ -38,6 +39,7 @@ use launch::{Context, Instance};
 pub(crate) use launch::{Host, run_node, run_server, together};
 pub(crate) use rbac::policies;
 pub(crate) use runtime::SharedRuntime;
+pub use tunnel::tunnel_status;
 
 use crate::agent::NodeHost;
 use crate::server::ServerHost;
@@ -51,6 +53,7 @@ static COMPONENTS: &[Component] = &[
     runtime::COMPONENT,
     images::COMPONENT,
     kubelet::COMPONENT,
+    tunnel::COMPONENT,
     network::COMPONENT,
     network_policy::COMPONENT,
     proxy::COMPONENT,

@@ -20,6 +20,7 @@ use sampan_apiserver::auth::{
     bootstrap,
 };
 use sampan_apiserver::conversion::Converter;
+use sampan_apiserver::egress::Egress;
 use sampan_apiserver::fairness::Fairness;
 use sampan_apiserver::http::{ApiFront, FrontConfig, InFlight, Limits};
 use sampan_apiserver::inprocess::Fence;
@@ -29,7 +30,7 @@ use sampan_apiserver::registry::server::{ApiServer, Core};
 use sampan_apiserver::request::Authorizer;
 use sampan_apiserver::rotation::Rotation;
 use sampan_apiserver::server::{BackgroundTasks, assemble};
-use sampan_apiserver::services::Services;
+use sampan_apiserver::services::{Address, Services};
 use sampan_apiserver::streams::{Relay, RelayConfig};
 use sampan_apiserver::webhook::Webhooks;
 use sampan_apiserver::{admission, subresources};
@@ -37,9 +38,10 @@ use sampan_client::Client;
 use sampan_cluster::ha::{join, members};
 use sampan_cluster::info::ClusterInfo;
 use sampan_cluster::token::Passwords;
+use sampan_cluster::tunnel::Tunnels;
 use sampan_config::Settings;
 use sampan_net::health::{Check, Health, Scope};
-use sampan_net::{CertificateChecker, ServerIdentity, TcpDialer};
+use sampan_net::{CertificateChecker, Dialer, ServerIdentity};
 use sampan_pki::server::ServerPki;
 use sampan_store::Store;
 use sampan_util::metrics::family::Family;
@@ -83,7 +85,8 @@ pub(crate) struct ControlPlane {
     webhooks: Arc<Webhooks>,
     auditor: Option<Arc<Auditor>>,
     pub(crate) datastore: Datastore,
-    /// Ends the connections of other servers.
+    pub(crate) tunnels: Tunnels,
+    /// Ends the connections of other servers, and the tunnels.
     closed: Shutdown,
     /// What the objects say of this server that every cluster has.
     common: watch::Sender<sampan_apiserver::bootstrap::Settings>,
@@ -118,7 +121,9 @@ impl ControlPlane {
         encryption::follow(settings, &rotation, shutdown)?;
         let legacy = Arc::new(LegacyTokens::new(pki.token_signer.verifier(), core.clone()));
         let own_node = node.map(|node| node.name.clone());
-        let relay = Arc::new(relay(&core, &pki, own_node)?);
+        let client_ca = CertificateChecker::new(pki.client_ca.certificate_pem())?;
+        let tunnels = Tunnels::new(client_ca, closed.clone());
+        let relay = Arc::new(relay(&core, &pki, own_node, &tunnels)?);
         let given = Given {
             pki: &pki,
             passwords: &passwords,
@@ -126,6 +131,7 @@ impl ControlPlane {
             closed: &closed,
             legacy: &legacy,
             relay: &relay,
+            tunnels: &tunnels,
             rotation: &rotation,
         };
         let front = Front::new(settings, core, &given, shutdown)?;
@@ -177,6 +183,7 @@ impl ControlPlane {
             webhooks,
             auditor,
             datastore,
+            tunnels,
             closed,
             common: watch::Sender::new(common_objects(settings, &advertise)),
             serving: serving.into(),
@@ -345,6 +352,7 @@ struct Given<'a> {
     closed: &'a Shutdown,
     legacy: &'a Arc<LegacyTokens>,
     relay: &'a Arc<Relay>,
+    tunnels: &'a Tunnels,
     rotation: &'a Arc<Rotation>,
 }
 
@@ -379,8 +387,9 @@ impl Front {
         let authenticator = Arc::new(authenticator(settings, source, given)?);
         let health = Health::new();
         let own = settings.local_address();
-        let own = (own.ip().to_string(), own.port());
-        let services = Arc::new(Services::new(core.clone(), own));
+        let own = Address::new(&own.ip().to_string(), own.port());
+        let egress = Arc::new(TunnelEgress(given.tunnels.clone()));
+        let services = Arc::new(Services::new(core.clone(), own, egress));
         let identity = given.pki.front_proxy_client.clone();
         let aggregation = Aggregation::follow(&core, services.clone(), identity);
         let webhooks = Arc::new(Webhooks::new(services));
@@ -457,6 +466,7 @@ impl Front {
         let routes = sampan_cluster::release::router(settings, pki.server_ca.certificate_pem())
             .merge(join::router(admission))
             .merge(crate::backup::router(settings, given.datastore.store()))
+            .merge(given.tunnels.router())
             .merge(members::router(raft));
         let front = ApiFront::new(FrontConfig {
             registry: self.server.core().registry.clone(),
@@ -476,6 +486,7 @@ impl Front {
             shutdown: shutdown.clone(),
         });
         let mut server = front.server(tls);
+        given.tunnels.serve(&mut server);
         if let Some(member) = member {
             let handler = ha::peer_handler(Arc::clone(&member.store), Arc::clone(given.rotation));
             member
@@ -520,13 +531,30 @@ fn store_check(store: Arc<dyn Store>) -> Check {
     })
 }
 
-fn relay(core: &Arc<Core>, pki: &ServerPki, own_node: Option<String>) -> anyhow::Result<Relay> {
+struct TunnelEgress(Tunnels);
+
+impl Egress for TunnelEgress {
+    fn kubelet_dialer(&self, node: &str) -> Arc<dyn Dialer> {
+        self.0.kubelet_dialer(node)
+    }
+
+    fn pod_dialer(&self, node: &str) -> Arc<dyn Dialer> {
+        self.0.pod_dialer(node)
+    }
+}
+
+fn relay(
+    core: &Arc<Core>,
+    pki: &ServerPki,
+    own_node: Option<String>,
+    tunnels: &Tunnels,
+) -> anyhow::Result<Relay> {
     Ok(Relay::new(RelayConfig {
         objects: core.clone(),
         kubelet_client: pki.kubelet_client.clone(),
         kubelet_authorities: pki.kubelet_authorities(sampan_util::clock::plausible_now())?,
         own_node,
-        dialer: Arc::new(TcpDialer),
+        egress: Arc::new(TunnelEgress(tunnels.clone())),
     })?)
 }
 

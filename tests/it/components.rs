@@ -40,6 +40,7 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
         "local-storage",
         "network",
         "servicelb",
+        "tunnel",
     ];
     wait_for_components(&cluster, &all);
     let health = cluster.kubectl("get --raw /api/v1/nodes/b/proxy/healthz?verbose");
@@ -90,6 +91,7 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
             "images",
             "kube-proxy",
             "kubelet",
+            "tunnel",
         ],
     );
     assert_eq!(
@@ -132,6 +134,9 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
         slices.trim().is_empty().then_some(()).ok_or(slices)
     });
     cluster.start_agent();
-    wait_for_components(&cluster, &["checks", "containerd", "images", "kubelet"]);
+    wait_for_components(
+        &cluster,
+        &["checks", "containerd", "images", "kubelet", "tunnel"],
+    );
     assert!(!tables(&cluster).contains("sampan-proxy"));
 }

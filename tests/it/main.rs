@@ -39,6 +39,7 @@ mod own_service;
 mod plugins;
 mod policies;
 mod rolling;
+mod routed;
 mod rows;
 mod support;
 mod symptoms;

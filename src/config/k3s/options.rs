@@ -94,7 +94,7 @@ pub static OPTIONS: &[K3sOption] = &[
     option("tls-san-security", Switch, Server, Ignored("clients never add names to the certificate; list them in --tls-san")),
     option("lb-server-port", One, Both, NO_LOAD_BALANCER),
     option("disable-apiserver-lb", Switch, Both, NO_LOAD_BALANCER),
-    option("egress-selector-mode", One, Server, Ignored("there is no tunnel: the server connects to kubelets and Pods directly")),
+    option("egress-selector-mode", One, Server, Ignored("kubelets and Pods are reached through the tunnel, as in mode `cluster`; for mode `disabled` use --disable=tunnel")),
     // Pod network
     option("flannel-ipv6-masq", Switch, Server, Ignored("IPv6 traffic that leaves the cluster is always masqueraded")),
     option("flannel-conf", One, Both, NO_FLANNEL),

@@ -1,20 +1,25 @@
 //! How a node reaches the API: over HTTPS with certificates of its own, or in-process on a server.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::Context;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use sampan_api::UserInfo;
+use sampan_api::user::well_known;
 use sampan_client::{Client, Informers, ListParams};
 use sampan_cluster::join::Membership as Joined;
 use sampan_cluster::renew::{self, Kept};
+use sampan_cluster::tunnel::{Agent, LocalTargets};
+use sampan_cluster::{identity, servers};
 use sampan_config::Settings;
 use sampan_net::ServerIdentity;
 use sampan_pki::authority::LeafSpec;
 use sampan_pki::server::ServerPki;
 use sampan_pki::{CertificateInfo, Identity};
 use sampan_util::{Shutdown, task};
+use tokio::sync::watch;
 
 use crate::controlplane::ControlPlane;
 use crate::node::NodeIdentity;
@@ -25,6 +30,8 @@ pub(crate) struct Membership {
     /// The kubelet's serving certificate.
     pub(crate) serving: Arc<ServerIdentity>,
     server: ServerLocation,
+    /// The URLs to which the node keeps tunnels.
+    servers: watch::Sender<BTreeSet<String>>,
 }
 
 enum ServerLocation {
@@ -37,6 +44,7 @@ impl Membership {
         Self {
             kubelet: Client::new(Arc::new(joined.kubelet.clone())),
             serving: Arc::clone(&joined.serving),
+            servers: watch::Sender::new(given_server(&joined).into()),
             server: ServerLocation::Remote(Box::new(joined)),
         }
     }
@@ -51,6 +59,7 @@ impl Membership {
             kubelet: plane.client(user),
             serving: ServerIdentity::new(&ensure_leaf(settings, &plane.pki, node)?)?,
             server: ServerLocation::InProcess(Arc::clone(plane)),
+            servers: watch::Sender::default(),
         })
     }
 
@@ -74,16 +83,91 @@ impl Membership {
         node: &NodeIdentity,
         round: &Shutdown,
     ) -> anyhow::Result<()> {
+        self.follow_servers(round);
         let renewals = match &self.server {
-            ServerLocation::Remote(joined) => {
-                follow_servers(joined, round);
-                joined.renewals(&node.ips)
-            }
+            ServerLocation::Remote(joined) => joined.renewals(&node.ips),
             ServerLocation::InProcess(plane) => vec![self.serving_renewal(settings, plane, node)?],
         };
         let renewing = renew::keep(renewals, round.clone());
         drop(task::spawn("renew-certificates", renewing));
         Ok(())
+    }
+
+    /// Learns the servers from the endpoints of the `kubernetes` Service, which the node's own identity may not read.
+    fn follow_servers(&self, round: &Shutdown) {
+        let (client, joined) = match &self.server {
+            _ if self.is_sole_server() => return,
+            ServerLocation::Remote(joined) => (
+                Client::new(Arc::new(joined.proxy.clone())),
+                Some(joined.clone()),
+            ),
+            ServerLocation::InProcess(plane) => (
+                plane.client(UserInfo::authenticated(well_known::KUBE_PROXY, &[])),
+                None,
+            ),
+        };
+        let informers = Informers::new(client, round.clone());
+        let of_servers = ListParams::labels("kubernetes.io/service-name=kubernetes");
+        let slices = informers.lister_with::<EndpointSlice>(Some("default"), of_servers);
+        let (lister, wanted) = (slices.clone(), self.servers.clone());
+        slices.on_change(move |_| {
+            let all = lister.list(None);
+            let mut urls = BTreeSet::from_iter(servers::urls(all.iter().map(Arc::as_ref)));
+            if let Some(joined) = &joined {
+                let known = &joined.servers;
+                known.learn(all.iter().map(Arc::as_ref), &joined.transports());
+                urls.extend(given_server(joined));
+            }
+            wanted.send_replace(urls);
+        });
+    }
+
+    pub(crate) fn servers(&self) -> watch::Receiver<BTreeSet<String>> {
+        self.servers.subscribe()
+    }
+
+    /// Whether the only server that the cluster can have is in this process.
+    pub(crate) fn is_sole_server(&self) -> bool {
+        matches!(&self.server, ServerLocation::InProcess(plane) if plane.datastore.member().is_none())
+    }
+
+    /// An agent presents the kubelet's client certificate. A server's node has none, and issues one for each connection.
+    pub(crate) fn tunnel_agent(&self, node: &str, targets: LocalTargets) -> Agent {
+        let (targets, links) = (Arc::new(targets), watch::Sender::default());
+        match &self.server {
+            ServerLocation::Remote(joined) => {
+                let (spec, directory) =
+                    (identity::kubelet_client(node), joined.newcomer.dir.clone());
+                let load = move || {
+                    let stored = spec.load(&directory, SystemTime::now())?;
+                    Ok(stored.ok_or("this node has no valid client certificate")?)
+                };
+                Agent {
+                    server_ca: joined.authority_pem.clone(),
+                    identity: Box::new(load),
+                    own_server: None,
+                    targets,
+                    links,
+                }
+            }
+            ServerLocation::InProcess(plane) => {
+                let user = format!("{}{node}", well_known::NODE_USER_PREFIX);
+                let spec = LeafSpec::client(&user, &[well_known::NODES]);
+                let pki = Arc::clone(&plane.pki);
+                let issue = move || {
+                    Ok(pki
+                        .client_ca
+                        .issue(&spec, sampan_util::clock::plausible_now())?)
+                };
+                Agent {
+                    server_ca: plane.pki.server_ca.certificate_pem().to_owned(),
+                    identity: Box::new(issue),
+                    own_server: Some(plane.tunnels.id()),
+                    targets,
+                    links,
+                }
+            }
+        }
     }
 
     /// The role of the server in this process; `None` on an agent.
@@ -140,17 +224,9 @@ impl Membership {
     }
 }
 
-/// Learns the servers from the endpoints of the `kubernetes` Service, which the node's own identity may not read.
-fn follow_servers(joined: &Joined, round: &Shutdown) {
-    let informers = Informers::new(Client::new(Arc::new(joined.proxy.clone())), round.clone());
-    let of_servers = ListParams::labels("kubernetes.io/service-name=kubernetes");
-    let slices = informers.lister_with::<EndpointSlice>(Some("default"), of_servers);
-    let (lister, joined) = (slices.clone(), joined.clone());
-    slices.on_change(move |_| {
-        let all = lister.list(None);
-        let servers = &joined.servers;
-        servers.learn(all.iter().map(Arc::as_ref), &joined.transports());
-    });
+/// `--server` may be the only way to a server whose own address is private.
+fn given_server(joined: &Joined) -> [String; 1] {
+    [joined.newcomer.server.trim_end_matches('/').to_owned()]
 }
 
 /// The kubelet's serving certificate, signed by the server in this process.

@@ -83,7 +83,7 @@ fn announce(client: Client, settings: Settings) {
     }));
 }
 
-fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
+pub(super) fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
     let given = &node.settings;
     let mut settings = Settings::new(&node.identity.name, given.agent_dir());
     settings.node_ips = node.identity.ips.clone();

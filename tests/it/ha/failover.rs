@@ -33,6 +33,22 @@ fn wait_for_endpoints(servers: &Servers, live: &[usize]) {
     servers.wait_for(live[0], get, &addresses.join(" "));
 }
 
+/// The agent and the nodes of the other servers connect to a server, and its own node does not.
+fn wait_for_tunnels(servers: &Servers, server: usize) {
+    let mut expected = vec!["agent", "s0", "s1", "s2"];
+    expected.remove(server + 1);
+    eventually("the other nodes have tunnels", || {
+        let text = servers.try_kubectl(server, "get --raw /sampan/v1/tunnels")?;
+        let list: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let nodes = list["nodes"].as_object().unwrap().keys();
+        nodes.eq(&expected).then_some(()).ok_or(text)
+    });
+    for node in expected {
+        let health = format!("get --raw /api/v1/nodes/{node}/proxy/healthz");
+        servers.wait_for(server, &health, "ok");
+    }
+}
+
 #[test]
 fn a_deployment_keeps_answering_while_each_server_dies() {
     let mut servers = Servers::new("haover", &[]);
@@ -102,6 +118,7 @@ fn a_deployment_keeps_answering_while_each_server_dies() {
         servers.start(victim, &[]);
         servers.wait_healthy();
         wait_for_endpoints(&servers, &[0, 1, 2]);
+        wait_for_tunnels(&servers, victim);
     }
 
     servers.process_mut(1).kill();

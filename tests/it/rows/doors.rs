@@ -260,6 +260,7 @@ const ELSEWHERE: &[&str] = &[
     "/readyz/nothing",
     "/sampan/v1/release/install.sh",
     "/sampan/v1/release/sampan-linux-amd64",
+    "/sampan/v1/tunnels",
     "/static/",
     "/statusz",
     "/swagger.json",

@@ -68,6 +68,16 @@ impl Webhook {
         names: &[&str],
         answer: impl Fn(&str, &Value) -> Option<Value> + Send + Sync + 'static,
     ) -> Self {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        Self::start_on(listener, names, answer)
+    }
+
+    /// With a listener that may be in another network namespace.
+    pub fn start_on(
+        listener: std::net::TcpListener,
+        names: &[&str],
+        answer: impl Fn(&str, &Value) -> Option<Value> + Send + Sync + 'static,
+    ) -> Self {
         let now = SystemTime::now();
         let authority = Authority::create("webhooks", now).unwrap();
         let names = names.iter().map(|name| (*name).to_owned()).collect();
@@ -79,7 +89,6 @@ impl Webhook {
             answer: Arc::new(answer),
             seen: seen.clone(),
         });
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let port = listener.local_addr().unwrap().port();
         let shutdown = Shutdown::new();

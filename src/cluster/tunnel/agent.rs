@@ -1,0 +1,244 @@
+//! A node's end: keeps one tunnel to each server and connects their streams to local targets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use http::{Method, Request, Response, StatusCode, Uri};
+use hyper::body::Incoming;
+use hyper::rt::Executor as _;
+use hyper::server::conn::http2::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rustls::pki_types::ServerName;
+use sampan_net::{Body, BoxError, BoxedIo, ClientTls, Dialer as _, TcpDialer, Trust, empty, relay};
+use sampan_pki::Identity;
+use sampan_util::Backoff;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::TlsConnector;
+
+use super::{
+    ACCEPTED, CONNECTION_WINDOW, LocalTargets, MAX_STREAMS, PROTOCOL, REFUSED, STREAM_WINDOW,
+    ScopedExecutor, ServerId, Target, TaskScope,
+};
+
+/// With [`CONNECT_TIMEOUT`], a server that is back is found within 5 s.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(1500));
+/// Short, because a new attempt finds a server that is back sooner than TCP's retransmission does.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A ping keeps NAT state alive, and draws a reset from a server or a NAT that has forgotten the connection.
+const PING_INTERVAL: Duration = Duration::from_secs(3);
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
+/// A tunnel that lasted this long resets the backoff.
+const STABLE: Duration = Duration::from_secs(5);
+
+/// What has become of one server URL.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LinkState {
+    Connected(ServerId),
+    /// Another URL leads to the same server and carries the tunnel.
+    Shared,
+    Down(String),
+}
+
+impl fmt::Display for LinkState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Connected(_) | Self::Shared => f.write_str("connected"),
+            Self::Down(why) => write!(f, "not connected: {why}"),
+        }
+    }
+}
+
+pub struct Agent {
+    /// The CA of the servers' certificates (PEM).
+    pub server_ca: String,
+    /// The node's client certificate. Called for each connection, as certificates are renewed.
+    pub identity: Box<dyn Fn() -> Result<Identity, BoxError> + Send + Sync>,
+    /// The server in this process, which needs no tunnel.
+    pub own_server: Option<ServerId>,
+    pub targets: Arc<LocalTargets>,
+    /// By server URL.
+    pub links: watch::Sender<BTreeMap<String, LinkState>>,
+}
+
+impl Agent {
+    /// Keeps tunnels to the URLs in `servers` until dropped. A tunnel to a URL that is no longer listed stays while it works.
+    pub async fn run(&self, mut servers: watch::Receiver<BTreeSet<String>>) -> Infallible {
+        let wanted = servers.clone();
+        let (mut urls, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+        loop {
+            for url in servers.borrow_and_update().iter() {
+                if urls.insert(url.clone()) {
+                    running.push(self.keep(url.clone(), wanted.clone()));
+                }
+            }
+            tokio::select! {
+                Ok(()) = servers.changed() => {}
+                Some(url) = running.next() => {
+                    urls.remove(&url);
+                    self.links.send_if_modified(|links| links.remove(&url).is_some());
+                }
+                else => return std::future::pending().await,
+            }
+        }
+    }
+
+    /// Returns the URL once it is neither connected nor wanted.
+    async fn keep(&self, url: String, mut wanted: watch::Receiver<BTreeSet<String>>) -> String {
+        let mut failures = 0;
+        while wanted.borrow().contains(&url) {
+            let started = Instant::now();
+            let why = match self.connect(&url).await {
+                Ok((id, _)) if Some(id) == self.own_server => {
+                    self.links
+                        .send_if_modified(|all| all.remove(&url).is_some());
+                    // The address may be another server's when it is listed again.
+                    if wanted.wait_for(|all| !all.contains(&url)).await.is_err() {
+                        std::future::pending::<()>().await;
+                    }
+                    break;
+                }
+                Ok((id, stream)) => self.use_connection(&url, id, stream).await,
+                Err(error) => sampan_util::chain(&*error),
+            };
+            let down = LinkState::Down(why.clone());
+            self.links.send_if_modified(|links| {
+                let before = links.insert(url.clone(), down.clone());
+                if !matches!(before, Some(LinkState::Down(_))) {
+                    tracing::info!(server = url, error = why, "no tunnel; retrying");
+                }
+                before != Some(down)
+            });
+            if started.elapsed() >= STABLE {
+                failures = 0;
+            }
+            sleep(RETRY.delay(failures)).await;
+            failures = failures.saturating_add(1);
+        }
+        url
+    }
+
+    async fn connect(&self, url: &str) -> Result<(ServerId, BoxedIo), BoxError> {
+        let url: Uri = url.parse()?;
+        let host = url.host().ok_or("the URL has no host")?;
+        let host = host.trim_matches(['[', ']']);
+        let dial = TcpDialer.dial(host, url.port_u16().unwrap_or(443));
+        let stream = timeout(CONNECT_TIMEOUT, dial).await;
+        let stream = stream.map_err(|_| "the connection timed out")??;
+        let tls = ClientTls {
+            trust: Trust::Authorities(self.server_ca.clone()),
+            identity: Some((self.identity)()?),
+        };
+        let connector = TlsConnector::from(tls.config(&[PROTOCOL])?);
+        let name = ServerName::try_from(host.to_owned())?;
+        let handshake = async {
+            let mut stream = connector.connect(name, stream).await?;
+            Ok((stream.read_u128().await?, stream))
+        };
+        let greeted: Result<std::io::Result<_>, _> = timeout(HANDSHAKE_TIMEOUT, handshake).await;
+        match greeted.map_err(|_| "the handshake timed out")? {
+            Ok((REFUSED, _)) => Err("the server does not accept this node's certificate".into()),
+            Ok((id, stream)) => Ok((id, Box::new(stream))),
+            Err(error) if is_unknown_protocol(&error) => {
+                Err("the server has no tunnels; upgrade it".into())
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns why this URL no longer has a tunnel.
+    async fn use_connection(&self, url: &str, id: ServerId, stream: BoxedIo) -> String {
+        let connected = LinkState::Connected(id);
+        let is_in = |links: &BTreeMap<_, _>| links.values().any(|link| *link == connected);
+        let mut is_shared = false;
+        self.links.send_modify(|links| {
+            is_shared = is_in(links);
+            let state = match is_shared {
+                true => LinkState::Shared,
+                false => connected.clone(),
+            };
+            links.insert(url.to_owned(), state);
+        });
+        if is_shared {
+            drop(stream);
+            // The sender lives in `self`.
+            drop(self.links.subscribe().wait_for(|all| !is_in(all)).await);
+        } else {
+            tracing::info!(server = url, "tunnel connected");
+            if let Err(error) = self.serve(stream).await {
+                return sampan_util::chain(&*error);
+            }
+        }
+        "the connection was closed".to_owned()
+    }
+
+    async fn serve(&self, mut stream: BoxedIo) -> Result<(), BoxError> {
+        stream.write_u8(ACCEPTED).await?;
+        stream.flush().await?;
+        let tasks = TaskScope::default();
+        let (targets, executor) = (Arc::clone(&self.targets), tasks.executor());
+        let service = service_fn(move |request| {
+            let (targets, executor) = (Arc::clone(&targets), executor.clone());
+            async move {
+                let mut response = Response::<Body>::new(empty());
+                *response.status_mut() = join(request, &targets, &executor).await;
+                Ok::<_, Infallible>(response)
+            }
+        });
+        let connection = Builder::new(tasks.executor())
+            .timer(TokioTimer::new())
+            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT)
+            .max_concurrent_streams(MAX_STREAMS)
+            .max_send_buf_size(STREAM_WINDOW as usize)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .serve_connection(TokioIo::new(stream), service);
+        Ok(connection.await?)
+    }
+}
+
+fn is_unknown_protocol(error: &std::io::Error) -> bool {
+    let alert = rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol);
+    error.get_ref().and_then(|inner| inner.downcast_ref()) == Some(&alert)
+}
+
+/// Joins the stream of a `CONNECT` to its target, if that is allowed.
+async fn join(
+    request: Request<Incoming>,
+    targets: &LocalTargets,
+    executor: &ScopedExecutor,
+) -> StatusCode {
+    let authority = request.uri().authority();
+    let target = authority.and_then(|authority| Target::parse(authority.as_str()));
+    let Some(target) = target.filter(|_| request.method() == Method::CONNECT) else {
+        return StatusCode::BAD_REQUEST;
+    };
+    let Some(address) = targets.resolve(target).await else {
+        tracing::debug!(%target, "refused a tunnel target that is not on this node");
+        return StatusCode::FORBIDDEN;
+    };
+    let dial = TcpDialer.dial(&address.ip().to_string(), address.port());
+    let local = match dial.await {
+        Ok(local) => local,
+        Err(error) => {
+            tracing::debug!(%target, %error, "failed to connect to a tunnel target");
+            return StatusCode::BAD_GATEWAY;
+        }
+    };
+    let upgrade = hyper::upgrade::on(request);
+    executor.execute(async move {
+        if let Ok(stream) = upgrade.await {
+            relay::relay(TokioIo::new(stream), local).await;
+        }
+    });
+    StatusCode::OK
+}

@@ -1,0 +1,282 @@
+//! A server's end: accepts the tunnels of nodes and dials through them.
+//!
+//! A tunnel is found by the node name in its certificate and never by an address, which nodes report themselves and may
+//! share behind NAT.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use axum::Router;
+use axum::routing::get;
+use futures_util::future::BoxFuture;
+use http::{Method, Request, StatusCode, Uri};
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rustls::pki_types::DnsName;
+use sampan_api::user::well_known;
+use sampan_net::server::StreamHandler;
+use sampan_net::{Body, BoxError, BoxedIo, CertificateChecker, Dialer, Peer, TcpDialer, empty};
+use sampan_pki::CertificateInfo;
+use sampan_util::{Shutdown, task};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::timeout;
+
+use super::{
+    ACCEPTED, CONNECTION_WINDOW, PROTOCOL, REFUSED, STREAM_WINDOW, ServerId, Target, TaskScope,
+};
+
+/// Serves the [`TunnelList`], behind authentication and authorization.
+pub const PATH: &str = "/sampan/v1/tunnels";
+
+const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+/// Leaves half of the HTTP client's connect timeout for dialing directly.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// These only find nodes that are gone: one that reconnects replaces its old tunnel.
+const PING_INTERVAL: Duration = Duration::from_secs(15);
+const PING_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The nodes that have a tunnel to one server, and the address from which each came.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct TunnelList {
+    pub nodes: BTreeMap<String, SocketAddr>,
+}
+
+/// The tunnels to this server, one for each node.
+#[derive(Clone)]
+pub struct Tunnels(Arc<Inner>);
+
+struct Inner {
+    id: ServerId,
+    client_ca: CertificateChecker,
+    by_node: Mutex<BTreeMap<String, Tunnel>>,
+    closed: Shutdown,
+}
+
+struct Tunnel {
+    sender: SendRequest<Body>,
+    from: SocketAddr,
+    replaced: Shutdown,
+}
+
+impl Tunnels {
+    /// Tunnels outlast the API server's drain, whose requests may call webhooks, and end with `closed`.
+    pub fn new(client_ca: CertificateChecker, closed: Shutdown) -> Self {
+        Self(Arc::new(Inner {
+            id: rand::random_range(REFUSED + 1..ServerId::MAX),
+            client_ca,
+            by_node: Mutex::default(),
+            closed,
+        }))
+    }
+
+    pub fn id(&self) -> ServerId {
+        self.0.id
+    }
+
+    /// Adds the protocol to the API's server.
+    pub fn serve(&self, server: &mut sampan_net::Server) {
+        if let Some(tls) = &mut server.tls {
+            Arc::make_mut(tls).alpn_protocols.push(PROTOCOL.to_vec());
+            let handler = Arc::new(self.clone());
+            server.protocols.push((PROTOCOL.to_vec(), handler));
+        }
+    }
+
+    pub fn router(&self) -> Router {
+        let tunnels = self.clone();
+        let list = move || async move { crate::ha::json(StatusCode::OK, &tunnels.list()) };
+        Router::new().route(PATH, get(list))
+    }
+
+    pub fn list(&self) -> TunnelList {
+        let all = self.by_node();
+        let nodes = all.iter().map(|(node, one)| (node.clone(), one.from));
+        TunnelList {
+            nodes: nodes.collect(),
+        }
+    }
+
+    /// Connects to the kubelet of `node`. The host and port matter only without a tunnel.
+    pub fn kubelet_dialer(&self, node: &str) -> Arc<dyn Dialer> {
+        self.dialer(node, true)
+    }
+
+    /// Connects to Pods that run on `node`.
+    pub fn pod_dialer(&self, node: &str) -> Arc<dyn Dialer> {
+        self.dialer(node, false)
+    }
+
+    fn dialer(&self, node: &str, is_for_kubelet: bool) -> Arc<dyn Dialer> {
+        Arc::new(NodeDialer {
+            tunnels: self.clone(),
+            node: node.to_owned(),
+            is_for_kubelet,
+        })
+    }
+
+    fn by_node(&self) -> MutexGuard<'_, BTreeMap<String, Tunnel>> {
+        let all = self.0.by_node.lock();
+        all.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The node's name, and how long its certificate stays valid.
+    fn authenticate(&self, peer: &Peer) -> Result<(String, Duration), BoxError> {
+        let (now, chain) = (SystemTime::now(), &peer.certificates);
+        self.0.client_ca.check(chain, now)?;
+        let info = CertificateInfo::from_der(chain.first().ok_or("no certificate")?)?;
+        let is_node = info.organizations.iter().any(|o| o == well_known::NODES);
+        let node = info.common_name.strip_prefix(well_known::NODE_USER_PREFIX);
+        let node = node
+            .filter(|name| is_node && !name.is_empty())
+            .ok_or("the certificate is not a node's")?;
+        let validity = info.not_after.duration_since(now).unwrap_or_default();
+        Ok((node.to_owned(), validity))
+    }
+
+    async fn accept(&self, mut stream: BoxedIo, peer: &Peer) -> Result<(), BoxError> {
+        let authenticated = self.authenticate(peer);
+        let greeting = async {
+            let id = authenticated.as_ref().map_or(REFUSED, |_| self.0.id);
+            stream.write_u128(id).await?;
+            stream.flush().await?;
+            stream.read_u8().await
+        };
+        let reply = timeout(GREETING_TIMEOUT, greeting).await;
+        let (node, validity) = authenticated?;
+        if reply?? != ACCEPTED {
+            return Err("unexpected reply to the greeting".into());
+        }
+        let tasks = TaskScope::default();
+        let (sender, connection) = Builder::new(tasks.executor())
+            .timer(TokioTimer::new())
+            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT)
+            .keep_alive_while_idle(true)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .handshake(TokioIo::new(stream))
+            .await?;
+        let (from, replaced) = (peer.address, Shutdown::new());
+        let tunnel = Tunnel {
+            sender,
+            from,
+            replaced: replaced.clone(),
+        };
+        {
+            // Under the lock, so that the old tunnel cannot remove the new one.
+            let mut all = self.by_node();
+            if let Some(old) = all.insert(node.clone(), tunnel) {
+                old.replaced.trigger();
+            }
+        }
+        tracing::info!(node, %from, "tunnel connected");
+        tokio::select! {
+            _ = timeout(validity, connection) => {}
+            () = replaced.wait() => {}
+            () = self.0.closed.wait() => {}
+        }
+        let mut all = self.by_node();
+        if !replaced.is_triggered() {
+            all.remove(&node);
+            tracing::info!(node, %from, "tunnel closed");
+        }
+        Ok(())
+    }
+}
+
+impl StreamHandler for Tunnels {
+    fn handle(&self, stream: BoxedIo, peer: Arc<Peer>) -> BoxFuture<'static, ()> {
+        let tunnels = self.clone();
+        Box::pin(async move {
+            // A node's tunnel is detached, or the server's drain would wait for it. Other clients stay within the server's
+            // connection limit.
+            let is_node = tunnels.authenticate(&peer).is_ok();
+            let accept = async move {
+                if let Err(error) = tunnels.accept(stream, &peer).await {
+                    tracing::debug!(from = %peer.address, %error, "no tunnel was established");
+                }
+            };
+            match is_node {
+                true => drop(task::spawn("tunnel", accept)),
+                false => accept.await,
+            }
+        })
+    }
+}
+
+/// Dials through a node's tunnel; directly if there is none, it does not respond, or the node refuses the target.
+struct NodeDialer {
+    tunnels: Tunnels,
+    node: String,
+    is_for_kubelet: bool,
+}
+
+impl Dialer for NodeDialer {
+    /// Also without a tunnel, so that another node at the same address cannot pass for this one. A node name that is no DNS
+    /// name for TLS, such as `1`, leaves only the address.
+    fn server_name(&self) -> Option<&str> {
+        let node = self.node.as_str();
+        (self.is_for_kubelet && DnsName::try_from(node).is_ok()).then_some(node)
+    }
+
+    fn dial(&self, host: &str, port: u16) -> BoxFuture<'static, io::Result<BoxedIo>> {
+        let direct = TcpDialer.dial(host, port);
+        let tunnels = self.tunnels.by_node();
+        let sender = tunnels.get(&self.node).map(|one| one.sender.clone());
+        let target = match self.is_for_kubelet {
+            true => Some(Target::Kubelet),
+            false => host
+                .parse()
+                .ok()
+                .map(|ip| Target::Pod(SocketAddr::new(ip, port))),
+        };
+        let (Some(sender), Some(target)) = (sender, target) else {
+            return direct;
+        };
+        let node = self.node.clone();
+        Box::pin(async move {
+            let why = match open(sender, target).await {
+                Ok(stream) => return Ok(stream),
+                Err(error @ OpenError::Unreachable) => {
+                    return Err(io::Error::other(format!("node {node}: {error}")));
+                }
+                Err(error) => error,
+            };
+            tracing::debug!(node, %target, %why, "dialing directly");
+            direct.await.map_err(|error| {
+                io::Error::new(error.kind(), format!("{error} (node {node}: {why})"))
+            })
+        })
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error(
+        "its tunnel leads only to its kubelet, its Pods and the declared ports of host-network Pods"
+    )]
+    Refused,
+    #[error("the connection was refused, or there is no route")]
+    Unreachable,
+    #[error("no response through its tunnel")]
+    Timeout,
+    #[error("its tunnel failed: {0}")]
+    Http(#[from] hyper::Error),
+}
+
+async fn open(mut sender: SendRequest<Body>, target: Target) -> Result<BoxedIo, OpenError> {
+    let mut request = Request::new(empty());
+    *request.method_mut() = Method::CONNECT;
+    *request.uri_mut() = Uri::try_from(target.to_string()).map_err(|_| OpenError::Refused)?;
+    let response = timeout(OPEN_TIMEOUT, sender.send_request(request)).await;
+    let response = response.map_err(|_| OpenError::Timeout)??;
+    match response.status() {
+        StatusCode::OK => Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await?))),
+        StatusCode::BAD_GATEWAY => Err(OpenError::Unreachable),
+        _ => Err(OpenError::Refused),
+    }
+}

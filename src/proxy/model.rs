@@ -370,6 +370,7 @@ pub fn place(node: &ApiNode) -> Place {
     Place {
         zone: labels.and_then(|labels| labels.get(LABEL_ZONE)).cloned(),
         pod_cidrs: pod_cidrs.filter_map(|text| text.parse().ok()).collect(),
+        service_cidrs: Vec::new(),
     }
 }
 

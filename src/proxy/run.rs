@@ -6,10 +6,13 @@
 mod kernel;
 mod observe;
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node as ApiNode, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
 use sampan_client::{Informers, Lister};
 use sampan_host::{Change as HostChange, Journal};
 use sampan_netlink::{Group, Monitor, Protocol, nft};
@@ -55,6 +58,8 @@ pub async fn run(
     );
     let pending = observed.subscribe();
     let node = own_node(informers, &settings, &pending, &health);
+    // Not waited for: an offline cache may not have them, and Services work without.
+    let service_cidrs = service_cidrs(informers, &settings, &pending);
     let first = async {
         observed.synced().await;
         node.synced().await;
@@ -73,6 +78,7 @@ pub async fn run(
         observed,
         pending,
         node,
+        service_cidrs,
         health,
         journal: journal.clone(),
         failures: 0,
@@ -86,6 +92,7 @@ struct Loop {
     observed: Observed,
     pending: Pending,
     node: Lister<ApiNode>,
+    service_cidrs: Lister<ServiceCIDR>,
     health: Health,
     journal: Journal,
     kernel: Option<Kernel>,
@@ -116,7 +123,21 @@ impl Loop {
 
     fn place(&self) -> Place {
         let node = self.node.get(None, &self.settings.node_name);
-        node.map(|node| model::place(&node)).unwrap_or_default()
+        Place {
+            service_cidrs: self.further_ranges(),
+            ..node.map(|node| model::place(&node)).unwrap_or_default()
+        }
+    }
+
+    fn further_ranges(&self) -> Vec<IpNet> {
+        let all = self.service_cidrs.list(None);
+        let ranges = all.iter().flat_map(|one| self.settings.further_ranges(one));
+        let api = self.observed.slices_of(&model::ServiceName::api());
+        let families = self.settings.families().into_iter();
+        let sockets = families.flat_map(|family| model::sockets(&api, family));
+        let servers: Vec<_> = sockets.map(|(ip, _)| ip).collect();
+        let usable = ranges.filter(|range| !self.settings.is_in_other_use(range, &servers));
+        usable.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Brings the kernel up to date; returns how long to rest.
@@ -244,6 +265,21 @@ fn own_node(
         let mut places = change.states().map(|node| model::place(node));
         let first = places.next();
         if places.next() != first {
+            pending.add_all();
+        }
+    });
+    lister
+}
+
+fn service_cidrs(
+    informers: &Informers,
+    settings: &Settings,
+    pending: &Pending,
+) -> Lister<ServiceCIDR> {
+    let lister = informers.lister::<ServiceCIDR>();
+    let (settings, pending) = (settings.clone(), pending.clone());
+    lister.on_change(move |change| {
+        if settings.further_ranges(change.object()).next().is_some() {
             pending.add_all();
         }
     });

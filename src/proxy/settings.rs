@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
 use sampan_netlink::nft::{Family, Table};
 
 /// Our bit of the packet mark: "masquerade this". Not among those that kubelet, kube-proxy,
@@ -18,6 +19,7 @@ pub struct Settings {
     pub cluster_cidrs: Vec<IpNet>,
     /// Whether each node's pods have theirs in the ranges that its Node names. Other pod networks may not keep to them.
     pub pods_by_node: bool,
+    /// Those of `--service-cidr`. Further ones are in the [`Place`].
     pub service_cidrs: Vec<IpNet>,
     pub table_name: String,
     pub masquerade_bit: u32,
@@ -53,6 +55,24 @@ impl Settings {
         families
     }
 
+    /// The ranges of a ServiceCIDR that the settings do not cover.
+    pub fn further_ranges(&self, cidr: &ServiceCIDR) -> impl Iterator<Item = IpNet> {
+        let texts = cidr
+            .spec
+            .iter()
+            .flat_map(|spec| spec.cidrs.iter().flatten());
+        let ranges = texts.filter_map(|text| text.parse::<IpNet>().ok());
+        ranges.filter(|range| !self.service_cidrs.iter().any(|own| own.contains(range)))
+    }
+
+    /// Traffic to the unused addresses of a Service range is dropped. For a range that holds this node, Pods or a server,
+    /// that would cut the node off from the API, and so from learning that the mistake was undone.
+    pub fn is_in_other_use(&self, range: &IpNet, servers: &[IpAddr]) -> bool {
+        let overlaps = |pods: &IpNet| pods.contains(range) || range.contains(pods);
+        let mut hosts = self.node_ips.iter().chain(servers);
+        hosts.any(|ip| range.contains(ip)) || self.cluster_cidrs.iter().any(overlaps)
+    }
+
     pub fn table(&self, family: Family) -> Table {
         Table::new(family, self.table_name.clone())
     }
@@ -81,7 +101,7 @@ impl Settings {
                 .filter(|ip| ours(*ip))
                 .collect(),
             cluster_cidrs: networks(&self.cluster_cidrs),
-            service_cidrs: networks(&self.service_cidrs),
+            service_cidrs: networks(&[&self.service_cidrs[..], &place.service_cidrs].concat()),
             masquerade_bit: self.masquerade_bit,
         }
     }
@@ -92,6 +112,8 @@ impl Settings {
 pub struct Place {
     pub zone: Option<String>,
     pub pod_cidrs: Vec<IpNet>,
+    /// The ranges of ServiceCIDRs, beyond those in the [`Settings`].
+    pub service_cidrs: Vec<IpNet>,
 }
 
 /// One node as seen by one address family.

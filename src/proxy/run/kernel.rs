@@ -26,6 +26,8 @@ pub(super) struct Kernel {
     settings: Settings,
     families: Vec<FamilyTable>,
     checks: BTreeMap<ServiceName, Check>,
+    /// That of the last full sync.
+    place: Place,
 }
 
 struct FamilyTable {
@@ -53,6 +55,7 @@ impl Kernel {
             settings: settings.clone(),
             families: settings.families().into_iter().map(table).collect(),
             checks: BTreeMap::new(),
+            place: Place::default(),
         })
     }
 
@@ -73,6 +76,7 @@ impl Kernel {
             let changed: BTreeSet<ServiceName> = pieces.rules.keys().cloned().collect();
             if everything {
                 self.replace(index, pieces.rules, &node)?;
+                self.place.clone_from(place);
             } else {
                 self.change(index, pieces.rules)?;
             }
@@ -177,8 +181,7 @@ impl Kernel {
             if self.connection.fingerprint(&state.table)? != state.left {
                 return Ok(false);
             }
-            // The fixed part is the same in every place.
-            let mut whole = render_base(&self.settings.node(state.family, &Place::default()));
+            let mut whole = render_base(&self.settings.node(state.family, &self.place));
             state.assembly.add_to(&mut whole);
             if !self.connection.holds(&state.table, &whole)? {
                 return Ok(false);

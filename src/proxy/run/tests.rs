@@ -124,6 +124,47 @@ async fn follow() {
     assert!(reached(18), "the rules stay when the proxy ends");
 }
 
+/// Unused addresses of further ServiceCIDRs are dropped, unless the range is in other use.
+async fn further_ranges() {
+    let (server, shutdown) = (FakeServer::new(), Shutdown::new());
+    let (client, health) = (server.client(), &Health::default());
+    let informers = Informers::new(client.clone(), shutdown.clone());
+    let mut settings = Settings::new("here");
+    settings.service_cidrs = vec!["10.43.0.0/16".parse().unwrap()];
+    settings.cluster_cidrs = vec!["10.42.0.0/16".parse().unwrap()];
+    settings.node_ips = vec!["192.0.2.1".parse().unwrap()];
+    let dir = std::env::temp_dir().join(format!("sampan-ranges-{}", std::process::id()));
+    let journal = Journal::open(dir.join("host-journal")).unwrap();
+    let api = slice("kubernetes", "198.51.100.1");
+    client.create(&api).await.unwrap();
+    let reports = health.clone();
+    tokio::spawn(async move { run(settings, &informers, &journal, reports, shutdown).await });
+    let rules = || {
+        let all = Connection::open().unwrap().rules().unwrap();
+        all.iter()
+            .filter(|r| r.chain == "cluster-ips-check")
+            .count()
+    };
+    until(health, || rules() > 0).await;
+    let before = rules();
+    for (name, range) in [
+        ("kubernetes", "10.43.0.0/16"),
+        ("of-node", "192.0.2.0/24"),
+        ("of-pods", "10.42.1.0/24"),
+        ("of-server", "198.51.100.0/24"),
+        ("more", "10.44.0.0/24"),
+    ] {
+        let cidr = json!({"metadata": {"name": name}, "spec": {"cidrs": [range]}});
+        client.create(&object::<ServiceCIDR>(cidr)).await.unwrap();
+    }
+    until(health, || rules() == before + 1).await;
+    let options = DeleteOptions::default();
+    let deleted = client.delete::<ServiceCIDR>(None, "more", &options);
+    deleted.await.unwrap();
+    until(health, || rules() == before).await;
+    std::fs::remove_dir_all(dir).unwrap();
+}
+
 /// Clients keep their endpoints when everything is put in place anew.
 async fn remember(client: &Client, settings: &Settings, health: &Health) {
     let patch = Patch::Merge(json!({"spec": {"sessionAffinity": "ClientIP"}}));
@@ -155,13 +196,22 @@ async fn remember(client: &Client, settings: &Settings, health: &Health) {
     assert_eq!(kept.len(), 1);
 }
 
-#[test]
-fn rules_follow_the_api() {
+fn in_namespace<F: Future<Output = ()>>(test: fn() -> F) {
     let namespace = Namespace::create().expect("this test needs root");
     namespace
         .run(|| {
             let mut builder = tokio::runtime::Builder::new_current_thread();
-            builder.enable_all().build().unwrap().block_on(follow());
+            builder.enable_all().build().unwrap().block_on(test());
         })
         .unwrap();
+}
+
+#[test]
+fn rules_follow_the_api() {
+    in_namespace(follow);
+}
+
+#[test]
+fn rules_follow_service_cidrs() {
+    in_namespace(further_ranges);
 }

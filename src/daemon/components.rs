@@ -58,6 +58,7 @@ static COMPONENTS: &[Component] = &[
     network_policy::COMPONENT,
     proxy::COMPONENT,
     dns::COMPONENT,
+    dns::CONTROLLER,
     checks::COMPONENT,
     local_storage::COMPONENT,
     local_storage::CONTROLLER,

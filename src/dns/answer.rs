@@ -38,7 +38,7 @@ pub struct Reply {
 }
 
 impl Reply {
-    fn answers(answers: Vec<Record>) -> Self {
+    pub(crate) fn answers(answers: Vec<Record>) -> Self {
         Self {
             code: ResponseCode::NoError,
             answers,
@@ -394,11 +394,11 @@ fn name_below(labels: &str, records: &Records) -> Name {
     name.unwrap_or_else(|_| records.domain.clone())
 }
 
-fn record(name: &Name, data: RData) -> Record {
+pub(crate) fn record(name: &Name, data: RData) -> Record {
     Record::from_rdata(name.clone(), TTL, data)
 }
 
-fn address_data(address: IpAddr) -> RData {
+pub(crate) fn address_data(address: IpAddr) -> RData {
     match address {
         IpAddr::V4(address) => RData::A(A(address)),
         IpAddr::V6(address) => RData::AAAA(AAAA(address)),

@@ -76,6 +76,13 @@ impl Cache {
         reply.to_vec().ok()
     }
 
+    pub fn clear(&self) {
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clear();
+    }
+
     pub fn keep(&self, question: &Question, reply: &[u8], now: Instant) {
         if is_personal(question) || reply.len() > LARGEST {
             return;

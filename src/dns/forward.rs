@@ -77,10 +77,20 @@ impl Forwarder {
 
     /// The reply to this query, under whatever id.
     pub async fn ask(&self, query: &[u8], via: Via) -> Result<Vec<u8>, Error> {
-        let servers = self.servers().await;
+        self.ask_servers(self.servers().await, query, via).await
+    }
+
+    /// The same from other servers than the host's.
+    pub async fn ask_servers(
+        &self,
+        mut servers: Vec<SocketAddr>,
+        query: &[u8],
+        via: Via,
+    ) -> Result<Vec<u8>, Error> {
         if servers.is_empty() {
             return Err(Error::NoUpstream);
         }
+        self.order(&mut servers);
         let Ok(_permit) = self.permits.try_acquire() else {
             return Err(Error::Busy);
         };
@@ -103,13 +113,17 @@ impl Forwarder {
         None
     }
 
-    /// In random order, those that failed lately last.
     async fn servers(&self) -> Vec<SocketAddr> {
         let mut servers = match &self.upstreams {
             Upstreams::List(servers) => servers.clone(),
             Upstreams::File(path) => self.file_servers(path).await,
         };
         servers.retain(|server| !self.own.contains(&server.ip()));
+        servers
+    }
+
+    /// In random order, those that failed lately last.
+    fn order(&self, servers: &mut [SocketAddr]) {
         servers.shuffle(&mut rand::rng());
         let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         let mistrusted = |server: &SocketAddr| {
@@ -118,7 +132,6 @@ impl Forwarder {
                 .any(|(each, at)| each == server && at.elapsed() < MISTRUST)
         };
         servers.sort_by_key(mistrusted);
-        servers
     }
 
     /// Who asks meanwhile waits for the look that is being taken.
@@ -152,7 +165,7 @@ impl Forwarder {
 
     fn note(&self, server: SocketAddr, failed: bool) {
         let mut all = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|(each, _)| *each != server);
+        all.retain(|(each, at)| *each != server && at.elapsed() < MISTRUST);
         if failed {
             all.push((server, Instant::now()));
         }
@@ -341,11 +354,9 @@ mod tests {
         forwarder.note(alive, true);
         let query = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x03www\x00\x00\x01\x00\x01";
         assert!(forwarder.ask(query, Via::Udp).await.is_ok());
-        assert_eq!(
-            forwarder.servers().await,
-            [alive, dead],
-            "what failed comes last"
-        );
+        let mut servers = forwarder.servers().await;
+        forwarder.order(&mut servers);
+        assert_eq!(servers, [alive, dead], "what failed comes last");
     }
 
     #[test]

@@ -3,27 +3,37 @@
 //! [`answer`](answer::answer) is pure: a question and the [`Records`](records::Records) in, a reply
 //! out. [`records`] are kept from the informers, [`server`] speaks UDP and TCP, [`forward`] relays
 //! what is not the cluster's to the host's resolvers, [`cache`] keeps what they say for a moment,
+//! [`config`] holds the owner's host overrides and stub domains, whose errors [`controller`] reports,
 //! [`publish`] makes this server an endpoint of the `kube-dns` Service. The names are those of the Kubernetes DNS specification 1.1.0, replies
 //! look like CoreDNS's.
 
 pub mod answer;
 pub mod cache;
+pub mod config;
+pub mod controller;
 pub mod forward;
 pub mod message;
 pub mod name;
 pub mod publish;
+mod recent;
 pub mod records;
 pub mod server;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, RwLock};
+use std::time::Duration;
 
-use sampan_client::{Client, Informers};
+use k8s_openapi::api::core::v1::ConfigMap;
+use sampan_client::{Change, Client, Informers, ListParams, Lister};
 use sampan_util::{Shutdown, task};
 
+use crate::config::{ClusterDns, Config};
 use crate::forward::{Forwarder, Upstreams};
 use crate::records::Records;
 use crate::server::Server;
+
+/// How long listening waits for the ConfigMap, without which an overridden name gets its public address.
+const CONFIG_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -46,6 +56,46 @@ pub enum Error {
     Domain { domain: String, reason: String },
 }
 
+fn invalid_domain(domain: &str) -> impl FnOnce(hickory_proto::ProtoError) -> Error {
+    move |reason| Error::Domain {
+        domain: domain.to_owned(),
+        reason: reason.to_string(),
+    }
+}
+
+impl ClusterDns {
+    pub fn new(domain: &str, addresses: &[std::net::IpAddr]) -> Result<Self, Error> {
+        Ok(Self {
+            domain: records::parse_domain(domain).map_err(invalid_domain(domain))?,
+            addresses: addresses.to_vec(),
+        })
+    }
+}
+
+/// By name, so that the permission can be for this ConfigMap alone.
+fn config_map(informers: &Informers, name: &str) -> Lister<ConfigMap> {
+    let by_name = ListParams::fields(format!("metadata.name={name}"));
+    informers.lister_with(Some(publish::NAMESPACE), by_name)
+}
+
+/// The ConfigMap has informers of its own, as the cluster's names must not wait for it: an older server forbids reading it.
+async fn follow_config(
+    client: &Client,
+    server: &Arc<Server>,
+    cluster: ClusterDns,
+    shutdown: &Shutdown,
+) {
+    let informers = Informers::new(client.clone(), shutdown.clone());
+    let (map, server) = (config_map(&informers, config::NAME), Arc::clone(server));
+    map.on_change(move |change| {
+        server.set_config(match change {
+            Change::Applied { new, .. } => Config::parse(new, &cluster).0,
+            Change::Deleted(_) => Config::default(),
+        });
+    });
+    let _in_time = tokio::time::timeout(CONFIG_TIMEOUT, map.synced()).await;
+}
+
 /// Answers queries until shutdown.
 pub async fn run(
     informers: Informers,
@@ -53,10 +103,7 @@ pub async fn run(
     settings: Settings,
     shutdown: Shutdown,
 ) -> Result<(), Error> {
-    let records = Records::new(&settings.domain).map_err(|reason| Error::Domain {
-        domain: settings.domain.clone(),
-        reason: reason.to_string(),
-    })?;
+    let records = Records::new(&settings.domain).map_err(invalid_domain(&settings.domain))?;
     let records = Arc::new(RwLock::new(records));
     records::follow(&informers, &records);
     let mut own = settings.own_addresses.clone();
@@ -67,6 +114,8 @@ pub async fn run(
         forwarder,
         settings.clients.clone(),
     ));
+    let cluster = ClusterDns::new(&settings.domain, &settings.own_addresses)?;
+    follow_config(&client, &server, cluster, &shutdown).await;
     // Outside names need no API server, so listening does not wait for it.
     let tasks: Vec<_> = settings
         .listen

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{self, Namespace};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use sampan_client::{Change, Informers, ObjectKey};
 
+use crate::config::Config;
 use crate::name::address_label;
 
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
@@ -71,6 +72,9 @@ pub struct Slice {
 #[derive(Debug, Clone)]
 pub struct Records {
     pub domain: Name,
+    pub config: Arc<Config>,
+    /// Counts changes.
+    pub generation: u64,
     namespaces: HashSet<String>,
     services: HashMap<ObjectKey, Service>,
     /// By Service, then by the slice's name.
@@ -82,12 +86,18 @@ pub struct Records {
     by_endpoint_ip: HashMap<IpAddr, BTreeMap<ObjectKey, usize>>,
 }
 
+pub(crate) fn parse_domain(text: &str) -> Result<Name, hickory_proto::ProtoError> {
+    let mut domain = Name::from_ascii(text.trim_end_matches('.'))?.to_lowercase();
+    domain.set_fqdn(true);
+    Ok(domain)
+}
+
 impl Records {
     pub fn new(domain: &str) -> Result<Self, hickory_proto::ProtoError> {
-        let mut domain = Name::from_ascii(domain.trim_end_matches('.'))?.to_lowercase();
-        domain.set_fqdn(true);
         Ok(Self {
-            domain,
+            domain: parse_domain(domain)?,
+            config: Arc::default(),
+            generation: 0,
             namespaces: HashSet::new(),
             services: HashMap::new(),
             slices: HashMap::new(),
@@ -329,10 +339,9 @@ pub fn follow(informers: &Informers, records: &Arc<RwLock<Records>>) {
     ) {
         let records = records.clone();
         informers.lister::<K>().on_change(move |change| {
-            apply(
-                &mut records.write().unwrap_or_else(PoisonError::into_inner),
-                change,
-            )
+            let mut records = records.write().unwrap_or_else(PoisonError::into_inner);
+            records.generation += 1;
+            apply(&mut records, change);
         });
     }
     on::<Namespace>(informers, records, |records, change| {

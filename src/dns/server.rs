@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, Query, ResponseCode};
@@ -15,8 +15,10 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::answer::{Answer, Reply, answer};
 use crate::cache::Cache;
+use crate::config::Config;
 use crate::forward::{Error, Forwarder, read_framed, write_framed};
 use crate::message::{Question, Via};
+use crate::recent::RecentResponses;
 use crate::records::Records;
 
 /// Port 53 belongs to the machine's owner (Pi-hole, dnsmasq). Pods do not notice: the Service leads them to any port.
@@ -86,6 +88,7 @@ impl Server {
     async fn serve_datagrams(self: Arc<Self>, socket: UdpSocket) {
         let socket = Arc::new(socket);
         let mut buffer = vec![0; usize::from(u16::MAX)];
+        let mut recent = RecentResponses::default();
         loop {
             let (length, from) = match socket.recv_from(&mut buffer).await {
                 Ok((_, from)) if !self.serves(from) => continue,
@@ -96,13 +99,23 @@ impl Server {
                     continue;
                 }
             };
-            match self.at_once(&buffer[..length], Via::Udp) {
-                Step::Done(reply) => send(&socket, reply, from).await,
+            let (query, generation) = (&buffer[..length], self.records().generation);
+            if let Some(reply) = recent.get(query, generation, Instant::now()) {
+                send(&socket, reply, from).await;
+                continue;
+            }
+            match self.at_once(query, Via::Udp) {
+                Step::Done(None) => {}
+                Step::Done(Some(reply)) => {
+                    recent.insert(query, &reply);
+                    send(&socket, &reply, from).await;
+                }
                 Step::Ask(question) => {
-                    let (server, socket, bytes) =
-                        (self.clone(), socket.clone(), buffer[..length].to_vec());
+                    let (server, socket, bytes) = (self.clone(), socket.clone(), query.to_vec());
                     tokio::spawn(task::contain("dns-query", async move {
-                        send(&socket, server.ask(*question, &bytes).await, from).await;
+                        if let Some(reply) = server.ask(*question, &bytes).await {
+                            send(&socket, &reply, from).await;
+                        }
                     }));
                 }
             }
@@ -153,17 +166,35 @@ impl Server {
         self.is_synced.store(true, Ordering::Release);
     }
 
+    pub fn set_config(&self, config: Config) {
+        let mut records = self.records.write().unwrap_or_else(PoisonError::into_inner);
+        if *records.config != config {
+            records.config = Arc::new(config);
+            records.generation += 1;
+            // Its responses may be of other servers than those that are now to be asked.
+            self.cache.clear();
+        }
+    }
+
+    fn records(&self) -> RwLockReadGuard<'_, Records> {
+        self.records.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Until the API server has answered, the cluster's names fail: clients would cache an NXDOMAIN.
     fn look_up(&self, query: &Query) -> Answer {
         let is_synced = self.is_synced.load(Ordering::Acquire);
-        let records = self.records.read().unwrap_or_else(PoisonError::into_inner);
+        let records = self.records();
         match answer(query, &records) {
             Answer::Reply(_) if !is_synced => Answer::Reply(Reply::failure()),
+            Answer::Forward => records
+                .config
+                .answer(query)
+                .map_or(Answer::Forward, Answer::Reply),
             answer => answer,
         }
     }
 
-    /// What the records alone can answer.
+    /// What the records and the cache can answer.
     fn at_once(&self, bytes: &[u8], via: Via) -> Step {
         let question = match Question::parse(bytes, via) {
             Ok(question) => question,
@@ -173,7 +204,11 @@ impl Server {
             Answer::Reply(reply) if reply.chase.is_none() => {
                 Step::Done(question.reply(shuffled(reply)))
             }
-            _ => Step::Ask(Box::new(question)),
+            Answer::Forward => match self.cache.get(&question, Instant::now()) {
+                Some(reply) => Step::Done(question.relay(reply)),
+                None => Step::Ask(Box::new(question)),
+            },
+            Answer::Reply(_) => Step::Ask(Box::new(question)),
         }
     }
 
@@ -195,13 +230,24 @@ impl Server {
         }
     }
 
-    /// What the host's resolvers say, or said a moment ago.
+    /// What a stub domain's servers or the host's resolvers say, or said a moment ago.
     async fn ask_others(&self, question: &Question, bytes: &[u8]) -> Result<Vec<u8>, Error> {
         if let Some(reply) = self.cache.get(question, Instant::now()) {
             return Ok(reply);
         }
-        let reply = self.forwarder.ask(bytes, question.via).await?;
-        self.cache.keep(question, &reply, Instant::now());
+        let (config, via) = (Arc::clone(&self.records().config), question.via);
+        let reply = match config.stub_servers(&question.query.name) {
+            Some(servers) => {
+                self.forwarder
+                    .ask_servers(servers.to_vec(), bytes, via)
+                    .await?
+            }
+            None => self.forwarder.ask(bytes, via).await?,
+        };
+        let records = self.records();
+        if Arc::ptr_eq(&records.config, &config) {
+            self.cache.keep(question, &reply, Instant::now());
+        }
         Ok(reply)
     }
 
@@ -270,9 +316,8 @@ pub(crate) fn shuffle(answers: &mut [Record]) {
     }
 }
 
-async fn send(socket: &UdpSocket, reply: Option<Vec<u8>>, to: SocketAddr) {
-    let Some(reply) = reply else { return };
-    if let Err(error) = socket.send_to(&reply, to).await {
+async fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
+    if let Err(error) = socket.send_to(reply, to).await {
         tracing::debug!(%to, %error, "cannot send a DNS reply");
     }
 }

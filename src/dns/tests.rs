@@ -190,6 +190,38 @@ async fn other_names_and_the_targets_of_aliases_come_from_the_resolver() {
 }
 
 #[tokio::test]
+async fn the_config_map_takes_effect_at_once_and_so_does_its_deletion() {
+    let world = World::start().await;
+    let becomes = async |name: &str, last: u8| {
+        let wanted = RData::A(A::new(192, 0, 2, last));
+        let reached = async {
+            while world.ask(name, RecordType::A).await.answers[0].data != wanted {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        // Less than the cache keeps a response.
+        let reached = tokio::time::timeout(Duration::from_secs(25), reached).await;
+        assert!(reached.is_ok(), "{name} is not {wanted}");
+    };
+    becomes("nas.test.", 1).await;
+    becomes("a.lab.test.", 2).await;
+    let data = json!({"hosts": "192.0.2.99 nas.test", "stubDomains": format!("lab.test {}", resolver().await)});
+    let metadata = json!({"name": config::NAME, "namespace": "kube-system"});
+    let map: ConfigMap =
+        serde_json::from_value(json!({"metadata": metadata, "data": data})).unwrap();
+    let client = world.server.client();
+    client.create(&map).await.unwrap();
+    becomes("nas.test.", 99).await;
+    becomes("a.lab.test.", 1).await;
+    becomes("example.com.", 3).await;
+    let options = sampan_client::DeleteOptions::default();
+    let deleted = client.delete::<ConfigMap>(Some("kube-system"), config::NAME, &options);
+    deleted.await.unwrap();
+    becomes("nas.test.", 4).await;
+    world.shutdown.trigger();
+}
+
+#[tokio::test]
 async fn the_endpoint_is_published_repaired_and_withdrawn() {
     let mut world = World::start().await;
     let slice = world.slice().unwrap();

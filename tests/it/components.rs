@@ -69,6 +69,8 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
         ("dns", "create endpointslices -n kube-system", "yes"),
         ("dns", "create endpointslices -n default", "no"),
         ("dns", "list pods -A", "no"),
+        ("dns", "watch configmaps/sampan-dns -n kube-system", "yes"),
+        ("dns", "list configmaps -n kube-system", "no"),
     ] {
         let command = format!("auth can-i {request} --as=sampan:agent:{user}");
         let answer = output(&mut cluster.server.kubectl(&command)).stdout;

@@ -180,13 +180,24 @@ fn pods_outlast_a_stopped_agent_and_a_reboot_without_the_server() {
     let out = directory.join("out");
     std::fs::create_dir(&out).unwrap();
     cluster.kubectl("create secret generic word --from-literal=word=one");
+    cluster.server.apply(
+        r#"{apiVersion: v1, kind: List, items: [
+          {apiVersion: v1, kind: ConfigMap, metadata: {name: coredns-custom, namespace: kube-system}},
+          {apiVersion: v1, kind: ConfigMap, metadata: {name: sampan-dns, namespace: kube-system},
+           data: {hosts: "\uFEFFprinter\r\n192.0.2.5 NAS.home.test\r\n"}}]}"#,
+    );
+    for warning in ["hosts, line 1, is ignored", "does not read this ConfigMap"] {
+        let events = cluster.server.kubectl("get events -n kube-system");
+        until_output("DNS reports what it ignores", warning, events);
+    }
     let spec = format!(
         "nodeName: b, volumes: [{{name: out, hostPath: {{path: '{}'}}}}]",
         out.display()
     );
     // More than a pipe holds in every round.
     let script = format!(
-        "trap exit TERM; echo $word >>/out/starts; while :; do seq 15000; timeout 2 {LOOKUP} && echo >>/out/rounds; sleep 0.3; done"
+        "trap exit TERM; echo $word >>/out/starts; while :; do seq 15000; timeout 2 {LOOKUP} && \
+         timeout 2 nslookup -type=a nas.home.test. | grep 192.0.2.5 && echo >>/out/rounds; sleep 0.3; done"
     );
     let container = "envFrom: [{secretRef: {name: word}}], volumeMounts: [{name: out, mountPath: /out}], \
                      lifecycle: {preStop: {exec: {command: [sh, -c, 'echo >>/out/hooks']}}}";

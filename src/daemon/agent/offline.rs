@@ -19,7 +19,13 @@ use super::offline_store::{OfflineStore, Query};
 /// A server that is switched off may not even refuse connections.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLAYED: &str = "replayed";
-const OF_EVERY_COMPONENT: [&str; 4] = ["endpointslices", "namespaces", "nodes", "services"];
+const OF_EVERY_COMPONENT: [&str; 5] = [
+    "endpointslices",
+    "namespaces",
+    "nodes",
+    "servicecidrs",
+    "services",
+];
 const OF_THE_KUBELET: [&str; 7] = [
     "configmaps",
     "csidrivers",
@@ -64,7 +70,7 @@ impl CachingTransport {
             )),
             // For NetworkPolicies. All Pods are stored under another name, as the node's own decide which Secrets are kept.
             (Verb::List | Verb::Watch, None, _)
-                if !self.is_kubelet && namespace.is_empty() && resource == "pods" =>
+                if resource == "pods" && namespace.is_empty() && options.field_selector.is_none() =>
             {
                 Some(Query::new("peers", "", "", ""))
             }
@@ -72,6 +78,11 @@ impl CachingTransport {
                 if namespace.is_empty() && resource == "networkpolicies" =>
             {
                 Some(Query::new(resource, "", "", ""))
+            }
+            // Of the other components only DNS reads one. Under a name of its own it is not pruned with those of Pods.
+            (Verb::List | Verb::Watch, None, _) if !self.is_kubelet && resource == "configmaps" => {
+                let fields = options.field_selector.as_deref()?;
+                Some(Query::new("settings", namespace, "", fields))
             }
             (Verb::List | Verb::Watch, None, _)
                 if is_of_pods || OF_EVERY_COMPONENT.contains(&resource) =>

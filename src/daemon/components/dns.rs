@@ -3,13 +3,16 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Context as _;
+use futures_util::FutureExt as _;
 use ipnet::IpNet;
 use sampan_client::{Client, Informers};
 use sampan_config::Settings;
+use sampan_dns::config::ClusterDns;
 use sampan_dns::forward::Upstreams;
 
 use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role, network};
 use crate::agent::NodeHost;
+use crate::server::ServerHost;
 
 /// Where a third-party CNI plugin may put its Pods.
 const PRIVATE_RANGES: [&str; 5] = [
@@ -35,7 +38,10 @@ pub(super) const COMPONENT: Component = Component {
         // Only here: elsewhere a compromised node could redirect any Service.
         Grant {
             namespace: Some(sampan_dns::publish::NAMESPACE),
-            rules: &["create,update discovery.k8s.io endpointslices"],
+            rules: &[
+                "create,update discovery.k8s.io endpointslices",
+                "list,watch - configmaps sampan-dns",
+            ],
         },
     ]),
     disable: Disable::ByName {
@@ -45,6 +51,33 @@ pub(super) const COMPONENT: Component = Component {
     bootstrap: Some(|client, settings| Box::pin(create_service(client, settings))),
     health: None,
 };
+
+pub(super) const CONTROLLER: Component = Component {
+    name: "dns-controller",
+    role: Role::Leader(|context| Box::pin(start_controller(context))),
+    identity: Identity::Own(&[Grant {
+        namespace: Some(sampan_dns::publish::NAMESPACE),
+        rules: &[
+            "list,watch - configmaps coredns-custom,sampan-dns",
+            "create,patch,update - events",
+        ],
+    }]),
+    disable: Disable::With {
+        component: COMPONENT.name,
+        cleanup: Cleanup::Nothing,
+    },
+    bootstrap: None,
+    health: None,
+};
+
+async fn start_controller(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>> {
+    let (client, settings) = (context.client().await?, &context.host.settings);
+    let addresses: Vec<IpAddr> = settings.cluster_dns_address().into_iter().collect();
+    let cluster = ClusterDns::new(&settings.cluster_domain, &addresses)?;
+    Ok(Some(Instance::new(move |stop| {
+        sampan_dns::controller::run(client.clone(), cluster.clone(), stop).map(Ok)
+    })))
+}
 
 async fn create_service(client: &Client, settings: &Settings) -> anyhow::Result<()> {
     let addresses: Vec<IpAddr> = settings.cluster_dns_address().into_iter().collect();

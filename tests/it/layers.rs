@@ -203,6 +203,7 @@ const APISERVER_MODULES: &[&str] = &[
     "custom",
     "fairness",
     "rotation",
+    "egress",
     "services",
     "aggregation",
     "streams",

@@ -5,7 +5,7 @@ use crate::support::process::{ANY_DISK, Sampan};
 use crate::support::router::{RoutedMachine, Router, Uplink};
 use crate::support::{Scratch, attempt, eventually, image, run};
 
-const OPEN_PORTS: &[&str] = &["6443/tcp", "8472/udp", "10250/tcp"];
+const OPEN_PORTS: &[&str] = &["6443/tcp", "8472/udp"];
 const NAMES: [&str; 2] = ["a", "b"];
 /// Of the file `large` that each Pod serves.
 const LARGE_BYTES: &str = "1288895";

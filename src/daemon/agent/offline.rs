@@ -70,7 +70,9 @@ impl CachingTransport {
             )),
             // For NetworkPolicies. All Pods are stored under another name, as the node's own decide which Secrets are kept.
             (Verb::List | Verb::Watch, None, _)
-                if resource == "pods" && namespace.is_empty() && options.field_selector.is_none() =>
+                if resource == "pods"
+                    && namespace.is_empty()
+                    && options.field_selector.is_none() =>
             {
                 Some(Query::new("peers", "", "", ""))
             }

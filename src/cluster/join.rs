@@ -264,10 +264,17 @@ impl Newcomer {
         client: &Client,
         spec: &CertificateSpec,
     ) -> Result<Identity, IdentityError> {
-        let mut failures = 0;
+        let (mut failures, mut first_response) = (0, None);
+        let mut may_pass = |error: &Error| {
+            let Some(status) = error.status() else {
+                return true;
+            };
+            let since = first_response.get_or_insert_with(tokio::time::Instant::now);
+            is_transient(status.code, since.elapsed())
+        };
         loop {
             match self.request_until_decided(client, spec).await {
-                Err(IdentityError::Request { source, .. }) if source.status().is_none() => {
+                Err(IdentityError::Request { source, .. }) if may_pass(&source) => {
                     self.wait(failures, &source).await;
                     failures += 1;
                 }
@@ -507,6 +514,15 @@ fn why_pending(name: &str, request: &CertificateSigningRequest) -> String {
     }
 }
 
+/// A new server serves requests before it has created its roles, and a server without a quorum cannot write.
+fn is_transient(code: u16, since_first_response: Duration) -> bool {
+    match code {
+        403 => since_first_response < Duration::from_secs(30),
+        429 | 500.. => true,
+        _ => false,
+    }
+}
+
 fn is_unauthorized(error: &Error) -> bool {
     error.status().is_some_and(|status| status.code == 401)
 }
@@ -532,6 +548,13 @@ mod tests {
             node_name: "n".to_owned(),
             dir,
         }
+    }
+
+    #[test]
+    fn a_server_that_is_starting_is_asked_again() {
+        let (early, late) = (Duration::from_secs(1), Duration::from_secs(60));
+        assert!(is_transient(403, early) && is_transient(503, late));
+        assert!(!is_transient(403, late) && !is_transient(401, early));
     }
 
     #[tokio::test]

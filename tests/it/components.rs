@@ -39,13 +39,14 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
         "kubelet",
         "local-storage",
         "network",
+        "network-policy",
         "servicelb",
         "tunnel",
     ];
     wait_for_components(&cluster, &all);
     let health = cluster.kubectl("get --raw /api/v1/nodes/b/proxy/healthz?verbose");
     assert!(health.contains("[+]syncloop ok"), "{health}");
-    for name in ["dns", "network"] {
+    for name in ["dns", "network", "network-policy"] {
         let certificate = cluster
             .agent
             .data_dir
@@ -65,6 +66,8 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
     for (user, request, allowed) in [
         ("network", "watch nodes", "yes"),
         ("network", "list services", "no"),
+        ("network-policy", "watch networkpolicies -A", "yes"),
+        ("network-policy", "create networkpolicies", "no"),
         ("dns", "watch services -A", "yes"),
         ("dns", "create endpointslices -n kube-system", "yes"),
         ("dns", "create endpointslices -n default", "no"),

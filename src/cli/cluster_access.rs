@@ -6,7 +6,6 @@ use std::time::Duration;
 use clap::{Arg, ArgMatches, ValueHint, value_parser};
 use sampan_config::Settings;
 use sampan_daemon::check;
-use sampan_daemon::components::Disabled;
 use sampan_diagnose::kind::check_name;
 use sampan_diagnose::kubeconfig::Connection;
 use sampan_diagnose::{LocalNode, Source};
@@ -104,9 +103,5 @@ fn local_node(settings: &Settings, connection: &Connection) -> Option<LocalNode>
         name: check::node_name(settings),
         data_dir: settings.data_dir.clone(),
         is_server,
-        disabled: Disabled::in_effect(settings)
-            .names()
-            .map(str::to_owned)
-            .collect(),
     })
 }

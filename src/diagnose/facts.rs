@@ -154,8 +154,6 @@ pub struct LocalNode {
     pub name: Option<String>,
     pub data_dir: PathBuf,
     pub is_server: bool,
-    /// The names of the disabled components.
-    pub disabled: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default)]

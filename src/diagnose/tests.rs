@@ -199,6 +199,31 @@ async fn nothing_is_called_healthy_once_any_fact_it_rests_on_fails() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_broken_path_counts_only_to_a_node_that_is_ready() {
+    let message = "warning: other nodes: cannot reach the Pods of far (10.42.1.0/24); port 8472/udp is blocked";
+    let ready = |status: &str| json!({"type": "Ready", "status": status});
+    let checks = json!({"type": "NodeCheckFailed", "status": "False", "message": message});
+    for (status, layer, words) in [
+        ("True", Layer::Node, "8472/udp"),
+        ("Unknown", Layer::None, "healthy"),
+    ] {
+        World::healthy()
+            .with(
+                Kind::Node,
+                "pi",
+                json!({"status": {"conditions": [ready("True"), checks]}}),
+            )
+            .with(
+                Kind::Node,
+                "far",
+                json!({"status": {"conditions": [ready(status)]}}),
+            )
+            .expect("node/pi", layer, words)
+            .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_dead_node_does_not_hold_up_its_own_diagnosis() {
     let silent = World::healthy().responding(
         Query::KubeletMetrics("pi".into()),
@@ -378,11 +403,9 @@ async fn a_policy_blocks_a_service_unless_someone_may_reach_its_target_port() {
             .expect("svc/web", layer, "")
             .await;
     }
-    let mut world = with_policy("Ingress", from("nobody"));
-    world.local = Some(LocalNode {
-        disabled: vec!["network-policy".into()],
-        ..LocalNode::default()
-    });
+    let metrics = Ok("sampan_part_up{part=\"network\"} 1".into());
+    let world = with_policy("Ingress", from("nobody"))
+        .responding(Query::KubeletMetrics("pi".into()), metrics);
     world.expect("svc/web", Layer::None, "").await;
 }
 

@@ -24,6 +24,7 @@ pub(super) const RULES: &[Rule] = &[
     }),
     (Layer::Node, runtime_fails),
     (Layer::Node, failed_checks),
+    (Layer::Node, broken_path),
     (Layer::Node, cordoned),
 ];
 
@@ -286,6 +287,25 @@ fn pressure(reader: &Reader<'_>, node: &Value) -> Outcome {
         let eviction = reader.event(node, &["EvictionThresholdMet"]);
         Some(finding.condition(Some(condition)).event(eviction))
     }))
+}
+
+/// The node's own probes of the overlay. They also fail while the other node is down, which is that node's finding.
+fn broken_path(reader: &Reader<'_>, node: &Value) -> Outcome {
+    let checks = node.condition("NodeCheckFailed");
+    let lines = checks.map_or("", |checks| checks.text("message")).lines();
+    for fault in lines.filter_map(|line| line.strip_prefix("warning: other nodes: ")) {
+        let after = fault.split_once("Pods of ").unwrap_or_default().1;
+        let other = after.split([' ', ';']).next().unwrap_or_default();
+        let nodes = reader.list(Kind::Node, "")?;
+        if nodes
+            .iter()
+            .any(|one| one.name() == other && one.is_ready())
+        {
+            let cause = format!("The pod network of node {} is broken: {fault}", node.name());
+            return Ok(Some(finding(node, cause).condition(checks)));
+        }
+    }
+    Ok(None)
 }
 
 fn failed_checks(_: &Reader<'_>, node: &Value) -> Outcome {

@@ -66,13 +66,12 @@ fn isolating<'a>(
         })
         .collect();
     // Another network plugin enforces them by itself.
-    let disabled = reader
-        .facts
-        .local
-        .as_ref()
-        .map_or(&[][..], |local| &local.disabled);
-    let is_off = |name: &str| disabled.iter().any(|one| one == name);
-    if !policies.is_empty() && is_off("network-policy") && !is_off("network") {
+    let is_disabled = || {
+        let metrics = super::node::metrics(reader, pod.text("spec.nodeName")).unwrap_or_default();
+        let runs = |name: &str| metrics.contains(&format!("sampan_part_up{{part=\"{name}\"}}"));
+        runs("network") && !runs("network-policy")
+    };
+    if !policies.is_empty() && pod.has("spec.nodeName") && is_disabled() {
         reader.note("NetworkPolicies are not enforced: network-policy is disabled".to_owned());
         return Ok(Vec::new());
     }

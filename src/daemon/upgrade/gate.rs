@@ -138,7 +138,14 @@ impl Gate<'_> {
     /// It satisfies the restricted Pod Security Standard, and also runs on a cordoned node.
     fn pod(&self, id: &str) -> anyhow::Result<Pod> {
         let (settings, node) = (self.settings, self.node_name());
-        let image = settings.pause_image.as_deref();
+        let config = std::fs::read_to_string(settings.agent_dir().join("containerd/config.toml"));
+        let config = config
+            .ok()
+            .filter(|_| settings.container_runtime_endpoint.is_none());
+        let image = config
+            .as_deref()
+            .and_then(sandbox_image)
+            .or(settings.pause_image.as_deref());
         let mut spec = json!({
             "activeDeadlineSeconds": 3600,
             "automountServiceAccountToken": false,
@@ -164,6 +171,12 @@ impl Gate<'_> {
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
         Ok(serde_json::from_value(pod)?)
     }
+}
+
+/// From containerd's configuration: the running version may be another than this one, with another name for the image.
+fn sandbox_image(config: &str) -> Option<&str> {
+    let mut lines = config.lines();
+    lines.find_map(|line| line.strip_prefix("sandbox_image = \"")?.strip_suffix('"'))
 }
 
 struct Checks {
@@ -246,5 +259,15 @@ fn resolve(server: SocketAddr, name: &str, expected: IpAddr) -> io::Result<()> {
     match answers.windows(address.len()).any(|data| data == address) {
         true => Ok(()),
         false => Err(io::Error::other(format!("the reply lacks {expected}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_test_pod_runs_the_sandbox_image_of_the_running_version() {
+        let released = "version = 2\n\n[plugins.cri]\nsandbox_image = \"sampan.io/pause:1\"\n";
+        assert_eq!(super::sandbox_image(released), Some("sampan.io/pause:1"));
+        assert_eq!(super::sandbox_image("version = 2"), None);
     }
 }

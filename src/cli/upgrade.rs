@@ -146,6 +146,7 @@ async fn trial(upgrade: &mut Upgrade, gate: &Gate<'_>, timeout: Duration) -> any
     };
     // The upgrade goes on when the terminal is lost.
     let _hangup = signal(SignalKind::hangup())?;
+    let had_policy_rules = upgrade::has_policy_rules();
     let attempt = async {
         upgrade.swap()?;
         upgrade::begin(data_dir, upgrade.trial_marker(), backup)?;
@@ -165,6 +166,9 @@ async fn trial(upgrade: &mut Upgrade, gate: &Gate<'_>, timeout: Duration) -> any
     say("the upgrade failed; rolling back".to_owned());
     let rollback = async {
         upgrade.roll_back()?;
+        if !had_policy_rules && upgrade::has_policy_rules() {
+            upgrade::remove_policy_rules()?;
+        }
         if let Some(replaced) = upgrade::finish(gate.settings)? {
             say(format!(
                 "the datastore's format had changed, so the backup was restored; the replaced data is in {}",

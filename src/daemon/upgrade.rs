@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use sampan_config::Settings;
+use sampan_netlink::nft;
+use sampan_network::policy;
 use sampan_store::raft::{self, Contents};
 use sampan_store::sqlite::Snapshot;
 use serde::{Deserialize, Serialize};
@@ -34,6 +36,21 @@ pub fn begin(
     })?;
     let path = data_dir.join(RECORD_FILE);
     Ok(sampan_pki::files::write_atomic(&path, &record, 0o600)?)
+}
+
+/// Whether NetworkPolicies are in force on this machine.
+pub fn has_policy_rules() -> bool {
+    let tables = nft::Connection::open().and_then(|mut kernel| kernel.tables());
+    tables.is_ok_and(|tables| tables.iter().any(|table| table.name == policy::TABLE_NAME))
+}
+
+/// For a rollback to a version that had none: it would neither update nor remove them.
+pub fn remove_policy_rules() -> anyhow::Result<()> {
+    let mut kernel = nft::Connection::open()?;
+    for family in [nft::Family::Ip, nft::Family::Ip6] {
+        kernel.delete_table(&nft::Table::new(family, policy::TABLE_NAME))?;
+    }
+    Ok(())
 }
 
 /// Cleans up after a trial that has ended; every start calls this, in case of a power cut. If the trial left a single server's

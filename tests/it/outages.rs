@@ -101,8 +101,12 @@ fn a_node_on_an_odd_machine_looks_after_itself() {
         server.kubectl("get node pi -o wide"),
     );
 
-    run(&mut server.kubectl("delete node pi"));
-    server.apply("{apiVersion: v1, kind: Node, metadata: {name: pi}, spec: {podCIDR: 10.42.7.0/24, podCIDRs: [10.42.7.0/24]}}");
+    let node = scratch.path().join("node.yaml");
+    std::fs::write(&node, "{apiVersion: v1, kind: Node, metadata: {name: pi}, spec: {podCIDR: 10.42.7.0/24, podCIDRs: [10.42.7.0/24]}}").unwrap();
+    // The kubelet may register again between the deletion and the creation.
+    eventually("the Node is replaced", || {
+        attempt(&mut server.kubectl(&format!("replace --force -f {}", node.display())))
+    });
     until_output(
         "DNS moves",
         "10.42.7.1",

@@ -34,8 +34,6 @@ const SETTLE: Duration = Duration::from_millis(300);
 pub enum Error {
     #[error("{0}; the pod network needs root (CAP_NET_ADMIN) and a kernel with nf_tables and veth")]
     Kernel(#[from] apply::Error),
-    #[error("cannot set up WireGuard: {0}")]
-    WireGuard(apply::Error),
     #[error(transparent)]
     Addresses(#[from] ipam::Error),
     #[error(transparent)]
@@ -392,6 +390,8 @@ struct Outcome {
     refused: Vec<Refused>,
     /// Why the overlay, or routes of Pods that had gone, are missing.
     unconnected: Option<String>,
+    /// Why no other node can be reached.
+    fatal: Option<String>,
 }
 
 async fn execute(
@@ -405,16 +405,14 @@ async fn execute(
     let task = tokio::task::spawn_blocking(move || {
         accept_pod_traffic(&journal, &plan);
         let mut links = Links::open(&journal)?;
-        let overlay = match links.apply_overlay(&plan, settings.wireguard_key.as_ref()) {
-            // Without the link, the default route would carry Pod traffic in the clear.
-            Err(error) if settings.backend == Backend::WireguardNative => {
-                return Err(Error::WireGuard(error));
-            }
-            // The Pods of this node and of its segment do not need VXLAN.
-            other => other
-                .err()
-                .map(|error| format!("cannot set up VXLAN: {error}")),
-        };
+        // The Pods of this node, and its DNS, do not need the overlay.
+        let overlay = links
+            .apply_overlay(&plan, settings.wireguard_key.as_ref())
+            .err();
+        let overlay = overlay.map(|error| format!("cannot set up the overlay: {error}"));
+        let fatal = overlay
+            .clone()
+            .filter(|_| settings.backend == Backend::WireguardNative);
         let refused = links.apply(&plan)?;
         let side = NodeSide {
             gateways: plan.gateways.clone(),
@@ -425,8 +423,12 @@ async fn execute(
             tracing::warn!(error = %failure, "failed to release the IPs of deleted sandboxes");
         }
         let unconnected = server.reconnect_pods().err();
-        install::install(&settings.paths, &settings.executable)?;
+        // A new node that could reach no other one stays NotReady.
+        if fatal.is_none() {
+            install::install(&settings.paths, &settings.executable)?;
+        }
         Ok(Outcome {
+            fatal,
             refused,
             unconnected: unconnected.map(|error| error.to_string()).or(overlay),
         })
@@ -450,7 +452,7 @@ fn report(health: &Health, plan: &NodePlan, result: &Result<Outcome, Error>) {
             tracing::info!(ranges = ?plan.pod_cidrs, peers = plan.paths.hops.len(), "pod network configured");
             health.0.send_modify(|state| {
                 state.ready = true;
-                state.error = None;
+                state.error = outcome.fatal.clone();
                 state.gateways = plan.gateways.clone();
                 state.pod_cidrs = plan.pod_cidrs.clone();
                 state.report = Some(plan.report.clone());

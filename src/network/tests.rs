@@ -463,6 +463,30 @@ fn a_route_that_is_refused_is_all_that_is_tried_again() {
 }
 
 #[test]
+fn without_its_link_wireguard_leaves_no_direct_route() {
+    let lab = Lab::bare("no-wireguard");
+    let (mut plan, cidr) = (lab.plan(), "10.42.9.0/24".parse().unwrap());
+    let work = || {
+        let (mut links, mut kernel) = (
+            Links::open(&lab.journal).unwrap(),
+            Connection::open().unwrap(),
+        );
+        for hop in [Hop::Direct("192.0.2.9".parse().unwrap()), Hop::WireGuard] {
+            plan.paths.hops.insert(cidr, hop);
+            assert_eq!(links.apply(&plan).unwrap(), []);
+        }
+        let mut routes = kernel.routes().unwrap();
+        routes.retain(|route| route.destination == cidr);
+        let ways: Vec<_> = routes
+            .iter()
+            .map(|route| (route.gateway, route.link))
+            .collect();
+        assert_eq!(ways, [(None, Some(kernel.link("sampan0").unwrap().index))]);
+    };
+    lab.node.run(work).unwrap();
+}
+
+#[test]
 fn without_the_api_the_network_comes_up_as_it_was() {
     let lab = Lab::bare("offline");
     let facts =

@@ -16,7 +16,7 @@ use crate::apply::Error;
 use crate::key::PrivateKey;
 use crate::names::{vxlan_mac, vxlan_next_hop};
 use crate::plan::NodePlan;
-use crate::settings::ROUTE_PROTOCOL;
+use crate::settings::{NODE_LINK, ROUTE_PROTOCOL};
 
 /// Not Flannel's 1, whose link may be left on a machine that ran k3s.
 const VXLAN_ID: u32 = 83;
@@ -161,7 +161,8 @@ fn change_of(name: &str) -> Change {
     }
 }
 
-/// `None` if the hop's link is not among `links`.
+/// `None` if a VXLAN hop's link is not among `links`. Without WireGuard's link the route leads nowhere, as the default route
+/// would carry Pod traffic in the clear.
 pub(crate) fn route(plan: &NodePlan, cidr: &IpNet, hop: &Hop, links: &[Link]) -> Option<Route> {
     let route = Route::to(*cidr).protocol(ROUTE_PROTOCOL);
     let route = match *hop {
@@ -169,7 +170,9 @@ pub(crate) fn route(plan: &NodePlan, cidr: &IpNet, hop: &Hop, links: &[Link]) ->
         Hop::Vxlan { mac, .. } => route.via(vxlan_next_hop(cidr, mac)).onlink(),
         Hop::WireGuard => route,
     };
-    let link = links.iter().find(|link| Some(&*link.name) == hop.link())?;
+    let find = |name: &str| links.iter().find(|link| link.name == name);
+    let dead_end = || find(NODE_LINK).filter(|_| *hop == Hop::WireGuard);
+    let link = find(hop.link()?).or_else(dead_end)?;
     let source = plan.gateway(cidr.addr().is_ipv6())?;
     Some(route.on_link(link.index).from_source(source))
 }

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use sampan_api::selector::LabelSet;
 use sampan_netlink::nft::build::{
     Field, TCP, UDP, destination_ports, in_network, in_set, known_connection, not_in_set,
     originally_to, protocol, verdict_map,
@@ -32,13 +31,18 @@ use crate::settings::family_of;
 const LINKS: &str = "pod-links";
 const LINK_ADDRESSES: &str = "pod-addresses";
 
-/// The built-in DNS and ingress count as Pods of this namespace with one of these labels.
+type Labels = &'static [(&'static str, &'static str)];
+
+/// The built-in DNS and ingress count as Pods of this namespace with one of these sets of labels.
 const SYSTEM_NAMESPACE: &str = "kube-system";
-const DNS_LABELS: &[(&str, &str)] = &[("k8s-app", "kube-dns")];
-const INGRESS_LABELS: &[(&str, &str)] = &[
-    ("app.kubernetes.io/name", "sampan-ingress"),
+const DNS_LABELS: &[Labels] = &[&[("k8s-app", "kube-dns")]];
+const INGRESS_LABELS: &[Labels] = &[
+    &[("app.kubernetes.io/name", "sampan-ingress")],
     // What policies written for k3s allow.
-    ("app.kubernetes.io/name", "traefik"),
+    &[
+        ("app.kubernetes.io/name", "traefik"),
+        ("app.kubernetes.io/instance", "traefik-kube-system"),
+    ],
 ];
 const DNS_PORT: u16 = 53;
 const DNS_PORT_NAMES: [(u8, &str); 2] = [(UDP, "dns"), (TCP, "dns-tcp")];
@@ -366,10 +370,12 @@ impl Renderer<'_> {
         }
     }
 
-    fn selects_built_in(&self, selection: &PodSelection, labels: &[(&str, &str)]) -> bool {
-        let matches = |(key, value): &(&str, &str)| {
-            let label = BTreeMap::from([((*key).to_owned(), (*value).to_owned())]);
-            selection.pods.matches(&LabelSet::from(label))
+    fn selects_built_in(&self, selection: &PodSelection, labels: &[Labels]) -> bool {
+        let matches = |labels: &Labels| {
+            let owned = labels
+                .iter()
+                .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
+            selection.pods.matches(&BTreeMap::from_iter(owned))
         };
         self.selects_namespace(selection, SYSTEM_NAMESPACE) && labels.iter().any(matches)
     }

@@ -377,12 +377,18 @@ fn built_in_dns_and_ingress_are_selected_like_pods() {
                 "{rule}"
             );
         }
-        for (name, is_allowed) in [
-            ("sampan-ingress", true),
-            ("traefik", true),
-            ("other", false),
-        ] {
-            let from = system(json!({"app.kubernetes.io/name": name}));
+        let (name, instance) = ("app.kubernetes.io/name", "app.kubernetes.io/instance");
+        let ingress = [
+            (json!({name: "sampan-ingress"}), true),
+            (json!({name: "traefik"}), true),
+            (
+                json!({name: "traefik", instance: "traefik-kube-system"}),
+                true,
+            ),
+            (json!({name: "other"}), false),
+        ];
+        for (name, is_allowed) in ingress {
+            let from = system(name.clone());
             let spec = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{"from": [from]}]});
             cluster.put_policy("app", "one", &spec).await;
             cluster.settle("app", "web").await;

@@ -61,6 +61,10 @@ pub(super) struct Network {
     pub(super) forwarding_off: Vec<&'static str>,
     /// Names of the nodes to whose Pods the running network has no route.
     pub(super) unrouted_nodes: Vec<String>,
+    /// The family, such as `IPv6`, that Pods have and the node's addresses lack.
+    pub(super) missing_family: Option<&'static str>,
+    /// The name and the MTU of the interface with the node's address.
+    pub(super) uplink: Option<(String, u32)>,
 }
 
 /// What one of the kernel's two packet filters blocks.
@@ -196,7 +200,24 @@ impl Network {
             unrouted
                 .retain(|node| !node.pod_cidrs.is_empty() && !node.pod_cidrs.iter().any(is_routed));
         }
+        let own = own_node(settings)
+            .map(|node| node.addresses)
+            .unwrap_or_default();
+        let is_missing = |cidr: &&IpNet| {
+            !own.is_empty() && !own.iter().any(|ip| ip.is_ipv6() == cidr.addr().is_ipv6())
+        };
+        let missing = cidrs.iter().find(is_missing);
+        let link =
+            uplink(settings).and_then(|uplink| Connection::open().ok()?.link(&uplink.name).ok());
         Self {
+            missing_family: missing.map(|cidr| {
+                if cidr.addr().is_ipv6() {
+                    "IPv6"
+                } else {
+                    "IPv4"
+                }
+            }),
+            uplink: link.map(|link| (link.name, link.mtu)),
             forwarding_off: keys.filter(is_off).collect(),
             unrouted_nodes: unrouted.into_iter().map(|node| node.name).collect(),
         }
@@ -249,14 +270,18 @@ pub(super) fn own_pod_cidrs(settings: &Settings) -> Vec<IpNet> {
     if Disabled::in_effect(settings).contains("network") || !has_link(NODE_LINK) {
         return Vec::new();
     }
+    own_node(settings)
+        .map(|node| node.pod_cidrs)
+        .unwrap_or_default()
+}
+
+fn own_node(settings: &Settings) -> Option<NodeFacts> {
     let paths = sampan_network::Paths::new(&settings.agent_dir());
     let (nodes, own) = (
-        sampan_network::known_nodes(&paths),
-        super::node_name(settings),
+        sampan_network::known_nodes(&paths)?,
+        super::node_name(settings)?,
     );
-    let mut nodes = nodes.into_iter().flatten();
-    let node = nodes.find(|node| Some(&node.name) == own.as_ref());
-    node.map(|node| node.pod_cidrs).unwrap_or_default()
+    nodes.into_iter().find(|node| node.name == own)
 }
 
 fn has_link(name: &str) -> bool {

@@ -29,6 +29,7 @@ static CHECKS: &[(&str, Rule)] = &[
     ("cgroups", cgroups),
     ("mount propagation", mount_propagation),
     ("IP forwarding", forwarding),
+    ("node addresses", node_addresses),
     ("firewall", firewall),
     ("iptables-legacy", legacy),
     ("other nodes", other_nodes),
@@ -154,6 +155,19 @@ fn forwarding(facts: &Facts) -> Outcome {
     ))
 }
 
+fn node_addresses(facts: &Facts) -> Outcome {
+    let remedy = |family| {
+        format!(
+            "Pods have {family} addresses, but this node has none, so its load balancer and host-gw routes lack {family}. Give it \
+             both addresses: --node-ip=IPV4,IPV6"
+        )
+    };
+    Some(all(
+        Warning,
+        facts.network.as_ref()?.missing_family.map(remedy),
+    ))
+}
+
 /// Closed ports only warn: a single node works without them.
 fn blocked(filter: &Filter) -> Vec<(Severity, String)> {
     [
@@ -196,15 +210,19 @@ fn other_nodes(facts: &Facts) -> Outcome {
              layer 2 network"
         )
     });
+    let uplink = facts
+        .network
+        .as_ref()
+        .and_then(|network| network.uplink.as_ref());
     let probes = facts.probes.nodes.iter().flatten();
     let faults = probes
         .filter(|probe| !unrouted.contains(&probe.node))
-        .filter_map(path_fault);
+        .filter_map(|probe| path_fault(probe, uplink));
     let findings = all(Warning, no_route.chain(faults));
     (facts.probes.nodes.is_some() || !findings.is_empty()).then_some(findings)
 }
 
-fn path_fault(probe: &PathProbe) -> Option<String> {
+fn path_fault(probe: &PathProbe, uplink: Option<&(String, u32)>) -> Option<String> {
     let pods = format!("the Pods of {} ({})", probe.node, probe.cidr);
     Some(match probe.fault.as_ref()? {
         Err(error) => format!("cannot probe {pods}: {error}"),
@@ -224,11 +242,14 @@ fn path_fault(probe: &PathProbe) -> Option<String> {
                 "cannot reach {pods}; if the node is running, port {port}/udp is blocked between the two{nat}"
             )
         }
-        Ok(Fault::Mtu { largest, mtu }) => format!(
-            "wrong MTU on the path to {pods}: packets of {largest} bytes pass, but the MTU is {mtu}, so large transfers hang. Lower \
-             the MTU of this node's interface by {} (ip link set INTERFACE mtu N)",
-            mtu - largest
-        ),
+        Ok(Fault::Mtu { largest, mtu }) => {
+            let (link, current) = uplink.map_or(("INTERFACE", *mtu), |(link, mtu)| (link, *mtu));
+            format!(
+                "wrong MTU on the path to {pods}: packets of {largest} bytes pass, but the MTU is {mtu}, so large transfers hang. \
+                 Run, and make permanent: ip link set {link} mtu {}",
+                current.saturating_sub(mtu - largest)
+            )
+        }
     })
 }
 
@@ -287,7 +308,10 @@ mod tests {
                 command_line_location: "/boot/cmdline.txt".to_owned(),
                 ..Node::default()
             }),
-            network: Some(Network::default()),
+            network: Some(Network {
+                uplink: Some(("eth0".to_owned(), 1500)),
+                ..Network::default()
+            }),
             ..Facts::default()
         };
         facts.probes.servers = Some(vec![probe(None)]);
@@ -402,7 +426,12 @@ mod tests {
                     }))
                 },
                 "warning: other nodes",
-                "interface by 100",
+                "ip link set eth0 mtu 1400",
+            ),
+            (
+                |f| f.network.as_mut().unwrap().missing_family = Some("IPv6"),
+                "warning: node addresses",
+                "--node-ip",
             ),
             (
                 |f| f.network.as_mut().unwrap().unrouted_nodes.push("c".into()),

@@ -40,11 +40,12 @@ impl Disabled {
         Ok(Self(names))
     }
 
-    /// What is disabled on this machine, by its own options or by the server it has joined. For commands that inspect a
+    /// What is disabled on this machine, by its own options or by the server that it is or has joined. For commands that inspect a
     /// node: options that the node would refuse disable nothing.
     pub fn in_effect(settings: &Settings) -> Self {
         let cache = settings.agent_dir().join(crate::agent::CLUSTER_FILE);
-        let cluster = sampan_cluster::info::kept_before(&cache);
+        let read = sampan_cluster::info::kept_before;
+        let cluster = read(&crate::controlplane::cluster_file(settings)).or_else(|| read(&cache));
         let by_server = cluster.map(|info| info.disabled).unwrap_or_default();
         Self::of(settings)
             .unwrap_or_default()

@@ -211,10 +211,15 @@ fn lines(text: &str) -> impl Iterator<Item = &str> {
 
 /// Files that were joined may have a BOM on any line.
 fn words(line: &str) -> Vec<&str> {
-    let is_comment = |word: &&str| word.starts_with('#');
+    // As in dnsmasq, `192.0.2.1#5353` has a port.
+    let is_port = |at: usize| {
+        line[..at].ends_with(|c: char| c.is_ascii_hexdigit())
+            && line[at + 1..].starts_with(|c: char| c.is_ascii_digit())
+    };
+    let comment = line.match_indices('#').find(|(at, _)| !is_port(*at));
+    let line = comment.map_or(line, |(at, _)| &line[..at]);
     let words = line.split(|c: char| c.is_whitespace() || matches!(c, ',' | '\u{feff}'));
-    let words = words.filter(|word| !word.is_empty());
-    words.take_while(|word| !is_comment(word)).collect()
+    words.filter(|word| !word.is_empty()).collect()
 }
 
 fn short(text: &str) -> String {

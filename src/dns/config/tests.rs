@@ -30,7 +30,7 @@ fn answer(config: &Config, text: &str, kind: RecordType) -> Option<String> {
 #[test]
 fn hosts_answer_address_and_reverse_queries() {
     use RecordType::{A, AAAA, PTR, TXT};
-    let hosts = "192.0.2.9 *.apps.test\n192.0.2.1 nas.test nas\n192.0.2.2 nas.test x.apps.test\nfd00::1 nas";
+    let hosts = "192.0.2.9 *.apps.test\n192.0.2.1 nas.test nas#comment\n192.0.2.2 nas.test x.apps.test\nfd00::1 nas";
     let (config, problems) = parse(json!({"hosts": hosts}));
     assert_eq!(problems, [""; 0]);
     for (query, kind, expected) in [

@@ -15,6 +15,7 @@ use crate::options::looking_command;
 use crate::{connection, print};
 
 const NO_START: &str = "no-start";
+const FORCE: &str = "force";
 const SKIP_CONFIG: &str = "skip-config";
 
 pub(crate) fn cli() -> Command {
@@ -25,6 +26,7 @@ pub(crate) fn cli() -> Command {
             file_argument(),
             passphrase_argument(),
             switch(SKIP_CONFIG).help("Leave the files outside the data directory as they are"),
+            switch(FORCE).help("Restore although other servers of the cluster answer, which makes this a second cluster"),
             switch(NO_START).help("Do not install or start the service"),
         ])
 }
@@ -37,6 +39,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         passphrase: passphrase(matches)?,
         is_data_dir_named: is_named,
         with_config: !matches.get_flag(SKIP_CONFIG),
+        force: matches.get_flag(FORCE),
         start: !matches.get_flag(NO_START),
     };
     restore(&connection::settings(matches)?, &request)
@@ -53,6 +56,7 @@ pub(crate) fn at_reset(settings: &Settings, file: &Path) -> anyhow::Result<()> {
         passphrase: None,
         is_data_dir_named: true,
         with_config: false,
+        force: false,
         start: false,
     };
     restore(settings, &request)
@@ -63,6 +67,7 @@ struct Request<'a> {
     passphrase: Option<String>,
     is_data_dir_named: bool,
     with_config: bool,
+    force: bool,
     start: bool,
 }
 
@@ -70,6 +75,15 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
     let (file, passphrase) = (request.file, request.passphrase.as_deref());
     let refused = || format!("nothing was changed: cannot restore {}", file.display());
     let manifest = backup::verify_checksums(file, passphrase).with_context(refused)?;
+    if !request.force
+        && let Some(peer) = backup::running_peers(settings, &manifest).first()
+    {
+        anyhow::bail!(
+            "nothing was changed: the server at {peer} still runs, so a restore would split the cluster in two. Stop all servers \
+             first. To replace one server, join it again instead. If that address is no server of this cluster any more, use \
+             `sampan restore --force`"
+        );
+    }
     let installed = sampan_installer::Manifest::read()?;
     let data_dir = match request.is_data_dir_named || installed.is_some() {
         true => std::path::absolute(&settings.data_dir)?,

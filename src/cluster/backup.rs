@@ -67,6 +67,9 @@ pub struct Manifest {
     pub server: String,
     /// The server was a Raft member.
     pub replicated: bool,
+    /// The addresses of all members of its cluster.
+    #[serde(default)]
+    pub members: Vec<String>,
     pub data_dir: PathBuf,
     /// The entry that holds the EncryptionConfiguration.
     pub encryption_config: Option<PathBuf>,

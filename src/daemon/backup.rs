@@ -9,13 +9,16 @@ pub(crate) mod schedule;
 mod sources;
 mod stage;
 
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::post;
 use k8s_openapi::jiff::Timestamp;
+use sampan_cluster::backup::Manifest;
 use sampan_cluster::ha::record::Record;
 use sampan_config::Settings;
 use sampan_store::{SqliteOptions, Store};
@@ -59,6 +62,35 @@ async fn flush(store: &dyn Store) -> Result<(), sampan_store::Error> {
 
 pub(crate) fn database(server_dir: &Path) -> SqliteOptions {
     SqliteOptions::new(server_dir.join("db"))
+}
+
+fn member_addresses(server_dir: &Path) -> Vec<String> {
+    let members = Record::read(server_dir).unwrap_or_default().members;
+    members.into_iter().map(|member| member.address).collect()
+}
+
+/// The other servers that accept connections, of this machine's cluster or else of the backup's. A restored server beside them
+/// would be a second cluster with the same keys.
+pub fn running_peers(settings: &Settings, manifest: &Manifest) -> Vec<SocketAddr> {
+    let server_dir = settings.server_dir();
+    let addresses = match Record::read(&server_dir) {
+        Some(record) => record
+            .others()
+            .map(|member| member.address.clone())
+            .collect(),
+        None => manifest.members.clone(),
+    };
+    let own = crate::host_facts::addresses().unwrap_or_default();
+    let is_own = |address: &SocketAddr| {
+        own.contains(&address.ip()) && address.port() == settings.https_listen_port
+    };
+    let addresses = addresses.iter().filter_map(|address| address.parse().ok());
+    let answers =
+        |address: &SocketAddr| TcpStream::connect_timeout(address, Duration::from_secs(2)).is_ok();
+    addresses
+        .filter(|address| !is_own(address))
+        .filter(answers)
+        .collect()
 }
 
 /// Where this server listens, if it is a Raft member.

@@ -57,6 +57,7 @@ impl Capture {
             created: Timestamp::now().as_second(),
             server: sources.server.clone(),
             replicated: snapshot.is_replicated(),
+            members: super::member_addresses(&sources.data_dir.join("server")),
             data_dir: sources.data_dir.clone(),
             encryption_config: encryption_config
                 .and_then(|path| Some(keys.get(path)?.name.clone())),

@@ -1,7 +1,8 @@
 //! A follower's backup brings a cluster of three back after all of them are lost.
 
 use super::servers::Servers;
-use crate::support::run;
+use crate::support::machine::fails;
+use crate::support::{eventually, run};
 
 #[test]
 fn a_followers_backup_restores_the_cluster() {
@@ -10,17 +11,32 @@ fn a_followers_backup_restores_the_cluster() {
     let leader = servers.leader(0);
     let follower = if leader == 1 { 2 } else { 1 };
     let file = servers.directory(follower).join("backup");
+    eventually("the follower has recorded all members", || {
+        let record = servers.directory(follower).join("d/server/member.json");
+        let text = std::fs::read_to_string(record).unwrap_or_default();
+        (text.matches("address").count() == 3)
+            .then_some(())
+            .ok_or(text)
+    });
     servers.kubectl(leader, "create secret generic last --from-literal=k=v");
     run(&mut servers.sampan(follower, &format!("backup --output={}", file.display())));
     servers.kubectl(leader, "create secret generic too-late");
+    let restore = format!("restore {}", file.display());
+    let refusal = fails(&mut servers.sampan(follower, &restore));
+    assert!(refusal.contains("split the cluster"), "{refusal}");
     let token = format!("--token={}", servers.token(0, "token"));
     for server in 0..3 {
         servers.process_mut(server).kill();
         std::fs::remove_dir_all(servers.directory(server).join("d")).unwrap();
+        // An empty machine learns of the others from the backup.
+        if server == 0 {
+            let refusal = fails(&mut servers.sampan(server, &restore));
+            assert!(refusal.contains("split the cluster"), "{refusal}");
+        }
     }
 
     // On a machine with another name and address, whose options name a server that is gone.
-    let said = run(&mut servers.sampan(leader, &format!("restore {}", file.display())));
+    let said = run(&mut servers.sampan(leader, &restore));
     assert!(said.contains("the only member"), "{said}");
     let gone = format!("--server={}", servers.url(follower));
     servers.start(leader, &[&gone, &token]);

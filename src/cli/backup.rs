@@ -1,6 +1,7 @@
 //! `sampan backup`: takes, lists and verifies backups.
 
 use std::fs::File;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -53,8 +54,30 @@ pub(crate) fn output_argument(default: &str) -> Arg {
     path_argument(OUTPUT).long(OUTPUT).short('o').help(help)
 }
 
-pub(crate) fn output(matches: &ArgMatches) -> Option<PathBuf> {
-    matches.get_one::<PathBuf>(OUTPUT).cloned()
+/// A script may overwrite its last archive; a slip must not overwrite anything else, or write below a missing mount.
+pub(crate) fn output(matches: &ArgMatches) -> anyhow::Result<Option<PathBuf>> {
+    let Some(path) = matches.get_one::<PathBuf>(OUTPUT) else {
+        return Ok(None);
+    };
+    let (name, directory) = (
+        path.display(),
+        std::path::absolute(path)?.with_file_name(""),
+    );
+    anyhow::ensure!(
+        directory.is_dir(),
+        "cannot write {name}: there is no directory {}",
+        directory.display()
+    );
+    let mut start = Vec::new();
+    if path.is_file() {
+        File::open(path)?.take(32).read_to_end(&mut start)?;
+    }
+    let is_archive = start.starts_with(&[0x1f, 0x8b]) || start.starts_with(b"age-encryption.org/");
+    anyhow::ensure!(
+        start.is_empty() || is_archive,
+        "{name} exists and is no archive; choose another name"
+    );
+    Ok(Some(path.clone()))
 }
 
 pub(crate) fn passphrase_argument() -> Arg {
@@ -85,7 +108,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 fn save(matches: &ArgMatches) -> anyhow::Result<()> {
     let (settings, passphrase) = (connection::settings(matches)?, passphrase(matches)?);
     let capture = connection::block_on(capture(&settings))?;
-    let path = output(matches).unwrap_or_else(|| {
+    let path = output(matches)?.unwrap_or_else(|| {
         let path = backup::default_path(&settings, "manual", &capture.manifest.server);
         match passphrase {
             Some(_) => path.with_added_extension("age"),

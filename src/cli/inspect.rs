@@ -81,7 +81,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 
     let time = timestamp(Timestamp::now());
     let name = format!("sampan-inspect-{}-{time}", sources.server);
-    let path = output(matches).unwrap_or_else(|| format!("./{name}.tar.gz").into());
+    let path = output(matches)?.unwrap_or_else(|| format!("./{name}.tar.gz").into());
     let bundle = pack(&name, &entries, &inspection.redactor)?;
     sampan_pki::files::write_atomic(&std::path::absolute(&path)?, &bundle, 0o600)?;
     for problem in &inspection.problems {

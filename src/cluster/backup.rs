@@ -37,7 +37,9 @@ const CHECKSUM: &str = "SHA256";
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("it is not a Sampan backup (etcd snapshots of k3s cannot be restored)")]
+    #[error(
+        "it is not a Sampan backup as written; an unpacked one or an etcd snapshot of k3s cannot be restored"
+    )]
     NotABackup,
     #[error("it is damaged or truncated ({0})")]
     Damaged(String),

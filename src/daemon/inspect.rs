@@ -50,6 +50,14 @@ const OMITTED: &[&str] = &[
     "parameters",
     "volumeAttributes",
 ];
+/// Reasons of events and container states whose messages quote a probe's or a hook's command, or its output.
+const QUOTING: &[&str] = &[
+    "FailedPostStartHook",
+    "FailedPreStopHook",
+    "PostStartHookError",
+    "ProbeWarning",
+    "Unhealthy",
+];
 const MAX_BYTES_PER_KIND: usize = 16 << 20;
 
 #[derive(Default)]
@@ -131,6 +139,10 @@ fn omit_free_form(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.retain(|name, _| !OMITTED.contains(&name.as_str()));
+            let reason = fields.get("reason").and_then(Value::as_str);
+            if reason.is_some_and(|reason| QUOTING.contains(&reason)) {
+                fields.remove("message");
+            }
             fields.values_mut().for_each(omit_free_form);
         }
         Value::Array(items) => items.iter_mut().for_each(omit_free_form),

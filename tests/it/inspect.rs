@@ -17,6 +17,9 @@ const OBJECTS: &str = r#"
 {apiVersion: v1, kind: Event, metadata: {name: e}, involvedObject: {kind: Pod, name: p, namespace: default},
  message: 'login with canary"1 or canary-in-a-second-line failed'}
 ---
+{apiVersion: v1, kind: Event, metadata: {name: probe}, involvedObject: {kind: Pod, name: p, namespace: default}, reason: Unhealthy,
+ message: 'Readiness probe failed: command timed out: redis-cli -a canary-probe ping'}
+---
 {apiVersion: apps/v1, kind: Deployment, metadata: {name: visible-name, annotations: {a: canary-annotation}}, spec: {
   selector: {matchLabels: {a: b}}, template: {metadata: {labels: {a: b}}, spec: {containers: [
     {name: c, image: visible-image, args: [canary-argument], env: [{name: PASSWORD, value: canary-variable}]}]}}}}
@@ -30,6 +33,14 @@ fn a_bundle_holds_no_secret_key_or_token() {
     run(&mut machine.install(&["server", "--disable-agent", &option, "--token=canary-token"]));
     machine.shell(&format!("cat >/var/lib/objects.yaml <<'END'{OBJECTS}END"));
     run(&mut machine.kubectl(kubeconfig, "apply -f /var/lib/objects.yaml"));
+    for (command, file, why) in [
+        ("backup", "/var/lib/objects.yaml", "is no archive"),
+        ("inspect", "/var/lib/typo/x", "no directory"),
+    ] {
+        let refusal =
+            crate::support::machine::fails(&mut machine.sampan(&[command, "--output", file]));
+        assert!(refusal.contains(why), "{refusal}");
+    }
     let bootstrap = run(&mut machine.sampan(&["token", "create"]));
     let bootstrap = bootstrap.trim().rsplit('.').next().unwrap();
     let encoded = STANDARD.encode("canary\"1");

@@ -265,7 +265,7 @@ pub(super) fn surprises(
             attempt.source.is_ipv6(),
         );
         // A port of its own, so that no attempt continues an earlier, allowed connection.
-        let port = 10_000 + (id % 50_000) as u16;
+        let port = 11_000 + (id % 50_000) as u16;
         let source = SocketAddr::new(attempt.source, port);
         match attempt.protocol {
             "TCP" => {

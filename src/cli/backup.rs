@@ -178,7 +178,10 @@ fn verify(matches: &ArgMatches) -> anyhow::Result<()> {
     let on_disk = Some(Path::new("/var/tmp")).filter(|path| path.is_dir());
     let on_disk = on_disk.filter(|_| std::env::var_os("TMPDIR").is_none());
     let parent = on_disk.map_or_else(std::env::temp_dir, Path::to_owned);
-    let verified = backup::rehearse(file, passphrase(matches)?.as_deref(), &parent)
+    let passphrase = passphrase(matches)?;
+    // First, or damage may show as whatever error the garbled content causes.
+    let verified = backup::verify_checksums(file, passphrase.as_deref())
+        .and_then(|_| backup::rehearse(file, passphrase.as_deref(), &parent))
         .with_context(|| format!("{} cannot be restored", file.display()))?;
     describe(&verified);
     print::say(format_args!("{} can be restored", file.display()));

@@ -1,7 +1,7 @@
 //! The rules' view of the facts. It records what they asked for in vain, and how far they got.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -35,6 +35,8 @@ pub(crate) struct Reader<'a> {
     /// Of the subject.
     namespace: String,
     gaps: RefCell<BTreeMap<Query, (Need, Failure)>>,
+    /// What no query can tell.
+    unchecked: RefCell<BTreeSet<String>>,
     steps: RefCell<Vec<Step>>,
     notes: RefCell<Vec<String>>,
 }
@@ -46,6 +48,7 @@ impl<'a> Reader<'a> {
             pending,
             namespace: namespace.to_owned(),
             gaps: RefCell::default(),
+            unchecked: RefCell::default(),
             steps: RefCell::default(),
             notes: RefCell::default(),
         }
@@ -74,11 +77,19 @@ impl<'a> Reader<'a> {
         Unseen
     }
 
+    /// For what a rule has no means to check. The verdict then names it instead of saying "healthy".
+    pub(crate) fn leave_out(&self, what: String) -> Unseen {
+        self.unchecked.borrow_mut().insert(what);
+        Unseen
+    }
+
     /// An overview is only as complete as the diagnoses in it, which answer for their own required facts.
     pub(crate) fn inherit_gaps(&self, other: &Self) {
         for (query, (_, failure)) in &*other.gaps.borrow() {
             self.gap(query.clone(), Need::Detail, failure);
         }
+        let unchecked = other.unchecked.borrow().clone();
+        self.unchecked.borrow_mut().extend(unchecked);
     }
 
     pub(crate) fn read(&self, query: Query, need: Need) -> Result<&'a Value, Unseen> {
@@ -197,25 +208,29 @@ impl<'a> Reader<'a> {
         finding: Option<Finding>,
         healthy: String,
     ) -> Diagnosis {
-        let gaps = self.gaps.take();
+        let (gaps, unchecked) = (self.gaps.take(), self.unchecked.take());
+        let is_partial = !gaps.is_empty() || !unchecked.is_empty();
         let blocking = gaps.iter().find(|(_, (need, _))| *need == Need::Required);
         let finding = finding.or_else(|| {
             let (query, (_, failure)) = blocking?;
             Some(crate::rules::cluster::unreadable(&self, query, failure))
         });
         let mut finding = finding.unwrap_or_else(|| {
-            let cause = match gaps.is_empty() {
-                true => healthy,
-                false => format!(
+            let cause = match is_partial {
+                false => healthy,
+                true => format!(
                     "Nothing is wrong in what could be checked, which leaves out {}",
-                    crate::json::join(gaps.keys())
+                    crate::json::join(gaps.keys().map(Query::to_string).chain(unchecked.clone()))
                 ),
             };
             let next = subject.as_ref().map_or_else(
                 || "kubectl get events -A".to_owned(),
                 |subject| format!("kubectl describe {}", subject.arguments()),
             );
-            Finding::new(Layer::None, cause, next).all(self.notes.take())
+            let unchecked = unchecked.iter().map(|what| format!("not checked: {what}"));
+            Finding::new(Layer::None, cause, next)
+                .all(self.notes.take())
+                .all(unchecked)
         });
         self.record(finding.layer, State::Broken);
         let unseen = gaps.iter();
@@ -228,7 +243,7 @@ impl<'a> Reader<'a> {
             step.state = State::Skipped;
         }
         Diagnosis {
-            is_partial: !gaps.is_empty(),
+            is_partial,
             ..Diagnosis::new(subject, finding, chain)
         }
     }

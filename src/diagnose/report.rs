@@ -113,7 +113,7 @@ pub struct Diagnosis {
     pub subject: Option<Subject>,
     pub finding: Finding,
     pub chain: Vec<Step>,
-    /// Whether something could not be read.
+    /// Whether something could not be read or checked.
     pub is_partial: bool,
 }
 

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod network;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -91,6 +93,18 @@ impl World {
         let about = json!({"uid": about, "fieldPath": "spec.containers{main}"});
         let event = json!({"involvedObject": about, "type": "Warning", "reason": reason, "message": message, "lastTimestamp": ago(age)});
         self.with(Kind::Event, reason, event)
+    }
+
+    /// A second healthy Pod like `web`, on a healthy node of its own.
+    fn replica_on(self, node: &str) -> Self {
+        let mut pod = self.objects[&(Kind::Pod, "web".to_owned())].clone();
+        merge(
+            &mut pod,
+            json!({"metadata": {"name": node, "uid": node}, "spec": {"nodeName": node}}),
+        );
+        let ready = json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+        self.with(Kind::Pod, node, pod)
+            .with(Kind::Node, node, ready)
     }
 
     fn responding(mut self, query: Query, fact: Fact) -> Self {

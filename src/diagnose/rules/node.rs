@@ -23,6 +23,7 @@ pub(super) const RULES: &[Rule] = &[
         component_down(reader, node, |_| true)
     }),
     (Layer::Node, runtime_fails),
+    (Layer::Node, network_obstructed),
     (Layer::Node, failed_checks),
     (Layer::Node, broken_path),
     (Layer::Node, cordoned),
@@ -290,7 +291,7 @@ fn pressure(reader: &Reader<'_>, node: &Value) -> Outcome {
 }
 
 /// The node's own probes of the overlay. They also fail while the other node is down, which is that node's finding.
-fn broken_path(reader: &Reader<'_>, node: &Value) -> Outcome {
+pub(super) fn broken_path(reader: &Reader<'_>, node: &Value) -> Outcome {
     let checks = node.condition("NodeCheckFailed");
     let lines = checks.map_or("", |checks| checks.text("message")).lines();
     for fault in lines.filter_map(|line| line.strip_prefix("warning: other nodes: ")) {
@@ -308,25 +309,54 @@ fn broken_path(reader: &Reader<'_>, node: &Value) -> Outcome {
     Ok(None)
 }
 
+/// The lines `CHECK: MESSAGE` of the node's own checks that are no mere warnings.
+fn problems(node: &Value) -> impl Iterator<Item = &str> {
+    let checks = node.holds("NodeCheckFailed");
+    let lines = checks.map_or("", |checks| checks.text("message")).lines();
+    lines.filter_map(|line| line.strip_prefix("problem: "))
+}
+
+fn is_about_network(problem: &str) -> bool {
+    let checks = ["IP forwarding: ", "firewall: ", "iptables-legacy: "];
+    checks.iter().any(|check| problem.starts_with(check))
+}
+
+fn unfit(node: &Value, problem: &str, condition: Option<&Value>) -> Finding {
+    let cause = format!("Node {} cannot run Pods properly: {problem}", node.name());
+    finding(node, cause).condition(condition)
+}
+
+/// Its Pods run and pass their probes, which come from the node itself, but their traffic is dropped.
+pub(super) fn network_obstructed(_: &Reader<'_>, node: &Value) -> Outcome {
+    let kinds = ["NetworkUnavailable", "PodNetworkObstructed"];
+    if let Some(condition) = kinds.iter().find_map(|kind| node.holds(kind)) {
+        return Ok(Some(unfit(
+            node,
+            condition.text("message"),
+            Some(condition),
+        )));
+    }
+    let problem = problems(node).find(|problem| is_about_network(problem));
+    Ok(problem.map(|problem| unfit(node, problem, node.holds("NodeCheckFailed"))))
+}
+
 fn failed_checks(_: &Reader<'_>, node: &Value) -> Outcome {
-    let kinds = [
-        "NetworkUnavailable",
-        "PodNetworkObstructed",
-        "NodeCheckFailed",
-    ];
-    Ok(kinds.iter().find_map(|kind| {
-        let condition = node.holds(kind)?;
-        let message = condition.text("message");
-        let problem = message
-            .lines()
-            .find_map(|line| line.strip_prefix("problem: "));
-        let cause = format!(
-            "Node {} cannot run Pods properly: {}",
-            node.name(),
-            problem.unwrap_or(message)
-        );
-        Some(finding(node, cause).condition(Some(condition)))
+    Ok(node.holds("NodeCheckFailed").map(|condition| {
+        let problem = problems(node).next().unwrap_or(condition.text("message"));
+        unfit(node, problem, Some(condition))
     }))
+}
+
+/// A wrong clock or a disabled cgroup harms some running Pods and not others.
+pub(super) fn other_problems(reader: &Reader<'_>, node: &Value) -> Outcome {
+    let Some(problem) = problems(node).find(|problem| !is_about_network(problem)) else {
+        return Ok(None);
+    };
+    let (name, check) = (node.name(), problem.split(':').next().unwrap_or(problem));
+    reader.note(format!("node {name} has a problem: {problem}"));
+    Err(reader.leave_out(format!(
+        "the effect of the failed check of node {name} ({check})"
+    )))
 }
 
 fn cordoned(reader: &Reader<'_>, node: &Value) -> Outcome {

@@ -39,10 +39,16 @@ const UNFINISHED: &[Rule] = &[
     (Layer::Image, container::image),
     (Layer::Container, container::cannot_start),
     (Layer::Container, container::out_of_memory),
+    (Layer::Node, |reader, pod| {
+        on_pod_network(reader, pod, node::network_obstructed)
+    }),
     (Layer::Probe, container::killed_by_probe),
     (Layer::Container, container::exits),
     (Layer::Node, |reader, pod| {
         on_node(reader, pod, node::kubelet_unreachable)
+    }),
+    (Layer::Node, |reader, pod| {
+        on_node(reader, pod, node::other_problems)
     }),
     (Layer::Container, container::starting),
     (Layer::Probe, container::failing_probe),
@@ -80,6 +86,14 @@ pub(super) fn on_node(reader: &Reader<'_>, pod: &Value, check: Check) -> Outcome
         finding.path.insert(0, crate::Subject::of(Kind::Node, node));
     }
     Ok(finding)
+}
+
+/// Like [`on_node`], for a rule that does not concern Pods in the host's network.
+pub(super) fn on_pod_network(reader: &Reader<'_>, pod: &Value, check: Check) -> Outcome {
+    match pod.at("spec.hostNetwork") == true {
+        true => Ok(None),
+        false => on_node(reader, pod, check),
+    }
 }
 
 fn node_alive(reader: &Reader<'_>, pod: &Value) -> Outcome {

@@ -124,6 +124,31 @@ fn selects_nothing(reader: &Reader<'_>, service: &Value) -> Outcome {
     ))
 }
 
+/// The node of a Pod drops its traffic, or has no working path to another node.
+fn cut_off(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    pod::on_pod_network(
+        reader,
+        pod,
+        |reader, node| match node::network_obstructed(reader, node)? {
+            None => node::broken_path(reader, node),
+            found => Ok(found),
+        },
+    )
+}
+
+/// The ready Pods that are not known to be cut off.
+fn reachable_pods<'a>(reader: &Reader<'a>, service: &Value) -> Result<Vec<&'a Value>, Unseen> {
+    let mut pods = ready_pods(reader, service)?;
+    pods.retain(|pod| {
+        let Ok(Some(finding)) = cut_off(reader, pod) else {
+            return true;
+        };
+        reader.note(format!("Pod {} is cut off: {}", pod.name(), finding.cause));
+        false
+    });
+    Ok(pods)
+}
+
 /// Traffic goes to the ready Pods, so the others only matter if there are none.
 fn broken_pods(reader: &Reader<'_>, service: &Value) -> Outcome {
     let (all, ready) = (selected(reader, service)?, ready_pods(reader, service)?);
@@ -133,10 +158,17 @@ fn broken_pods(reader: &Reader<'_>, service: &Value) -> Outcome {
         all.len(),
         ready.len()
     );
-    let suspects = if ready.is_empty() { &all } else { &ready };
+    let reachable = reachable_pods(reader, service)?;
+    let suspects = [&reachable, &ready, &all]
+        .into_iter()
+        .find(|pods| !pods.is_empty());
+    let mut suspects = suspects.into_iter().flatten();
     let finding = suspects
-        .iter()
-        .find_map(|pod| reader.follow(Kind::Pod, pod::RUNNING, pod));
+        .find_map(|pod| reader.follow(Kind::Pod, pod::RUNNING, pod))
+        .or_else(|| {
+            let pod = ready.first().filter(|_| reachable.is_empty())?;
+            reader.follow(Kind::Pod, &[(Layer::Node, cut_off)], pod)
+        });
     if !all.is_empty() {
         reader.note(counts.clone());
     }
@@ -214,7 +246,7 @@ fn probe_port(reader: &Reader<'_>, pod: &Value, number: i64) -> Option<bool> {
 /// A containerPort is only documentation, so a connection decides; the declared ports do if none can be made.
 fn wrong_target_port(reader: &Reader<'_>, service: &Value) -> Outcome {
     let mut findings = Vec::new();
-    for pod in ready_pods(reader, service)?
+    for pod in reachable_pods(reader, service)?
         .into_iter()
         .take(MAX_PROBED_PODS)
     {

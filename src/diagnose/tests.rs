@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod network;
+mod pods;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

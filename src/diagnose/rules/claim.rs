@@ -19,6 +19,7 @@ pub(super) const RULES: &[Rule] = &[
     ),
     (Layer::None, volume_node),
     (Layer::None, first_consumer),
+    (Layer::Storage, unmountable),
 ];
 
 /// What keeps a claim from its volume, whichever Pod uses it.
@@ -29,16 +30,21 @@ const BINDING: &[Rule] = &[
     (Layer::Storage, unbound),
 ];
 
-fn claim_names(pod: &Value) -> impl Iterator<Item = (String, bool)> {
-    pod.list("spec.volumes").iter().filter_map(|volume| {
-        match volume.at("persistentVolumeClaim.claimName").as_str() {
-            Some(name) => Some((name.to_owned(), false)),
-            None if volume.has("ephemeral") => {
-                Some((format!("{}-{}", pod.name(), volume.text("name")), true))
-            }
-            None => None,
+/// The claim behind a volume of a Pod, and whether it is ephemeral.
+fn claim_of(pod: &Value, volume: &Value) -> Option<(String, bool)> {
+    match volume.at("persistentVolumeClaim.claimName").as_str() {
+        Some(name) => Some((name.to_owned(), false)),
+        None if volume.has("ephemeral") => {
+            Some((format!("{}-{}", pod.name(), volume.text("name")), true))
         }
-    })
+        None => None,
+    }
+}
+
+fn claim_names(pod: &Value) -> impl Iterator<Item = (String, bool)> {
+    pod.list("spec.volumes")
+        .iter()
+        .filter_map(|volume| claim_of(pod, volume))
 }
 
 fn consumers<'a>(reader: &Reader<'a>, claim: &Value) -> Result<Vec<&'a Value>, Unseen> {
@@ -234,6 +240,34 @@ fn first_consumer(reader: &Reader<'_>, claim: &Value) -> Outcome {
             reader.note("it stays Pending until a Pod uses it (WaitForFirstConsumer)".to_owned());
             Ok(None)
         }
+    }
+}
+
+/// A claim stays Bound when its data is gone; only a mount tells.
+fn unmountable(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    if is_pending(claim) {
+        return Ok(None);
+    }
+    let mut is_mounted = false;
+    for pod in reader.list_detail(Kind::Pod, claim.namespace()) {
+        let is_own =
+            |volume: &&Value| claim_of(pod, volume).is_some_and(|one| one.0 == claim.name());
+        for volume in pod.list("spec.volumes").iter().filter(is_own) {
+            // Kubelets name the Pod's volume or the PersistentVolume.
+            let names = [volume.text("name"), claim.text("spec.volumeName")];
+            if let Some(mut finding) = pod::mount_of(reader, pod, &names) {
+                finding.path.push(crate::Subject::of(Kind::Pod, pod));
+                return Ok(Some(finding));
+            }
+            is_mounted |= pod.text("status.phase") == "Running";
+        }
+    }
+    match is_mounted {
+        true => Ok(None),
+        false => Err(reader.leave_out(format!(
+            "the data of claim {} (no running Pod mounts it)",
+            claim.name()
+        ))),
     }
 }
 

@@ -3,10 +3,14 @@
 use serde_json::Value;
 
 use super::{claim, container, dns, finalizers, kubectl, node, policy, scheduling};
-use crate::json::Json;
+use crate::json::{Json, event_time};
 use crate::kind::Kind;
 use crate::reader::{Check, Need, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer};
+
+const MOUNT_FAILURES: [&str; 3] = ["FailedMount", "FailedAttachVolume", "FailedMapVolume"];
+/// A volume whose failure is this much older than that of another has been mounted since.
+const MOUNT_RETRY_SECONDS: i64 = 300;
 
 pub(super) const RULES: &[Rule] = &[
     (Layer::None, |reader, pod| Ok(reader.apply(RUNNING, pod))),
@@ -242,25 +246,62 @@ fn setup_failure<'a>(reader: &Reader<'a>, pod: &Value, reasons: &[&str]) -> Opti
 }
 
 fn mount(reader: &Reader<'_>, pod: &Value) -> Outcome {
-    let reasons = ["FailedMount", "FailedAttachVolume", "FailedMapVolume"];
-    Ok(setup_failure(reader, pod, &reasons).map(|event| {
-        let message = event.text("message");
-        let configuration = [
-            "configmap \"",
-            "secret \"",
-            "non-existent",
-            "failed to fetch token",
-        ];
-        let layer = match configuration.iter().any(|words| message.contains(words)) {
-            true => Layer::Config,
-            false => Layer::Storage,
-        };
-        let cause = format!(
-            "A volume of Pod {} cannot be mounted: {message}",
-            pod.name()
-        );
-        Finding::new(layer, cause, describe(pod)).event(Some(event))
-    }))
+    Ok(setup_failure(reader, pod, &MOUNT_FAILURES).map(|event| unmountable(pod, event)))
+}
+
+/// Why a Pod cannot mount the volume with one of these names.
+pub(super) fn mount_of(reader: &Reader<'_>, pod: &Value, names: &[&str]) -> Option<Finding> {
+    let newest = event_time(setup_failure(reader, pod, &MOUNT_FAILURES)?);
+    let event = reader.events(pod).into_iter().find(|event| {
+        let is_named = |name: &&str| event.text("message").contains(&format!("volume {name:?}"));
+        MOUNT_FAILURES.contains(&event.text("reason"))
+            && newest - event_time(event) <= MOUNT_RETRY_SECONDS
+            && names.iter().any(is_named)
+    });
+    Some(unmountable(pod, event?))
+}
+
+/// The directory of a local or hostPath volume that a failed mount did not find.
+fn missing_directory(message: &str) -> Option<&str> {
+    let forms = [
+        ("path \"", "\" does not exist"),
+        ("hostPath type check failed: ", " is not a directory"),
+    ];
+    let between = |(before, after)| {
+        message
+            .split_once::<&str>(before)?
+            .1
+            .strip_suffix::<&str>(after)
+    };
+    forms.into_iter().find_map(between)
+}
+
+fn unmountable(pod: &Value, event: &Value) -> Finding {
+    let message = event.text("message");
+    let configuration = [
+        "configmap \"",
+        "secret \"",
+        "non-existent",
+        "failed to fetch token",
+    ];
+    let layer = match configuration.iter().any(|words| message.contains(words)) {
+        true => Layer::Config,
+        false => Layer::Storage,
+    };
+    let cause = format!(
+        "A volume of Pod {} cannot be mounted: {message}",
+        pod.name()
+    );
+    // Looking comes first: an empty directory would hide a disk that is merely not mounted.
+    let next = match missing_directory(message) {
+        Some(path) => format!(
+            "sudo ls -ld '{}'   # on node {}: restore this directory, or recreate it to start empty",
+            path.replace('\'', r"'\''"),
+            pod.text("spec.nodeName")
+        ),
+        None => describe(pod),
+    };
+    Finding::new(layer, cause, next).event(Some(event))
 }
 
 fn sandbox(reader: &Reader<'_>, pod: &Value) -> Outcome {

@@ -1,0 +1,36 @@
+//! Pods that do not start or do not stay up.
+
+use super::*;
+
+fn creating(world: World) -> World {
+    let status = json!({"status": {"phase": "Pending", "conditions": []}});
+    let waiting = json!({"state": {"waiting": {"reason": "ContainerCreating"}}});
+    world.with(Kind::Pod, "web", status).container(waiting)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_claim_is_broken_if_its_own_volume_cannot_be_mounted() {
+    let mut world = World::healthy().with(Kind::PersistentVolume, "pv", json!({}));
+    for name in ["data", "cache", "idle"] {
+        let bound = json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
+        world = world.with(Kind::PersistentVolumeClaim, name, bound);
+    }
+    let volumes = ["data", "cache"]
+        .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+    let world = world.with(Kind::Pod, "web", json!({"spec": {"volumes": volumes}}));
+    world.expect("pvc/data", Layer::None, "is healthy").await;
+    world
+        .expect("pvc/idle", Layer::None, "leaves out the data")
+        .await;
+    let message = r#"MountVolume.SetUp failed for volume "data" : path "/srv/it's" does not exist"#;
+    let world = creating(world).event("Pod-web", 5, "FailedMount", message);
+    for object in ["pod/web", "pvc/data"] {
+        world.expect(object, Layer::Storage, "does not exist").await;
+        let next = world.why(object).await.finding.next;
+        assert!(
+            next.starts_with(r"sudo ls -ld '/srv/it'\''s'   # on node pi: restore"),
+            "{next}"
+        );
+    }
+    world.expect("pvc/cache", Layer::None, "").await;
+}

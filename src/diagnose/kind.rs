@@ -30,6 +30,7 @@ pub enum Kind {
     PersistentVolume,
     ReplicaSet,
     Secret,
+    ServiceCidr,
     StorageClass,
     ValidatingWebhookConfiguration,
 }
@@ -77,6 +78,7 @@ impl Kind {
             Self::PersistentVolume => (CORE, "persistentvolumes", false),
             Self::ReplicaSet => (APPS, "replicasets", true),
             Self::Secret => (CORE, "secrets", true),
+            Self::ServiceCidr => (NETWORKING, "servicecidrs", false),
             Self::StorageClass => ("/apis/storage.k8s.io/v1", "storageclasses", false),
             Self::ValidatingWebhookConfiguration => (ADMISSION, "validatingwebhookconfigurations", false),
         }

@@ -14,10 +14,10 @@ mod workload;
 
 use serde_json::Value;
 
-use crate::facts::Facts;
+use crate::facts::{Facts, Query};
 use crate::json::{Json, join, plain};
 use crate::kind::{Kind, SUBJECTS, Subject};
-use crate::reader::{Outcome, Pending, Reader, Rule};
+use crate::reader::{Need, Outcome, Pending, Reader, Rule};
 use crate::report::{Diagnosis, Finding, Layer, Overview};
 
 fn rules_of(kind: Kind) -> &'static [Rule] {
@@ -49,7 +49,7 @@ pub(crate) fn diagnose(facts: &Facts, pending: &Pending, subject: &Subject) -> D
         } = subject;
         match reader.get(*kind, namespace, name).ok()? {
             Some(object) => examine(&reader, *kind, object),
-            None => Some(absent(subject)),
+            None => Some(absent_namespace(&reader, namespace).unwrap_or_else(|| absent(subject))),
         }
     });
     conclude(reader, subject.clone(), finding)
@@ -70,10 +70,36 @@ fn absent(subject: &Subject) -> Finding {
     Finding::new(Layer::Api, cause, next).with("the API server responded with 404 Not Found")
 }
 
+/// Lists in a namespace that does not exist succeed. Who may not read Namespaces has a role in this one, so that is no gap.
+fn absent_namespace(reader: &Reader<'_>, namespace: &str) -> Option<Finding> {
+    if namespace.is_empty() {
+        return None;
+    }
+    let query = Query::Get(Kind::Namespace, String::new(), namespace.to_owned());
+    let failure = reader.fact(&query, Need::Detail).ok()?.as_ref().err()?;
+    match failure.code() {
+        Some(404) => {
+            let name = namespace.to_owned();
+            let mut finding = absent(&Subject {
+                kind: Kind::Namespace,
+                namespace: String::new(),
+                name,
+            });
+            finding.next = "kubectl get namespaces".to_owned();
+            return Some(finding);
+        }
+        Some(403) => {}
+        _ => _ = reader.gap(query, Need::Detail, failure),
+    }
+    None
+}
+
 pub(crate) fn overview(facts: &Facts, pending: &Pending, namespace: &str) -> Overview {
     let reader = Reader::new(facts, pending, namespace);
     let mut diagnoses = Vec::new();
-    let outage = reader.apply(cluster::SERVING, &Value::Null);
+    let outage = reader
+        .apply(cluster::SERVING, &Value::Null)
+        .or_else(|| absent_namespace(&reader, namespace));
     if outage.is_none() {
         for rule in cluster::COMPONENTS {
             if let Some(finding) = reader.apply(&[*rule], &Value::Null) {

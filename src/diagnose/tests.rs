@@ -606,3 +606,23 @@ fn subjects_are_read_as_kubectl_reads_them() {
         "/api/v1/namespaces/a/secrets/..%2Fb%3Fc"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_namespace_that_does_not_exist_is_not_healthy() {
+    let world = World::healthy().with(Kind::Namespace, "shop", json!({}));
+    for (namespace, layer, cause) in [
+        ("typo", "api", "Namespace typo does not exist."),
+        ("shop", "none", "All 4 objects are healthy."),
+    ] {
+        let facts = Facts {
+            now: NOW,
+            ..Facts::default()
+        };
+        let evaluate = |facts: &Facts, pending: &_| {
+            (false, rules::overview(facts, pending, namespace).to_json())
+        };
+        let report =
+            gather::gather(facts, DETAIL_TIMEOUT, |query| world.fetch(query), evaluate).await;
+        assert_eq!((report.text("layer"), report.text("cause")), (layer, cause));
+    }
+}

@@ -1,12 +1,20 @@
 //! Cluster DNS: the built-in one, or a replacement in kube-system.
 
+use std::net::IpAddr;
+
+use ipnet::IpNet;
 use serde_json::Value;
 
-use super::{node, pod};
-use crate::json::Json;
+use super::{examine, kubectl, node, pod};
+use crate::facts::Query;
+use crate::json::{Json, join, plain};
 use crate::kind::Kind;
-use crate::reader::{Outcome, Reader, Unseen};
+use crate::reader::{Need, Outcome, Reader, Unseen};
 use crate::report::{Finding, Layer};
+
+const SERVICE_DOMAIN: &str = ".svc.cluster.local";
+/// Cluster DNS by default in k3s and in kubeadm, which copied manifests carry along.
+const USUAL_ADDRESSES: [&str; 2] = ["10.43.0.10", "10.96.0.10"];
 
 pub(super) fn is_used_by(pod: &Value) -> bool {
     let by_policy = match pod.text("spec.dnsPolicy") {
@@ -47,9 +55,99 @@ fn no_endpoints(reader: &Reader<'_>) -> Outcome {
 }
 
 pub(super) fn for_pod(reader: &Reader<'_>, pod: &Value) -> Outcome {
-    if !is_used_by(pod) {
+    if pod.text("spec.dnsPolicy") == "None" && !pod::is_finished(pod) {
+        return own_nameservers(reader, pod);
+    }
+    match is_used_by(pod) {
+        true => cluster_dns(reader, pod),
+        false => Ok(None),
+    }
+}
+
+fn is_service_address(reader: &Reader<'_>, address: &str) -> bool {
+    let ranges = reader.list_detail(Kind::ServiceCidr, "").iter();
+    let ranges = ranges.flat_map(|one| one.list("spec.cidrs"));
+    let mut ranges = ranges.filter_map(|range| range.as_str()?.parse::<IpNet>().ok());
+    let parsed = address.parse::<IpAddr>();
+    USUAL_ADDRESSES.contains(&address)
+        || parsed.is_ok_and(|one| ranges.any(|range| range.contains(&one)))
+}
+
+fn own_nameservers(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    let servers: Vec<String> = pod
+        .list("spec.dnsConfig.nameservers")
+        .iter()
+        .map(plain)
+        .collect();
+    let services = reader
+        .read(Query::List(Kind::Service, String::new()), Need::Detail)?
+        .list("items");
+    let owner = |address: &String| {
+        services
+            .iter()
+            .find(|one| one.list("spec.clusterIPs").iter().any(|own| own == address))
+    };
+    let is_cluster_dns =
+        |one: &&Value| (one.namespace(), one.name()) == ("kube-system", "kube-dns");
+    if servers
+        .first()
+        .and_then(owner)
+        .filter(is_cluster_dns)
+        .is_some()
+    {
+        return cluster_dns(reader, pod);
+    }
+    let (name, listed) = (pod.name(), join(&servers));
+    if !servers
+        .iter()
+        .all(|one| owner(one).is_none() && is_service_address(reader, one))
+    {
+        return Err(reader.leave_out(format!("the nameserver {listed} of Pod {name}")));
+    }
+    let cause = format!(
+        "Pod {name} resolves names at {listed}, which looks like the address of a Service, but no Service has it"
+    );
+    let actual = services.iter().find(is_cluster_dns);
+    let finding = Finding::new(
+        Layer::Dns,
+        cause,
+        "kubectl get service kube-dns -n kube-system",
+    );
+    Ok(Some(
+        finding
+            .with(format!("dnsPolicy: None; dnsConfig.nameservers: {listed}"))
+            .all(actual.map(|one| format!("cluster DNS is at {}", one.text("spec.clusterIP")))),
+    ))
+}
+
+/// An alias of a Service of this cluster is as healthy as that Service. No other name is looked up.
+pub(super) fn external_name(reader: &Reader<'_>, service: &Value) -> Outcome {
+    if service.text("spec.type") != "ExternalName" {
         return Ok(None);
     }
+    let (name, alias) = (service.name(), service.text("spec.externalName"));
+    let unchecked = || Err(reader.leave_out(format!("the externalName {alias} of Service {name}")));
+    let labels = alias.trim_end_matches('.').strip_suffix(SERVICE_DOMAIN);
+    let labels: Vec<&str> = labels.unwrap_or_default().split('.').collect();
+    let [host @ .., target, namespace] = &labels[..] else {
+        return unchecked();
+    };
+    let Some(found) = reader.get(Kind::Service, namespace, target)? else {
+        let cause = format!(
+            "Service {name} is an alias of {alias}, which does not resolve: namespace {namespace} has no Service {target}"
+        );
+        let finding = Finding::new(Layer::Dns, cause, kubectl("edit", Kind::Service, service));
+        return Ok(Some(finding.with(format!("externalName: {alias}"))));
+    };
+    // Aliases of aliases may form a cycle.
+    if found.text("spec.type") == "ExternalName" || !host.is_empty() {
+        return unchecked();
+    }
+    reader.note(format!("Service {name} is an alias of {alias}"));
+    Ok(examine(reader, Kind::Service, found))
+}
+
+fn cluster_dns(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let own = pod::on_node(reader, pod, |reader, node| {
         node::component_down(reader, node, |name| name == "dns")
     });

@@ -1,5 +1,7 @@
 //! Evaluates NetworkPolicies from the API objects.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -206,8 +208,36 @@ pub(super) fn dns_denied(reader: &Reader<'_>, pod: &Value) -> Outcome {
     Ok(Some(denied(reader, pod, &policies, "egress", cause)))
 }
 
-/// Whether a peer stands for any client that exists, other than the destination itself.
-fn admits_anyone(reader: &Reader<'_>, peer: &Value, destination: &Value) -> Result<bool, Unseen> {
+/// The egress policies of a client, if they forbid it to connect to a port of the destination.
+fn forbidding<'a>(
+    reader: &Reader<'a>,
+    client: &Value,
+    destination: &Value,
+    port: (&str, i64),
+) -> Result<Vec<&'a Value>, Unseen> {
+    let policies = isolating(reader, client, "Egress")?;
+    let rules = rules_for_port(&policies, "egress", destination, port);
+    let addresses = destination.list("status.podIPs");
+    let admits = |peer: &Value| match peer.has("ipBlock") {
+        true => Ok(addresses
+            .iter()
+            .any(|one| block_contains(&peer["ipBlock"], one.text("ip")))),
+        false => is_peer(reader, peer, client.namespace(), destination),
+    };
+    Ok(if any_peer(&rules, "to", admits)? {
+        Vec::new()
+    } else {
+        policies
+    })
+}
+
+/// Whether a peer stands for any client that exists and `may_connect`, other than the destination itself.
+fn admits_anyone(
+    reader: &Reader<'_>,
+    peer: &Value,
+    destination: &Value,
+    may_connect: impl Fn(&Value) -> Result<bool, Unseen>,
+) -> Result<bool, Unseen> {
     let namespace = destination.namespace();
     if peer.has("ipBlock") || is_built_in_ingress(reader, peer, namespace)? {
         return Ok(true);
@@ -220,6 +250,7 @@ fn admits_anyone(reader: &Reader<'_>, peer: &Value, destination: &Value) -> Resu
     for pod in reader.list(Kind::Pod, scope)? {
         if pod.at("metadata.uid") != destination.at("metadata.uid")
             && is_peer(reader, peer, namespace, pod)?
+            && may_connect(pod)?
         {
             return Ok(true);
         }
@@ -239,10 +270,27 @@ pub(super) fn service_blocked(reader: &Reader<'_>, object: &Value) -> Outcome {
             let number =
                 service::resolve_port(pod, &port["targetPort"], protocol).unwrap_or_default();
             let rules = rules_for_port(&policies, "ingress", pod, (protocol, number));
+            let egress = RefCell::new(BTreeSet::new());
+            let may_connect = |client: &Value| {
+                let own = forbidding(reader, client, pod, (protocol, number))?;
+                let titles = own
+                    .iter()
+                    .map(|one| format!("{}/{}", one.namespace(), one.name()));
+                egress.borrow_mut().extend(titles);
+                Ok(own.is_empty())
+            };
             let why = if rules.is_empty() {
-                "no ingress rule allows"
-            } else if !any_peer(&rules, "from", |peer| admits_anyone(reader, peer, pod))? {
-                "no Pod matches the peers that may reach"
+                "no ingress rule allows".to_owned()
+            } else if !any_peer(&rules, "from", |peer| {
+                admits_anyone(reader, peer, pod, may_connect)
+            })? {
+                match egress.take() {
+                    none if none.is_empty() => "no Pod matches the peers that may reach".to_owned(),
+                    own => format!(
+                        "it admits only Pods whose own egress policy {} forbids",
+                        join(own)
+                    ),
+                }
             } else {
                 reader.note(format!(
                     "NetworkPolicy {} decides which clients may connect",

@@ -12,6 +12,8 @@ use crate::reader::{Need, Outcome, Reader, Rule, Unseen};
 use crate::report::{Finding, Layer};
 
 const MAX_PROBED_PODS: usize = 3;
+/// Services without a selector whose endpoints are components, which have rules of their own.
+const BUILT_IN: &[(&str, &str)] = &[("default", "kubernetes"), ("kube-system", "kube-dns")];
 
 pub(super) const RULES: &[Rule] = &[
     (Layer::None, |reader, service| {
@@ -32,6 +34,8 @@ pub(super) const BACKENDS: &[Rule] = &[
     (Layer::None, broken_pods),
     (Layer::Service, wrong_target_port),
     (Layer::Service, no_endpoints),
+    (Layer::Service, manual_endpoints),
+    (Layer::Dns, dns::external_name),
 ];
 
 fn has_selector(service: &Value) -> bool {
@@ -60,14 +64,19 @@ pub(super) fn ready_pods<'a>(
         .collect())
 }
 
+fn slices<'a>(reader: &Reader<'a>, namespace: &str, name: &str) -> Result<Vec<&'a Value>, Unseen> {
+    let all = reader.list(Kind::EndpointSlice, namespace)?.iter();
+    Ok(all
+        .filter(|slice| slice.at("metadata.labels")["kubernetes.io/service-name"] == name)
+        .collect())
+}
+
 pub(super) fn ready_endpoints<'a>(
     reader: &Reader<'a>,
     namespace: &str,
     name: &str,
 ) -> Result<Vec<&'a Value>, Unseen> {
-    let slices = reader.list(Kind::EndpointSlice, namespace)?.iter();
-    let own =
-        slices.filter(|slice| slice.at("metadata.labels")["kubernetes.io/service-name"] == name);
+    let own = slices(reader, namespace, name)?.into_iter();
     let endpoints = own.flat_map(|slice| slice.list("endpoints"));
     Ok(endpoints
         .filter(|one| one.at("conditions.ready") != false)
@@ -245,7 +254,7 @@ fn probe_port(reader: &Reader<'_>, pod: &Value, number: i64) -> Option<bool> {
 
 /// A containerPort is only documentation, so a connection decides; the declared ports do if none can be made.
 fn wrong_target_port(reader: &Reader<'_>, service: &Value) -> Outcome {
-    let mut findings = Vec::new();
+    let (mut findings, mut unchecked) = (Vec::new(), None);
     for pod in reachable_pods(reader, service)?
         .into_iter()
         .take(MAX_PROBED_PODS)
@@ -264,6 +273,14 @@ fn wrong_target_port(reader: &Reader<'_>, service: &Value) -> Outcome {
                 (_, Some(false)) => "refuses connections on that port",
                 (_, None) if !is_declared && declared.clone().next().is_some() => {
                     "does not declare that port"
+                }
+                (Some(number), None) if !is_declared && protocol(port) != "TCP" => {
+                    let protocol = protocol(port);
+                    unchecked = Some(reader.leave_out(format!(
+                        "whether Pod {} listens on {protocol} port {number}",
+                        pod.name()
+                    )));
+                    continue;
                 }
                 _ => continue,
             };
@@ -291,19 +308,17 @@ fn wrong_target_port(reader: &Reader<'_>, service: &Value) -> Outcome {
             findings.push(finding.with(format!("containerPorts of the Pod: {}", join(declared))));
         }
     }
-    Ok(findings.into_iter().next())
+    match (findings.into_iter().next(), unchecked) {
+        (None, Some(unseen)) => Err(unseen),
+        (found, _) => Ok(found),
+    }
 }
 
 fn no_endpoints(reader: &Reader<'_>, service: &Value) -> Outcome {
     let (name, namespace) = (service.name(), service.namespace());
-    if service.text("spec.type") == "ExternalName" {
-        reader.note(format!(
-            "an alias of {}, which was not looked up",
-            service.text("spec.externalName")
-        ));
-        return Ok(None);
-    }
-    if !ready_endpoints(reader, namespace, name)?.is_empty() {
+    if service.text("spec.type") == "ExternalName"
+        || !ready_endpoints(reader, namespace, name)?.is_empty()
+    {
         return Ok(None);
     }
     let next =
@@ -327,6 +342,52 @@ fn no_endpoints(reader: &Reader<'_>, service: &Value) -> Outcome {
     Ok(Some(
         finding.with(format!("Service {name} has no ready endpoint")),
     ))
+}
+
+/// The API server relays connections only to Pods, so these endpoints cannot be probed.
+fn manual_endpoints(reader: &Reader<'_>, service: &Value) -> Outcome {
+    let (name, namespace) = (service.name(), service.namespace());
+    if has_selector(service)
+        || service.text("spec.type") == "ExternalName"
+        || BUILT_IN.contains(&(namespace, name))
+    {
+        return Ok(None);
+    }
+    let slices = slices(reader, namespace, name)?;
+    let offered = || slices.iter().flat_map(|slice| slice.list("ports"));
+    let is_offered = |port: &&Value| {
+        offered()
+            .any(|one| one.text("name") == port.text("name") && protocol(one) == protocol(port))
+    };
+    // Clients of a headless Service connect to the addresses themselves.
+    let is_proxied = service.text("spec.clusterIP") != "None";
+    if let Some(port) = service
+        .list("spec.ports")
+        .iter()
+        .find(|port| is_proxied && !is_offered(port))
+    {
+        let title = |port: &Value| format!("{:?} ({})", port.text("name"), protocol(port));
+        let cause = format!(
+            "No EndpointSlice of Service {name} has a port named {}, as its port {} is",
+            title(port),
+            port.int("port")
+        );
+        let next = format!(
+            "kubectl get endpointslices -n {namespace} -l kubernetes.io/service-name={name} -o yaml"
+        );
+        let evidence = format!(
+            "ports of its EndpointSlices: {}",
+            join(offered().map(title))
+        );
+        return Ok(Some(
+            Finding::new(Layer::Service, cause, next).with(evidence),
+        ));
+    }
+    let endpoints = ready_endpoints(reader, namespace, name)?.into_iter();
+    let addresses = join(endpoints.flat_map(|one| one.list("addresses")).map(plain));
+    Err(reader.leave_out(format!(
+        "whether the manual endpoints of Service {name} ({addresses}) accept connections"
+    )))
 }
 
 fn proxy_down(reader: &Reader<'_>, service: &Value) -> Outcome {

@@ -57,3 +57,114 @@ async fn a_broken_path_breaks_a_service_whose_pods_are_all_behind_it() {
     world.expect("svc/web", Layer::Node, "8472/udp").await;
     world.expect("ing/web", Layer::Node, "8472/udp").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn ports_that_cannot_be_probed_are_not_called_healthy() {
+    let manual = World::healthy().with(Kind::Service, "web", json!({"spec": {"selector": null}}));
+    for (name, layer, words) in [
+        (
+            "",
+            Layer::None,
+            "leaves out whether the manual endpoints of Service web (10.42.0.1)",
+        ),
+        ("http", Layer::Service, "port named"),
+    ] {
+        let ports = json!({"ports": [{"name": name, "port": 8080}]});
+        manual
+            .clone()
+            .with(Kind::EndpointSlice, "web", ports)
+            .expect("svc/web", layer, words)
+            .await;
+    }
+    let udp = json!({"spec": {"ports": [{"port": 53, "targetPort": 53, "protocol": "UDP"}]}});
+    let world = World::healthy().with(Kind::Service, "web", udp).with(
+        Kind::Pod,
+        "web",
+        json!({"spec": {"containers": [{"name": "main"}]}}),
+    );
+    world
+        .expect(
+            "svc/web",
+            Layer::None,
+            "leaves out whether Pod web listens on UDP port 53",
+        )
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_external_name_is_looked_up_only_in_the_cluster() {
+    for (alias, layer, words) in [
+        (
+            "nope.default.svc.cluster.local",
+            Layer::Dns,
+            "no Service nope",
+        ),
+        (
+            "db-0.nope.shop.svc.cluster.local.",
+            Layer::Dns,
+            "no Service nope",
+        ),
+        ("web.shop.svc.cluster.local", Layer::None, "is healthy"),
+        ("alias.shop.svc.cluster.local", Layer::None, PARTIAL),
+        ("db.example.com", Layer::None, PARTIAL),
+    ] {
+        let spec = json!({"spec": {"type": "ExternalName", "externalName": alias}});
+        World::healthy()
+            .with(Kind::Service, "alias", spec)
+            .expect("svc/alias", layer, words)
+            .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pods_own_nameserver_is_wrong_if_it_is_an_unused_service_address() {
+    let dns =
+        json!({"metadata": {"namespace": "kube-system"}, "spec": {"clusterIPs": ["10.43.0.10"]}});
+    let world = World::healthy().with(Kind::Service, "kube-dns", dns).with(
+        Kind::ServiceCidr,
+        "kubernetes",
+        json!({"spec": {"cidrs": ["10.43.0.0/16"]}}),
+    );
+    for (servers, layer, words) in [
+        (json!(["10.43.0.10"]), Layer::None, "is healthy"),
+        (json!(["10.43.0.99"]), Layer::Dns, "10.43.0.99"),
+        (json!(["10.96.0.10"]), Layer::Dns, "10.96.0.10"),
+        (json!(["192.0.2.53"]), Layer::None, PARTIAL),
+        (json!(["10.43.0.99", "192.0.2.53"]), Layer::None, PARTIAL),
+    ] {
+        let spec = json!({"spec": {"dnsPolicy": "None", "dnsConfig": {"nameservers": servers}}});
+        world
+            .clone()
+            .with(Kind::Pod, "web", spec)
+            .expect("pod/web", layer, words)
+            .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_counts_only_if_its_egress_policies_let_it_connect() {
+    let clients = json!({"matchLabels": {"role": "client"}});
+    let world = with_policy("Ingress", json!({"from": [{"podSelector": clients}]}));
+    let to_web = json!([{"podSelector": {"matchLabels": {"app": "web"}}}]);
+    for (egress, layer, words) in [
+        (json!([]), Layer::Policy, "egress policy shop/mute"),
+        (
+            json!([{"to": to_web, "ports": [{"port": 80}]}]),
+            Layer::Policy,
+            "port 8080",
+        ),
+        (
+            json!([{"to": to_web, "ports": [{"port": "http"}]}]),
+            Layer::None,
+            "is healthy",
+        ),
+    ] {
+        let spec =
+            json!({"spec": {"podSelector": clients, "policyTypes": ["Egress"], "egress": egress}});
+        world
+            .clone()
+            .with(Kind::NetworkPolicy, "mute", spec)
+            .expect("svc/web", layer, words)
+            .await;
+    }
+}

@@ -422,11 +422,12 @@ pub(super) fn starting(reader: &Reader<'_>, pod: &Value) -> Outcome {
     ))
 }
 
-pub(super) fn failing_probe(reader: &Reader<'_>, pod: &Value) -> Outcome {
+pub(super) fn failing_probe(reader: &Reader<'_>, pod: &Value, kinds: &[&str]) -> Outcome {
     Ok(containers(pod).find_map(|container| {
         let started = container.status.time("state.running.startedAt")?;
-        let kinds = ["startup", "liveness", "readiness"].into_iter();
         kinds
+            .iter()
+            .copied()
             .filter(|kind| container.probe(kind).is_object())
             .find_map(|kind| {
                 let failure = || {

@@ -54,6 +54,15 @@ fn port_of<'a>(service: &'a Value, backend: &Value) -> Option<&'a Value> {
     })
 }
 
+/// The Service with only the port that the backend uses.
+fn narrowed(service: &Value, backend: &Value) -> Value {
+    let mut narrowed = service.clone();
+    if let Some(port) = port_of(service, backend) {
+        narrowed["spec"]["ports"] = vec![port.clone()].into();
+    }
+    narrowed
+}
+
 fn addresses(ingress: &Value) -> Vec<&str> {
     let entries = ingress.list("status.loadBalancer.ingress").iter();
     entries
@@ -247,7 +256,11 @@ fn rejected(reader: &Reader<'_>, ingress: &Value) -> Outcome {
 fn broken_backend(reader: &Reader<'_>, ingress: &Value) -> Outcome {
     Ok(backends(ingress).find_map(|backend| {
         let service = service_of(reader, ingress, backend).ok()??;
-        reader.follow(Kind::Service, service::BACKENDS, service)
+        reader.follow(
+            Kind::Service,
+            service::BACKENDS,
+            &narrowed(service, backend),
+        )
     }))
 }
 
@@ -260,7 +273,7 @@ fn blocked(reader: &Reader<'_>, ingress: &Value) -> Outcome {
         };
         let finding = match is_built_in(reader, ingress)? {
             true => policy::ingress_blocked(reader, service, port)?,
-            false => policy::service_blocked(reader, service)?,
+            false => policy::service_blocked(reader, &narrowed(service, backend))?,
         };
         if finding.is_some() {
             return Ok(finding);

@@ -28,6 +28,15 @@ pub(super) const RUNNING: &[Rule] = &[(Layer::None, |reader, pod| {
 })];
 
 const UNFINISHED: &[Rule] = &[
+    (Layer::None, |reader, pod| Ok(reader.apply(ALIVE, pod))),
+    (Layer::Probe, |reader, pod| {
+        container::failing_probe(reader, pod, &["startup", "readiness"])
+    }),
+    (Layer::Probe, not_ready),
+];
+
+/// What keeps a Pod from running, ready or not.
+pub(super) const ALIVE: &[Rule] = &[
     (Layer::None, evicted),
     (Layer::Storage, claim::of_pod),
     (Layer::Storage, claim::volume_elsewhere),
@@ -55,8 +64,9 @@ const UNFINISHED: &[Rule] = &[
         on_node(reader, pod, node::other_problems)
     }),
     (Layer::Container, container::starting),
-    (Layer::Probe, container::failing_probe),
-    (Layer::Probe, not_ready),
+    (Layer::Probe, |reader, pod| {
+        container::failing_probe(reader, pod, &["liveness"])
+    }),
 ];
 
 pub(super) fn is_finished(pod: &Value) -> bool {

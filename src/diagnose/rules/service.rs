@@ -54,13 +54,23 @@ fn selected<'a>(reader: &Reader<'a>, service: &Value) -> Result<Vec<&'a Value>, 
         .collect())
 }
 
+/// Whether a Pod runs and gets traffic although it is not ready.
+fn is_published_unready(service: &Value, pod: &Value) -> bool {
+    let mut statuses = pod.list("status.containerStatuses").iter();
+    service.at("spec.publishNotReadyAddresses") == true
+        && !pod.is_ready()
+        && pod.text("status.phase") == "Running"
+        && statuses.all(|one| one.has("state.running"))
+}
+
+/// The Pods that count as ready for this Service.
 pub(super) fn ready_pods<'a>(
     reader: &Reader<'a>,
     service: &Value,
 ) -> Result<Vec<&'a Value>, Unseen> {
     Ok(selected(reader, service)?
         .into_iter()
-        .filter(|pod| pod.is_ready())
+        .filter(|pod| pod.is_ready() || is_published_unready(service, pod))
         .collect())
 }
 
@@ -173,7 +183,16 @@ fn broken_pods(reader: &Reader<'_>, service: &Value) -> Outcome {
         .find(|pods| !pods.is_empty());
     let mut suspects = suspects.into_iter().flatten();
     let finding = suspects
-        .find_map(|pod| reader.follow(Kind::Pod, pod::RUNNING, pod))
+        .find_map(|pod| match is_published_unready(service, pod) {
+            true => {
+                reader.note(format!(
+                    "Pod {} is not ready, but counts because of publishNotReadyAddresses",
+                    pod.name()
+                ));
+                reader.follow(Kind::Pod, pod::ALIVE, pod)
+            }
+            false => reader.follow(Kind::Pod, pod::RUNNING, pod),
+        })
         .or_else(|| {
             let pod = ready.first().filter(|_| reachable.is_empty())?;
             reader.follow(Kind::Pod, &[(Layer::Node, cut_off)], pod)
@@ -235,7 +254,9 @@ fn probe_port(reader: &Reader<'_>, pod: &Value, number: i64) -> Option<bool> {
     let mut probed = containers.flat_map(|one| {
         ["httpGet", "tcpSocket", "grpc"].map(|handler| &one["readinessProbe"][handler]["port"])
     });
-    if probed.any(|port| !port.is_null() && resolve_port(pod, port, "TCP") == Some(number)) {
+    if pod.is_ready()
+        && probed.any(|port| !port.is_null() && resolve_port(pod, port, "TCP") == Some(number))
+    {
         return Some(true);
     }
     let query = Query::Port {

@@ -168,3 +168,32 @@ async fn a_client_counts_only_if_its_egress_policies_let_it_connect() {
             .await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_ingress_depends_only_on_the_ports_that_it_routes_to() {
+    let ports = json!([{"port": 80, "targetPort": 8080}, {"port": 81, "targetPort": "admin"}]);
+    let world = World::healthy().with(Kind::Service, "web", json!({"spec": {"ports": ports}}));
+    world.expect("svc/web", Layer::Service, "port 81").await;
+    world.expect("ing/web", Layer::None, "is healthy").await;
+    let route = json!({"spec": {"defaultBackend": {"service": {"port": {"number": 81}}}}});
+    world
+        .with(Kind::Ingress, "web", route)
+        .expect("ing/web", Layer::Service, "port 81")
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_that_publishes_unready_pods_only_needs_them_to_run() {
+    let world = World::healthy().with(Kind::Pod, "web", json!({"status": {"conditions": []}}));
+    world.expect("svc/web", Layer::Probe, "not ready").await;
+    let world = world.with(
+        Kind::Service,
+        "web",
+        json!({"spec": {"publishNotReadyAddresses": true}}),
+    );
+    world.expect("svc/web", Layer::None, "is healthy").await;
+    world
+        .container(json!({"state": {"terminated": {"exitCode": 1}}}))
+        .expect("svc/web", Layer::Container, "code 1")
+        .await;
+}

@@ -15,6 +15,9 @@ const RECOVERY_SECONDS: [i64; 2] = [10, 30];
 /// The kubelet forgets its back-off after this.
 const STABLE_SECONDS: i64 = 600;
 const START_SECONDS: i64 = 30;
+const HOOK_ERROR: &str = "PostStartHookError";
+/// The exit codes after SIGKILL and SIGTERM.
+const KILLED: [i64; 2] = [137, 143];
 
 struct Container<'a> {
     pod: &'a Value,
@@ -287,6 +290,7 @@ pub(super) fn cannot_start(reader: &Reader<'_>, pod: &Value) -> Outcome {
         let exit = container.bad_exit(reader.facts.now);
         let (reason, message) = match exit.filter(|exit| exit["reason"] == "StartError") {
             Some(exit) => ("StartError", exit.text("message")),
+            None if container.waiting_reason() == HOOK_ERROR => return None,
             None if container.waiting_reason().ends_with("Error") => (
                 container.waiting_reason(),
                 container.status.text("state.waiting.message"),
@@ -326,7 +330,7 @@ pub(super) fn killed_by_probe(reader: &Reader<'_>, pod: &Value) -> Outcome {
             let kill = container.event(reader, "Killing", &format!("failed {kind} probe"))?;
             // Repeated events are rate-limited, so an older one counts if the exit looks like a kill too.
             let is_this_run = Some(event_time(kill)) > exit.time("startedAt");
-            if !is_this_run && ![137, 143].contains(&exit.int("exitCode")) {
+            if !is_this_run && !KILLED.contains(&exit.int("exitCode")) {
                 return None;
             }
             let (title, target) = (container.title(), container.probe_target(kind));
@@ -338,6 +342,31 @@ pub(super) fn killed_by_probe(reader: &Reader<'_>, pod: &Value) -> Outcome {
                     .event(Some(kill)),
             )
         })
+    }))
+}
+
+pub(super) fn killed_by_hook(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    let mut hooked = containers(pod).filter(|one| one.spec.has("lifecycle.postStart"));
+    Ok(hooked.find_map(|container| {
+        let event = container.event(reader, "FailedPostStartHook", "");
+        let (title, hook) = (container.title(), container.spec.at("lifecycle.postStart"));
+        let cause = format!("{title} is killed because its postStart hook fails");
+        let finding = if container.waiting_reason() == HOOK_ERROR {
+            Finding::new(Layer::Container, cause, kubectl("describe", Kind::Pod, pod))
+                .with(container.waiting_evidence())
+        } else {
+            let exit = container.bad_exit(reader.facts.now)?;
+            let is_this_run = Some(event_time(event?)) >= exit.time("startedAt");
+            if !is_this_run && !KILLED.contains(&exit.int("exitCode")) {
+                return None;
+            }
+            container.exited(reader, exit, Layer::Container, cause)
+        };
+        Some(
+            finding
+                .event(event)
+                .with(format!("lifecycle.postStart: {hook}")),
+        )
     }))
 }
 

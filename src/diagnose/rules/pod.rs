@@ -56,6 +56,7 @@ pub(super) const ALIVE: &[Rule] = &[
         on_pod_network(reader, pod, node::network_obstructed)
     }),
     (Layer::Probe, container::killed_by_probe),
+    (Layer::Container, container::killed_by_hook),
     (Layer::Container, container::exits),
     (Layer::Node, |reader, pod| {
         on_node(reader, pod, node::kubelet_unreachable)

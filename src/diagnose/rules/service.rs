@@ -98,7 +98,7 @@ fn selects_nothing(reader: &Reader<'_>, service: &Value) -> Outcome {
         return Ok(None);
     }
     let (selector, namespace) = (service.at("spec.selector"), service.namespace());
-    let mut evidence = Vec::new();
+    let (mut evidence, mut scaled_down) = (Vec::new(), None);
     // The selector is right if a workload would create matching Pods.
     for kind in [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet] {
         for workload in reader.list_detail(kind, namespace) {
@@ -106,12 +106,25 @@ fn selects_nothing(reader: &Reader<'_>, service: &Value) -> Outcome {
                 if let Some(finding) = examine(reader, kind, workload) {
                     return Ok(Some(finding));
                 }
+                if workload.at("spec.replicas") == 0 {
+                    let cause = format!(
+                        "Service {} has no Pods: {kind} {} is scaled to 0",
+                        service.name(),
+                        workload.name()
+                    );
+                    let next = kubectl("scale", kind, workload) + " --replicas=1";
+                    scaled_down =
+                        Some(Finding::new(Layer::Service, cause, next).with("spec.replicas: 0"));
+                }
                 evidence.push(format!(
                     "{kind} {} matches, but has no Pods",
                     workload.name()
                 ));
             }
         }
+    }
+    if scaled_down.is_some() {
+        return Ok(scaled_down);
     }
     let keys: Vec<&String> = selector
         .as_object()
@@ -291,6 +304,9 @@ fn wrong_target_port(reader: &Reader<'_>, service: &Value) -> Outcome {
                 .and_then(|number| probe_port(reader, pod, number));
             let problem = match (number, listens) {
                 (None, _) => "has no port of that name",
+                (_, Some(false)) if is_declared => {
+                    "refuses connections on that port, which it declares: its program may listen on 127.0.0.1 only, or on another port"
+                }
                 (_, Some(false)) => "refuses connections on that port",
                 (_, None) if !is_declared && declared.clone().next().is_some() => {
                     "does not declare that port"

@@ -197,3 +197,26 @@ async fn a_service_that_publishes_unready_pods_only_needs_them_to_run() {
         .expect("svc/web", Layer::Container, "code 1")
         .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_declared_port_that_is_closed_hints_at_loopback() {
+    let refused = "error trying to reach service: cannot connect: connection refused";
+    World::healthy()
+        .responding(port_query(), Err(Failure::Status(503, refused.into())))
+        .expect("svc/web", Layer::Service, "127.0.0.1 only")
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_names_its_workload_that_is_scaled_to_zero() {
+    let labels = json!({"app": "idle"});
+    World::healthy()
+        .with(
+            Kind::Deployment,
+            "idle",
+            json!({"spec": {"replicas": 0, "template": {"metadata": {"labels": labels}}}}),
+        )
+        .with(Kind::Service, "web", json!({"spec": {"selector": labels}}))
+        .expect("svc/web", Layer::Service, "Deployment idle is scaled to 0")
+        .await;
+}

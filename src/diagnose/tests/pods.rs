@@ -34,3 +34,39 @@ async fn a_claim_is_broken_if_its_own_volume_cannot_be_mounted() {
     }
     world.expect("pvc/cache", Layer::None, "").await;
 }
+
+/// Its container has these fields, and was killed 10 s ago.
+fn killed(mut container: Value) -> World {
+    container["name"] = "main".into();
+    let exit = json!({"exitCode": 137, "startedAt": ago(20), "finishedAt": ago(10)});
+    World::healthy()
+        .with(
+            Kind::Pod,
+            "web",
+            json!({"spec": {"containers": [container]}}),
+        )
+        .container(json!({"state": {"terminated": exit}}))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failing_post_start_hook_is_named() {
+    let world = killed(json!({"lifecycle": {"postStart": {"exec": {"command": ["false"]}}}}));
+    world.expect("pod/web", Layer::Container, "code 137").await;
+    let waiting = json!({"state": {"waiting": {"reason": "PostStartHookError"}}});
+    world
+        .clone()
+        .container(waiting)
+        .expect("pod/web", Layer::Container, "postStart hook")
+        .await;
+    let world = world.event("Pod-web", 20, "FailedPostStartHook", "PostStartHook failed");
+    world
+        .expect("pod/web", Layer::Container, "postStart hook")
+        .await;
+    assert!(
+        world
+            .why("pod/web")
+            .await
+            .to_string()
+            .contains("event FailedPostStartHook")
+    );
+}

@@ -148,6 +148,17 @@ impl<'a> Reader<'a> {
         events
     }
 
+    /// Qualifies a cause that was reached by ruling out `others`, which only events show.
+    pub(crate) fn unless_events(&self, object: &Value, cause: String, others: &str) -> String {
+        let query = Query::List(Kind::Event, object.namespace().to_owned());
+        match self.read(query, Need::Detail) {
+            Ok(_) => cause,
+            Err(Unseen) => {
+                format!("{cause}; events could not be read, so the cause may also be {others}")
+            }
+        }
+    }
+
     /// The newest event with one of these reasons.
     pub(crate) fn event(&self, object: &Value, reasons: &[&str]) -> Option<&'a Value> {
         let mut events = self.events(object).into_iter();

@@ -390,7 +390,20 @@ pub(super) fn exits(reader: &Reader<'_>, pod: &Value) -> Outcome {
         } else {
             "exited"
         };
-        let cause = format!("{} {verb} with code {code}{meaning}", container.title());
+        let mut cause = format!("{} {verb} with code {code}{meaning}", container.title());
+        let killers = [
+            ("livenessProbe", "liveness probe"),
+            ("startupProbe", "startup probe"),
+            ("lifecycle.postStart", "postStart hook"),
+        ];
+        let killers = killers
+            .iter()
+            .filter(|(field, _)| container.spec.has(field));
+        let killers: Vec<&str> = killers.map(|(_, title)| *title).collect();
+        if !killers.is_empty() {
+            cause =
+                reader.unless_events(pod, cause, &format!("a failing {}", killers.join(" or ")));
+        }
         Some(container.exited(reader, exit, Layer::Container, cause))
     }))
 }
@@ -440,9 +453,12 @@ pub(super) fn starting(reader: &Reader<'_>, pod: &Value) -> Outcome {
         ),
         _ => (
             Layer::Node,
-            format!("{title} has not been started by the kubelet of node {node}"),
+            format!("{title} has not been started on node {node}"),
         ),
     };
+    let others =
+        "a missing ConfigMap or Secret, a volume that cannot be mounted or a slow image pull";
+    let cause = reader.unless_events(pod, cause, others);
     let finding = Finding::new(layer, cause, kubectl("describe", Kind::Pod, pod));
     Ok(Some(
         finding

@@ -159,6 +159,15 @@ impl<'r, 'a> Workload<'r, 'a> {
         finding.with(self.counts())
     }
 
+    /// Only Deployments report a refusal in their status.
+    fn unless_refused(&self, cause: String) -> String {
+        let others = "a quota, a webhook or Pod Security that refuses its Pods";
+        match self.kind {
+            Kind::Deployment => cause,
+            _ => self.reader.unless_events(self.object, cause, others),
+        }
+    }
+
     fn refused(&self) -> Outcome {
         if matches!(cluster::stopped(self.reader, CONTROLLERS), Ok(Some(_))) {
             return Ok(None);
@@ -246,7 +255,9 @@ impl<'r, 'a> Workload<'r, 'a> {
             return Ok(Some(finding.with(self.counts())));
         }
         let cause = if self.live() < desired {
-            format!("The controller has not created all Pods of {title}")
+            self.unless_refused(format!(
+                "The controller has not created all Pods of {title}"
+            ))
         } else if updated < to_update || self.live() > desired {
             format!(
                 "The rollout of {title} is not complete: {updated} of {desired} Pods are updated"
@@ -306,7 +317,7 @@ impl<'r, 'a> Workload<'r, 'a> {
             "The controller has neither started a Pod for {} nor finished it",
             self.title()
         );
-        Ok((self.live() == 0).then(|| self.undone(cause)))
+        Ok((self.live() == 0).then(|| self.undone(self.unless_refused(cause))))
     }
 }
 

@@ -70,3 +70,30 @@ async fn a_failing_post_start_hook_is_named() {
             .contains("event FailedPostStartHook")
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_cause_that_events_could_overturn_says_so_if_they_are_forbidden() {
+    let short = json!({"spec": {"replicas": 1}});
+    let rows = [
+        (
+            killed(json!({"livenessProbe": {}})),
+            "pod/web",
+            "a failing liveness probe",
+        ),
+        (creating(World::healthy()), "pod/web", "a missing ConfigMap"),
+        (
+            World::healthy().with(Kind::StatefulSet, "db", short),
+            "sts/db",
+            "a quota",
+        ),
+    ];
+    for (world, object, other) in rows {
+        let cause = world.why(object).await.finding.cause;
+        assert!(!cause.contains("events"), "{cause}");
+        let forbidden = Err(Failure::Status(403, "forbidden".into()));
+        let blind = world.responding(Query::List(Kind::Event, "shop".into()), forbidden);
+        let cause = blind.why(object).await.finding.cause;
+        let wanted = format!("events could not be read, so the cause may also be {other}");
+        assert!(cause.contains(&wanted), "{cause}");
+    }
+}

@@ -14,7 +14,7 @@ const OUTPUT: &str = "output";
 pub(crate) fn cli() -> Command {
     Command::new("why")
         .about("Explain why an object is unhealthy: the broken layer, the cause, the evidence and what to run next")
-        .arg(Arg::new(OBJECT).num_args(1..=2).help(
+        .arg(Arg::new(OBJECT).num_args(1..).help(
             "A pod, deployment, statefulset, daemonset, job, service, ingress, pvc or node [default: all that are unhealthy]",
         ))
         .arg(
@@ -51,19 +51,20 @@ async fn explain(matches: &ArgMatches) -> anyhow::Result<bool> {
         false => print::say(text),
     };
     let namespace = matches.get_one::<String>(NAMESPACE);
-    // `KIND NAME` is `KIND/NAME`, as with kubectl.
     let words = matches.get_many::<String>(OBJECT);
-    let object = words.map(|words| words.cloned().collect::<Vec<_>>().join("/"));
+    let words = words.map(|words| words.map(String::as_str).collect::<Vec<_>>());
     let access = Access::of(matches);
     let default = access
         .as_ref()
         .map_or("default", |access| &access.default_namespace);
     let subject =
-        object.map(|object| Subject::parse(&object, namespace.map_or(default, |one| one)));
-    let diagnosis = match (access, subject.transpose()?) {
-        (Err(error), subject) => Diagnosis::new(subject, no_access(&error), Vec::new()),
-        (Ok(access), Some(subject)) => access.source.why(&subject).await,
-        (Ok(access), None) => {
+        words.map(|words| Subject::from_words(&words, namespace.map_or(default, |one| one)));
+    let diagnosis = match (access, subject.transpose()) {
+        (_, Err(error)) if is_json => Diagnosis::new(None, Finding::from(&error), Vec::new()),
+        (_, Err(error)) => return Err(error.into()),
+        (Err(error), Ok(subject)) => Diagnosis::new(subject, no_access(&error), Vec::new()),
+        (Ok(access), Ok(Some(subject))) => access.source.why(&subject).await,
+        (Ok(access), Ok(None)) => {
             let overview = access
                 .source
                 .overview(namespace.map_or("", |one| one))

@@ -103,6 +103,8 @@ pub enum SubjectError {
         "cannot explain the kind {0:?}: use pod, deployment, statefulset, daemonset, job, service, ingress, pvc or node"
     )]
     Kind(String),
+    #[error("why takes one object, such as pod/web, or none for all that are unhealthy")]
+    Several,
     #[error("{0:?} is not a valid name")]
     Name(String),
 }
@@ -142,6 +144,17 @@ impl Subject {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         })
+    }
+
+    /// Reads a command line, where `KIND NAME` is `KIND/NAME`, as with kubectl.
+    pub fn from_words(words: &[&str], namespace: &str) -> Result<Self, SubjectError> {
+        match words {
+            [one] => Self::parse(one, namespace),
+            [kind, name] if !kind.contains('/') && !name.contains('/') => {
+                Self::parse(&format!("{kind}/{name}"), namespace)
+            }
+            _ => Err(SubjectError::Several),
+        }
     }
 
     pub(crate) fn of(kind: Kind, object: &Value) -> Self {

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::json::Json;
-use crate::kind::Subject;
+use crate::kind::{Subject, SubjectError};
 
 const MAX_LINE: usize = 1000;
 
@@ -104,6 +104,17 @@ impl Finding {
             let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
             parts.join(": ")
         }))
+    }
+}
+
+impl From<&SubjectError> for Finding {
+    fn from(error: &SubjectError) -> Self {
+        Self::new(
+            Layer::Api,
+            format!("Cannot tell: {error}"),
+            "sampan why --help",
+        )
+        .with("not seen: anything")
     }
 }
 

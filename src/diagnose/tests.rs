@@ -626,3 +626,17 @@ async fn a_namespace_that_does_not_exist_is_not_healthy() {
         assert_eq!((report.text("layer"), report.text("cause")), (layer, cause));
     }
 }
+
+#[test]
+fn a_command_line_names_one_object() {
+    let read = |line: &str| Subject::from_words(&line.split(' ').collect::<Vec<_>>(), "shop");
+    assert_eq!(read("pod a").unwrap(), read("pod/a").unwrap());
+    for line in ["pod/a pod/b", "pod/a b", "pod a b"] {
+        assert_eq!(read(line), Err(SubjectError::Several), "{line}");
+    }
+    let finding = crate::report::Finding::from(&read("cronjob/x").unwrap_err());
+    assert!(
+        finding.layer == Layer::Api && finding.cause.contains("cronjob"),
+        "{finding:?}"
+    );
+}

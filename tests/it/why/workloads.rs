@@ -105,4 +105,6 @@ pub fn healthy(scene: &Scene<'_>) {
     let objects = "deploy/web sts/db pod/db-0 ds/agent job/once svc/web ing/web pvc/data pvc/unused node/a node/b";
     objects.split(' ').for_each(|object| scene.healthy(object));
     scene.healthy("");
+    scene.why("cronjob/x", "api", &["cannot explain the kind"]);
+    scene.why("pod/a pod/b", "api", &["takes one object"]);
 }

@@ -312,6 +312,15 @@ pub fn in_anonymous(from: Register, set: AnonymousSet) -> Expr {
     }
 }
 
+/// `numgen random mod N 0`
+pub fn one_in(count: u32) -> Vec<Expr> {
+    let draw = Expr::Random {
+        modulus: count,
+        to: FIRST_REGISTER,
+    };
+    vec![draw, compare(CompareOp::Equal, vec![0; 4])]
+}
+
 /// `numgen random mod N map { 0 : value, … }`: one of the values, into `to`.
 pub fn pick_random(values: &[Vec<u8>], types: &[KeyType], to: Register) -> Vec<Expr> {
     use super::set::{Element, ElementData, SetData};

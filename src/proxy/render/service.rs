@@ -8,8 +8,8 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use sampan_netlink::nft::build::{
-    Field, TCP, dnat, forget, from_local_address, in_anonymous, in_network, pick_random, remember,
-    set_mark,
+    Field, TCP, dnat, forget, from_local_address, in_anonymous, in_network, one_in, pick_random,
+    remember, set_mark,
 };
 use sampan_netlink::nft::expr::FIRST_REGISTER;
 use sampan_netlink::nft::set::Key;
@@ -255,11 +255,7 @@ impl PortRenderer<'_> {
                 self.rules.set(map.clone(), affinity_set(family));
                 affine_rules(family, &map, &targets, timeout)
             }
-            None => vec![
-                Rule::new()
-                    .with(pick_random(&targets, &target_types(family), FIRST_REGISTER))
-                    .with([dnat(family, FIRST_REGISTER)]),
-            ],
+            None => balancing_rules(family, &targets),
         };
         self.rules.chain(name, Chain { base: None, rules });
     }
@@ -288,6 +284,27 @@ fn target(endpoint: &Endpoint) -> Vec<u8> {
 
 fn target_types(family: Family) -> [KeyType; 2] {
     [KeyType::address(family == Family::Ip6), KeyType::Port]
+}
+
+/// The kernel's time to load anonymous maps grows with the square of their number, so a few endpoints get a rule each.
+fn balancing_rules(family: Family, targets: &[Vec<u8>]) -> Vec<Rule> {
+    const MAX_RULES: usize = 8;
+    let to = |targets: &[Vec<u8>], condition: Vec<Expr>| {
+        let pick = pick_random(targets, &target_types(family), FIRST_REGISTER);
+        Rule::new()
+            .with(condition)
+            .with(pick)
+            .with([dnat(family, FIRST_REGISTER)])
+    };
+    if targets.len() > MAX_RULES {
+        return vec![to(targets, Vec::new())];
+    }
+    let remaining = (1..=targets.len() as u32).rev();
+    let rule = |(target, remaining)| match remaining {
+        1 => to(target, Vec::new()),
+        _ => to(target, one_in(remaining)),
+    };
+    targets.chunks(1).zip(remaining).map(rule).collect()
 }
 
 fn affinity_set(family: Family) -> Set {

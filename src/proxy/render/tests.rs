@@ -448,6 +448,41 @@ fn udp_flows_to_a_vanished_endpoint_are_forgotten() {
     );
 }
 
+#[test]
+fn few_and_many_endpoints_get_equal_shares() {
+    for count in [3, 9] {
+        let lab = Lab::new();
+        let addresses: Vec<String> = (0..count)
+            .map(|host| format!("192.0.2.{}!", 100 + host))
+            .collect();
+        let endpoints = slices(
+            "UDP",
+            5353,
+            &Vec::from_iter(addresses.iter().map(String::as_str)),
+        );
+        let service = service(json!({"ports": [{"port": 53, "protocol": "UDP"}]}));
+        lab.apply(&render(&[service], &endpoints, &node()));
+        let send = || {
+            for port in 0..600 * count {
+                let socket = std::net::UdpSocket::bind(("0.0.0.0", 20_000 + port)).unwrap();
+                socket.send_to(&[], "10.43.0.10:53").unwrap();
+            }
+        };
+        lab.node.run(send).unwrap();
+        let mut shares = BTreeMap::<_, usize>::new();
+        for flow in lab
+            .conntrack()
+            .flows(false, |flow| flow.original.destination_port == 53)
+            .unwrap()
+        {
+            *shares.entry(flow.reply.source).or_default() += 1;
+        }
+        // Over six standard deviations.
+        let is_even = shares.values().all(|share| (450..750).contains(share));
+        assert!(shares.len() == addresses.len() && is_even, "{shares:?}");
+    }
+}
+
 /// Prints how long the kernel takes; the bound is generous.
 #[test]
 fn a_thousand_services_are_committed_quickly() {

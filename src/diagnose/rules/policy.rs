@@ -14,15 +14,15 @@ use crate::reader::{Outcome, Reader, Unseen};
 use crate::report::{Finding, Layer};
 
 /// The Pod that a built-in component counts as.
-fn built_in(key: &str, value: &str) -> Value {
+fn built_in(labels: Value) -> Value {
     json!({
-        "metadata": {"namespace": "kube-system", "labels": {key: value}},
+        "metadata": {"namespace": "kube-system", "labels": labels},
         "spec": {"containers": [{"ports": [{"name": "dns", "protocol": "UDP", "containerPort": 53}]}]},
     })
 }
 
 fn cluster_dns() -> Value {
-    built_in("k8s-app", "kube-dns")
+    built_in(json!({"k8s-app": "kube-dns"}))
 }
 
 /// Whether a peer stands for the built-in ingress, which also answers to the name of k3s's.
@@ -34,15 +34,10 @@ fn is_built_in_ingress(reader: &Reader<'_>, peer: &Value, namespace: &str) -> Re
         let mut addresses = ranges.filter_map(|range| range.as_str()?.split('/').next());
         return Ok(addresses.any(|address| block_contains(&peer["ipBlock"], address)));
     }
-    let is_named = |name| {
-        is_peer(
-            reader,
-            peer,
-            namespace,
-            &built_in("app.kubernetes.io/name", name),
-        )
-    };
-    Ok(is_named("sampan-ingress")? || is_named("traefik")?)
+    let has = |labels| is_peer(reader, peer, namespace, &built_in(labels));
+    let (name, instance) = ("app.kubernetes.io/name", "app.kubernetes.io/instance");
+    Ok(has(json!({name: "sampan-ingress"}))?
+        || has(json!({name: "traefik", instance: "traefik-kube-system"}))?)
 }
 
 /// The policies that isolate a Pod; `direction` is `Ingress` or `Egress`.

@@ -11,6 +11,7 @@ mod gather;
 pub mod health;
 pub mod io;
 mod listen;
+pub mod liveness;
 mod patience;
 pub mod relay;
 pub mod reverse_proxy;

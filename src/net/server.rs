@@ -23,6 +23,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use crate::activity::{Activity, guarded};
 use crate::gather::gathering;
@@ -69,6 +70,11 @@ pub trait Handler: Send + Sync + 'static {
 /// Takes over connections that chose its protocol in the handshake.
 pub trait StreamHandler: Send + Sync + 'static {
     fn handle(&self, stream: BoxedIo, peer: Arc<Peer>) -> BoxFuture<'static, ()>;
+
+    /// For a handler that needs the socket too.
+    fn handle_tls(&self, stream: TlsStream<TcpStream>, peer: Arc<Peer>) -> BoxFuture<'static, ()> {
+        self.handle(Box::new(stream), peer)
+    }
 }
 
 /// A server on one port.
@@ -179,7 +185,7 @@ impl Server {
                 let chosen = session.alpn_protocol().unwrap_or_default();
                 let other = self.protocols.iter().find(|(name, _)| name == chosen);
                 match other.map(|(_, handler)| Arc::clone(handler)) {
-                    Some(handler) => handler.handle(Box::new(stream), peer).await,
+                    Some(handler) => handler.handle_tls(stream, peer).await,
                     None => self.http(Box::new(stream), peer, shutdown).await,
                 }
             }
@@ -266,7 +272,7 @@ fn connection_builder() -> auto::Builder<Streams> {
 async fn handshake(
     mut stream: TcpStream,
     tls: Arc<ServerConfig>,
-) -> io::Result<Option<tokio_rustls::server::TlsStream<TcpStream>>> {
+) -> io::Result<Option<TlsStream<TcpStream>>> {
     let mut first = [0];
     if stream.peek(&mut first).await? == 1 && first[0].is_ascii_uppercase() {
         stream.write_all(PLAIN_HTTP_ANSWER).await?;

@@ -1,9 +1,9 @@
 //! The transport of agents and tools: requests as HTTP over TLS.
 
+mod failover;
 pub mod render;
 mod watch;
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use sampan_net::{ClientConfig, ClientTls, Dialer, HttpClient, TcpDialer, Trust, 
 use sampan_pki::Identity;
 use serde::Deserialize;
 
+use self::failover::Servers;
 use crate::transport::{Error, List, Request, Transport, WatchStream};
 
 /// How long an answer may take that is no watch.
@@ -49,9 +50,7 @@ pub enum Credentials {
 pub struct HttpsTransport(Arc<Inner>);
 
 struct Inner {
-    servers: RwLock<Arc<Vec<String>>>,
-    /// Index of the server that answered last.
-    current: AtomicUsize,
+    servers: tokio::sync::watch::Sender<Servers>,
     trust: Trust,
     dialer: Arc<dyn Dialer>,
     user_agent: HeaderValue,
@@ -105,8 +104,10 @@ impl HttpsTransport {
         let user_agent = HeaderValue::from_str(user_agent)
             .unwrap_or_else(|_| HeaderValue::from_static("sampan"));
         Ok(Self(Arc::new(Inner {
-            servers: RwLock::new(Arc::new(bare(&servers))),
-            current: AtomicUsize::new(0),
+            servers: tokio::sync::watch::Sender::new(Servers {
+                urls: bare(&servers),
+                ..Servers::default()
+            }),
             trust,
             dialer,
             user_agent,
@@ -116,21 +117,44 @@ impl HttpsTransport {
 
     /// From now on these are tried; the one that answers now stays the first choice if it is among them.
     pub fn replace_servers(&self, servers: &[String]) {
-        let new = bare(servers);
-        let mut known = self
-            .0
-            .servers
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
-        let current = known.get(self.0.current.load(Ordering::Relaxed));
-        let index = new.iter().position(|url| Some(url) == current).unwrap_or(0);
-        self.0.current.store(index, Ordering::Relaxed);
-        *known = Arc::new(new);
+        self.0.servers.send_modify(|known| {
+            let urls = bare(servers);
+            let current = known.urls.get(known.current);
+            known.current = urls
+                .iter()
+                .position(|url| Some(url) == current)
+                .unwrap_or(0);
+            known.urls = urls;
+        });
     }
 
-    fn servers(&self) -> Arc<Vec<String>> {
-        let servers = self.0.servers.read();
-        Arc::clone(&servers.unwrap_or_else(PoisonError::into_inner))
+    /// Says whether a server's machine has stopped answering. Requests and watches then leave it for another server.
+    pub fn set_silent(&self, url: &str, is_silent: bool) {
+        self.0.servers.send_if_modified(|known| match is_silent {
+            true => known.silent.insert(url.to_owned()),
+            false => known.silent.remove(url),
+        });
+    }
+
+    /// Offline means that the server in use is silent, or that the last request found none that works.
+    pub async fn wait_until_offline_is(&self, is_offline: bool) {
+        let mut servers = self.0.servers.subscribe();
+        // The sender lives in `self`.
+        drop(
+            servers
+                .wait_for(|known| known.is_offline() == is_offline)
+                .await,
+        );
+    }
+
+    /// Ends when waiting for this server no longer makes sense.
+    fn left(&self, url: &str) -> BoxFuture<'static, Error> {
+        let (transport, url) = (self.clone(), url.to_owned());
+        Box::pin(async move {
+            let mut servers = transport.0.servers.subscribe();
+            drop(servers.wait_for(|known| known.should_leave(&url)).await);
+            Error::Unreachable(format!("{url} does not answer"))
+        })
     }
 
     /// Requests from now on use these credentials; running watches go on with the old ones.
@@ -178,9 +202,13 @@ impl HttpsTransport {
     /// Sends and reads the whole answer.
     async fn exchange(&self, call: Call) -> Result<Bytes, Error> {
         let answer = async {
-            let response = self.open(call).await?;
+            let (response, server) = self.open(call).await?;
             let status = response.status();
-            let body = collect(response).await?;
+            let body = tokio::select! {
+                biased;
+                body = collect(response) => body?,
+                error = self.left(&server) => return Err(error),
+            };
             if status.is_success() {
                 Ok(body)
             } else {
@@ -194,7 +222,8 @@ impl HttpsTransport {
     }
 
     /// Sends to the server that answered last, then to the others as long as none can be reached or has a quorum.
-    async fn open(&self, call: Call) -> Result<http::Response<Incoming>, Error> {
+    /// Returns the response and the server that sent it.
+    async fn open(&self, call: Call) -> Result<(http::Response<Incoming>, String), Error> {
         let session = Arc::clone(
             &self
                 .0
@@ -202,31 +231,37 @@ impl HttpsTransport {
                 .read()
                 .unwrap_or_else(PoisonError::into_inner),
         );
-        let servers = self.servers();
-        let count = servers.len();
-        let first = self.0.current.load(Ordering::Relaxed);
         let mut failure = Error::Unreachable("no server address is known".to_owned());
         let mut unavailable = None;
-        for index in (0..count).map(|offset| (first + offset) % count) {
-            let request = self.render(&session, &servers[index], &call)?;
-            match session.http.send(request).await {
+        let servers = self.0.servers.borrow().in_order();
+        for url in servers {
+            let request = self.render(&session, &url, &call)?;
+            let sent = tokio::select! {
+                biased;
+                // The request may have been sent, but a read can be repeated.
+                error = self.left(&url) => Err((error, call.method == Method::GET)),
+                sent = session.http.send(request) => {
+                    sent.map_err(|error| (Error::Unreachable(error.to_string()), is_unsent(&error)))
+                }
+            };
+            match sent {
                 // The request was not carried out, so another server may be asked.
                 Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
-                    unavailable = Some(response)
+                    unavailable = Some((response, url))
                 }
                 Ok(response) => {
-                    self.0.current.store(index, Ordering::Relaxed);
-                    return Ok(response);
+                    self.0
+                        .servers
+                        .send_if_modified(|known| known.answered(&url));
+                    return Ok((response, url));
                 }
-                Err(error) => {
-                    let unsent = is_unsent(&error);
-                    failure = Error::Unreachable(error.to_string());
-                    if !unsent {
-                        return Err(failure);
-                    }
-                }
+                Err((error, true)) => failure = error,
+                Err((error, false)) => return Err(error),
             }
         }
+        self.0
+            .servers
+            .send_if_modified(|known| !std::mem::replace(&mut known.is_failing, true));
         unavailable.ok_or(failure)
     }
 
@@ -253,7 +288,8 @@ impl HttpsTransport {
     }
 
     async fn open_watch(self, call: Call) -> Result<WatchStream, Error> {
-        let response = match tokio::time::timeout(REQUEST_TIMEOUT, self.open(call)).await {
+        let (response, server) = match tokio::time::timeout(REQUEST_TIMEOUT, self.open(call)).await
+        {
             Ok(response) => response?,
             Err(_) => return Err(Error::Unreachable("request timed out".to_owned())),
         };
@@ -262,7 +298,9 @@ impl HttpsTransport {
             let body = collect(response).await?;
             return Err(Error::Api(status_of(status, &body)));
         }
-        Ok(watch::events(response.into_body()).boxed())
+        // It ends as if the server had closed it, so that the caller goes on at once.
+        let events = watch::events(response.into_body());
+        Ok(events.take_until(self.left(&server)).boxed())
     }
 }
 
@@ -288,9 +326,10 @@ impl Transport for HttpsTransport {
     }
 
     fn start_over(&self) {
-        let count = self.servers().len().max(1);
-        let next = (self.0.current.load(Ordering::Relaxed) + 1) % count;
-        self.0.current.store(next, Ordering::Relaxed);
+        self.0.servers.send_modify(|known| {
+            known.current = (known.current + 1) % known.urls.len().max(1);
+            known.is_failing = true;
+        });
         if let Err(error) = self.reconnect() {
             tracing::warn!(%error, "failed to reset connections");
         }

@@ -9,7 +9,8 @@ use std::time::{Duration, SystemTime};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use sampan_api::user::well_known;
 use sampan_client::{Client, Credentials, Error, HttpsTransport};
-use sampan_net::{ServerIdentity, TcpDialer, Trust};
+use sampan_net::liveness::KeepAliveDialer;
+use sampan_net::{ServerIdentity, Trust};
 use sampan_pki::authority::is_signed_by;
 use sampan_pki::files::{self, PUBLIC};
 use sampan_pki::{Authority, Identity, JoinToken, LeafSpec};
@@ -156,7 +157,7 @@ impl Newcomer {
     fn transport(&self, authority: &str, who: &Credentials) -> Result<HttpsTransport, JoinError> {
         let servers = Servers::new(&self.server, &self.dir.join(SERVERS_FILE)).known();
         let trust = Trust::Authorities(authority.to_owned());
-        HttpsTransport::with_servers(servers, trust, who, USER_AGENT, Arc::new(TcpDialer))
+        HttpsTransport::with_servers(servers, trust, who, USER_AGENT, Arc::new(KeepAliveDialer))
             .map_err(|source| self.unreachable(source))
     }
 

@@ -6,6 +6,7 @@ pub mod ha;
 pub mod identity;
 pub mod info;
 pub mod join;
+pub mod lost_nodes;
 pub mod node_name;
 pub mod release;
 pub mod renew;

@@ -8,6 +8,7 @@
 
 mod agent;
 mod server;
+mod silence;
 mod targets;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ use sampan_util::Shutdown;
 
 pub use agent::{Agent, LinkState};
 pub use server::{PATH, TunnelList, Tunnels};
+pub use silence::{Silence, Silences};
 pub use targets::LocalTargets;
 
 const PROTOCOL: &[u8] = b"sampan-tunnel/1";

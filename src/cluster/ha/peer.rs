@@ -28,10 +28,12 @@ use sampan_store::raft::{CallError, MemberId, Transport};
 use sampan_util::{Shutdown, task};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+
+use crate::tunnel::Silences;
 
 pub const PROTOCOL: &[u8] = b"sampan-peer/1";
 
@@ -52,6 +54,9 @@ pub enum Service {
     Keys = 1,
 }
 
+/// The first byte of a request for the [`Silences`], which the network answers itself.
+const SILENCES: u8 = 0x80;
+
 /// The first byte of a response; anything else is followed by an error message.
 const OK: u8 = 0;
 
@@ -67,6 +72,8 @@ struct Inner {
     /// Known only once the store is open, which needs this network first.
     own: OnceLock<OwnIdentity>,
     pools: Mutex<HashMap<MemberId, Pool>>,
+    /// Never set on a member without tunnels, which reports no node.
+    silences: OnceLock<watch::Receiver<Silences>>,
 }
 
 struct OwnIdentity {
@@ -89,6 +96,7 @@ impl PeerNetwork {
             authority,
             own: OnceLock::new(),
             pools: Mutex::default(),
+            silences: OnceLock::new(),
         }))
     }
 
@@ -150,9 +158,38 @@ impl PeerNetwork {
             .filter(|_| is_ours)
     }
 
+    pub fn report_silences(&self, silences: watch::Receiver<Silences>) {
+        self.0.silences.get_or_init(|| silences);
+    }
+
+    fn own_silences(&self) -> Result<Bytes, String> {
+        let all = self.0.silences.get().map(|all| all.borrow().clone());
+        let encoded = serde_json::to_vec(&all.unwrap_or_default());
+        encoded.map(Bytes::from).map_err(|error| error.to_string())
+    }
+
+    /// Another server's [`Silences`], as JSON.
+    pub fn silences(
+        &self,
+        to: (MemberId, &str),
+        limit: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, CallError>> {
+        self.exchange(SILENCES, to, Bytes::new(), limit)
+    }
+
     pub fn request(
         &self,
         service: Service,
+        to: (MemberId, &str),
+        request: Bytes,
+        limit: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, CallError>> {
+        self.exchange(service as u8, to, request, limit)
+    }
+
+    fn exchange(
+        &self,
+        kind: u8,
         (member, address): (MemberId, &str),
         request: Bytes,
         limit: Duration,
@@ -165,7 +202,7 @@ impl PeerNetwork {
                 .map_err(|_| CallError::NotSent("it does not respond".to_owned()))?;
             let mut stream = network.connection(member, &address).await?;
             let exchange = async {
-                write_frame(&mut stream, service as u8, &request).await?;
+                write_frame(&mut stream, kind, &request).await?;
                 read_frame(&mut stream).await
             };
             let response = timeout(limit, exchange)
@@ -328,9 +365,10 @@ impl StreamHandler for Listener {
         match self.network.authenticate(&peer.certificates) {
             Some(member) => {
                 let (handler, closed) = (Arc::clone(&self.handler), self.closed.clone());
+                let network = self.network.clone();
                 drop(task::spawn("peer connection", async move {
                     tokio::select! {
-                        ended = respond(stream, member, handler) => tracing::debug!(?ended, "a peer connection ended"),
+                        ended = respond(stream, member, handler, network) => tracing::debug!(?ended, "a peer connection ended"),
                         () = closed.wait() => {}
                     }
                 }));
@@ -343,7 +381,12 @@ impl StreamHandler for Listener {
     }
 }
 
-async fn respond(mut stream: BoxedIo, member: MemberId, handler: Handler) -> io::Result<()> {
+async fn respond(
+    mut stream: BoxedIo,
+    member: MemberId,
+    handler: Handler,
+    network: PeerNetwork,
+) -> io::Result<()> {
     loop {
         let (kind, request) = timeout(2 * IDLE, read_frame(&mut stream)).await??;
         let response = match [Service::Raft, Service::Keys]
@@ -351,6 +394,7 @@ async fn respond(mut stream: BoxedIo, member: MemberId, handler: Handler) -> io:
             .find(|one| *one as u8 == kind)
         {
             Some(service) => handler(service, member, request).await,
+            None if kind == SILENCES => network.own_silences(),
             None => Err("unknown request; upgrade this server".to_owned()),
         };
         let (kind, payload) = match &response {

@@ -15,10 +15,12 @@ use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::pki_types::ServerName;
+use sampan_net::liveness::{Heartbeat, SilenceMonitor};
 use sampan_net::{Body, BoxError, BoxedIo, ClientTls, Dialer as _, TcpDialer, Trust, empty, relay};
 use sampan_pki::Identity;
 use sampan_util::Backoff;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
@@ -38,21 +40,49 @@ const PING_INTERVAL: Duration = Duration::from_secs(3);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// A tunnel that lasted this long resets the backoff.
 const STABLE: Duration = Duration::from_secs(5);
+/// After this long the node turns to another server.
+const SILENT_AFTER: Duration = Duration::from_secs(4);
 
 /// What has become of one server URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkState {
     Connected(ServerId),
     /// Another URL leads to the same server and carries the tunnel.
-    Shared,
+    Shared(ServerId),
+    /// The tunnel is open, but the server's machine does not answer.
+    Silent(ServerId),
+    /// The server's machine did not answer the last attempt to connect.
+    Unreachable(String),
     Down(String),
+}
+
+impl LinkState {
+    /// Whether the machine behind this URL does not answer. `links` are all of the node's.
+    pub fn is_silent(&self, links: &BTreeMap<String, Self>) -> bool {
+        match self {
+            Self::Silent(_) | Self::Unreachable(_) => true,
+            Self::Shared(id) => links.values().any(|link| *link == Self::Silent(*id)),
+            Self::Connected(_) | Self::Down(_) => false,
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Unreachable(String);
+
+struct Connection {
+    id: ServerId,
+    stream: BoxedIo,
+    monitor: SilenceMonitor,
 }
 
 impl fmt::Display for LinkState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Connected(_) | Self::Shared => f.write_str("connected"),
-            Self::Down(why) => write!(f, "not connected: {why}"),
+            Self::Connected(_) | Self::Shared(_) => f.write_str("connected"),
+            Self::Silent(_) => f.write_str("not connected: the server does not answer"),
+            Self::Down(why) | Self::Unreachable(why) => write!(f, "not connected: {why}"),
         }
     }
 }
@@ -96,8 +126,8 @@ impl Agent {
         let mut failures = 0;
         while wanted.borrow().contains(&url) {
             let started = Instant::now();
-            let why = match self.connect(&url).await {
-                Ok((id, _)) if Some(id) == self.own_server => {
+            let down = match self.connect(&url).await {
+                Ok(Connection { id, .. }) if Some(id) == self.own_server => {
                     self.links
                         .send_if_modified(|all| all.remove(&url).is_some());
                     // The address may be another server's when it is listed again.
@@ -106,13 +136,17 @@ impl Agent {
                     }
                     break;
                 }
-                Ok((id, stream)) => self.use_connection(&url, id, stream).await,
-                Err(error) => sampan_util::chain(&*error),
+                Ok(connection) => self.use_connection(&url, connection).await,
+                Err(error) if error.is::<Unreachable>() => {
+                    LinkState::Unreachable(error.to_string())
+                }
+                Err(error) => LinkState::Down(sampan_util::chain(&*error)),
             };
-            let down = LinkState::Down(why.clone());
             self.links.send_if_modified(|links| {
                 let before = links.insert(url.clone(), down.clone());
-                if !matches!(before, Some(LinkState::Down(_))) {
+                if let LinkState::Down(why) | LinkState::Unreachable(why) = &down
+                    && !matches!(before, Some(LinkState::Down(_) | LinkState::Unreachable(_)))
+                {
                     tracing::info!(server = url, error = why, "no tunnel; retrying");
                 }
                 before != Some(down)
@@ -126,13 +160,20 @@ impl Agent {
         url
     }
 
-    async fn connect(&self, url: &str) -> Result<(ServerId, BoxedIo), BoxError> {
+    async fn connect(&self, url: &str) -> Result<Connection, BoxError> {
         let url: Uri = url.parse()?;
         let host = url.host().ok_or("the URL has no host")?;
         let host = host.trim_matches(['[', ']']);
-        let dial = TcpDialer.dial(host, url.port_u16().unwrap_or(443));
-        let stream = timeout(CONNECT_TIMEOUT, dial).await;
-        let stream = stream.map_err(|_| "the connection timed out")??;
+        let dial = TcpStream::connect((host, url.port_u16().unwrap_or(443)));
+        let stream = match timeout(CONNECT_TIMEOUT, dial).await {
+            Err(_) => return Err(Unreachable("the connection timed out".to_owned()).into()),
+            Ok(Err(error)) if error.kind() == std::io::ErrorKind::HostUnreachable => {
+                return Err(Unreachable(error.to_string()).into());
+            }
+            Ok(stream) => stream?,
+        };
+        stream.set_nodelay(true)?;
+        let monitor = SilenceMonitor::new(Heartbeat::start(&stream)?, stream.peer_addr()?);
         let tls = ClientTls {
             trust: Trust::Authorities(self.server_ca.clone()),
             identity: Some((self.identity)()?),
@@ -146,7 +187,11 @@ impl Agent {
         let greeted: Result<std::io::Result<_>, _> = timeout(HANDSHAKE_TIMEOUT, handshake).await;
         match greeted.map_err(|_| "the handshake timed out")? {
             Ok((REFUSED, _)) => Err("the server does not accept this node's certificate".into()),
-            Ok((id, stream)) => Ok((id, Box::new(stream))),
+            Ok((id, stream)) => Ok(Connection {
+                id,
+                stream: Box::new(stream),
+                monitor,
+            }),
             Err(error) if is_unknown_protocol(&error) => {
                 Err("the server has no tunnels; upgrade it".into())
             }
@@ -155,29 +200,63 @@ impl Agent {
     }
 
     /// Returns why this URL no longer has a tunnel.
-    async fn use_connection(&self, url: &str, id: ServerId, stream: BoxedIo) -> String {
-        let connected = LinkState::Connected(id);
-        let is_in = |links: &BTreeMap<_, _>| links.values().any(|link| *link == connected);
+    async fn use_connection(&self, url: &str, connection: Connection) -> LinkState {
+        let Connection {
+            id,
+            stream,
+            monitor,
+        } = connection;
+        let (connected, silent) = (LinkState::Connected(id), LinkState::Silent(id));
+        let is_in = |links: &BTreeMap<_, _>| {
+            links
+                .values()
+                .any(|link| *link == connected || *link == silent)
+        };
+        let mut why = "the connection was closed".to_owned();
         let mut is_shared = false;
         self.links.send_modify(|links| {
             is_shared = is_in(links);
             let state = match is_shared {
-                true => LinkState::Shared,
+                true => LinkState::Shared(id),
                 false => connected.clone(),
             };
             links.insert(url.to_owned(), state);
         });
         if is_shared {
-            drop(stream);
+            drop((stream, monitor));
             // The sender lives in `self`.
             drop(self.links.subscribe().wait_for(|all| !is_in(all)).await);
         } else {
             tracing::info!(server = url, "tunnel connected");
-            if let Err(error) = self.serve(stream).await {
-                return sampan_util::chain(&*error);
+            let served = tokio::select! {
+                served = self.serve(stream) => served,
+                never = self.report_silence(url, id, monitor) => match never {},
+            };
+            if let Err(error) = served {
+                why = sampan_util::chain(&*error);
             }
         }
-        "the connection was closed".to_owned()
+        match self.links.borrow().get(url) == Some(&silent) {
+            true => LinkState::Unreachable(why),
+            false => LinkState::Down(why),
+        }
+    }
+
+    async fn report_silence(
+        &self,
+        url: &str,
+        id: ServerId,
+        mut monitor: SilenceMonitor,
+    ) -> Infallible {
+        loop {
+            let state = match monitor.check().await >= SILENT_AFTER {
+                true => LinkState::Silent(id),
+                false => LinkState::Connected(id),
+            };
+            self.links.send_if_modified(|links| {
+                links.insert(url.to_owned(), state.clone()) != Some(state)
+            });
+        }
     }
 
     async fn serve(&self, mut stream: BoxedIo) -> Result<(), BoxError> {

@@ -17,14 +17,19 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::pki_types::DnsName;
 use sampan_api::user::well_known;
+use sampan_net::liveness::Heartbeat;
 use sampan_net::server::StreamHandler;
 use sampan_net::{Body, BoxError, BoxedIo, CertificateChecker, Dialer, Peer, TcpDialer, empty};
 use sampan_pki::CertificateInfo;
 use sampan_util::{Shutdown, task};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::time::timeout;
+use tokio_rustls::server::TlsStream;
 
+use super::silence::{self, Silences};
 use super::{
     ACCEPTED, CONNECTION_WINDOW, PROTOCOL, REFUSED, STREAM_WINDOW, ServerId, Target, TaskScope,
 };
@@ -53,6 +58,9 @@ struct Inner {
     id: ServerId,
     client_ca: CertificateChecker,
     by_node: Mutex<BTreeMap<String, Tunnel>>,
+    /// Ends the monitor of a node's latest tunnel, which outlasts that tunnel.
+    monitors: Mutex<BTreeMap<String, Shutdown>>,
+    silences: watch::Sender<Silences>,
     closed: Shutdown,
 }
 
@@ -69,6 +77,8 @@ impl Tunnels {
             id: rand::random_range(REFUSED + 1..ServerId::MAX),
             client_ca,
             by_node: Mutex::default(),
+            monitors: Mutex::default(),
+            silences: watch::Sender::default(),
             closed,
         }))
     }
@@ -98,6 +108,31 @@ impl Tunnels {
         TunnelList {
             nodes: nodes.collect(),
         }
+    }
+
+    pub fn silences(&self) -> watch::Receiver<Silences> {
+        self.0.silences.subscribe()
+    }
+
+    /// Records the silence of a node's machine, in place of the monitor of its previous tunnel.
+    fn monitor(&self, node: String, from: SocketAddr, heartbeat: Heartbeat, ended: Shutdown) {
+        let (tunnels, replaced) = (self.clone(), self.0.closed.child());
+        if let Some(old) = self.monitors().insert(node.clone(), replaced.clone()) {
+            old.trigger();
+        }
+        drop(task::spawn("tunnel monitor", async move {
+            let table = &tunnels.0.silences;
+            silence::record(table, (&node, from), heartbeat, ended, replaced.clone()).await;
+            let mut all = tunnels.monitors();
+            if !replaced.is_triggered() {
+                all.remove(&node);
+            }
+        }));
+    }
+
+    fn monitors(&self) -> MutexGuard<'_, BTreeMap<String, Shutdown>> {
+        let all = self.0.monitors.lock();
+        all.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Connects to the kubelet of `node`. The host and port matter only without a tunnel.
@@ -137,7 +172,12 @@ impl Tunnels {
         Ok((node.to_owned(), validity))
     }
 
-    async fn accept(&self, mut stream: BoxedIo, peer: &Peer) -> Result<(), BoxError> {
+    async fn accept(
+        &self,
+        mut stream: BoxedIo,
+        heartbeat: Option<Heartbeat>,
+        peer: &Peer,
+    ) -> Result<(), BoxError> {
         let authenticated = self.authenticate(peer);
         let greeting = async {
             let id = authenticated.as_ref().map_or(REFUSED, |_| self.0.id);
@@ -174,6 +214,9 @@ impl Tunnels {
             }
         }
         tracing::info!(node, %from, "tunnel connected");
+        if let Some(heartbeat) = heartbeat {
+            self.monitor(node.clone(), from, heartbeat, tasks.0.clone());
+        }
         tokio::select! {
             _ = timeout(validity, connection) => {}
             () = replaced.wait() => {}
@@ -186,17 +229,20 @@ impl Tunnels {
         }
         Ok(())
     }
-}
 
-impl StreamHandler for Tunnels {
-    fn handle(&self, stream: BoxedIo, peer: Arc<Peer>) -> BoxFuture<'static, ()> {
+    fn start(
+        &self,
+        stream: BoxedIo,
+        heartbeat: Option<Heartbeat>,
+        peer: Arc<Peer>,
+    ) -> BoxFuture<'static, ()> {
         let tunnels = self.clone();
         Box::pin(async move {
             // A node's tunnel is detached, or the server's drain would wait for it. Other clients stay within the server's
             // connection limit.
             let is_node = tunnels.authenticate(&peer).is_ok();
             let accept = async move {
-                if let Err(error) = tunnels.accept(stream, &peer).await {
+                if let Err(error) = tunnels.accept(stream, heartbeat, &peer).await {
                     tracing::debug!(from = %peer.address, %error, "no tunnel was established");
                 }
             };
@@ -205,6 +251,17 @@ impl StreamHandler for Tunnels {
                 false => accept.await,
             }
         })
+    }
+}
+
+impl StreamHandler for Tunnels {
+    fn handle(&self, stream: BoxedIo, peer: Arc<Peer>) -> BoxFuture<'static, ()> {
+        self.start(stream, None, peer)
+    }
+
+    fn handle_tls(&self, stream: TlsStream<TcpStream>, peer: Arc<Peer>) -> BoxFuture<'static, ()> {
+        let heartbeat = Heartbeat::start(stream.get_ref().0).ok();
+        self.start(Box::new(stream), heartbeat, peer)
     }
 }
 

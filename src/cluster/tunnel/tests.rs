@@ -154,6 +154,17 @@ async fn nodes_with_one_address_are_told_apart_and_others_are_dialed_directly() 
 }
 
 #[tokio::test]
+async fn a_node_whose_process_has_ended_is_not_lost() {
+    let fixture = Fixture::start(true).await;
+    let node = fixture.node('a', &[HOST]).await;
+    let mut silences = fixture.tunnels.silences();
+    drop(silences.wait_for(|all| all.contains_key("a")).await);
+    node.task.abort();
+    let lost = silences.wait_for(|all| all.values().any(|silence| silence.is_lost));
+    assert!(timeout(Duration::from_secs(9), lost).await.is_err());
+}
+
+#[tokio::test]
 async fn a_kubelet_is_verified_by_its_nodes_name() {
     let tunnels = Fixture::start(true).await.tunnels;
     assert_eq!(tunnels.kubelet_dialer("pi-1").server_name(), Some("pi-1"));
@@ -195,7 +206,9 @@ async fn two_urls_of_one_server_share_a_tunnel() {
     let mut node = fixture.node('a', &[HOST, "localhost"]).await;
     node.until(|links| links == ["connected"; 2]).await;
     let links = node.links.borrow();
-    let shared = links.values().filter(|link| **link == LinkState::Shared);
+    let shared = links
+        .values()
+        .filter(|link| matches!(link, LinkState::Shared(_)));
     assert_eq!(shared.count(), 1);
 }
 

@@ -178,6 +178,14 @@ impl Membership {
         }
     }
 
+    /// An agent's transports, the kubelet's first; none on a server.
+    pub(crate) fn transports(&self) -> Vec<sampan_client::HttpsTransport> {
+        match &self.server {
+            ServerLocation::Remote(joined) => joined.transports(),
+            ServerLocation::InProcess(_) => Vec::new(),
+        }
+    }
+
     /// Responses to the old address no longer arrive, so requests need new connections.
     pub(super) fn reconnect(&self) -> anyhow::Result<()> {
         if let ServerLocation::Remote(joined) = &self.server {

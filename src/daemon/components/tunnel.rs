@@ -38,10 +38,11 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         let targets = LocalTargets::new(name, ips, kubelet_port, informers);
         let agent = node.membership.tunnel_agent(name, targets);
         let (servers, path) = (node.membership.servers(), status_file(&node.settings));
+        let node = Arc::clone(&node);
         async move {
             tokio::select! {
                 never = agent.run(servers) => match never {},
-                () = record(agent.links.subscribe(), &path) => {}
+                () = follow(agent.links.subscribe(), &node, &path) => {}
                 () = stop.wait() => {}
             }
             write_status(&path, &BTreeMap::new());
@@ -60,9 +61,19 @@ pub fn tunnel_status(settings: &Settings) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-async fn record(mut links: watch::Receiver<BTreeMap<String, LinkState>>, path: &Path) {
+/// Records the links' state, and steers the API clients away from silent servers.
+async fn follow(
+    mut links: watch::Receiver<BTreeMap<String, LinkState>>,
+    node: &NodeHost,
+    path: &Path,
+) {
     loop {
         let now = links.borrow_and_update().clone();
+        for transport in node.membership.transports() {
+            for (url, link) in &now {
+                transport.set_silent(url, link.is_silent(&now));
+            }
+        }
         write_status(path, &now);
         if links.changed().await.is_err() {
             return;

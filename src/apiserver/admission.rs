@@ -45,6 +45,7 @@ mod validating_webhook;
 mod webhook;
 
 pub use configuration::Configuration;
+pub use default_toleration::DefaultTolerationSeconds;
 
 /// What plugins may be built from.
 pub struct Parts<'a> {
@@ -84,7 +85,7 @@ pub fn chain(parts: &Parts<'_>) -> Chain {
         }),
         Arc::new(pod_topology::PodTopologyLabels(core.clone())),
         Arc::new(priority::Priority(core.clone())),
-        Arc::new(default_toleration::DefaultTolerationSeconds),
+        Arc::new(configuration.tolerations),
         Arc::new(default_class::DefaultStorageClass(core.clone())),
         Arc::new(storage::InUseProtection),
         Arc::new(storage::ClaimResize(core.clone())),

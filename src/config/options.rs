@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::settings::{FlannelBackend, RaftProfile, Settings};
+use crate::settings::{FlannelBackend, NodeFailover, RaftProfile, Settings};
 use crate::values::{
     absolute_directory, address_range, any_address, boolean, data_dir, domain, file_mode,
     host_name, key_value, lifetime, net, node_address, node_name, non_empty, port, port_range,
@@ -293,6 +293,18 @@ pub static OPTIONS: &[OptionRow] = &[
         "Raft timeouts: fast, or slow for links and disks that can stall for more than 150 ms",
         |s, v| {
             s.raft_profile = RaftProfile::parse(v)?;
+            Ok(())
+        },
+    ),
+    row(
+        "node-failover",
+        One,
+        "TIMING",
+        Some("fast"),
+        Server,
+        "How soon a dead machine's Pods are replaced: fast (seconds), or upstream (minutes, as in Kubernetes)",
+        |s, v| {
+            s.node_failover = NodeFailover::parse(v)?;
             Ok(())
         },
     ),

@@ -70,6 +70,7 @@ pub struct Settings {
     pub apiserver: Arguments,
     /// How Pods are scheduled, if not as usual.
     pub scheduler_config: Option<PathBuf>,
+    pub node_failover: NodeFailover,
     pub node_monitor_grace_period: Option<Duration>,
     /// Health and metrics endpoints that are to listen elsewhere than on loopback, by their default port.
     pub health_addresses: BTreeMap<u16, SocketAddr>,
@@ -110,6 +111,23 @@ impl RaftProfile {
         let mut all = [Self::Fast, Self::Slow].into_iter();
         all.find(|one| one.name().eq_ignore_ascii_case(text))
             .ok_or_else(|| "expected fast or slow".to_owned())
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum NodeFailover {
+    #[default]
+    Fast,
+    Upstream,
+}
+
+impl NodeFailover {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        match text.to_ascii_lowercase().as_str() {
+            "fast" => Ok(Self::Fast),
+            "upstream" => Ok(Self::Upstream),
+            _ => Err("expected fast or upstream".to_owned()),
+        }
     }
 }
 

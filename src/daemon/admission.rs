@@ -3,12 +3,24 @@
 use std::path::Path;
 
 use anyhow::Context;
-use sampan_apiserver::admission::Configuration;
+use sampan_apiserver::admission::{Configuration, DefaultTolerationSeconds};
 use sampan_config::Settings;
+use sampan_config::settings::NodeFailover;
 use sampan_util::file;
 
 /// Read at the start, and by `--check`.
 pub(crate) fn configuration(settings: &Settings) -> anyhow::Result<Configuration> {
+    let mut configuration = from_file(settings)?;
+    let arguments = &settings.apiserver.admission;
+    configuration.tolerations = DefaultTolerationSeconds {
+        not_ready: arguments.not_ready_toleration_seconds,
+        unreachable: arguments.unreachable_toleration_seconds,
+        is_fast: settings.node_failover == NodeFailover::Fast,
+    };
+    Ok(configuration)
+}
+
+fn from_file(settings: &Settings) -> anyhow::Result<Configuration> {
     let Some(path) = &settings.apiserver.admission.configuration_file else {
         return Ok(Configuration::default());
     };

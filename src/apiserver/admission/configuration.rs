@@ -16,6 +16,8 @@ pub struct Configuration {
     pub(super) pod_security: pod_security::Configuration,
     /// What needs a ResourceQuota that covers it.
     pub(super) limited: Vec<Limited>,
+    /// From the server's options, not from the file.
+    pub tolerations: super::DefaultTolerationSeconds,
 }
 
 #[derive(Default, Deserialize)]

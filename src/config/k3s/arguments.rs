@@ -41,7 +41,6 @@ const FEATURE_GATES: Rule = any(
     "feature-gates",
     Refused("feature gates are set with --kube-apiserver-arg=feature-gates"),
 );
-const TOLERATION: Verdict = Refused("the default is fixed; set tolerationSeconds in the Pods");
 
 #[rustfmt::skip]
 pub static API_SERVER: &[Rule] = &[
@@ -49,8 +48,6 @@ pub static API_SERVER: &[Rule] = &[
     when("allow-privileged", ON, Refused("restrict privileged Pods with Pod Security admission")),
     any("audit-webhook-batch-initial-backoff", Refused("use audit-webhook-initial-backoff")),
     any("bind-address", Refused("use --bind-address")),
-    when("default-not-ready-toleration-seconds", &[("300", ALREADY)], TOLERATION),
-    when("default-unreachable-toleration-seconds", &[("300", ALREADY)], TOLERATION),
     when("enable-admission-plugins", &[("NodeRestriction", ALREADY)], Refused("NodeRestriction and upstream's default plugins are always enabled, and there are no others; remove the argument")),
     any("etcd-servers", Refused("there is no etcd; remove the argument to use the built-in SQLite")),
     PROFILING,

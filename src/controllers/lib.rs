@@ -166,6 +166,8 @@ pub const CONTROLLERS: &[Entry] = &[
     entry::<DeviceTaintController>(),
 ];
 
+pub const DEFAULT_NODE_GRACE_PERIOD: Duration = Duration::from_secs(50);
+
 /// What controllers need to know about the cluster.
 #[derive(Clone)]
 pub struct Settings {
@@ -191,6 +193,10 @@ pub struct Settings {
     pub is_server: noderole::IsServer,
     /// A node that was silent for so long is no longer Ready.
     pub node_grace_period: Duration,
+    /// Machines that are known to be gone, which need not wait for the grace period.
+    pub lost_nodes: Option<nodelifecycle::LostNodes>,
+    /// Whether Pods have short default tolerations, which must not count when most nodes fall silent at once.
+    pub has_short_tolerations: bool,
 }
 
 impl Settings {
@@ -207,7 +213,9 @@ impl Settings {
             cluster_cidrs,
             node_mask_v4: 24,
             node_mask_v6: 64,
-            node_grace_period: Duration::from_secs(50),
+            node_grace_period: DEFAULT_NODE_GRACE_PERIOD,
+            lost_nodes: None,
+            has_short_tolerations: false,
         }
     }
 }

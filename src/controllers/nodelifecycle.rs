@@ -4,8 +4,10 @@
 //! measured on this machine's clock, so that clocks of nodes do not matter. A node that was silent
 //! for the grace period gets the Unknown conditions; conditions become taints; while most of the
 //! cluster is down nobody is evicted, for the fault is then more likely here.
+//! A node whose machine is known to be gone does not wait for the grace period.
 
 mod health;
+mod heartbeats;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,9 +17,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
 use sampan_client::{Change, Lister, ObjectKey};
-use sampan_util::Clock;
+use sampan_util::{Clock, task};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::heartbeats::Heartbeats;
 use crate::runtime::{Controller, Plan, Watches};
 use crate::{Settings, owner, pods};
 
@@ -25,28 +29,8 @@ const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// A node that has never reported anything may take so long.
 const STARTUP_GRACE: Duration = Duration::from_secs(60);
 
-/// When each node gave its last sign of life, by a clock that nobody can set.
-#[derive(Clone, Default)]
-struct Heartbeats(Arc<Mutex<HashMap<String, Instant>>>);
-
-impl Heartbeats {
-    fn beat(&self, node: &str) {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        table.insert(node.to_owned(), Instant::now());
-    }
-
-    fn forget(&self, node: &str) {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        table.remove(node);
-    }
-
-    /// A node seen for the first time counts from now.
-    fn last(&self, node: &str, now: Timestamp) -> Timestamp {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let last = table.entry(node.to_owned()).or_insert_with(Instant::now);
-        pods::dated(*last, now)
-    }
-}
+/// By node name: when a machine that is gone was last heard.
+pub type LostNodes = watch::Receiver<BTreeMap<String, Instant>>;
 
 /// Which nodes there are in each zone, and which are unwell: followed, for to count them at each look would take the square
 /// of their number.
@@ -153,6 +137,8 @@ pub struct NodeLifecycleController {
     known: Mutex<HashMap<String, Arc<Node>>>,
     clock: Clock,
     grace: Duration,
+    lost: Option<LostNodes>,
+    has_short_tolerations: bool,
 }
 
 /// Whether a node is seen for the first or for the last time.
@@ -168,6 +154,10 @@ pub struct Observed {
     pub(crate) node: Arc<Node>,
     pub(crate) last_beat: Timestamp,
     pub(crate) grace: Duration,
+    /// Its machine is gone.
+    pub(crate) is_lost: bool,
+    /// It fell silent together with most other nodes, and is not to lose its Pods for this long.
+    pub(crate) eviction_delay: Option<Duration>,
     /// Pods on a silent node that still claim to be ready.
     pub(crate) ready_pods: Vec<Arc<Pod>>,
     /// So much of the cluster is unwell that nobody is to be evicted.
@@ -207,7 +197,19 @@ impl Controller for NodeLifecycleController {
         });
         let (all, beats) = (nodes.clone(), heartbeats.clone());
         watches.mapped::<Lease>(move |change| keys_of_lease(change, &all, &beats));
+        if let Some(mut lost) = settings.lost_nodes.clone() {
+            let queue = watches.queue();
+            drop(task::spawn("lost-nodes", async move {
+                while lost.changed().await.is_ok() {
+                    for node in lost.borrow().keys() {
+                        queue.add(ObjectKey::cluster(node.clone()));
+                    }
+                }
+            }));
+        }
         Self {
+            lost: settings.lost_nodes.clone(),
+            has_short_tolerations: settings.has_short_tolerations,
             pods: watches.reads::<Pod>(),
             nodes,
             heartbeats,
@@ -227,7 +229,15 @@ impl Controller for NodeLifecycleController {
         } else {
             Vec::new()
         };
+        let last_heard = self.lost.as_ref();
+        let last_heard = last_heard.and_then(|lost| lost.borrow().get(&key.name).copied());
+        let is_lost = last_heard.is_some_and(|at| !self.heartbeats.contradict(&key.name, at));
+        let may_delay = self.has_short_tolerations && !is_lost;
         Some(Observed {
+            is_lost,
+            eviction_delay: may_delay
+                .then(|| self.heartbeats.eviction_delay(&key.name))
+                .flatten(),
             presence,
             grace: self.grace_of(&node),
             last_beat,
@@ -292,7 +302,7 @@ fn note_beat(change: &Change<Node>, heartbeats: &Heartbeats) {
     let beat = |node: &Node| ready(node).and_then(|ready| ready.last_heartbeat_time.clone());
     match change {
         Change::Deleted(_) => heartbeats.forget(name),
-        Change::Applied { old: None, .. } => heartbeats.beat(name),
+        Change::Applied { old: None, .. } => heartbeats.first_seen(name),
         Change::Applied {
             old: Some(old),
             new,
@@ -317,14 +327,17 @@ fn keys_of_lease(
     nodes: &Lister<Node>,
     heartbeats: &Heartbeats,
 ) -> Vec<ObjectKey> {
-    let Change::Applied { new, .. } = change else {
+    let Change::Applied { old, new } = change else {
         return Vec::new();
     };
     if new.metadata.namespace.as_deref() != Some(LEASE_NAMESPACE) {
         return Vec::new();
     }
     let name = new.metadata.name.clone().unwrap_or_default();
-    heartbeats.beat(&name);
+    match old {
+        Some(old) if old.spec != new.spec => heartbeats.beat(&name),
+        _ => heartbeats.first_seen(&name),
+    }
     match nodes.get(None, &name) {
         Some(node) if !is_ready(&node) => vec![ObjectKey::cluster(name)],
         _ => Vec::new(),

@@ -12,6 +12,7 @@ mod controllers;
 mod disable;
 mod dns;
 mod endpoint;
+mod failover;
 mod helm;
 mod images;
 mod ingress;
@@ -48,6 +49,7 @@ use crate::server::ServerHost;
 static COMPONENTS: &[Component] = &[
     certificates::COMPONENT,
     backup::COMPONENT,
+    failover::COMPONENT,
     controllers::COMPONENT,
     scheduler::COMPONENT,
     runtime::COMPONENT,

@@ -1,5 +1,7 @@
 //! What one node's health asks for. Pure.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -12,6 +14,8 @@ use crate::{json, owner, pods};
 
 /// Conditions that a silent node can no longer vouch for.
 const VOUCHED: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
+
+const DELAY_RECHECK: Duration = Duration::from_secs(10);
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
@@ -43,7 +47,7 @@ pub(super) fn plan(observed: &Observed, now: Timestamp) -> Plan {
         return plan;
     }
     let silence = pods::until(observed.last_beat, now);
-    let is_silent = silence >= observed.grace;
+    let is_silent = observed.is_lost || silence >= observed.grace;
     if is_silent {
         // What a node says of itself its kubelet tells.
         if ready(node).is_some_and(|ready| ready.status == "True") {
@@ -53,6 +57,10 @@ pub(super) fn plan(observed: &Observed, now: Timestamp) -> Plan {
                 .push(EventNote::normal(node, "NodeNotReady", message));
         }
         plan.actions.extend(mark_unknown(node, now));
+        if let Some(delay) = observed.eviction_delay {
+            // The others may come back.
+            plan.requeue_within(delay.min(DELAY_RECHECK));
+        }
     } else {
         plan.requeue_within(observed.grace - silence);
     }
@@ -172,6 +180,7 @@ fn eviction_taint(
     match observed.disrupted {
         Disruption::Full => None,
         Disruption::Partial if !announced => None,
+        _ if observed.eviction_delay.is_some() && !announced => None,
         _ => Some((key, "NoExecute")),
     }
 }

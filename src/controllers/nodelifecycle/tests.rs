@@ -19,6 +19,8 @@ fn observed(node: Node, last_beat: i64) -> Observed {
         node: Arc::new(node),
         last_beat: at(last_beat),
         grace: Duration::from_secs(40),
+        is_lost: false,
+        eviction_delay: None,
         ready_pods: Vec::new(),
         disrupted: Disruption::None,
     }
@@ -60,6 +62,28 @@ fn a_silent_node_becomes_unknown_and_is_tainted() {
         "{lines:?}"
     );
     assert_eq!(plan.events[0].reason, "NodeNotReady");
+}
+
+#[test]
+fn a_lost_machine_does_not_wait_for_its_grace() {
+    let mut observed = observed(node("True", json!(null)), 95);
+    observed.is_lost = true;
+    let lines = plan(&observed).lines();
+    assert!(lines[0].contains("NodeStatusUnknown"), "{lines:?}");
+    assert!(lines[1].contains("NoExecute"), "{lines:?}");
+}
+
+#[test]
+fn a_delayed_eviction_leaves_only_the_scheduling_taint() {
+    let mut observed = observed(node("True", json!(null)), 0);
+    observed.eviction_delay = Some(Duration::from_secs(5));
+    let plan = plan(&observed);
+    let taints = &plan.lines()[1];
+    assert!(
+        taints.contains("NoSchedule") && !taints.contains("NoExecute"),
+        "{taints}"
+    );
+    assert_eq!(plan.requeue_after, Some(Duration::from_secs(5)));
 }
 
 #[test]

@@ -120,6 +120,11 @@ impl<'a> Watches<'a> {
         self.views
     }
 
+    /// For news that does not come from the API.
+    pub(crate) fn queue(&self) -> Queue<ObjectKey> {
+        self.queue.clone()
+    }
+
     /// Objects that are looked at, whose changes concern nobody.
     pub fn reads<K: Resource>(&mut self) -> Lister<K> {
         self.reads_with(ListParams::default())

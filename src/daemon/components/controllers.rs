@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use sampan_api::UserInfo;
-use sampan_config::settings::{NODE_PREFIX_V4, NODE_PREFIX_V6};
+use sampan_config::settings::{NODE_PREFIX_V4, NODE_PREFIX_V6, NodeFailover};
 use sampan_controllers::csr::Authorities;
+use tokio::sync::watch;
 
 use super::{Component, Context, Disable, HealthEndpoint, Identity, Instance, Pages, Role};
 use crate::server::{CONTROLLER_MANAGER, ServerHost};
@@ -30,7 +31,12 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
     let settings = settings(&context.host);
     let metrics = settings.metrics.clone();
     let instance = Instance::new(move |stop| {
-        let (reader, settings) = (reader.clone(), settings.clone());
+        let (reader, mut settings) = (reader.clone(), settings.clone());
+        let (detector, lost) = (
+            super::failover::detector(&context.host),
+            watch::Sender::default(),
+        );
+        settings.lost_nodes = Some(lost.subscribe());
         let (plane, fence) = (Arc::clone(&context.host.plane), context.fence.clone());
         context.publish_lease(reader.clone(), stop.clone());
         let client_of = move |name: &str| {
@@ -41,8 +47,16 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
             plane.fenced_client(user, fence.clone())
         };
         async move {
-            sampan_controllers::run(reader, client_of, settings, stop).await;
-            Ok(())
+            let detect = async {
+                match detector {
+                    Some(detector) => detector.run(lost).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = sampan_controllers::run(reader, client_of, settings, stop) => Ok(()),
+                never = detect => match never {},
+            }
         }
     });
     Ok(Some(instance.with_metrics(move |out| metrics.measure(out))))
@@ -77,6 +91,7 @@ fn settings(host: &ServerHost) -> sampan_controllers::Settings {
     if let Some(period) = host.settings.node_monitor_grace_period {
         settings.node_grace_period = period;
     }
+    settings.has_short_tolerations = host.settings.node_failover == NodeFailover::Fast;
     settings.token_signer = Some(pki.token_signer.clone());
     settings
 }

@@ -12,6 +12,10 @@ use serde_json::json;
 
 use crate::{Error, ListParams, ObjectKey, Patch, Reconciler};
 
+/// From the service load balancer to the node's proxy: for each port, such as `TCP/80`, the machine's addresses beside the
+/// Node's at which it is free.
+pub const OTHER_ADDRESSES_ANNOTATION: &str = "sampan.io/load-balancer-other-addresses";
+
 pub fn is_ready(node: &Node) -> bool {
     let conditions = node.status.iter().flat_map(|status| &status.conditions);
     conditions

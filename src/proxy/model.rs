@@ -10,10 +10,11 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node as ApiNode, NodeAddress, Service, ServicePort as ApiPort};
 use k8s_openapi::api::discovery::v1::{Endpoint as ApiEndpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::nodes;
 use sampan_netlink::nft::Family;
 use sampan_netlink::nft::build::{SCTP, TCP, UDP};
 
-use crate::settings::{Node, Place};
+use crate::settings::{Node, OtherAddresses, Place};
 
 /// Whose slice it is.
 pub const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -158,10 +159,30 @@ pub fn ports_on(service: &Service, node: &Node) -> Vec<ServicePort> {
     let mut ports = service_ports(service, node.family);
     let is_outside = |ip: &IpAddr| !node.service_cidrs.iter().any(|cidr| cidr.contains(ip));
     for port in &mut ports {
+        add_other_addresses(port, &node.other_addresses);
         port.external_ips.retain(is_outside);
         port.load_balancer_ips.retain(is_outside);
     }
     ports
+}
+
+fn add_other_addresses(port: &mut ServicePort, others: &OtherAddresses) {
+    let ips = &mut port.load_balancer_ips;
+    if !ips.iter().any(|ip| others.of_node.contains(ip)) {
+        return;
+    }
+    let is_this_port = |name: &str| {
+        name.split_once('/').is_some_and(|(protocol, number)| {
+            protocol_number(Some(protocol)) == Some(port.protocol)
+                && number.parse() == Ok(port.port)
+        })
+    };
+    let named = others.by_port.iter().filter(|(name, _)| is_this_port(name));
+    for ip in named.flat_map(|(_, addresses)| addresses) {
+        if ip.is_ipv4() == port.cluster_ip.is_ipv4() && !ips.contains(ip) {
+            ips.push(*ip);
+        }
+    }
 }
 
 /// The ports that this proxy serves; none for headless Services and those of other proxies.
@@ -297,10 +318,42 @@ pub struct Backed {
 pub fn backed_ports(service: &Service, slices: &[Arc<EndpointSlice>], node: &Node) -> Vec<Backed> {
     let ports = ports_on(service, node).into_iter();
     let backed = ports.map(|port| Backed {
-        endpoints: endpoints(slices, &port, node.family, &node.name),
+        endpoints: without_silent(
+            endpoints(slices, &port, node.family, &node.name),
+            slices,
+            node,
+        ),
         port,
     });
     backed.collect()
+}
+
+/// Leaves out the endpoints on machines that do not answer, as long as a ready one remains.
+fn without_silent(
+    mut endpoints: Vec<Endpoint>,
+    slices: &[Arc<EndpointSlice>],
+    node: &Node,
+) -> Vec<Endpoint> {
+    if node.silent_nodes.is_empty() {
+        return endpoints;
+    }
+    let all = slices
+        .iter()
+        .flat_map(|slice| slice.endpoints.iter().flatten());
+    let silent = all.filter(|one| {
+        one.node_name
+            .as_ref()
+            .is_some_and(|name| node.silent_nodes.contains(name))
+    });
+    let silent: Vec<IpAddr> = silent
+        .flat_map(|one| &one.addresses)
+        .filter_map(|text| text.parse().ok())
+        .collect();
+    let answers = |endpoint: &Endpoint| !silent.contains(&endpoint.address);
+    if endpoints.iter().any(|one| one.ready && answers(one)) {
+        endpoints.retain(answers);
+    }
+    endpoints
 }
 
 /// The endpoints behind one port, from all slices of its Service, each (address, port) once.
@@ -367,10 +420,15 @@ pub fn place(node: &ApiNode) -> Place {
     let spec = node.spec.as_ref();
     let pod_cidrs = spec.and_then(|spec| spec.pod_cidrs.as_ref());
     let pod_cidrs = pod_cidrs.into_iter().flatten();
+    let others = nodes::annotation(&node.metadata, nodes::OTHER_ADDRESSES_ANNOTATION);
     Place {
         zone: labels.and_then(|labels| labels.get(LABEL_ZONE)).cloned(),
         pod_cidrs: pod_cidrs.filter_map(|text| text.parse().ok()).collect(),
-        service_cidrs: Vec::new(),
+        other_addresses: OtherAddresses {
+            of_node: node_addresses(node),
+            by_port: serde_json::from_str(others.unwrap_or_default()).unwrap_or_default(),
+        },
+        ..Place::default()
     }
 }
 
@@ -448,6 +506,54 @@ mod tests {
         assert!(v4[0].external_local && !v4[0].internal_local);
         let v6 = service_ports(&service, Family::Ip6);
         assert_eq!(v6[0].cluster_ip, "fd00::9".parse::<IpAddr>().unwrap());
+    }
+
+    fn node(place: &Place) -> Node {
+        crate::Settings::new("n1").node(Family::Ip, place)
+    }
+
+    #[test]
+    fn endpoints_on_silent_machines_are_left_out_while_others_remain() {
+        let service = service(json!({"clusterIP": "10.43.0.9", "ports": [{"port": 80}]}));
+        let slice = json!({"metadata": {}, "addressType": "IPv4", "ports": [{"port": 8080}], "endpoints": [
+            {"addresses": ["10.42.2.2"], "nodeName": "n2"},
+            {"addresses": ["10.42.3.2"], "nodeName": "n3"},
+            {"addresses": ["10.42.4.2"], "nodeName": "n4", "conditions": {"ready": false}}]});
+        let slices = [Arc::new(serde_json::from_value(slice).unwrap())];
+        let ready = |silent: &[&str]| {
+            let silent_nodes = silent.iter().map(ToString::to_string).collect();
+            let node = node(&Place {
+                silent_nodes,
+                ..Place::default()
+            });
+            let all = backed_ports(&service, &slices, &node).remove(0).endpoints;
+            let ready = all.iter().filter(|one| one.ready);
+            ready.map(|one| one.address.to_string()).collect::<Vec<_>>()
+        };
+        assert_eq!(ready(&["n2"]), ["10.42.3.2"]);
+        assert_eq!(ready(&["n2", "n3"]), ["10.42.2.2", "10.42.3.2"]);
+    }
+
+    #[test]
+    fn a_load_balancer_at_the_nodes_address_answers_at_its_other_addresses() {
+        let ports = json!([{"port": 53}, {"port": 53, "protocol": "UDP"}]);
+        let service =
+            service(json!({"type": "LoadBalancer", "clusterIP": "10.43.0.9", "ports": ports}));
+        let counts = |own: &str| {
+            let others = json!({"UDP/53": ["192.0.2.7", "2001:db8::7"]}).to_string();
+            let own = json!({"metadata": {"annotations": {nodes::OTHER_ADDRESSES_ANNOTATION: others}},
+                "status": {"addresses": [{"type": "InternalIP", "address": own}]}});
+            let ports = ports_on(
+                &service,
+                &node(&place(&serde_json::from_value(own).unwrap())),
+            );
+            ports
+                .iter()
+                .map(|port| port.load_balancer_ips.len())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(counts("203.0.113.1"), [1, 2]);
+        assert_eq!(counts("203.0.113.9"), [1, 1]);
     }
 
     #[test]

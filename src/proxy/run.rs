@@ -5,6 +5,7 @@
 
 mod kernel;
 mod observe;
+mod silent;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -17,6 +18,7 @@ use sampan_client::{Informers, Lister};
 use sampan_host::{Change as HostChange, Journal};
 use sampan_netlink::{Group, Monitor, Protocol, nft};
 use sampan_util::{Backoff, Shutdown};
+use tokio::sync::watch;
 
 use crate::health::{self, Checks, Health};
 use crate::settings::{Place, Settings};
@@ -43,12 +45,14 @@ pub enum Error {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// Keeps the node's rules true to the API until shutdown. The rules stay when it ends.
+/// Keeps the node's rules true to the API until shutdown. The rules stay when it ends. `offline` says whether the node
+/// has no working server.
 pub async fn run(
     settings: Settings,
     informers: &Informers,
     journal: &Journal,
     health: Health,
+    offline: watch::Receiver<bool>,
     shutdown: Shutdown,
 ) -> Result<(), Error> {
     let observed = Observed::new(
@@ -71,7 +75,17 @@ pub async fn run(
     record_tables(&settings, journal)?;
     let checks = health::serve_checks(health.clone(), shutdown.clone());
     sampan_util::task::spawn("health-check-ports", checks);
-    Loop {
+    let (silent, silent_nodes) = watch::channel(BTreeSet::new());
+    let prober = silent::Prober {
+        own_node: settings.node_name.clone(),
+        nodes: node.clone(),
+        slices: informers.lister(),
+        offline,
+        silent,
+        pending: pending.clone(),
+    };
+    let sync = Loop {
+        silent_nodes,
         kernel: Some(Kernel::open(&settings)?),
         monitor: open_monitor(),
         settings,
@@ -82,9 +96,11 @@ pub async fn run(
         health,
         journal: journal.clone(),
         failures: 0,
+    };
+    tokio::select! {
+        ended = sync.run(&shutdown) => ended,
+        never = prober.run() => match never {},
     }
-    .run(&shutdown)
-    .await
 }
 
 struct Loop {
@@ -93,6 +109,7 @@ struct Loop {
     pending: Pending,
     node: Lister<ApiNode>,
     service_cidrs: Lister<ServiceCIDR>,
+    silent_nodes: watch::Receiver<BTreeSet<String>>,
     health: Health,
     journal: Journal,
     kernel: Option<Kernel>,
@@ -125,6 +142,7 @@ impl Loop {
         let node = self.node.get(None, &self.settings.node_name);
         Place {
             service_cidrs: self.further_ranges(),
+            silent_nodes: self.silent_nodes.borrow().clone(),
             ..node.map(|node| model::place(&node)).unwrap_or_default()
         }
     }

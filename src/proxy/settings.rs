@@ -1,5 +1,6 @@
 //! What the proxy is told about its node and cluster.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -103,6 +104,8 @@ impl Settings {
             cluster_cidrs: networks(&self.cluster_cidrs),
             service_cidrs: networks(&[&self.service_cidrs[..], &place.service_cidrs].concat()),
             masquerade_bit: self.masquerade_bit,
+            silent_nodes: place.silent_nodes.clone(),
+            other_addresses: place.other_addresses.clone(),
         }
     }
 }
@@ -114,6 +117,18 @@ pub struct Place {
     pub pod_cidrs: Vec<IpNet>,
     /// The ranges of ServiceCIDRs, beyond those in the [`Settings`].
     pub service_cidrs: Vec<IpNet>,
+    /// Nodes whose machines do not answer while there is no API to say so.
+    pub silent_nodes: BTreeSet<String>,
+    pub other_addresses: OtherAddresses,
+}
+
+/// Where a LoadBalancer Service that has one of this node's addresses answers too.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct OtherAddresses {
+    /// Those in the Node's status.
+    pub of_node: Vec<IpAddr>,
+    /// By a port such as `TCP/80`: the machine's other addresses at which it is free.
+    pub by_port: BTreeMap<String, Vec<IpAddr>>,
 }
 
 /// One node as seen by one address family.
@@ -128,4 +143,6 @@ pub struct Node {
     pub pod_cidrs: Vec<IpNet>,
     pub service_cidrs: Vec<IpNet>,
     pub masquerade_bit: u32,
+    pub silent_nodes: BTreeSet<String>,
+    pub other_addresses: OtherAddresses,
 }

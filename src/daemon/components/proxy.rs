@@ -13,7 +13,7 @@ use super::launch::together;
 use super::{
     Cleanup, Component, Context, Disable, HealthEndpoint, Identity, Instance, Pages, Role,
 };
-use super::{endpoint, network};
+use super::{endpoint, failover, network};
 use crate::agent::NodeHost;
 use crate::parts::report_errors;
 
@@ -67,7 +67,15 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
             let errors = report_errors(&node.parts, COMPONENT.name, health.subscribe(), |state| {
                 state.error.clone()
             });
-            let run = sampan_proxy::run(settings, &informers, &journal, health, stop.clone());
+            let offline = failover::offline(&node, &stop);
+            let run = sampan_proxy::run(
+                settings,
+                &informers,
+                &journal,
+                health,
+                offline,
+                stop.clone(),
+            );
             tokio::select! {
                 result = together(&stop, run.map(|end| end.context("service proxy")), pages) => result,
                 never = errors => match never {},

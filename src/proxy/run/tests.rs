@@ -64,7 +64,17 @@ async fn follow() {
     let task = {
         let (settings, health, shutdown) = (settings.clone(), health.clone(), shutdown.clone());
         let (informers, journal) = (informers.clone(), journal.clone());
-        tokio::spawn(async move { run(settings, &informers, &journal, health, shutdown).await })
+        tokio::spawn(async move {
+            run(
+                settings,
+                &informers,
+                &journal,
+                health,
+                watch::channel(false).1,
+                shutdown,
+            )
+            .await
+        })
     };
     let reached = |n| size(&settings, "service-ips") == n;
     let refused = |n| size(&settings, "no-endpoint-services") == n;
@@ -138,7 +148,17 @@ async fn further_ranges() {
     let api = slice("kubernetes", "198.51.100.1");
     client.create(&api).await.unwrap();
     let reports = health.clone();
-    tokio::spawn(async move { run(settings, &informers, &journal, reports, shutdown).await });
+    tokio::spawn(async move {
+        run(
+            settings,
+            &informers,
+            &journal,
+            reports,
+            watch::channel(false).1,
+            shutdown,
+        )
+        .await
+    });
     let rules = || {
         let all = Connection::open().unwrap().rules().unwrap();
         all.iter()

@@ -1,0 +1,110 @@
+//! Without an API nobody takes a dead machine's endpoints out of the EndpointSlices, so the proxy finds such machines itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use sampan_client::Lister;
+use sampan_net::liveness::probe;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::observe::Pending;
+use crate::model;
+
+const KUBELET_PORT: u16 = 10250;
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(400);
+const ATTEMPTS: u32 = 4;
+const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+/// A control plane that is back needs up to 50 s to find the same machines.
+const HANDOVER: Duration = Duration::from_secs(60);
+
+pub(super) struct Prober {
+    pub(super) own_node: String,
+    pub(super) nodes: Lister<Node>,
+    pub(super) slices: Lister<EndpointSlice>,
+    /// Whether this node has no working server.
+    pub(super) offline: watch::Receiver<bool>,
+    pub(super) silent: watch::Sender<BTreeSet<String>>,
+    pub(super) pending: Pending,
+}
+
+impl Prober {
+    pub(super) async fn run(mut self) -> Infallible {
+        let mut offline_at = Instant::now();
+        loop {
+            let mut targets = BTreeMap::new();
+            if *self.offline.borrow() {
+                offline_at = Instant::now();
+                targets = self.targets();
+            } else if self.silent.borrow().is_empty() {
+                if self.offline.wait_for(|is| *is).await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+                continue;
+            } else if offline_at.elapsed() < HANDOVER {
+                targets = self.targets();
+                targets.retain(|node, _| self.silent.borrow().contains(node));
+            }
+            let check = async |(node, sockets): (String, Vec<SocketAddr>)| {
+                (!answers(&sockets).await).then_some(node)
+            };
+            let checked = join_all(targets.into_iter().map(check)).await;
+            let silent: BTreeSet<String> = checked.into_iter().flatten().collect();
+            if silent != *self.silent.borrow() {
+                tracing::info!(nodes = ?silent, "leaving out the endpoints on machines that do not answer");
+                self.silent.send_replace(silent);
+                self.pending.add_all();
+            }
+            sleep(ROUND_INTERVAL).await;
+        }
+    }
+
+    /// For each other node with a ready endpoint: its kubelet, then one of its Pods, as a firewall may hide the kubelet.
+    fn targets(&self) -> BTreeMap<String, Vec<SocketAddr>> {
+        let mut pods: BTreeMap<String, Option<SocketAddr>> = BTreeMap::new();
+        for slice in self.slices.list(None) {
+            let mut ports = slice.ports.iter().flatten();
+            let tcp = ports.find(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"));
+            let port = tcp.and_then(|port| u16::try_from(port.port?).ok());
+            for endpoint in slice.endpoints.iter().flatten() {
+                let is_ready = endpoint.conditions.as_ref().and_then(|c| c.ready) != Some(false);
+                let node = endpoint.node_name.as_ref();
+                if let Some(node) = node.filter(|node| is_ready && **node != self.own_node) {
+                    let ip = endpoint.addresses.first();
+                    let ip = ip.and_then(|text| text.parse::<IpAddr>().ok());
+                    let known = pods.entry(node.clone()).or_default();
+                    *known = known.or(ip.zip(port).map(SocketAddr::from));
+                }
+            }
+        }
+        let with_kubelet = |(name, pod): (String, Option<SocketAddr>)| {
+            let node = self.nodes.get(None, &name)?;
+            let ip = *model::node_addresses(&node).first()?;
+            let kubelet = SocketAddr::new(ip, KUBELET_PORT);
+            Some((name, std::iter::once(kubelet).chain(pod).collect()))
+        };
+        pods.into_iter().filter_map(with_kubelet).collect()
+    }
+}
+
+/// Only the first socket is tried at first, so that a Pod sees no probe while its node answers.
+async fn answers(sockets: &[SocketAddr]) -> bool {
+    let attempts = (0..ATTEMPTS).flat_map(|attempt| {
+        let tried = if attempt == 0 { 1 } else { sockets.len() };
+        sockets.iter().take(tried).map(move |socket| {
+            Box::pin(async move {
+                sleep(attempt * ATTEMPT_INTERVAL).await;
+                probe(*socket).await.ok_or(())
+            })
+        })
+    });
+    let attempts: Vec<_> = attempts.collect();
+    let first = timeout(ROUND_TIMEOUT, futures_util::future::select_ok(attempts));
+    matches!(first.await, Ok(Ok(_)))
+}

@@ -13,62 +13,125 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use sampan_util::Shutdown;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use self::election::{Action, Election};
-use self::frame::Heard;
+use self::frame::{Heard, Mac};
 use self::socket::LinkSocket;
 
 const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
-/// Stands for `address` until `stop`.
-pub(crate) async fn run(address: IpAddr, node_ips: Vec<IpAddr>, stop: Shutdown) {
-    let retrying = async {
-        let mut logged = String::new();
-        loop {
-            let Err(error) = stand(address, &node_ips).await;
-            if logged != error.to_string() {
-                logged = error.to_string();
-                tracing::warn!(%address, %error, "cannot announce the address; retrying");
-            }
-            tokio::time::sleep(REOPEN_DELAY).await;
-        }
-    };
-    tokio::select! {
-        () = stop.wait() => {}
-        () = retrying => {}
-    }
+/// What a node knows of an address for which it stands.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Status {
+    /// This node's MAC address on the link.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) mac: Option<String>,
+    /// That of the machine that last answered for the address, unless this node does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) holder: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) error: Option<String>,
 }
 
-async fn stand(address: IpAddr, node_ips: &[IpAddr]) -> io::Result<Infallible> {
-    let (socket, station) = LinkSocket::open(address, node_ips)?;
-    let mut election = Election::new(station.mac);
-    let mut ticks = tokio::time::interval(election::TICK);
-    // A pause of this process must not count as several unanswered probes.
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut buffer = [0; 128];
-    loop {
-        let was_holding = election.is_holding();
-        let action = tokio::select! {
-            _ = ticks.tick() => election.tick(),
-            length = socket.receive(&mut buffer) => match station.read(&buffer[..length?]) {
-                Some(Heard::Claim(mac)) => election.claimed_by(mac),
-                Some(Heard::Query(mac, ip)) if was_holding => {
-                    socket.send(&station.reply(mac, ip))?;
+pub(crate) struct Candidate {
+    pub(crate) address: IpAddr,
+    pub(crate) node_ips: Vec<IpAddr>,
+    /// Whether the node has no working server, so that its view of the endpoints goes stale.
+    pub(crate) offline: watch::Receiver<bool>,
+    /// Called with each new status.
+    pub(crate) report: Box<dyn Fn(Status) + Send + Sync>,
+}
+
+fn mac_text(mac: Mac) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+impl Candidate {
+    /// Stands for the address until `stop`.
+    pub(crate) async fn run(self, stop: Shutdown) {
+        let retrying = async {
+            let mut logged = String::new();
+            loop {
+                let Err(error) = self.stand().await;
+                if logged != error.to_string() {
+                    logged = error.to_string();
+                    tracing::warn!(address = %self.address, %error, "cannot announce the address; retrying");
+                    let error = Some(logged.clone());
+                    (self.report)(Status {
+                        error,
+                        ..Status::default()
+                    });
+                }
+                tokio::time::sleep(REOPEN_DELAY).await;
+            }
+        };
+        tokio::select! {
+            () = stop.wait() => {}
+            () = retrying => {}
+        }
+    }
+
+    async fn stand(&self) -> io::Result<Infallible> {
+        let address = self.address;
+        let (socket, mut station) = LinkSocket::open(address, &self.node_ips)?;
+        let mut election = Election::new(station.mac);
+        let mut ticks = tokio::time::interval(election::TICK);
+        // A pause of this process must not count as several unanswered probes.
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut buffer, mut holder, mut reported) = ([0; 128], None, None);
+        loop {
+            let received = tokio::select! {
+                _ = ticks.tick() => None,
+                length = socket.receive(&mut buffer) => match station.read(&buffer[..length?]) {
+                    None => continue,
+                    heard => heard,
+                },
+            };
+            let (was_holding, is_online) = (election.is_holding(), !*self.offline.borrow());
+            station.mac = socket.mac()?;
+            election.set_mac(station.mac);
+            election.set_online(is_online);
+            let action = match received {
+                None => election.tick(),
+                Some(Heard::Claim(mac)) => {
+                    holder = Some(mac);
+                    election.claimed_by(mac)
+                }
+                Some(Heard::OnlineProbe(..)) if !election.answers_online_probe() => None,
+                Some(Heard::Query(mac, ip) | Heard::OnlineProbe(mac, ip)) => {
+                    if was_holding {
+                        socket.send(&station.reply(mac, ip))?;
+                    }
                     None
                 }
-                _ => None,
-            },
-        };
-        match action {
-            Some(Action::Probe(mac)) => socket.send(&station.probe(mac))?,
-            Some(Action::Announce) => socket.send(&station.announcement())?,
-            None => {}
-        }
-        match (was_holding, election.is_holding()) {
-            (false, true) => tracing::info!(%address, "this node now answers for the address"),
-            (true, false) => tracing::info!(%address, "another machine answers for the address"),
-            _ => {}
+            };
+            match action {
+                Some(Action::Probe(mac)) => {
+                    socket.send(&station.probe(mac, is_online && !was_holding))?
+                }
+                Some(Action::Announce) => socket.send(&station.announcement())?,
+                Some(Action::Concede(mac)) => socket.send(&station.claim(mac))?,
+                None => {}
+            }
+            match (was_holding, election.is_holding()) {
+                (false, true) => tracing::info!(%address, "this node now answers for the address"),
+                (true, false) => {
+                    tracing::info!(%address, "another machine answers for the address")
+                }
+                _ => {}
+            }
+            holder = holder.filter(|_| !election.is_holding());
+            if reported.replace((station.mac, holder)) != Some((station.mac, holder)) {
+                (self.report)(Status {
+                    mac: Some(mac_text(station.mac)),
+                    holder: holder.map(mac_text),
+                    error: None,
+                });
+            }
         }
     }
 }

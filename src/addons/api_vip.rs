@@ -54,8 +54,15 @@ pub async fn run(
             }
         }
     };
+    let candidate = crate::announce::Candidate {
+        address: vip,
+        node_ips: vec![local],
+        // A server without a quorum does not stand at all.
+        offline: tokio::sync::watch::channel(false).1,
+        report: Box::new(drop),
+    };
     tokio::select! {
-        () = crate::announce::run(vip, vec![local], stop) => Ok(()),
+        () = candidate.run(stop) => Ok(()),
         failed = maintain => failed,
     }
 }

@@ -7,7 +7,9 @@ pub mod controller;
 mod listeners;
 pub mod node;
 mod node_addresses;
+mod other_addresses;
 mod pool;
+mod pool_health;
 #[cfg(test)]
 mod tests;
 
@@ -28,12 +30,17 @@ const FROM_NODES: &str = "NodeAddresses";
 const FROM_POOL: &str = "AddressPool";
 /// On a Node: its [`PortReport`].
 pub const REPORT_ANNOTATION: &str = "sampan.io/load-balancer-ports";
+/// On a Node: its [`PoolReport`].
+pub const POOL_ANNOTATION: &str = "sampan.io/load-balancer-pool";
 const ENABLE_LABEL: &str = "svccontroller.k3s.cattle.io/enablelb";
 const POOL_LABEL: &str = "svccontroller.k3s.cattle.io/lbpool";
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// For each wanted port, such as `TCP/22`: what holds it on the node, or `None` if it is free.
 type PortReport = BTreeMap<String, Option<String>>;
+
+/// The pool addresses for which a node stands.
+type PoolReport = BTreeMap<IpAddr, crate::announce::Status>;
 
 /// What a Service is to get.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -147,6 +154,24 @@ fn is_selected(node: &Node, service: &Service, nodes: &[Arc<Node>]) -> bool {
     label(&node.metadata, ENABLE_LABEL).map_or_else(|| !is_opt_in(), |value| value == "true")
         && label(&node.metadata, EXCLUDE_LABEL).is_none()
         && pool.is_none_or(|pool| label(&node.metadata, POOL_LABEL) == Some(pool))
+}
+
+/// The nodes that can carry the Service's pool address.
+async fn carriers(service: &Service, nodes: &[Arc<Node>], api: &Reconciler) -> BTreeSet<String> {
+    let with_endpoints = endpoint_nodes(service, api).await;
+    let selected = nodes
+        .iter()
+        .filter(|node| is_selected(node, service, nodes));
+    let names = selected.filter_map(|node| node.metadata.name.clone());
+    names
+        .filter(|name| with_endpoints.as_ref().is_none_or(|all| all.contains(name)))
+        .collect()
+}
+
+/// The nodes that can carry an address for all Services that share it. One that no node can serve does not take the others down.
+fn common_carriers<'a>(each: impl IntoIterator<Item = &'a BTreeSet<String>>) -> BTreeSet<String> {
+    let served = each.into_iter().filter(|nodes| !nodes.is_empty()).cloned();
+    served.reduce(|all, one| &all & &one).unwrap_or_default()
 }
 
 /// With `externalTrafficPolicy: Local`, the nodes that have a ready endpoint; `None` if any node can forward.

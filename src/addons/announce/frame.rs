@@ -18,9 +18,15 @@ const OVERRIDE: u8 = 0x20;
 const HOP_LIMIT: u8 = 255;
 const BROADCAST: Mac = [0xff; 6];
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+/// In the probes of a node that has a working server: as ARP's target hardware address, which receivers ignore, or as
+/// IPv6's flow label.
+const ONLINE_ARP: (usize, &[u8]) = (32, b"\x02ampan");
+const ONLINE_NDP: (usize, &[u8]) = (15, b"\x05\xa3\xba");
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Heard {
+    /// Like `Query`, from a node that has a working server and would take the address.
+    OnlineProbe(Mac, IpAddr),
     /// This machine asks who has the address.
     Query(Mac, IpAddr),
     /// This machine says that it has the address.
@@ -57,6 +63,25 @@ fn field<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
 
 impl Station {
     pub(super) fn read(&self, frame: &[u8]) -> Option<Heard> {
+        let (offset, mark) = self.online_mark();
+        let is_marked = frame
+            .get(offset..)
+            .is_some_and(|rest| rest.starts_with(mark));
+        match self.parse(frame)? {
+            Heard::Query(mac, ip) if is_marked => Some(Heard::OnlineProbe(mac, ip)),
+            heard => Some(heard),
+        }
+    }
+
+    fn online_mark(&self) -> (usize, &'static [u8]) {
+        if self.address.is_ipv4() {
+            ONLINE_ARP
+        } else {
+            ONLINE_NDP
+        }
+    }
+
+    fn parse(&self, frame: &[u8]) -> Option<Heard> {
         let mac = field(frame, 6).filter(|mac| *mac != self.mac)?;
         if self.address.is_ipv4() {
             (field(frame, 14)? == ARP_HEADER).then_some(())?;
@@ -78,7 +103,20 @@ impl Station {
     }
 
     /// Asks one machine, or all, who has the address.
-    pub(super) fn probe(&self, to: Option<Mac>) -> Vec<u8> {
+    pub(super) fn probe(&self, to: Option<Mac>, is_online: bool) -> Vec<u8> {
+        let (mut frame, (offset, mark)) = (self.query(to), self.online_mark());
+        if is_online {
+            frame[offset..offset + mark.len()].copy_from_slice(mark);
+        }
+        frame
+    }
+
+    /// An announcement that only one machine hears.
+    pub(super) fn claim(&self, to: Mac) -> Vec<u8> {
+        [&to[..], &self.announcement()[to.len()..]].concat()
+    }
+
+    fn query(&self, to: Option<Mac>) -> Vec<u8> {
         let IpAddr::V6(address) = self.address else {
             return self.arp(to.unwrap_or(BROADCAST), ARP_REQUEST, self.own, self.address);
         };
@@ -188,10 +226,18 @@ mod tests {
             };
             let (one, two, unrelated) = (station(1, 9), station(2, 9), station(3, 8));
             assert_eq!(
-                two.read(&one.probe(None)),
+                two.read(&one.probe(None, false)),
                 Some(Heard::Query(one.mac, one.own))
             );
-            for frame in [two.reply(one.mac, one.own), two.announcement()] {
+            assert_eq!(
+                two.read(&one.probe(None, true)),
+                Some(Heard::OnlineProbe(one.mac, one.own))
+            );
+            for frame in [
+                two.reply(one.mac, one.own),
+                two.announcement(),
+                two.claim(one.mac),
+            ] {
                 assert_eq!(one.read(&frame), Some(Heard::Claim(two.mac)));
                 assert_eq!((two.read(&frame), unrelated.read(&frame)), (None, None));
                 assert!((0..42).all(|length| one.read(&frame[..length]).is_none()));

@@ -70,6 +70,24 @@ impl LinkSocket {
         Ok((Self { fd, _membership }, station))
     }
 
+    /// The link's MAC address now: a bridge's or a bond's changes while the link stays up.
+    pub(super) fn mac(&self) -> io::Result<frame::Mac> {
+        // SAFETY: it consists of integers.
+        let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
+        let (value, mut length) = (
+            (&raw mut address).cast(),
+            size_of_val(&address) as libc::socklen_t,
+        );
+        // SAFETY: the pointer and the length are those of `address`, which outlives the call.
+        checked(unsafe { libc::getsockname(self.fd.as_raw_fd(), value, &raw mut length) })?;
+        let mac = address
+            .sll_addr
+            .first_chunk()
+            .filter(|_| address.sll_halen == 6);
+        mac.copied()
+            .ok_or_else(|| io::Error::other("its interface is gone"))
+    }
+
     pub(super) async fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = |fd: &OwnedFd| Ok(rustix::io::read(fd, &mut *buffer)?);
         self.fd.async_io(Interest::READABLE, read).await

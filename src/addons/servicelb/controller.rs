@@ -1,21 +1,28 @@
 //! The cluster's side: writes the addresses into the Services' status.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, PortStatus, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Recorder};
 use sampan_util::Shutdown;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::node_addresses::{self, Wish};
 use super::{
-    Assignment, CONDITION, FROM_NODES, FROM_POOL, condition, endpoint_nodes, entries,
+    Assignment, CONDITION, FROM_NODES, FROM_POOL, carriers, condition, endpoint_nodes, entries,
     external_addresses, has_our_addresses, is_load_balancer, is_managed, is_selected, listed, pool,
+    pool_health,
 };
 use crate::warnings::Warnings;
+
+/// Nodes report one after the other, so a problem counts only once it has lasted this long.
+const SETTLE: Duration = Duration::from_secs(3);
 
 #[derive(Clone)]
 pub struct Settings {
@@ -30,7 +37,11 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
     let api = Reconciler::new(client, stop);
     api.run(
         "servicelb-controller",
-        &mut Controller { settings, warnings },
+        &mut Controller {
+            settings,
+            warnings,
+            problems: BTreeMap::new(),
+        },
     )
     .await;
 }
@@ -46,6 +57,8 @@ pub async fn clean_up(client: &Client) -> Result<(), Error> {
 struct Controller {
     settings: Settings,
     warnings: Warnings,
+    /// Since when a pool address has had a problem.
+    problems: BTreeMap<IpAddr, Instant>,
 }
 
 fn matters(service: &Service) -> bool {
@@ -86,8 +99,44 @@ impl Reconcile for Controller {
 }
 
 impl Controller {
+    /// Adds a warning for each pool address that cannot work.
+    async fn check_pool(
+        &mut self,
+        managed: &[Arc<Service>],
+        assignments: &mut [Assignment],
+        nodes: &[Arc<Node>],
+        api: &Reconciler,
+    ) {
+        let mut users: BTreeMap<IpAddr, Vec<_>> = BTreeMap::new();
+        for (service, assignment) in managed.iter().zip(&*assignments) {
+            let name = ObjectKey::of(&service.metadata).to_string();
+            let user = (name, carriers(service, nodes, api).await);
+            for address in &assignment.addresses {
+                users.entry(*address).or_default().push(user.clone());
+            }
+        }
+        let earlier = std::mem::take(&mut self.problems);
+        for (address, users) in users {
+            let Some(problem) = pool_health::problem(address, &users, nodes) else {
+                continue;
+            };
+            let since = earlier.get(&address).copied().unwrap_or_else(Instant::now);
+            self.problems.insert(address, since);
+            if let Some(left) = SETTLE.checked_sub(since.elapsed()) {
+                api.again_after(left);
+                continue;
+            }
+            for assignment in assignments
+                .iter_mut()
+                .filter(|one| one.addresses.contains(&address))
+            {
+                assignment.warnings.push(problem.clone());
+            }
+        }
+    }
+
     async fn assign(
-        &self,
+        &mut self,
         managed: &[Arc<Service>],
         others: &[Arc<Service>],
         api: &Reconciler,
@@ -107,7 +156,10 @@ impl Controller {
             }
             node_addresses::assign(&wishes, others, &nodes, self.settings.ingress_annotation)
         } else {
-            pool::assign(&self.settings.pool, managed, others, &nodes)
+            let mut assignments = pool::assign(&self.settings.pool, managed, others, &nodes);
+            self.check_pool(managed, &mut assignments, &nodes, api)
+                .await;
+            assignments
         };
         for (service, assignment) in managed.iter().zip(&mut assignments) {
             if !nodes.is_empty() && !nodes.iter().any(|node| is_selected(node, service, &nodes)) {

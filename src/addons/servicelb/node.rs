@@ -9,12 +9,15 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use sampan_client::nodes::{self, OwnNode};
 use sampan_client::{Client, Error, Reconcile, Reconciler};
 use sampan_util::{Shutdown, task};
+use serde::Serialize;
+use tokio::sync::watch;
 
 use super::{
-    FROM_POOL, PortReport, REPORT_ANNOTATION, addresses, condition, endpoint_nodes,
-    is_load_balancer, is_managed, is_selected, listeners, port_name, ports,
+    FROM_POOL, POOL_ANNOTATION, PoolReport, PortReport, REPORT_ANNOTATION, addresses, carriers,
+    common_carriers, condition, is_load_balancer, is_managed, listeners, other_addresses,
+    port_name, ports,
 };
-use crate::announce;
+use crate::announce::{Candidate, Status};
 
 /// The kernel sends no event when a process starts or stops listening.
 const RECHECK: Duration = Duration::from_secs(30);
@@ -27,6 +30,8 @@ pub struct Settings {
     pub node_ips: Vec<IpAddr>,
     /// Acts as the node.
     pub node_client: Client,
+    /// Whether the node has no working server.
+    pub offline: watch::Receiver<bool>,
 }
 
 pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
@@ -34,6 +39,8 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
     let mut agent = Agent {
         node: OwnNode::new(&settings.node_name, api.with_client(settings.node_client)),
         node_ips: settings.node_ips,
+        offline: settings.offline,
+        follows_addresses: false,
         owners: HashMap::new(),
         announced: BTreeMap::new(),
         stop,
@@ -44,15 +51,18 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
 struct Agent {
     node: OwnNode,
     node_ips: Vec<IpAddr>,
+    offline: watch::Receiver<bool>,
+    follows_addresses: bool,
     /// By a socket's inode. Finding one reads the open files of every process.
     owners: HashMap<String, Option<(u32, String)>>,
-    announced: BTreeMap<IpAddr, Shutdown>,
+    announced: BTreeMap<IpAddr, (Shutdown, watch::Receiver<Status>)>,
     stop: Shutdown,
 }
 
 impl Reconcile for Agent {
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
-        let mut services = api.follow(is_load_balancer).await.list(None);
+        let lister = api.follow(is_load_balancer).await;
+        let mut services = lister.list(None);
         services.retain(|service| is_managed(service));
         let is_pooled = |service: &Arc<Service>| {
             condition(service).is_some_and(|ours| ours.reason == FROM_POOL)
@@ -61,16 +71,30 @@ impl Reconcile for Agent {
         let Some(node) = self.node.get().await else {
             return Ok(());
         };
-        self.announce(&pooled, &node, api).await;
+        self.announce(&pooled, api).await;
         let wanted: BTreeSet<String> = shared.iter().flat_map(|service| ports(service)).collect();
-        if wanted.is_empty() {
-            return self.node.annotate(REPORT_ANNOTATION, None).await;
+        let (mut free_ports, mut others) = Default::default();
+        if !wanted.is_empty() {
+            api.again_after(RECHECK);
+            if !std::mem::replace(&mut self.follows_addresses, true) {
+                task::spawn(
+                    "addresses",
+                    other_addresses::follow(api.waker(), self.stop.clone()),
+                );
+            }
+            free_ports = self.report(wanted.clone(), &node).await;
+            let all = lister.list(None);
+            let find = move || other_addresses::free(&wanted, &node, &all);
+            others = tokio::task::spawn_blocking(find).await.unwrap_or_default();
         }
-        api.again_after(RECHECK);
-        let report = serde_json::to_string(&self.report(wanted, &node).await).ok();
-        self.node
-            .annotate(REPORT_ANNOTATION, report.as_deref())
-            .await
+        let statuses = self.announced.iter();
+        let pool: PoolReport = statuses
+            .map(|(ip, (_, status))| (*ip, status.borrow().clone()))
+            .collect();
+        self.annotate(REPORT_ANNOTATION, &free_ports).await?;
+        self.annotate(nodes::OTHER_ADDRESSES_ANNOTATION, &others)
+            .await?;
+        self.annotate(POOL_ANNOTATION, &pool).await
     }
 }
 
@@ -112,33 +136,50 @@ impl Agent {
         report
     }
 
-    async fn announce(&mut self, services: &[Arc<Service>], node: &Node, api: &Reconciler) {
-        let mut eligible = BTreeMap::new();
+    async fn announce(&mut self, services: &[Arc<Service>], api: &Reconciler) {
+        let mut users: BTreeMap<IpAddr, Vec<BTreeSet<String>>> = BTreeMap::new();
         for service in services {
             let nodes = api.follow::<Node>(|_| true).await.list(None);
-            let with_endpoints = endpoint_nodes(service, api).await;
-            let can_serve = is_selected(node, service, &nodes)
-                && with_endpoints.is_none_or(|names| names.contains(&self.node.name));
+            let carriers = carriers(service, &nodes, api).await;
             for address in addresses(service) {
-                *eligible.entry(address).or_insert(true) &= can_serve;
+                users.entry(address).or_default().push(carriers.clone());
             }
         }
-        eligible.retain(|_, can_serve| *can_serve);
-        for (_, running) in self
+        users.retain(|_, each| common_carriers(&*each).contains(&self.node.name));
+        for (_, (running, _)) in self
             .announced
-            .extract_if(.., |address, _| !eligible.contains_key(address))
+            .extract_if(.., |address, _| !users.contains_key(address))
         {
             running.trigger();
         }
-        for address in eligible.into_keys() {
+        for address in users.into_keys() {
             self.announced.entry(address).or_insert_with(|| {
-                let stop = self.stop.child();
-                task::spawn(
-                    "announce",
-                    announce::run(address, self.node_ips.clone(), stop.clone()),
-                );
-                stop
+                let (stop, wake) = (self.stop.child(), api.waker());
+                let (sender, status) = watch::channel(Status::default());
+                let candidate = Candidate {
+                    address,
+                    node_ips: self.node_ips.clone(),
+                    offline: self.offline.clone(),
+                    report: Box::new(move |status| {
+                        sender.send_replace(status);
+                        wake();
+                    }),
+                };
+                task::spawn("announce", candidate.run(stop.clone()));
+                (stop, status)
             });
         }
+    }
+
+    /// Sets an annotation, or removes it if there is nothing to report.
+    async fn annotate<K: Serialize, V: Serialize>(
+        &self,
+        key: &str,
+        report: &BTreeMap<K, V>,
+    ) -> Result<(), Error> {
+        let text = serde_json::to_string(report)
+            .ok()
+            .filter(|_| !report.is_empty());
+        self.node.annotate(key, text.as_deref()).await
     }
 }

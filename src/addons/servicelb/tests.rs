@@ -185,3 +185,43 @@ fn a_listener_is_found_only_at_its_address() {
     assert_eq!(listeners::owner(inode).unwrap().0, std::process::id());
     assert!(!listeners::sockets(&["10.0.0.1".parse().unwrap()]).contains_key(&port));
 }
+
+#[test]
+fn a_pool_address_that_cannot_work_has_a_reason() {
+    let problem = |carriers: &[&[&str]], reports: [Value; 2]| {
+        let nodes = ["a", "b"].iter().zip(reports).map(|(name, status)| {
+            let report = json!({"10.0.0.9": status}).to_string();
+            object(json!({
+                "metadata": {"name": name, "annotations": {POOL_ANNOTATION: report}},
+                "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+            }))
+        });
+        let user = |names: &&[&str]| {
+            (
+                String::new(),
+                names.iter().map(ToString::to_string).collect(),
+            )
+        };
+        let users: Vec<_> = carriers.iter().map(user).collect();
+        let found = pool_health::problem(
+            "10.0.0.9".parse().unwrap(),
+            &users,
+            &nodes.collect::<Vec<_>>(),
+        );
+        found.map_or("", |(reason, _)| reason)
+    };
+    let standby = |mac: &str, holder: &str| json!({"mac": mac, "holder": holder});
+    let healthy = || [json!({"mac": "A"}), standby("B", "A")];
+    let both: &[&[&str]] = &[&["a", "b"]];
+    assert_eq!(problem(both, healthy()), "");
+    assert_eq!(
+        problem(both, [standby("A", "X"), standby("B", "X")]),
+        "AddressInUse"
+    );
+    assert_eq!(problem(both, [Value::Null, standby("B", "X")]), "");
+    let failed = || json!({"error": "no link"});
+    assert_eq!(problem(both, [failed(), failed()]), "AnnounceFailed");
+    assert_eq!(problem(both, [failed(), json!({"mac": "B"})]), "");
+    assert_eq!(problem(&[&["a"], &["b"]], healthy()), "NoCommonNode");
+    assert_eq!(problem(&[&["a"], &[]], healthy()), "");
+}

@@ -20,7 +20,9 @@ pub(super) const COMPONENT: Component = Component {
     disable: Disable::ByName {
         aliases: &[],
         cleanup: Cleanup::OnEveryNode(|node| {
-            addon::remove_report(node, servicelb::REPORT_ANNOTATION)
+            addon::remove_report(node, servicelb::REPORT_ANNOTATION)?;
+            addon::remove_report(node, servicelb::POOL_ANNOTATION)?;
+            addon::remove_report(node, sampan_client::nodes::OTHER_ADDRESSES_ANNOTATION)
         }),
     },
     bootstrap: None,
@@ -50,6 +52,7 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         node_name: host.identity.name.clone(),
         node_ips: host.identity.ips.clone(),
         node_client: host.membership.kubelet.clone(),
+        offline: super::failover::offline(host, &context.shutdown),
     };
     addon::start(context, move |client, stop| {
         node::run(client, settings.clone(), stop)

@@ -36,6 +36,7 @@ mod node_churn;
 mod outages;
 mod overlay;
 mod own_service;
+mod plug;
 mod plugins;
 mod policies;
 mod rolling;

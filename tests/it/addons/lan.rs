@@ -130,5 +130,5 @@ impl Lan {
 }
 
 fn node_name(index: usize) -> String {
-    ["a", "b", "c"][index].to_owned()
+    ["a", "b", "c", "d"][index].to_owned()
 }

@@ -78,7 +78,7 @@ fn a_dead_machine_loses_its_pods_and_a_stopped_agent_does_not() {
     run(&mut server.kubectl("uncordon a"));
     endpoints_are(&server, "ab");
 
-    let signal = |name| run(Command::new("kill").args([name, &agent.pid().to_string()]));
+    let signal = |name: &str| run(Command::new("kill").args([name, &agent.pid().to_string()]));
     signal("-STOP");
     sleep(OUTAGE);
     signal("-CONT");

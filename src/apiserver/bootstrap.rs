@@ -216,7 +216,7 @@ impl Author {
             options: Options::default(),
             body: Body::Object(object),
         };
-        let request = ApiRequest::own(self.user.clone(), request);
+        let request = ApiRequest::own(self.user.clone(), request)?;
         self.server.handle(request).await.map(drop)
     }
 }

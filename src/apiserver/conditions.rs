@@ -256,7 +256,7 @@ pub(crate) async fn write(
         body,
     };
     let user = UserInfo::authenticated("system:apiserver", &["system:masters"]);
-    let request = ApiRequest::own(Arc::new(user), request);
+    let request = ApiRequest::own(Arc::new(user), request)?;
     match server.handle(request).await {
         // Whoever changed the object meanwhile made an event, by which it is looked at again.
         Err(status) if !status.is(Reason::Conflict) && !status.is(Reason::NotFound) => Err(status),

@@ -283,7 +283,7 @@ impl Keeper {
             options: Options::default(),
             body,
         };
-        let request = ApiRequest::own(self.user.clone(), request);
+        let request = ApiRequest::own(self.user.clone(), request)?;
         self.server.handle(request).await.map(drop)
     }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use sampan_api::{Status, UserInfo};
-use sampan_client::{Error, List, Request, Transport, WatchStream};
+use sampan_api::{Status, UserInfo, Verb, meta};
+use sampan_client::{Body, Error, List, Request, Transport, WatchStream};
 use sampan_store::Term;
 use tokio::sync::watch;
 
@@ -24,6 +24,8 @@ pub struct InProcess<P> {
     auditor: Option<Arc<Auditor>>,
     user: Arc<UserInfo>,
     fence: Option<Fence>,
+    /// Only for tests of what the API allows its external clients.
+    allows_unconditional_updates: bool,
 }
 
 impl<P: Pipeline> InProcess<P> {
@@ -38,10 +40,24 @@ impl<P: Pipeline> InProcess<P> {
             auditor,
             user: Arc::new(user),
             fence,
+            allows_unconditional_updates: false,
         }
     }
 
+    #[cfg(test)]
+    pub(crate) fn external(pipeline: P, user: UserInfo) -> Arc<dyn Transport> {
+        Arc::new(Self {
+            allows_unconditional_updates: true,
+            ..Self::new(pipeline, None, user, None)
+        })
+    }
+
     fn ask(&self, request: Request) -> BoxFuture<'static, Result<Reply, Status>> {
+        if !self.allows_unconditional_updates
+            && let Err(refusal) = require_resource_version(&request)
+        {
+            return Box::pin(async { Err(refusal) });
+        }
         // A leader's own writes need no barrier: they are refused unless it still leads.
         if let Some(fence) = self.fence.as_ref().filter(|_| !request.verb.is_read_only()) {
             return match *fence.borrow() {
@@ -84,6 +100,25 @@ impl<P: Pipeline> InProcess<P> {
             record.received().await?;
             audit::answered(record, answer.await).await
         })
+    }
+}
+
+/// The API lets a client replace most kinds without naming a version. A component never may: its copy comes from a cache, and
+/// would undo whatever was written since.
+pub(crate) fn require_resource_version(request: &Request) -> Result<(), Status> {
+    match (request.verb, &request.body) {
+        (Verb::Update, Body::Object(object))
+            if matches!(
+                meta::text(object, &["metadata", "resourceVersion"]),
+                "" | "0"
+            ) =>
+        {
+            let resource = &request.target.resource.resource;
+            Err(Status::bad_request(format!(
+                "a component's update of {resource} must name the resourceVersion that it replaces"
+            )))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -39,8 +39,9 @@ pub struct ApiRequest {
 
 impl ApiRequest {
     /// One that the server itself makes, in this identity.
-    pub(crate) fn own(user: Arc<UserInfo>, request: Request) -> Self {
-        Self {
+    pub(crate) fn own(user: Arc<UserInfo>, request: Request) -> Result<Self, Status> {
+        crate::inprocess::require_resource_version(&request)?;
+        Ok(Self {
             user,
             request,
             user_agent: "kube-apiserver".to_owned(),
@@ -48,7 +49,7 @@ impl ApiRequest {
             record: Record::default(),
             authorized: false,
             fence: None,
-        }
+        })
     }
 }
 

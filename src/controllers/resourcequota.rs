@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, Service};
 use sampan_api::quota::Subject;
 use sampan_client::client::target_of;
-use sampan_client::{Change, Client, Error, Lister, ObjectKey, Queue, Resource};
+use sampan_client::{Change, Client, Error, ListParams, Lister, ObjectKey, Queue, Resource};
 use serde_json::{Value, json};
 
 use crate::json;
@@ -19,6 +19,8 @@ use crate::runtime::{self, Context};
 
 pub const NAME: &str = "resourcequota-controller";
 const WORKERS: usize = 4;
+/// After so many conflicts in a row, the queue retries with back-off.
+const MAX_ATTEMPTS: usize = 16;
 /// What becomes free together is counted once: a count takes as long as there are objects.
 const GATHERING: Duration = Duration::from_millis(100);
 /// Fields that decide for which quotas an object counts, and until when.
@@ -157,19 +159,29 @@ fn next_overdue(all: &[Arc<Pod>], now: Timestamp) -> Option<Duration> {
     Some(pods::until(now, next))
 }
 
-async fn count(client: &Client, quota: &ResourceQuota) -> Result<(), Error> {
-    let key = ObjectKey::of(&quota.metadata);
+/// Writes charge a quota all the time, so the cached one may be outdated; then the current one is read at once.
+async fn count(client: &Client, cached: &ResourceQuota) -> Result<(), Error> {
+    let key = ObjectKey::of(&cached.metadata);
     let mut target = target_of::<ResourceQuota>(key.namespace(), Some(&key.name));
     target.subresource = Some("status".into());
-    let mut object = json::to_value(quota);
-    let hard = object["spec"]["hard"].clone();
-    object["status"] = json!({"hard": if hard.is_null() { json!({}) } else { hard }});
-    // Whatever version is there: writes charge the quota all the time.
-    object["metadata"]["resourceVersion"] = json!("");
-    match client.update_raw(&target, object).await {
-        Err(error) if error.is_not_found() => Ok(()),
-        result => result.map(drop),
+    let mut object = json::to_value(cached);
+    for attempt in 1.. {
+        let hard = object["spec"]["hard"].clone();
+        object["status"] = json!({"hard": if hard.is_null() { json!({}) } else { hard }});
+        match client.update_raw(&target, object).await {
+            Err(error) if error.is_conflict() && attempt < MAX_ATTEMPTS => {}
+            Err(error) if error.is_not_found() => break,
+            result => return result.map(drop),
+        }
+        // The role allows no get.
+        let by_name = ListParams::fields(format!("metadata.name={}", key.name));
+        let current = client.list::<ResourceQuota>(key.namespace(), &by_name);
+        let Some(current) = current.await?.pop() else {
+            break;
+        };
+        object = json::to_value(&current);
     }
+    Ok(())
 }
 
 #[cfg(test)]

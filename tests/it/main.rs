@@ -39,6 +39,7 @@ mod own_service;
 mod plug;
 mod plugins;
 mod policies;
+mod quota;
 mod rolling;
 mod routed;
 mod rows;

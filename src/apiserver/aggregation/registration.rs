@@ -214,7 +214,7 @@ async fn send(
         },
     };
     let user = UserInfo::authenticated("system:apiserver", &["system:masters"]);
-    let request = ApiRequest::own(Arc::new(user), request);
+    let request = ApiRequest::own(Arc::new(user), request)?;
     match server.handle(request).await? {
         crate::request::Reply::Object { object, .. } => {
             serde_json::from_slice(&object).map_err(Status::internal)

@@ -54,7 +54,8 @@ fn open(directory: PathBuf, hooks: impl FnOnce(&Core) -> Hooks) -> Bed {
     let core = Core::open(Arc::new(store), Arc::new(Registry::builtin()), keys).unwrap();
     let hooks = hooks(&core);
     let (server, _) = crate::server::assemble(core, Arc::new(AllowAll), hooks);
-    let client = server.transport(UserInfo::authenticated("system:tester", &[]));
+    let tester = UserInfo::authenticated("system:tester", &[]);
+    let client = crate::inprocess::InProcess::external(server.clone(), tester);
     Bed {
         directory,
         server,

@@ -107,7 +107,7 @@ async fn subjects(plain: &Plain) -> Result<Vec<Value>, Status> {
         body: Body::None,
     };
     let user = UserInfo::authenticated("system:apiserver", &["system:masters"]);
-    let request = ApiRequest::own(Arc::new(user), request);
+    let request = ApiRequest::own(Arc::new(user), request)?;
     match call.server.handle(request).await? {
         Reply::List { list, .. } => {
             let items = list.items.iter();

@@ -131,7 +131,8 @@ impl Bed {
             options: Options::default(),
             body: body.map_or(Body::None, Body::Object),
         };
-        let client = self.server.transport(UserInfo::authenticated(user, &[]));
+        let user = UserInfo::authenticated(user, &[]);
+        let client = crate::inprocess::InProcess::external(self.server.clone(), user);
         match client.send(request).await {
             Ok(bytes) => Ok(serde_json::from_slice(&bytes).unwrap()),
             Err(Error::Api(status)) => Err(status),

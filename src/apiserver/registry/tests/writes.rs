@@ -550,3 +550,40 @@ async fn a_bug_ends_one_request_and_not_who_asked() {
     );
     assert_eq!(status(client.send(create).await.unwrap_err()).code, 500);
 }
+
+#[tokio::test]
+async fn a_component_cannot_update_without_a_resource_version() {
+    let bed = bed();
+    let component = bed
+        .server
+        .transport(UserInfo::authenticated("component", &[]));
+    let component = sampan_client::Client::new(component);
+    let mut target = Target {
+        resource: GroupVersionResource {
+            group: "".into(),
+            version: "v1".into(),
+            resource: "configmaps".into(),
+        },
+        namespace: Some("default".to_owned()),
+        name: None,
+        subresource: None,
+    };
+    let created = component.create_raw(&target, json!({"metadata": {"name": "a"}}));
+    let created: Value = serde_json::from_slice(&created.await.unwrap()).unwrap();
+    target.name = Some("a".to_owned());
+    let update = |version: &Value| {
+        let object =
+            json!({"metadata": {"name": "a", "resourceVersion": version}, "data": {"k": "v"}});
+        component.update_raw(&target, object)
+    };
+    for version in [Value::Null, json!(""), json!("0")] {
+        let refusal = update(&version).await.unwrap_err().to_string();
+        assert!(
+            refusal.contains("must name the resourceVersion"),
+            "{refusal}"
+        );
+    }
+    let version = &created["metadata"]["resourceVersion"];
+    update(version).await.unwrap();
+    assert!(update(version).await.unwrap_err().is_conflict());
+}

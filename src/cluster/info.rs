@@ -106,9 +106,15 @@ fn parse(config: &ConfigMap) -> Result<ClusterInfo, InfoError> {
     serde_json::from_str(text).map_err(|error| InfoError::Malformed(error.to_string()))
 }
 
-/// What the server says; a server that does not answer is waited for, unless its settings are known from
-/// before: a node starts what runs on it without its server.
+/// What the server says. Whatever keeps it from saying so, such as a lost quorum or a wrong clock on either side, a node that
+/// knows the settings from before starts with those; another one waits, unless it has been refused.
 pub async fn learn(client: &Client, kept: &Path) -> Result<ClusterInfo, InfoError> {
+    let is_refusal = |error: &InfoError| match error {
+        InfoError::Api(error) => error
+            .status()
+            .is_some_and(|status| matches!(status.code, 400..=428)),
+        InfoError::Malformed(_) => true,
+    };
     let mut failures = 0;
     loop {
         let problem = match tokio::time::timeout(PATIENCE, read(client)).await {
@@ -116,14 +122,14 @@ pub async fn learn(client: &Client, kept: &Path) -> Result<ClusterInfo, InfoErro
                 keep(kept, &info);
                 return Ok(info);
             }
-            Ok(Err(error @ (InfoError::Malformed(_) | InfoError::Api(Error::Api(_))))) => {
+            Ok(Err(error)) if is_refusal(&error) && kept_before(kept).is_none() => {
                 return Err(error);
             }
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no response within {} s", PATIENCE.as_secs()),
         };
         if let Some(info) = kept_before(kept) {
-            tracing::warn!(%problem, "the server is unreachable; starting with the cached cluster settings");
+            tracing::warn!(%problem, "the server is unavailable; starting with the cached cluster settings");
             return Ok(info);
         }
         if failures % 10 == 0 {
@@ -248,6 +254,28 @@ mod tests {
             flannel_backend: None,
             flannel_external_ip: false,
         }
+    }
+
+    #[tokio::test]
+    async fn a_node_that_has_joined_starts_whatever_its_server_responds() {
+        use sampan_api::{Reason, Status, Verb};
+        let path = std::env::temp_dir().join(format!("sampan-info-{}", std::process::id()));
+        let server = sampan_client::testing::FakeServer::new();
+        let learn_after = async |reason| {
+            server.fail_next(Verb::Get, "configmaps", Status::new(reason, "no"));
+            learn(&server.client(), &path).await.ok()
+        };
+        assert_eq!(learn_after(Reason::Unauthorized).await, None);
+        let cached = info("10.42.0.0/16", "10.43.0.0/16", "cluster.local");
+        keep(&path, &cached);
+        for reason in [
+            Reason::Unauthorized,
+            Reason::Forbidden,
+            Reason::ServiceUnavailable,
+        ] {
+            assert_eq!(learn_after(reason).await.as_ref(), Some(&cached));
+        }
+        assert!(std::fs::remove_file(path).is_ok());
     }
 
     #[test]

@@ -116,7 +116,10 @@ impl Newcomer {
         let kubelet_spec = identity::kubelet_client(&self.node_name);
         let kubelet_identity = match kubelet_spec.load(&self.dir, now)? {
             Some(identity) => identity,
-            None => self.bootstrap(&authority_pem, &kubelet_spec).await?,
+            None => {
+                let request = self.bootstrap(&authority_pem, &kubelet_spec);
+                self.or_expired(&kubelet_spec, request).await?
+            }
         };
         let kubelet =
             self.transport(&authority_pem, &Credentials::Certificate(kubelet_identity))?;
@@ -125,7 +128,8 @@ impl Newcomer {
             Some(identity) => identity,
             None => {
                 let client = Client::new(Arc::new(kubelet.clone()));
-                self.ask(&client, &proxy_spec).await?
+                let request = async { Ok(self.ask(&client, &proxy_spec).await?) };
+                self.or_expired(&proxy_spec, request).await?
             }
         };
         let serving = match identity::kubelet_serving(&self.node_name, &[]).load(&self.dir, now)? {
@@ -145,6 +149,32 @@ impl Newcomer {
             fallback,
             components: Arc::default(),
         })
+    }
+
+    /// A certificate that has expired by this machine's clock may be valid by the cluster's. Either way the node has Pods to
+    /// start, so it goes on with that one, and renews it while it runs.
+    async fn or_expired(
+        &self,
+        spec: &CertificateSpec,
+        request: impl Future<Output = Result<Identity, JoinError>>,
+    ) -> Result<Identity, JoinError> {
+        let Some(expired) = spec.load(&self.dir, SystemTime::UNIX_EPOCH)? else {
+            return request.await;
+        };
+        let problem = match tokio::time::timeout(FIRST_CERTIFICATE_TIMEOUT, request).await {
+            // The node's name may belong to another machine by now.
+            Ok(decided @ (Ok(_) | Err(JoinError::Identity(IdentityError::Denied { .. })))) => {
+                return decided;
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "no server has renewed it yet".to_owned(),
+        };
+        tracing::error!(
+            certificate = spec.name,
+            problem,
+            "the certificate has expired, or this machine's clock is ahead (see `date`); starting anyway"
+        );
+        Ok(expired)
     }
 
     /// Stands in until the cluster has signed: a node that waited for that could not tell the cluster its address,
@@ -565,6 +595,26 @@ mod tests {
         let refused = joined.await.unwrap().err().unwrap();
         assert!(matches!(refused, JoinError::NoToken), "{refused}");
         assert!(!newcomer.dir.join(AUTHORITY_FILE).exists());
+    }
+
+    #[tokio::test]
+    async fn a_clock_beyond_its_certificates_stops_no_node_that_has_joined() {
+        let newcomer = newcomer("ahead", None);
+        let long_ago = SystemTime::now() - 2 * sampan_pki::authority::LEAF_LIFETIME;
+        let authority = Authority::create("ca", long_ago).unwrap();
+        let dir = &newcomer.dir;
+        save(dir, &dir.join(AUTHORITY_FILE), authority.certificate_pem()).unwrap();
+        for (file, user, groups) in [
+            ("client-kubelet", "system:node:n", &[well_known::NODES][..]),
+            ("client-kube-proxy", well_known::KUBE_PROXY, &[]),
+        ] {
+            let spec = LeafSpec::client(user, groups);
+            authority.ensure_leaf(dir, file, &spec, long_ago).unwrap();
+        }
+        let membership = newcomer.join().await.unwrap();
+        assert_eq!(why_waiting(dir), None);
+        assert_eq!(membership.renewals(&[])[0].due, SystemTime::UNIX_EPOCH);
+        std::fs::remove_dir_all(dir).unwrap();
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@
 //! alone they share one password, which `--token` sets. Once servers can join, and so fetch the CA keys, the two are
 //! separate for good; the file `server/agent-token` marks that.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use sampan_config::Settings;
 use sampan_pki::JoinToken;
@@ -41,6 +41,28 @@ pub fn given_for_agents(settings: &Settings) -> Result<Option<String>, TokenErro
     )
 }
 
+/// Reads an option and its `-file` twin once, as the file may be a pipe. With `has_joined`, a file that is gone or holds no
+/// token counts as not given.
+pub fn take(
+    option: &'static str,
+    token: Option<String>,
+    file: Option<PathBuf>,
+    has_joined: bool,
+) -> Result<Option<String>, TokenError> {
+    let given = one_of(option, token.as_deref(), file.as_deref());
+    let is_lost = |file: &PathBuf| match &given {
+        Ok(given) => given
+            .as_deref()
+            .is_some_and(|text| JoinToken::parse(text).is_err()),
+        Err(_) => !file.exists(),
+    };
+    let Some(file) = file.filter(|file| has_joined && is_lost(file)) else {
+        return given;
+    };
+    tracing::warn!(path = %file.display(), "the token file is gone or holds no token; this machine has joined and starts without it");
+    one_of(option, token.as_deref(), None)
+}
+
 fn one_of(
     option: &'static str,
     token: Option<&str>,
@@ -50,13 +72,18 @@ fn one_of(
         (Some(_), Some(_)) => Err(TokenError::Both(option)),
         (Some(token), None) => Ok(Some(token.trim().to_owned())),
         (None, Some(path)) => sampan_util::file::read_text(path)
-            .map(|text| Some(text.trim().to_owned()))
+            .map(|text| Some(trimmed(&text).to_owned()))
             .map_err(|source| TokenError::File {
                 path: path.display().to_string(),
                 source,
             }),
         (None, None) => Ok(None),
     }
+}
+
+/// A power cut can leave a file filled with zeros.
+fn trimmed(text: &str) -> &str {
+    text.trim_matches(|letter: char| letter.is_whitespace() || letter == '\0')
 }
 
 pub struct Passwords {
@@ -73,8 +100,37 @@ fn password(token: Option<String>) -> Result<Option<String>, TokenError> {
         .map(|token| token.password))
 }
 
+/// `None` also for a file that holds no token: that is no reason not to start.
+fn stored_token(dir: &Path, name: &str) -> Result<Option<JoinToken>, TokenError> {
+    let path = dir.join(name);
+    let Some(text) = files::read_private(&path)? else {
+        return Ok(None);
+    };
+    let token = JoinToken::parse(trimmed(&text)).ok();
+    if token.is_none() {
+        tracing::warn!(path = %path.display(), "the token file is empty or damaged; writing it again");
+    }
+    Ok(token)
+}
+
 fn stored(dir: &Path, name: &str) -> Result<Option<String>, TokenError> {
-    password(files::read_private(&dir.join(name))?)
+    Ok(stored_token(dir, name)?.map(|token| token.password))
+}
+
+/// The server token's password. For a damaged file it is `copy`; a deleted one asks for a new password.
+fn server_password(dir: &Path, copy: Option<String>) -> Result<String, TokenError> {
+    let is_present = dir.join("token").exists();
+    let known = stored(dir, "token")?.or(copy.filter(|_| is_present));
+    if known.is_none() && is_present {
+        tracing::warn!(
+            "this server has a new server token; in an HA cluster, copy server/token from another server and restart"
+        );
+    }
+    Ok(or_random(known)?)
+}
+
+fn digest(password: &str) -> String {
+    hex(ring::digest::digest(&ring::digest::SHA256, password.as_bytes()).as_ref())
 }
 
 fn or_random(password: Option<String>) -> Result<String, sampan_pki::Error> {
@@ -88,16 +144,22 @@ pub fn ensure(settings: &Settings, authority_pem: &str) -> Result<Passwords, Tok
         password(given(settings)?)?,
         password(given_for_agents(settings)?)?,
     );
-    let (server, agent, given) = match stored(&dir, "agent-token")? {
-        None => {
+    let (server, agent, given) = match dir.join("agent-token").exists() {
+        false => {
             let server = match given.clone() {
                 Some(given) => given,
-                None => or_random(stored(&dir, "token")?)?,
+                None => server_password(&dir, stored(&dir, "node-token")?)?,
             };
             (server.clone(), for_agents.unwrap_or(server), None)
         }
-        Some(stored_agent) => {
-            let server = or_random(stored(&dir, "token")?)?;
+        true => {
+            let stored_agent =
+                or_random(stored(&dir, "agent-token")?.or(stored(&dir, "node-token")?))?;
+            let joined_with = files::read_private(&dir.join("token.digest"))?;
+            let copy = given
+                .clone()
+                .filter(|given| Some(digest(given)) == joined_with);
+            let server = server_password(&dir, copy)?;
             let agent_only = agent_only(&dir, given, &server)?;
             if agent_only.is_some() {
                 tracing::info!(
@@ -137,7 +199,7 @@ fn agent_only(
 ) -> Result<Option<String>, TokenError> {
     let Some(given) = given else { return Ok(None) };
     let path = dir.join("token.digest");
-    let digest = hex(ring::digest::digest(&ring::digest::SHA256, given.as_bytes()).as_ref());
+    let digest = digest(&given);
     if files::read_private(&path)?.as_ref() == Some(&digest) {
         return Ok(None);
     }
@@ -194,12 +256,9 @@ pub fn separate(
 
 /// What a server may join with: the given token, and the one it has from an earlier membership.
 pub fn for_joining(settings: &Settings) -> Result<Vec<JoinToken>, TokenError> {
-    let stored = files::read_private(&settings.server_dir().join("token"))?;
-    let tokens = given(settings)?
-        .into_iter()
-        .chain(stored)
-        .map(|text| JoinToken::parse(&text));
-    Ok(tokens.collect::<Result<_, _>>()?)
+    let given = given(settings)?.map(|text| JoinToken::parse(&text));
+    let stored = stored_token(&settings.server_dir(), "token")?;
+    Ok(given.transpose()?.into_iter().chain(stored).collect())
 }
 
 fn write(dir: &Path, name: &str, token: &JoinToken) -> Result<(), sampan_pki::Error> {
@@ -256,6 +315,32 @@ mod tests {
         std::fs::write(settings.server_dir().join("token"), "new").unwrap();
         assert_eq!(ensure(&settings, "ca").unwrap().accepted, ["new", "agents"]);
         std::fs::remove_dir_all(&settings.data_dir).unwrap();
+    }
+
+    #[test]
+    fn an_emptied_token_file_is_written_again() {
+        for is_member in [false, true] {
+            let given = is_member.then_some("servers");
+            let mut settings = settings("emptied", given, is_member.then_some("agents"));
+            if is_member {
+                separate(&settings, "ca", true).unwrap();
+            }
+            settings.agent_token = None;
+            let before = ensure(&settings, "ca").unwrap().accepted;
+            for (name, content) in [
+                ("token", ""),
+                ("node-token", "\n"),
+                ("agent-token", "\0\0\0"),
+            ] {
+                let path = settings.server_dir().join(name);
+                if let Ok(whole) = std::fs::read(&path) {
+                    std::fs::write(&path, content).unwrap();
+                    assert_eq!(ensure(&settings, "ca").unwrap().accepted, before, "{name}");
+                    assert_eq!(std::fs::read(&path).unwrap(), whole, "{name}");
+                }
+            }
+            std::fs::remove_dir_all(&settings.data_dir).unwrap();
+        }
     }
 
     #[test]

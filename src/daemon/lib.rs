@@ -37,6 +37,7 @@ pub mod upgrade;
 
 use anyhow::Context;
 pub use sampan_addons::manifests::errors as manifest_errors;
+use sampan_cluster::token;
 use sampan_config::Settings;
 
 /// Runs the control plane (and an agent) until a signal ends it.
@@ -76,21 +77,21 @@ pub fn check_agent(settings: Settings) -> anyhow::Result<()> {
 /// Paths as they are meant, and the token from its file: that may be a pipe, which is read once.
 fn prepared(settings: Settings) -> anyhow::Result<Settings> {
     let mut settings = process::with_absolute_paths(settings)?;
-    // Owners delete the token file once the node has its certificates.
-    let is_gone = |file: &mut std::path::PathBuf| !file.exists();
-    if preflight::has_joined(&settings)
-        && let Some(file) = settings.token_file.take_if(is_gone)
-    {
-        tracing::info!(path = %file.display(), "the token file is gone; this node has joined and does not need it");
-    }
-    if let Some(token) = sampan_cluster::token::given(&settings)? {
-        settings.token = Some(token);
-        settings.token_file = None;
-    }
-    if let Some(token) = sampan_cluster::token::given_for_agents(&settings)? {
-        sampan_pki::JoinToken::parse(&token).context("option --agent-token")?;
-        settings.agent_token = Some(token);
-        settings.agent_token_file = None;
+    // Owners delete or empty a token file once the machine has joined, and power cuts do the latter.
+    let has_joined = preflight::has_joined(&settings) || settings.server_dir().join("db").exists();
+    settings.token = token::take(
+        "token",
+        settings.token.take(),
+        settings.token_file.take(),
+        has_joined,
+    )?;
+    let (agent_token, file) = (
+        settings.agent_token.take(),
+        settings.agent_token_file.take(),
+    );
+    settings.agent_token = token::take("agent-token", agent_token, file, has_joined)?;
+    if let Some(token) = &settings.agent_token {
+        sampan_pki::JoinToken::parse(token).context("option --agent-token")?;
     }
     if let Some(interface) = &settings.node_interface
         && settings.node_ips.is_empty()

@@ -251,12 +251,13 @@ fn pods_outlast_a_stopped_agent_and_a_reboot_without_the_server() {
     );
 
     cluster.server.terminate();
-    // What a reboot takes away: mounts, links, rules and the runtime's state.
+    // What a reboot takes away: mounts, links, rules and the runtime's state. The token file is empty now.
     let mut uninstall = cluster.nodes[1].command(env!("CARGO_BIN_EXE_sampan"));
     run(uninstall
         .args(["uninstall", "--data-dir"])
         .arg(&cluster.agent.data_dir));
-    cluster.start_agent();
+    std::fs::write(directory.join("deleted"), "").unwrap();
+    cluster.agent = Sampan::start("agent", &directory, Some(&cluster.nodes[1]), &options);
     until_more(
         "the Pod starts and resolves names without the server",
         "rounds",

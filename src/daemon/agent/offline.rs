@@ -1,4 +1,4 @@
-//! Lets an agent start its Pods without a server, from what it last read of the API.
+//! Lets a node start its Pods without a server, from what it last read of the API.
 //!
 //! [`CachingTransport`] records the responses that the kubelet, the pod network, the proxy and DNS need to start, and replays
 //! them while no server can be reached. A replayed list has no resource version, so its informer lists again as soon as a
@@ -118,7 +118,9 @@ impl CachingTransport {
         mut response: BoxFuture<'static, Result<T, Error>>,
     ) -> Result<Result<T, Error>, Vec<Bytes>> {
         let early = tokio::time::timeout(SERVER_TIMEOUT, &mut response).await;
-        if matches!(early, Err(_) | Ok(Err(Error::Unreachable(_))))
+        if early
+            .as_ref()
+            .map_or(true, |response| response.as_ref().is_err_and(is_outage))
             && let Some(stored) = self.store.read(query).await
         {
             return Err(stored);
@@ -127,6 +129,15 @@ impl CachingTransport {
             Ok(response) => response,
             Err(_) => response.await,
         })
+    }
+}
+
+/// A server without a quorum responds 503, and one whose clock disagrees with our certificate 401.
+fn is_outage(error: &Error) -> bool {
+    match error {
+        Error::Api(status) => matches!(status.code, 401 | 503),
+        Error::Unreachable(_) => true,
+        Error::Malformed(_) => false,
     }
 }
 
@@ -168,7 +179,7 @@ impl Transport for CachingTransport {
                     this.live().insert(query);
                 }),
                 Err(items) => {
-                    tracing::info!(%query, "no server responds; using the offline cache");
+                    tracing::info!(%query, "the API is unavailable; using the offline cache");
                     let resource_version = REPLAYED.to_owned();
                     Ok(List {
                         resource_version,

@@ -164,21 +164,22 @@ pub(crate) async fn run(
         settings: &settings,
         membership: Arc::new(membership),
         cluster_cache: Some(cache),
-        offline: offline_store(&settings, &shutdown)?,
+        offline: offline_store(&settings, true, &shutdown)?,
         parts,
     };
     rounds.run(node, cluster, shutdown).await
 }
 
-/// Starts writing the offline cache, or deletes it if it is switched off.
+/// Starts writing the offline cache, or deletes it if it is switched off or of no use.
 fn offline_store(
     settings: &Settings,
+    can_lose_api: bool,
     shutdown: &Shutdown,
 ) -> anyhow::Result<Option<Arc<OfflineStore>>> {
     let mut kubelet = sampan_kubelet::Settings::new("", settings.agent_dir());
     sampan_kubelet::arguments::apply(&mut kubelet, &settings.kubelet_args)?;
     let root = settings.agent_dir().join(offline_store::DIRECTORY);
-    if !kubelet.offline_cache {
+    if !kubelet.offline_cache || !can_lose_api {
         if root.exists() {
             std::fs::remove_dir_all(root).context("cannot delete the offline cache")?;
         }
@@ -204,7 +205,7 @@ pub(crate) async fn run_beside(
         settings,
         membership: Arc::new(Membership::in_process(settings, plane, &node)?),
         cluster_cache: None,
-        offline: None,
+        offline: offline_store(settings, plane.datastore.member().is_some(), &shutdown)?,
         journal,
         parts,
     };
@@ -217,7 +218,7 @@ struct Rounds<'a> {
     membership: Arc<Membership>,
     /// `None` on a server, whose cluster settings cannot change while it runs.
     cluster_cache: Option<PathBuf>,
-    /// `None` on a server, which has the API in its own process.
+    /// `None` on a single server, which always has its API.
     offline: Option<Arc<OfflineStore>>,
     journal: Journal,
     parts: Parts,

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -94,16 +94,24 @@ pub(crate) struct ControlPlane {
     serving: tokio::sync::Mutex<JoinHandle<Option<()>>>,
 }
 
+/// What [`ControlPlane::finish_start`] needs.
+pub(crate) struct PendingStart {
+    rotation: Arc<Rotation>,
+    legacy: Arc<LegacyTokens>,
+    advertise: Vec<IpAddr>,
+    prepared: Arc<AtomicBool>,
+    shutdown: Shutdown,
+}
+
 impl ControlPlane {
-    /// Opens the store, serves the API, and brings what every cluster has into place. `None` if `abort` comes while
-    /// this server waits for others.
+    /// Opens the store and serves the API. `None` if `abort` comes while this server waits to join others.
     pub(crate) async fn start(
         settings: &Settings,
         node: Option<&NodeIdentity>,
         parts: &Parts,
         shutdown: &Shutdown,
         abort: &Shutdown,
-    ) -> anyhow::Result<Option<Self>> {
+    ) -> anyhow::Result<Option<(Self, PendingStart)>> {
         let advertise = advertised(settings, node);
         let listener = bind(settings).await?;
         let datastore = tokio::select! {
@@ -189,37 +197,53 @@ impl ControlPlane {
             serving: serving.into(),
         };
         tasks.start(&plane.aggregation, shutdown);
-        match plane.datastore.member() {
+        let pending = PendingStart {
+            rotation,
+            legacy,
+            advertise,
+            prepared,
+            shutdown: shutdown.clone(),
+        };
+        Ok(Some((plane, pending)))
+    }
+
+    /// Brings what every cluster has into place. A member waits for a quorum first, without a limit.
+    pub(crate) async fn finish_start(
+        &self,
+        settings: &Settings,
+        pending: PendingStart,
+    ) -> anyhow::Result<()> {
+        let PendingStart {
+            rotation,
+            legacy,
+            advertise,
+            prepared,
+            shutdown,
+        } = pending;
+        match self.datastore.member() {
             None => {
-                plane.prepare(settings, &advertise).await?;
+                self.prepare(settings, &advertise).await?;
                 rotation.resume();
             }
             Some(member) => {
-                tokio::select! {
-                    prepared = plane.prepare_member(settings, member) => prepared?,
-                    () = abort.wait() => {
-                        shutdown.trigger();
-                        plane.close().await;
-                        return Ok(None);
-                    }
-                }
+                self.prepare_member(settings, member).await?;
                 let duties = ha::LeaderDuties {
                     store: Arc::clone(&member.store),
-                    server: plane.server.clone(),
+                    server: self.server.clone(),
                     rotation,
-                    service: plane.common.clone(),
+                    service: self.common.clone(),
                 };
                 drop(task::spawn("leader duties", duties.run(shutdown.clone())));
             }
         }
-        let (server, common) = (plane.server.clone(), plane.common.subscribe());
+        let (server, common) = (self.server.clone(), self.common.subscribe());
         let keeping = sampan_apiserver::bootstrap::keep(server, common, shutdown.clone());
         drop(task::spawn("service of the API", keeping));
-        let (transport, stop) = (plane.server.transport(setup_user()), shutdown.clone());
-        let work = async move { legacy.track(transport, stop).await };
+        let transport = self.server.transport(setup_user());
+        let work = async move { legacy.track(transport, shutdown).await };
         drop(task::spawn("legacy tokens", work));
         prepared.store(true, Ordering::Release);
-        Ok(Some(plane))
+        Ok(())
     }
 
     /// Every server prepares at its start, as upstream's do; they may get in each other's way, or lose their quorum.

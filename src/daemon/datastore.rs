@@ -232,9 +232,11 @@ pub(crate) fn peer_address(
         .filter(|ip| !ip.is_unspecified());
     let given: Option<IpAddr> = settings.advertise_addresses.first().or(bound).copied();
     let address = given.or_else(|| controlplane::advertised(settings, node).first().copied());
-    // A member follows its address only once it has a quorum; until then it would announce the placeholder to its peers.
-    let address = address.filter(|ip| *ip != crate::placeholder::ADDRESS);
-    let address = address.context("this machine has no address at which other servers could reach it; set --advertise-address")?;
+    let Some(address) = address.filter(|ip| *ip != crate::placeholder::ADDRESS) else {
+        // Its node reports the address once there is one; a server without a node would never learn it.
+        let recorded = node.and_then(|_| crate::backup::member_address(&settings.server_dir()));
+        return recorded.context("this machine has no address at which other servers could reach it; set --advertise-address");
+    };
     Ok(SocketAddr::new(address, settings.https_listen_port).to_string())
 }
 

@@ -1,15 +1,16 @@
 //! A server: the control plane, the server components of the [component table](crate::components), and a node in the same
 //! process unless that is disabled.
 
-use std::path::{Path, PathBuf};
+mod own_node;
+
+use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use anyhow::Context as _;
 use futures_util::future::BoxFuture;
 use sampan_api::UserInfo;
 use sampan_client::Client;
-use sampan_cluster::node_name::{self, NodeNameError};
 use sampan_cluster::renew::Kept;
 use sampan_config::Settings;
 use sampan_host::{Change, Journal};
@@ -18,14 +19,13 @@ use sampan_pki::server::ServerPki;
 use sampan_util::{Parts, Shutdown};
 use tokio::task::JoinSet;
 
+use self::own_node::OwnNode;
 use crate::certificates;
 use crate::components::{self, Disabled, Host};
 use crate::controlplane::ControlPlane;
 use crate::node::NodeIdentity;
 use crate::{notify, parts};
 
-/// How often a node that stopped on a full disk is tried again.
-const ROOM_RETRY: Duration = Duration::from_secs(10);
 pub(crate) const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
 
 /// What the server components share.
@@ -69,10 +69,16 @@ pub(crate) async fn run(
     let serving = Shutdown::new();
     let parts = Parts::default();
     parts::follow(&parts, &settings.data_dir, &shutdown)?;
-    let plane = ControlPlane::start(&settings, node.as_ref(), &parts, &serving, &shutdown).await?;
-    let Some(plane) = plane.map(Arc::new) else {
+    let journal = match &node {
+        Some(_) => Some(crate::agent::open_journal(&settings)?),
+        None => None,
+    };
+    let started =
+        ControlPlane::start(&settings, node.as_ref(), &parts, &serving, &shutdown).await?;
+    let Some((plane, pending)) = started else {
         return Ok(());
     };
+    let plane = Arc::new(plane);
     let mut actors = JoinSet::new();
     if let Some(member) = plane.datastore.member().cloned() {
         let shutdown = shutdown.clone();
@@ -81,20 +87,9 @@ pub(crate) async fn run(
             member.store.decline_leadership().await;
         });
     }
-    if let Some(node) = &node {
-        let folder = settings.server_dir().join("tls");
-        take_name(&plane, &node.name, folder, &shutdown, &mut actors).await?;
-    }
     let own_name = node.as_ref().map(|node| node.name.as_str());
     let reporter = plane.client(UserInfo::authenticated(CONTROLLER_MANAGER, &[]));
     parts::record_failures(&parts, reporter, own_name);
-    let journal = match &node {
-        Some(_) => Some(crate::agent::open_journal(&settings)?),
-        None => None,
-    };
-    if let Some(retry) = first_kubeconfig(&settings, &plane, journal.as_ref())? {
-        actors.spawn(sampan_cluster::renew::keep(vec![retry], shutdown.clone()));
-    }
     let disabled = Disabled::of(&settings)?;
     let host = Arc::new(ServerHost {
         settings: settings.clone(),
@@ -105,14 +100,27 @@ pub(crate) async fn run(
             .unwrap_or_else(|_| "server".to_owned()),
         parts: parts.clone(),
     });
-    tracing::info!(url = %plane.local_url, "the API is ready");
-    notify::notify("READY=1");
-    let ended = components::together(
-        &shutdown,
-        components::run_server(host, disabled, shutdown.clone()),
-        until_end(&settings, &plane, node.zip(journal), parts, &shutdown),
-    )
-    .await;
+    let own_node = node.zip(journal.clone());
+    let own_node =
+        own_node.map(|(node, journal)| OwnNode::new(&settings, &plane, node, journal, parts));
+    let control_plane = async {
+        tokio::select! {
+            biased;
+            finished = plane.finish_start(&settings, pending) => finished?,
+            () = shutdown.wait() => return Ok(()),
+        }
+        if let Some(node) = &own_node {
+            node.take_name(&shutdown, &mut actors).await?;
+        }
+        if let Some(retry) = first_kubeconfig(&settings, &plane, journal.as_ref())? {
+            actors.spawn(sampan_cluster::renew::keep(vec![retry], shutdown.clone()));
+        }
+        tracing::info!(url = %plane.local_url, "the API is ready");
+        notify::notify("READY=1");
+        components::run_server(host, disabled, shutdown.clone()).await
+    };
+    let node = until_end(&plane, own_node.as_ref(), &shutdown);
+    let ended = components::together(&shutdown, control_plane, node).await;
     while actors.join_next().await.is_some() {}
     serving.trigger();
     plane.close().await;
@@ -121,16 +129,14 @@ pub(crate) async fn run(
 
 /// Runs the node, if there is one, until shutdown or until the store ends.
 async fn until_end(
-    settings: &Settings,
-    plane: &Arc<ControlPlane>,
-    node: Option<(NodeIdentity, Journal)>,
-    parts: Parts,
+    plane: &ControlPlane,
+    node: Option<&OwnNode<'_>>,
     shutdown: &Shutdown,
 ) -> anyhow::Result<()> {
     let store_ended = plane.datastore.store().ended();
     let mut node = Box::pin(async {
         match node {
-            Some(node) => persistent_node(settings, plane, node, parts, shutdown).await,
+            Some(node) => node.run(shutdown).await,
             None => {
                 shutdown.wait().await;
                 Ok(())
@@ -150,38 +156,8 @@ async fn until_end(
     }
 }
 
-/// Runs the node. For want of room on the disk it can end where the server does not: the API is what makes room. Then it is
-/// tried again.
-async fn persistent_node(
-    settings: &Settings,
-    plane: &Arc<ControlPlane>,
-    (node, journal): (NodeIdentity, Journal),
-    parts: Parts,
-    shutdown: &Shutdown,
-) -> anyhow::Result<()> {
-    loop {
-        let (stop, parts) = (shutdown.child(), parts.clone());
-        let run =
-            crate::agent::run_beside(settings, plane, node.clone(), journal.clone(), parts, stop);
-        match run.await {
-            Err(error) if certificates::is_disk_full(&error) && !shutdown.is_triggered() => {
-                let error = sampan_util::chain(&*error);
-                tracing::error!(
-                    error,
-                    "the disk is full; the node will start once there is free space"
-                );
-            }
-            ended => return ended,
-        }
-        tokio::select! {
-            () = tokio::time::sleep(ROOM_RETRY) => {}
-            () = shutdown.wait() => return Ok(()),
-        }
-    }
-}
-
 /// Writes the administrator's kubeconfig, its place in the journal first. A disk that is full keeps no server from starting: the API is
-/// what makes room on it. Then it is tried again while the server runs.
+/// what makes room on it. Nor does a member end, since the others may need its vote. Then it is tried again while the server runs.
 fn first_kubeconfig(
     settings: &Settings,
     plane: &ControlPlane,
@@ -193,6 +169,12 @@ fn first_kubeconfig(
             let path = settings.write_kubeconfig.display();
             tracing::error!(%path, error = sampan_util::chain(&*error),
                 "the disk is full; the kubeconfig will be written once there is free space");
+        }
+        Err(error) if plane.datastore.member().is_some() => {
+            tracing::error!(
+                error = sampan_util::chain(&*error),
+                "cannot write the kubeconfig; retrying"
+            );
         }
         Err(error) => return Err(error),
     }
@@ -221,28 +203,6 @@ fn recorded_kubeconfig(
         record_kubeconfig(&settings.write_kubeconfig, journal)?;
     }
     certificates::write_kubeconfig(settings, pki)
-}
-
-/// Takes the name of this server's node, before anybody approves requests. Only another machine's name is a reason not to
-/// start: a server whose disk is full cannot write, and must serve all the same, so that what fills it can be deleted.
-async fn take_name(
-    plane: &ControlPlane,
-    node: &str,
-    folder: PathBuf,
-    shutdown: &Shutdown,
-    actors: &mut JoinSet<()>,
-) -> anyhow::Result<()> {
-    let client = plane.setup_client();
-    match node_name::take(&client, node, &folder).await {
-        Ok(()) => return Ok(()),
-        Err(error @ NodeNameError::Taken(_)) => return Err(error.into()),
-        Err(error) => {
-            tracing::warn!(%error, "cannot reserve the node name; starting anyway and retrying")
-        }
-    }
-    let (node, stop) = (node.to_owned(), shutdown.clone());
-    actors.spawn(node_name::take_later(client, node, folder, stop));
-    Ok(())
 }
 
 /// A file that lies outside the data directory is a change to the host.

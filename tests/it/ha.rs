@@ -1,6 +1,7 @@
 //! High availability: the Raft store under simulation, and clusters of real servers under faults.
 
 mod backup;
+mod boot;
 mod diagnosis;
 mod failover;
 mod faults;

@@ -1,6 +1,7 @@
-//! Several servers: how one joins ([`join`]), how they talk ([`peer`]), what a start has to do ([`start`]), and the API
+//! Several servers: how one joins ([`join`], [`admission`]), how they talk ([`peer`]), what a start has to do ([`start`]), and the API
 //! for operators ([`members`]). Consensus itself is in `sampan_store::raft`.
 
+pub mod admission;
 pub mod join;
 pub mod members;
 pub mod peer;

@@ -35,7 +35,7 @@ use sampan_apiserver::streams::{Relay, RelayConfig};
 use sampan_apiserver::webhook::Webhooks;
 use sampan_apiserver::{admission, subresources};
 use sampan_client::Client;
-use sampan_cluster::ha::{join, members};
+use sampan_cluster::ha::{admission::Admission, members};
 use sampan_cluster::info::ClusterInfo;
 use sampan_cluster::token::Passwords;
 use sampan_cluster::tunnel::Tunnels;
@@ -481,14 +481,15 @@ impl Front {
         );
         let (pki, member) = (given.pki, given.datastore.member());
         let raft = member.map(|member| Arc::clone(&member.store));
-        let admission = join::Admission {
+        let admission = Admission {
+            client: Client::new(self.server.transport(setup_user())),
             store: raft.clone(),
             server_dir: settings.server_dir(),
             password: given.passwords.server.clone(),
             settings: datastore::shared_settings(settings)?,
         };
         let routes = sampan_cluster::release::router(settings, pki.server_ca.certificate_pem())
-            .merge(join::router(admission))
+            .merge(sampan_cluster::ha::admission::router(admission))
             .merge(crate::backup::router(settings, given.datastore.store()))
             .merge(given.tunnels.router())
             .merge(members::router(raft));

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
-use sampan_cluster::ha::join::{self, SHARED_FILES, SharedSettings};
+use sampan_cluster::ha::join::{self, JoinRequest, Joiner, SHARED_FILES, SharedSettings};
 use sampan_cluster::ha::peer::PeerNetwork;
 use sampan_cluster::ha::record::{self, Record};
 use sampan_cluster::ha::start::{self, Situation, Start};
+use sampan_cluster::node_name::JoinerKey;
 use sampan_cluster::token;
 use sampan_config::Settings;
 use sampan_config::settings::RaftProfile;
@@ -130,7 +131,7 @@ pub(crate) async fn open(
             Err(error) => return Err(error.context(context())),
         }
     }
-    let replaces = join_cluster(settings).await?;
+    let replaces = join_cluster(settings, &own, node.is_some()).await?;
     let member = open_member(settings, &own, replaces)
         .await
         .with_context(context)?;
@@ -138,7 +139,11 @@ pub(crate) async fn open(
 }
 
 /// Fetches the shared files and creates an empty store. Returns the id that this server had before.
-async fn join_cluster(settings: &Settings) -> anyhow::Result<Option<MemberId>> {
+async fn join_cluster(
+    settings: &Settings,
+    own: &Server,
+    has_node: bool,
+) -> anyhow::Result<Option<MemberId>> {
     let directory = settings.server_dir();
     let previous = Record::read(&directory);
     let peers = previous
@@ -146,8 +151,31 @@ async fn join_cluster(settings: &Settings) -> anyhow::Result<Option<MemberId>> {
         .flat_map(Record::others)
         .map(|peer| format!("https://{}", peer.address));
     let servers: Vec<String> = settings.server.iter().cloned().chain(peers).collect();
-    let (tokens, shared) = (token::for_joining(settings)?, shared_settings(settings)?);
-    let bootstrap = join::fetch(&servers, &tokens, &shared, &directory).await?;
+    let tls = directory.join("tls");
+    let node_key = match has_node {
+        // Only to see that this machine has no other node.
+        true => Some(sampan_network::claim().map(|_| JoinerKey::load_or_generate(&tls))??),
+        false => None,
+    };
+    let request = JoinRequest {
+        settings: shared_settings(settings)?,
+        joiner: Some(Joiner {
+            name: own.name.clone(),
+            address: own.address.clone(),
+            replaces: previous.as_ref().and_then(|record| record.id),
+            node_key_hash: node_key.as_ref().map(JoinerKey::hash),
+        }),
+    };
+    let bootstrap = join::fetch(
+        &servers,
+        &token::for_joining(settings)?,
+        &request,
+        &directory,
+    )
+    .await?;
+    if let Some(key) = node_key {
+        key.save(&tls)?;
+    }
     let record = bootstrap.install(&directory, previous.as_ref())?;
 
     // Made aside, because for a moment the new store looks like an empty cluster of its own.

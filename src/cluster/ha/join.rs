@@ -2,33 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use axum::Router;
-use axum::body::Bytes;
-use axum::extract::{DefaultBodyLimit, State};
-use axum::response::Response;
-use axum::routing::post;
-use http::header::AUTHORIZATION;
-use http::{HeaderMap, Method, StatusCode};
-use ring::digest::{SHA256, digest};
-use sampan_api::Reason;
+use http::Method;
 use sampan_client::{Credentials, HttpsTransport};
 use sampan_pki::JoinToken;
 use sampan_pki::files::{self, PRIVATE, PUBLIC};
-use sampan_store::Store as _;
-use sampan_store::raft::RaftStore;
+use sampan_store::raft::MemberId;
 use sampan_util::Backoff;
 use serde::{Deserialize, Serialize};
 
 use super::record::{Member, Record};
-use super::{NOT_REPLICATED, failure, json};
 use crate::join::WAITING_FILE;
 
-const PATH: &str = "/sampan/v1/join";
+pub(super) const PATH: &str = "/sampan/v1/join";
 const USER_AGENT: &str = concat!("sampan-server/", env!("CARGO_PKG_VERSION"));
-const MAX_REQUEST_BYTES: usize = 64 << 10;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
 /// Below the server's directory. A joining server gets them, and never generates one.
@@ -53,16 +41,30 @@ pub const SHARED_FILES: &[&str] = &[
 pub type SharedSettings = BTreeMap<String, String>;
 
 #[derive(Serialize, Deserialize)]
-struct JoinRequest {
-    settings: SharedSettings,
+pub struct JoinRequest {
+    pub settings: SharedSettings,
+    /// `None` from a release that is checked only once it is a member.
+    #[serde(default)]
+    pub joiner: Option<Joiner>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Joiner {
+    pub name: String,
+    pub address: String,
+    /// The id that it had before it lost its store.
+    pub replaces: Option<MemberId>,
+    /// Of the key that is to own the node's name; `None` without a node.
+    pub node_key_hash: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Bootstrap {
     pub cluster_id: String,
-    members: Vec<Member>,
-    files: BTreeMap<String, String>,
+    pub(super) members: Vec<Member>,
+    pub(super) files: BTreeMap<String, String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -95,97 +97,12 @@ pub enum JoinError {
     Pki(#[from] sampan_pki::Error),
 }
 
-/// The serving side.
-pub struct Admission {
-    /// `None` on a server that runs alone.
-    pub store: Option<Arc<RaftStore>>,
-    pub server_dir: PathBuf,
-    pub password: String,
-    pub settings: SharedSettings,
-}
-
-pub fn router(admission: Admission) -> Router {
-    let route = post(admit).layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES));
-    Router::new()
-        .route(PATH, route)
-        .with_state(Arc::new(admission))
-}
-
-async fn admit(State(own): State<Arc<Admission>>, headers: HeaderMap, body: Bytes) -> Response {
-    let Some(store) = &own.store else {
-        return failure(Reason::Conflict, NOT_REPLICATED);
-    };
-    // RBAC lets every join token and every administrator get here. Digests are compared, so that timing reveals nothing.
-    let bearer = headers
-        .get(AUTHORIZATION)
-        .and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
-    let hash = |password: &[u8]| digest(&SHA256, password).as_ref().to_vec();
-    if bearer.map(hash) != Some(hash(own.password.as_bytes())) {
-        let message = "this token can only join agents; a server joins with the content of <data-dir>/server/token";
-        return failure(Reason::Forbidden, message);
-    }
-    let request: JoinRequest = match serde_json::from_slice(&body) {
-        Ok(request) => request,
-        Err(error) => return failure(Reason::BadRequest, error),
-    };
-    let differences = differences(&own.settings, &request.settings);
-    if !differences.is_empty() {
-        return failure(
-            Reason::Conflict,
-            format!(
-                "all servers need the same settings, but {}",
-                differences.join(", and ")
-            ),
-        );
-    }
-    let read = |name: &&str| {
-        let text = sampan_util::file::read_text(&own.server_dir.join(name));
-        text.map(|text| ((*name).to_owned(), text))
-            .map_err(|error| format!("cannot read {name}: {error}"))
-    };
-    match SHARED_FILES.iter().map(read).collect() {
-        Ok(files) => {
-            let members = store.members().into_iter().map(Into::into).collect();
-            let cluster_id = store.status().cluster_id;
-            json(
-                StatusCode::OK,
-                &Bootstrap {
-                    cluster_id,
-                    members,
-                    files,
-                },
-            )
-        }
-        Err(message) => failure(Reason::InternalError, message),
-    }
-}
-
-/// An option that only one of two versions knows is not compared.
-fn differences(cluster: &SharedSettings, joining: &SharedSettings) -> Vec<String> {
-    let shown = |value: &str| {
-        if value.is_empty() {
-            "not set".to_owned()
-        } else {
-            value.to_owned()
-        }
-    };
-    let differing = cluster.iter().filter_map(|(name, ours)| {
-        let theirs = joining.get(name).filter(|theirs| *theirs != ours)?;
-        Some(format!(
-            "--{name} is {} in the cluster and {} on the joining server",
-            shown(ours),
-            shown(theirs)
-        ))
-    });
-    differing.collect()
-}
-
 /// Asks the servers in turn, with each token, until one responds; machines of one house boot in any order. Meanwhile
 /// [`why_waiting`](crate::join::why_waiting) finds the reason in `server_dir`.
 pub async fn fetch(
     servers: &[String],
     tokens: &[JoinToken],
-    settings: &SharedSettings,
+    request: &JoinRequest,
     server_dir: &Path,
 ) -> Result<Bootstrap, JoinError> {
     if servers.is_empty() {
@@ -196,7 +113,7 @@ pub async fn fetch(
         let mut refusal = None;
         for server in servers {
             for token in tokens {
-                match fetch_once(server, token, settings).await {
+                match fetch_once(server, token, request).await {
                     Ok(bootstrap) => return Ok(bootstrap),
                     Err(error @ JoinError::Unavailable { .. }) if failures.is_multiple_of(10) => {
                         tracing::info!(%error, "waiting for a server to join");
@@ -226,7 +143,7 @@ pub async fn fetch(
 async fn fetch_once(
     server: &str,
     token: &JoinToken,
-    settings: &SharedSettings,
+    request: &JoinRequest,
 ) -> Result<Bootstrap, JoinError> {
     let failed = |error: sampan_client::Error| {
         let server = server.to_owned();
@@ -270,10 +187,7 @@ async fn fetch_once(
             },
             _ => failed(error),
         })?;
-    let body = serde_json::to_vec(&JoinRequest {
-        settings: settings.clone(),
-    })
-    .unwrap_or_default();
+    let body = serde_json::to_vec(request).unwrap_or_default();
     let response = transport
         .raw(Method::POST, PATH, "application/json", body.into())
         .await;
@@ -312,38 +226,5 @@ impl Bootstrap {
             files::write_atomic(&path, text.as_bytes(), mode)?;
         }
         Ok(record)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_differing_setting_is_named_with_both_values() {
-        let settings = |pairs: &[(&str, &str)]| {
-            pairs
-                .iter()
-                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-                .collect()
-        };
-        let cluster = settings(&[
-            ("cluster-domain", "a"),
-            ("disable", ""),
-            ("newer", "x"),
-            ("service-cidr", "s"),
-        ]);
-        let joining = settings(&[
-            ("cluster-domain", "b"),
-            ("disable", "dns"),
-            ("service-cidr", "s"),
-        ]);
-        assert_eq!(
-            differences(&cluster, &joining),
-            [
-                "--cluster-domain is a in the cluster and b on the joining server",
-                "--disable is not set in the cluster and dns on the joining server"
-            ]
-        );
     }
 }

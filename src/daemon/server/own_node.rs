@@ -73,16 +73,23 @@ impl<'a> OwnNode<'a> {
     ) -> anyhow::Result<()> {
         let (client, node) = (self.plane.setup_client(), self.identity.name.clone());
         let (directory, stop) = (self.settings.server_dir().join("tls"), shutdown.clone());
-        match node_name::take(&client, &node, &directory).await {
+        let taken = match self.is_member() {
+            true => node_name::take_as_member(&client, &node, &directory).await,
+            false => node_name::take(&client, &node, &directory).await,
+        };
+        match taken {
             Ok(()) => {}
             Err(error @ NodeNameError::Taken(_)) if !self.is_member() => return Err(error.into()),
-            Err(NodeNameError::Taken(_)) => {
+            Err(error @ (NodeNameError::Taken(_) | NodeNameError::BeingFreed(_))) => {
                 let (name, parts) = (self.name.clone(), self.parts.clone());
                 name.send_replace(NameState::Taken);
-                parts.tell(COMPONENT, Err(sampan_pki::node_name::refusal(&node)));
+                parts.tell(COMPONENT, Err(error.to_string()));
                 actors.spawn(async move {
                     while tokio::time::timeout(RETRY, stop.wait()).await.is_err() {
-                        if node_name::take(&client, &node, &directory).await.is_ok() {
+                        if node_name::take_as_member(&client, &node, &directory)
+                            .await
+                            .is_ok()
+                        {
                             parts.forget(COMPONENT);
                             name.send_replace(NameState::Usable);
                             return;

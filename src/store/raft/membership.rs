@@ -22,7 +22,7 @@ const MAX_VOTERS: usize = 7;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberStatus {
     pub id: MemberId,
     pub server: Server,

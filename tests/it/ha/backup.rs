@@ -1,8 +1,8 @@
-//! A follower's backup brings a cluster of three back after all of them are lost.
+//! A backup brings a cluster of three back after all of them are lost.
 
 use super::servers::Servers;
 use crate::support::machine::fails;
-use crate::support::{eventually, run};
+use crate::support::{attempt, eventually, run};
 
 #[test]
 fn a_followers_backup_restores_the_cluster() {
@@ -49,4 +49,42 @@ fn a_followers_backup_restores_the_cluster() {
     for server in 0..3 {
         assert_eq!(servers.kubectl(server, secrets).trim(), "last=dg==");
     }
+}
+
+#[test]
+fn three_new_machines_take_the_old_names() {
+    let mut servers = Servers::new("ha-names", &[]);
+    servers.form();
+    let roles =
+        "get nodes -l node-role.kubernetes.io/control-plane -o jsonpath={.items[*].metadata.name}";
+    servers.wait_for(0, roles, "s0 s1 s2");
+    servers.kubectl(0, "label node s2 disk=ssd");
+    // An agent's name, which no server may take.
+    servers.kubectl(
+        0,
+        "-n kube-system create secret generic s3.node-password.sampan",
+    );
+    let file = servers.directory(0).join("backup");
+    run(&mut servers.sampan(0, &format!("backup --output={}", file.display())));
+    for server in 0..3 {
+        servers.process_mut(server).kill();
+        run(&mut servers.sampan(server, "uninstall --purge"));
+    }
+
+    run(&mut servers.sampan(0, &format!("restore {}", file.display())));
+    servers.start(0, &[]);
+    servers.wait_ready(0);
+    servers.join(3, 0);
+    let refusal = servers.wait_failed(3);
+    assert!(refusal.contains("belongs to another machine"), "{refusal}");
+    assert_eq!(servers.members(0).unwrap().len(), 1);
+    servers.join(1, 0);
+    servers.join(2, 0);
+    servers.wait_healthy();
+    for server in 0..3 {
+        eventually("the new node is ready", || {
+            attempt(&mut servers.sampan(server, "status --quiet"))
+        });
+    }
+    servers.wait_for(1, "get node s2 -o jsonpath={.metadata.labels.disk}", "ssd");
 }

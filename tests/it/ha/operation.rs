@@ -153,14 +153,7 @@ fn a_cluster_is_repaired_and_reset() {
     servers.join(2, 0);
     assert_contains(&servers.wait_failed(2), "run `sampan member remove s2`");
     // A service manager restarts it for ever, so an attempt must leave nothing behind.
-    servers.join(2, 0);
-    servers.wait_failed(2);
-    let left = std::fs::read_dir(servers.file(2, "")).unwrap().flatten();
-    assert_eq!(
-        left.filter(|entry| entry.file_name().to_string_lossy().starts_with("db"))
-            .count(),
-        1
-    );
+    assert!(!servers.file(2, "tls").exists() && !servers.file(2, "db").exists());
     eventually("s2 is seen to be down", || {
         let list = attempt(&mut servers.sampan(0, "member list"))?;
         list.contains("one more failure stops the API")

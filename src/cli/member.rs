@@ -16,7 +16,7 @@ pub(crate) fn cli() -> Command {
         .required(true)
         .help("The server's name or ID, as `sampan member list` shows it");
     Command::new("member")
-        .about("List or remove the servers of an HA cluster")
+        .about("Manage the servers of an HA cluster")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(
@@ -28,11 +28,22 @@ pub(crate) fn cli() -> Command {
                 .about("Remove a server from the cluster for good")
                 .arg(name),
         )
+        .subcommand(looking_command("rejoin", &["data-dir"]).about(
+            "Move this stopped server's database aside, so that its next start joins as a new member",
+        ))
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let (action, matches) = matches.subcommand().context("no action was given")?;
     let settings = connection::settings(matches)?;
+    if action == "rejoin" {
+        let aside = sampan_daemon::prepare_rejoin(&settings)?;
+        print::say(format_args!(
+            "moved the database to {}. At its next start this server joins through --server or the servers that it knew",
+            aside.display()
+        ));
+        return Ok(());
+    }
     let transport = connection::admin(&settings, "member")?;
     connection::block_on(async {
         let members = list(&transport).await?;

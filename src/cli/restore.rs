@@ -110,7 +110,7 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
     }
     if let Some(path) = &restored.replaced {
         print::say(format_args!(
-            "what was replaced is kept in {}; delete it once the cluster works",
+            "what was replaced is kept in {}",
             path.display()
         ));
     }
@@ -121,10 +121,10 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
         ));
     }
     if manifest.replicated {
-        print::say(format_args!(
-            "This server starts as the only member of its cluster. On each other server: stop sampan, remove {}, and join again.",
-            data_dir.join("server/db").display()
-        ));
+        print::say(
+            "This server starts as the only member of its cluster. Then join the other servers to it; on one that still has its \
+             data, stop sampan and run `sampan member rejoin` first.",
+        );
     }
     let has_arguments = restored.config.iter().any(|path| path == ARGUMENTS_FILE);
     if service.is_none() && !has_arguments {

@@ -1,8 +1,8 @@
 //! Opens the server's store: SQLite, or a Raft member after founding, converting or joining as the start requires.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use sampan_cluster::ha::join::{self, JoinRequest, Joiner, SHARED_FILES, SharedSettings};
@@ -186,19 +186,41 @@ async fn join_cluster(
     }
     raft::prepare_join(&SqliteOptions::new(&fresh), &bootstrap.cluster_id)?;
     if current.exists() {
-        let now = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        let aside = directory.join(format!("db.replaced-{}", now.as_millis()));
-        std::fs::rename(&current, &aside)
-            .with_context(|| format!("cannot move {}", current.display()))?;
-        let _ = std::fs::remove_file(aside.join("ballast"));
-        tracing::warn!(directory = %aside.display(), "moved the previous store aside; delete it once this server is ready");
+        let aside = move_store_aside(settings)?;
+        tracing::warn!(directory = %aside.display(), "moved the previous store aside");
     }
     std::fs::rename(&fresh, &current)
         .and_then(|()| std::fs::File::open(&directory)?.sync_all())
         .with_context(|| format!("cannot create {}", current.display()))?;
     Ok(record.id)
+}
+
+fn move_store_aside(settings: &Settings) -> anyhow::Result<PathBuf> {
+    let (current, aside) = (
+        files(settings).directory,
+        join::aside(&settings.server_dir(), "db"),
+    );
+    std::fs::rename(&current, &aside)
+        .with_context(|| format!("cannot move {}", current.display()))?;
+    let _ = std::fs::remove_file(aside.join("ballast"));
+    Ok(aside)
+}
+
+/// `sampan member rejoin`: makes the next start join as a new member. Returns where the store is now.
+pub fn prepare_rejoin(settings: &Settings) -> anyhow::Result<PathBuf> {
+    let record = Record::read(&settings.server_dir());
+    anyhow::ensure!(
+        situation(settings).contents == Contents::Member && record.is_some(),
+        "{} holds no store of an HA member; nothing was changed",
+        settings.data_dir.display()
+    );
+    // A record that cannot be read lists no member at all.
+    anyhow::ensure!(
+        record.is_some_and(|record| record.members.len() != 1),
+        "this server is the only member of its cluster, so no other one has its data; nothing was changed"
+    );
+    let _lock = crate::process::lock(&settings.data_dir)?;
+    move_store_aside(settings)
 }
 
 async fn open_member(
@@ -346,8 +368,7 @@ pub(crate) fn reset(settings: &Settings) -> anyhow::Result<()> {
     forget_membership(settings)?;
     tracing::warn!(
         "the cluster has been reset to this one server. Writes that it never received are lost. Stop all other servers \
-         and remove {} on them, or they may go on as a second cluster",
-        files(settings).directory.display()
+         and run `sampan member rejoin` on each, or they may go on as a second cluster"
     );
     tracing::info!(
         "now start this server without --cluster-reset and without --server: with --cluster-init for others to join \

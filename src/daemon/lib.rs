@@ -40,6 +40,8 @@ pub use sampan_addons::manifests::errors as manifest_errors;
 use sampan_cluster::token;
 use sampan_config::Settings;
 
+pub use crate::datastore::prepare_rejoin;
+
 /// Runs the control plane (and an agent) until a signal ends it.
 pub fn run_server(settings: Settings) -> anyhow::Result<()> {
     if settings.cluster_reset {

@@ -19,13 +19,16 @@ use crate::identity;
 use crate::node::NodeIdentity;
 use crate::{host_facts, process};
 
+/// How a machine changes its role without losing anything, such as its volumes.
+pub(crate) const MOVE_ASIDE: &str = "run `sampan uninstall` and move the data directory aside";
+
 /// The node of a server that may start with these settings, if it is to have one.
 pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>> {
     let made_by_agent = settings.agent_dir().join("tls/server-ca.crt").exists();
     if made_by_agent && !settings.server_dir().exists() {
         anyhow::bail!(
-            "{} is the data directory of an agent, and a server would stop its Pods: use another --data-dir, or remove the agent with \
-             `sampan uninstall --purge`",
+            "{} is the data directory of an agent, and a server would stop its Pods: use another --data-dir, or \
+             {MOVE_ASIDE}",
             settings.data_dir.display()
         );
     }
@@ -69,7 +72,7 @@ pub(crate) fn agent(settings: &Settings) -> anyhow::Result<NodeIdentity> {
         .context("an agent needs --server, the URL of a server to join")?;
     if settings.server_dir().join("db").exists() {
         anyhow::bail!(
-            "{} is the data directory of a server: use another --data-dir, or remove the server with `sampan uninstall --purge`",
+            "{} is the data directory of a server: use another --data-dir, or {MOVE_ASIDE}",
             settings.data_dir.display()
         );
     }

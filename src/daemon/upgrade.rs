@@ -63,7 +63,7 @@ pub fn finish(settings: &Settings) -> anyhow::Result<Option<PathBuf>> {
         return Ok(None);
     };
     let record: Record = serde_json::from_slice(&record)
-        .with_context(|| format!("{} is damaged; delete it", path.display()))?;
+        .with_context(|| format!("{} is damaged; move it aside", path.display()))?;
     if record.trial_marker.exists() {
         return Ok(None);
     }

@@ -115,7 +115,7 @@ impl Controller {
         let node_name = annotation(&volume.metadata, NODE_ANNOTATION).unwrap_or_default();
         let Some(node) = nodes.get(None, node_name) else {
             let message = format!(
-                "the data of volume {name} is on node {node_name}, which is gone: join that machine again under the same name, or delete the claim and the volume to start empty"
+                "the data of volume {name} is on node {node_name}, which is gone: join that machine again under the same name, or give the workload a new claim to start empty"
             );
             if let Some(claim) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) {
                 self.warnings

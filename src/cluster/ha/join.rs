@@ -74,8 +74,8 @@ pub enum JoinError {
     )]
     NoToken,
     #[error(
-        "this server has lost its store and knows no other server to get it from. Pass --server, run `sampan restore \
-         FILE`, or remove <data-dir>/server to begin with an empty cluster"
+        "this server has lost its store and knows no other server to get it from. Pass --server, or run `sampan restore \
+         FILE`. To begin with an empty cluster, move <data-dir>/server aside"
     )]
     NoServer,
     #[error(
@@ -195,6 +195,14 @@ async fn fetch_once(
         .map_err(|_| JoinError::Incomplete("a valid body"))
 }
 
+/// A new place in the server's directory for what a join replaces.
+pub fn aside(server_dir: &Path, name: &str) -> PathBuf {
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    server_dir.join(format!("{name}.replaced-{}", now.as_millis()))
+}
+
 /// There is no such file unless this server had to wait.
 pub fn stop_waiting(server_dir: &Path) {
     let _ = std::fs::remove_file(server_dir.join(WAITING_FILE));
@@ -214,6 +222,7 @@ impl Bootstrap {
         files::create_private_dir(server_dir)?;
         record.write(server_dir)?;
         stop_waiting(server_dir);
+        let replaced = aside(server_dir, "keys");
         for name in SHARED_FILES {
             let text = self.files.get(*name).ok_or(JoinError::Incomplete(name))?;
             let path = server_dir.join(name);
@@ -223,6 +232,10 @@ impl Bootstrap {
             } else {
                 PRIVATE
             };
+            // The store that is moved aside can be read only with the keys that it had.
+            if let Some(old) = files::read_optional(&path)?.filter(|old| old != text) {
+                files::write_atomic(&replaced.join(name), old.as_bytes(), PRIVATE)?;
+            }
             files::write_atomic(&path, text.as_bytes(), mode)?;
         }
         Ok(record)

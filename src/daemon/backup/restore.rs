@@ -48,7 +48,8 @@ impl Restore {
         let server_dir = data_dir.join("server");
         anyhow::ensure!(
             server_dir.exists() || !data_dir.join("agent/tls/server-ca.crt").exists(),
-            "this machine is an agent: run `sampan uninstall --purge` first to make it the server"
+            "this machine is an agent: to make it the server, {}",
+            crate::preflight::MOVE_ASIDE
         );
         fs::create_dir_all(&data_dir)
             .with_context(|| format!("cannot create {}", data_dir.display()))?;

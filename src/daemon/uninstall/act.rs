@@ -110,7 +110,7 @@ fn text(found: &Found, step: &Step) -> String {
                 format!("{how_to} again with --data-dir={} reuses it", show(what))
             };
             format!(
-                "kept: {} (the cluster's data, images, volumes); {more}; to delete it: {how}",
+                "kept: {} (the cluster's data, images, volumes); {more}; to start without it: {how}",
                 show(what)
             )
         }

@@ -119,7 +119,7 @@ fn data(found: &Found, purge: bool) -> Option<Step> {
         (false, _) => None,
         (true, true) => Some(Step::Purge(what)),
         (true, false) => Some(Step::Keep {
-            how: format!("rm -rf --one-file-system {}", what.display()),
+            how: format!("mv {0} {0}.old", what.display()),
             what,
         }),
     }

@@ -195,10 +195,23 @@ fn a_cluster_is_repaired_and_reset() {
     servers.start(survivor, &["--cluster-init"]);
     servers.kubectl(survivor, "get configmap last-write");
     for server in [removed, other] {
-        std::fs::remove_dir_all(servers.file(server, "db")).unwrap();
+        let said = run(&mut servers.sampan(server, "member rejoin"));
+        let aside = said
+            .split(' ')
+            .find(|word| word.contains("db.replaced-"))
+            .unwrap();
+        assert!(
+            std::path::Path::new(aside.trim_end_matches('.'))
+                .join("state.db")
+                .exists()
+        );
         servers.start(server, &[]);
     }
     servers.wait_healthy();
+    assert_contains(
+        &attempt(&mut servers.sampan(other, "member rejoin")).unwrap_err(),
+        "stop it",
+    );
     (0..3).for_each(|server| assert_has_data(&servers, server));
 }
 

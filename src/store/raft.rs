@@ -54,6 +54,8 @@ pub struct Server {
     pub name: String,
     /// Where the transport reaches it.
     pub address: String,
+    /// It votes and stores like any member, but serves no client, and so passes leadership on.
+    pub is_witness: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -19,15 +19,22 @@ pub struct Member {
     pub id: MemberId,
     pub name: String,
     pub address: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
 }
 
 impl From<MemberStatus> for Member {
     fn from(status: MemberStatus) -> Self {
-        let Server { name, address } = status.server;
+        let Server {
+            name,
+            address,
+            is_witness,
+        } = status.server;
         Self {
             id: status.id,
             name,
             address,
+            witness: is_witness,
         }
     }
 }
@@ -56,7 +63,21 @@ impl Record {
     }
 
     pub fn seeds(&self) -> Vec<(MemberId, Server)> {
-        let seed = |Member { id, name, address }| (id, Server { name, address });
+        let seed = |Member {
+                        id,
+                        name,
+                        address,
+                        witness,
+                    }| {
+            (
+                id,
+                Server {
+                    name,
+                    address,
+                    is_witness: witness,
+                },
+            )
+        };
         self.others().cloned().map(seed).collect()
     }
 }

@@ -69,10 +69,12 @@ pub(super) fn promotions(members: &[MemberStatus]) -> BTreeSet<MemberId> {
     let ready = members
         .iter()
         .filter(|one| !one.is_voter && one.is_caught_up());
-    let ready: Vec<MemberId> = ready.map(|one| one.id).collect();
+    let mut ready: Vec<&MemberStatus> = ready.collect();
+    ready.sort_by_key(|one| one.server.is_witness);
     let most = (voters + ready.len()).min(MAX_VOTERS);
     let odd = most - usize::from(most.is_multiple_of(2) && most > 0);
-    ready.into_iter().take(odd.saturating_sub(voters)).collect()
+    let promoted = ready.into_iter().take(odd.saturating_sub(voters));
+    promoted.map(|one| one.id).collect()
 }
 
 /// Why removing `member` would leave the cluster without a quorum.
@@ -81,9 +83,10 @@ pub(super) fn removal_refusal(members: &[MemberStatus], member: MemberId) -> Opt
         .iter()
         .filter(|one| one.is_voter && one.id != member);
     let (up, down): (Vec<_>, Vec<_>) = others.partition(|one| one.is_responsive == Some(true));
-    if up.is_empty() && down.is_empty() {
+    if up.iter().chain(&down).all(|one| one.server.is_witness) {
         return Some(
-            "it is the only voter; to go back to a single server, use --cluster-reset".to_owned(),
+            "it is the only server that votes; to go back to a single server, use --cluster-reset"
+                .to_owned(),
         );
     }
     let names: Vec<&str> = down.iter().map(|one| one.server.name.as_str()).collect();
@@ -228,8 +231,8 @@ impl Node {
         if leader != Some(self.id) {
             let located = |id| {
                 let server = Server {
-                    name: String::new(),
                     address: self.peers.address(id)?,
+                    ..Server::default()
                 };
                 Some(wire::Member::new(id, &server))
             };
@@ -366,8 +369,9 @@ impl Node {
     /// If this member leads and another voter is up to date and has at least `needed` space, makes that one the leader.
     pub(super) async fn hand_over(&self, needed: Space) {
         let members = self.members().into_iter();
-        let candidates =
-            members.filter(|one| one.is_voter && one.id != self.id && one.is_caught_up());
+        let candidates = members.filter(|one| {
+            one.is_voter && one.id != self.id && one.is_caught_up() && !one.server.is_witness
+        });
         let probe = async |candidate: MemberStatus| {
             let report = self
                 .peers
@@ -386,6 +390,20 @@ impl Node {
         let _ = self.raft.trigger().transfer_leader(successor.id).await;
         let replaced = leader.wait_for(|term| term.is_some_and(|term| term.leader != self.id));
         let _ = tokio::time::timeout(HAND_OVER_TIMEOUT, replaced).await;
+    }
+
+    /// A witness stands for election, or a cluster in which it alone has the newest entry would stay without a leader. It leads
+    /// only until a server has caught up.
+    pub(super) async fn pass_leadership_on(&self) {
+        let mut role = self.role.subscribe();
+        while role
+            .wait_for(|role| matches!(role, Role::Leader(_)))
+            .await
+            .is_ok()
+        {
+            self.hand_over(Space::Out).await;
+            tokio::time::sleep(self.options.timing.heartbeat).await;
+        }
     }
 
     pub(super) async fn remove(&self, member: MemberId) -> Result<(), RemoveError> {

@@ -132,6 +132,9 @@ impl Node {
         self.spawn(|node| async move { node.keep_house().await });
         self.spawn(|node| async move { node.announce_forever().await });
         self.spawn(|node| async move { node.manage_members().await });
+        if self.options.server.is_witness {
+            self.spawn(|node| async move { node.pass_leadership_on().await });
+        }
     }
 
     fn spawn<F: Future<Output = ()> + Send + 'static>(

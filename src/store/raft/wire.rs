@@ -96,17 +96,40 @@ pub(super) struct Member {
     name: String,
     #[prost(string, tag = "3")]
     address: String,
+    #[prost(bool, tag = "4")]
+    is_witness: bool,
 }
 
 impl Member {
     pub(super) fn new(id: MemberId, server: &Server) -> Self {
-        let Server { name, address } = server.clone();
-        Self { id, name, address }
+        let Server {
+            name,
+            address,
+            is_witness,
+        } = server.clone();
+        Self {
+            id,
+            name,
+            address,
+            is_witness,
+        }
     }
 
     pub(super) fn into_parts(self) -> (MemberId, Server) {
-        let Self { id, name, address } = self;
-        (id, Server { name, address })
+        let Self {
+            id,
+            name,
+            address,
+            is_witness,
+        } = self;
+        (
+            id,
+            Server {
+                name,
+                address,
+                is_witness,
+            },
+        )
     }
 }
 

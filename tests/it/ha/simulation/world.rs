@@ -57,6 +57,7 @@ pub struct World {
 
 fn server(machine: usize) -> Server {
     Server {
+        is_witness: false,
         name: format!("s{machine}"),
         address: machine.to_string(),
     }

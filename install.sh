@@ -168,6 +168,8 @@ main() {
     set -eu
     for word in "$@"; do
         case $word in -h | --help) usage && return ;; esac
+        # A witness has no API to use it on.
+        case $word in --witness | --witness=true) SAMPAN_SKIP_KUBECTL=1 ;; esac
     done
     [ "$(uname -s)" = Linux ] || fail "Sampan runs on Linux only"
     [ "$(id -u)" = 0 ] || has sudo || fail "run this as root, or install sudo"

@@ -22,6 +22,12 @@ pub(crate) fn settings(matches: &ArgMatches) -> anyhow::Result<Settings> {
 
 /// Connects as the administrator. `command` goes into the user agent.
 pub(crate) fn admin(settings: &Settings, command: &str) -> anyhow::Result<HttpsTransport> {
+    sampan_daemon::witness::refuse_on(&settings.data_dir)?;
+    member(settings, command)
+}
+
+/// Connects to this machine's server or witness.
+pub(crate) fn member(settings: &Settings, command: &str) -> anyhow::Result<HttpsTransport> {
     let asker = Asker::of(settings)?;
     anyhow::ensure!(
         !asker.is_agent(),

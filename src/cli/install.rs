@@ -178,6 +178,9 @@ fn next_steps(role: Role, settings: &Settings) -> String {
     if role == Role::Agent {
         return "ready: the agent runs and has joined. On the server: sudo sampan kubectl get nodes".to_owned();
     }
+    if settings.witness {
+        return "ready: the witness runs and has joined. See: sudo sampan member list".to_owned();
+    }
     let kubeconfig = settings.write_kubeconfig.display();
     format!(
         "ready.

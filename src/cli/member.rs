@@ -4,12 +4,17 @@ use anyhow::Context as _;
 use clap::{Arg, ArgMatches, Command};
 use sampan_client::HttpsTransport;
 use sampan_cluster::ha::members::{MemberList, MemberView, PATH};
+use sampan_config::Settings;
+use sampan_config::settings::RaftProfile;
 
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::looking_command;
 use crate::print;
 
 const NAME: &str = "NAME";
+const RUNS_ALONE: &str = "this server runs alone; --cluster-init makes it the first of several";
+const JOIN_COMMAND: &str = "join-command";
+const WITNESS: &str = "witness";
 
 pub(crate) fn cli() -> Command {
     let name = Arg::new(NAME)
@@ -28,6 +33,11 @@ pub(crate) fn cli() -> Command {
                 .about("Remove a server from the cluster for good")
                 .arg(name),
         )
+        .subcommand(
+            looking_command(JOIN_COMMAND, SERVER_OPTIONS)
+                .about("Print the command that installs another server from this one; it contains the server token")
+                .mut_arg(WITNESS, |argument| argument.hide(false).help("Install a witness instead")),
+        )
         .subcommand(looking_command("rejoin", &["data-dir"]).about(
             "Move this stopped server's database aside, so that its next start joins as a new member",
         ))
@@ -35,7 +45,16 @@ pub(crate) fn cli() -> Command {
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let (action, matches) = matches.subcommand().context("no action was given")?;
-    let settings = connection::settings(matches)?;
+    let mut settings = connection::settings(matches)?;
+    if action == JOIN_COMMAND {
+        // Here the option is about the other machine.
+        let role = if std::mem::take(&mut settings.witness) {
+            "server --witness"
+        } else {
+            "server"
+        };
+        return connection::block_on(join_command(&settings, role));
+    }
     if action == "rejoin" {
         let aside = sampan_daemon::prepare_rejoin(&settings)?;
         print::say(format_args!(
@@ -44,13 +63,10 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         ));
         return Ok(());
     }
-    let transport = connection::admin(&settings, "member")?;
+    let transport = connection::member(&settings, "member")?;
     connection::block_on(async {
         let members = list(&transport).await?;
-        anyhow::ensure!(
-            !members.is_empty(),
-            "this server runs alone; --cluster-init makes it the first of several"
-        );
+        anyhow::ensure!(!members.is_empty(), RUNS_ALONE);
         match action {
             "remove" => {
                 remove(
@@ -67,6 +83,23 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             }
         }
     })
+}
+
+async fn join_command(settings: &Settings, role: &str) -> anyhow::Result<()> {
+    let transport = connection::admin(settings, "member")?;
+    anyhow::ensure!(!list(&transport).await?.is_empty(), RUNS_ALONE);
+    let server = crate::token::advertised_url(&transport).await?;
+    let pin = sampan_pki::server::serving_key_pin(&settings.server_dir().join("tls"))?;
+    let token = std::fs::read_to_string(settings.server_dir().join("token"))?;
+    let password = sampan_pki::JoinToken::parse(&token)?.password;
+    let role = match settings.raft_profile {
+        RaftProfile::Fast => role.to_owned(),
+        profile => format!("{role} --raft-profile={}", profile.name()),
+    };
+    print::say(sampan_cluster::release::join_command(
+        &server, &pin, &password, &role,
+    ));
+    Ok(())
 }
 
 /// Empty on a server that runs alone.
@@ -98,6 +131,10 @@ async fn remove(
             Vec::new().into(),
         )
         .await?;
+    if member.witness {
+        print::say(format_args!("removed {}", member.name));
+        return Ok(());
+    }
     print::say(format_args!(
         "removed {0}. If its Node is to go too: kubectl delete node {0}",
         member.name
@@ -106,10 +143,13 @@ async fn remove(
 }
 
 fn role(member: &MemberView) -> &'static str {
-    match (member.leader, member.voter) {
-        (true, _) => "leader",
-        (false, true) => "follower",
-        (false, false) => "learner",
+    match (member.witness, member.leader, member.voter) {
+        (false, true, _) => "leader",
+        (false, false, true) => "follower",
+        (false, false, false) => "learner",
+        (true, true, _) => "witness,leader",
+        (true, false, true) => "witness",
+        (true, false, false) => "witness,learner",
     }
 }
 
@@ -157,7 +197,7 @@ fn summary(members: &[MemberView]) -> String {
     }
     match up.saturating_sub(quorum) {
         0 if all < 3 => format!(
-            "{up} of {all} voters up; it takes three servers to survive the loss of any one"
+            "{up} of {all} voters up; it takes three servers, or two and a witness, to survive the loss of any one"
         ),
         0 => format!("{up} of {all} voters up; one more failure stops the API"),
         spare => format!("{up} of {all} voters up; {spare} more may fail"),

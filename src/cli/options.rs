@@ -181,6 +181,8 @@ impl Installation {
         {
             settings.data_dir = data_dir;
         }
+        settings.witness |= sampan_daemon::witness::is_witness(&settings.data_dir);
+        settings.disable_agent |= settings.witness;
         Ok(Self { settings, problems })
     }
 }

@@ -13,7 +13,7 @@ use sampan_config::{Arity, OPTIONS, OptionRow, Role, apiserver, options};
 
 const UPDATE: &str = "SAMPAN_TEST_UPDATE_DOCS";
 /// Options that k3s does not have.
-const OURS_ONLY: &[&str] = &["certificate-lifetime"];
+const OURS_ONLY: &[&str] = &["certificate-lifetime", "witness"];
 
 /// Page, marker name and content of each generated table.
 #[rustfmt::skip]

@@ -86,6 +86,15 @@ async fn show_readiness(settings: &Settings, is_quiet: bool) -> anyhow::Result<(
             .iter()
             .for_each(print::say);
     }
+    if settings.witness {
+        let ready = asker.transport("sampan-status")?.get_path("/readyz").await;
+        ready
+            .context("the witness is not ready: it has no quorum, or cannot write; see its log")?;
+        if !is_quiet {
+            print::say("witness: ready");
+        }
+        return Ok(());
+    }
     let shows_tunnels = !is_quiet && !Disabled::in_effect(settings).contains("tunnel");
     if shows_tunnels && !settings.disable_agent {
         tunnel_status(settings).iter().for_each(print::say);
@@ -127,7 +136,7 @@ struct Own {
 pub(crate) struct Asker {
     servers: Vec<String>,
     identity: Identity,
-    authority: String,
+    trust: Trust,
     /// The only Node that a node may ask about.
     node: Option<String>,
     is_agent: bool,
@@ -135,6 +144,16 @@ pub(crate) struct Asker {
 
 impl Asker {
     pub(crate) fn of(settings: &Settings) -> anyhow::Result<Self> {
+        if settings.witness {
+            return Ok(Self {
+                servers: vec![settings.local_url()],
+                identity: sampan_daemon::witness::client_identity(settings)?,
+                // On this machine, and nothing secret is sent: its certificate lasts one year, and is made at its start.
+                trust: Trust::Anything,
+                node: None,
+                is_agent: false,
+            });
+        }
         let agent = settings.agent_dir().join("tls");
         let server = settings.server_dir().join("tls");
         let is_agent = !server.exists() && agent.exists();
@@ -159,12 +178,12 @@ impl Asker {
             certificate_pem: read(&format!("{name}.crt"))?,
             key_pem: read(&format!("{name}.key"))?,
         };
-        let authority = read("server-ca.crt")?;
+        let trust = Trust::Authorities(read("server-ca.crt")?);
         if !is_agent {
             return Ok(Self {
                 servers: vec![settings.local_url()],
                 identity,
-                authority,
+                trust,
                 node: None,
                 is_agent,
             });
@@ -174,7 +193,7 @@ impl Asker {
             node: check::node_name(settings),
             is_agent,
             identity,
-            authority,
+            trust,
         })
     }
 
@@ -191,7 +210,7 @@ impl Asker {
     pub(crate) fn transport(&self, user_agent: &str) -> anyhow::Result<HttpsTransport> {
         Ok(HttpsTransport::with_servers(
             self.servers.clone(),
-            Trust::Authorities(self.authority.clone()),
+            self.trust.clone(),
             &Credentials::Certificate(self.identity.clone()),
             user_agent,
             Arc::new(TcpDialer),

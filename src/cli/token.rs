@@ -119,14 +119,16 @@ async fn create(
     let token = bootstrap_token::create(client, expires, description).await;
     let token = token.context("failed to create the token")?;
     print::say(match join {
-        Some((server, pin)) => sampan_cluster::release::join_command(&server, &pin, &token),
+        Some((server, pin)) => {
+            sampan_cluster::release::join_command(&server, &pin, &token, "agent")
+        }
         None => JoinToken::new(&authority, "node", &token).format(),
     });
     Ok(())
 }
 
 /// Where other machines reach the server, as it reports in discovery.
-async fn advertised_url(transport: &HttpsTransport) -> anyhow::Result<String> {
+pub(crate) async fn advertised_url(transport: &HttpsTransport) -> anyhow::Result<String> {
     let versions = transport.get_path("/api").await;
     let versions: Value = serde_json::from_slice(&versions.context("failed to reach the server")?)?;
     let address = versions["serverAddressByClientCIDRs"][0]["serverAddress"].as_str();

@@ -94,6 +94,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let gate = Gate {
         settings: &settings,
         client: &client,
+        transport: &transport,
         is_agent: asker.is_agent(),
     };
     let timeout = *matches.get_one(TIMEOUT).unwrap_or(&BASELINE_TIMEOUT);
@@ -101,6 +102,9 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         let server = backup::Sources::of(&settings).server;
         let turn = match gate.is_agent {
             true => None,
+            false if settings.witness => quorum::check_witness(&transport, &settings)
+                .await
+                .map(|()| None)?,
             false => quorum::acquire(&transport, &client, &server).await?,
         };
         let result = async {
@@ -140,7 +144,7 @@ async fn pass(gate: &Gate<'_>, timeout: Duration) -> anyhow::Result<()> {
 
 async fn trial(upgrade: &mut Upgrade, gate: &Gate<'_>, timeout: Duration) -> anyhow::Result<()> {
     let data_dir = &gate.settings.data_dir;
-    let backup = match gate.is_agent {
+    let backup = match gate.is_agent || gate.settings.witness {
         true => None,
         false => Some(back_up(gate).await.context("nothing was done")?),
     };

@@ -92,11 +92,11 @@ pub fn router(settings: &Settings, authority_pem: &str) -> Router {
         .with_state(Arc::new(site))
 }
 
-/// The line to paste on a new machine; options of the agent can be appended. `echo` is built into the shell, so the token
+/// The line to paste on a new machine; options can be appended to `role`, which is the installer's arguments. `echo` is built into the shell, so the token
 /// is on no command line that other users could read. A failed download fails the line, for cloud-init and the like.
-pub fn join_command(server: &str, pin: &str, token: &str) -> String {
+pub fn join_command(server: &str, pin: &str, token: &str, role: &str) -> String {
     format!(
-        "echo {} | {{ curl -fsSk --noproxy '*' --pinnedpubkey {} -H @- {} || echo exit 1; }} | sh -s - agent",
+        "echo {} | {{ curl -fsSk --noproxy '*' --pinnedpubkey {} -H @- {} || echo exit 1; }} | sh -s - {role}",
         quoted(&format!("Authorization: Bearer {token}")),
         quoted(pin),
         quoted(&format!("{server}{BASE}/install.sh")),

@@ -35,6 +35,10 @@ pub enum Conflict {
     VirtualAddress { first: String, second: String },
     #[error("--api-vip needs the server's node to announce the address: remove --disable-agent")]
     VipWithoutNode,
+    #[error(
+        "--witness and --{0} exclude each other: a witness has no keys to run a cluster with, so do that on a server"
+    )]
+    Witness(&'static str),
 }
 
 /// An option with one of its ranges, as the user would write it.
@@ -66,6 +70,12 @@ pub fn of_settings(settings: &Settings) -> Vec<Conflict> {
     found.extend(of_dns(settings));
     found.extend(of_virtual_addresses(settings));
     found.extend(with_machine(settings, &settings.node_ips));
+    for (option, is_set) in [
+        ("cluster-init", settings.cluster_init),
+        ("cluster-reset", settings.cluster_reset),
+    ] {
+        found.extend((settings.witness && is_set).then_some(Conflict::Witness(option)));
+    }
     found
 }
 
@@ -131,7 +141,8 @@ fn of_virtual_addresses(settings: &Settings) -> Vec<Conflict> {
         }
         taken.push((first, range));
     }
-    if settings.api_vip.is_some() && settings.disable_agent {
+    // A witness may share the servers' configuration file.
+    if settings.api_vip.is_some() && settings.disable_agent && !settings.witness {
         found.push(Conflict::VipWithoutNode);
     }
     found

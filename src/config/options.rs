@@ -213,6 +213,18 @@ pub static OPTIONS: &[OptionRow] = &[
         },
     ),
     row(
+        "witness",
+        Switch,
+        "",
+        Some("false"),
+        Server,
+        "Join an HA cluster as a witness: a voter without API or node, which needs no root",
+        |s, v| {
+            s.witness = boolean(v)?;
+            Ok(())
+        },
+    ),
+    row(
         "cluster-reset",
         Switch,
         "",

@@ -140,6 +140,7 @@ fn read(role: Role, sources: &Sources<'_>) -> (Settings, Vec<ConfigError>) {
         resolver.judge(option);
     }
     resolver.settings.default_bind_address();
+    resolver.settings.disable_agent |= resolver.settings.witness;
     resolver.settings.config_files = sources.files.iter().map(|file| file.path.clone()).collect();
     (resolver.settings, resolver.errors)
 }

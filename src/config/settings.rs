@@ -22,6 +22,8 @@ pub struct Settings {
     pub agent_token_file: Option<PathBuf>,
     pub cluster_init: bool,
     pub cluster_reset: bool,
+    /// Implies `disable_agent`.
+    pub witness: bool,
     /// The backup that `--cluster-reset` restores.
     pub cluster_reset_restore_path: Option<PathBuf>,
     pub backups: Backups,

@@ -513,7 +513,8 @@ impl Front {
         let mut server = front.server(tls);
         given.tunnels.serve(&mut server);
         if let Some(member) = member {
-            let handler = ha::peer_handler(Arc::clone(&member.store), Arc::clone(given.rotation));
+            let handler =
+                ha::peer_handler(Arc::clone(&member.store), Some(Arc::clone(given.rotation)));
             member
                 .network
                 .serve(&mut server, handler, given.closed.clone());
@@ -633,7 +634,7 @@ fn read_tokens(path: &Path) -> anyhow::Result<StaticTokens> {
     StaticTokens::parse(&text).with_context(context)
 }
 
-async fn bind(settings: &Settings) -> anyhow::Result<TcpListener> {
+pub(crate) async fn bind(settings: &Settings) -> anyhow::Result<TcpListener> {
     let address = settings
         .bind_addresses
         .first()

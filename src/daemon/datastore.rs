@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use sampan_cluster::ha::join::{self, JoinRequest, Joiner, SHARED_FILES, SharedSettings};
+use sampan_cluster::ha::join::{self, JoinRequest, Joiner, SharedSettings};
 use sampan_cluster::ha::peer::PeerNetwork;
 use sampan_cluster::ha::record::{self, Record};
 use sampan_cluster::ha::start::{self, Situation, Start};
@@ -98,6 +98,7 @@ pub(crate) async fn open(
     let own = Server {
         name: crate::node::server_name(settings, node)?,
         address: peer_address(settings, node)?,
+        is_witness: settings.witness,
     };
     if matches!(start, Start::Found | Start::Convert) {
         let pki = certificates::ensure(settings, node)?;
@@ -149,6 +150,7 @@ async fn join_cluster(
     let peers = previous
         .iter()
         .flat_map(Record::others)
+        .filter(|peer| !peer.witness)
         .map(|peer| format!("https://{}", peer.address));
     let servers: Vec<String> = settings.server.iter().cloned().chain(peers).collect();
     let tls = directory.join("tls");
@@ -164,6 +166,7 @@ async fn join_cluster(
             address: own.address.clone(),
             replaces: previous.as_ref().and_then(|record| record.id),
             node_key_hash: node_key.as_ref().map(JoinerKey::hash),
+            witness: own.is_witness,
         }),
     };
     let bootstrap = join::fetch(
@@ -229,7 +232,7 @@ async fn open_member(
     replaces: Option<MemberId>,
 ) -> anyhow::Result<Member> {
     let directory = settings.server_dir();
-    if let Some(missing) = SHARED_FILES
+    if let Some(missing) = join::shared_files(own.is_witness)
         .iter()
         .map(|name| directory.join(name))
         .find(|path| !path.exists())
@@ -257,7 +260,7 @@ async fn open_member(
     Ok(Member { store, network })
 }
 
-fn peer_authority(settings: &Settings) -> anyhow::Result<Authority> {
+pub(crate) fn peer_authority(settings: &Settings) -> anyhow::Result<Authority> {
     let (directory, now) = (
         settings.server_dir().join("tls"),
         sampan_util::clock::plausible_now(),
@@ -291,6 +294,10 @@ pub(crate) fn peer_address(
 }
 
 pub(crate) fn shared_settings(settings: &Settings) -> anyhow::Result<SharedSettings> {
+    let profile = ("raft-profile", settings.raft_profile.name().to_owned());
+    if settings.witness {
+        return Ok([(profile.0.to_owned(), profile.1)].into());
+    }
     let ranges = |ranges: &[ipnet::IpNet]| {
         ranges
             .iter()
@@ -334,7 +341,7 @@ pub(crate) fn shared_settings(settings: &Settings) -> anyhow::Result<SharedSetti
                 .map(|address| address.to_string())
                 .unwrap_or_default(),
         ),
-        ("raft-profile", settings.raft_profile.name().to_owned()),
+        profile,
         (
             "kube-apiserver-arg=service-account-issuer",
             crate::identity::own_issuer(settings),
@@ -360,6 +367,7 @@ fn forget_membership(settings: &Settings) -> anyhow::Result<()> {
 
 /// `--cluster-reset`.
 pub(crate) fn reset(settings: &Settings) -> anyhow::Result<()> {
+    crate::witness::refuse_on(&settings.data_dir)?;
     anyhow::ensure!(
         situation(settings).contents == Contents::Member,
         "this server is no member of an HA cluster, so there is nothing to reset; start it without --cluster-reset"

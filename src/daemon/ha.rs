@@ -36,9 +36,10 @@ struct KeyRequest {
     keyring: Option<String>,
 }
 
-pub(crate) fn peer_handler(store: Arc<RaftStore>, rotation: Arc<Rotation>) -> Handler {
+/// A witness has no keys, and so no `rotation`.
+pub(crate) fn peer_handler(store: Arc<RaftStore>, rotation: Option<Arc<Rotation>>) -> Handler {
     Arc::new(move |service, from, request| {
-        let (store, rotation) = (Arc::clone(&store), Arc::clone(&rotation));
+        let (store, rotation) = (Arc::clone(&store), rotation.clone());
         Box::pin(async move {
             match service {
                 Service::Raft => store
@@ -48,7 +49,7 @@ pub(crate) fn peer_handler(store: Arc<RaftStore>, rotation: Arc<Rotation>) -> Ha
                 Service::Keys => {
                     let request =
                         serde_json::from_slice(&request).map_err(|error| error.to_string())?;
-                    let result = on_key_request(&store, &rotation, from, request).await;
+                    let result = on_key_request(&store, rotation.as_deref(), from, request).await;
                     result
                         .map(|()| Default::default())
                         .map_err(|error| error.to_string())
@@ -60,7 +61,7 @@ pub(crate) fn peer_handler(store: Arc<RaftStore>, rotation: Arc<Rotation>) -> Ha
 
 async fn on_key_request(
     store: &RaftStore,
-    rotation: &Rotation,
+    rotation: Option<&Rotation>,
     from: MemberId,
     request: KeyRequest,
 ) -> Result<(), Failure> {
@@ -72,8 +73,8 @@ async fn on_key_request(
     if confirmed_leader(store).await? != sender {
         return Err(Error::NotLeader.into());
     }
-    match request.keyring {
-        Some(keyring) => rotation.install(&keyring).await,
+    match request.keyring.zip(rotation) {
+        Some((keyring, rotation)) => rotation.install(&keyring).await,
         None => Ok(store.forget_history().await?),
     }
 }
@@ -91,19 +92,18 @@ impl Member {
         if term.leader != self.store.id() {
             return Err(Error::NotLeader.into());
         }
-        let request = KeyRequest {
-            term: term.number,
-            keyring: keyring.map(str::to_owned),
-        };
-        let request = serde_json::to_vec(&request).unwrap_or_default();
         let ask = async |peer: MemberStatus| {
+            // A witness never gets a key, but it does hold history.
+            let keyring = keyring.filter(|_| !peer.server.is_witness);
+            let request = KeyRequest {
+                term: term.number,
+                keyring: keyring.map(str::to_owned),
+            };
+            let request = serde_json::to_vec(&request).unwrap_or_default();
             let to = (peer.id, peer.server.address.as_str());
-            let response = self.network.request(
-                Service::Keys,
-                to,
-                request.clone().into(),
-                KEY_REQUEST_TIMEOUT,
-            );
+            let response =
+                self.network
+                    .request(Service::Keys, to, request.into(), KEY_REQUEST_TIMEOUT);
             response.await.map_err(|error| {
                 let name = &peer.server.name;
                 Failure::Server(format!("every server has to take part, and {name} did not ({error}); start it or remove it"))
@@ -277,9 +277,9 @@ impl LeaderDuties {
 
 /// A loopback address is no endpoint: Pods would take it for their own.
 fn live_addresses(members: &[MemberStatus]) -> Vec<IpAddr> {
-    let live = members
-        .iter()
-        .filter(|one| one.is_responsive == Some(true) && one.lag.is_some());
+    let live = members.iter().filter(|one| {
+        one.is_responsive == Some(true) && one.lag.is_some() && !one.server.is_witness
+    });
     let addresses = live.filter_map(|one| one.server.address.parse::<SocketAddr>().ok());
     let mut addresses: Vec<IpAddr> = addresses
         .map(|address| address.ip())

@@ -34,6 +34,7 @@ mod server;
 mod started;
 pub mod uninstall;
 pub mod upgrade;
+pub mod witness;
 
 use anyhow::Context;
 pub use sampan_addons::manifests::errors as manifest_errors;
@@ -48,6 +49,11 @@ pub fn run_server(settings: Settings) -> anyhow::Result<()> {
         logging::init(settings.debug);
         let _lock = process::lock(&settings.data_dir)?;
         return datastore::reset(&settings);
+    }
+    if settings.witness {
+        return start(settings, preflight::server, |settings, _, shutdown| {
+            witness::run(settings, shutdown)
+        });
     }
     start(settings, preflight::server, server::run)
 }

@@ -33,6 +33,12 @@ pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>
         );
     }
     check_paths(settings)?;
+    crate::witness::check(settings)?;
+    if settings.witness {
+        check_token(settings)?;
+        crate::datastore::check(settings)?;
+        return Ok(None);
+    }
     Disabled::of(settings)?;
     sampan_pki::files::refuse_other_than_file(&settings.write_kubeconfig).context(
         "option --write-kubeconfig: expected a regular file, or a path that does not exist yet",

@@ -10,3 +10,4 @@ mod operation;
 mod races;
 mod servers;
 mod simulation;
+mod witness;

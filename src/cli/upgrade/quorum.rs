@@ -5,6 +5,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::coordination::v1::Lease;
 use sampan_client::{Client, DeleteOptions, HttpsTransport};
 use sampan_cluster::ha::members::MemberView;
+use sampan_config::Settings;
 use serde_json::json;
 
 const NAMESPACE: &str = "kube-system";
@@ -61,6 +62,21 @@ pub(super) async fn acquire(
             Err(error)
         }
     }
+}
+
+/// A witness has no API, and so takes no Lease.
+pub(super) async fn check_witness(
+    transport: &HttpsTransport,
+    settings: &Settings,
+) -> anyhow::Result<()> {
+    let members = crate::member::list(transport)
+        .await
+        .context("nothing was done")?;
+    let own = sampan_daemon::backup::Sources::of(settings).server;
+    may_restart(&members, &own)?
+        .into_iter()
+        .for_each(crate::print::warn);
+    Ok(())
 }
 
 impl UpgradeLease {

@@ -17,7 +17,7 @@ use sampan_client::Client;
 use sampan_store::Store as _;
 use sampan_store::raft::{MemberStatus, RaftStore};
 
-use super::join::{Bootstrap, JoinRequest, Joiner, PATH, SHARED_FILES, SharedSettings};
+use super::join::{Bootstrap, JoinRequest, Joiner, PATH, SharedSettings, shared_files};
 use super::{NOT_REPLICATED, failure, json};
 use crate::node_name::{self, NodeNameError};
 
@@ -77,7 +77,8 @@ async fn admit(State(own): State<Arc<Admission>>, headers: HeaderMap, body: Byte
         text.map(|text| ((*name).to_owned(), text))
             .map_err(|error| format!("cannot read {name}: {error}"))
     };
-    match SHARED_FILES.iter().map(read).collect() {
+    let witness = request.is_of_witness();
+    match shared_files(witness).iter().map(read).collect() {
         Ok(files) => {
             let members = store.members().into_iter().map(Into::into).collect();
             let cluster_id = store.status().cluster_id;
@@ -87,6 +88,7 @@ async fn admit(State(own): State<Arc<Admission>>, headers: HeaderMap, body: Byte
                     cluster_id,
                     members,
                     files,
+                    witness,
                 },
             )
         }

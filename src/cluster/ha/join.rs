@@ -12,7 +12,7 @@ use sampan_store::raft::MemberId;
 use sampan_util::Backoff;
 use serde::{Deserialize, Serialize};
 
-use super::record::{Member, Record};
+use super::record::{Member, Record, WITNESS_MARKER};
 use crate::join::WAITING_FILE;
 
 pub(super) const PATH: &str = "/sampan/v1/join";
@@ -20,7 +20,7 @@ const USER_AGENT: &str = concat!("sampan-server/", env!("CARGO_PKG_VERSION"));
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
 /// Below the server's directory. A joining server gets them, and never generates one.
-pub const SHARED_FILES: &[&str] = &[
+const SHARED_FILES: &[&str] = &[
     "tls/server-ca.key",
     "tls/server-ca.crt",
     "tls/kubelet-ca.key",
@@ -36,6 +36,14 @@ pub const SHARED_FILES: &[&str] = &[
     "token",
     "agent-token",
 ];
+
+/// A witness gets only what it needs to talk to its peers.
+pub fn shared_files(is_witness: bool) -> &'static [&'static str] {
+    match is_witness {
+        true => &["tls/peer-ca.key", "tls/peer-ca.crt"],
+        false => SHARED_FILES,
+    }
+}
 
 /// The options that all servers must agree on, by name.
 pub type SharedSettings = BTreeMap<String, String>;
@@ -57,6 +65,13 @@ pub struct Joiner {
     pub replaces: Option<MemberId>,
     /// Of the key that is to own the node's name; `None` without a node.
     pub node_key_hash: Option<String>,
+    pub witness: bool,
+}
+
+impl JoinRequest {
+    pub(super) fn is_of_witness(&self) -> bool {
+        self.joiner.as_ref().is_some_and(|joiner| joiner.witness)
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -65,6 +80,9 @@ pub struct Bootstrap {
     pub cluster_id: String,
     pub(super) members: Vec<Member>,
     pub(super) files: BTreeMap<String, String>,
+    /// Confirms the request's; a release without witnesses does not.
+    #[serde(default)]
+    pub(super) witness: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -191,8 +209,15 @@ async fn fetch_once(
     let response = transport
         .raw(Method::POST, PATH, "application/json", body.into())
         .await;
-    serde_json::from_slice(&response.map_err(failed)?)
-        .map_err(|_| JoinError::Incomplete("a valid body"))
+    let bootstrap: Bootstrap = serde_json::from_slice(&response.map_err(failed)?)
+        .map_err(|_| JoinError::Incomplete("a valid body"))?;
+    if bootstrap.witness != request.is_of_witness() {
+        return Err(JoinError::Refused {
+            server: server.to_owned(),
+            message: "its version knows no witness; upgrade all servers first".to_owned(),
+        });
+    }
+    Ok(bootstrap)
 }
 
 /// A new place in the server's directory for what a join replaces.
@@ -220,10 +245,13 @@ impl Bootstrap {
             members: self.members.clone(),
         };
         files::create_private_dir(server_dir)?;
+        if self.witness {
+            files::write_atomic(&server_dir.join(WITNESS_MARKER), b"", PUBLIC)?;
+        }
         record.write(server_dir)?;
         stop_waiting(server_dir);
         let replaced = aside(server_dir, "keys");
-        for name in SHARED_FILES {
+        for name in shared_files(self.witness) {
             let text = self.files.get(*name).ok_or(JoinError::Incomplete(name))?;
             let path = server_dir.join(name);
             files::create_private_dir(path.parent().unwrap_or(server_dir))?;

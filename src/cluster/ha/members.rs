@@ -29,6 +29,8 @@ pub struct MemberView {
     pub address: String,
     pub voter: bool,
     pub leader: bool,
+    #[serde(default)]
+    pub witness: bool,
     /// Absent without a leader.
     pub responsive: Option<bool>,
     /// In log entries.
@@ -43,6 +45,7 @@ impl From<MemberStatus> for MemberView {
             address: status.server.address,
             voter: status.is_voter,
             leader: status.is_leader,
+            witness: status.server.is_witness,
             responsive: status.is_responsive,
             lag: status.lag,
         }

@@ -43,6 +43,13 @@ pub fn path(server_dir: &Path) -> PathBuf {
     server_dir.join("member.json")
 }
 
+/// An empty file that says whose directory this is, also once the store is lost.
+pub(super) const WITNESS_MARKER: &str = "witness";
+
+pub fn is_witness(server_dir: &Path) -> bool {
+    server_dir.join(WITNESS_MARKER).exists()
+}
+
 impl Record {
     /// A file that cannot be read still says that this server was a member.
     pub fn read(server_dir: &Path) -> Option<Self> {

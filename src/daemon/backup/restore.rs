@@ -46,6 +46,7 @@ impl Restore {
     pub fn prepare(file: &Path, passphrase: Option<&str>, data_dir: &Path) -> anyhow::Result<Self> {
         let data_dir = super::sources::absolute(data_dir);
         let server_dir = data_dir.join("server");
+        crate::witness::refuse_on(&data_dir)?;
         anyhow::ensure!(
             server_dir.exists() || !data_dir.join("agent/tls/server-ca.crt").exists(),
             "this machine is an agent: to make it the server, {}",

@@ -80,7 +80,7 @@ fn settings(host: &ServerHost) -> sampan_controllers::Settings {
             .store
             .members()
             .iter()
-            .any(|one| one.server.name == node),
+            .any(|one| one.server.name == node && !one.server.is_witness),
         None => own.as_deref() == Some(node),
     });
     settings.authorities = Some(Authorities {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Pod;
-use sampan_client::{Client, DeleteOptions, ListParams};
+use sampan_client::{Client, DeleteOptions, HttpsTransport, ListParams};
 use sampan_cluster::info;
 use sampan_config::Settings;
 use sampan_config::settings::nth_address;
@@ -40,6 +40,8 @@ pub struct Gate<'a> {
     pub settings: &'a Settings,
     /// The administrator on a server, the node on an agent.
     pub client: &'a Client,
+    /// The client's.
+    pub transport: &'a HttpsTransport,
     pub is_agent: bool,
 }
 
@@ -51,6 +53,11 @@ impl Gate<'_> {
             deadline: Instant::now() + timeout,
             passed: Vec::new(),
         };
+        if settings.witness {
+            let is_ready = async || Ok(self.transport.get_path("/readyz").await?);
+            checks.pass("quorum", is_ready).await?;
+            return Ok(checks.passed);
+        }
         let id = format!("{:08x}", rand::random::<u32>());
         let pod = self.pod(&id)?;
         let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -111,6 +118,9 @@ impl Gate<'_> {
 
     /// Deletes this node's test Pods, including those of interrupted runs.
     pub async fn clean_up(&self) {
+        if self.settings.witness {
+            return;
+        }
         if self.is_agent {
             drop(std::fs::remove_file(static_pod_path(self.settings)));
             return;

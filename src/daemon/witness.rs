@@ -1,0 +1,136 @@
+//! `sampan server --witness`: a Raft member and nothing else. It has no API, no node, and of the cluster's keys only the peers' CA.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use axum::Router;
+use axum::extract::Request;
+use axum::middleware::{self, Next};
+use axum::response::IntoResponse as _;
+use http::StatusCode;
+use sampan_cluster::ha::{members, record};
+use sampan_config::Settings;
+use sampan_net::health::{Health, Scope};
+use sampan_net::server::HTTP_PROTOCOLS;
+use sampan_net::{Peer, ServerIdentity, routes};
+use sampan_pki::authority::is_signed_by;
+use sampan_pki::certificate::pem_block;
+use sampan_pki::{Identity, LeafSpec};
+use sampan_store::raft::RaftStore;
+use sampan_store::{Error, NoSink, Role, Store as _};
+use sampan_util::clock::plausible_now;
+use sampan_util::{Shutdown, task};
+
+use crate::preflight::MOVE_ASIDE;
+use crate::{controlplane, datastore, ha, notify};
+
+const NO_API: &str = "this machine is a witness and serves no API; use one of the servers\n";
+
+/// Whether the data directory is a witness's.
+pub fn is_witness(data_dir: &Path) -> bool {
+    record::is_witness(&data_dir.join("server"))
+}
+
+/// For commands that need a server's keys.
+pub fn refuse_on(data_dir: &Path) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !is_witness(data_dir),
+        "this machine is a witness, which has no API and no keys to read its data with: run this on a server"
+    );
+    Ok(())
+}
+
+/// A data directory never changes between witness and server.
+pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
+    let (server_dir, name) = (settings.server_dir(), settings.data_dir.display());
+    let is_servers = server_dir.join("db").exists() || record::path(&server_dir).exists();
+    match (settings.witness, is_witness(&settings.data_dir)) {
+        (false, true) => anyhow::bail!(
+            "{name} is the data directory of a witness: add --witness. To make this machine a server, remove it with \
+             `sampan member remove` on a server, then {MOVE_ASIDE}"
+        ),
+        (true, false) if is_servers => anyhow::bail!(
+            "{name} is the data directory of a server: leave --witness out, use another --data-dir, or {MOVE_ASIDE}"
+        ),
+        (true, false) if settings.server.is_none() => {
+            anyhow::bail!("a witness needs --server, the URL of a server to join")
+        }
+        _ => Ok(()),
+    }
+}
+
+/// What commands on this machine present to the witness. Only who can read its directory can issue it.
+pub fn client_identity(settings: &Settings) -> anyhow::Result<Identity> {
+    let spec = LeafSpec::client("sampan-cli", &[]);
+    let key = settings.server_dir().join("tls/peer-ca.key");
+    anyhow::ensure!(key.exists(), "this witness has not joined its cluster yet");
+    Ok(datastore::peer_authority(settings)?.issue(&spec, plausible_now())?)
+}
+
+pub(crate) async fn run(settings: Settings, shutdown: Shutdown) -> anyhow::Result<()> {
+    let listener = controlplane::bind(&settings).await?;
+    let datastore = tokio::select! {
+        biased;
+        opened = datastore::open(&settings, None) => opened?,
+        () = shutdown.wait() => return Ok(()),
+    };
+    let member = datastore.member().context("the store is no HA member's")?;
+    let (store, closed) = (Arc::clone(&member.store), Shutdown::new());
+    let authority = datastore::peer_authority(&settings)?;
+    let spec = LeafSpec::server("sampan-witness", vec!["localhost".to_owned()], Vec::new());
+    let identity = ServerIdentity::new(&authority.issue(&spec, plausible_now())?)?;
+    let tls = sampan_net::tls::server_config(identity, HTTP_PROTOCOLS)?;
+    let routes = router(&store, authority.certificate_pem().to_owned());
+    let mut server = sampan_net::Server::new(Arc::new(routes), Some(tls));
+    let handler = ha::peer_handler(Arc::clone(&store), None);
+    member.network.serve(&mut server, handler, closed.clone());
+    store
+        .start(Arc::new(NoSink))
+        .context("cannot load the store")?;
+    drop(task::spawn(
+        "witness",
+        server.serve(listener, closed.clone()),
+    ));
+    let record = ha::keep_record(Arc::clone(&store), settings.server_dir(), shutdown.clone());
+    drop(task::spawn("member record", record));
+    tracing::info!("this server runs as a witness");
+    notify::notify("READY=1");
+    let ended = tokio::select! {
+        reason = store.ended() => Err(ha::stopped(reason)),
+        () = shutdown.wait() => {
+            store.decline_leadership().await;
+            Ok(())
+        }
+    };
+    closed.trigger();
+    store.shutdown().await;
+    ended
+}
+
+/// Health checks for anyone, and the members for a [`client_identity`].
+fn router(store: &Arc<RaftStore>, authority_pem: String) -> Router {
+    let (health, checked) = (Health::new(), Arc::clone(store));
+    let is_voting = move || match checked.disk_problem() {
+        Some(problem) => Err(problem.to_string()),
+        None if *checked.role().borrow() == Role::NoQuorum => Err(Error::NoQuorum.to_string()),
+        None => Ok(()),
+    };
+    health.add("raft", Scope::ReadyOnly, Arc::new(is_voting));
+    let authenticate = move |request: Request, next: Next| {
+        let peer = request.extensions().get::<Arc<Peer>>();
+        let leaf = peer.and_then(|peer| peer.certificates.first());
+        let is_known =
+            leaf.is_some_and(|leaf| is_signed_by(&pem_block("CERTIFICATE", leaf), &authority_pem));
+        async move {
+            match is_known {
+                true => next.run(request).await,
+                false => routes::text(StatusCode::UNAUTHORIZED, NO_API).into_response(),
+            }
+        }
+    };
+    members::router(Some(Arc::clone(store)))
+        .route_layer(middleware::from_fn(authenticate))
+        .merge(health.router())
+        .fallback(async || routes::text(StatusCode::SERVICE_UNAVAILABLE, NO_API))
+}

@@ -2,6 +2,7 @@
 
 mod backup;
 mod boot;
+mod chains;
 mod diagnosis;
 mod failover;
 mod faults;
@@ -10,4 +11,5 @@ mod operation;
 mod races;
 mod servers;
 mod simulation;
+mod swappers;
 mod witness;

@@ -1,5 +1,7 @@
-//! Three real servers under load while they are killed, paused and cut off; the recorded history is checked.
+//! Three real servers under load while they are killed, paused and cut off; the recorded histories, of creates and of
+//! compare-and-swap updates, are checked.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -9,8 +11,10 @@ use sampan_client::EventKind;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
+use super::chains::{self, Violation};
 use super::history::{History, Outcome, State, Stream, Violations};
 use super::servers::Servers;
+use super::swappers::{KEYS, Swappers};
 use crate::support::rest::{CONFIG_MAPS, Rest, revision};
 use crate::support::{eventually, long, run};
 
@@ -171,12 +175,20 @@ impl Clients {
 }
 
 /// Each fault hits the leader if its flag is set, else a follower.
-fn run_with(servers: &mut Servers, faults: impl Iterator<Item = (Fault, bool)>) -> Violations {
+fn run_with(
+    servers: &mut Servers,
+    faults: impl Iterator<Item = (Fault, bool)>,
+) -> (Violations, BTreeSet<Violation>) {
     let runtime = servers.runtime();
     let clients = Arc::new(Clients {
         servers: servers.clients("default"),
         history: History::default(),
         is_over: AtomicBool::new(false),
+    });
+    let swappers = Swappers::new(servers.clients("default"));
+    eventually("the keys are created", || {
+        let created = runtime.block_on(runtime.spawn(swappers.clone().create_keys()));
+        created.unwrap().map_err(|error| error.to_string())
     });
     let tasks = (0..3).flat_map(|server| {
         let own = || clients.clone();
@@ -184,6 +196,8 @@ fn run_with(servers: &mut Servers, faults: impl Iterator<Item = (Fault, bool)>) 
             runtime.spawn(own().write(server)),
             runtime.spawn(own().read(server)),
             runtime.spawn(own().watch(server)),
+            runtime.spawn(swappers.clone().swap(server)),
+            runtime.spawn(swappers.clone().watch(server)),
         ]
     });
     let tasks: Vec<_> = tasks.collect();
@@ -215,7 +229,14 @@ fn run_with(servers: &mut Servers, faults: impl Iterator<Item = (Fault, bool)>) 
                 );
             }
         }
+        let won = swappers.history().won().count();
         outages.push(clients.progress(30));
+        eventually("updates win", || {
+            let now = swappers.history().won().count();
+            (now >= won + 15)
+                .then_some(())
+                .ok_or(format!("{now} in all"))
+        });
         match fault {
             Fault::Kill => servers.start(victim, &[]),
             Fault::Pause => servers.signal(victim, "CONT"),
@@ -224,6 +245,7 @@ fn run_with(servers: &mut Servers, faults: impl Iterator<Item = (Fault, bool)>) 
         servers.wait_healthy();
     }
     clients.is_over.store(true, Ordering::Relaxed);
+    swappers.stop();
     tasks
         .into_iter()
         .for_each(|task| runtime.block_on(task).unwrap());
@@ -239,6 +261,34 @@ fn run_with(servers: &mut Servers, faults: impl Iterator<Item = (Fault, bool)>) 
         outages.len(),
         outages.iter().max().unwrap()
     );
+    eventually("every server lists the keys", || {
+        let listed = runtime.block_on(runtime.spawn(swappers.clone().record_finals()));
+        listed.unwrap().map_err(|error| error.to_string())
+    });
+    (violations, check_chains(&swappers.history()))
+}
+
+fn check_chains(history: &chains::Chains) -> BTreeSet<Violation> {
+    use chains::Outcome::{Conflict, Refused, Unknown, Won};
+    let count = |outcome| {
+        history
+            .updates
+            .iter()
+            .filter(|update| update.2 == outcome)
+            .count()
+    };
+    let [won, conflicts, refused, unknown] = [Won, Conflict, Refused, Unknown].map(count);
+    let events: usize = history.watches.iter().map(|(_, events)| events.len()).sum();
+    let (reads, lists, violations) = (
+        history.reads.len(),
+        history.lists.len(),
+        history.check(KEYS),
+    );
+    println!(
+        "compare-and-swaps: {won} won, {conflicts} conflicts, {refused} refused, {unknown} unknown; \
+         {reads} reads, {lists} lists, {events} events; {violations:?}"
+    );
+    assert!(won > 0 && reads > 0 && lists > 0 && events > 0);
     violations
 }
 
@@ -253,18 +303,22 @@ fn faults_lose_no_write_and_show_nothing_stale() {
         &mut servers,
         faults.cycle().take(if long() { 200 } else { 10 }),
     );
-    assert_eq!(violations, Violations::default());
+    assert_eq!(violations, Default::default());
 
-    // The same check must fail on servers that skip the read barrier.
+    // The same checks must fail on servers that skip the read barrier.
     for server in 0..3 {
         servers.process(server).fail("read-barrier");
         servers.process_mut(server).terminate();
         servers.start(server, &[]);
         servers.wait_healthy();
     }
-    let violations = run_with(&mut servers, [(TWO_WAY, false)].into_iter());
+    let (violations, of_chains) = run_with(&mut servers, [(TWO_WAY, false)].into_iter());
     assert!(
         violations.stale_reads > 0 && violations.lost_writes == 0,
         "{violations:?}"
+    );
+    assert!(
+        of_chains.contains(&Violation::StaleRead) && !of_chains.contains(&Violation::LostUpdate),
+        "{of_chains:?}"
     );
 }

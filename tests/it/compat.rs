@@ -1,6 +1,7 @@
 //! What users of release 0.1.0 have keeps working: their data directory and their options. The inputs are frozen in
 //! `data/compat`.
 
+mod ha;
 mod options;
 
 use std::path::{Path, PathBuf};
@@ -46,12 +47,16 @@ pub fn unpack(archive: &str, data_dir: &Path) {
 
 /// Compares every recorded list with what `get` returns for its path, and counts the objects.
 pub fn assert_serves_the_dump(get: impl Fn(&str) -> Result<String, String>) -> usize {
+    assert_serves("dump.jsonl", get)
+}
+
+fn assert_serves(dump: &str, get: impl Fn(&str) -> Result<String, String>) -> usize {
     eventually("the API server is ready", || get("/readyz"));
-    let dump = std::fs::read_to_string(frozen("dump.jsonl")).unwrap();
+    let dump = std::fs::read_to_string(frozen(dump)).unwrap();
     let compare = |line: &str| {
         let recorded: Value = serde_json::from_str(line).unwrap();
         let path = recorded["path"].as_str().unwrap();
-        let served: Value = serde_json::from_str(&get(path).unwrap()).unwrap();
+        let served: Value = serde_json::from_str(&eventually(path, || get(path))).unwrap();
         assert_eq!(served["items"], recorded["items"], "{path}");
         recorded["items"].as_array().unwrap().len()
     };

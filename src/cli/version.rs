@@ -2,8 +2,13 @@
 
 use clap::{ArgMatches, Command};
 
-/// Our version, and the API level that clients see.
-pub(crate) const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (Kubernetes v1.36)");
+/// Our version, the API level that clients see, and the commit if it is known. `install.sh` and `sampan upgrade` read it, also
+/// those of other releases.
+pub(crate) const VERSION: &str = concat!(
+    env!("CARGO_PKG_VERSION"),
+    " (Kubernetes v1.36)",
+    env!("COMMIT_SUFFIX")
+);
 
 pub(crate) fn cli() -> Command {
     Command::new("version").about("Print the version")

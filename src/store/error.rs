@@ -19,6 +19,22 @@ pub enum Error {
         "this server cannot reach a majority of the cluster's servers (no quorum); see `sampan member list`"
     )]
     NoQuorum,
+    /// Nothing was written.
+    #[error(
+        "the cluster has a quorum but did not respond in time; a server or its disk is slow, see `sampan member list`"
+    )]
+    Timeout,
+    #[error("this server's disk has not completed a write to {file} for {seconds} s")]
+    DiskTimeout { file: &'static str, seconds: u64 },
+    /// This member cannot tell whether its data is the cluster's.
+    #[error("this server does not serve, because {reason}")]
+    Inconsistent { reason: String },
+    /// This member's files must be moved aside. `servers` are the addresses of the peers that it knows.
+    #[error("this server has to join again as a new member, because {reason}")]
+    Superseded {
+        reason: String,
+        servers: Vec<String>,
+    },
     /// The write may have happened, or may still happen.
     #[error(
         "the cluster's leader did not confirm the write in time; it may or may not have been stored"
@@ -58,8 +74,8 @@ pub enum Error {
     /// What is left can be anything, down to an empty cluster: somebody has to want it.
     #[error(
         "the database {path} was truncated by another process while it was in use, and acknowledged writes are lost. To \
-         restore a backup: `sampan restore FILE`, or copy a database to {path} and remove {path}-wal, {path}-shm and {mark}. \
-         To continue with what is left, which may be nothing: remove {mark}. Then start again. {path}.good, if it exists, is an earlier copy"
+         restore a backup: `sampan restore FILE`, which moves the damaged files aside. To continue with what is left, which \
+         may be nothing: rename the empty marker {mark}. Then start again. {path}.good, if it exists, is an earlier copy"
     )]
     WasCut { path: String, mark: String },
     /// Another process holds the database's own lock.
@@ -71,9 +87,9 @@ pub enum Error {
     /// Somebody has to say which of the two the cluster goes on with.
     #[error(
         "the database file {path} was removed or replaced while it was in use, and all acknowledged writes were saved in \
-         {rescued}. To continue with the saved data (recommended): remove {path}, {path}-wal and {path}-shm where they \
-         exist, then rename {rescued} to {path}. To continue with {path} as it is now (it was moved back, or a backup \
-         was restored): remove {rescued}. Then start again"
+         {rescued}. To continue with the saved data (recommended): move {path}, {path}-wal and {path}-shm \
+         aside where they exist, then rename {rescued} to {path}. To continue with {path} as it is now (it was moved back, or a backup \
+         was restored): move {rescued} aside. Then start again"
     )]
     Rescued { path: String, rescued: String },
     /// Too many writers wait already.
@@ -97,6 +113,24 @@ pub enum Error {
 }
 
 impl Error {
+    /// Damage in a file that [`Error::at`] names later.
+    pub(crate) fn damaged(what: impl Into<String>) -> Self {
+        Self::Corrupt {
+            path: String::new(),
+            what: what.into(),
+        }
+    }
+
+    pub(crate) fn at(self, file: &std::path::Path) -> Self {
+        match self {
+            Self::Corrupt { path, what } if path.is_empty() => Self::Corrupt {
+                path: file.display().to_string(),
+                what,
+            },
+            error => error,
+        }
+    }
+
     pub(crate) fn io(path: &std::path::Path, error: std::io::Error) -> Self {
         Self::Io {
             what: format!("{}: {error}", path.display()),

@@ -14,11 +14,13 @@ mod place;
 mod replica;
 mod rewrite;
 mod rows;
+mod scrub;
 mod snapshot;
 pub(crate) mod sum;
 #[cfg(test)]
 mod tests;
 mod vfs;
+pub(crate) mod wal;
 mod writer;
 
 pub(crate) use ballast::{Ballast, Space};
@@ -26,6 +28,7 @@ pub(crate) use database::{Database, Durability};
 pub(crate) use file::{has_data, is_replica, remove, sync_directory};
 pub use handle::SqliteStore;
 pub(crate) use replica::{Replica, State};
+pub(crate) use scrub::Scrubber;
 pub use snapshot::{Loader, Snapshot};
 
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! The last good copy: made at start from what was checked there, and once in a while after that.
+//! The last good copy, made at the start and once in a while after that, and the scrub of a single server's database.
 
 use std::fs;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,11 +9,11 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use rusqlite::{Connection, InterruptHandle};
 
 use super::place::Place;
-use super::{SqliteOptions, file};
+use super::{Scrubber, SqliteOptions, file};
 use crate::{Error, Revision};
 
-/// When a copy is tried again that could not be made.
-const RETRY: Duration = Duration::from_secs(3600);
+/// How often the database is scrubbed, and a copy that failed is retried.
+const INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The thread that renews the copy, beside everything else.
 pub(super) struct Copier {
@@ -90,23 +90,21 @@ struct Worker {
 
 impl Worker {
     fn run(mut self, stopped: &Receiver<()>) {
-        // What is there now was checked while it was opened.
-        let mut checked = true;
+        let mut scrubber = Scrubber::of_state(&self.options);
         loop {
-            let wait = match self.fresh_for() {
-                Some(left) => left,
-                None => match self.renew(checked) {
-                    Ok(()) => self.options.copy_age,
-                    Err(error) => {
-                        tracing::warn!(%error, "failed to refresh the last good copy of the database");
-                        self.options.copy_age.min(RETRY)
-                    }
-                },
-            };
-            checked = false;
-            match stopped.recv_timeout(wait) {
+            let wait = self.fresh_for().unwrap_or_else(|| {
+                if let Err(error) = self.renew() {
+                    tracing::warn!(%error, "failed to refresh the last good copy of the database");
+                }
+                self.options.copy_age
+            });
+            match stopped.recv_timeout(wait.min(INTERVAL)) {
                 Err(RecvTimeoutError::Timeout) => {}
                 Ok(()) | Err(RecvTimeoutError::Disconnected) => return,
+            }
+            if let Err(error @ Error::Corrupt { .. }) = scrubber.run() {
+                tracing::error!(%error, "the API serves intact objects from memory, but the next start falls back to the \
+                    last good copy: save recent changes with `kubectl get -o yaml` first, and check the disk");
             }
         }
     }
@@ -124,16 +122,12 @@ impl Worker {
             .filter(|left| !left.is_zero())
     }
 
-    fn renew(&mut self, checked: bool) -> Result<(), Error> {
+    fn renew(&mut self) -> Result<(), Error> {
         // Something else may lie there by now.
         self.place.check()?;
         let newest = file::newest_row(&self.connection)?;
         if newest == self.copied {
             return Ok(());
-        }
-        if !checked {
-            let transaction = self.connection.unchecked_transaction()?;
-            file::check(&transaction, &self.options.database())?;
         }
         make(&self.connection, &self.options, &self.copying)?;
         self.copied = newest;

@@ -9,7 +9,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
 
 use super::sum::Sum;
-use super::{SqliteOptions, rows};
+use super::{SqliteOptions, rows, wal};
 use crate::{Error, Revision};
 
 /// 2: rows and meta table have checksums.
@@ -64,6 +64,7 @@ pub(super) fn open(options: &SqliteOptions) -> Result<Opened, Error> {
     refuse_cut(options)?;
     refuse_rescued(options)?;
     let path = options.database();
+    let dropped = wal::preserve_if_damaged(&path);
     let opened = match is_missing(&path) && options.good_copy().exists() {
         true => Err(Error::Corrupt {
             path: path.display().to_string(),
@@ -80,6 +81,13 @@ pub(super) fn open(options: &SqliteOptions) -> Result<Opened, Error> {
     };
     let (connection, meta) = match opened {
         Err(Error::Corrupt { what, .. }) => recover(options, &path, &what)?,
+        Ok((connection, meta)) if dropped.is_some() => {
+            // Not a proof, unlike for a Raft log: volatile writes are not synced, so a power cut can leave such a gap.
+            tracing::error!(what = dropped, "the newest writes may be lost");
+            skip(&connection, meta)?;
+            let meta = recorded(&connection)?;
+            (connection, meta)
+        }
         other => other?,
     };
     Ok(Opened {
@@ -402,12 +410,20 @@ fn skip(connection: &Connection, copied: Meta) -> Result<(), Error> {
     Ok(connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()))?)
 }
 
-/// The log goes first: it must never meet another database of the same name.
-fn set_aside(path: &Path) -> Result<PathBuf, Error> {
+/// Where a damaged file is kept.
+pub(super) fn damaged_name(path: &Path) -> PathBuf {
     let stamp = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .map_or(0, |since| since.as_secs());
-    let aside = beside(path, &format!(".damaged-{stamp}"));
+    // A board without a clock starts at the same time again and again.
+    let names = (stamp..).map(|stamp| beside(path, &format!(".damaged-{stamp}")));
+    let mut free = names.filter(|name| !name.exists());
+    free.next().unwrap_or_default()
+}
+
+/// The log goes first: it must never meet another database of the same name.
+fn set_aside(path: &Path) -> Result<PathBuf, Error> {
+    let aside = damaged_name(path);
     for suffix in ["-wal", "-shm", ""] {
         let from = beside(path, suffix);
         if from.exists() {
@@ -432,8 +448,25 @@ pub(super) fn newest_row(connection: &Connection) -> Result<Revision, Error> {
     Ok(newest.unwrap_or(0).cast_unsigned())
 }
 
-/// A consistent copy by way of a temporary file, so that the target is old or new, never half.
+/// A consistent copy by way of a temporary file, so that the target is old or new, never half and never damaged.
 pub(super) fn copy_to(connection: &Connection, target: &Path) -> Result<(), Error> {
+    copy_if(connection, target, |copy| {
+        let source = Path::new(connection.path().unwrap_or_default());
+        let copy = Connection::open_with_flags(copy, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+        check(&copy, source).map(drop)
+    })
+}
+
+/// For a database that is about to vanish: a damaged copy is better than none.
+pub(super) fn copy_unverified(connection: &Connection, target: &Path) -> Result<(), Error> {
+    copy_if(connection, target, |_| Ok(()))
+}
+
+fn copy_if(
+    connection: &Connection,
+    target: &Path,
+    verify: impl FnOnce(&Path) -> Result<(), Error>,
+) -> Result<(), Error> {
     let temporary = PathBuf::from(format!("{}.tmp", target.display()));
     let remove = || {
         for suffix in ["", "-journal"] {
@@ -442,6 +475,7 @@ pub(super) fn copy_to(connection: &Connection, target: &Path) -> Result<(), Erro
     };
     remove();
     let copied = write_copy(connection, &temporary)
+        .and_then(|()| verify(&temporary))
         .and_then(|()| fs::rename(&temporary, target).map_err(|error| Error::io(target, error)));
     if let Err(error) = copied {
         // A part of a copy is worth nothing, and may have taken the last room of the disk.

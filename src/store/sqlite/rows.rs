@@ -4,7 +4,7 @@ use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension};
 
 use super::sum;
-use crate::{Event, Key, Range, RangeQuery, Record, Revision};
+use crate::{Error, Event, Key, Range, RangeQuery, Record, Revision};
 
 /// One row of the log; `value` is `None` for a deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -128,16 +128,54 @@ pub(super) fn scan_log(
     Ok(())
 }
 
+/// Reads the columns key, created, revision, value and sum.
+fn verified(row: &rusqlite::Row) -> Result<Record, Error> {
+    let read = || -> Result<_, rusqlite::Error> {
+        let record = Record {
+            key: row.get_ref(0)?.as_str()?.into(),
+            created: row.get::<_, i64>(1)?.cast_unsigned(),
+            revision: row.get::<_, i64>(2)?.cast_unsigned(),
+            value: Bytes::copy_from_slice(row.get_ref(3)?.as_blob()?),
+        };
+        Ok((record, row.get::<_, Option<i64>>(4)?))
+    };
+    match read()? {
+        (record, Some(sum)) if sum.cast_unsigned() != sum::of_record(&record) => Err(
+            Error::damaged(format!("the checksum of row {} is wrong", record.revision)),
+        ),
+        // Rows of format 1 have none.
+        (record, _) => Ok(record),
+    }
+}
+
+/// The live rows after a revision, in revision order, while `visit` returns true.
+pub(super) fn scan_live<E: From<Error>>(
+    connection: &Connection,
+    after: Revision,
+    mut visit: impl FnMut(Record) -> Result<bool, E>,
+) -> Result<(), E> {
+    let query = "SELECT key, created, revision, value, sum FROM log l WHERE revision > ?1 AND value IS NOT NULL
+                   AND NOT EXISTS (SELECT 1 FROM log WHERE key = l.key AND revision > l.revision) ORDER BY revision";
+    let mut statement = connection.prepare_cached(query).map_err(Error::from)?;
+    let records = statement.query_and_then([after.cast_signed()], verified);
+    for record in records.map_err(Error::from)? {
+        if !visit(record?)? {
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// The state under a prefix as it was at `revision`.
 pub(super) fn range(
     connection: &Connection,
     query: &RangeQuery,
     revision: Revision,
-) -> Result<Range, rusqlite::Error> {
+) -> Result<Range, Error> {
     let from = query.after.as_deref().unwrap_or(&query.prefix);
     let limit = query.limit.unwrap_or(usize::MAX - 1);
     let mut statement = connection.prepare_cached(
-        "SELECT l.key, l.created, l.revision, l.value FROM log l JOIN
+        "SELECT l.key, l.created, l.revision, l.value, l.sum FROM log l JOIN
            (SELECT key, max(revision) AS newest FROM log
              WHERE key >= ?1 AND key < ?2 AND revision <= ?3 GROUP BY key) n
            ON l.revision = n.newest
@@ -146,7 +184,7 @@ pub(super) fn range(
     let after = query.after.as_deref().unwrap_or("");
     let wanted = i64::try_from(limit.saturating_add(1)).unwrap_or(i64::MAX);
     let mut records = statement
-        .query_map(
+        .query_and_then(
             (
                 from,
                 end_of_prefix(&query.prefix),
@@ -154,14 +192,7 @@ pub(super) fn range(
                 after,
                 wanted,
             ),
-            |row| {
-                Ok(Record {
-                    key: row.get_ref(0)?.as_str()?.into(),
-                    created: row.get::<_, i64>(1)?.cast_unsigned(),
-                    revision: row.get::<_, i64>(2)?.cast_unsigned(),
-                    value: Bytes::copy_from_slice(row.get_ref(3)?.as_blob()?),
-                })
-            },
+            verified,
         )?
         .collect::<Result<Vec<_>, _>>()?;
     let more = records.len() > limit;

@@ -3,7 +3,6 @@
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 
-use bytes::Bytes;
 use rusqlite::Connection;
 
 use super::file::{self, FORMAT, MEMBER_FORMAT, Meta, RESTORE_SKIP};
@@ -47,26 +46,12 @@ impl Snapshot {
         Ok(meta.ceiling.max(file::newest_row(&self.connection)?))
     }
 
-    /// Visits the live keys in revision order.
+    /// Visits the live keys in revision order, and verifies each.
     pub fn scan<E: From<Error>>(
         &self,
         mut visit: impl FnMut(Record) -> Result<(), E>,
     ) -> Result<(), E> {
-        let query = "SELECT key, value, created, revision FROM log l WHERE value IS NOT NULL AND NOT EXISTS
-                       (SELECT 1 FROM log WHERE key = l.key AND revision > l.revision) ORDER BY revision";
-        let mut statement = self.connection.prepare(query).map_err(Error::from)?;
-        let records = statement.query_map([], |row| {
-            Ok(Record {
-                key: row.get_ref(0)?.as_str()?.into(),
-                value: Bytes::copy_from_slice(row.get_ref(1)?.as_blob()?),
-                created: row.get::<_, i64>(2)?.cast_unsigned(),
-                revision: row.get::<_, i64>(3)?.cast_unsigned(),
-            })
-        });
-        for record in records.map_err(Error::from)? {
-            visit(record.map_err(Error::from)?)?;
-        }
-        Ok(())
+        rows::scan_live(&self.connection, 0, |record| visit(record).map(|()| true))
     }
 }
 

@@ -4,7 +4,7 @@
 //! all rows. So a page that is old, torn or foreign is noticed: whatever opens is a state that
 //! existed as a whole.
 
-use crate::Revision;
+use crate::{Record, Revision};
 
 /// A 64-bit checksum over pieces; where one piece ends and the next begins counts.
 pub(super) struct Sum(u64);
@@ -54,6 +54,20 @@ pub(super) fn of_row(
         None => sum.number(0),
     }
     .finish()
+}
+
+pub(crate) fn of_record(record: &Record) -> u64 {
+    of_row(
+        record.revision,
+        &record.key,
+        record.created,
+        Some(&record.value),
+    )
+}
+
+/// What members compare: the live rows, and the revision that the next change follows.
+pub(super) fn of_state(revision: Revision, rows: u64) -> u64 {
+    Sum::new().number(revision).number(rows).finish()
 }
 
 /// The data followed by its checksum.

@@ -609,7 +609,7 @@ impl Writer {
             Err(error) => tracing::warn!(
                 rescued = %rescued.display(),
                 %error,
-                "the database file is back; remove the rescued copy before the next start"
+                "the database file is back; move the rescued copy aside before the next start"
             ),
         }
     }
@@ -621,7 +621,7 @@ impl Writer {
         // In a transaction that could not be ended there is no copying, and what it holds was never acknowledged.
         let saved = self
             .roll_back()
-            .and_then(|()| file::copy_to(&self.connection, &rescued));
+            .and_then(|()| file::copy_unverified(&self.connection, &rescued));
         self.rescue = match &saved {
             Ok(()) => Rescue::Saved,
             Err(_) => Rescue::Failed(Instant::now() + RESCUE_AGAIN),
@@ -629,9 +629,9 @@ impl Writer {
         match saved {
             Ok(()) => tracing::error!(
                 %error,
-                "all acknowledged writes were saved in {rescued}; to recover: stop the server, remove {path}, {path}-wal \
-                 and {path}-shm, rename {rescued} to {path}, start the server. If the file was only moved, move it back; \
-                 if the server is stopped by then, also remove {rescued}",
+                "all acknowledged writes were saved in {rescued}; to recover: stop the server, move {path}, {path}-wal \
+                 and {path}-shm aside, rename {rescued} to {path}, start the server. If the file was only moved, move it back; \
+                 if the server is stopped by then, also move {rescued} aside",
                 rescued = rescued.display(),
             ),
             Err(why) => tracing::error!(

@@ -1,0 +1,137 @@
+//! Finds damage in a WAL before SQLite opens it.
+//!
+//! SQLite ignores a WAL from its first bad frame on, without an error, because that is what a torn write looks like.
+//! But where each transaction is synced before the next begins, a later transaction behind the bad frame proves that the
+//! frame was once whole.
+
+use std::fs::File;
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use super::file;
+
+const HEADER_BYTES: usize = 32;
+const FRAME_HEADER_BYTES: usize = 24;
+/// All our databases have this page size, so a damaged header does not hide the frames.
+const PAGE_BYTES: usize = 4_096;
+
+type Checksum = [u32; 2];
+
+/// If SQLite is about to drop committed transactions of `database`, copies the WAL aside and says what happened.
+pub(crate) fn preserve_if_damaged(database: &Path) -> Option<String> {
+    let wal = PathBuf::from(format!("{}-wal", database.display()));
+    let frame = first_bad_frame(BufReader::new(File::open(&wal).ok()?)).ok()??;
+    let copy = file::damaged_name(&wal);
+    let saved = match std::fs::copy(&wal, &copy) {
+        Ok(_) => format!("its content is in {}", copy.display()),
+        Err(error) => format!("it could not be copied: {error}"),
+    };
+    Some(format!(
+        "{} is damaged at frame {frame}, which hides the transactions after it; {saved}",
+        wal.display()
+    ))
+}
+
+/// The first bad frame (0 is the header), if a later transaction follows the one that it belongs to.
+fn first_bad_frame(mut wal: impl Read) -> io::Result<Option<u64>> {
+    let mut header = [0; HEADER_BYTES];
+    wal.read_exact(&mut header)?;
+    let mut previous = stored(&header[24..]);
+    let is_header_valid = extend([0, 0], &header[..24]) == previous;
+    let mut salt = is_header_valid.then(|| header[16..24].to_vec());
+    let mut bad = (!is_header_valid).then_some(0);
+    let mut frame = vec![0; FRAME_HEADER_BYTES + PAGE_BYTES];
+    let mut follows_commit = false;
+    for number in 1.. {
+        if wal.read_exact(&mut frame).is_err() {
+            break;
+        }
+        // Frames with another salt are left over from before the last checkpoint.
+        let is_current = *salt.get_or_insert_with(|| frame[8..16].to_vec()) == frame[8..16];
+        // A checksum continues the stored one of the frame before, so the chain resumes behind a bad frame.
+        let expected = extend(extend(previous, &frame[..8]), &frame[FRAME_HEADER_BYTES..]);
+        previous = stored(&frame[16..]);
+        let is_valid = is_current && expected == previous;
+        match bad {
+            Some(_) if is_valid && follows_commit => return Ok(bad),
+            None if !is_valid => bad = Some(number),
+            _ => {}
+        }
+        follows_commit = is_current && frame[4..8] != [0; 4];
+    }
+    Ok(None)
+}
+
+fn stored(bytes: &[u8]) -> Checksum {
+    let (words, _) = bytes.as_chunks::<4>();
+    [0, 1].map(|at| words.get(at).copied().map_or(0, u32::from_be_bytes))
+}
+
+/// SQLite sums in the writer's byte order, and all supported machines are little-endian.
+fn extend([mut first, mut second]: Checksum, bytes: &[u8]) -> Checksum {
+    for [a, b] in bytes.as_chunks::<4>().0.as_chunks::<2>().0 {
+        first = first
+            .wrapping_add(u32::from_le_bytes(*a))
+            .wrapping_add(second);
+        second = second
+            .wrapping_add(u32::from_le_bytes(*b))
+            .wrapping_add(first);
+    }
+    [first, second]
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    const FRAME: usize = FRAME_HEADER_BYTES + PAGE_BYTES;
+
+    /// Five transactions of three frames or more, over the remains of a longer WAL; and where the last two begin.
+    fn wal() -> (Vec<u8>, usize, usize) {
+        let directory =
+            std::env::temp_dir().join(format!("sampan-wal-{:x}", rand::random::<u64>()));
+        std::fs::create_dir(&directory).unwrap();
+        let connection = rusqlite::Connection::open(directory.join("db")).unwrap();
+        let insert = "INSERT INTO t VALUES (randomblob(9000));";
+        let fill = format!(
+            "PRAGMA journal_mode=WAL; CREATE TABLE t(v); {}",
+            insert.repeat(12)
+        );
+        connection.execute_batch(&fill).unwrap();
+        let restart = "PRAGMA wal_checkpoint(RESTART)";
+        connection.query_row(restart, [], |_| Ok(())).unwrap();
+        connection.execute_batch(&insert.repeat(5)).unwrap();
+        let wal = std::fs::read(directory.join("db-wal")).unwrap();
+        std::fs::remove_dir_all(directory).unwrap();
+        let frames = wal[HEADER_BYTES..].chunks(FRAME).enumerate();
+        let commits = frames.filter(|(_, one)| one[8..16] == wal[16..24] && one[4..8] != [0; 4]);
+        let ends: Vec<_> = commits
+            .map(|(at, _)| HEADER_BYTES + (at + 1) * FRAME)
+            .collect();
+        assert!(ends.len() == 5 && ends[4] < wal.len());
+        (wal, ends[3], ends[4])
+    }
+
+    #[test]
+    fn damage_is_told_from_a_torn_last_transaction() {
+        let (wal, last_begins, last_ends) = wal();
+        let flipped = |at: usize| {
+            let mut wal = wal.clone();
+            wal[at] ^= 4;
+            first_bad_frame(&wal[..]).unwrap()
+        };
+        assert_eq!(first_bad_frame(&wal[..]).unwrap(), None);
+        for at in [0, 17, 30] {
+            assert_eq!(flipped(at), Some(0), "header byte {at}");
+        }
+        for at in (HEADER_BYTES + 100..last_begins).step_by(FRAME) {
+            let frame = (at - HEADER_BYTES) / FRAME + 1;
+            assert_eq!(flipped(at), Some(frame as u64), "byte {at}");
+        }
+        for at in (last_begins + 100..wal.len()).step_by(FRAME) {
+            assert_eq!(flipped(at), None, "byte {at}");
+        }
+        assert_eq!(first_bad_frame(&wal[..last_ends - 10]).unwrap(), None);
+    }
+}

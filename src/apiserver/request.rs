@@ -147,7 +147,11 @@ pub fn store_failed(error: StoreError) -> Status {
             Reason::ServiceUnavailable,
             "the store is shutting down or not started",
         ),
-        StoreError::NoQuorum | StoreError::NotLeader => {
+        StoreError::NoQuorum
+        | StoreError::NotLeader
+        | StoreError::Timeout
+        | StoreError::DiskTimeout { .. }
+        | StoreError::Inconsistent { .. } => {
             Status::new(Reason::ServiceUnavailable, error.to_string())
         }
         StoreError::Unknown => Status::new(Reason::Timeout, format!("Timeout: {error}")),

@@ -134,15 +134,16 @@ impl Copies for Member {
 /// For `/readyz` only: restarting a server brings no quorum back.
 pub(crate) fn quorum_check(store: Arc<RaftStore>, core: Arc<Core>) -> Check {
     Arc::new(move || {
+        if let Some(problem) = store.disk_problem() {
+            return Err(problem.to_string());
+        }
         if *store.role().borrow() == Role::NoQuorum {
             return Err(Error::NoQuorum.to_string());
         }
         if core.codec.check_complete().is_err() {
             return Err("an object cannot be decrypted; see the log".to_owned());
         }
-        store
-            .disk_problem()
-            .map_or(Ok(()), |problem| Err(problem.to_string()))
+        Ok(())
     })
 }
 
@@ -159,6 +160,11 @@ pub(crate) fn metrics(store: Arc<RaftStore>) -> Extra {
                 "sampan_raft_is_leader",
                 "Whether this server is the leader.",
                 u64::from(matches!(role, Role::Leader(_))),
+            ),
+            (
+                "sampan_raft_disk_ok",
+                "Whether this server's disk accepts writes in time and its data can be trusted.",
+                u64::from(store.disk_problem().is_none()),
             ),
             (
                 "sampan_raft_term",
@@ -200,7 +206,7 @@ pub(crate) async fn caught_up(store: &RaftStore) -> anyhow::Result<()> {
 /// Why the process ends when its store has.
 pub(crate) fn stopped(ended: Result<(), Error>) -> anyhow::Error {
     match ended {
-        Err(error @ Error::NotMember { .. }) => error.into(),
+        Err(error @ (Error::NotMember { .. } | Error::Superseded { .. })) => error.into(),
         Err(error) => anyhow::anyhow!("the datastore has stopped: {error}"),
         Ok(()) => anyhow::anyhow!("the datastore has stopped; see the log"),
     }
@@ -214,11 +220,13 @@ pub(crate) async fn keep_record(store: Arc<RaftStore>, server_dir: PathBuf, shut
             id: Some(store.id()),
             members: store.members().into_iter().map(Into::into).collect(),
         };
-        if !record.members.is_empty()
-            && recorded.as_ref() != Some(&record)
-            && record.write(&server_dir).is_ok()
-        {
-            recorded = Some(record);
+        if !record.members.is_empty() && recorded.as_ref() != Some(&record) {
+            // A disk that hangs must not take a worker thread with it.
+            let directory = server_dir.clone();
+            let write = move || record.write(&directory).map(|()| record);
+            if let Ok(Ok(record)) = tokio::task::spawn_blocking(write).await {
+                recorded = Some(record);
+            }
         }
         let _ = tokio::time::timeout(POLL, store.role().changed()).await;
     }

@@ -3,19 +3,28 @@
 //! A write travels to the leader as a transaction and is answered when this member has applied it (`propose`). A read is
 //! served locally after a read barrier (`barrier`). A member has two files: `raft.db`, the synced log (`log`), and
 //! `state.db`, the applied state (`machine`). openraft's types stay inside this module; `wire` defines what is stored and
-//! sent. The reasons are in docs/decisions/0160-embedded-raft.md.
+//! sent. Every message is checked for signs of a bad disk (`integrity`, `recovery`). The reasons are in
+//! docs/decisions/0160-embedded-raft.md and 0195-bad-disks.md.
 
 mod barrier;
 mod directory;
+mod election;
 mod handle;
+mod history;
+mod integrity;
 mod log;
 mod log_file;
 mod machine;
+mod marks;
 mod membership;
 mod network;
 mod node;
+mod progress_file;
 mod propose;
+mod recovery;
 mod rpc;
+mod scrub;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -78,11 +87,11 @@ impl Timing {
 }
 
 /// Where disk I/O runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub enum DiskIo {
     Threads,
-    /// On the runtime, each operation after this delay: for simulation with a paused clock.
-    Simulated(Duration),
+    /// On the runtime, each operation after the current delay: for simulation with a paused clock.
+    Simulated(tokio::sync::watch::Receiver<Duration>),
 }
 
 #[derive(Debug, Clone)]

@@ -7,6 +7,7 @@
 mod ballast;
 mod copy;
 mod database;
+mod export;
 mod file;
 mod handle;
 mod ledger;
@@ -25,9 +26,10 @@ mod writer;
 
 pub(crate) use ballast::{Ballast, Space};
 pub(crate) use database::{Database, Durability};
+pub(crate) use export::{Digest, Export};
 pub(crate) use file::{has_data, is_replica, remove, sync_directory};
 pub use handle::SqliteStore;
-pub(crate) use replica::{Replica, State};
+pub(crate) use replica::{LiveSums, Replica};
 pub(crate) use scrub::Scrubber;
 pub use snapshot::{Loader, Snapshot};
 

@@ -115,6 +115,7 @@ pub enum Role {
     /// It has applied everything from earlier terms.
     Leader(Term),
     Follower,
+    /// It does not serve: it has no quorum, its disk hangs, or its data is in doubt.
     NoQuorum,
 }
 
@@ -152,9 +153,9 @@ pub trait Sink: Send + Sync + 'static {
     /// One committed batch, in revision order, before its writers are answered.
     fn committed(&self, batch: &[Event]);
     /// A replicated store has jumped to `revision`, and what happened on the way is not known. `changes` is the
-    /// difference between the two states, in no order of revisions.
-    fn restored(&self, changes: &[Event], revision: Revision) {
-        self.committed(changes);
+    /// difference between the two states, in no order of revisions; it is read from a file as it is consumed.
+    fn restored(&self, changes: &mut dyn Iterator<Item = Event>, revision: Revision) {
+        self.committed(&changes.collect::<Vec<_>>());
         self.loaded(revision);
     }
 }
@@ -166,6 +167,7 @@ impl Sink for NoSink {
     fn record(&self, _: &Key, _: &[u8], _: Revision, _: Revision) {}
     fn loaded(&self, _: Revision) {}
     fn committed(&self, _: &[Event]) {}
+    fn restored(&self, _: &mut dyn Iterator<Item = Event>, _: Revision) {}
 }
 
 #[derive(Debug, Clone, Default)]

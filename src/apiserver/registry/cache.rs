@@ -316,19 +316,15 @@ impl Bucket {
     }
 
     /// Jumps to the state at `revision` in one step. Watches cannot be told what lay between, so they get 410.
-    fn restore(&self, changes: &[&StoreEvent], revision: Revision, codec: &StorageCodec) {
-        let changes = changes
-            .iter()
-            .filter_map(|event| Some((&event.key, self.state_after(event, codec)?)));
-        let changes: Vec<_> = changes.collect();
+    fn restore(&self, changes: Vec<(Key, Option<Arc<Object>>)>, revision: Revision) {
         let mut state = self.state();
         let mut seen = Vec::new();
         for (key, new) in changes {
             let old = match &new {
                 Some(object) => state.map.insert(object.clone()),
-                None => state.map.remove(key),
+                None => state.map.remove(&key),
             };
-            seen.push(self.change(key, old.as_ref(), new.as_ref()));
+            seen.push(self.change(&key, old.as_ref(), new.as_ref()));
         }
         state.ring.clear();
         state.ring_bytes = 0;
@@ -675,23 +671,26 @@ impl Sink for Cache {
         self.changed.send_replace(revision);
     }
 
-    fn restored(&self, changes: &[StoreEvent], revision: Revision) {
-        self.floor.store(revision, Ordering::Release);
-        let mut by_prefix: HashMap<&str, Vec<&StoreEvent>> = HashMap::new();
+    fn restored(&self, changes: &mut dyn Iterator<Item = StoreEvent>, revision: Revision) {
+        // Each stored value is dropped once it is decoded, so that a snapshot is in memory only once.
+        let mut by_prefix: HashMap<String, Vec<_>> = HashMap::new();
         for change in changes {
-            if let Some(prefix) = prefix_of(&change.key) {
-                by_prefix.entry(prefix).or_default().push(change);
+            if let Some(prefix) = prefix_of(&change.key)
+                && let Some(new) = self
+                    .bucket_of_prefix(prefix)
+                    .state_after(&change, &self.codec)
+            {
+                let decoded = by_prefix.entry(prefix.to_owned()).or_default();
+                decoded.push((change.key, new));
             }
         }
-        for prefix in by_prefix.keys() {
-            self.bucket_of_prefix(prefix);
-        }
+        self.floor.store(revision, Ordering::Release);
         let buckets = self.all_buckets();
         for bucket in &buckets {
-            let changes = by_prefix
-                .get(bucket.prefix())
-                .map_or(&[][..], Vec::as_slice);
-            bucket.restore(changes, revision, &self.codec);
+            bucket.restore(
+                by_prefix.remove(bucket.prefix()).unwrap_or_default(),
+                revision,
+            );
         }
         self.revision.store(revision, Ordering::Release);
         for bucket in buckets {

@@ -70,6 +70,8 @@ impl Node {
     async fn fetch_read_index(&self, term: Option<Term>) -> Option<u64> {
         match term?.leader {
             leader if leader == self.id => self.read_index().await,
+            // The same index means other entries there.
+            leader if self.findings().forked.contains(&leader) => None,
             leader => {
                 let response =
                     self.peers

@@ -6,12 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::StoredMembership;
 
-use super::log_file::{self, LogFile};
+use super::log::Log;
+use super::log_file::{self, LogFile, Tail};
 use super::machine::Machine;
+use super::progress_file::{self, Synced};
 use super::wire::{self, LogHeader};
-use super::{LeaderId, LogId, MemberId, Membership, Position, Server, Vote};
-use crate::sqlite::{self, Replica};
-use crate::{Error, SqliteOptions};
+use super::{DiskIo, LeaderId, LogId, MemberId, Membership, Position, Server, Vote};
+use crate::sqlite::{self, LiveSums, Replica, wal};
+use crate::{Error, Record, SqliteOptions};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Contents {
@@ -88,50 +90,126 @@ fn convert(
     position: &Position,
     header: LogHeader,
 ) -> Result<(), Error> {
-    let position = wire::encode(&wire::Position::new(header.member, position));
+    let position = wire::encode(&wire::Position::new(header.member, position, &[]));
     Replica::convert(options, cluster_id, &position, || {
         LogFile::create(options, header)
     })
 }
 
-/// Opens both files of a member and verifies that they belong together; also returns the last entry's id.
-pub(super) fn open(options: &SqliteOptions) -> Result<(Machine, LogFile, Option<LogId>), Error> {
-    let attempt = || Ok::<_, Error>((Machine::open(options)?, LogFile::open(options)?));
-    let (machine, (log, last)) = match attempt() {
-        // Opening needs a little space of its own.
+/// Opens both files of a member, verifies that they belong together, and notes whether they have gone back in time.
+pub(super) fn open(options: &SqliteOptions, disk_io: &DiskIo) -> Result<(Machine, Log), Error> {
+    let mut machine = with_space(options, Machine::open)?;
+    let (synced, mut knowledge) = progress_file::read(options, machine.member);
+    if let Some(verdict) = knowledge.superseded {
+        return Err(verdict.into());
+    }
+    let dropped = wal::preserve_if_damaged(&log_file::path(options));
+    let (mut file, tail) = with_space(options, LogFile::open)?;
+    check_pair(options, &machine, file.header(), tail)?;
+
+    let applied = machine.position.last_log_id;
+    let found = Synced {
+        last: tail.last.max(applied),
+        ..file.synced()
+    };
+    let committed = knowledge.marks.of(machine.member).log;
+    let loss = dropped
+        .or_else(|| synced.loss(found))
+        .or_else(|| (found.last < committed).then(|| "raft.db lacks committed entries".to_owned()));
+    knowledge.rollback = knowledge.rollback.or(loss);
+    if let Some(why) = &knowledge.rollback {
+        tracing::error!(
+            why,
+            "this server's disk has gone back in time; it neither votes nor serves"
+        );
+    }
+    file.record_progress(knowledge.clone());
+
+    // The state is written rarely. Only what is applied is defended against a leader that has lost it.
+    if let Some(committed) = committed.filter(|id| Some(*id) > applied) {
+        let next = applied.map_or(0, |id| id.index + 1);
+        let mut entries = file.read(&(next..committed.index + 1), usize::MAX)?;
+        // Any entry of the same leader proves that the log is the committed one up to there.
+        let mut leaders = entries.iter().map(|entry| entry.log_id.leader_id);
+        let proven = leaders.rposition(|leader| leader == committed.leader_id);
+        entries.truncate(proven.map_or(0, |at| at + 1));
+        if entries
+            .first()
+            .is_some_and(|first| first.log_id.index == next && Some(first.log_id) > applied)
+        {
+            machine.apply(entries)?;
+        }
+    }
+    Ok((machine, Log::new(file, tail, knowledge, disk_io)?))
+}
+
+/// Opening needs a little space of its own.
+fn with_space<T>(
+    options: &SqliteOptions,
+    open: fn(&SqliteOptions) -> Result<T, Error>,
+) -> Result<T, Error> {
+    match open(options) {
         Err(Error::NoSpace | Error::Io { .. })
             if std::fs::remove_file(options.ballast_file()).is_ok() =>
         {
-            attempt()?
+            open(options)
         }
-        opened => opened?,
-    };
-    check_pair(options, &machine, log.header())?;
-    Ok((machine, log, last))
+        opened => opened,
+    }
 }
 
-fn check_pair(options: &SqliteOptions, machine: &Machine, header: LogHeader) -> Result<(), Error> {
+fn check_pair(
+    options: &SqliteOptions,
+    machine: &Machine,
+    header: LogHeader,
+    tail: Tail,
+) -> Result<(), Error> {
+    let (applied, index) = (machine.position.last_log_id, |id: LogId| id.index);
+    let is_inverted = tail.last < applied && tail.last.map(index) >= applied.map(index);
     match header.member == machine.member
-        && header.purged.map(LogId::from) <= machine.position.last_log_id
+        && header.purged.map(LogId::from) <= applied
+        && !is_inverted
     {
         true => Ok(()),
-        false => Err(Error::Corrupt {
-            path: options.directory.display().to_string(),
-            what: "state.db and raft.db are from different members or times".to_owned(),
-        }),
+        false => Err(
+            Error::damaged("state.db and raft.db are from different members or times")
+                .at(&options.directory),
+        ),
     }
+}
+
+/// What a superseded member's files hold and the cluster lacks; `None` if it cannot have had writes of its own.
+pub(super) fn lost_records(
+    options: &SqliteOptions,
+    cluster: &LiveSums,
+) -> Result<Option<Vec<Record>>, Error> {
+    if !progress_file::has_lost_writes(options) {
+        return Ok(None);
+    }
+    apply_whole_log(options)?
+        .replica
+        .missing_in(cluster)
+        .map(Some)
 }
 
 /// Applies the member's whole log, committed or not, and makes the result a standalone store with a new cluster id.
 pub fn reset(options: &SqliteOptions) -> Result<(), Error> {
+    apply_whole_log(options)?.replica.into_standalone()?;
+    LogFile::remove(options)
+}
+
+fn apply_whole_log(options: &SqliteOptions) -> Result<Machine, Error> {
     let mut machine = Machine::open(options)?;
     let Some(applied) = machine.position.last_log_id else {
         return Err(Error::Io {
             what: "this server has never received the cluster's data; reset another one".to_owned(),
         });
     };
-    let entries = LogFile::open(options).and_then(|(log, _)| {
-        check_pair(options, &machine, log.header())?;
+    if let Some(what) = wal::preserve_if_damaged(&log_file::path(options)) {
+        tracing::error!(what, "the newest writes are lost");
+    }
+    let entries = LogFile::open(options).and_then(|(log, tail)| {
+        check_pair(options, &machine, log.header(), tail)?;
         log.read(&(applied.index + 1..u64::MAX), usize::MAX)
     });
     match entries {
@@ -143,6 +221,5 @@ pub fn reset(options: &SqliteOptions) -> Result<(), Error> {
         }
         Err(error) => return Err(error),
     }
-    machine.replica.into_standalone()?;
-    LogFile::remove(options)
+    Ok(machine)
 }

@@ -12,10 +12,11 @@ use tokio::sync::watch;
 use super::machine::Machine;
 use super::node::Node;
 use super::wire::{self, Request};
-use super::{MemberId, MemberStatus, RaftOptions, RemoveError, Transport, lock};
+use super::{MemberId, MemberStatus, RaftOptions, RemoveError, Transport, directory, lock};
 use crate::sqlite::{Durability, Space};
 use crate::{
-    Error, Range, RangeQuery, Revision, Role, Sink, Status, Store, StoreFuture, Term, Transaction,
+    Error, Range, RangeQuery, Record, Revision, Role, Sink, SqliteOptions, Status, Store,
+    StoreFuture, Term, Transaction,
 };
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -86,18 +87,42 @@ impl RaftStore {
         lock(&self.node.server).address = address;
     }
 
-    /// Why this member cannot write its files, if so.
+    /// Why this member cannot write its files or trust them, if so.
     pub fn disk_problem(&self) -> Option<Error> {
-        self.node
-            .log
-            .problem()
-            .or_else(|| self.node.progress.health.problem())
+        let node = &self.node;
+        (node.unfit_to_copy())
+            .or_else(|| node.log.problem())
+            .or_else(|| node.progress.health.problem())
+    }
+
+    /// The records of a store that ended with [`Error::Superseded`] which this member lacks or has with other content.
+    /// `None` if that store cannot have had writes of its own. Blocks.
+    pub fn lost_records(&self, superseded: &SqliteOptions) -> Result<Option<Vec<Record>>, Error> {
+        let sums = self
+            .node
+            .machine
+            .run_here(|machine| Ok(machine.replica.live_sums()))?;
+        directory::lost_records(superseded, &sums)
+    }
+
+    /// Names the real cause where a wait for the quorum has run out.
+    fn explained<T: Send + 'static>(
+        &self,
+        wait: impl FnOnce(&Node) -> StoreFuture<T>,
+    ) -> StoreFuture<T> {
+        let node = Arc::clone(&self.node);
+        let wait = node.check_available().map(|()| wait(&node));
+        Box::pin(async move {
+            wait?.await.map_err(|error| match error {
+                Error::NoQuorum => node.explain_timeout(),
+                error => error,
+            })
+        })
     }
 
     /// Hands leadership over if possible, and stands for no election from now on. The member goes on voting.
     pub async fn decline_leadership(&self) {
         self.node.declines_leadership.store(true, Ordering::Release);
-        self.node.raft.runtime_config().elect(false);
         self.node.hand_over(Space::Out).await;
     }
 
@@ -131,10 +156,12 @@ impl RaftStore {
         &self,
         read: impl FnOnce(&Machine) -> Result<T, Error> + Send + 'static,
     ) -> StoreFuture<T> {
-        Box::pin(self.node.machine.run(|machine| {
+        let node = Arc::clone(&self.node);
+        let read = node.machine.run(|machine| {
             machine.write(Durability::Deferred)?;
             read(machine)
-        }))
+        });
+        Box::pin(async move { read.await.inspect_err(|error| node.found_damage(error)) })
     }
 }
 
@@ -150,10 +177,7 @@ impl Store for RaftStore {
     }
 
     fn transact(&self, transaction: Transaction) -> StoreFuture<Revision> {
-        match self.node.check_available() {
-            Ok(()) => self.node.progress.proposals.submit(transaction),
-            Err(error) => Box::pin(async { Err(error) }),
-        }
+        self.explained(|node| node.progress.proposals.submit(transaction))
     }
 
     fn is_replicated(&self) -> bool {
@@ -161,13 +185,7 @@ impl Store for RaftStore {
     }
 
     fn barrier(&self) -> Option<StoreFuture<()>> {
-        self.node
-            .options
-            .read_barrier
-            .then(|| match self.node.check_available() {
-                Ok(()) => self.node.barrier(),
-                Err(error) => Box::pin(async { Err(error) }),
-            })
+        (self.node.options.read_barrier).then(|| self.explained(Node::barrier))
     }
 
     fn role(&self) -> watch::Receiver<Role> {

@@ -5,14 +5,18 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, RaftLogReader};
+use tokio::time::Instant;
 
-use super::log_file::LogFile;
-use super::wire::LogHeader;
+use super::log_file::{LogFile, Tail};
+use super::marks::{Mark, Marks};
+use super::progress_file::Knowledge;
+use super::wire::{self, LogHeader};
 use super::worker::{DiskHealth, Worker};
-use super::{DiskIo, Entry, LogId, Types, Vote, lock};
+use super::{DiskIo, Entry, LogId, MemberId, Types, Vote, lock};
 use crate::Error;
 use crate::sqlite::Space;
 
@@ -20,6 +24,8 @@ use crate::sqlite::Space;
 const CACHE_BYTES: usize = 1 << 20;
 /// The most that one append request carries, unless a single entry is larger.
 const REQUEST_BYTES: usize = 2 << 20;
+/// A new mark is written at once, unless one was within this time; then it waits for the next append or tick.
+const MARK_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone)]
 pub(super) struct Log {
@@ -34,7 +40,14 @@ struct Shared {
 
 struct Memory {
     header: LogHeader,
-    last: Option<LogId>,
+    /// Its `membership` is not lowered when entries are replaced.
+    tail: Tail,
+    synced: Option<LogId>,
+    knowledge: Knowledge,
+    marks_posted: Instant,
+    is_flush_queued: bool,
+    /// Until when the election of the last vote may be waiting for disks like this one; `None` while a vote is written.
+    vote_settles: Option<Instant>,
     /// Everything below the first of these is in the file.
     newest: BTreeMap<u64, Entry>,
     newest_bytes: usize,
@@ -68,6 +81,11 @@ impl Memory {
 }
 
 impl Shared {
+    fn record_progress(&self, file: &mut LogFile) {
+        let knowledge = lock(&self.memory).knowledge.clone();
+        file.record_progress(knowledge);
+    }
+
     /// Writes and syncs all appends so far.
     fn flush(&self, file: &mut LogFile) -> Result<(), Error> {
         let (mut entries, mut callbacks) = {
@@ -82,8 +100,10 @@ impl Shared {
             false => self.health.record("raft.db", file.append(&entries)),
         };
         let space = file.space();
+        // Before the acknowledgement, so that a killed process leaves the file current.
+        self.record_progress(file);
         let mut memory = lock(&self.memory);
-        memory.space = space;
+        (memory.space, memory.synced) = (space, file.synced().last);
         if result.is_err() {
             entries.append(&mut memory.unsynced);
             callbacks.append(&mut memory.callbacks);
@@ -105,12 +125,18 @@ impl Shared {
 impl Log {
     pub(super) fn new(
         mut file: LogFile,
-        last: Option<LogId>,
-        disk_io: DiskIo,
+        tail: Tail,
+        knowledge: Knowledge,
+        disk_io: &DiskIo,
     ) -> Result<Self, Error> {
         let memory = Memory {
             header: file.header(),
-            last,
+            tail,
+            synced: tail.last,
+            knowledge,
+            marks_posted: Instant::now(),
+            is_flush_queued: false,
+            vote_settles: Some(Instant::now()),
             newest: BTreeMap::new(),
             newest_bytes: 0,
             unsynced: Vec::new(),
@@ -131,6 +157,85 @@ impl Log {
         self.shared.health.problem()
     }
 
+    pub(super) fn overdue(&self) -> Option<Error> {
+        self.worker.overdue("raft.db")
+    }
+
+    /// As stored.
+    pub(super) fn vote(&self) -> Option<wire::Vote> {
+        lock(&self.shared.memory).header.vote
+    }
+
+    pub(super) fn vote_settles(&self) -> Instant {
+        let settles = lock(&self.shared.memory).vote_settles;
+        settles.unwrap_or_else(|| Instant::now() + Duration::from_millis(1))
+    }
+
+    /// Including entries that are not synced yet.
+    pub(super) fn position(&self) -> Mark {
+        let memory = lock(&self.shared.memory);
+        Mark {
+            vote: memory.header.vote.map(wire::Vote::leader_id),
+            log: memory.tail.last,
+            membership: memory.tail.membership,
+        }
+    }
+
+    pub(super) fn synced(&self) -> Option<LogId> {
+        lock(&self.shared.memory).synced
+    }
+
+    pub(super) fn marks(&self) -> Marks {
+        lock(&self.shared.memory).knowledge.marks.clone()
+    }
+
+    pub(super) fn mark(&self, member: MemberId) -> Mark {
+        lock(&self.shared.memory).knowledge.marks.of(member)
+    }
+
+    pub(super) fn raise_mark(&self, member: MemberId, mark: Mark) {
+        let mut memory = lock(&self.shared.memory);
+        if memory.knowledge.marks.raise(member, mark)
+            && memory.marks_posted.elapsed() >= MARK_INTERVAL
+        {
+            memory.marks_posted = Instant::now();
+            drop(memory);
+            self.flush_soon();
+        }
+    }
+
+    /// Forgets the marks of former members, and writes those that have waited.
+    pub(super) fn tidy_marks(&self, is_member: impl Fn(MemberId) -> bool) {
+        let mut memory = lock(&self.shared.memory);
+        memory.knowledge.marks.retain(is_member);
+        if memory.marks_posted.elapsed() < 4 * super::node::TICK {
+            drop(memory);
+            self.flush_soon();
+        }
+    }
+
+    pub(super) fn rollback(&self) -> Option<String> {
+        lock(&self.shared.memory).knowledge.rollback.clone()
+    }
+
+    /// Whether that is a change. The first reason stays.
+    pub(super) fn set_rollback(&self, why: Option<String>) -> bool {
+        let mut memory = lock(&self.shared.memory);
+        let is_change = memory.knowledge.rollback.is_some() != why.is_some();
+        if is_change {
+            memory.knowledge.rollback = why;
+            drop(memory);
+            self.flush_soon();
+        }
+        is_change
+    }
+
+    pub(super) async fn supersede(&self, verdict: wire::Superseded) {
+        lock(&self.shared.memory).knowledge.superseded = Some(verdict);
+        let shared = Arc::clone(&self.shared);
+        let _ = self.worker.run(move |file| shared.flush(file)).await;
+    }
+
     pub(super) fn space(&self) -> Space {
         lock(&self.shared.memory).space
     }
@@ -142,34 +247,41 @@ impl Log {
 
     /// Also retries appends that failed, and notices that there is free space again.
     pub(super) fn flush_soon(&self) {
-        let shared = Arc::clone(&self.shared);
-        self.worker.post(move |file| drop(shared.flush(file)));
+        if !std::mem::replace(&mut lock(&self.shared.memory).is_flush_queued, true) {
+            let shared = Arc::clone(&self.shared);
+            self.worker.post(move |file| {
+                lock(&shared.memory).is_flush_queued = false;
+                let _ = shared.flush(file);
+            });
+        }
     }
 
     pub(super) async fn close(&self) {
+        let shared = Arc::clone(&self.shared);
+        self.worker.post(move |file| shared.record_progress(file));
         self.worker.close().await;
     }
 
-    /// Changes the header and deletes entries, after all earlier appends.
-    async fn update(
+    /// A job that changes the header and deletes entries, after all earlier appends.
+    fn update(
         &self,
-        change: impl FnOnce(&mut LogHeader),
+        change: impl FnOnce(&mut LogHeader) + Clone + Send + 'static,
         deleted: Range<u64>,
-    ) -> io::Result<()> {
-        let mut header = lock(&self.shared.memory).header;
-        change(&mut header);
-        let (shared, indexes) = (Arc::clone(&self.shared), deleted.clone());
-        let job = move |file: &mut LogFile| {
+    ) -> impl FnOnce(&mut LogFile) -> Result<(), Error> + Clone + Send + 'static {
+        let shared = Arc::clone(&self.shared);
+        move |file| {
             shared.flush(file)?;
+            let mut header = file.header();
+            change(&mut header);
             shared
                 .health
-                .record("raft.db", file.update(header, &indexes))
-        };
-        self.worker.persist(job).await?;
-        let mut memory = lock(&self.shared.memory);
-        memory.header = header;
-        memory.forget(&deleted);
-        Ok(())
+                .record("raft.db", file.update(header, &deleted))?;
+            shared.record_progress(file);
+            let mut memory = lock(&shared.memory);
+            (memory.header, memory.synced) = (header, file.synced().last);
+            memory.forget(&deleted);
+            Ok(())
+        }
     }
 
     async fn read(&self, indexes: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
@@ -237,10 +349,12 @@ impl RaftLogStorage<Types> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+        // Behind a purge that is still queued.
+        self.worker.persist(|_| Ok(())).await?;
         let memory = lock(&self.shared.memory);
         Ok(LogState {
             last_purged_log_id: memory.header.purged.map(Into::into),
-            last_log_id: memory.last,
+            last_log_id: memory.tail.last,
         })
     }
 
@@ -249,8 +363,14 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.update(|header| header.vote = Some((*vote).into()), 0..0)
-            .await
+        let (vote, started) = ((*vote).into(), Instant::now());
+        lock(&self.shared.memory).vote_settles = None;
+        let job = self.update(move |header| header.vote = Some(vote), 0..0);
+        self.worker.persist(job).await?;
+        // A voter, the winner and then each follower store a vote in turn.
+        let others = (3 * started.elapsed()).min(super::election::VOTE_TIMEOUT);
+        lock(&self.shared.memory).vote_settles = Some(Instant::now() + others);
+        Ok(())
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
@@ -260,7 +380,7 @@ impl RaftLogStorage<Types> for Log {
     {
         let mut memory = lock(&self.shared.memory);
         for entry in entries {
-            memory.last = Some(entry.log_id);
+            memory.tail.push(&entry);
             memory.newest_bytes += size(&entry);
             memory.appended_bytes += size(&entry) as u64;
             memory.unsynced.push(entry.clone());
@@ -276,25 +396,31 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        self.update(|_| {}, last.map_or(0, |id| id.index + 1)..u64::MAX)
-            .await?;
+        let job = self.update(|_| {}, last.map_or(0, |id| id.index + 1)..u64::MAX);
+        self.worker.persist(job).await?;
         let mut memory = lock(&self.shared.memory);
         let purged = memory.header.purged.map(Into::into);
-        memory.last = memory.last.min(last).max(purged);
+        memory.tail.last = memory.tail.last.min(last).max(purged);
         Ok(())
     }
 
     async fn purge(&mut self, last: LogId) -> io::Result<()> {
-        self.update(
-            |header| header.purged = Some(last.into()),
-            0..last.index + 1,
-        )
-        .await?;
+        let purged = Some(last.into());
+        let job = self.update(move |header| header.purged = purged, 0..last.index + 1);
+        // openraft sends no heartbeat while it waits, and a purge that fails is repeated by the next one. Only after a
+        // snapshot must it come first, or the file would have a gap.
+        if self
+            .synced()
+            .is_some_and(|synced| synced.index > last.index)
+        {
+            lock(&self.shared.memory).forget(&(0..last.index + 1));
+            self.worker.post(|file| drop(job(file)));
+            return Ok(());
+        }
+        self.worker.persist(job).await?;
         let mut memory = lock(&self.shared.memory);
-        memory.last = memory
-            .last
-            .filter(|id| id.index > last.index)
-            .or(Some(last));
+        let later = memory.tail.last.filter(|id| id.index > last.index);
+        memory.tail.last = later.or(Some(last));
         Ok(())
     }
 }

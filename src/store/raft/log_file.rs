@@ -4,12 +4,14 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use openraft::EntryPayload;
 use prost::Message as _;
 use rusqlite::Connection;
 
+use super::progress_file::{self, Knowledge, ProgressFile, Synced};
 use super::wire::{self, LogHeader};
 use super::{Entry, LogId};
-use crate::sqlite::{Ballast, Database, Durability, Space, sum};
+use crate::sqlite::{Ballast, Database, Durability, Scrubber, Space, sum};
 use crate::{Error, SqliteOptions};
 
 /// In `PRAGMA user_version`.
@@ -19,9 +21,31 @@ pub(super) fn path(options: &SqliteOptions) -> PathBuf {
     options.directory.join("raft.db")
 }
 
+pub(super) fn scrubber(options: &SqliteOptions) -> Scrubber {
+    Scrubber::new(options, path(options), |file| verify(file).map(drop))
+}
+
+/// The newest entries of a log.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Tail {
+    pub(super) last: Option<LogId>,
+    pub(super) membership: Option<LogId>,
+}
+
+impl Tail {
+    pub(super) fn push(&mut self, entry: &Entry) {
+        self.last = Some(entry.log_id);
+        if matches!(entry.payload, EntryPayload::Membership(_)) {
+            self.membership = self.membership.max(self.last);
+        }
+    }
+}
+
 pub(super) struct LogFile {
     database: Database,
     header: LogHeader,
+    last: Option<LogId>,
+    progress: ProgressFile,
     ballast: Ballast,
 }
 
@@ -43,34 +67,42 @@ impl LogFile {
     }
 
     pub(super) fn remove(options: &SqliteOptions) -> Result<(), Error> {
+        crate::sqlite::remove(&progress_file::path(options))?;
         crate::sqlite::remove(&path(options))
     }
 
-    /// Verifies every entry; also returns the last one's id.
-    pub(super) fn open(options: &SqliteOptions) -> Result<(Self, Option<LogId>), Error> {
+    /// Verifies every entry.
+    pub(super) fn open(options: &SqliteOptions) -> Result<(Self, Tail), Error> {
         let path = path(options);
-        let located = |error| match error {
-            Error::Corrupt { what, .. } => Error::Corrupt {
-                path: path.display().to_string(),
-                what,
-            },
-            error => error,
-        };
+        let located = |error: Error| error.at(&path);
         if !path.exists() {
             return Err(located(wire::malformed("the file is missing")));
         }
         let database = Database::open(options, &path).map_err(located)?;
-        let (header, last) = verify(database.connection()).map_err(located)?;
+        let (header, tail) = verify(database.connection()).map_err(located)?;
         let file = Self {
             database,
             header,
+            last: tail.last,
+            progress: ProgressFile::open(options, header.member),
             ballast: Ballast::new(options.ballast_file(), options.ballast),
         };
-        Ok((file, last))
+        Ok((file, tail))
     }
 
     pub(super) fn header(&self) -> LogHeader {
         self.header
+    }
+
+    pub(super) fn synced(&self) -> Synced {
+        Synced {
+            vote: self.header.vote.map(wire::Vote::leader_id),
+            last: self.last,
+        }
+    }
+
+    pub(super) fn record_progress(&mut self, knowledge: Knowledge) {
+        self.progress.write(self.synced(), knowledge);
     }
 
     /// Also takes the reserved space back if the disk has room for it again.
@@ -90,7 +122,9 @@ impl LogFile {
                 insert.execute((entry.log_id.index.cast_signed(), data))?;
             }
             Ok(())
-        })
+        })?;
+        self.last = entries.last().map(|entry| entry.log_id).or(self.last);
+        Ok(())
     }
 
     /// Stores the header and deletes the entries in `indexes`.
@@ -99,7 +133,9 @@ impl LogFile {
             let delete = "DELETE FROM entries WHERE id >= ?1 AND id < ?2";
             connection.execute(delete, bounds(indexes))?;
             write_header(connection, &header)
-        })
+        })?;
+        self.last = self.last.filter(|last| !indexes.contains(&last.index));
+        Ok(())
     }
 
     fn write(
@@ -168,7 +204,7 @@ fn scan(
     Ok(())
 }
 
-fn verify(connection: &Connection) -> Result<(LogHeader, Option<LogId>), Error> {
+fn verify(connection: &Connection) -> Result<(LogHeader, Tail), Error> {
     let found: i64 = connection.query_row("PRAGMA user_version", [], |row| row.get(0))?;
     if found > FORMAT {
         let known = FORMAT;
@@ -176,14 +212,19 @@ fn verify(connection: &Connection) -> Result<(LogHeader, Option<LogId>), Error> 
     }
     let data: Vec<u8> = connection.query_row("SELECT data FROM header", [], |row| row.get(0))?;
     let header: LogHeader = unseal(&data)?;
-    let mut last: Option<LogId> = header.purged.map(Into::into);
+    let mut tail = Tail {
+        last: header.purged.map(Into::into),
+        membership: None,
+    };
     scan(connection, &(0..u64::MAX), |entry, _| {
-        match last.replace(entry.log_id) {
+        let before = tail.last;
+        tail.push(&entry);
+        match before {
             Some(before) if before.index + 1 != entry.log_id.index => Err(wire::malformed(
                 format!("entry {} is missing", before.index + 1),
             )),
             _ => Ok(true),
         }
     })?;
-    Ok((header, last))
+    Ok((header, tail))
 }

@@ -1,7 +1,7 @@
 //! openraft's state machine: applies entries to the replica, feeds the sink, and answers this member's writers.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use futures_util::{Stream, TryStreamExt as _};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -9,10 +9,12 @@ use openraft::type_config::alias::{SnapshotOf, StoredMembershipOf};
 use openraft::{EntryPayload, RaftSnapshotBuilder, StoredMembership};
 use tokio::sync::watch;
 
+use super::history::History;
 use super::propose::Proposals;
+use super::snapshot::{Source, Spool};
 use super::worker::{DiskHealth, Worker};
-use super::{Entry, LogId, MemberId, Position, Types, wire};
-use crate::sqlite::{Durability, Replica, State};
+use super::{Entry, LogId, MemberId, Position, Types, lock, wire};
+use crate::sqlite::{Durability, Replica};
 use crate::{Error, NoSink, Revision, Sink, SqliteOptions, Term};
 
 /// Applied changes are written once they amount to this much.
@@ -21,7 +23,10 @@ const WRITE_BYTES: usize = 1 << 20;
 /// What has been applied and shown to the sink.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Applied {
+    pub(super) id: Option<LogId>,
     pub(super) index: Option<u64>,
+    /// The entry that holds the applied membership.
+    pub(super) membership: Option<LogId>,
     pub(super) revision: Revision,
     pub(super) compacted: Revision,
     pub(super) keys: u64,
@@ -32,6 +37,7 @@ pub(super) struct Progress {
     pub(super) applied: watch::Sender<Applied>,
     /// Of the last applied entry; apart from the rest because it rarely changes.
     pub(super) term: watch::Sender<Term>,
+    pub(super) history: Mutex<History>,
     pub(super) proposals: Proposals,
     pub(super) health: DiskHealth,
 }
@@ -42,6 +48,7 @@ pub(super) struct Machine {
     pub(super) position: Position,
     pub(super) sink: Arc<dyn Sink>,
     pub(super) progress: Arc<Progress>,
+    pub(super) incoming: Option<Spool>,
     /// The last entry in the file, and how it was written.
     written: (Option<LogId>, Durability),
 }
@@ -50,7 +57,7 @@ impl Machine {
     pub(super) fn open(options: &SqliteOptions) -> Result<Self, Error> {
         let (replica, position) = Replica::open(options)?;
         let position: wire::Position = wire::decode(position.into())?;
-        let member = position.member;
+        let (member, terms) = (position.member, position.terms());
         let position: Position = position.try_into()?;
         let machine = Self {
             replica,
@@ -59,12 +66,31 @@ impl Machine {
             position,
             sink: Arc::new(NoSink),
             progress: Arc::default(),
+            incoming: None,
         };
+        machine.restart_history(terms);
         machine.publish();
         Ok(machine)
     }
 
+    fn restart_history(&self, terms: Vec<LogId>) {
+        let history = History::new(terms, self.position.last_log_id, self.replica.hash());
+        *lock(&self.progress.history) = history;
+    }
+
+    fn stored_position(&self) -> wire::Position {
+        let history = lock(&self.progress.history);
+        wire::Position::new(self.member, &self.position, history.terms())
+    }
+
+    pub(super) fn export(&mut self) -> Result<Source, Error> {
+        self.write(Durability::Deferred)?;
+        Ok(Source::new(self.replica.export()?, self.stored_position()))
+    }
+
     pub(super) fn apply(&mut self, entries: Vec<Entry>) -> Result<(), Error> {
+        // The log has brought what a broken-off snapshot was to bring.
+        self.incoming = None;
         let (mut events, mut responses) = (Vec::new(), Vec::new());
         for Entry { log_id, payload } in entries {
             match payload {
@@ -88,6 +114,7 @@ impl Machine {
                 },
             }
             self.position.last_log_id = Some(log_id);
+            lock(&self.progress.history).push(log_id, self.replica.hash());
         }
         if !events.is_empty() {
             self.sink.committed(&events);
@@ -102,7 +129,9 @@ impl Machine {
     pub(super) fn publish(&self) {
         let last = self.position.last_log_id;
         self.progress.applied.send_replace(Applied {
+            id: last,
             index: last.map(|id| id.index),
+            membership: *self.position.last_membership.log_id(),
             revision: self.replica.revision(),
             compacted: self.replica.compacted(),
             keys: self.replica.keys() as u64,
@@ -124,7 +153,7 @@ impl Machine {
     }
 
     pub(super) fn write_anyway(&mut self, durability: Durability) -> Result<(), Error> {
-        let position = wire::encode(&wire::Position::new(self.member, &self.position));
+        let position = wire::encode(&self.stored_position());
         let result = self.replica.write(&position, durability);
         self.progress.health.record("state.db", result)?;
         self.written = (self.position.last_log_id, durability);
@@ -140,19 +169,21 @@ impl Machine {
         }
     }
 
-    fn install(&mut self, position: Position, state: &State) -> Result<(), Error> {
-        let encoded = wire::encode(&wire::Position::new(self.member, &position));
-        let result = self.replica.replace(state, &encoded);
-        let changes = self.progress.health.record("state.db", result)?;
+    fn install(&mut self, position: Position, spool: &Spool) -> Result<(), Error> {
+        let terms = spool.position.terms();
+        let encoded = wire::encode(&wire::Position::new(self.member, &position, &terms));
+        let records = || spool.records();
+        let result = (self.replica).replace(spool.revision, records, &encoded, &*self.sink);
+        self.progress.health.record("state.db", result)?;
         self.written = (position.last_log_id, Durability::Synced);
         self.position = position;
-        self.sink.restored(&changes, state.revision);
+        self.restart_history(terms);
         // The snapshot may or may not contain them.
         self.progress.proposals.abandon();
         self.publish();
         tracing::info!(
-            revision = state.revision,
-            keys = state.records.len(),
+            revision = spool.revision,
+            keys = self.replica.keys(),
             "installed a snapshot from the leader"
         );
         Ok(())
@@ -162,21 +193,24 @@ impl Machine {
 /// Building a snapshot only syncs `state.db`; rows are read when a snapshot is sent.
 pub(crate) enum SnapshotData {
     Local(StateMachine),
-    Received(State),
+    Received(Box<Spool>),
 }
 
 impl SnapshotData {
-    /// The state and its position, which for local data may be later than `position`.
-    pub(super) async fn load(self, position: Position) -> Result<(Position, State), Error> {
-        match self {
-            Self::Received(state) => Ok((position, state)),
-            Self::Local(StateMachine(worker)) => {
-                let export = |machine: &mut Machine| {
-                    machine.write(Durability::Deferred)?;
-                    Ok((machine.position.clone(), machine.replica.export()?))
-                };
-                worker.run(export).await
+    /// Local data is only installed by openraft's storage tests.
+    async fn into_spool(self) -> Result<Spool, Error> {
+        let spool = |machine: &mut Machine| {
+            let (mut source, mut incoming) = (machine.export()?, None);
+            loop {
+                let (directory, chunk) = (machine.replica.directory(), source.chunk()?);
+                if let Some(spool) = Spool::receive(&mut incoming, directory, &chunk)? {
+                    return Ok(spool);
+                }
             }
+        };
+        match self {
+            Self::Received(spool) => Ok(*spool),
+            Self::Local(StateMachine(worker)) => worker.run(spool).await,
         }
     }
 }
@@ -239,13 +273,10 @@ impl RaftStateMachine<Types> for StateMachine {
         position: &Position,
         data: SnapshotData,
     ) -> io::Result<()> {
-        let (position, state) = data
-            .load(position.clone())
-            .await
-            .map_err(io::Error::other)?;
-        let state = Arc::new(state);
+        let spool = Arc::new(data.into_spool().await.map_err(io::Error::other)?);
+        let position = position.clone();
         self.0
-            .persist(move |machine| machine.install(position, &state))
+            .persist(move |machine| machine.install(position, &spool))
             .await
     }
 

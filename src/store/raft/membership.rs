@@ -9,7 +9,7 @@ use openraft::{ChangeMembers, Instant as _};
 
 use super::node::{Node, QUORUM_TIMEOUT, TICK};
 use super::wire::{self, Announce, Request, Verdict};
-use super::{MemberId, Membership, Server, lock};
+use super::{LogId, MemberId, Membership, Server, lock};
 use crate::sqlite::Space;
 use crate::{Error, Role};
 
@@ -19,6 +19,11 @@ const UNRESPONSIVE: Duration = Duration::from_secs(3);
 const CAUGHT_UP_ENTRIES: u64 = 64;
 /// More voters slow every write down; further servers stay learners.
 const MAX_VOTERS: usize = 7;
+/// A member believes its removal once this many announcements in a row are refused: if the refusals come from an old disk
+/// image, the real cluster has elected a leader by then.
+const REFUSALS: u32 = 3;
+/// How every version begins the refusal of a removed member.
+const REMOVED: &str = "it was removed from the cluster";
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -98,8 +103,14 @@ pub(super) fn removal_refusal(members: &[MemberStatus], member: MemberId) -> Opt
     })
 }
 
+fn removal_notice() -> String {
+    format!(
+        "{REMOVED}. To join as a new member, run `sampan member rejoin`, which moves its store aside, and start again"
+    )
+}
+
 impl Node {
-    fn membership(&self) -> Membership {
+    pub(super) fn membership(&self) -> Membership {
         self.raft
             .server_metrics()
             .borrow_watched()
@@ -162,9 +173,11 @@ impl Node {
 
     /// Tells the others where this member is, while it is cut off or recorded differently.
     pub(super) async fn announce_forever(&self) {
+        let mut refusals = 0;
         loop {
             let server = lock(&self.server).clone();
             let is_recorded = self.membership().get_node(&self.id) == Some(&server);
+            let mut is_removed = false;
             if !is_recorded || self.silence().is_none_or(|time| time > UNRESPONSIVE / 2) {
                 let announcement = Announce {
                     member: wire::Member::new(self.id, &server),
@@ -190,16 +203,37 @@ impl Node {
                 let verdicts: Vec<Option<Verdict>> =
                     join_all(self.peers.ids().into_iter().map(send)).await;
                 for verdict in verdicts.into_iter().flatten() {
-                    if let Some(reason) = verdict.refusal {
-                        return self.end(Error::NotMember { reason });
+                    match verdict.refusal {
+                        Some(reason) if reason.starts_with(REMOVED) => {
+                            is_removed |= verdict.removed_in.map(Into::into) > self.membership_id();
+                        }
+                        Some(reason) => return self.end(Error::NotMember { reason }),
+                        None => {}
                     }
                     if let Some((leader, server)) = verdict.leader.map(wire::Member::into_parts) {
                         self.peers.announced(leader, &server);
                     }
                 }
             }
+            refusals = if is_removed { refusals + 1 } else { 0 };
+            if refusals >= REFUSALS {
+                return match self.needs_fresh_copy() {
+                    // It has asked for that itself.
+                    Some(reason) => self.supersede(reason, false).await,
+                    None => self.end(Error::NotMember {
+                        reason: removal_notice(),
+                    }),
+                };
+            }
             tokio::time::sleep(2 * TICK).await;
         }
+    }
+
+    /// The entry of this member's own membership, unless that is already its removal.
+    fn membership_id(&self) -> Option<LogId> {
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
+        let membership = &metrics.membership_config;
+        membership.get_node(&self.id).and(*membership.log_id())
     }
 
     pub(super) async fn on_announcement(
@@ -219,10 +253,10 @@ impl Node {
                 .await;
             // Two disks that vote under one id could each forget what the other has promised.
             if report.is_ok_and(|report| report.process != announcement.process) {
-                let reason = "its data directory is a copy of a running server's. Remove <data-dir>/server, and join again";
+                let reason = "its data directory is a copy of a running server's. Move <data-dir>/server aside, and join again";
                 return Ok(Verdict {
                     refusal: Some(reason.to_owned()),
-                    leader: None,
+                    ..Verdict::default()
                 });
             }
         }
@@ -237,8 +271,8 @@ impl Node {
                 Some(wire::Member::new(id, &server))
             };
             return Ok(Verdict {
-                refusal: None,
                 leader: leader.and_then(located),
+                ..Verdict::default()
             });
         }
         let _ = self.raft.trigger().reset_backoff([from]).await;
@@ -252,13 +286,18 @@ impl Node {
         let refuse = |reason: String| {
             Ok(Verdict {
                 refusal: Some(reason),
-                leader: None,
+                ..Verdict::default()
             })
         };
         let is_member = membership.get_node(&from).is_some();
         if !is_member && !announcement.is_joining {
-            return refuse("it was removed from the cluster. To join as a new member, remove <data-dir>/server/db and start again; to \
-                 leave for good, run `sampan uninstall --purge`".to_owned());
+            let metrics = self.raft.server_metrics();
+            let removed_in = *metrics.borrow_watched().membership_config.log_id();
+            return Ok(Verdict {
+                refusal: Some(removal_notice()),
+                removed_in: removed_in.map(Into::into),
+                leader: None,
+            });
         }
         let others = membership
             .nodes()
@@ -302,7 +341,7 @@ impl Node {
         }
         Ok(Verdict {
             refusal,
-            leader: None,
+            ..Verdict::default()
         })
     }
 
@@ -342,7 +381,9 @@ impl Node {
         {
             let alone = self.changing.lock().await;
             let membership = self.membership();
-            self.peers.retain(|id| membership.get_node(id).is_some());
+            let forked = self.findings().forked.clone();
+            self.peers
+                .retain(|id| membership.get_node(id).is_some() || forked.contains(id));
             let is_unfinished = membership.get_joint_config().len() > 1;
             let promoted = match is_unfinished {
                 true => BTreeSet::new(),
@@ -373,10 +414,10 @@ impl Node {
             one.is_voter && one.id != self.id && one.is_caught_up() && !one.server.is_witness
         });
         let probe = async |candidate: MemberStatus| {
-            let report = self
-                .peers
-                .call::<wire::Report>(candidate.id, Request::Report(()), TICK);
-            Some((Space::from_level(report.await.ok()?.space), candidate))
+            let report = self.peers.exchange(candidate.id, Request::Report(()), TICK);
+            let (report, stamp): (wire::Report, _) = report.await.ok()?;
+            let is_fit = stamp.is_none_or(|stamp| !stamp.is_unfit);
+            is_fit.then_some((Space::from_level(report.space), candidate))
         };
         let willing = join_all(candidates.map(probe)).await.into_iter().flatten();
         let best = willing

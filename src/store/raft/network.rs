@@ -1,9 +1,11 @@
 //! Requests to other members: where they are, and openraft's network on top of the [`Transport`].
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
@@ -13,20 +15,24 @@ use openraft::raft::{
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 
+use super::election::VOTE_TIMEOUT;
 use super::machine::SnapshotData;
-use super::wire::{self, Request};
-use super::{CallError, MemberId, Server, Transport, Types, Vote, lock};
+use super::marks::Mark;
+use super::node::Node;
+use super::wire::{self, Request, Stamp};
+use super::{CallError, LogId, MemberId, Server, Transport, Types, Vote, lock};
 
 /// openraft's own limit is one heartbeat interval, which a large entry or a slow disk exceeds.
-const RPC_TIMEOUT: Duration = Duration::from_secs(5);
-/// The response to a snapshot's last chunk comes after the installation.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
-const CHUNK_BYTES: usize = 1 << 20;
+pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub(super) struct Peers {
     transport: Arc<dyn Transport>,
     addresses: Arc<Mutex<BTreeMap<MemberId, Address>>>,
+    /// Set when the member starts; it stamps and checks every message.
+    node: Arc<OnceLock<Weak<Node>>>,
+    /// A follower's reverted log has been reported.
+    is_reverted: Arc<AtomicBool>,
 }
 
 struct Address {
@@ -40,7 +46,28 @@ impl Peers {
         Self {
             transport,
             addresses: Arc::default(),
+            node: Arc::default(),
+            is_reverted: Arc::default(),
         }
+    }
+
+    pub(super) fn attach(&self, node: &Arc<Node>) {
+        self.node.get_or_init(|| Arc::downgrade(node));
+    }
+
+    fn node(&self) -> Result<Arc<Node>, CallError> {
+        let node = self.node.get().and_then(Weak::upgrade);
+        node.ok_or_else(|| CallError::NotSent("this member does not run".to_owned()))
+    }
+
+    /// For a peer that this member's own membership may lack.
+    pub(super) fn learn(&self, member: MemberId, address: &str) {
+        lock(&self.addresses)
+            .entry(member)
+            .or_insert_with(|| Address {
+                recorded: address.to_owned(),
+                announced: None,
+            });
     }
 
     pub(super) fn ids(&self) -> Vec<MemberId> {
@@ -93,17 +120,46 @@ impl Peers {
         request: Request,
         timeout: Duration,
     ) -> Result<R, CallError> {
+        Ok(self.exchange(member, request, timeout).await?.0)
+    }
+
+    /// As [`Peers::call`], with the response's stamp.
+    pub(super) async fn exchange<R: prost::Message + Default>(
+        &self,
+        member: MemberId,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<(R, Option<Stamp>), CallError> {
+        let (node, is_consensus) = (self.node()?, request.is_consensus());
+        let quarantine = || node.quarantine().filter(|_| is_consensus);
+        if let Some(why) = quarantine() {
+            return Err(CallError::NotSent(why));
+        }
         let unknown =
             || CallError::NotSent(format!("the address of member {member:016x} is not known"));
         let address = self.address(member).ok_or_else(unknown)?;
         let request = wire::encode(&wire::Envelope {
             request: Some(request),
+            stamp: Some(node.stamp(member)),
         });
         let response = self
             .transport
             .call(member, &address, request, timeout)
             .await?;
-        wire::decode(response).map_err(|error| CallError::Failed(error.to_string()))
+        let malformed = |error: crate::Error| CallError::Failed(error.to_string());
+        let wire::Trailer { stamp } = wire::decode(response.clone()).map_err(malformed)?;
+        if let Some(stamp) = &stamp {
+            node.inspect(member, stamp, false);
+            if let Some(reason) = &stamp.refusal {
+                return Err(CallError::NotSent(reason.clone()));
+            }
+        }
+        if is_consensus
+            && let Some(why) = quarantine().or_else(|| node.distrust(member, stamp.as_ref()))
+        {
+            return Err(CallError::Failed(why));
+        }
+        Ok((wire::decode(response).map_err(malformed)?, stamp))
     }
 }
 
@@ -121,11 +177,11 @@ impl RaftNetworkFactory<Types> for Peers {
 
 pub(super) struct Link {
     peers: Peers,
-    member: MemberId,
+    pub(super) member: MemberId,
 }
 
 impl Link {
-    async fn call<R: prost::Message + Default>(
+    pub(super) async fn call<R: prost::Message + Default>(
         &self,
         request: Request,
         timeout: Duration,
@@ -134,72 +190,54 @@ impl Link {
         response.map_err(|error| Unreachable::new(&error))
     }
 
-    async fn ballot(
-        &self,
-        kind: fn(wire::Ballot) -> Request,
-        request: VoteRequest<Types>,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let ballot = wire::Ballot {
-            vote: request.vote.into(),
-            last: request.last_log_id.map(Into::into),
-            is_transfer: request.leadership_transfer,
-            granted: false,
-        };
-        let ballot: wire::Ballot = self.call(kind(ballot), RPC_TIMEOUT).await?;
-        let last = ballot.last.map(Into::into);
-        Ok(VoteResponse::new(
-            Vote::from(ballot.vote),
-            last,
-            ballot.granted,
-        ))
+    fn node(&self) -> Result<Arc<Node>, Unreachable<Types>> {
+        self.peers.node().map_err(|error| Unreachable::new(&error))
     }
 
-    async fn send_snapshot(
+    /// The follower holds the leader's log up to `stored`, and the leader holds what it has synced.
+    fn mark(&self, node: &Node, vote: Vote, stored: Option<LogId>, committed: Option<LogId>) {
+        let membership = node.progress.applied.borrow().membership;
+        for (member, stored) in [(self.member, stored), (node.id, node.log.synced())] {
+            let log = stored.min(committed);
+            if log.is_some() && Some(vote.leader_id) == node.log.position().vote {
+                let mark = Mark {
+                    vote: Some(vote.leader_id),
+                    log,
+                    membership: membership.filter(|id| Some(*id) <= log),
+                };
+                node.log.raise_mark(member, mark);
+            }
+        }
+    }
+
+    /// openraft must not see a follower deny what it has acknowledged, except one that recovers from a rollback.
+    async fn check_conflict(
         &self,
-        vote: Vote,
-        snapshot: SnapshotOf<Types, SnapshotData>,
-    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let loaded = snapshot.snapshot.load(snapshot.meta).await;
-        let (position, state) = loaded.map_err(|error| Unreachable::new(&error))?;
-        if position
-            .last_log_id
-            .is_some_and(|id| id.leader_id > vote.leader_id)
-        {
-            return Err(ReplicationClosed::new("the state is from a later leader").into());
+        node: &Node,
+        denied: Option<LogId>,
+        stamp: Option<Stamp>,
+    ) -> Result<(), Unreachable<Types>> {
+        if stamp.is_some_and(|stamp| stamp.has_rolled_back) {
+            let trigger = node.raft.trigger();
+            let _ = trigger.allow_next_revert(&self.member, true).await;
+            return Ok(());
         }
-        let mut chunk = wire::SnapshotChunk {
-            vote: vote.into(),
-            position: wire::Position::new(self.member, &position),
-            revision: state.revision,
-            offset: 0,
-            total: state.records.len() as u64,
-            records: Vec::new(),
-        };
-        let mut records = state.records.into_iter();
-        loop {
-            let (mut request, mut bytes) = (chunk.clone(), 0);
-            while bytes < CHUNK_BYTES
-                && let Some(record) = records.next()
-            {
-                bytes += record.key.len() + record.value.len();
-                request.records.push(wire::Record {
-                    key: record.key.to_string(),
-                    value: record.value,
-                    created: record.created,
-                    revision: record.revision,
-                });
-            }
-            chunk.offset += request.records.len() as u64;
-            // The installation takes longer the more records there are.
-            let timeout = match chunk.offset == chunk.total {
-                true => (RPC_TIMEOUT * 2 + Duration::from_millis(chunk.total)).min(INSTALL_TIMEOUT),
-                false => RPC_TIMEOUT * 2,
-            };
-            let response: wire::Vote = self.call(Request::Snapshot(request), timeout).await?;
-            if chunk.offset == chunk.total {
-                return Ok(SnapshotResponse::new(response.into()));
-            }
+        let metrics = node.raft.data_metrics();
+        let matched = (metrics.borrow_watched().replication.as_ref())
+            .and_then(|all| *all.get(&self.member)?);
+        if denied > matched {
+            return Ok(());
         }
+        // Only an older version gets here, as it does not check its mark.
+        if !self.peers.is_reverted.swap(true, Ordering::Relaxed) {
+            tracing::error!(
+                address = self.peers.address(self.member),
+                "a server has lost entries that it had acknowledged, and gets no more; upgrade it, and it joins again"
+            );
+        }
+        Err(Unreachable::new(&CallError::Failed(
+            "its log has reverted".to_owned(),
+        )))
     }
 }
 
@@ -211,17 +249,34 @@ impl RaftNetworkV2<Types> for Link {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let request = Request::Append(wire::Append {
+        let node = self.node()?;
+        if node.is_muted() {
+            let error = CallError::NotSent("no quorum responds".to_owned());
+            return Err(Unreachable::new(&error).into());
+        }
+        let append = wire::Append {
             vote: request.vote.into(),
             previous: request.prev_log_id.map(Into::into),
             entries: request.entries.iter().map(Into::into).collect(),
             committed: request.leader_commit.map(Into::into),
-        });
-        let response: wire::Appended = self.call(request, RPC_TIMEOUT).await?;
+        };
+        let last = append.last();
+        let response = self
+            .peers
+            .exchange(self.member, Request::Append(append), RPC_TIMEOUT);
+        let (response, stamp): (wire::Appended, _) =
+            response.await.map_err(|error| Unreachable::new(&error))?;
         Ok(match (response.higher_vote, response.conflict) {
             (Some(vote), _) => AppendEntriesResponse::HigherVote(vote.into()),
-            (None, true) => AppendEntriesResponse::Conflict,
-            (None, false) => AppendEntriesResponse::Success,
+            (None, true) => {
+                self.check_conflict(&node, request.prev_log_id, stamp)
+                    .await?;
+                AppendEntriesResponse::Conflict
+            }
+            (None, false) => {
+                self.mark(&node, request.vote, last, request.leader_commit);
+                AppendEntriesResponse::Success
+            }
         })
     }
 
@@ -230,21 +285,25 @@ impl RaftNetworkV2<Types> for Link {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ballot(Request::Vote, request).await
-    }
-
-    async fn pre_vote(
-        &mut self,
-        request: VoteRequest<Types>,
-        _: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ballot(Request::PreVote, request).await
+        let ballot = wire::Ballot {
+            vote: request.vote.into(),
+            last: request.last_log_id.map(Into::into),
+            is_transfer: request.leadership_transfer,
+            granted: false,
+        };
+        let ballot: wire::Ballot = self.call(Request::Vote(ballot), VOTE_TIMEOUT).await?;
+        let last = ballot.last.map(Into::into);
+        Ok(VoteResponse::new(
+            Vote::from(ballot.vote),
+            last,
+            ballot.granted,
+        ))
     }
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: SnapshotOf<Types, SnapshotData>,
+        _: SnapshotOf<Types, SnapshotData>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
@@ -252,7 +311,7 @@ impl RaftNetworkV2<Types> for Link {
             // openraft retries an absent member every second, and the state is not worth reading for that.
             self.call::<wire::Report>(Request::Report(()), RPC_TIMEOUT)
                 .await?;
-            self.send_snapshot(vote, snapshot).await
+            self.send_snapshot(&*self.node()?, vote).await
         };
         tokio::select! {
             biased;

@@ -5,15 +5,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::{Config, Instant as _, SnapshotPolicy};
+use openraft::{Config, SnapshotPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::barrier::Readers;
+use super::election::{Elections, VOTE_TIMEOUT};
+use super::integrity::Integrity;
 use super::log::Log;
 use super::machine::{Machine, Progress, StateMachine};
 use super::network::Peers;
-use super::rpc::IncomingSnapshot;
+use super::rpc::Acknowledged;
 use super::worker::Worker;
 use super::{MemberId, Raft, RaftOptions, Server, Transport, directory, lock, wire};
 use crate::sqlite::{Durability, Space};
@@ -35,7 +37,9 @@ pub(super) struct Node {
     pub(super) progress: Arc<Progress>,
     pub(super) peers: Peers,
     pub(super) readers: Readers,
-    pub(super) incoming: Mutex<Option<IncomingSnapshot>>,
+    pub(super) elections: Elections,
+    pub(super) acknowledged: Acknowledged,
+    pub(super) integrity: Integrity,
     /// This member as it wants to be recorded.
     pub(super) server: Mutex<Server>,
     /// The leader as far as this member knows.
@@ -57,17 +61,14 @@ fn config(options: &RaftOptions) -> Result<Config, Error> {
     let timing = &options.timing;
     let config = Config {
         heartbeat_interval: millis(timing.heartbeat),
-        election_timeout_min: millis(timing.election.start),
-        election_timeout_max: millis(timing.election.end),
+        // See `election`.
+        enable_elect: false,
+        election_timeout_min: millis(VOTE_TIMEOUT),
+        election_timeout_max: millis(VOTE_TIMEOUT) + 1,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(options.snapshot_entries),
         max_in_snapshot_log_to_keep: options.snapshot_entries / 5,
-        enable_pre_vote: Some(true),
         // A leader that resumes its term after a power cut reuses the ids of entries that only its followers have.
         enable_leader_restore: Some(false),
-        // A member restored from an old disk image must not bring the leader down.
-        allow_log_reversion: Some(true),
-        // A leader that can send but gets no responses falls silent, so that the others can elect a new one.
-        quorum_loss_probe_interval: Some(2 * millis(timing.election.end)),
         ..Config::default()
     };
     config.validate().map_err(|error| Error::Io {
@@ -81,11 +82,10 @@ impl Node {
         options: RaftOptions,
         transport: Arc<dyn Transport>,
     ) -> Result<Self, Error> {
-        let (machine, log_file, last) = directory::open(&options.files)?;
+        let (machine, log) = directory::open(&options.files, &options.disk_io)?;
         let (id, progress) = (machine.member, Arc::clone(&machine.progress));
         let cluster_id = machine.replica.cluster_id().to_owned();
-        let log = Log::new(log_file, last, options.disk_io)?;
-        let machine = Worker::spawn("raft-state", machine, options.disk_io)?;
+        let machine = Worker::spawn("raft-state", machine, &options.disk_io)?;
         let peers = Peers::new(transport);
         for (member, server) in &options.seeds {
             peers.record(*member, server);
@@ -112,7 +112,9 @@ impl Node {
             progress,
             peers,
             readers: Readers::default(),
-            incoming: Mutex::default(),
+            elections: Elections::default(),
+            acknowledged: Acknowledged::default(),
+            integrity: Integrity::default(),
             leader: watch::Sender::new(None),
             role: watch::Sender::new(Role::NoQuorum),
             ended: watch::Sender::new(None),
@@ -125,7 +127,11 @@ impl Node {
 
     /// Starts openraft and this member's tasks, which run until it ends.
     pub(super) fn run(self: &Arc<Self>) {
+        self.peers.attach(self);
         self.raft.run();
+        self.spawn(|node| async move { node.campaign_forever().await });
+        self.spawn(|node| async move { node.recover_forever().await });
+        self.spawn(|node| async move { node.scrub_forever().await });
         self.spawn(|node| async move { node.propose_forever().await });
         self.spawn(|node| async move { node.read_forever().await });
         self.spawn(|node| async move { node.follow_role().await });
@@ -177,19 +183,30 @@ impl Node {
         if self.ended.borrow().is_some() {
             return Err(Error::Unavailable);
         }
+        // The role follows within a tick, and this is asked for every request.
+        if *self.role.borrow() == Role::NoQuorum
+            && let Some(problem) = self.unfit_to_serve()
+        {
+            return Err(problem);
+        }
         match self.silence().unwrap_or_else(|| self.started.elapsed()) > QUORUM_TIMEOUT {
             true => Err(Error::NoQuorum),
             false => Ok(()),
         }
     }
 
+    /// Why a request that was never sent has run out of time.
+    pub(super) fn explain_timeout(&self) -> Error {
+        let has_quorum = self.silence().is_some_and(|time| time < QUORUM_TIMEOUT / 2);
+        self.unfit_to_serve().unwrap_or(match has_quorum {
+            true => Error::Timeout,
+            false => Error::NoQuorum,
+        })
+    }
+
     async fn follow_role(&self) {
         let mut server = self.raft.server_metrics();
         let mut applied_term = self.progress.term.subscribe();
-        if self.raft.voter_ids().eq([self.id]) {
-            // No one else can lead, so there is no reason to wait for an election timeout.
-            let _ = self.raft.trigger().elect(false).await;
-        }
         loop {
             let metrics = server.borrow_and_update().clone();
             let membership = metrics.membership_config.membership();
@@ -228,32 +245,30 @@ impl Node {
         }
     }
 
-    fn publish_role(&self) {
+    pub(super) fn publish_role(&self) {
         let leading = self.leader.borrow().filter(|term| term.leader == self.id);
         // The first entry of a term commits all before it, so from then on the leader's state is complete.
         let established = leading.filter(|term| *self.progress.term.borrow() == *term);
         if leading.is_some() {
-            let acknowledged = self.raft.metrics().borrow_watched().last_quorum_acked;
-            let acknowledged =
-                acknowledged.and_then(|at| Instant::now().checked_sub(at.into_inner().elapsed()));
-            // openraft records an acknowledgement only when another member responds.
-            let is_sole_voter = self.raft.voter_ids().eq([self.id]);
+            let acknowledged = self.acknowledged();
+            let at = acknowledged.and_then(|age| Instant::now().checked_sub(age));
             let mut contact = lock(&self.contact);
-            *contact = is_sole_voter
-                .then(Instant::now)
-                .or(acknowledged)
-                .max(*contact);
+            *contact = at.max(*contact);
         }
+        let problem = self.unfit_to_serve();
         let has_quorum = self.ended.borrow().is_none()
             && self.silence().is_some_and(|time| time <= QUORUM_TIMEOUT);
         let role = match established {
-            _ if !has_quorum => Role::NoQuorum,
+            _ if !has_quorum || problem.is_some() => Role::NoQuorum,
             Some(term) => Role::Leader(term),
             None => Role::Follower,
         };
         self.role.send_if_modified(|known| {
             if role == Role::NoQuorum && *known != role {
-                tracing::warn!("lost contact with the quorum; requests fail until a majority of the servers is back");
+                match &problem {
+                    Some(error) => tracing::error!(%error, "requests fail on this server; the others go on"),
+                    None => tracing::warn!("lost contact with the quorum; requests fail until a majority of the servers is back"),
+                }
             }
             std::mem::replace(known, role) != role
         });
@@ -276,19 +291,23 @@ impl Node {
                 self.machine
                     .post(|machine| drop(machine.write(Durability::Deferred)));
             }
+            let membership = self.membership();
+            if membership.nodes().next().is_some() {
+                self.log
+                    .tidy_marks(|id| id == self.id || membership.get_node(&id).is_some());
+            }
             let appended = self.log.appended_bytes();
-            if appended - mark.0 >= SNAPSHOT_BYTES {
+            if appended - mark.0 >= SNAPSHOT_BYTES && self.hung_disk().is_none() {
                 // One interval's entries are retained for members that lag a little.
                 let applied = self.progress.applied.borrow().index;
                 if let (_, Some(index)) = std::mem::replace(&mut mark, (appended, applied)) {
                     let _ = self.purge_log(index).await;
                 }
             }
-            let declines = log_fails || self.declines_leadership.load(Ordering::Acquire);
-            self.raft
-                .runtime_config()
-                .elect(!declines || self.raft.voter_ids().count() == 1);
-            if declines {
+            if log_fails
+                || self.should_not_lead()
+                || self.declines_leadership.load(Ordering::Acquire)
+            {
                 self.hand_over(Space::Out).await;
             } else if self.log.space() != Space::Enough {
                 // A leader that is short of space refuses creates for the whole cluster.

@@ -258,7 +258,9 @@ impl Node {
     /// The leader's side.
     pub(super) async fn append_proposal(&self, request: Propose) -> Result<Proposed, Error> {
         let space = self.log.space() as u32;
-        if space > request.space {
+        // A write that a cut-off leader appends has an unknown outcome; one that it refuses can go to the next.
+        let is_cut_off = self.acknowledged().is_none_or(|age| age > self.lease());
+        if space > request.space || is_cut_off {
             return Ok(Proposed {
                 refused: true,
                 space,

@@ -1,22 +1,18 @@
 //! Requests from other members.
 
+use std::sync::Mutex;
+
 use bytes::Bytes;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest};
 
-use super::machine::SnapshotData;
 use super::node::Node;
-use super::wire::{self, Request, encode};
-use super::{MemberId, Types, lock};
-use crate::sqlite::State;
-use crate::{Error, Record};
+use super::wire::{self, Request, Stamp, encode};
+use super::{LogId, MemberId, Vote, lock};
+use crate::Error;
 
-/// The chunks of a snapshot that have arrived.
-pub(super) struct IncomingSnapshot {
-    position: wire::Position,
-    records: Vec<Record>,
-}
+/// The current leader, and the last entry that this member has acknowledged to it.
+#[derive(Default)]
+pub(super) struct Acknowledged(Mutex<Option<(Vote, Option<LogId>)>>);
 
 fn stopped<E>(_: E) -> Error {
     Error::Unavailable
@@ -24,57 +20,144 @@ fn stopped<E>(_: E) -> Error {
 
 impl Node {
     pub(super) async fn handle(&self, from: MemberId, request: Bytes) -> Result<Bytes, Error> {
-        let request = wire::decode::<wire::Envelope>(request)?.request;
-        Ok(
-            match request.ok_or_else(|| wire::malformed("unknown request; upgrade this server"))? {
-                Request::Append(request) => encode(&self.append(request).await?),
-                Request::Vote(ballot) => cast(self.raft.vote(ask(ballot)).await.map_err(stopped)?),
-                Request::PreVote(ballot) => {
-                    cast(self.raft.pre_vote(ask(ballot)).await.map_err(stopped)?)
+        let wire::Envelope { request, stamp } = wire::decode(request)?;
+        let request =
+            request.ok_or_else(|| wire::malformed("unknown request; upgrade this server"))?;
+        let leader = match &request {
+            Request::Append(wire::Append { vote, .. })
+            | Request::Snapshot(wire::SnapshotChunk { vote, .. }) => Some(vote.leader_id()),
+            _ => None,
+        };
+        let is_leader = leader.is_some() && leader >= self.log.position().vote;
+        if let Some(stamp) = &stamp {
+            self.inspect(from, stamp, is_leader);
+        }
+        let refusal = self.refusal(from, &request, stamp.as_ref());
+        let response = match &refusal {
+            None => {
+                if is_leader {
+                    self.reset_election_timer();
                 }
-                Request::Transfer(wire::Transfer { vote, to, last }) => {
-                    let request = TransferLeaderRequest::new(vote.into(), to, last.map(Into::into));
-                    let result = self
-                        .raft
-                        .handle_transfer_leader(request)
-                        .await
-                        .map_err(stopped)?;
-                    result.map_err(|error| Error::Io {
-                        what: error.to_string(),
-                    })?;
-                    Bytes::new()
+                self.dispatch(from, request).await?
+            }
+            Some(_) if stamp.is_some() => Bytes::new(),
+            // An older version would take an empty response for a success.
+            Some(reason) => {
+                let reason = reason.clone();
+                return Err(Error::Inconsistent { reason });
+            }
+        };
+        let stamp = Some(Stamp {
+            refusal,
+            ..self.stamp(from)
+        });
+        // Concatenated messages decode as one, and an older version skips the field.
+        Ok([response, encode(&wire::Trailer { stamp })].concat().into())
+    }
+
+    fn refusal(&self, from: MemberId, request: &Request, stamp: Option<&Stamp>) -> Option<String> {
+        if matches!(request, Request::Report(())) {
+            return None;
+        }
+        if let Some(why) = self.quarantine() {
+            return Some(format!("its disk has gone back in time: {why}"));
+        }
+        if !request.is_consensus() {
+            return None;
+        }
+        // Requests would only pile up behind the disk.
+        let hung = self.log.overdue().map(|error| error.to_string());
+        hung.or_else(|| self.distrust(from, stamp)).or_else(|| {
+            let Request::Append(append) = request else {
+                return None;
+            };
+            let ids = append.entries.iter().map(|entry| entry.id);
+            let ids = ids.chain(append.previous).chain(append.committed);
+            self.would_rewrite(append.vote.into(), ids.map(Into::into))
+                .then(|| {
+                    self.found_fork(from);
+                    "the leader lacks entries that this server has applied".to_owned()
+                })
+        })
+    }
+
+    async fn dispatch(&self, from: MemberId, request: Request) -> Result<Bytes, Error> {
+        Ok(match request {
+            Request::Append(request) => encode(&self.append(request).await?),
+            Request::Vote(ballot) => encode(&self.on_vote(ballot).await?),
+            Request::PreVote(ballot) => encode(&self.on_pre_vote(ballot)),
+            Request::Transfer(wire::Transfer { vote, to, last }) => {
+                if to == self.id {
+                    tracing::info!(reason = "the leader hands over", "starting an election");
                 }
-                Request::Snapshot(chunk) => encode(&self.receive_snapshot(chunk).await?),
-                Request::Announce(announcement) => {
-                    encode(&self.on_announcement(from, announcement).await?)
-                }
-                Request::Report(()) => encode(&self.report()),
-                // A removed member must not go on serving.
-                Request::Propose(_) | Request::ReadIndex(()) | Request::Remove(_)
-                    if !self.is_member(from) =>
-                {
-                    return Err(Error::NoQuorum);
-                }
-                Request::Propose(request) => encode(&self.append_proposal(request).await?),
-                Request::ReadIndex(()) => encode(&wire::ReadIndex {
-                    index: self.read_index().await,
-                }),
-                Request::Remove(member) => encode(&self.remove_as_leader(member).await?),
-            },
-        )
+                let request = TransferLeaderRequest::new(vote.into(), to, last.map(Into::into));
+                let result = self.raft.handle_transfer_leader(request).await;
+                result.map_err(stopped)?.map_err(|error| Error::Io {
+                    what: error.to_string(),
+                })?;
+                Bytes::new()
+            }
+            Request::Snapshot(chunk) => encode(&self.receive_snapshot(chunk).await?),
+            Request::Announce(announcement) => {
+                encode(&self.on_announcement(from, announcement).await?)
+            }
+            Request::Report(()) => encode(&self.report()),
+            Request::Hash(id) => encode(&self.hash_at(id.into()).await),
+            // A removed member must not go on serving.
+            Request::Propose(_) | Request::ReadIndex(()) | Request::Remove(_)
+                if !self.is_member(from) =>
+            {
+                return Err(Error::NoQuorum);
+            }
+            Request::Propose(request) => encode(&self.append_proposal(request).await?),
+            Request::ReadIndex(()) => encode(&wire::ReadIndex {
+                index: self.read_index().await,
+            }),
+            Request::Remove(member) => encode(&self.remove_as_leader(member).await?),
+        })
     }
 
     async fn append(&self, request: wire::Append) -> Result<wire::Appended, Error> {
+        let (vote, last) = (Vote::from(request.vote), request.last());
+        let is_heartbeat = request.entries.is_empty();
         let entries = request.entries.into_iter().map(TryInto::try_into);
         let request = AppendEntriesRequest {
-            vote: request.vote.into(),
+            vote,
             prev_log_id: request.previous.map(Into::into),
             entries: entries.collect::<Result<_, _>>()?,
             leader_commit: request.committed.map(Into::into),
         };
+        // openraft answers a heartbeat only when all earlier entries are synced, and the leader waits one interval. But
+        // the answer adds no promise if this leader has had it before, and no later vote has been stored since.
+        let repeat = async {
+            if is_heartbeat {
+                tokio::time::sleep(self.options.timing.heartbeat / 4).await;
+                let known = *lock(&self.acknowledged.0);
+                if known.is_some_and(|(leader, known)| leader == vote && known >= last)
+                    && self.log.vote() == Some(vote.into())
+                {
+                    return Ok(AppendEntriesResponse::Success);
+                }
+            }
+            std::future::pending().await
+        };
+        let result = tokio::select! {
+            biased;
+            result = self.raft.append_entries(request) => result,
+            result = repeat => result,
+        };
         let mut response = wire::Appended::default();
-        match self.raft.append_entries(request).await.map_err(stopped)? {
-            AppendEntriesResponse::Success => self.heard_from_leader(),
+        match result.map_err(stopped)? {
+            AppendEntriesResponse::Success => {
+                let mut known = lock(&self.acknowledged.0);
+                if known.is_none_or(|(leader, known)| {
+                    (leader.leader_id, known) < (vote.leader_id, last)
+                }) {
+                    *known = Some((vote, last));
+                }
+                drop(known);
+                self.heard_from_leader();
+            }
             AppendEntriesResponse::Conflict => response.conflict = true,
             AppendEntriesResponse::HigherVote(vote) => response.higher_vote = Some(vote.into()),
             // Only a network that splits requests produces this.
@@ -82,58 +165,4 @@ impl Node {
         }
         Ok(response)
     }
-
-    async fn receive_snapshot(&self, chunk: wire::SnapshotChunk) -> Result<wire::Vote, Error> {
-        let complete = {
-            let mut incoming = lock(&self.incoming);
-            let earlier = incoming
-                .take()
-                .filter(|one| chunk.offset > 0 && one.position == chunk.position);
-            let mut records = earlier.map(|one| one.records).unwrap_or_default();
-            if records.len() as u64 != chunk.offset {
-                return Err(wire::malformed("a snapshot chunk is out of order"));
-            }
-            records.extend(chunk.records.into_iter().map(|record| Record {
-                key: record.key.into(),
-                value: record.value,
-                created: record.created,
-                revision: record.revision,
-            }));
-            if (records.len() as u64) < chunk.total {
-                let position = chunk.position;
-                *incoming = Some(IncomingSnapshot { position, records });
-                return Ok(chunk.vote);
-            }
-            records
-        };
-        let snapshot = openraft::Snapshot {
-            meta: chunk.position.try_into()?,
-            snapshot: SnapshotData::Received(State {
-                revision: chunk.revision,
-                records: complete,
-            }),
-        };
-        let response = self
-            .raft
-            .install_full_snapshot(chunk.vote.into(), snapshot)
-            .await;
-        Ok(response.map_err(stopped)?.vote.into())
-    }
-}
-
-fn ask(ballot: wire::Ballot) -> VoteRequest<Types> {
-    VoteRequest {
-        vote: ballot.vote.into(),
-        last_log_id: ballot.last.map(Into::into),
-        leadership_transfer: ballot.is_transfer,
-    }
-}
-
-fn cast(response: VoteResponse<Types>) -> Bytes {
-    encode(&wire::Ballot {
-        vote: response.vote.into(),
-        last: response.last_log_id.map(Into::into),
-        is_transfer: false,
-        granted: response.vote_granted,
-    })
 }

@@ -40,9 +40,8 @@ impl StoreBuilder<Types, Log, StateMachine, Scratch> for EmptyMember {
     async fn build(&self) -> Result<(Scratch, Log, StateMachine), StorageError<Types>> {
         let scratch = Scratch::new();
         prepare_join(&scratch.options(), "cluster").unwrap();
-        let (machine, file, last) = directory::open(&scratch.options()).unwrap();
-        let log = Log::new(file, last, DiskIo::Threads).unwrap();
-        let machine = Worker::spawn("state", machine, DiskIo::Threads).unwrap();
+        let (machine, log) = directory::open(&scratch.options(), &DiskIo::Threads).unwrap();
+        let machine = Worker::spawn("state", machine, &DiskIo::Threads).unwrap();
         Ok((scratch, log, StateMachine(machine)))
     }
 }
@@ -87,7 +86,7 @@ fn a_member_with_a_missing_or_foreign_file_does_not_open() {
             std::fs::copy(other.0.join(file), own.0.join(file)).unwrap();
         }
         assert_eq!(inspect(&own.options(), true), Contents::Member);
-        let error = directory::open(&own.options()).err();
+        let error = directory::open(&own.options(), &DiskIo::Threads).err();
         assert!(
             matches!(error, Some(Error::Corrupt { .. })),
             "{file}: {error:?}"

@@ -1,12 +1,15 @@
 //! What members store and send, as Protocol Buffers. Tags are part of the on-disk format and of the protocol between
 //! versions: add new ones, never reuse one.
 
+mod messages;
+
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use openraft::{EntryPayload, StoredMembership};
-use prost::{Message, Oneof};
+use prost::Message;
 
+pub(super) use self::messages::*;
 use super::{LeaderId, MemberId, Server};
 use crate::{Change, Class, Error, Expect, Term};
 
@@ -26,7 +29,7 @@ pub(super) fn malformed(what: impl ToString) -> Error {
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct LogId {
+pub(crate) struct LogId {
     #[prost(uint64, tag = "1")]
     term: u64,
     #[prost(fixed64, tag = "2")]
@@ -60,7 +63,7 @@ pub(super) fn term_of(leader: &LeaderId) -> Term {
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct Vote {
+pub(crate) struct Vote {
     #[prost(uint64, tag = "1")]
     pub(super) term: u64,
     #[prost(fixed64, tag = "2")]
@@ -79,6 +82,18 @@ impl From<super::Vote> for Vote {
     }
 }
 
+impl Vote {
+    pub(super) fn leader_id(self) -> LeaderId {
+        super::Vote::from(self).leader_id
+    }
+}
+
+impl From<LeaderId> for Vote {
+    fn from(leader: LeaderId) -> Self {
+        super::Vote::new(leader.term, leader.node_id).into()
+    }
+}
+
 impl From<Vote> for super::Vote {
     fn from(vote: Vote) -> Self {
         match vote.committed {
@@ -89,7 +104,7 @@ impl From<Vote> for super::Vote {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Member {
+pub(crate) struct Member {
     #[prost(fixed64, tag = "1")]
     pub(super) id: MemberId,
     #[prost(string, tag = "2")]
@@ -317,9 +332,9 @@ impl std::fmt::Display for Proposal {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     #[prost(message, required, tag = "1")]
-    id: LogId,
+    pub(super) id: LogId,
     #[prost(message, optional, tag = "2")]
     proposal: Option<Proposal>,
     #[prost(message, optional, tag = "3")]
@@ -357,9 +372,9 @@ impl TryFrom<Entry> for super::Entry {
 
 /// Where in the log a state stands.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Position {
+pub(crate) struct Position {
     #[prost(message, optional, tag = "1")]
-    applied: Option<LogId>,
+    pub(super) applied: Option<LogId>,
     #[prost(message, optional, tag = "2")]
     membership_id: Option<LogId>,
     #[prost(message, required, tag = "3")]
@@ -367,11 +382,23 @@ pub(super) struct Position {
     /// Whose state it is.
     #[prost(fixed64, tag = "4")]
     pub(super) member: MemberId,
+    /// The first entry of each recent term.
+    #[prost(message, repeated, tag = "5")]
+    terms: Vec<LogId>,
 }
 
 impl Position {
-    pub(super) fn new(member: MemberId, position: &super::Position) -> Self {
+    pub(super) fn terms(&self) -> Vec<super::LogId> {
+        self.terms.iter().copied().map(Into::into).collect()
+    }
+
+    pub(super) fn new(
+        member: MemberId,
+        position: &super::Position,
+        terms: &[super::LogId],
+    ) -> Self {
         Self {
+            terms: terms.iter().copied().map(Into::into).collect(),
             applied: position.last_log_id.map(Into::into),
             membership_id: position.last_membership.log_id().map(Into::into),
             membership: position.last_membership.membership().into(),
@@ -394,7 +421,7 @@ impl TryFrom<Position> for super::Position {
 
 /// What `raft.db` holds beside the entries.
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct LogHeader {
+pub(crate) struct LogHeader {
     #[prost(fixed64, tag = "1")]
     pub(super) member: MemberId,
     #[prost(message, optional, tag = "2")]
@@ -403,186 +430,67 @@ pub(super) struct LogHeader {
     pub(super) purged: Option<LogId>,
 }
 
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Envelope {
-    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
-    pub(super) request: Option<Request>,
-}
-
-#[derive(Clone, PartialEq, Oneof)]
-pub(super) enum Request {
-    #[prost(message, tag = "1")]
-    Append(Append),
-    #[prost(message, tag = "2")]
-    Vote(Ballot),
-    #[prost(message, tag = "3")]
-    PreVote(Ballot),
-    #[prost(message, tag = "4")]
-    Transfer(Transfer),
-    #[prost(message, tag = "5")]
-    Snapshot(SnapshotChunk),
-    #[prost(message, tag = "6")]
-    Propose(Propose),
-    /// Answered with an `Option<u64>` as [`ReadIndex`].
-    #[prost(message, tag = "7")]
-    ReadIndex(()),
-    #[prost(message, tag = "8")]
-    Announce(Announce),
-    #[prost(message, tag = "9")]
-    Report(()),
-    #[prost(fixed64, tag = "10")]
-    Remove(MemberId),
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Append {
-    #[prost(message, required, tag = "1")]
-    pub(super) vote: Vote,
-    #[prost(message, optional, tag = "2")]
-    pub(super) previous: Option<LogId>,
-    #[prost(message, repeated, tag = "3")]
-    pub(super) entries: Vec<Entry>,
-    #[prost(message, optional, tag = "4")]
-    pub(super) committed: Option<LogId>,
-}
-
-/// Neither field is set after a success.
+/// See [`super::marks::Mark`].
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct Appended {
-    #[prost(bool, tag = "1")]
-    pub(super) conflict: bool,
+pub(crate) struct Mark {
+    #[prost(fixed64, tag = "1")]
+    pub(super) member: MemberId,
     #[prost(message, optional, tag = "2")]
-    pub(super) higher_vote: Option<Vote>,
-}
-
-/// A vote request, and its response.
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct Ballot {
-    #[prost(message, required, tag = "1")]
-    pub(super) vote: Vote,
-    #[prost(message, optional, tag = "2")]
-    pub(super) last: Option<LogId>,
-    #[prost(bool, tag = "3")]
-    pub(super) is_transfer: bool,
-    #[prost(bool, tag = "4")]
-    pub(super) granted: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct Transfer {
-    #[prost(message, required, tag = "1")]
-    pub(super) vote: Vote,
-    #[prost(fixed64, tag = "2")]
-    pub(super) to: MemberId,
+    vote: Option<Vote>,
     #[prost(message, optional, tag = "3")]
-    pub(super) last: Option<LogId>,
+    log: Option<LogId>,
+    #[prost(message, optional, tag = "4")]
+    membership: Option<LogId>,
+}
+
+impl Mark {
+    pub(super) fn new(member: MemberId, mark: &super::marks::Mark) -> Self {
+        Self {
+            member,
+            vote: mark.vote.map(Into::into),
+            log: mark.log.map(Into::into),
+            membership: mark.membership.map(Into::into),
+        }
+    }
+}
+
+impl From<Mark> for super::marks::Mark {
+    fn from(mark: Mark) -> Self {
+        Self {
+            vote: mark.vote.map(Vote::leader_id),
+            log: mark.log.map(Into::into),
+            membership: mark.membership.map(Into::into),
+        }
+    }
+}
+
+/// The content of `raft.progress`.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Progress {
+    #[prost(uint32, tag = "1")]
+    pub(super) format: u32,
+    #[prost(fixed64, tag = "2")]
+    pub(super) member: MemberId,
+    #[prost(message, optional, tag = "3")]
+    pub(super) vote: Option<Vote>,
+    #[prost(message, optional, tag = "4")]
+    pub(super) synced: Option<LogId>,
+    #[prost(message, repeated, tag = "5")]
+    pub(super) marks: Vec<Mark>,
+    #[prost(string, optional, tag = "6")]
+    pub(super) rollback: Option<String>,
+    #[prost(message, optional, tag = "7")]
+    pub(super) superseded: Option<Superseded>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Record {
+pub(crate) struct Superseded {
     #[prost(string, tag = "1")]
-    pub(super) key: String,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub(super) value: Bytes,
-    #[prost(uint64, tag = "3")]
-    pub(super) created: u64,
-    #[prost(uint64, tag = "4")]
-    pub(super) revision: u64,
-}
-
-/// Answered with the receiver's [`Vote`] once all records have arrived.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct SnapshotChunk {
-    #[prost(message, required, tag = "1")]
-    pub(super) vote: Vote,
-    #[prost(message, required, tag = "2")]
-    pub(super) position: Position,
-    #[prost(uint64, tag = "3")]
-    pub(super) revision: u64,
-    /// How many records came before this chunk, and how many there are in all.
-    #[prost(uint64, tag = "4")]
-    pub(super) offset: u64,
-    #[prost(uint64, tag = "5")]
-    pub(super) total: u64,
-    #[prost(message, repeated, tag = "6")]
-    pub(super) records: Vec<Record>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Propose {
-    /// The only leader that may append it.
-    #[prost(message, required, tag = "1")]
-    pub(super) leader: Vote,
-    #[prost(message, required, tag = "2")]
-    pub(super) proposal: Proposal,
-    /// The level of free space that the sender has already filtered the batch for.
-    #[prost(uint32, tag = "3")]
-    pub(super) space: u32,
-}
-
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct Proposed {
-    /// The proposal was not appended, so it may be sent again.
-    #[prost(bool, tag = "1")]
-    pub(super) refused: bool,
-    /// The leader's level of free space.
-    #[prost(uint32, tag = "2")]
-    pub(super) space: u32,
-}
-
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct ReadIndex {
-    /// Absent unless a quorum has confirmed the responder as leader.
-    #[prost(uint64, optional, tag = "1")]
-    pub(super) index: Option<u64>,
-}
-
-/// A member says where it is, or asks to be admitted.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Announce {
-    #[prost(message, required, tag = "1")]
-    pub(super) member: Member,
-    #[prost(bool, tag = "2")]
-    pub(super) is_joining: bool,
-    #[prost(fixed64, optional, tag = "3")]
-    pub(super) replaces: Option<MemberId>,
-    /// As [`Proposal::origin`].
-    #[prost(fixed64, tag = "4")]
-    pub(super) process: u64,
-}
-
-/// The response to an announcement or a removal.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Verdict {
-    #[prost(string, optional, tag = "1")]
-    pub(super) refusal: Option<String>,
-    /// From a member that does not lead: where it reaches the leader, whose address may have changed as well.
-    #[prost(message, optional, tag = "2")]
-    pub(super) leader: Option<Member>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct MemberReport {
-    #[prost(message, required, tag = "1")]
-    pub(super) member: Member,
-    #[prost(bool, tag = "2")]
-    pub(super) is_voter: bool,
+    pub(super) reason: String,
+    /// The addresses of the peers, which an old image's own membership may lack.
+    #[prost(string, repeated, tag = "2")]
+    pub(super) servers: Vec<String>,
+    /// These files may hold acknowledged writes that the cluster lacks.
     #[prost(bool, tag = "3")]
-    pub(super) is_leader: bool,
-    #[prost(bool, optional, tag = "4")]
-    pub(super) is_responsive: Option<bool>,
-    #[prost(uint64, optional, tag = "5")]
-    pub(super) lag: Option<u64>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Report {
-    #[prost(message, repeated, tag = "1")]
-    pub(super) members: Vec<MemberReport>,
-    /// The responder's level of free space.
-    #[prost(uint32, tag = "2")]
-    pub(super) space: u32,
-    /// As [`Proposal::origin`].
-    #[prost(fixed64, tag = "3")]
-    pub(super) process: u64,
+    pub(super) has_lost_writes: bool,
 }

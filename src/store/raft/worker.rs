@@ -5,11 +5,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 use super::{DiskIo, lock};
 use crate::Error;
 
 const RETRY: Duration = Duration::from_secs(1);
+/// A disk that takes longer for one job counts as failed.
+const DEADLINE: Duration = Duration::from_secs(10);
 
 type Job<T> = Box<dyn FnOnce(&mut Option<T>) + Send>;
 
@@ -17,6 +20,8 @@ pub(super) struct Worker<T> {
     jobs: mpsc::UnboundedSender<Job<T>>,
     /// `None` once closed.
     owned: Arc<Mutex<Option<T>>>,
+    /// When the current job began.
+    busy_since: Arc<Mutex<Option<Instant>>>,
 }
 
 impl<T> Clone for Worker<T> {
@@ -24,35 +29,59 @@ impl<T> Clone for Worker<T> {
         Self {
             jobs: self.jobs.clone(),
             owned: Arc::clone(&self.owned),
+            busy_since: Arc::clone(&self.busy_since),
         }
     }
 }
 
 impl<T: Send + 'static> Worker<T> {
-    pub(super) fn spawn(name: &str, owned: T, disk_io: DiskIo) -> Result<Self, Error> {
+    pub(super) fn spawn(name: &str, owned: T, disk_io: &DiskIo) -> Result<Self, Error> {
         let (jobs, mut queue) = mpsc::unbounded_channel::<Job<T>>();
         let owned = Arc::new(Mutex::new(Some(owned)));
-        let shared = Arc::clone(&owned);
-        match disk_io {
+        let busy_since = Arc::<Mutex<Option<Instant>>>::default();
+        let (shared, busy) = (Arc::clone(&owned), Arc::clone(&busy_since));
+        match disk_io.clone() {
             DiskIo::Threads => {
                 let thread = std::thread::Builder::new().name(name.to_owned());
                 let work = move || {
                     while let Some(job) = queue.blocking_recv() {
+                        *lock(&busy) = Some(Instant::now());
                         job(&mut lock(&shared));
+                        *lock(&busy) = None;
                     }
                 };
                 thread
                     .spawn(work)
                     .map_err(|error| Error::io(name.as_ref(), error))?;
             }
-            DiskIo::Simulated(latency) => drop(tokio::spawn(async move {
+            DiskIo::Simulated(mut latency) => drop(tokio::spawn(async move {
                 while let Some(job) = queue.recv().await {
-                    tokio::time::sleep(latency).await;
+                    *lock(&busy) = Some(Instant::now());
+                    loop {
+                        let delay = *latency.borrow_and_update();
+                        tokio::select! {
+                            biased;
+                            () = tokio::time::sleep(delay) => break,
+                            Ok(()) = latency.changed() => {}
+                        }
+                    }
                     job(&mut lock(&shared));
+                    *lock(&busy) = None;
                 }
             })),
         }
-        Ok(Self { jobs, owned })
+        Ok(Self {
+            jobs,
+            owned,
+            busy_since,
+        })
+    }
+
+    /// Whether a job has missed its deadline.
+    pub(super) fn overdue(&self, file: &'static str) -> Option<Error> {
+        let waited = (*lock(&self.busy_since))?.elapsed();
+        let seconds = waited.as_secs();
+        (waited >= DEADLINE).then_some(Error::DiskTimeout { file, seconds })
     }
 
     /// Runs on the calling thread, and blocks it.

@@ -62,6 +62,15 @@ impl Database {
         durability: Durability,
         work: impl FnOnce(&Connection) -> Result<T, rusqlite::Error>,
     ) -> Result<T, Error> {
+        self.try_write(durability, |connection| Ok(work(connection)?))
+    }
+
+    /// As [`Database::write`], for work that can fail outside SQLite.
+    pub(crate) fn try_write<T>(
+        &mut self,
+        durability: Durability,
+        work: impl FnOnce(&Connection) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         self.guarded(|this| {
             if this.durability != durability {
                 let mode = match durability {

@@ -5,31 +5,44 @@
 //! 2 there is no ceiling above the revision and no fallback to an older copy: every member must assign the same
 //! revisions.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::fs::File;
 use std::path::Path;
 
 use rusqlite::Connection;
 
 use super::database::{Database, Durability};
+use super::export::{Digest, Export};
 use super::file::{self, MEMBER_FORMAT, Meta, RESTORE_SKIP};
 use super::ledger::{Ledger, Undo};
 use super::{SqliteOptions, rows, sum};
 use crate::{Error, Event, Key, Range, RangeQuery, Record, Revision, Sink, Transaction};
 
-/// The live keys at one revision.
-#[derive(Debug, Default)]
-pub(crate) struct State {
-    pub(crate) revision: Revision,
-    pub(crate) records: Vec<Record>,
+/// The checksums of the live rows by revision, and their exclusive or.
+#[derive(Clone, Default)]
+pub(crate) struct LiveSums {
+    rows: HashMap<Revision, u64>,
+    all: u64,
+}
+
+impl LiveSums {
+    fn insert(&mut self, revision: Revision, sum: u64) {
+        self.rows.insert(revision, sum);
+        self.all ^= sum;
+    }
+
+    fn remove(&mut self, revision: Revision) {
+        self.all ^= self.rows.remove(&revision).unwrap_or_default();
+    }
 }
 
 pub(crate) struct Replica {
     database: Database,
     ledger: Ledger,
+    sums: LiveSums,
     /// As on disk.
     meta: Meta,
-    history: u64,
+    options: SqliteOptions,
     compact_to: Revision,
     unwritten: Vec<rows::Row>,
     unwritten_bytes: usize,
@@ -59,12 +72,14 @@ impl Replica {
         let position = sum::unseal(&sealed)
             .ok_or_else(|| corrupt("the checksum of the log position is wrong"))?
             .to_vec();
+        let (ledger, sums) = load(connection, meta.ceiling)?;
         let replica = Self {
-            ledger: load(connection, meta.ceiling)?,
+            ledger,
+            sums,
             database,
             compact_to: meta.compacted,
             meta,
-            history: options.history,
+            options: options.clone(),
             unwritten: Vec::new(),
             unwritten_bytes: 0,
             _lock: lock,
@@ -115,6 +130,10 @@ impl Replica {
         self.database.truncate_wal()
     }
 
+    pub(crate) fn directory(&self) -> &Path {
+        &self.options.directory
+    }
+
     pub(crate) fn cluster_id(&self) -> &str {
         &self.meta.cluster_id
     }
@@ -131,11 +150,36 @@ impl Replica {
         self.ledger.keys()
     }
 
+    /// Equal on all members that have applied the same entries.
+    pub(crate) fn hash(&self) -> u64 {
+        sum::of_state(self.revision(), self.sums.all)
+    }
+
+    pub(crate) fn live_sums(&self) -> LiveSums {
+        self.sums.clone()
+    }
+
+    /// The live records that another state lacks, or has with other content.
+    pub(crate) fn missing_in(&self, other: &LiveSums) -> Result<Vec<Record>, Error> {
+        let mut records = Vec::new();
+        self.scan_live(|key, value, created, revision| {
+            if other.rows.get(&revision) != self.sums.rows.get(&revision) {
+                records.push(Record {
+                    key: key.clone(),
+                    value: bytes::Bytes::copy_from_slice(value),
+                    created,
+                    revision,
+                });
+            }
+        })?;
+        Ok(records)
+    }
+
     pub(crate) fn unwritten_bytes(&self) -> usize {
         self.unwritten_bytes
     }
 
-    /// Hands the whole state to a sink; before the first change.
+    /// Hands the whole state to a sink.
     pub(crate) fn feed(&self, sink: &dyn Sink) -> Result<Revision, Error> {
         self.scan_live(|key, value, created, revision| sink.record(key, value, created, revision))?;
         sink.loaded(self.revision());
@@ -146,12 +190,15 @@ impl Replica {
         &self,
         mut visit: impl FnMut(&Key, &[u8], Revision, Revision),
     ) -> Result<(), Error> {
-        let connection = self.database.connection();
-        rows::scan_log(connection, |revision, key, created, value| {
+        let mut if_live = |revision, key: &str, created, value: Option<&[u8]>| {
             if let (Some(key), Some(value)) = (self.ledger.key_at(key, revision), value) {
                 visit(key, value, created, revision);
             }
-        })?;
+        };
+        rows::scan_log(self.database.connection(), &mut if_live)?;
+        for row in &self.unwritten {
+            if_live(row.revision, &row.key, row.created, row.value.as_deref());
+        }
         Ok(())
     }
 
@@ -169,7 +216,14 @@ impl Replica {
             self.ledger.written(event);
             self.unwritten_bytes +=
                 event.key.len() + event.value.as_ref().map_or(0, |value| value.len());
-            self.unwritten.push(rows::Row::of(event));
+            let row = rows::Row::of(event);
+            if let Some(previous) = event.previous {
+                self.sums.remove(previous);
+            }
+            if row.value.is_some() {
+                self.sums.insert(row.revision, row.sum());
+            }
+            self.unwritten.push(row);
         }
         result
     }
@@ -202,7 +256,9 @@ impl Replica {
         finish: impl FnOnce(&Connection, &mut Meta) -> Result<(), rusqlite::Error>,
     ) -> Result<(), Error> {
         let revision = self.revision();
-        let oldest = revision.saturating_sub(self.history).max(self.compact_to);
+        let oldest = revision
+            .saturating_sub(self.options.history)
+            .max(self.compact_to);
         let garbage = self.ledger.removable(oldest, usize::MAX);
         let mut meta = self.meta.clone();
         meta.ceiling = revision;
@@ -234,90 +290,98 @@ impl Replica {
         self.check_reached(revision)?;
         match self.compacted() {
             oldest if revision < oldest => Err(Error::Compacted { oldest }),
-            _ => Ok(rows::range(self.database.connection(), query, revision)?),
+            _ => rows::range(self.database.connection(), query, revision)
+                .map_err(|error| error.at(&self.options.database())),
         }
     }
 
     /// The live keys; call [`Replica::write`] first.
-    pub(crate) fn export(&self) -> Result<State, Error> {
-        let mut records = Vec::with_capacity(self.keys());
-        self.scan_live(|key, value, created, revision| {
-            records.push(Record {
-                key: key.clone(),
-                value: bytes::Bytes::copy_from_slice(value),
-                created,
-                revision,
-            });
-        })?;
-        let revision = self.revision();
-        Ok(State { revision, records })
+    pub(crate) fn export(&self) -> Result<Export, Error> {
+        let digest = Digest {
+            keys: self.keys() as u64,
+            sum: self.sums.all,
+        };
+        Export::open(&self.options, self.revision(), digest)
     }
 
     pub(crate) fn copy_to(&self, target: &Path) -> Result<(), Error> {
         file::copy_to(self.database.connection(), target)
     }
 
-    /// Replaces everything with a snapshot, durably, and returns how that differs from the state before.
-    pub(crate) fn replace(&mut self, state: &State, position: &[u8]) -> Result<Vec<Event>, Error> {
+    /// Replaces everything with a snapshot, durably, and tells the sink the difference. `records` is called twice, so
+    /// that the snapshot is never in memory as a whole.
+    pub(crate) fn replace<R: Iterator<Item = Result<Record, Error>>>(
+        &mut self,
+        revision: Revision,
+        records: impl Fn() -> R,
+        position: &[u8],
+        sink: &dyn Sink,
+    ) -> Result<(), Error> {
         let mut meta = Meta {
             cluster_id: self.meta.cluster_id.clone(),
-            ceiling: state.revision,
-            compacted: state.revision,
+            ceiling: revision,
+            compacted: revision,
             sum: 0,
         };
-        let ledger = self.database.write(Durability::Synced, |connection| {
+        let (ledger, sums) = self.database.try_write(Durability::Synced, |connection| {
             connection.execute("DELETE FROM log", [])?;
-            for record in &state.records {
+            for record in records() {
+                let record = record?;
                 let row = rows::Row {
                     revision: record.revision,
-                    key: record.key.clone(),
+                    key: record.key,
                     created: record.created,
-                    value: Some(record.value.clone()),
+                    value: Some(record.value),
                 };
                 meta.sum ^= rows::insert(connection, &row)?;
             }
             write_position(connection, position, Durability::Synced)?;
             file::write_meta(connection, &self.meta, &meta)?;
-            load(connection, state.revision)
+            Ok(load(connection, revision)?)
         })?;
         let before = std::mem::replace(&mut self.ledger, ledger);
-        self.meta = meta;
+        (self.meta, self.sums) = (meta, sums);
         self.unwritten = Vec::new();
         self.unwritten_bytes = 0;
         self.database.checkpoint_if_due();
-        Ok(difference(&before, state))
+
+        let event = |key: Key, value, created, revision| Event {
+            revision,
+            previous: before.revision_of(&key),
+            key,
+            value,
+            created,
+            attachment: None,
+        };
+        // Deletions first, so that whatever a deleted key held is free before another key takes it.
+        let deleted = before.live_keys().filter(|key| !self.ledger.is_live(key));
+        let deleted = deleted.map(|key| event(key.clone(), None, 0, revision));
+        let mut failure = None;
+        let changed = records()
+            .map_while(|record| record.map_err(|error| failure = Some(error)).ok())
+            .filter(|one| before.revision_of(&one.key) != Some(one.revision))
+            .map(|one| event(one.key, Some(one.value), one.created, one.revision));
+        sink.restored(&mut deleted.chain(changed), revision);
+        // The sink has only a part, and a retry would find no difference: the member must stop.
+        failure.map_or(Ok(()), |error| Err(Error::damaged(error.to_string())))
     }
 }
 
-fn load(connection: &Connection, revision: Revision) -> Result<Ledger, rusqlite::Error> {
-    let mut ledger = Ledger::default();
+fn load(
+    connection: &Connection,
+    revision: Revision,
+) -> Result<(Ledger, LiveSums), rusqlite::Error> {
+    let (mut ledger, mut sums) = (Ledger::default(), LiveSums::default());
     ledger.continue_at(revision);
     rows::scan_index(connection, |key, revision| ledger.found(key, revision))?;
     rows::scan_log(connection, |revision, key, created, value| {
-        ledger.loaded(revision, key, created, value.is_none());
+        let live = ledger.loaded(revision, key, created, value.is_none());
+        if live.is_some() {
+            sums.insert(revision, sum::of_row(revision, key, created, value));
+        }
     })?;
     ledger.sort_garbage();
-    Ok(ledger)
-}
-
-/// Deletions first, so that whatever a deleted key held is free before another key takes it.
-fn difference(before: &Ledger, state: &State) -> Vec<Event> {
-    let live: HashSet<&Key> = state.records.iter().map(|record| &record.key).collect();
-    let event = |key: &Key, value, created, revision| Event {
-        revision,
-        key: key.clone(),
-        value,
-        previous: before.revision_of(key),
-        created,
-        attachment: None,
-    };
-    let deleted = before.live_keys().filter(|key| !live.contains(key));
-    let deleted = deleted.map(|key| event(key, None, 0, state.revision));
-    let records = state.records.iter();
-    let changed = records.filter(|one| before.revision_of(&one.key) != Some(one.revision));
-    let changed =
-        changed.map(|one| event(&one.key, Some(one.value.clone()), one.created, one.revision));
-    deleted.chain(changed).collect()
+    Ok((ledger, sums))
 }
 
 fn write_position(

@@ -230,8 +230,10 @@ async fn a_snapshot_expires_watches_and_reaches_observers() {
         attachment: None,
     };
     let new = r#"{"metadata":{"name":"new","namespace":"default"}}"#;
-    core.cache
-        .restored(&[change("gone", None), change("new", Some(new))], start + 9);
+    core.cache.restored(
+        &mut [change("gone", None), change("new", Some(new))].into_iter(),
+        start + 9,
+    );
 
     for mut stream in [open, bed.watch(resume()).await] {
         assert!(stream.next().await.unwrap().unwrap_err().is_expired());

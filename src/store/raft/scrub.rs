@@ -1,0 +1,44 @@
+//! Verifies a member's two files now and then, so that damage is replaced while the other members are still intact.
+
+use std::time::Duration;
+
+use super::log_file;
+use super::node::Node;
+use super::worker::Worker;
+use crate::Error;
+use crate::sqlite::Scrubber;
+
+const MIN_INTERVAL: Duration = Duration::from_secs(120);
+/// On average; 100 MB are read every 27 minutes.
+const BYTES_PER_SECOND: u64 = 64 << 10;
+
+impl Node {
+    pub(super) async fn scrub_forever(&self) {
+        let files = &self.options.files;
+        let mut scrubbers = vec![Scrubber::of_state(files), log_file::scrubber(files)];
+        // The start has just verified both.
+        let mut pause = MIN_INTERVAL / 2;
+        loop {
+            tokio::time::sleep(pause).await;
+            // A thread only for as long as it has work.
+            let Ok(worker) = Worker::spawn("raft-scrub", (), &self.options.disk_io) else {
+                continue;
+            };
+            let scrub = move |(): &mut ()| {
+                let sizes: Vec<Result<u64, Error>> =
+                    scrubbers.iter_mut().map(Scrubber::run).collect();
+                Ok((scrubbers, sizes))
+            };
+            let Ok((returned, sizes)) = worker.run(scrub).await else {
+                return;
+            };
+            scrubbers = returned;
+            for error in sizes.iter().filter_map(|size| size.as_ref().err()) {
+                tracing::warn!(%error, "the scrub failed");
+                self.found_damage(error);
+            }
+            let bytes: u64 = sizes.into_iter().flatten().sum();
+            pause = MIN_INTERVAL.max(Duration::from_secs(bytes / BYTES_PER_SECOND));
+        }
+    }
+}

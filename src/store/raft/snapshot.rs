@@ -1,0 +1,189 @@
+//! Snapshots on their way: read from `state.db` chunk by chunk, and collected in a file until they are complete.
+
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::Path;
+use std::time::Duration;
+
+use openraft::errors::{ReplicationClosed, StreamingError, Unreachable};
+use openraft::raft::SnapshotResponse;
+
+use super::machine::{Machine, SnapshotData};
+use super::network::{Link, RPC_TIMEOUT};
+use super::node::Node;
+use super::wire::{self, Request, SnapshotChunk};
+use super::worker::Worker;
+use super::{Types, Vote};
+use crate::sqlite::{Digest, Export, sum};
+use crate::{Error, Record};
+
+/// The response to a snapshot's last chunk comes after the installation.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// The sending side.
+pub(super) struct Source {
+    export: Export,
+    /// The next chunk, without its records.
+    next: SnapshotChunk,
+}
+
+impl Source {
+    pub(super) fn new(export: Export, position: wire::Position) -> Self {
+        let next = SnapshotChunk {
+            position,
+            revision: export.revision,
+            total: export.digest.keys,
+            sum: Some(export.digest.sum),
+            ..SnapshotChunk::default()
+        };
+        Self { export, next }
+    }
+
+    pub(super) fn chunk(&mut self) -> Result<SnapshotChunk, Error> {
+        let records = self.export.next(CHUNK_BYTES)?.into_iter().map(Into::into);
+        let chunk = SnapshotChunk {
+            records: records.collect(),
+            ..self.next.clone()
+        };
+        self.next.offset += chunk.records.len() as u64;
+        Ok(chunk)
+    }
+}
+
+impl SnapshotChunk {
+    pub(super) fn is_last(&self) -> bool {
+        self.offset + self.records.len() as u64 >= self.total
+    }
+}
+
+/// The receiving side. Its file has no name, so a crash leaves nothing behind.
+pub(crate) struct Spool {
+    file: File,
+    /// Where each sealed chunk ends.
+    ends: Vec<u64>,
+    digest: Digest,
+    pub(super) position: wire::Position,
+    pub(super) revision: u64,
+}
+
+impl Spool {
+    /// Adds a chunk to `incoming`, and takes the snapshot out once it is complete and verified.
+    pub(super) fn receive(
+        incoming: &mut Option<Self>,
+        directory: &Path,
+        chunk: &SnapshotChunk,
+    ) -> Result<Option<Self>, Error> {
+        let path = directory.join("snapshot.part");
+        let io = |error| Error::io(&path, error);
+        let mut spool = match incoming.take() {
+            _ if chunk.offset == 0 => Self::create(&path, chunk).map_err(io)?,
+            Some(one) if one.position == chunk.position && one.digest.keys == chunk.offset => one,
+            _ => return Err(wire::malformed("a snapshot chunk is out of order")),
+        };
+        let (sealed, start) = (sum::seal(&wire::encode(chunk)), spool.ends.last());
+        let start = start.copied().unwrap_or_default();
+        spool.file.write_all_at(&sealed, start).map_err(io)?;
+        spool.ends.push(start + sealed.len() as u64);
+        for record in &chunk.records {
+            spool.digest.add(&record.clone().into());
+        }
+        if !chunk.is_last() {
+            *incoming = Some(spool);
+            return Ok(None);
+        }
+        // An older version sends no checksum.
+        match chunk.sum.is_none_or(|sum| sum == spool.digest.sum) {
+            true => Ok(Some(spool)),
+            false => Err(wire::malformed("the checksum of a snapshot is wrong")),
+        }
+    }
+
+    fn create(path: &Path, first: &SnapshotChunk) -> std::io::Result<Self> {
+        let mut open = OpenOptions::new();
+        let open = open.create(true).truncate(true).read(true).write(true);
+        let file = open.mode(0o600).open(path)?;
+        std::fs::remove_file(path)?;
+        Ok(Self {
+            file,
+            ends: Vec::new(),
+            digest: Digest::default(),
+            position: first.position.clone(),
+            revision: first.revision,
+        })
+    }
+
+    pub(super) fn records(&self) -> impl Iterator<Item = Result<Record, Error>> {
+        let starts = [0].into_iter().chain(self.ends.iter().copied());
+        starts.zip(&self.ends).flat_map(|(start, end)| {
+            let (records, failure) = match self.read(start, *end) {
+                Ok(chunk) => (chunk.records, None),
+                Err(error) => (Vec::new(), Some(Err(error))),
+            };
+            records.into_iter().map(|one| Ok(one.into())).chain(failure)
+        })
+    }
+
+    fn read(&self, start: u64, end: u64) -> Result<SnapshotChunk, Error> {
+        let mut sealed = vec![0; usize::try_from(end - start).unwrap_or_default()];
+        let read = self.file.read_exact_at(&mut sealed, start);
+        read.map_err(|error| Error::io("snapshot.part".as_ref(), error))?;
+        let data =
+            sum::unseal(&sealed).ok_or_else(|| wire::malformed("a snapshot's file is damaged"))?;
+        wire::decode(data.to_vec().into())
+    }
+}
+
+impl Link {
+    pub(super) async fn send_snapshot(
+        &self,
+        node: &Node,
+        vote: Vote,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        let failed = |error: Error| {
+            node.found_damage(&error);
+            Unreachable::new(&error)
+        };
+        if let Some(error) = node.unfit_to_copy() {
+            return Err(Unreachable::new(&error).into());
+        }
+        let source = node.machine.run(Machine::export).await.map_err(failed)?;
+        let applied = source.next.position.applied.map(super::LogId::from);
+        if applied.is_some_and(|id| id.leader_id > vote.leader_id) {
+            return Err(ReplicationClosed::new("the state is from a later leader").into());
+        }
+        let source = Worker::spawn("raft-export", source, &node.options.disk_io).map_err(failed)?;
+        loop {
+            let mut chunk = source.run(Source::chunk).await.map_err(failed)?;
+            (chunk.vote, chunk.position.member) = (vote.into(), self.member);
+            let is_last = chunk.is_last();
+            // The installation takes longer the more there is.
+            let timeout = if is_last {
+                INSTALL_TIMEOUT
+            } else {
+                RPC_TIMEOUT * 2
+            };
+            let response: wire::Vote = self.call(Request::Snapshot(chunk), timeout).await?;
+            if is_last {
+                return Ok(SnapshotResponse::new(response.into()));
+            }
+        }
+    }
+}
+
+impl Node {
+    pub(super) async fn receive_snapshot(&self, chunk: SnapshotChunk) -> Result<wire::Vote, Error> {
+        let (vote, directory) = (chunk.vote, self.options.files.directory.clone());
+        let receive =
+            move |machine: &mut Machine| Spool::receive(&mut machine.incoming, &directory, &chunk);
+        let Some(spool) = self.machine.run(receive).await? else {
+            return Ok(vote);
+        };
+        let snapshot = openraft::Snapshot {
+            meta: spool.position.clone().try_into()?,
+            snapshot: SnapshotData::Received(Box::new(spool)),
+        };
+        let response = self.raft.install_full_snapshot(vote.into(), snapshot).await;
+        Ok(response.map_err(|_| Error::Unavailable)?.vote.into())
+    }
+}

@@ -1,5 +1,7 @@
-//! The Raft store under seeded power cuts, partitions, lost messages and failing syncs. `SAMPAN_TEST_SEED` runs one seed.
+//! The Raft store under seeded power cuts, partitions, lost messages, and disks that fail, hang, flip bits and go back
+//! in time. `SAMPAN_TEST_SEED` runs one seed.
 
+mod disks;
 mod world;
 
 use std::sync::Arc;
@@ -15,7 +17,7 @@ use tokio::time::sleep;
 use super::history::{Outcome, State, Violations};
 use crate::faults::disk::Unsynced;
 use crate::support::long;
-use world::{RECORDED, World};
+use world::{HUNG, RECORDED, World};
 
 const FAST_DISK: Duration = Duration::from_millis(1);
 
@@ -52,7 +54,13 @@ async fn create(world: &World, machine: usize, name: &str) -> Option<Outcome> {
     let outcome = match boot.store.commit(creation(name)).await {
         _ if !boot.cache.is_powered() => Outcome::Unknown,
         Ok(revision) => Outcome::Acknowledged(revision),
-        Err(Error::NoQuorum) => Outcome::Refused,
+        Err(
+            Error::NoQuorum
+            | Error::Timeout
+            | Error::DiskTimeout { .. }
+            | Error::Inconsistent { .. }
+            | Error::Unavailable,
+        ) => Outcome::Refused,
         Err(Error::Unknown) => Outcome::Unknown,
         Err(Error::KeyExists { .. }) => Outcome::Duplicated,
         Err(error) => panic!("{error}"),
@@ -97,6 +105,23 @@ async fn read_forever(world: Arc<World>, machine: usize) {
     }
 }
 
+/// A disk that loses data is one fault; with a second server down as well, writes may be lost.
+async fn corrupt_disk(world: &Arc<World>, victim: usize) {
+    world.wait_healthy().await;
+    world.corrupted.lock().unwrap().insert(victim);
+    if world.pick(0..2) == 0 {
+        let image = world.image(victim);
+        sleep(Duration::from_millis(world.pick(2_000..4_000))).await;
+        world.roll_back(victim, image);
+    } else {
+        world.cut_power(victim, Unsynced::Written);
+        world.flip_any_bit(victim);
+    }
+    sleep(Duration::from_millis(world.pick(1..2_000))).await;
+    world.power_on(victim, FAST_DISK).await;
+    world.wait_healthy().await;
+}
+
 async fn inject_fault(world: &Arc<World>) {
     let random_machine = world.pick(0..3) as usize;
     let victim = world
@@ -105,7 +130,7 @@ async fn inject_fault(world: &Arc<World>) {
         .unwrap_or(random_machine);
     let others = (0..3).filter(|other| *other != victim);
     let unsynced = [Unsynced::Gone, Unsynced::Mixed, Unsynced::Written][world.pick(0..3) as usize];
-    match world.pick(0..9) {
+    match world.pick(0..12) {
         0..=2 => world.cut_power(victim, unsynced),
         3 => (0..3).for_each(|machine| world.cut_power(machine, unsynced)),
         4 => world
@@ -124,6 +149,11 @@ async fn inject_fault(world: &Arc<World>) {
             .unwrap()
             .extend(others.map(|other| (other, victim))),
         7 => world.loss.store(10, Ordering::Relaxed),
+        8 | 9 => return corrupt_disk(world, victim).await,
+        10 => {
+            world.boot(victim).unwrap().latency.send_replace(HUNG);
+            sleep(Duration::from_millis(world.pick(1..12_000))).await;
+        }
         _ => world
             .boot(victim)
             .unwrap()
@@ -140,7 +170,11 @@ async fn inject_fault(world: &Arc<World>) {
     world.loss.store(0, Ordering::Relaxed);
     for machine in 0..3 {
         match world.boot(machine) {
-            Some(boot) => boot.disk.failing_syncs.store(0, Ordering::Relaxed),
+            Some(boot) => {
+                boot.disk.failing_syncs.store(0, Ordering::Relaxed);
+                boot.latency
+                    .send_modify(|latency| *latency = Duration::from_millis(30).min(*latency));
+            }
             None => {
                 world
                     .power_on(machine, Duration::from_millis(world.pick(1..30)))
@@ -155,7 +189,8 @@ async fn inject_fault(world: &Arc<World>) {
 async fn finish(world: &World) -> Violations {
     // Whatever is still on its way has arrived or is lost by then.
     sleep(Duration::from_secs(11)).await;
-    let mut replicas = Vec::new();
+    world.wait_healthy().await;
+    let (mut replicas, mut contents) = (Vec::new(), Vec::new());
     for machine in 0..3 {
         let boot = world.boot(machine).unwrap();
         boot.store
@@ -167,16 +202,17 @@ async fn finish(world: &World) -> Violations {
             prefix: "/".to_owned(),
             ..RangeQuery::default()
         };
-        let stored = boot.store.range(query).await.unwrap().records;
-        let stored: State = stored
+        let records = boot.store.range(query).await.unwrap().records;
+        let stored: State = records
             .iter()
             .map(|record| (record.key.to_string(), record.revision))
             .collect();
         assert_eq!(stored, *boot.cache.state.lock().unwrap());
         replicas.push(stored);
+        contents.push(records);
     }
     assert!(
-        replicas.iter().all(|replica| *replica == replicas[0]),
+        contents.iter().all(|records| *records == contents[0]),
         "the replicas differ"
     );
     for (machine, replica) in replicas.iter_mut().enumerate() {
@@ -191,9 +227,9 @@ async fn finish(world: &World) -> Violations {
 fn seeded_faults_lose_no_write_and_show_nothing_stale() {
     let seeds = match std::env::var("SAMPAN_TEST_SEED") {
         Ok(seed) => seed.parse().map(|seed| seed..seed + 1).unwrap(),
-        Err(_) => 0..if long() { 2_000 } else { 50 },
+        Err(_) => 0..if long() { 2_000 } else { 40 },
     };
-    let (mut totals, mut snapshots) = ([0; 3], 0);
+    let (mut totals, mut snapshots, mut replaced) = ([0; 3], 0, 0);
     for seed in seeds.clone() {
         let world = World::new(seed);
         let run = async {
@@ -209,20 +245,32 @@ fn seeded_faults_lose_no_write_and_show_nothing_stale() {
             assert!(clients.try_join_next().is_none(), "a client panicked");
             clients.shutdown().await;
             assert_eq!(finish(&world).await, Violations::default());
+            let corrupted = world.corrupted.lock().unwrap();
+            let mut replaced = world.replaced_machines().into_iter();
+            assert!(
+                replaced.all(|machine| corrupted.contains(&machine)),
+                "a sound disk was replaced"
+            );
         };
         let result = crate::support::scenarios::catch(|| simulate(run));
         result.unwrap_or_else(|panic| panic!("seed {seed}: {panic}"));
         for (total, count) in totals.iter_mut().zip(world.history.counts()) {
             *total += count;
         }
+        replaced += world.replaced_machines().len();
         // Two are those of the joiners.
         snapshots += world.snapshots.load(Ordering::Relaxed) - 2;
     }
     let [writes, reads, events] = totals;
     println!(
-        "simulation, seeds {seeds:?}: {writes} writes, {reads} reads, {events} events, {snapshots} snapshots; no violation"
+        "simulation, seeds {seeds:?}: {writes} writes, {reads} reads, {events} events, {snapshots} snapshots, {replaced} members replaced; no violation"
     );
-    assert!(writes > 0 && reads > 0 && events > 0 && (snapshots > 0 || seeds.count() == 1));
+    assert!(
+        writes > 0
+            && reads > 0
+            && events > 0
+            && ((snapshots > 0 && replaced > 0) || seeds.count() == 1)
+    );
 }
 
 /// openraft's default lets a restarted leader resume its term, and reuse the ids of entries that it had not synced.

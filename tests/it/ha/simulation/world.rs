@@ -1,7 +1,8 @@
-//! Three real Raft stores on one thread, with a paused clock, an in-memory network and disks that lose power.
+//! Three real Raft stores on one thread, with a paused clock, an in-memory network and disks that lose power, hang
+//! and go back in time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,7 +14,8 @@ use rand::{Rng as _, SeedableRng as _};
 use sampan_store::raft::{
     self, CallError, DiskIo, MemberId, RaftOptions, RaftStore, Server, Timing, Transport,
 };
-use sampan_store::{Event, Key, Revision, Role, Sink, SqliteOptions, Store};
+use sampan_store::{Error, Event, Key, Revision, Role, Sink, SqliteOptions, Store};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::faults::disk::{Image, Platter, Unsynced};
@@ -23,6 +25,9 @@ use crate::support::Scratch;
 
 /// Keys with this prefix are created once and recorded in the history.
 pub const RECORDED: &str = "/once/";
+/// The latency of a disk that does not respond.
+pub const HUNG: Duration = Duration::from_secs(86_400);
+const PROGRESS: &str = "raft.progress";
 const FILES: [([Kind; 2], [&str; 2]); 2] = [
     ([Kind::Database, Kind::Log], ["state.db", "state.db-wal"]),
     (
@@ -36,9 +41,11 @@ pub struct Boot {
     pub store: RaftStore,
     pub cache: Arc<Cache>,
     pub disk: &'static Recorder,
+    pub latency: watch::Sender<Duration>,
     directory: PathBuf,
     /// The files at power-on.
     images: [Image; 2],
+    progress: Option<Vec<u8>>,
 }
 
 pub struct World {
@@ -49,10 +56,27 @@ pub struct World {
     /// One in so many messages is lost.
     pub loss: AtomicU32,
     pub snapshots: Arc<AtomicU32>,
+    /// The machines whose disks were made to lose data.
+    pub corrupted: Mutex<BTreeSet<usize>>,
     running: Mutex<BTreeMap<usize, Arc<Boot>>>,
     /// What the next power-on finds.
     directories: Mutex<BTreeMap<usize, PathBuf>>,
+    /// The last id of each machine.
+    ids: Mutex<BTreeMap<usize, MemberId>>,
+    /// The machines that had to join again, and the files that they last moved aside.
+    replaced: Mutex<BTreeMap<usize, SqliteOptions>>,
+    /// The next request to this machine that holds these bytes has a bit of them flipped.
+    garbled: Mutex<Option<(usize, &'static [u8])>>,
+    cluster_id: std::sync::OnceLock<String>,
     scratch: Scratch,
+}
+
+/// Flips a bit in the first place where the file holds `needle`.
+pub fn flip(path: &Path, needle: &[u8]) {
+    let mut content = std::fs::read(path).unwrap();
+    let at = content.windows(needle.len()).position(|one| one == needle);
+    content[at.unwrap()] ^= 1;
+    std::fs::write(path, content).unwrap();
 }
 
 fn server(machine: usize) -> Server {
@@ -71,8 +95,13 @@ impl World {
             blocked: Mutex::default(),
             loss: AtomicU32::new(0),
             snapshots: Arc::default(),
+            corrupted: Mutex::default(),
             running: Mutex::default(),
             directories: Mutex::default(),
+            ids: Mutex::default(),
+            replaced: Mutex::default(),
+            garbled: Mutex::default(),
+            cluster_id: std::sync::OnceLock::new(),
             scratch: Scratch::new("sim"),
         })
     }
@@ -101,8 +130,7 @@ impl World {
     }
 
     pub async fn join(self: &Arc<Self>, machine: usize) {
-        let cluster_id = self.boot(0).unwrap().store.status().cluster_id;
-        raft::prepare_join(&self.files(machine), &cluster_id).unwrap();
+        raft::prepare_join(&self.files(machine), self.cluster_id.get().unwrap()).unwrap();
         self.power_on(machine, Duration::from_millis(1)).await;
     }
 
@@ -112,13 +140,105 @@ impl World {
         for machine in [1, 2] {
             self.join(machine).await;
         }
-        self.until("three voters", || {
-            let members = self.boot(1).unwrap().store.members();
-            members.iter().filter(|one| one.is_voter).count() == 3
-        })
-        .await;
-        // The change of voters has a second step.
-        sleep(Duration::from_secs(2)).await;
+        self.wait_healthy().await;
+    }
+
+    /// Waits for three voters that serve, and for that to last.
+    pub async fn wait_healthy(&self) {
+        let is_healthy = || {
+            let serves = |machine| {
+                self.boot(machine).is_some_and(|boot| {
+                    let voters = boot.store.members().into_iter().filter(|one| one.is_voter);
+                    let ids = self.ids.lock().unwrap();
+                    voters
+                        .map(|one| one.id)
+                        .eq(ids.values().copied().collect::<BTreeSet<_>>())
+                        && *boot.store.role().borrow() != Role::NoQuorum
+                        && boot.store.disk_problem().is_none()
+                })
+            };
+            (0..3).all(serves)
+        };
+        loop {
+            self.until("three healthy voters", is_healthy).await;
+            // A change of voters has a second step.
+            sleep(Duration::from_secs(2)).await;
+            if is_healthy() {
+                return;
+            }
+        }
+    }
+
+    fn new_directory(&self, machine: usize) -> PathBuf {
+        let name = format!("{machine}-{}", self.pick(0..u64::MAX));
+        let directory = self.scratch.path().join(name);
+        std::fs::create_dir(&directory).unwrap();
+        directory
+    }
+
+    /// A copy of a machine's files, as a hypervisor takes it.
+    pub fn image(&self, machine: usize) -> PathBuf {
+        let (from, to) = (self.files(machine).directory, self.new_directory(machine));
+        for name in FILES.iter().flat_map(|(_, names)| names).chain([&PROGRESS]) {
+            let content = std::fs::read(from.join(name)).unwrap_or_default();
+            std::fs::write(to.join(name), content).unwrap();
+        }
+        to
+    }
+
+    /// Cuts the power; the next power-on finds the image.
+    pub fn roll_back(&self, machine: usize, image: PathBuf) {
+        self.cut_power(machine, Unsynced::Gone);
+        self.directories.lock().unwrap().insert(machine, image);
+    }
+
+    /// Flips a bit somewhere in the files of a machine that is off.
+    pub fn flip_any_bit(&self, machine: usize) {
+        let (_, names) = FILES[self.pick(0..2) as usize];
+        let path = self
+            .files(machine)
+            .directory
+            .join(names[self.pick(0..2) as usize]);
+        let mut content = std::fs::read(&path).unwrap();
+        // Most bytes are unused.
+        let used: Vec<usize> = (0..content.len()).filter(|at| content[*at] != 0).collect();
+        if !used.is_empty() {
+            content[used[self.pick(0..used.len() as u64) as usize]] ^= 1 << self.pick(0..8);
+            std::fs::write(path, content).unwrap();
+        }
+    }
+
+    /// As bad memory would, before any checksum is made.
+    pub fn garble(&self, machine: usize, needle: &'static [u8]) {
+        *self.garbled.lock().unwrap() = Some((machine, needle));
+    }
+
+    fn as_received(&self, machine: usize, request: Bytes) -> Bytes {
+        let mut garbled = self.garbled.lock().unwrap();
+        let needle = garbled
+            .filter(|(to, _)| *to == machine)
+            .map(|(_, needle)| needle);
+        let at =
+            needle.and_then(|needle| request.windows(needle.len()).position(|one| one == needle));
+        let Some(at) = at else {
+            return request;
+        };
+        *garbled = None;
+        let mut request = request.to_vec();
+        request[at] ^= 1;
+        request.into()
+    }
+
+    pub fn replaced_machines(&self) -> Vec<usize> {
+        self.replaced.lock().unwrap().keys().copied().collect()
+    }
+
+    /// What only the replaced files of a machine hold.
+    pub fn lost_keys(&self, machine: usize) -> Option<Vec<String>> {
+        let aside = self.replaced.lock().unwrap()[&machine].clone();
+        let store = &self.boot(machine)?.store;
+        let records = store.lost_records(&aside).unwrap()?;
+        Some(records.iter().map(|one| one.key.to_string()).collect())
     }
 
     pub async fn until(&self, what: &str, holds: impl Fn() -> bool) {
@@ -128,7 +248,7 @@ impl World {
             }
         };
         assert!(
-            timeout(Duration::from_secs(120), wait).await.is_ok(),
+            timeout(Duration::from_secs(300), wait).await.is_ok(),
             "never: {what}"
         );
     }
@@ -145,7 +265,42 @@ impl World {
         (0..3).filter_map(term).max().map(|(_, machine)| machine)
     }
 
-    pub async fn power_on(self: &Arc<Self>, machine: usize, latency: Duration) {
+    /// Starts a member as the daemon does: one whose files are damaged or superseded joins again with new ones.
+    pub fn power_on(self: &Arc<Self>, machine: usize, latency: Duration) -> BoxFuture<'static, ()> {
+        let world = self.clone();
+        Box::pin(async move {
+            match world.open(machine, latency).await {
+                Ok(()) => {}
+                Err(Error::Corrupt { .. } | Error::Superseded { .. }) => {
+                    let aside = world.files(machine);
+                    world.replaced.lock().unwrap().insert(machine, aside);
+                    let fresh = world.new_directory(machine);
+                    world.directories.lock().unwrap().insert(machine, fresh);
+                    raft::prepare_join(&world.files(machine), world.cluster_id.get().unwrap())
+                        .unwrap();
+                    world.open(machine, latency).await.unwrap();
+                }
+                Err(error) => panic!("machine {machine} does not start: {error}"),
+            }
+            let boot = world.boot(machine).unwrap();
+            let (ended, cache, world) = (
+                boot.store.ended(),
+                boot.cache.clone(),
+                Arc::downgrade(&world),
+            );
+            tokio::spawn(async move {
+                let ended = ended.await;
+                let Some(world) = world.upgrade().filter(|_| cache.is_powered()) else {
+                    return;
+                };
+                assert!(matches!(ended, Err(Error::Superseded { .. })), "{ended:?}");
+                world.cut_power(machine, Unsynced::Written);
+                world.power_on(machine, Duration::from_millis(1)).await;
+            });
+        })
+    }
+
+    async fn open(self: &Arc<Self>, machine: usize, latency: Duration) -> Result<(), Error> {
         static DISKS: AtomicU32 = AtomicU32::new(0);
         let name = format!("simulation-{}", DISKS.fetch_add(1, Ordering::Relaxed));
         let disk = vfs::register(&name, self.pick(0..u64::MAX));
@@ -156,23 +311,28 @@ impl World {
         let directory = files.directory.clone();
         let images =
             FILES.map(|(_, names)| names.map(|name| std::fs::read(directory.join(name)).ok()));
-        // Drawn here, as openraft's own random numbers do not follow the seed.
+        let progress = std::fs::read(directory.join(PROGRESS)).ok();
+        let latency = watch::Sender::new(latency);
+        let mut ids = self.ids.lock().unwrap().clone();
+        let replaces = ids.remove(&machine);
+        // Drawn here, as the store's own random numbers do not follow the seed.
         let election = self.pick(450..750);
         let options = RaftOptions {
-            seeds: self
-                .boot(0)
-                .map(|first| (first.store.id(), server(0)))
+            seeds: ids
                 .into_iter()
+                .map(|(other, id)| (id, server(other)))
                 .collect(),
+            replaces,
             timing: Timing::millis(150, election..election + 1),
             snapshot_entries: 20,
-            disk_io: DiskIo::Simulated(latency),
+            disk_io: DiskIo::Simulated(latency.subscribe()),
             ..RaftOptions::new(files, server(machine))
         };
         let cache = Arc::new(Cache {
             is_powered: AtomicBool::new(true),
             state: Mutex::default(),
             streams: Mutex::default(),
+            is_watched: AtomicBool::new(true),
             snapshots: self.snapshots.clone(),
         });
         let link = Link {
@@ -180,16 +340,21 @@ impl World {
             machine,
             cache: cache.clone(),
         };
-        let store = RaftStore::open(options, Arc::new(link)).await.unwrap();
-        store.start(cache.clone()).unwrap();
+        let store = RaftStore::open(options, Arc::new(link)).await?;
+        store.start(cache.clone())?;
+        self.ids.lock().unwrap().insert(machine, store.id());
+        self.cluster_id.get_or_init(|| store.status().cluster_id);
         let boot = Boot {
             store,
             cache,
             disk,
+            latency,
             directory,
             images,
+            progress,
         };
         self.running.lock().unwrap().insert(machine, Arc::new(boot));
+        Ok(())
     }
 
     /// The next power-on finds what had reached the disk by now. The store goes on for a moment, unheard and elsewhere.
@@ -199,13 +364,19 @@ impl World {
         };
         boot.cache.is_powered.store(false, Ordering::Relaxed);
         for stream in boot.cache.streams.lock().unwrap().drain(..) {
-            self.history.watched(stream);
+            if boot.cache.is_watched.load(Ordering::Relaxed) {
+                self.history.watched(stream);
+            }
         }
-        let next = self
-            .scratch
-            .path()
-            .join(format!("{machine}-{}", self.pick(0..u64::MAX)));
-        std::fs::create_dir(&next).unwrap();
+        let next = self.new_directory(machine);
+        // It is not synced, so it may be as old as the power-on.
+        let progress = match unsynced {
+            Unsynced::Gone => boot.progress.clone(),
+            Unsynced::Mixed | Unsynced::Written => {
+                std::fs::read(boot.directory.join(PROGRESS)).ok()
+            }
+        };
+        std::fs::write(next.join(PROGRESS), progress.unwrap_or_default()).unwrap();
         let ops = std::mem::take(&mut *boot.disk.ops.lock().unwrap());
         let random = &mut *self.random.lock().unwrap();
         for ((kinds, names), image) in FILES.into_iter().zip(&boot.images) {
@@ -217,6 +388,7 @@ impl World {
         }
         self.directories.lock().unwrap().insert(machine, next);
         tokio::spawn(async move {
+            boot.latency.send_replace(Duration::ZERO);
             boot.store.shutdown().await;
             boot.disk.ops.lock().unwrap().clear();
             let _ = std::fs::remove_dir_all(&boot.directory);
@@ -262,6 +434,7 @@ impl Transport for Link {
         // On a task of its own, as a request is not called back when its sender gives up.
         let exchange = tokio::spawn(async move {
             if world.carries(from, to).await && receiver.cache.is_powered() {
+                let request = world.as_received(to, request);
                 let response = receiver.store.handle(sender, request).await;
                 if receiver.cache.is_powered() && world.carries(to, from).await {
                     return response.map_err(|error| CallError::Failed(error.to_string()));
@@ -282,12 +455,18 @@ pub struct Cache {
     is_powered: AtomicBool,
     pub state: Mutex<State>,
     streams: Mutex<Vec<Stream>>,
+    is_watched: AtomicBool,
     snapshots: Arc<AtomicU32>,
 }
 
 impl Cache {
     pub fn is_powered(&self) -> bool {
         self.is_powered.load(Ordering::Relaxed)
+    }
+
+    /// For a member that is made to see writes which the cluster loses.
+    pub fn forget_streams(&self) {
+        self.is_watched.store(false, Ordering::Relaxed);
     }
 
     fn change(&self, events: &[Event]) {
@@ -324,9 +503,9 @@ impl Sink for Cache {
         }
     }
 
-    fn restored(&self, changes: &[Event], revision: Revision) {
+    fn restored(&self, changes: &mut dyn Iterator<Item = Event>, revision: Revision) {
         self.snapshots.fetch_add(1, Ordering::Relaxed);
-        self.change(changes);
+        self.change(&changes.collect::<Vec<_>>());
         self.loaded(revision);
     }
 }

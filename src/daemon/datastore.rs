@@ -118,6 +118,7 @@ pub(crate) async fn open(
     drop(std::fs::remove_file(
         settings.server_dir().join(RESTORED_MEMBER),
     ));
+    let mut peers = Vec::new();
     if start != Start::Join {
         match open_member(settings, &own, None).await {
             Ok(member) if member.store.has_joined() => return Ok(Datastore::Member(member)),
@@ -126,13 +127,19 @@ pub(crate) async fn open(
                 unfinished.store.shutdown().await;
                 std::fs::remove_dir_all(&files.directory).with_context(context)?;
             }
-            Err(error) if matches!(error.downcast_ref(), Some(Error::Corrupt { .. })) => {
-                tracing::error!(%error, "the store is damaged; joining the cluster again to get a new copy");
-            }
-            Err(error) => return Err(error.context(context())),
+            Err(error) => match error.downcast_ref() {
+                Some(Error::Corrupt { .. }) => {
+                    tracing::error!(%error, "joining the cluster again to get a fresh copy; if no other server has the data, use `sampan restore FILE`");
+                }
+                Some(Error::Superseded { servers, .. }) => {
+                    tracing::warn!("{error}");
+                    peers.clone_from(servers);
+                }
+                _ => return Err(error.context(context())),
+            },
         }
     }
-    let replaces = join_cluster(settings, &own, node.is_some()).await?;
+    let replaces = join_cluster(settings, &own, node.is_some(), peers).await?;
     let member = open_member(settings, &own, replaces)
         .await
         .with_context(context)?;
@@ -144,14 +151,16 @@ async fn join_cluster(
     settings: &Settings,
     own: &Server,
     has_node: bool,
+    mut peers: Vec<String>,
 ) -> anyhow::Result<Option<MemberId>> {
     let directory = settings.server_dir();
     let previous = Record::read(&directory);
-    let peers = previous
-        .iter()
-        .flat_map(Record::others)
-        .filter(|peer| !peer.witness)
-        .map(|peer| format!("https://{}", peer.address));
+    // `peers` has called this server, and may be unknown to the record of an old disk image.
+    for peer in previous.iter().flat_map(Record::others) {
+        peers.retain(|address| *address != peer.address);
+        peers.extend((!peer.witness).then(|| peer.address.clone()));
+    }
+    let peers = peers.iter().map(|address| format!("https://{address}"));
     let servers: Vec<String> = settings.server.iter().cloned().chain(peers).collect();
     let tls = directory.join("tls");
     let node_key = match has_node {

@@ -23,6 +23,7 @@ mod host_facts;
 mod identity;
 pub mod inspect;
 mod logging;
+mod lost_records;
 mod memory;
 mod node;
 mod notify;
@@ -50,12 +51,25 @@ pub fn run_server(settings: Settings) -> anyhow::Result<()> {
         let _lock = process::lock(&settings.data_dir)?;
         return datastore::reset(&settings);
     }
-    if settings.witness {
-        return start(settings, preflight::server, |settings, _, shutdown| {
+    let ended = match settings.witness {
+        true => start(settings, preflight::server, |settings, _, shutdown| {
             witness::run(settings, shutdown)
-        });
+        }),
+        false => start(settings, preflight::server, server::run),
+    };
+    match ended {
+        // The next start moves the store aside and joins again, and there may be no service manager to bring it about.
+        Err(error)
+            if matches!(
+                error.downcast_ref(),
+                Some(sampan_store::Error::Superseded { .. })
+            ) =>
+        {
+            tracing::error!("{error}; restarting");
+            process::restart().context(error)
+        }
+        ended => ended,
     }
-    start(settings, preflight::server, server::run)
 }
 
 /// Runs a node that joins a server, until a signal ends it.

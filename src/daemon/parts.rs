@@ -66,7 +66,23 @@ pub(crate) fn measure(parts: &Parts, text: &mut Text) {
 /// node.
 pub(crate) fn record_failures(parts: &Parts, client: Client, node: Option<&str>) {
     let recorder = Recorder::new(client, "sampan", node.unwrap_or_default());
-    let about = match node {
+    let about = subject(node);
+    parts.on_change(move |report| {
+        let part = report.name;
+        let (warning, reason, message) = match &report.state {
+            Err(why) => {
+                let message = format!("{part} failed and will be restarted: {why}");
+                (true, "PartFailed", message)
+            }
+            Ok(()) => (false, "PartRestarted", format!("{part} is running again")),
+        };
+        recorder.record(about.clone(), warning, reason, message);
+    });
+}
+
+/// What events about this process refer to.
+pub(crate) fn subject(node: Option<&str>) -> ObjectReference {
+    match node {
         Some(name) => ObjectReference {
             kind: Some("Node".to_owned()),
             name: Some(name.to_owned()),
@@ -79,18 +95,7 @@ pub(crate) fn record_failures(parts: &Parts, client: Client, node: Option<&str>)
             name: Some("kube-system".to_owned()),
             ..ObjectReference::default()
         },
-    };
-    parts.on_change(move |report| {
-        let part = report.name;
-        let (warning, reason, message) = match &report.state {
-            Err(why) => {
-                let message = format!("{part} failed and will be restarted: {why}");
-                (true, "PartFailed", message)
-            }
-            Ok(()) => (false, "PartRestarted", format!("{part} is running again")),
-        };
-        recorder.record(about.clone(), warning, reason, message);
-    });
+    }
 }
 
 /// Reports a component as failed for as long as its state holds an error. For components that retry by themselves

@@ -3,9 +3,11 @@
 use std::fs::{File, TryLockError};
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
@@ -193,6 +195,21 @@ async fn stop_pods_with_machine() {
     }
 }
 
+static IS_SIGNALLED: AtomicBool = AtomicBool::new(false);
+
+/// Starts this program anew under the same process id, unless a signal has asked it to end.
+pub(crate) fn restart() -> io::Result<()> {
+    if IS_SIGNALLED.load(Ordering::Acquire) {
+        return Ok(());
+    }
+    let mut arguments = std::env::args_os();
+    let mut command = Command::new(std::env::current_exe()?);
+    Err(command
+        .arg0(arguments.next().unwrap_or_default())
+        .args(arguments)
+        .exec())
+}
+
 /// SIGTERM and SIGINT ask for an orderly end; a second one ends at once.
 pub(crate) fn shut_down_on_signals(shutdown: &Shutdown) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
@@ -206,6 +223,7 @@ pub(crate) fn shut_down_on_signals(shutdown: &Shutdown) -> anyhow::Result<()> {
             }
         };
         next().await;
+        IS_SIGNALLED.store(true, Ordering::Release);
         tracing::info!("shutting down");
         crate::notify::notify("STOPPING=1");
         tokio::select! {

@@ -89,7 +89,7 @@ pub(crate) async fn run(
     }
     let own_name = node.as_ref().map(|node| node.name.as_str());
     let reporter = plane.client(UserInfo::authenticated(CONTROLLER_MANAGER, &[]));
-    parts::record_failures(&parts, reporter, own_name);
+    parts::record_failures(&parts, reporter.clone(), own_name);
     let disabled = Disabled::of(&settings)?;
     let host = Arc::new(ServerHost {
         settings: settings.clone(),
@@ -114,6 +114,11 @@ pub(crate) async fn run(
         }
         if let Some(retry) = first_kubeconfig(&settings, &plane, journal.as_ref())? {
             actors.spawn(sampan_cluster::renew::keep(vec![retry], shutdown.clone()));
+        }
+        if let Some(member) = plane.datastore.member() {
+            let (store, node) = (Arc::clone(&member.store), host.node_name.clone());
+            let report = crate::lost_records::report(store, settings.server_dir(), reporter, node);
+            drop(sampan_util::task::spawn("lost records", report));
         }
         tracing::info!(url = %plane.local_url, "the API is ready");
         notify::notify("READY=1");

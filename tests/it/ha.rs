@@ -4,6 +4,7 @@ mod backup;
 mod boot;
 mod chains;
 mod diagnosis;
+mod disks;
 mod failover;
 mod faults;
 mod history;

@@ -1,0 +1,178 @@
+//! Real servers on disks that go back in time, flip a bit or hang. `simulation::disks` has the variants.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::servers::Servers;
+use crate::support::{attempt, eventually, run};
+
+const WORD: &str = "get configmap word -o jsonpath={.data.v}";
+
+fn put(servers: &Servers, server: usize, value: &str) {
+    servers.kubectl(
+        server,
+        &format!("patch configmap word -p {{\"data\":{{\"v\":\"{value}\"}}}}"),
+    );
+}
+
+fn take_image(servers: &mut Servers, server: usize) -> PathBuf {
+    servers.process_mut(server).terminate();
+    let image = servers.directory(server).join("image");
+    run(Command::new("cp")
+        .arg("-a")
+        .arg(servers.file(server, ""))
+        .arg(&image));
+    servers.start(server, &[]);
+    servers.wait_ready(server);
+    image
+}
+
+fn roll_back(servers: &Servers, server: usize, image: &Path) {
+    let directory = servers.directory(server).join("d/server");
+    std::fs::remove_dir_all(&directory).unwrap();
+    std::fs::rename(image, directory).unwrap();
+}
+
+fn replaced_stores(servers: &Servers, server: usize) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(servers.file(server, ""))
+        .unwrap()
+        .flatten();
+    let paths = entries.map(|entry| entry.path());
+    paths
+        .filter(|path| path.to_string_lossy().contains("/db.replaced-"))
+        .collect()
+}
+
+fn assert_replaced(servers: &Servers, server: usize, word: &str) -> PathBuf {
+    let aside = eventually("the store is moved aside", || {
+        replaced_stores(servers, server)
+            .pop()
+            .ok_or_else(|| servers.process(server).tail())
+    });
+    servers.wait_healthy();
+    for any in 0..3 {
+        assert_eq!(servers.kubectl(any, WORD), word, "s{any}");
+    }
+    aside
+}
+
+#[test]
+fn a_server_that_went_back_in_time_joins_again_by_itself() {
+    let mut servers = Servers::new("haimage", &["--disable-agent"]);
+    servers.start(0, &["--cluster-init"]);
+    servers.wait_ready(0);
+    servers.kubectl(0, "create configmap word --from-literal=v=old");
+    let before_the_joins = take_image(&mut servers, 0);
+    servers.join(1, 0);
+    servers.join(2, 0);
+    servers.wait_healthy();
+    put(&servers, 1, "new");
+
+    // The old image knows no other server, so it serves and takes a write until they call.
+    (0..3).for_each(|server| servers.process_mut(server).terminate());
+    roll_back(&servers, 0, &before_the_joins);
+    servers.start(0, &[]);
+    put(&servers, 0, "written-alone");
+    servers.start(1, &[]);
+    servers.start(2, &[]);
+    let aside = assert_replaced(&servers, 0, "new");
+    let event = "get events -A --field-selector reason=WritesLost -o jsonpath={.items[0].type}";
+    servers.wait_for(1, event, "Warning");
+    let lost = std::fs::read_to_string(aside.join("lost-records.jsonl")).unwrap();
+    assert!(lost.contains(r#""v":"written-alone""#), "{lost}");
+
+    // One byte of the WAL of the second server that has a write is damaged, and the first boots last.
+    servers.process_mut(2).terminate();
+    for value in ["first-of-many", "second", "third", "acknowledged"] {
+        put(&servers, 1, value);
+    }
+    (0..2).for_each(|server| servers.process_mut(server).kill());
+    let path = servers.file(1, "db/raft.db-wal");
+    let mut wal = std::fs::read(&path).unwrap();
+    let at = wal
+        .windows(12)
+        .position(|one| one == b"acknowledged")
+        .unwrap();
+    wal[at] ^= 1;
+    std::fs::write(&path, wal).unwrap();
+    servers.start(1, &[]);
+    servers.start(2, &[]);
+    eventually("it says why it does not serve", || {
+        let error = servers.try_kubectl(1, WORD).err().ok_or("it serves")?;
+        error
+            .contains("gone back in time")
+            .then_some(())
+            .ok_or(error)
+    });
+    assert!(servers.try_kubectl(2, WORD).is_err());
+    servers.start(0, &[]);
+    assert_replaced(&servers, 1, "acknowledged");
+    assert_eq!(replaced_stores(&servers, 2), Vec::<PathBuf>::new());
+}
+
+/// A file system of its own, which can be frozen.
+struct LoopMount(PathBuf);
+
+impl LoopMount {
+    fn new(directory: PathBuf, image: &Path) -> Self {
+        std::fs::create_dir_all(&directory).unwrap();
+        std::fs::File::create(image)
+            .unwrap()
+            .set_len(128 << 20)
+            .unwrap();
+        run(Command::new("mkfs.ext4").arg("-q").arg(image));
+        run(Command::new("mount")
+            .args(["-o", "loop"])
+            .arg(image)
+            .arg(&directory));
+        Self(directory)
+    }
+
+    fn freeze(&self, option: &str) -> Result<String, String> {
+        attempt(Command::new("fsfreeze").arg(option).arg(&self.0))
+    }
+}
+
+impl Drop for LoopMount {
+    fn drop(&mut self) {
+        let _ = self.freeze("--unfreeze");
+        let _ = attempt(Command::new("umount").arg("--lazy").arg(&self.0));
+    }
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_leaves_the_controllers_to_another() {
+    let mut servers = Servers::new("hahung", &["--disable-agent"]);
+    let disk = LoopMount::new(servers.file(0, "db"), &servers.directory(0).join("disk"));
+    servers.form();
+    // On a busy machine another one may lead by now.
+    while let leader @ 1.. = servers.leader(0) {
+        servers.process_mut(leader).terminate();
+        servers.start(leader, &[]);
+        servers.wait_healthy();
+    }
+    disk.freeze("--freeze").unwrap();
+    servers.kubectl(1, "create configmap word --from-literal=v=frozen");
+    eventually("another server leads", || {
+        (servers.leader(1) != 0)
+            .then_some(())
+            .ok_or_else(String::new)
+    });
+    servers.kubectl(1, "create deployment after --image=none");
+    servers.wait_for(
+        1,
+        "get replicasets -o jsonpath={.items[0].metadata.labels.app}",
+        "after",
+    );
+    eventually("it names the disk", || {
+        let error = servers.try_kubectl(0, WORD).err().ok_or("it serves")?;
+        error
+            .contains("disk has not completed a write")
+            .then_some(())
+            .ok_or(error)
+    });
+    assert!(servers.try_kubectl(0, "get --raw /readyz").is_err());
+    disk.freeze("--unfreeze").unwrap();
+    servers.wait_healthy();
+    assert_eq!(servers.kubectl(0, WORD), "frozen");
+}

@@ -1,4 +1,4 @@
-//! Real servers on disks that go back in time, flip a bit or hang. `simulation::disks` has the variants.
+//! Real servers on disks that go back in time, flip a bit, hang or are slow. `simulation::disks` has the variants.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -175,4 +175,30 @@ fn a_leader_whose_disk_hangs_leaves_the_controllers_to_another() {
     disk.freeze("--unfreeze").unwrap();
     servers.wait_healthy();
     assert_eq!(servers.kubectl(0, WORD), "frozen");
+}
+
+#[test]
+fn syncs_of_two_seconds_need_no_option() {
+    let mut servers = Servers::new("haslow", &["--disable-agent"]);
+    let (library, flag) = ["slow.so", "slow"]
+        .map(|name| servers.directory(0).with_file_name(name))
+        .into();
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/ha/slow_sync.c");
+    run(Command::new("cc")
+        .args(["-shared", "-fPIC", "-o"])
+        .arg(&library)
+        .arg(source));
+    let variables = [("LD_PRELOAD", &library), ("SLOW_SYNC", &flag)];
+    servers.environment = variables
+        .map(|(name, path)| (name.to_owned(), path.display().to_string()))
+        .into();
+    servers.form();
+    servers.kubectl(0, "create configmap word --from-literal=v=fast");
+    let leader = servers.leader(0);
+    std::fs::write(&flag, "").unwrap();
+    servers.process_mut(leader).kill();
+    let [one, other] = [1, 2].map(|next| (leader + next) % 3);
+    put(&servers, one, "slow");
+    assert_eq!(servers.kubectl(other, WORD), "slow");
+    std::fs::remove_file(flag).unwrap();
 }

@@ -17,6 +17,7 @@ pub struct Servers {
     processes: [Option<Sampan>; MACHINES],
     /// Of every start.
     options: Vec<String>,
+    pub environment: Vec<(String, String)>,
     pub machines: Vec<Namespace>,
     /// Where the test's own clients are.
     pub hub: Namespace,
@@ -36,6 +37,7 @@ impl Servers {
         Self {
             processes: Default::default(),
             options: options.chain([tokens]).collect(),
+            environment: Vec::new(),
             machines,
             hub,
             scratch,
@@ -88,11 +90,12 @@ impl Servers {
             .chain(self.options.clone())
             .chain(given)
             .collect();
-        self.processes[server] = Some(Sampan::start(
+        self.processes[server] = Some(Sampan::start_with(
             "server",
             &directory,
             Some(&self.machines[server]),
             &options,
+            &self.environment,
         ));
     }
 

@@ -311,24 +311,27 @@ fn a_leader_whose_disk_hangs_hands_over_and_stops_serving() {
     });
 }
 
+/// The simulation delays every job, also those without a sync, so `ha::disks` checks the writes.
 #[test]
 fn disks_that_take_two_seconds_elect_a_leader_and_keep_it() {
     let slow = Duration::from_secs(2);
-    for latencies in [[slow; 3], [slow, slow, FAST_DISK]] {
+    for latencies in [[slow, slow], [slow, FAST_DISK], [FAST_DISK, slow]] {
         scenario(async |world| {
             world.form(FAST_DISK).await;
-            for (machine, latency) in latencies.into_iter().enumerate() {
-                world.boot(machine).unwrap().latency.send_replace(latency);
+            let boots = [1, 2].map(|machine| world.boot(machine).unwrap());
+            for (boot, latency) in boots.iter().zip(latencies) {
+                boot.latency.send_replace(latency);
             }
             cut(world, [0]);
             world.until("a leader", || world.leader().is_some()).await;
-            let store = &world.boot(1).unwrap().store;
-            let term = store.leader();
-            for number in 0..30 {
-                acknowledged(world, 2, &number.to_string()).await;
-                assert_eq!(barrier(world, 1).await, Ok(()));
+            let term = boots[0].store.leader();
+            for number in 0..10 {
+                create(world, 2, &number.to_string()).await;
             }
-            assert_eq!(store.leader(), term);
+            assert_eq!(boots[0].store.leader(), term);
+            for boot in boots {
+                boot.latency.send_replace(FAST_DISK);
+            }
             start(world, [0]).await;
             assert_eq!(finish(world).await, Violations::default());
         });

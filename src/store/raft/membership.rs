@@ -253,7 +253,7 @@ impl Node {
                 .await;
             // Two disks that vote under one id could each forget what the other has promised.
             if report.is_ok_and(|report| report.process != announcement.process) {
-                let reason = "its data directory is a copy of a running server's. Move <data-dir>/server aside, and join again";
+                let reason = "its data directory is a copy of a running server's. Move the data directory aside, and join with an empty one";
                 return Ok(Verdict {
                     refusal: Some(reason.to_owned()),
                     ..Verdict::default()

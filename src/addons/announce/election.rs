@@ -135,7 +135,8 @@ impl Election {
                     misses: 0,
                 };
                 self.online_probes = 0;
-                was_holding.then_some(Action::Concede(other))
+                // A winner with a higher MAC address would take the message for a reason to yield.
+                (was_holding && other < self.own).then_some(Action::Concede(other))
             }
         }
     }

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use sampan_client::client::target_of;
 use sampan_client::nodes::annotation;
-use sampan_client::{Client, DeleteOptions, Error, ListParams, Reconciler};
+use sampan_client::{Client, DeleteOptions, Error, ListParams};
 use serde_json::json;
 
-const NAME: &str = "sampan";
+pub(crate) const NAME: &str = "sampan";
 const CONTROLLER: &str = "sampan.io/ingress";
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
-/// What Ingresses written for k3s name.
-const K3S_CLASS: &str = "traefik";
+pub(crate) const ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 fn is_ours(class: &IngressClass) -> bool {
     let spec = class.spec.as_ref();
@@ -42,7 +41,7 @@ pub async fn ensure(client: &Client) -> Result<(), Error> {
 }
 
 /// A default class that nothing serves would capture the Ingresses meant for our replacement.
-pub async fn remove(client: &Client) -> Result<(), Error> {
+pub(crate) async fn remove(client: &Client) -> Result<(), Error> {
     match client.get::<IngressClass>(None, NAME).await {
         Ok(class) if is_ours(&class) => {
             let options = DeleteOptions::default();
@@ -53,28 +52,65 @@ pub async fn remove(client: &Client) -> Result<(), Error> {
     }
 }
 
-pub(crate) fn is_served(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
-    let spec = ingress.spec.as_ref();
-    let named = annotation(&ingress.metadata, "kubernetes.io/ingress.class")
-        .or_else(|| spec?.ingress_class_name.as_deref());
-    let Some(name) = named else {
-        let mut defaults = classes.iter().filter(|one| is_default(one)).peekable();
-        return defaults.peek().is_some() && defaults.all(|one| is_ours(one));
-    };
-    let mut classes = classes.iter();
-    match classes.find(|one| one.metadata.name.as_deref() == Some(name)) {
-        Some(class) => is_ours(class),
-        None => name == NAME || name == K3S_CLASS,
-    }
+/// Whose defaults and annotations an Ingress was written for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    Own,
+    Traefik,
+    Nginx,
 }
 
-/// The Ingresses that we serve, oldest first: of two that claim the same, the older one keeps it.
-pub(crate) async fn served(api: &Reconciler) -> Vec<Arc<Ingress>> {
-    let mut all = api.follow::<Ingress>(|_| true).await.list(None);
-    if !all.is_empty() {
-        let classes = api.follow::<IngressClass>(|_| true).await.list(None);
-        all.retain(|ingress| is_served(ingress, &classes));
-        all.sort_by_key(|ingress| ingress.metadata.creation_timestamp.clone());
+/// The classes that we stand in for, and the start of their real controllers' names.
+const STAND_INS: [(Dialect, &str, &str); 2] = [
+    (Dialect::Traefik, "traefik", "traefik.io/"),
+    (Dialect::Nginx, "nginx", "k8s.io/ingress-nginx"),
+];
+
+pub(crate) fn name_of(ingress: &Ingress) -> Option<&str> {
+    annotation(&ingress.metadata, ANNOTATION)
+        .or_else(|| ingress.spec.as_ref()?.ingress_class_name.as_deref())
+}
+
+pub(crate) struct Classes(pub(crate) Vec<Arc<IngressClass>>);
+
+impl Classes {
+    pub(crate) fn get(&self, name: &str) -> Option<&IngressClass> {
+        let found = self
+            .0
+            .iter()
+            .find(|one| one.metadata.name.as_deref() == Some(name));
+        found.map(Arc::as_ref)
     }
-    all
+
+    /// Whether the real controller of a dialect has an IngressClass, under any name.
+    pub(crate) fn is_installed(&self, dialect: Dialect) -> bool {
+        let mut controllers = self
+            .0
+            .iter()
+            .filter_map(|one| one.spec.as_ref()?.controller.as_deref());
+        controllers.any(|name| {
+            STAND_INS
+                .iter()
+                .any(|(one, _, real)| *one == dialect && name.starts_with(real))
+        })
+    }
+
+    /// `None` if the class is not ours.
+    pub(crate) fn dialect(&self, name: Option<&str>) -> Option<Dialect> {
+        let Some(name) = name else {
+            let mut defaults = self.0.iter().filter(|one| is_default(one)).peekable();
+            return (defaults.peek().is_some() && defaults.all(|one| is_ours(one)))
+                .then_some(Dialect::Own);
+        };
+        let stand_in = STAND_INS.iter().find(|(_, class, _)| *class == name);
+        let stand_in = stand_in.map(|(dialect, ..)| *dialect);
+        match self.get(name) {
+            Some(class) if !is_ours(class) => None,
+            // A class that the user has given to us keeps our defaults, and does not get ingress-nginx's limits.
+            Some(_) if name.contains("traefik") => Some(Dialect::Traefik),
+            Some(_) => Some(Dialect::Own),
+            None if name == NAME => Some(Dialect::Own),
+            None => stand_in.filter(|dialect| !self.is_installed(*dialect)),
+        }
+    }
 }

@@ -1,110 +1,151 @@
-//! The cluster's side: grants the nodes the Secrets that Ingresses name, and writes the Ingresses' addresses.
+//! The cluster's side: grants the nodes their Secrets, keeps the pool address, and writes the Ingresses' status.
 
-use std::collections::BTreeMap;
+mod grants;
+mod hand_over;
+mod pool;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::Ingress;
-use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
-use sampan_client::{
-    Client, DeleteOptions, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Resource,
-    nodes,
-};
+use sampan_client::{Client, Error, ObjectKey, Patch, Reconcile, Reconciler, Recorder, nodes};
 use sampan_util::Shutdown;
 use serde_json::{Value, json};
 
-use crate::{NODE_USER, PORTS_ANNOTATION, class, secrets};
+use crate::class::{Classes, Dialect};
+use crate::compile::{Compiled, Retained, compile};
+use crate::events::Events;
+use crate::metrics::Metrics;
+use crate::objects::Kind;
+use crate::watches::{Loaded, Watches};
+use crate::{PORTS_ANNOTATION, class, traefik};
 
-const RBAC: &str = "rbac.authorization.k8s.io";
+const REFUSED: [Kind; 2] = [Kind::IngressRouteTcp, Kind::IngressRouteUdp];
 
-pub async fn run(client: Client, stop: Shutdown) {
+/// `has_pool` is whether LoadBalancer Services get addresses of their own.
+pub async fn run(client: Client, has_pool: bool, stop: Shutdown) {
+    let mut controller = Controller {
+        events: Events::new(Recorder::new(client.clone(), "ingress", "")),
+        watches: Watches::new(stop.clone()),
+        retained: Retained::default(),
+        served: BTreeSet::new(),
+        has_pool,
+    };
     let api = Reconciler::new(client.with_field_manager("sampan-ingress"), stop);
-    api.run("ingress-controller", &mut Controller).await;
+    api.run("ingress-controller", &mut controller).await;
 }
 
-/// Removes our class and the nodes' access to Secrets.
+/// Makes way for another controller. Our class goes last: while it is there, the next start tries again.
 pub async fn clean_up(client: &Client) -> Result<(), Error> {
-    let ours = ListParams::fields(format!("metadata.name={NODE_USER}"));
-    for role in client.list::<Role>(None, &ours).await? {
-        revoke(client, &ObjectKey::of(&role.metadata).namespace).await?;
-    }
-    class::remove(client).await
+    grants::revoke_all(client).await?;
+    hand_over::release_ingresses(client).await?;
+    pool::remove(client).await?;
+    class::remove(client).await?;
+    traefik::definitions::remove_unused(client).await
 }
 
-struct Controller;
+struct Controller {
+    events: Events,
+    watches: Watches,
+    retained: Retained,
+    /// The Ingresses whose status is ours.
+    served: BTreeSet<ObjectKey>,
+    has_pool: bool,
+}
 
 impl Reconcile for Controller {
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
-        let ingresses = class::served(api).await;
-        let granted = grant_secrets(&ingresses, api).await;
-        write_addresses(&ingresses, api).await.and(granted)
-    }
-}
-
-/// A failure in one namespace, such as one that is terminating, does not hold up the others.
-async fn grant_secrets(ingresses: &[Arc<Ingress>], api: &Reconciler) -> Result<(), Error> {
-    let mut wanted = BTreeMap::<String, Vec<String>>::new();
-    for key in secrets::named_by(ingresses) {
-        wanted.entry(key.namespace).or_default().push(key.name);
-    }
-    let roles = secrets::grants::<Role>(api).await;
-    let mut result = Ok(());
-    for role in roles.list(None) {
-        let namespace = ObjectKey::of(&role.metadata).namespace;
-        if !wanted.contains_key(&namespace) {
-            result = result.and(revoke(&api.client, &namespace).await);
+        self.refuse_streams(api).await;
+        let snapshot = match self.watches.load(api).await {
+            Loaded::Waiting => return Ok(()),
+            Loaded::NoRoutes => return grants::update(BTreeSet::new(), api).await,
+            Loaded::Ready(snapshot) => snapshot,
+        };
+        let Compiled {
+            retained,
+            served,
+            mut secrets,
+            address,
+            ..
+        } = compile(&*snapshot, &self.retained, &Metrics::default());
+        self.retained = retained;
+        secrets.retain(|_| !served.is_empty());
+        let granted = grants::update(secrets, api).await;
+        let all = api.follow::<Node>(|_| true).await.list(None);
+        let listens = |node: &Node| {
+            nodes::annotation(&node.metadata, PORTS_ANNOTATION)
+                .is_some_and(|ports| !ports.is_empty())
+        };
+        let serving = Vec::from_iter(
+            all.iter()
+                .filter(|node| nodes::is_ready(node) && listens(node))
+                .cloned(),
+        );
+        let wish = pool::Wish {
+            is_possible: self.has_pool,
+            is_needed: !served.is_empty(),
+            address,
+        };
+        let pooled = pool::update(&wish, &serving, &snapshot.services, api).await;
+        let addresses = pooled
+            .as_ref()
+            .ok()
+            .filter(|all| !all.is_empty() && !serving.is_empty());
+        let addresses = addresses.cloned().unwrap_or_else(|| addresses_of(&serving));
+        let ours = [
+            addresses_of(&all),
+            pooled.as_ref().cloned().unwrap_or_default(),
+        ]
+        .concat();
+        let served = served
+            .into_iter()
+            .filter(|source| source.kind == "Ingress")
+            .map(|source| source.key);
+        let before = std::mem::replace(&mut self.served, served.collect());
+        let mut result = granted.and(pooled.map(drop));
+        for ingress in &snapshot.ingresses {
+            let key = ObjectKey::of(&ingress.metadata);
+            let wanted = match self.served.contains(&key) {
+                true => &addresses[..],
+                false if before.contains(&key) => &[],
+                false => continue,
+            };
+            result = result.and(write_addresses(&api.client, ingress, wanted, &ours).await);
         }
+        result
     }
-    for (namespace, names) in &wanted {
-        let is_bound = secrets::grants::<RoleBinding>(api)
-            .await
-            .get(Some(namespace), NODE_USER)
-            .is_some();
-        let role = roles.get(Some(namespace), NODE_USER);
-        if !is_bound || role.is_none_or(|role| secrets::granted_by(&role) != *names) {
-            result = result.and(grant(&api.client, namespace, names).await);
+}
+
+impl Controller {
+    async fn refuse_streams(&mut self, api: &Reconciler) {
+        let mut refused = Vec::new();
+        for kind in REFUSED {
+            let message = format!(
+                "{} is not supported and is not served; expose the port with a Service of type LoadBalancer",
+                kind.name()
+            );
+            let objects = self.watches.list(kind, api).unwrap_or_default();
+            refused.extend(
+                objects
+                    .iter()
+                    .map(|object| (kind.source(object), "InvalidSpec", message.clone())),
+            );
         }
+        if !refused.is_empty()
+            && Classes(api.follow(|_| true).await.list(None)).is_installed(Dialect::Traefik)
+        {
+            refused.clear();
+        }
+        self.events.update(&[], refused);
     }
-    result
 }
 
-/// The binding comes first: nodes start to watch a Secret when they see it in the Role.
-async fn grant(client: &Client, namespace: &str, names: &[String]) -> Result<(), Error> {
-    let binding = json!({
-        "roleRef": {"apiGroup": RBAC, "kind": "Role", "name": NODE_USER},
-        "subjects": [{"apiGroup": RBAC, "kind": "User", "name": NODE_USER}],
-    });
-    apply::<RoleBinding>(client, namespace, binding).await?;
-    let rule = json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": names, "verbs": ["list", "watch"]});
-    apply::<Role>(client, namespace, json!({"rules": [rule]})).await
-}
-
-async fn apply<K: Resource>(
-    client: &Client,
-    namespace: &str,
-    mut object: Value,
-) -> Result<(), Error> {
-    object["apiVersion"] = K::API_VERSION.into();
-    object["kind"] = K::KIND.into();
-    object["metadata"] = json!({"name": NODE_USER, "namespace": namespace});
-    client
-        .patch::<K>(Some(namespace), NODE_USER, &Patch::Apply(object))
-        .await
-        .map(drop)
-}
-
-async fn revoke(client: &Client, namespace: &str) -> Result<(), Error> {
-    let options = DeleteOptions::default();
-    unless_gone(
-        client
-            .delete::<RoleBinding>(Some(namespace), NODE_USER, &options)
-            .await,
-    )?;
-    unless_gone(
-        client
-            .delete::<Role>(Some(namespace), NODE_USER, &options)
-            .await,
-    )
+fn addresses_of(all: &[Arc<Node>]) -> Vec<String> {
+    all.iter()
+        .flat_map(|node| nodes::addresses(node))
+        .map(|ip| ip.to_string())
+        .collect()
 }
 
 fn unless_gone<T>(result: Result<T, Error>) -> Result<(), Error> {
@@ -114,45 +155,32 @@ fn unless_gone<T>(result: Result<T, Error>) -> Result<(), Error> {
     }
 }
 
-async fn write_addresses(ingresses: &[Arc<Ingress>], api: &Reconciler) -> Result<(), Error> {
-    if ingresses.is_empty() {
+/// `ours` are all addresses that we may have written.
+async fn write_addresses(
+    client: &Client,
+    ingress: &Ingress,
+    wanted: &[String],
+    ours: &[String],
+) -> Result<(), Error> {
+    let balancers = ingress
+        .status
+        .iter()
+        .flat_map(|status| &status.load_balancer);
+    let entries = balancers.flat_map(|one| one.ingress.iter().flatten());
+    let current: Vec<String> = entries
+        .map(|one| one.ip.clone().unwrap_or_default())
+        .collect();
+    // Where we do not serve, any other address is that of a controller that does.
+    let is_foreign = wanted.is_empty() && current.iter().any(|ip| !ours.contains(ip));
+    if current == wanted || is_foreign {
         return Ok(());
     }
-    let all = api.follow::<Node>(|_| true).await.list(None);
-    let listens = |node: &Node| {
-        nodes::annotation(&node.metadata, PORTS_ANNOTATION).is_some_and(|ports| !ports.is_empty())
-    };
-    let addresses = |serving_only: bool| -> Vec<String> {
-        let chosen = all
-            .iter()
-            .filter(|node| !serving_only || (nodes::is_ready(node) && listens(node)));
-        chosen
-            .flat_map(|node| nodes::addresses(node))
-            .map(|ip| ip.to_string())
-            .collect()
-    };
-    let (serving, of_nodes) = (addresses(true), addresses(false));
-    let entries: Vec<Value> = serving.iter().map(|ip| json!({"ip": ip})).collect();
+    let entries: Vec<Value> = wanted.iter().map(|ip| json!({"ip": ip})).collect();
     let patch = Patch::Merge(json!({"status": {"loadBalancer": {"ingress": entries}}}));
-    let mut result = Ok(());
-    for ingress in ingresses {
-        let balancers = ingress
-            .status
-            .iter()
-            .flat_map(|status| &status.load_balancer);
-        let entries = balancers.flat_map(|one| one.ingress.iter().flatten());
-        let current: Vec<String> = entries
-            .map(|one| one.ip.clone().unwrap_or_default())
-            .collect();
-        // While we serve nowhere, an address that is no node's is that of a controller that does.
-        let is_foreign = serving.is_empty() && current.iter().any(|ip| !of_nodes.contains(ip));
-        if current != serving && !is_foreign {
-            let key = ObjectKey::of(&ingress.metadata);
-            let written = api
-                .client
-                .patch_status::<Ingress>(key.namespace(), &key.name, &patch);
-            result = result.and(unless_gone(written.await));
-        }
-    }
-    result
+    let key = ObjectKey::of(&ingress.metadata);
+    unless_gone(
+        client
+            .patch_status::<Ingress>(key.namespace(), &key.name, &patch)
+            .await,
+    )
 }

@@ -1,29 +1,54 @@
 //! The Ingress controller and its reverse proxy.
 //!
-//! [`node`] runs on every node: it compiles Ingresses into a routing table and serves ports 80 and 443. [`controller`] runs
-//! once in the cluster: it writes the Ingresses' status and grants the nodes exactly the Secrets that Ingresses name.
+//! `compile` turns the objects of every source (`sources`, `traefik`) into one table of `routes`, each with a chain of
+//! `filters` and its backends, and into [`Finding`]s. It is pure, and three callers share it:
 //!
-//! A request passes `listener` → `forward` (`routes`, `auth`, `headers`) → `upstream`.
+//! - [`node`] runs on every node: it hands the table to the `proxy` and records the findings as events;
+//! - [`controller`] runs once in the cluster: it writes status, and grants the nodes the Secrets that the compiler asks for;
+//! - `sampan why` calls [`check`].
+//!
+//! | to add | one file | one entry |
+//! |---|---|---|
+//! | a filter | `filters/NAME.rs` | `FILTERS` in `filters.rs` |
+//! | a source of routes | `sources/NAME.rs` | `SOURCES` in `compile.rs`; its resources in [`Kind`] |
 
-mod annotations;
-mod auth;
-mod body;
+mod backends;
+mod certificates;
 pub mod class;
 mod compile;
 pub mod controller;
-mod forward;
-mod headers;
-mod listener;
+mod events;
+mod fields;
+mod filters;
+mod htpasswd;
+mod matcher;
 pub mod metrics;
 pub mod node;
+mod objects;
+mod path;
+mod pattern;
+mod ports;
+mod problem;
+mod proxy;
+mod ranges;
 mod routes;
 mod secrets;
+mod settings;
+mod sources;
 #[cfg(test)]
 mod tests;
 mod tls;
-mod upstream;
+mod traefik;
+mod watches;
+mod wire;
 
-/// On a Node: the ports that its proxy listens on, separated by commas. Absent while there is no Ingress to serve.
+pub use compile::check;
+pub use objects::{Custom, Kind, Objects};
+pub use problem::{Finding, Problem, Source};
+pub use settings::{NAME as SETTINGS_NAME, NAMESPACE as SETTINGS_NAMESPACE};
+pub use traefik::definitions::ensure as ensure_definitions;
+
+/// On a Node: the ports that its proxy listens on, separated by commas. Absent while there is no route to serve.
 pub const PORTS_ANNOTATION: &str = "sampan.io/ingress-ports";
 /// The user of the nodes' proxies, and the name of the Roles and RoleBindings that let it read Secrets.
 pub const NODE_USER: &str = "sampan:agent:ingress";

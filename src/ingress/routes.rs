@@ -1,153 +1,200 @@
-//! The routing table, and which route a request takes.
+//! The route model that every source compiles to, and which route a request takes.
 
-use std::borrow::Cow;
-use std::collections::HashMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use rustls::sign::CertifiedKey;
-use sampan_client::ObjectKey;
-
-use crate::annotations::Options;
-use crate::auth::Users;
+use crate::certificates::Certificates;
+use crate::filters::Chain;
+use crate::matcher::Matcher;
 use crate::metrics::IngressMetrics;
-use crate::upstream::Backend;
+use crate::problem::Source;
+use crate::proxy::call::{Call, TrustedProxies};
+use crate::proxy::upstream::Backends;
 
-const ACME_CHALLENGES: &[u8] = b"/.well-known/acme-challenge/";
-
-/// What the routes of one Ingress share.
-pub(crate) struct Policy {
-    pub(crate) ingress: ObjectKey,
-    pub(crate) options: Options,
-    pub(crate) access: Access,
-    pub(crate) metrics: Arc<IngressMetrics>,
-}
-
-pub(crate) enum Access {
-    Open,
-    Basic(Arc<Users>),
-    /// The Ingress is broken in a way that could expose its backends.
-    Closed,
-}
-
-/// In the order of precedence among equally long paths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum PathType {
-    Exact,
-    /// By path elements.
-    Prefix,
-    /// `ImplementationSpecific`: by characters.
-    StringPrefix,
-    /// The default backend, for what no path matches.
-    Default,
+pub(crate) struct Listener {
+    pub(crate) port: u16,
+    pub(crate) is_tls: bool,
 }
 
+impl Listener {
+    pub(crate) const HTTP: Self = Self {
+        port: 80,
+        is_tls: false,
+    };
+    pub(crate) const HTTPS: Self = Self {
+        port: 443,
+        is_tls: true,
+    };
+    pub(crate) const STANDARD: [Self; 2] = [Self::HTTP, Self::HTTPS];
+}
+
+/// What the routes of one object share.
+pub(crate) struct Origin {
+    pub(crate) source: Source,
+    pub(crate) metrics: Arc<IngressMetrics>,
+    pub(crate) access_log: bool,
+}
+
+/// The larger wins. The fields count in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Precedence {
+    pub(crate) tier: Tier,
+    /// On Traefik's scale: by default the length of the rule.
+    pub(crate) priority: i64,
+    pub(crate) tie_break: u8,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tier {
+    DefaultBackend,
+    /// Answers only what no other route takes.
+    Fallback,
+    Ordinary,
+    /// Applies to a whole listener.
+    Listener,
+    /// A CA fetches its HTTP-01 challenge without credentials, and before there is a certificate to redirect to.
+    Challenge,
+}
+
+impl Precedence {
+    pub(crate) const fn of(tier: Tier, priority: i64) -> Self {
+        Self {
+            tier,
+            priority,
+            tie_break: 1,
+        }
+    }
+}
+
+#[derive(Clone)]
 pub(crate) struct Route {
-    pub(crate) path: Vec<u8>,
-    pub(crate) kind: PathType,
-    pub(crate) backend: Arc<Backend>,
-    pub(crate) policy: Arc<Policy>,
+    pub(crate) origin: Arc<Origin>,
+    pub(crate) matcher: Arc<Matcher>,
+    /// Equal for routes of one host that claim the same requests.
+    pub(crate) claim: String,
+    /// Losing the claim to an older route is worth no Warning.
+    pub(crate) may_lose: bool,
+    pub(crate) precedence: Precedence,
+    /// As in Ingresses: whatever the priorities, it yields to such a route of a more specific host.
+    pub(crate) is_host_first: bool,
+    pub(crate) filters: Chain,
+    pub(crate) backends: Arc<Backends>,
 }
 
 impl Route {
-    fn matches(&self, path: &[u8]) -> bool {
-        let rest = path.strip_prefix(self.path.as_slice());
-        rest.is_some_and(|rest| match self.kind {
-            PathType::Exact => rest.is_empty(),
-            PathType::Prefix => rest.first().is_none_or(|byte| *byte == b'/'),
-            PathType::StringPrefix => true,
-            PathType::Default => false,
-        })
+    /// Takes every request of its hosts, and has neither filters nor backends.
+    pub(crate) fn new(origin: &Arc<Origin>, precedence: Precedence) -> Self {
+        Self {
+            origin: Arc::clone(origin),
+            matcher: Arc::new(Matcher::EVERYTHING),
+            claim: String::new(),
+            may_lose: false,
+            precedence,
+            is_host_first: false,
+            filters: Chain::new(),
+            backends: Arc::default(),
+        }
     }
 
-    /// A CA fetches its HTTP-01 challenge without credentials, and before there is a certificate to redirect to.
-    pub(crate) fn is_acme_challenge(&self) -> bool {
-        self.path.starts_with(ACME_CHALLENGES)
+    /// `self` is of a less specific host than `other`.
+    fn beats(&self, other: &Self) -> bool {
+        let is_by_host = self.is_host_first
+            && other.is_host_first
+            && self.precedence.tier == other.precedence.tier;
+        !is_by_host && self.precedence > other.precedence
     }
 }
 
 /// Values by the host of a rule: a name, a wildcard, or empty for any host.
-pub(crate) struct ByHost<T>(HashMap<String, T>);
+pub(crate) struct ByHost<T> {
+    names: HashMap<String, T>,
+    /// By what follows the star.
+    wildcards: HashMap<String, T>,
+    pub(crate) any: Option<T>,
+}
 
 impl<T> Default for ByHost<T> {
     fn default() -> Self {
-        Self(HashMap::new())
+        Self {
+            names: HashMap::new(),
+            wildcards: HashMap::new(),
+            any: None,
+        }
     }
 }
 
 impl<T> ByHost<T> {
-    pub(crate) fn entry(&mut self, host: &str) -> std::collections::hash_map::Entry<'_, String, T> {
-        // Without its star a wildcard is what follows the first label of a name.
-        self.0.entry(host.trim_start_matches('*').to_owned())
+    pub(crate) fn get_or_insert_with(&mut self, host: &str, create: impl FnOnce() -> T) -> &mut T {
+        match host.strip_prefix('*') {
+            Some(rest) => self.wildcards.entry(rest.to_owned()).or_insert_with(create),
+            None if host.is_empty() => self.any.get_or_insert_with(create),
+            None => self.names.entry(host.to_owned()).or_insert_with(create),
+        }
     }
 
-    /// What applies to a host, most specific first.
-    pub(crate) fn matching(&self, host: &str) -> impl Iterator<Item = &T> + Clone {
-        let wildcard = host.find('.').map(|dot| &host[dot..]);
-        let keys = [Some(host), wildcard, Some("")].into_iter().flatten();
-        keys.filter_map(|key| self.0.get(key))
+    /// What applies to this host and not to all, the more specific first.
+    pub(crate) fn specific(&self, host: &str) -> impl Iterator<Item = &T> + use<'_, T> {
+        let dot = host.bytes().position(|byte| byte == b'.');
+        let wildcard = dot.and_then(|dot| self.wildcards.get(&host[dot..]));
+        self.names.get(host).into_iter().chain(wildcard)
     }
 }
 
 #[derive(Default)]
 pub(crate) struct Table {
-    routes: ByHost<Vec<Route>>,
-    pub(crate) certificates: ByHost<Arc<CertifiedKey>>,
+    /// Each list is in the order of precedence.
+    routes: BTreeMap<Listener, ByHost<Vec<Arc<Route>>>>,
+    pub(crate) certificates: Certificates,
+    pub(crate) trusted: TrustedProxies,
 }
 
 impl Table {
-    /// Fails with the Ingress that has this host and path already.
-    pub(crate) fn add(&mut self, host: &str, route: Route) -> Result<(), ObjectKey> {
-        let routes = self.routes.entry(host).or_default();
-        let rank = |route: &Route| (std::cmp::Reverse(route.path.len()), route.kind);
-        let found = routes
-            .binary_search_by(|other| (rank(other), &other.path).cmp(&(rank(&route), &route.path)));
-        match found {
-            Ok(index) => Err(routes[index].policy.ingress.clone()),
-            Err(index) => {
-                routes.insert(index, route);
-                Ok(())
-            }
+    /// The standard ports are served even if no route uses them.
+    pub(crate) fn listeners(&self) -> impl Iterator<Item = Listener> {
+        let others = self
+            .routes
+            .keys()
+            .filter(|one| !Listener::STANDARD.contains(one));
+        Listener::STANDARD.into_iter().chain(others.copied())
+    }
+
+    /// Fails with the source of a route that has the same claim already.
+    pub(crate) fn add(
+        &mut self,
+        listener: Listener,
+        host: &str,
+        route: &Arc<Route>,
+    ) -> Result<(), Source> {
+        let routes = self
+            .routes
+            .entry(listener)
+            .or_default()
+            .get_or_insert_with(host, Vec::new);
+        let end =
+            routes.partition_point(|other| Reverse(other.precedence) <= Reverse(route.precedence));
+        let equals = routes[..end].iter().rev();
+        let mut equals = equals.take_while(|other| other.precedence == route.precedence);
+        if let Some(holder) = equals.find(|other| other.claim == route.claim) {
+            return Err(holder.origin.source.clone());
         }
+        routes.insert(end, Arc::clone(route));
+        Ok(())
     }
 
-    /// `host` is in lower case and without a port; `path` comes from [`normalize`].
-    pub(crate) fn find(&self, host: &str, path: &[u8]) -> Option<&Route> {
-        let mut routes = self.routes.matching(host).flatten();
-        let by_path = routes.clone().find(|route| route.matches(path));
-        by_path.or_else(|| routes.find(|route| route.kind == PathType::Default))
-    }
-}
-
-/// The path as a backend will read it: percent-decoded, without `;` parameters, with repeated slashes merged. Otherwise
-/// `//admin` would miss the route that protects `/admin`. `None` if it has `.` or `..` elements, which backends resolve in different ways.
-pub(crate) fn normalize(path: &str) -> Option<Cow<'_, [u8]>> {
-    let mut path: Cow<'_, [u8]> = percent_encoding::percent_decode_str(path).into();
-    if path.contains(&b';') {
-        let mut is_parameter = false;
-        path.to_mut().retain(|byte| {
-            is_parameter = *byte == b';' || (is_parameter && *byte != b'/');
-            !is_parameter
-        });
-    }
-    if path.windows(2).any(|pair| pair == b"//") {
-        path.to_mut()
-            .dedup_by(|one, other| *one == b'/' && *other == b'/');
-    }
-    let is_dots = |element: &[u8]| matches!(element, b"." | b"..");
-    let climbs = path.split(|byte| matches!(byte, b'/' | b'\\')).any(is_dots);
-    (!climbs).then_some(path)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn path_parameters_hide_no_element() {
-        assert_eq!(
-            normalize("/;a/admin;x=1/y").as_deref(),
-            Some(&b"/admin/y"[..])
-        );
-        assert_eq!(normalize("/open/..;/admin"), None);
+    /// `path` comes from [`crate::path::normalize`].
+    pub(crate) fn find(&self, call: &Call<'_>, path: &[u8]) -> Option<&Arc<Route>> {
+        let hosts = self.routes.get(&call.peer.listener)?;
+        let mut best: Option<&Arc<Route>> = None;
+        for routes in hosts.specific(&call.host).chain(&hosts.any) {
+            let mut better = routes
+                .iter()
+                .filter(|route| best.is_none_or(|best| route.beats(best)));
+            best = better
+                .find(|route| route.matcher.matches(call, path))
+                .or(best);
+        }
+        best
     }
 }

@@ -1,43 +1,18 @@
-//! The Secrets that Ingresses name. A node watches each by name, once the controller has granted it.
+//! The Secrets that routes name. A node watches each by name, once the controller has granted it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Secret;
-use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::api::rbac::v1::Role;
 use sampan_client::{Informers, ListParams, Lister, ObjectKey, Reconciler, Resource};
 use sampan_util::Shutdown;
 
 use crate::NODE_USER;
-use crate::annotations::{Options, is_name};
 
-/// How long a new table waits for a Secret that is loading, before other Ingresses' changes go ahead without it.
+/// How long a new table waits for a Secret that is loading, before other routes' changes go ahead without it.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
-
-pub(crate) fn named_by(ingresses: &[Arc<Ingress>]) -> BTreeSet<ObjectKey> {
-    let mut all = BTreeSet::new();
-    for ingress in ingresses {
-        let entries = ingress
-            .spec
-            .iter()
-            .flat_map(|spec| spec.tls.iter().flatten());
-        let auth = Options::of(&ingress.metadata)
-            .ok()
-            .and_then(|options| options.auth_secret);
-        let names = entries
-            .filter_map(|entry| entry.secret_name.clone())
-            .chain(auth);
-        let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
-        all.extend(
-            names
-                .filter(|name| is_name(name))
-                .map(|name| ObjectKey::new(namespace, name)),
-        );
-    }
-    all
-}
 
 /// The Roles or RoleBindings that hold the grants, one in each namespace that needs it.
 pub(crate) async fn grants<K: Resource>(api: &Reconciler) -> Lister<K> {
@@ -51,16 +26,17 @@ pub(crate) fn granted_by(role: &Role) -> Vec<&str> {
     names.map(String::as_str).collect()
 }
 
-#[derive(Default)]
+#[derive(Default, Clone)]
 pub(crate) struct Secrets(BTreeMap<ObjectKey, (Lister<Secret>, Shutdown)>);
 
 impl Secrets {
+    /// Returns whether it has begun to watch another.
     pub(crate) async fn update(
         &mut self,
         wanted: &BTreeSet<ObjectKey>,
         api: &Reconciler,
         stop: &Shutdown,
-    ) {
+    ) -> bool {
         for (_, (_, watching)) in self.0.extract_if(.., |key, _| !wanted.contains(key)) {
             watching.trigger();
         }
@@ -81,12 +57,14 @@ impl Secrets {
                 loading.push(async move { informers.synced().await });
             }
         }
+        let has_begun = !loading.is_empty();
         let loaded = futures_util::future::join_all(loading);
         drop(tokio::time::timeout(LOAD_TIMEOUT, loaded).await);
         if self.0.values().any(|(lister, _)| !lister.is_synced()) {
             // A list that turns out empty calls no handler.
             api.again_after(LOAD_TIMEOUT);
         }
+        has_begun
     }
 
     /// The outer `None` means that the Secret has not been loaded.

@@ -11,21 +11,32 @@ use sampan_kubelet::server::metrics::Text;
 use sampan_network::plan::ingress_address;
 
 use super::addon::{self, EVENTS};
-use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role, network};
+use super::{
+    Cleanup, Component, Context, Disable, Grant, Host as _, Identity, Instance, Role, network,
+};
 use crate::agent::NodeHost;
 
 const INGRESSES: &str = "list,watch networking.k8s.io ingresses,ingressclasses";
+const SERVICES: &str = "list,watch - services";
+const DEFINITIONS: &str = "list,watch apiextensions.k8s.io customresourcedefinitions";
+const TRAEFIK: &str = "list,watch traefik.io ingressroutes,ingressroutetcps,ingressrouteudps,middlewares,serverstransports,tlsoptions,tlsstores,traefikservices";
+const SETTINGS: &str = "list,watch - configmaps sampan-ingress";
+const CHART: &str = "list,watch helm.cattle.io helmchartconfigs traefik";
 
 pub(super) const COMPONENT: Component = Component {
     name: "ingress",
     role: Role::EveryNode(|context| Box::pin(start(context))),
-    // The controller adds the Secrets that Ingresses name, in Roles of this user's name.
+    // The controller adds the Secrets that routes name, in Roles of this user's name.
     identity: Identity::Own(&[Grant {
         namespace: None,
         rules: &[
             INGRESSES,
             EVENTS,
-            "list,watch - services",
+            SERVICES,
+            DEFINITIONS,
+            TRAEFIK,
+            SETTINGS,
+            CHART,
             "list,watch discovery.k8s.io endpointslices",
             "list,watch rbac.authorization.k8s.io roles sampan:agent:ingress",
         ],
@@ -37,21 +48,34 @@ pub(super) const COMPONENT: Component = Component {
         }),
     },
     bootstrap: Some(|client, _| {
-        Box::pin(addon::optional(
-            "the sampan IngressClass",
-            class::ensure(client),
-        ))
+        Box::pin(async {
+            addon::optional("the sampan IngressClass", class::ensure(client)).await?;
+            addon::optional("Traefik's CRDs", sampan_ingress::ensure_definitions(client)).await
+        })
     }),
     health: None,
 };
 
 pub(super) const CONTROLLER: Component = Component {
     name: "ingress-controller",
-    role: Role::Leader(|context| Box::pin(addon::start(context, controller::run))),
+    role: Role::Leader(|context| {
+        let has_pool = !context.host.settings.lb_pool.is_empty();
+        Box::pin(addon::start(context, move |client, stop| {
+            controller::run(client, has_pool, stop)
+        }))
+    }),
     identity: Identity::Own(&[Grant {
         namespace: None,
         rules: &[
             INGRESSES,
+            EVENTS,
+            SERVICES,
+            DEFINITIONS,
+            TRAEFIK,
+            SETTINGS,
+            CHART,
+            "create,patch,delete,get - services sampan-ingress",
+            "list,watch,create,patch discovery.k8s.io endpointslices sampan-ingress",
             "patch networking.k8s.io ingresses/status",
             "list,watch - nodes",
             "list,watch,create,patch,delete,bind,escalate rbac.authorization.k8s.io roles,rolebindings sampan:agent:ingress",
@@ -70,9 +94,10 @@ pub(super) const CONTROLLER: Component = Component {
 async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let host = Arc::clone(&context.host);
     let source = source_address(&host)?;
+    let node_client = host.client(None).await?;
     let settings = move || node::Settings {
         node_name: host.identity.name.clone(),
-        node_client: host.membership.kubelet.clone(),
+        node_client: node_client.clone(),
         metrics: Arc::clone(&host.ingress_metrics),
         source: Arc::clone(&source),
     };

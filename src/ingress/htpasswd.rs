@@ -1,11 +1,10 @@
-//! Basic authentication against an htpasswd file.
+//! Checks passwords against an htpasswd file.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http::HeaderValue;
 use md5::{Digest as _, Md5};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use tokio::sync::Semaphore;
@@ -56,8 +55,14 @@ impl Users {
         Ok(Self { hashes, verified })
     }
 
-    pub(crate) async fn admit(&self, header: &HeaderValue) -> bool {
-        let key = sha256(header.as_bytes());
+    /// A line of an htpasswd file for a password that is stored in the clear.
+    pub(crate) fn line(user: &[u8], password: &[u8]) -> Vec<u8> {
+        let sum = STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, password));
+        [user, b":{SHA}", sum.as_bytes(), b"\n"].concat()
+    }
+
+    pub(crate) async fn admit(&self, header: &[u8]) -> bool {
+        let key = sha256(header);
         if lock(&self.verified).contains(&key) {
             return true;
         }
@@ -90,8 +95,8 @@ fn sha256(bytes: &[u8]) -> Vec<u8> {
     digest(&SHA256, bytes).as_ref().to_vec()
 }
 
-fn credentials(header: &HeaderValue) -> Option<(String, Vec<u8>)> {
-    let (scheme, encoded) = header.to_str().ok()?.split_once(' ')?;
+pub(crate) fn credentials(header: &[u8]) -> Option<(String, Vec<u8>)> {
+    let (scheme, encoded) = str::from_utf8(header).ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("basic").then_some(())?;
     let decoded = STANDARD.decode(encoded.trim()).ok()?;
     let colon = decoded.iter().position(|byte| *byte == b':')?;

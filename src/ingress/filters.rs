@@ -1,0 +1,115 @@
+//! What a route does to a request before its backend gets it, and to the response.
+//!
+//! A filter's file also says how each dialect spells it: as a Traefik Middleware, and as annotations.
+
+pub(crate) mod affinity;
+mod basic_auth;
+mod body_size;
+pub(crate) mod compress;
+mod cors;
+mod forward_auth;
+mod headers;
+mod in_flight;
+mod rate_limit;
+pub(crate) mod redirect;
+pub(crate) mod respond;
+mod rewrite;
+pub(crate) mod source_range;
+mod template;
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use http::StatusCode;
+
+use crate::compile::Compiler;
+use crate::fields::Field;
+use crate::problem::Problem;
+use crate::proxy::call::Call;
+use crate::sources::annotations::Rule;
+use crate::wire::Response;
+
+/// In the order in which those of annotations run. Middlewares run in the order in which a route lists them.
+pub(crate) const FILTERS: &[Spelling] = &[
+    redirect::SPELLING,
+    cors::SPELLING,
+    source_range::SPELLING,
+    rate_limit::SPELLING,
+    in_flight::SPELLING,
+    body_size::SPELLING,
+    basic_auth::SPELLING,
+    forward_auth::SPELLING,
+    rewrite::SPELLING,
+    headers::SPELLING,
+    affinity::SPELLING,
+    compress::SPELLING,
+];
+
+pub(crate) type Chain = Vec<Arc<dyn Filter>>;
+pub(crate) type Built = Result<Chain, Problem>;
+type FromMiddleware = fn(Field<'_>, &mut Compiler<'_>) -> Built;
+
+pub(crate) struct Spelling {
+    /// Whether a field of its Middleware that nothing has read closes the route. Otherwise it gets a Warning.
+    pub(crate) restricts: bool,
+    /// By the key in a Middleware's spec.
+    pub(crate) middlewares: &'static [(&'static str, FromMiddleware)],
+    pub(crate) annotations: fn(&Rule<'_>, &mut Compiler<'_>) -> Built,
+}
+
+pub(crate) fn one(filter: impl Filter + 'static) -> Built {
+    Ok(vec![Arc::new(filter)])
+}
+
+/// All parts are built before the first problem counts, so that the Secrets of all are asked for.
+pub(crate) fn join(parts: impl IntoIterator<Item = Built>) -> Built {
+    let mut parts = Vec::from_iter(parts);
+    let is_reported = |part: &Built| {
+        part.as_ref()
+            .is_err_and(|problem| !matches!(problem.cause(), Problem::Loading(_)))
+    };
+    match parts.iter().position(is_reported) {
+        Some(index) => parts.swap_remove(index),
+        None => Ok(parts.into_iter().collect::<Result<Vec<_>, _>>()?.concat()),
+    }
+}
+
+pub(crate) trait Filter: Send + Sync {
+    fn request<'a>(&'a self, _call: &'a mut Call<'_>) -> Step<'a> {
+        Step::Next
+    }
+
+    /// Runs in reverse order, for the filters that let the request pass.
+    fn response(&self, _call: &mut Call<'_>, _response: &mut Response) {}
+}
+
+pub(crate) enum Step<'a> {
+    Next,
+    Reply(Reply),
+    /// `None` lets the request pass.
+    Wait(BoxFuture<'a, Option<Reply>>),
+}
+
+impl From<StatusCode> for Step<'_> {
+    fn from(status: StatusCode) -> Self {
+        Self::Reply(Reply::new(status))
+    }
+}
+
+/// A response that no backend of the route has made.
+pub(crate) struct Reply {
+    pub(crate) response: Response,
+    pub(crate) body: Vec<u8>,
+}
+
+impl Reply {
+    pub(crate) fn new(status: StatusCode) -> Self {
+        let (response, body) = (Response::new(status), format!("{status}\n").into_bytes());
+        Self { response, body }.with("Content-Type", "text/plain")
+    }
+
+    pub(crate) fn with(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
+        self.response.headers.append(name, value);
+        self
+    }
+}

@@ -1,0 +1,94 @@
+//! The conditions under which a route takes a request.
+
+use std::sync::Arc;
+
+use percent_encoding::percent_decode_str;
+
+use crate::pattern::Pattern;
+use crate::proxy::call::Call;
+use crate::ranges::Ranges;
+
+pub(crate) enum Text {
+    Equals(Vec<u8>),
+    StartsWith(Vec<u8>),
+    /// A prefix of whole path elements.
+    Elements(Vec<u8>),
+    Matches(Arc<Pattern>),
+}
+
+impl Text {
+    fn matches(&self, text: &[u8]) -> bool {
+        match self {
+            Self::Equals(wanted) => text == wanted,
+            Self::StartsWith(prefix) => text.starts_with(prefix),
+            Self::Elements(prefix) => {
+                text.starts_with(prefix) && text.get(prefix.len()).is_none_or(|byte| *byte == b'/')
+            }
+            Self::Matches(pattern) => pattern.is_match(text),
+        }
+    }
+}
+
+pub(crate) enum Matcher {
+    /// A name in lower case, or `*.` and what follows the first label.
+    Host(String),
+    HostPattern(Arc<Pattern>),
+    Path(Text),
+    Method(String),
+    Header(String, Text),
+    Query(String, Text),
+    Client(Ranges),
+    All(Vec<Matcher>),
+    Any(Vec<Matcher>),
+    Not(Box<Matcher>),
+}
+
+impl Matcher {
+    pub(crate) const EVERYTHING: Self = Self::All(Vec::new());
+
+    /// `path` comes from [`crate::path::normalize`].
+    pub(crate) fn matches(&self, call: &Call<'_>, path: &[u8]) -> bool {
+        let request = &call.request;
+        match self {
+            Self::Host(name) => match name.strip_prefix('*') {
+                Some(rest) => call
+                    .host
+                    .find('.')
+                    .is_some_and(|dot| call.host[dot..] == *rest),
+                None => call.host == *name,
+            },
+            Self::HostPattern(pattern) => pattern.is_match(call.host.as_bytes()),
+            Self::Path(wanted) => wanted.matches(path),
+            Self::Method(wanted) => request.method == wanted.as_str(),
+            Self::Header(name, wanted) => {
+                request.headers.all(name).any(|value| wanted.matches(value))
+            }
+            Self::Query(name, wanted) => request.query().split(['?', '&']).any(|pair| {
+                let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+                let decode =
+                    |text: &str| Vec::from_iter(percent_decode_str(&text.replace('+', " ")));
+                decode(key) == name.as_bytes() && wanted.matches(&decode(value))
+            }),
+            Self::Client(ranges) => ranges.contains(call.client),
+            Self::All(parts) => parts.iter().all(|part| part.matches(call, path)),
+            Self::Any(parts) => parts.iter().any(|part| part.matches(call, path)),
+            Self::Not(inner) => !inner.matches(call, path),
+        }
+    }
+
+    /// The only hosts that it can match, if there is such a list.
+    pub(crate) fn hosts(&self) -> Option<Vec<String>> {
+        match self {
+            Self::Host(name) => Some(vec![name.clone()]),
+            Self::All(parts) => parts.iter().find_map(Self::hosts),
+            Self::Any(parts) => Some(
+                parts
+                    .iter()
+                    .map(Self::hosts)
+                    .collect::<Option<Vec<_>>>()?
+                    .concat(),
+            ),
+            _ => None,
+        }
+    }
+}

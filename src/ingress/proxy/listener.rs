@@ -1,0 +1,279 @@
+//! Accepts client connections, and bounds how many there are and how long they may do nothing.
+
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use http::{Method, StatusCode};
+use rustix::net::sockopt;
+use rustls::ProtocolVersion;
+use sampan_util::{Shutdown, task};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use super::budget::Charge;
+use super::transfer::CLIENT_WRITE_TIMEOUT;
+use super::{Proxy, forward};
+use crate::filters::Reply;
+use crate::routes::Listener;
+use crate::wire::{self, Channel, Error, Io, Receiver, Sender, http1, http2};
+
+const MAX_STREAMS: u32 = 250;
+pub(super) const STREAM_WINDOW_BYTES: u32 = 128 << 10;
+/// Uploads that their endpoints do not read leave room for the client's other streams.
+const CONNECTION_WINDOW_BYTES: u32 = MAX_STREAMS * STREAM_WINDOW_BYTES;
+/// The overhead of unread DATA frames, which flow control does not count.
+const SMALL_FRAMES_BYTES: usize = 512 << 10;
+/// What a connection is charged: its task and buffers, and those of TLS and of HTTP/2 with one unfinished header.
+const CONNECTION_BYTES: usize = 6 << 10;
+pub(super) const TLS_BYTES: usize = 24 << 10;
+pub(super) const HTTP2_BYTES: usize = 24 << 10;
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// From the first byte of a request's head, or from the start of the connection.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Closing on unread data sends a reset, which can destroy the response on its way.
+const LINGER: Duration = Duration::from_secs(5);
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+const ADMISSION_ATTEMPTS: usize = 5;
+const EVICTION_PAUSE: Duration = Duration::from_millis(1);
+
+/// One client connection.
+pub(crate) struct Peer {
+    pub(crate) proxy: Arc<Proxy>,
+    pub(crate) listener: Listener,
+    pub(crate) address: IpAddr,
+    pub(super) address_text: String,
+    pub(crate) is_tls13: bool,
+    _charges: [Charge; 2],
+}
+
+impl Peer {
+    /// `None` if the budget is spent.
+    pub(crate) fn new(proxy: &Arc<Proxy>, listener: Listener, address: IpAddr) -> Option<Self> {
+        let bytes = CONNECTION_BYTES + if listener.is_tls { TLS_BYTES } else { 0 };
+        let budget = &proxy.budget;
+        let _charges = [
+            budget.client_sockets.take(1)?,
+            budget.client_memory.take(bytes)?,
+        ];
+        proxy.metrics.connections.fetch_add(1, Ordering::Relaxed);
+        let address = address.to_canonical();
+        Some(Self {
+            proxy: Arc::clone(proxy),
+            listener,
+            address,
+            address_text: address.to_string(),
+            is_tls13: false,
+            _charges,
+        })
+    }
+}
+
+impl Drop for Peer {
+    fn drop(&mut self) {
+        let connections = &self.proxy.metrics.connections;
+        connections.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Makes room by closing connections that wait for a request, so that idle clients cannot lock out others.
+async fn admit<T>(proxy: &Proxy, mut take: impl FnMut() -> Option<T>) -> Option<T> {
+    for attempt in 1..=ADMISSION_ATTEMPTS {
+        if let Some(taken) = take() {
+            return Some(taken);
+        }
+        (0..attempt).for_each(|_| proxy.evict.notify_one());
+        sleep(EVICTION_PAUSE).await;
+    }
+    take()
+}
+
+/// Accepts until `stop`. Open connections then finish their requests.
+pub(crate) async fn accept(
+    socket: TcpListener,
+    listener: Listener,
+    tls: Option<TlsAcceptor>,
+    proxy: Arc<Proxy>,
+    stop: Shutdown,
+) {
+    loop {
+        let (stream, from) = tokio::select! {
+            () = stop.wait() => return,
+            accepted = socket.accept() => match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot accept a connection");
+                    sleep(ACCEPT_RETRY).await;
+                    continue;
+                }
+            },
+        };
+        let peer = admit(&proxy, || Peer::new(&proxy, listener, from.ip())).await;
+        let Some(peer) = peer.filter(|_| configure(&stream).is_ok()) else {
+            continue;
+        };
+        let (tls, stop) = (tls.clone(), stop.child());
+        let connection = async move {
+            match tls {
+                None => serve(Box::new(stream), peer, stop).await,
+                Some(tls) => {
+                    if let Some((stream, peer)) = Box::pin(handshake(tls, stream, peer)).await {
+                        serve(stream, peer, stop).await;
+                    }
+                }
+            }
+        };
+        tokio::spawn(task::contain("ingress connection", Box::pin(connection)));
+    }
+}
+
+async fn handshake(
+    tls: TlsAcceptor,
+    stream: TcpStream,
+    mut peer: Peer,
+) -> Option<(Box<dyn Io>, Peer)> {
+    let mut stream = tokio::select! {
+        stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => stream.ok()?.ok()?,
+        () = peer.proxy.evict.notified() => return None,
+    };
+    let session = stream.get_mut().1;
+    session.set_buffer_limit(Some(http2::SEND_BUFFER_BYTES));
+    peer.is_tls13 = session.protocol_version() == Some(ProtocolVersion::TLSv1_3);
+    Some((Box::new(stream), peer))
+}
+
+fn configure(stream: &TcpStream) -> std::io::Result<()> {
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, CLIENT_WRITE_TIMEOUT / 2)?;
+    let millis = CLIENT_WRITE_TIMEOUT.as_millis() as u32;
+    Ok(sockopt::set_tcp_user_timeout(stream, millis)?)
+}
+
+pub(crate) async fn serve(io: Box<dyn Io>, peer: Peer, stop: Shutdown) {
+    let mut client = http1::channel(io, &peer.proxy.budget);
+    let (mut idle_timeout, mut stopped) = (HEAD_TIMEOUT, pin!(stop.wait()));
+    let mut may_be_http2 = true;
+    loop {
+        let Channel {
+            receiver: Receiver::Http1(reader),
+            sender: Sender::Http1(writer),
+        } = &mut client
+        else {
+            return;
+        };
+        let next = async {
+            if reader.buffered().is_empty() {
+                timeout(idle_timeout, reader.fill())
+                    .await
+                    .ok()?
+                    .ok()
+                    .filter(|count| *count > 0)?;
+            }
+            timeout(HEAD_TIMEOUT, reader.request()).await.ok()
+        };
+        let request = tokio::select! {
+            biased;
+            request = next => request,
+            () = &mut stopped => None,
+            () = peer.proxy.evict.notified() => None,
+        };
+        writer.answer(reader);
+        match request {
+            None | Some(Err(Error::Closed | Error::Io(_))) => return,
+            Some(Ok(request)) => {
+                // Boxed, so that an idle connection does not hold the state of a request.
+                Box::pin(forward::serve(request, &mut client, &peer)).await;
+            }
+            Some(Err(_)) if may_be_http2 && reader.buffered().starts_with(HTTP2_PREFACE) => {
+                return Box::pin(serve_http2(client, peer, stop.clone())).await;
+            }
+            Some(Err(error)) => {
+                let reply = Reply::new(match error {
+                    Error::TooLarge => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+                    Error::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
+                    _ => StatusCode::BAD_REQUEST,
+                });
+                Box::pin(forward::send(reply, &Method::GET, &mut client.sender, true)).await;
+            }
+        }
+        let Channel {
+            receiver: Receiver::Http1(reader),
+            sender: Sender::Http1(writer),
+        } = &mut client
+        else {
+            return;
+        };
+        if !(reader.finish() && writer.is_reusable()) || stop.is_triggered() {
+            if writer.is_complete() {
+                let linger = async {
+                    writer.shut_down().await;
+                    reader.drain().await;
+                };
+                tokio::select! {
+                    _ = timeout(LINGER, linger) => {}
+                    () = peer.proxy.evict.notified() => {}
+                }
+            }
+            return;
+        }
+        (idle_timeout, may_be_http2) = (IDLE_TIMEOUT, false);
+    }
+}
+
+async fn serve_http2(client: Channel, peer: Peer, stop: Shutdown) {
+    let (Receiver::Http1(reader), Sender::Http1(writer)) = (client.receiver, client.sender) else {
+        return;
+    };
+    let (proxy, peer) = (Arc::clone(&peer.proxy), Arc::new(peer));
+    let bytes = HTTP2_BYTES + wire::MAX_HEAD_BYTES;
+    let Some(_charge) = admit(&proxy, || proxy.budget.client_memory.take(bytes)).await else {
+        return;
+    };
+    let (read, (io, write)) = (
+        std::io::Cursor::new(reader.buffered().to_vec()),
+        http1::into_halves(reader, writer),
+    );
+    let handshake = h2::server::Builder::new()
+        .max_concurrent_streams(MAX_STREAMS)
+        .data_frame_budget(SMALL_FRAMES_BYTES)
+        .max_header_list_size(wire::MAX_HEAD_BYTES as u32)
+        .initial_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_send_buffer_size(http2::SEND_BUFFER_BYTES)
+        .handshake(tokio::io::join(read.chain(io), write));
+    let Ok(Ok(mut connection)) = timeout(HANDSHAKE_TIMEOUT, handshake).await else {
+        return;
+    };
+    let (mut streams, mut is_closing, mut idle_timeout) = (JoinSet::new(), false, HEAD_TIMEOUT);
+    let mut stopped = pin!(stop.wait());
+    loop {
+        let is_idle = streams.is_empty();
+        tokio::select! {
+            accepted = connection.accept() => {
+                let Some(Ok((request, respond))) = accepted else { return };
+                let (request, mut client) = http2::accept(request, respond);
+                let peer = Arc::clone(&peer);
+                let stream = async move { forward::serve(request, &mut client, &peer).await };
+                streams.spawn(task::contain("ingress stream", Box::pin(stream)));
+                idle_timeout = IDLE_TIMEOUT;
+                continue;
+            }
+            Some(_) = streams.join_next() => continue,
+            () = proxy.evict.notified(), if is_idle => return,
+            () = sleep(if is_closing { LINGER } else { idle_timeout }), if is_idle => {}
+            () = &mut stopped, if !is_closing => {}
+        }
+        if std::mem::replace(&mut is_closing, true) {
+            return;
+        }
+        connection.graceful_shutdown();
+    }
+}

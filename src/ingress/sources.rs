@@ -1,0 +1,5 @@
+//! The kinds of objects that have routes.
+
+pub(crate) mod annotations;
+pub(crate) mod ingress;
+pub(crate) mod ingress_route;

@@ -1,0 +1,148 @@
+//! Traefik's IngressRoutes.
+
+use std::sync::Arc;
+
+use sampan_client::nodes::annotation;
+
+use crate::class::{self, Dialect};
+use crate::compile::Compiler;
+use crate::fields::{Document, Field};
+use crate::filters::{self, Built, Chain};
+use crate::objects::{Custom, Kind};
+use crate::problem::Problem;
+use crate::routes::{Precedence, Route, Tier};
+use crate::traefik::entry_points::{self, Exposure};
+use crate::traefik::{middleware, rule, services, tls};
+
+pub(crate) fn compile(compiler: &mut Compiler<'_>) {
+    if compiler.classes.is_installed(Dialect::Traefik) {
+        return;
+    }
+    for object in compiler.list(Kind::IngressRoute).iter() {
+        compiler.begin(Kind::IngressRoute.source(object));
+        if is_ours(object, compiler) {
+            compiler.out.served.push(compiler.source.clone());
+            compile_one(Document::new(&object.spec).root(), compiler);
+        }
+    }
+}
+
+/// Classes tell several Traefiks apart, one of which is often private. So another class is served only on request.
+fn is_ours(object: &Custom, compiler: &mut Compiler<'_>) -> bool {
+    let named = object.spec["ingressClassName"]
+        .as_str()
+        .or(annotation(&object.metadata, class::ANNOTATION));
+    let name = named.filter(|name| !name.is_empty()).unwrap_or("traefik");
+    let is_known = compiler.classes.get(name).is_some();
+    let is_ours = name == compiler.chart.route_class.as_deref().unwrap_or("traefik")
+        || ((is_known || name == class::NAME) && compiler.classes.dialect(Some(name)).is_some());
+    if !is_ours && !is_known {
+        compiler.warn(Problem::Class(name.to_owned()));
+    }
+    is_ours
+}
+
+fn exposure(spec: Field<'_>) -> Result<Exposure, Problem> {
+    let option = spec.at("tls.options");
+    let namespace = option.get("namespace").text()?;
+    Ok(Exposure {
+        entry_points: spec.get("entryPoints").list()?,
+        is_tls_only: spec.get("tls").exists(),
+        tls_option: option
+            .get("name")
+            .text()?
+            .map(|name| tls::Reference::new(name, namespace)),
+    })
+}
+
+fn compile_one(spec: Field<'_>, compiler: &mut Compiler<'_>) {
+    let (exposure, mut verdict) = match exposure(spec) {
+        Ok(exposure) => (exposure, Ok(Chain::new())),
+        Err(problem) => (Exposure::default(), Err(problem)),
+    };
+    spec.get("ingressClassName").accept();
+    if spec.at("tls.store.name").value == "default" {
+        spec.at("tls.store").accept();
+    }
+    if let Some(secret) = compiler.or_warn(spec.at("tls.secretName").text()).flatten() {
+        compiler.certificate(&secret, &[]);
+    }
+    // They only say which certificates Traefik would order.
+    spec.at("tls.domains").accept();
+    let origin = compiler.origin(false);
+    let mut routes = Vec::new();
+    for field in spec.get("routes").items() {
+        let mut route = Route::new(&origin, Precedence::of(Tier::Ordinary, 0));
+        let (hosts, filters) = read_route(field, &mut route, compiler);
+        routes.push((hosts, route, filters));
+        field.accept();
+    }
+    for (path, _) in spec.unread() {
+        match path.starts_with("tls.certResolver") || path.starts_with("tls.store") {
+            true => compiler.warn(Problem::Ignored(path)),
+            false => verdict = verdict.and(Err(Problem::Restriction(path))),
+        }
+    }
+    if routes.is_empty() {
+        compiler.warn(spec.get("routes").invalid("a list of routes"));
+    }
+    for (hosts, mut route, filters) in routes {
+        route.filters = compiler.or_closed(filters::join([verdict.clone(), filters]));
+        entry_points::add(&hosts, &route, &exposure, true, compiler);
+    }
+}
+
+/// Returns the route's hosts and its filters.
+fn read_route(
+    field: Field<'_>,
+    route: &mut Route,
+    compiler: &mut Compiler<'_>,
+) -> (Vec<String>, Built) {
+    let text = field
+        .get("match")
+        .accept()
+        .value
+        .as_str()
+        .unwrap_or_default();
+    field.get("kind").accept();
+    let is_v2 = field.get("syntax").accept().value == "v2";
+    let priority = field.get("priority").number();
+    route.precedence.priority = priority
+        .clone()
+        .ok()
+        .flatten()
+        .filter(|given| *given != 0)
+        .unwrap_or(text.len() as i64);
+    text.clone_into(&mut route.claim);
+    let mut parts = vec![priority.map(|_| Chain::new())];
+    let hosts = match rule::parse(text, is_v2, compiler) {
+        Ok(matcher) => {
+            route.matcher = Arc::new(matcher);
+            route.matcher.hosts().unwrap_or_else(|| vec![String::new()])
+        }
+        // It may have been meant to guard a part of these hosts.
+        Err(problem) => {
+            parts.push(Err(problem));
+            rule::named_hosts(text)
+        }
+    };
+    parts.push(middleware::build_all(field.get("middlewares"), 0, compiler));
+    match services::listed(field.get("services"), compiler) {
+        Ok((backends, filters)) => {
+            route.backends = Arc::new(backends);
+            parts.push(Ok(filters));
+        }
+        Err(problem) => parts.push(Err(problem)),
+    }
+    if parts.iter().all(Result::is_ok) {
+        for (path, _) in field.unread() {
+            let is_harmless = path.starts_with("observability")
+                || (path.starts_with("services.") && !path.contains("iddleware"));
+            match is_harmless {
+                true => compiler.warn(Problem::Ignored(format!("routes.{path}"))),
+                false => parts.push(Err(Problem::Restriction(format!("routes.{path}")))),
+            }
+        }
+    }
+    (hosts, filters::join(parts))
+}

@@ -1,0 +1,377 @@
+//! The HelmChartConfig `traefik`, in which k3s users configure their ingress: values of Traefik's chart, and its arguments.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use sampan_client::ObjectKey;
+use serde_json::{Map, Value};
+
+use super::entry_points::ENTRY_POINTS;
+use crate::class::Dialect;
+use crate::compile::Compiler;
+use crate::fields::{Document, Field};
+use crate::filters::redirect::Redirect;
+use crate::filters::respond::Respond;
+use crate::objects::Kind;
+use crate::problem::{Problem, Source};
+use crate::ranges::Ranges;
+use crate::routes::{Listener, Precedence, Route, Tier};
+use crate::settings::NAMESPACE;
+
+pub(crate) const NAME: &str = "traefik";
+const ARGUMENT_LISTS: [&str; 2] = ["additionalArguments", "globalArguments"];
+const MAX_ARGUMENT_DEPTH: usize = 12;
+const MAX_NAMED: usize = 12;
+
+/// A setting that is not carried out closes the routes if its path, in lower case, has one of these.
+#[rustfmt::skip]
+const RESTRICTING: &[&str] = &[
+    "clientauth", "hostip", "labelselector", ".namespaces", "tls.options", "middlewares", "loadbalancersourceranges",
+    "load-balancer-internal", "internal-load-balancer",
+];
+/// Unless it begins like this: these concern Traefik's own pages, or objects that take effect only when a route names them.
+const HARMLESS: &[&str] = &[
+    "ingressroute.",
+    "providers.file.",
+    "affinity.",
+    "topologyspreadconstraints.",
+];
+
+#[derive(Default)]
+pub(crate) struct EntryPoint {
+    pub(super) middlewares: Vec<String>,
+    pub(super) closed: Option<Problem>,
+}
+
+#[derive(Default)]
+pub(crate) struct Chart {
+    pub(super) source: Option<Source>,
+    /// Why no route that Traefik would have served may be served.
+    pub(super) closed: Option<Problem>,
+    /// In the order of [`ENTRY_POINTS`].
+    pub(super) entry_points: [EntryPoint; 2],
+    pub(super) default_entry_points: Vec<String>,
+    pub(super) source_ranges: Ranges,
+    pub(super) allows_cross_namespace: bool,
+    pub(super) skips_verification: bool,
+    pub(crate) ingress_class: Option<String>,
+    pub(crate) route_class: Option<String>,
+}
+
+pub(crate) fn compile(compiler: &mut Compiler<'_>) {
+    if compiler.classes.is_installed(Dialect::Traefik) {
+        return;
+    }
+    let all = compiler.list(Kind::HelmChartConfig);
+    let Some(object) = all
+        .iter()
+        .find(|one| ObjectKey::of(&one.metadata) == ObjectKey::new(NAMESPACE, NAME))
+    else {
+        return;
+    };
+    compiler.begin(Kind::HelmChartConfig.source(object));
+    let mut chart = Chart {
+        source: Some(compiler.source.clone()),
+        ..Chart::default()
+    };
+    let read = values(&object.spec).and_then(|values| {
+        let arguments = arguments(&values);
+        let documents = [Document::new(&values), Document::new(&arguments)];
+        let [values, arguments] = documents.each_ref().map(Document::root);
+        chart.read(values, arguments, compiler)?;
+        check_unread(values, arguments, compiler)
+    });
+    chart.closed = read.err();
+    let closing = chart.entry_points.iter().flat_map(|one| &one.closed);
+    for problem in closing.chain(&chart.closed) {
+        compiler.report(problem.clone(), true);
+    }
+    compiler.chart = Rc::new(chart);
+}
+
+fn merge(into: &mut Value, from: Value) {
+    match (into, from) {
+        (Value::Object(into), Value::Object(from)) => {
+            for (key, value) in from {
+                merge(into.entry(key).or_insert(Value::Null), value);
+            }
+        }
+        (_, Value::Null) => {}
+        (into, from) => *into = from,
+    }
+}
+
+fn values(spec: &Value) -> Result<Value, Problem> {
+    if spec["valuesSecrets"]
+        .as_array()
+        .is_some_and(|list| !list.is_empty())
+    {
+        return Err(Problem::Restriction("valuesSecrets".to_owned()));
+    }
+    let text = spec["valuesContent"]
+        .as_str()
+        .unwrap_or_default()
+        .trim_start_matches('\u{feff}');
+    let mut options = serde_saphyr::Options::default();
+    options.duplicate_keys = serde_saphyr::DuplicateKeyPolicy::LastWins;
+    // The text is left out of the message: it may hold tokens.
+    let invalid = || Problem::invalid("valuesContent", "…", "a YAML mapping");
+    let parsed: Value =
+        serde_saphyr::from_str_with_options(text, options).map_err(|_| invalid())?;
+    let mut all = Value::Object(Map::new());
+    merge(&mut all, parsed);
+    merge(&mut all, spec["values"].clone());
+    all.is_object().then_some(all).ok_or_else(invalid)
+}
+
+/// `--a.b=c` as `{"a": {"b": "c"}}`, with the names in lower case.
+fn arguments(values: &Value) -> Value {
+    let mut tree = Value::Object(Map::new());
+    let lists = ARGUMENT_LISTS
+        .iter()
+        .filter_map(|name| values[name].as_array());
+    let mut words = lists
+        .flatten()
+        .filter_map(Value::as_str)
+        .map(str::trim)
+        .peekable();
+    while let Some(word) = words.next() {
+        let separate = || {
+            (
+                word,
+                words
+                    .next_if(|next| !next.starts_with('-'))
+                    .unwrap_or("true"),
+            )
+        };
+        let (path, value) = word.split_once(['=', ' ']).unwrap_or_else(separate);
+        let path = path.trim_start_matches('-').to_ascii_lowercase();
+        let names = Vec::from_iter(path.splitn(MAX_ARGUMENT_DEPTH, '.'));
+        let mut node = &mut tree;
+        for name in names {
+            if !node.is_object() {
+                *node = Value::Object(Map::new());
+            }
+            node = &mut node[name];
+        }
+        match node {
+            // A repeated argument adds to a list.
+            Value::String(earlier) if earlier != value => *earlier += &format!(",{value}"),
+            Value::Object(_) => {}
+            _ => *node = value.into(),
+        }
+    }
+    tree
+}
+
+/// The first of the fields that is set. All count as read.
+fn first<'a, const N: usize>(fields: [Field<'a>; N]) -> Field<'a> {
+    let fields = fields.map(Field::accept);
+    fields
+        .into_iter()
+        .find(|field| field.exists())
+        .unwrap_or(fields[0])
+}
+
+impl Chart {
+    fn read(
+        &mut self,
+        values: Field<'_>,
+        arguments: Field<'_>,
+        compiler: &mut Compiler<'_>,
+    ) -> Result<(), Problem> {
+        ARGUMENT_LISTS
+            .map(|name| values.get(name))
+            .iter()
+            .filter(|list| list.value.is_array())
+            .for_each(|list| {
+                list.accept();
+            });
+        let both = |path| first([arguments.at(path), values.at(path)]);
+        self.allows_cross_namespace =
+            both("providers.kubernetesCRD.allowCrossNamespace").is_on()?;
+        self.skips_verification = arguments
+            .at("serversTransport.insecureSkipVerify")
+            .is_on()?;
+        self.route_class = both("providers.kubernetesCRD.ingressClass").text()?;
+        self.ingress_class = both("providers.kubernetesIngress.ingressClass").text()?;
+        both("providers.kubernetesCRD.allowExternalNameServices");
+        both("providers.kubernetesIngress.allowExternalNameServices");
+        let service = |name| {
+            first([
+                values.get("service").get(name),
+                values.at("service.spec").get(name),
+            ])
+        };
+        self.source_ranges = service("loadBalancerSourceRanges").ranges()?;
+        let address = service("loadBalancerIP").text()?;
+        compiler.out.address = compiler.out.address.take().or(address);
+        // The ingress always sees the client's address.
+        service("externalTrafficPolicy");
+        let has_host_ports = values.get("hostNetwork").value == true
+            || values
+                .get("ports")
+                .members()
+                .any(|port| port.get("hostPort").exists());
+        let is_private = service("type")
+            .text()?
+            .is_some_and(|kind| kind != "LoadBalancer")
+            || service("enabled").switch()? == Some(false);
+        if is_private && !has_host_ports {
+            return Err(Problem::Restriction(
+                "a service that is no LoadBalancer".to_owned(),
+            ));
+        }
+        for provider in [
+            "providers.kubernetesCRD.enabled",
+            "providers.kubernetesIngress.enabled",
+        ] {
+            if values.at(provider).switch()? == Some(false) {
+                return Err(Problem::Restriction(format!("{provider}: false")));
+            }
+        }
+        for object in values.get("extraObjects").items() {
+            if object.value.to_string().contains("clientAuth") {
+                return Err(Problem::Restriction(
+                    "clientAuth in extraObjects".to_owned(),
+                ));
+            }
+        }
+        super::tls::read_store(values.at("tlsStore.default"), compiler);
+        for port in values
+            .get("ports")
+            .members()
+            .chain(arguments.get("entryPoints").members())
+        {
+            if port.get("asDefault").is_on()? {
+                self.default_entry_points.push(port.name.to_owned());
+            }
+        }
+        for (index, (name, listener)) in ENTRY_POINTS.into_iter().enumerate() {
+            let (port, given) = (
+                values.get("ports").get(name),
+                arguments.get("entryPoints").get(name),
+            );
+            self.entry_points[index] = read_entry_point(port, given, listener, compiler)?;
+        }
+        Ok(())
+    }
+}
+
+fn read_entry_point(
+    port: Field<'_>,
+    arguments: Field<'_>,
+    listener: Listener,
+    compiler: &mut Compiler<'_>,
+) -> Result<EntryPoint, Problem> {
+    let mut middlewares = Vec::new();
+    for field in [
+        port.get("middlewares"),
+        port.at("http.middlewares"),
+        arguments.at("http.middlewares"),
+    ] {
+        middlewares.extend(field.list()?);
+    }
+    for field in [port, arguments] {
+        compiler
+            .out
+            .table
+            .trusted
+            .traefik
+            .0
+            .extend(field.at("forwardedHeaders.trustedIPs").ranges()?.0);
+    }
+    let expose = Some(port.at("expose.default")).filter(|field| field.exists());
+    let is_hidden = expose.unwrap_or(port.get("expose")).value == false;
+    let is_moved = port
+        .get("exposedPort")
+        .number::<u16>()?
+        .is_some_and(|number| number != listener.port);
+    port.get("expose").accept();
+    port.get("port").accept();
+    let redirections = [
+        arguments.at("http.redirections.entryPoint"),
+        port.at("http.redirections.entryPoint"),
+        port.at("redirections.entryPoint"),
+        port.get("redirectTo"),
+    ];
+    if listener.is_tls {
+        for field in [
+            port.at("tls.enabled"),
+            port.at("http.tls.enabled"),
+            arguments.at("http.tls"),
+        ] {
+            if field.value == true || field.value == "true" {
+                field.accept();
+            }
+        }
+    } else if let Some(redirection) = Some(first(redirections)).filter(|field| field.exists()) {
+        let redirect =
+            Redirect::to_https_as_traefik(redirection.get("permanent").switch()?.unwrap_or(true));
+        let priority = redirection.get("priority").number()?;
+        let tier = priority.map_or(Tier::Listener, |_| Tier::Ordinary);
+        let mut route = Route::new(
+            &compiler.origin(false),
+            Precedence::of(tier, priority.unwrap_or_default()),
+        );
+        route.filters = vec![
+            std::sync::Arc::new(redirect),
+            std::sync::Arc::new(Respond(http::StatusCode::NOT_FOUND)),
+        ];
+        compiler.add(listener, &[String::new()], route);
+    }
+    let what = format!(
+        "entry point {} that is not exposed on port {}",
+        port.name, listener.port
+    );
+    let closed = (is_hidden || is_moved).then_some(Problem::Restriction(what));
+    Ok(EntryPoint {
+        middlewares,
+        closed,
+    })
+}
+
+fn check_unread(
+    values: Field<'_>,
+    arguments: Field<'_>,
+    compiler: &mut Compiler<'_>,
+) -> Result<(), Problem> {
+    let mut ignored = BTreeSet::new();
+    for (prefix, document) in [("", values), ("--", arguments)] {
+        for (path, value) in document.unread() {
+            let lower = path.to_ascii_lowercase();
+            let words = Vec::from_iter(lower.split('.'));
+            let port = matches!(words[0], "ports" | "entrypoints")
+                .then(|| words.get(1))
+                .flatten();
+            let is_other_port =
+                port.is_some_and(|name| ENTRY_POINTS.iter().all(|(known, _)| known != name));
+            // An address with a host binds the entry point to one interface.
+            let is_bound = port.is_some()
+                && lower.ends_with(".address")
+                && value.as_str().is_some_and(|text| !text.starts_with(':'));
+            let is_named_option = words[0] == "tlsoptions" && words.get(1) != Some(&"default");
+            let is_harmless = is_other_port
+                || is_named_option
+                || words[0] == "extraobjects"
+                || HARMLESS.iter().any(|start| lower.starts_with(start));
+            let restricts = is_bound || RESTRICTING.iter().any(|word| lower.contains(word));
+            if restricts && !is_harmless && *value != false {
+                return Err(Problem::Restriction(format!("{prefix}{path}")));
+            }
+            let shown = if port.is_some() || words[0] == "providers" {
+                3
+            } else {
+                1
+            };
+            ignored.insert(format!(
+                "{prefix}{}",
+                Vec::from_iter(path.split('.').take(shown)).join(".")
+            ));
+        }
+    }
+    for names in Vec::from_iter(ignored).chunks(MAX_NAMED) {
+        compiler.warn(Problem::Ignored(names.join(", ")));
+    }
+    Ok(())
+}

@@ -1,0 +1,267 @@
+//! Follows what the compiler reads. Custom resources are watched only while their CRD is there.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use sampan_api::Target;
+use sampan_client::client::target_of;
+use sampan_client::reflector::{Reflector, Sink};
+use sampan_client::{ListParams, Lister, ObjectKey, Reconciler};
+use sampan_util::{Shutdown, task};
+use serde_json::Value;
+
+use crate::objects::{Custom, Kind, Objects};
+use crate::secrets::Secrets;
+use crate::{lock, settings, traefik};
+
+pub(crate) fn target(kind: Kind, namespace: Option<&str>) -> Target {
+    let (group, version) = kind.group_and_version();
+    let mut target = target_of::<Ingress>(namespace, None);
+    let resource = &mut target.resource;
+    (resource.group, resource.version, resource.resource) =
+        (group.into(), version.into(), kind.resource().2.into());
+    target
+}
+
+pub(crate) fn by_name(name: &str) -> ListParams {
+    ListParams::fields(format!("metadata.name={name}"))
+}
+
+struct Store {
+    /// `None` until the first list has arrived.
+    objects: Mutex<Option<BTreeMap<ObjectKey, Arc<Custom>>>>,
+    /// A CRD's spec is large, and only its status matters.
+    keeps_spec: bool,
+    wake: Box<dyn Fn() + Send + Sync>,
+}
+
+impl Store {
+    fn decode(&self, bytes: &Bytes) -> Option<(ObjectKey, Arc<Custom>)> {
+        let mut object: Custom = serde_json::from_slice(bytes).ok()?;
+        object.metadata.managed_fields = None;
+        if !self.keeps_spec {
+            (object.spec, object.metadata.annotations) = (Value::Null, None);
+        }
+        Some((ObjectKey::of(&object.metadata), Arc::new(object)))
+    }
+}
+
+impl Sink for Store {
+    fn replace(&self, items: Vec<Bytes>, _: &str) {
+        *lock(&self.objects) = Some(items.iter().filter_map(|item| self.decode(item)).collect());
+        (self.wake)();
+    }
+
+    fn apply(&self, object: Bytes) {
+        lock(&self.objects)
+            .get_or_insert_default()
+            .extend(self.decode(&object));
+        (self.wake)();
+    }
+
+    fn delete(&self, object: Bytes) {
+        if let Some((key, _)) = self.decode(&object) {
+            lock(&self.objects).get_or_insert_default().remove(&key);
+        }
+        (self.wake)();
+    }
+}
+
+/// Ends when it is dropped.
+struct Watch(Arc<Store>, Shutdown);
+
+impl Watch {
+    fn start(
+        target: Target,
+        params: ListParams,
+        keeps_spec: bool,
+        api: &Reconciler,
+        stop: &Shutdown,
+    ) -> Self {
+        let sink = Arc::new(Store {
+            objects: Mutex::default(),
+            keeps_spec,
+            wake: Box::new(api.waker()),
+        });
+        let watch = Self(Arc::clone(&sink), stop.child());
+        let reflector = Reflector {
+            client: api.client.clone(),
+            target,
+            params,
+            sink,
+        };
+        task::spawn("reflector", reflector.run(watch.1.clone()));
+        watch
+    }
+
+    fn list(&self) -> Option<Vec<Arc<Custom>>> {
+        Some(lock(&self.0.objects).as_ref()?.values().cloned().collect())
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.1.trigger();
+    }
+}
+
+pub(crate) struct Watches {
+    /// For each kind: of its CRD, and of its objects.
+    custom: BTreeMap<Kind, (Watch, Option<Watch>)>,
+    stop: Shutdown,
+}
+
+pub(crate) enum Loaded {
+    /// A list is still to come, and will reconcile again. Going on without it could drop a restriction.
+    Waiting,
+    NoRoutes,
+    Ready(Box<Snapshot>),
+}
+
+impl Watches {
+    pub(crate) fn new(stop: Shutdown) -> Self {
+        Self {
+            custom: BTreeMap::new(),
+            stop,
+        }
+    }
+
+    /// `None` while a list is still to come.
+    pub(crate) fn list(&mut self, kind: Kind, api: &Reconciler) -> Option<Vec<Arc<Custom>>> {
+        let (definition, objects) = self.custom.entry(kind).or_insert_with(|| {
+            let all = target_of::<CustomResourceDefinition>(None, None);
+            (
+                Watch::start(
+                    all,
+                    by_name(&kind.definition_name()),
+                    false,
+                    api,
+                    &self.stop,
+                ),
+                None,
+            )
+        });
+        let is_established = |definition: &Arc<Custom>| {
+            let mut conditions = definition.status["conditions"]
+                .as_array()
+                .into_iter()
+                .flatten();
+            conditions.any(|one| one["type"] == "Established" && one["status"] == "True")
+        };
+        if !definition.list()?.iter().any(is_established) {
+            *objects = None;
+            return Some(Vec::new());
+        }
+        let (namespace, params) = match kind {
+            Kind::HelmChartConfig => (Some(settings::NAMESPACE), by_name(traefik::chart::NAME)),
+            _ => (None, ListParams::default()),
+        };
+        objects
+            .get_or_insert_with(|| {
+                Watch::start(target(kind, namespace), params, true, api, &self.stop)
+            })
+            .list()
+    }
+
+    /// All watches start before any is waited for: without a server each takes seconds to fall back on the offline cache.
+    fn lists(
+        &mut self,
+        kinds: &[Kind],
+        api: &Reconciler,
+    ) -> Option<BTreeMap<Kind, Vec<Arc<Custom>>>> {
+        let lists = Vec::from_iter(
+            kinds
+                .iter()
+                .map(|kind| Some((*kind, self.list(*kind, api)?))),
+        );
+        lists.into_iter().collect()
+    }
+
+    pub(crate) async fn load(&mut self, api: &Reconciler) -> Loaded {
+        self.lists(Kind::ROUTES, api);
+        let ingresses = api.follow::<Ingress>(|_| true).await.list(None);
+        let routes = self.lists(Kind::ROUTES, api);
+        match &routes {
+            None if ingresses.is_empty() => return Loaded::Waiting,
+            Some(routes) if ingresses.is_empty() && routes.values().all(Vec::is_empty) => {
+                return Loaded::NoRoutes;
+            }
+            _ => self.lists(Kind::SUPPORTING, api),
+        };
+        let (classes, services, settings) = tokio::join!(
+            api.follow::<IngressClass>(|_| true),
+            api.follow::<Service>(|_| true),
+            api.follow_with::<ConfigMap>(
+                Some(settings::NAMESPACE),
+                by_name(settings::NAME),
+                |_| true
+            ),
+        );
+        let Some(custom) = self.lists(&[Kind::ROUTES, Kind::SUPPORTING].concat(), api) else {
+            return Loaded::Waiting;
+        };
+        Loaded::Ready(Box::new(Snapshot {
+            ingresses,
+            classes: classes.list(None),
+            custom,
+            settings: settings.list(None).pop(),
+            services,
+            slices: None,
+            secrets: Secrets::default(),
+        }))
+    }
+}
+
+/// Only nodes add endpoints and Secrets to it.
+pub(crate) struct Snapshot {
+    pub(crate) ingresses: Vec<Arc<Ingress>>,
+    pub(crate) classes: Vec<Arc<IngressClass>>,
+    custom: BTreeMap<Kind, Vec<Arc<Custom>>>,
+    settings: Option<Arc<ConfigMap>>,
+    pub(crate) services: Lister<Service>,
+    pub(crate) slices: Option<Lister<EndpointSlice>>,
+    pub(crate) secrets: Secrets,
+}
+
+impl Objects for Snapshot {
+    fn now(&self) -> i64 {
+        let elapsed = std::time::SystemTime::UNIX_EPOCH.elapsed();
+        elapsed.map_or(0, |time| time.as_secs() as i64)
+    }
+
+    fn ingresses(&self) -> Vec<Arc<Ingress>> {
+        self.ingresses.clone()
+    }
+
+    fn classes(&self) -> Vec<Arc<IngressClass>> {
+        self.classes.clone()
+    }
+
+    fn list(&self, kind: Kind) -> Vec<Arc<Custom>> {
+        self.custom.get(&kind).cloned().unwrap_or_default()
+    }
+
+    fn settings(&self) -> Option<Arc<ConfigMap>> {
+        self.settings.clone()
+    }
+
+    fn service(&self, key: &ObjectKey) -> Option<Arc<Service>> {
+        self.services.get_key(key)
+    }
+
+    fn slices(&self, service: &ObjectKey) -> Vec<Arc<EndpointSlice>> {
+        let label = ("kubernetes.io/service-name", service.name.as_str());
+        let of_service =
+            |all: &Lister<EndpointSlice>| all.labelled(&service.namespace, label, |_| true);
+        self.slices.as_ref().map(of_service).unwrap_or_default()
+    }
+
+    fn secret(&self, key: &ObjectKey) -> Option<Option<Arc<Secret>>> {
+        self.secrets.get(key)
+    }
+}

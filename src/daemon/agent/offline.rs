@@ -1,6 +1,6 @@
 //! Lets a node start its Pods without a server, from what it last read of the API.
 //!
-//! [`CachingTransport`] records the responses that the kubelet, the pod network, the proxy and DNS need to start, and replays
+//! [`CachingTransport`] records the responses that the kubelet, the pod network, the proxy, DNS and the ingress need to start, and replays
 //! them while no server can be reached. A replayed list has no resource version, so its informer lists again as soon as a
 //! server is back.
 
@@ -25,6 +25,20 @@ const OF_EVERY_COMPONENT: [&str; 5] = [
     "nodes",
     "servicecidrs",
     "services",
+];
+/// The ingress serves nothing until it has all of these, so a restriction that is not cached lets no request pass.
+const OF_THE_INGRESS: [&str; 11] = [
+    "customresourcedefinitions",
+    "helmchartconfigs",
+    "ingressclasses",
+    "ingresses",
+    "ingressroutes",
+    "middlewares",
+    "roles",
+    "serverstransports",
+    "tlsoptions",
+    "tlsstores",
+    "traefikservices",
 ];
 const OF_THE_KUBELET: [&str; 7] = [
     "configmaps",
@@ -81,13 +95,23 @@ impl CachingTransport {
             {
                 Some(Query::new(resource, "", "", ""))
             }
-            // Of the other components only DNS reads one. Under a name of its own it is not pruned with those of Pods.
+            // Of the other components DNS and the ingress read one. Under a name of its own it is not pruned with those of Pods.
             (Verb::List | Verb::Watch, None, _) if !self.is_kubelet && resource == "configmaps" => {
                 let fields = options.field_selector.as_deref()?;
                 Some(Query::new("settings", namespace, "", fields))
             }
+            // Those that the ingress has been granted go with the grant, not with a Pod.
+            (Verb::List | Verb::Watch, None, _) if !self.is_kubelet && resource == "secrets" => {
+                let name = options
+                    .field_selector
+                    .as_deref()?
+                    .strip_prefix("metadata.name=")?;
+                Some(Query::new("granted", namespace, name, ""))
+            }
             (Verb::List | Verb::Watch, None, _)
-                if is_of_pods || OF_EVERY_COMPONENT.contains(&resource) =>
+                if is_of_pods
+                    || OF_EVERY_COMPONENT.contains(&resource)
+                    || OF_THE_INGRESS.contains(&resource) =>
             {
                 let fields = options.field_selector.as_deref().unwrap_or_default();
                 let name = fields.strip_prefix("metadata.name=").unwrap_or_default();

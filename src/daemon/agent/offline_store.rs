@@ -22,6 +22,8 @@ pub(super) const DIRECTORY: &str = "offline-cache";
 const FLUSH_DELAY: Duration = Duration::from_secs(2);
 /// Removed with the last Pod that names them.
 const SENSITIVE: [&str; 3] = ["configmaps", "secrets", "tokens"];
+/// Removed with the last Role that names them.
+const GRANTED: [&str; 1] = ["granted"];
 const NAME_PREFIX: usize = 100;
 
 /// The name of a query's directory: `RESOURCE_NAMESPACE_NAME_HASH`.
@@ -142,23 +144,27 @@ impl OfflineStore {
 
     fn flush(&self) {
         let pending = std::mem::take(&mut *self.pending());
-        let mut has_lost_pods = false;
+        let (mut has_lost_pods, mut has_new_roles) = (false, false);
         for (query, changes) in pending {
             let removes = changes.is_whole || changes.files.values().any(Option::is_none);
             has_lost_pods |= removes && query.0.starts_with("pods_");
+            has_new_roles |= query.0.starts_with("roles_");
             if let Err(error) = write(&self.root.join(&query.0), &changes) {
                 tracing::warn!(%query, %error, "failed to update the offline cache");
             }
         }
         if has_lost_pods {
-            self.prune();
+            self.prune("pods_", &SENSITIVE);
+        }
+        if has_new_roles {
+            self.prune("roles_", &GRANTED);
         }
     }
 
-    fn prune(&self) {
+    fn prune(&self, owners: &str, sensitive: &[&str]) {
         let queries = entries(&self.root);
         let mut pods = Vec::new();
-        for query in queries.iter().filter(|query| query.starts_with("pods_")) {
+        for query in queries.iter().filter(|query| query.starts_with(owners)) {
             let directory = self.root.join(query);
             let read = |file: String| Some((fs::read_to_string(directory.join(&file)).ok()?, file));
             pods.extend(entries(&directory).into_iter().filter_map(read));
@@ -173,7 +179,7 @@ impl OfflineStore {
                 pods.iter()
                     .any(|(pod, file)| file.starts_with(&prefix) && pod.contains(&quoted))
             };
-            if SENSITIVE.contains(&resource)
+            if sensitive.contains(&resource)
                 && !is_named()
                 && let Err(error) = fs::remove_dir_all(self.root.join(query))
             {

@@ -21,8 +21,10 @@ pub enum Kind {
     ConfigMap,
     EndpointSlice,
     Event,
+    HelmChartConfig,
     IngressClass,
     Lease,
+    Middleware,
     MutatingWebhookConfiguration,
     Namespace,
     NetworkPolicy,
@@ -30,8 +32,10 @@ pub enum Kind {
     PersistentVolume,
     ReplicaSet,
     Secret,
+    ServersTransport,
     ServiceCidr,
     StorageClass,
+    TlsOption,
     ValidatingWebhookConfiguration,
 }
 
@@ -56,6 +60,7 @@ impl Kind {
         const APPS: &str = "/apis/apps/v1";
         const NETWORKING: &str = "/apis/networking.k8s.io/v1";
         const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
+        const TRAEFIK: &str = "/apis/traefik.io/v1alpha1";
         match self {
             Self::Node => (CORE, "nodes", false),
             Self::PersistentVolumeClaim => (CORE, "persistentvolumeclaims", true),
@@ -69,6 +74,10 @@ impl Kind {
             Self::ConfigMap => (CORE, "configmaps", true),
             Self::EndpointSlice => ("/apis/discovery.k8s.io/v1", "endpointslices", true),
             Self::Event => (CORE, "events", true),
+            Self::HelmChartConfig => ("/apis/helm.cattle.io/v1", "helmchartconfigs", true),
+            Self::Middleware => (TRAEFIK, "middlewares", true),
+            Self::ServersTransport => (TRAEFIK, "serverstransports", true),
+            Self::TlsOption => (TRAEFIK, "tlsoptions", true),
             Self::IngressClass => (NETWORKING, "ingressclasses", false),
             Self::Lease => ("/apis/coordination.k8s.io/v1", "leases", true),
             Self::MutatingWebhookConfiguration => (ADMISSION, "mutatingwebhookconfigurations", false),

@@ -311,13 +311,72 @@ async fn old_events_explain_nothing() {
         );
         world.expect("pod/web", layer, "").await;
     }
-    let edited = json!({"metadata": {"managedFields": [{"time": ago(60)}, {"time": ago(1), "subresource": "status"}]}});
-    for (age, layer) in [(600, Layer::None), (30, Layer::Ingress)] {
-        let world = World::healthy().with(Kind::Ingress, "web", edited.clone());
-        world
-            .event("Ingress-web", age, "InvalidAnnotation", "bad")
-            .expect("ing/web", layer, "")
-            .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ingress_is_judged_by_the_compiler_and_not_by_old_events() {
+    let annotated = |key: &str, value: &str| {
+        World::healthy().with(
+            Kind::Ingress,
+            "web",
+            json!({"metadata": {"annotations": {key: value}}}),
+        )
+    };
+    let guarded = annotated(
+        "traefik.ingress.kubernetes.io/router.middlewares",
+        "shop-lan@kubernetescrd",
+    );
+    let with_middleware = |spec| {
+        guarded
+            .clone()
+            .with(Kind::Middleware, "lan", json!({"spec": spec}))
+    };
+    let unreadable = Err(Failure::Status(403, "forbidden".into()));
+    for (world, layer, words) in [
+        (
+            World::healthy().event("Ingress-web", 1, "InvalidAnnotation", "bad"),
+            Layer::None,
+            "is healthy",
+        ),
+        (
+            annotated("ingress.sampan.io/proxy-body-size", "lots"),
+            Layer::Ingress,
+            "\"lots\" is invalid",
+        ),
+        (
+            annotated("ingress.sampan.io/auth-secret", "users"),
+            Layer::Config,
+            "Secret users does not exist",
+        ),
+        (
+            annotated("nginx.ingress.kubernetes.io/proxy-buffering", "on"),
+            Layer::None,
+            "is healthy",
+        ),
+        (
+            guarded.clone(),
+            Layer::Ingress,
+            "Middleware shop-lan@kubernetescrd does not exist",
+        ),
+        (
+            with_middleware(json!({"plugin": {"geo": {}}})),
+            Layer::Ingress,
+            "plugin is not supported",
+        ),
+        (
+            with_middleware(json!({"ipAllowList": {"sourceRange": ["10.0.0.0/8"]}})),
+            Layer::None,
+            "is healthy",
+        ),
+        (
+            guarded
+                .clone()
+                .responding(Query::List(Kind::Middleware, String::new()), unreadable),
+            Layer::None,
+            "leaves out middlewares",
+        ),
+    ] {
+        world.expect("ing/web", layer, words).await;
     }
 }
 

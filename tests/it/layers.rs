@@ -51,10 +51,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("ingress", ACTOR),
     ("addons", ACTOR),
     ("cluster", FOUNDATION),
-    ("diagnose", &["api", "util", "client", "net", "pki"]),
+    (
+        "diagnose",
+        &["api", "util", "client", "net", "pki", "ingress"],
+    ),
     (
         "dashboard",
-        &["api", "util", "client", "net", "pki", "diagnose"],
+        &["api", "util", "client", "net", "pki", "ingress", "diagnose"],
     ),
     ("kubectl", &["api", "util", "client", "net"]),
 ];

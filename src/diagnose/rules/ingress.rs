@@ -1,16 +1,15 @@
 //! An Ingress: what it refers to, who serves it, and the Services behind it.
 
+mod compiled;
+
+use sampan_ingress::Problem;
 use serde_json::Value;
 
 use super::{finalizers, kubectl, node, policy, service};
-use crate::json::{Json, event_time, join, plain};
+use crate::json::{Json, join, plain};
 use crate::kind::Kind;
 use crate::reader::{Need, Outcome, Reader, Rule, Unseen};
 use crate::report::{Finding, Layer};
-
-const CONTROLLER: &str = "sampan.io/ingress";
-/// The built-in ingress serves these unless an IngressClass of that name says otherwise.
-const BUILT_IN_CLASSES: [&str; 2] = ["sampan", "traefik"];
 
 pub(super) const RULES: &[Rule] = &[
     (Layer::Controller, |_, ingress| {
@@ -19,7 +18,12 @@ pub(super) const RULES: &[Rule] = &[
     (Layer::Ingress, missing_backend),
     (Layer::Ingress, missing_class),
     (Layer::Config, missing_secret),
-    (Layer::Ingress, rejected),
+    (Layer::Ingress, |reader, ingress| {
+        rejected(reader, ingress, Layer::Ingress)
+    }),
+    (Layer::Config, |reader, ingress| {
+        rejected(reader, ingress, Layer::Config)
+    }),
     (Layer::None, broken_backend),
     (Layer::Policy, blocked),
     (Layer::Ingress, not_served),
@@ -77,20 +81,41 @@ fn class_name(ingress: &Value) -> &str {
 }
 
 fn is_built_in(reader: &Reader<'_>, ingress: &Value) -> Result<bool, Unseen> {
-    let name = class_name(ingress);
-    let is_meant = |class: &&Value| match name {
-        "" => class.annotation("ingressclass.kubernetes.io/is-default-class") == Some("true"),
-        name => class.name() == name,
-    };
-    Ok(
-        match reader.list(Kind::IngressClass, "")?.iter().find(is_meant) {
-            Some(class) => class.text("spec.controller") == CONTROLLER,
-            None => BUILT_IN_CLASSES.contains(&name),
-        },
-    )
+    Ok(compiled::findings(reader, ingress)?.is_some())
 }
 
+/// What the built-in ingress finds wrong, in the words of its events.
+fn rejected(reader: &Reader<'_>, ingress: &Value, layer: Layer) -> Outcome {
+    let (name, namespace) = (ingress.name(), ingress.namespace());
+    for found in compiled::findings(reader, ingress)?.unwrap_or_default() {
+        let list = |what: &str| format!("kubectl get {what} -n {namespace}");
+        let (own_layer, next) = match found.problem.cause() {
+            Problem::Ignored(_) => {
+                reader.note(found.to_string());
+                continue;
+            }
+            Problem::NoSecret(_) | Problem::Secret(..) => (Layer::Config, list("secrets")),
+            Problem::NoService(_) | Problem::NoPort(..) => (Layer::Ingress, list("services")),
+            Problem::Missing(kind, _) => (
+                Layer::Ingress,
+                format!("kubectl get {} -A", kind.to_lowercase()),
+            ),
+            _ => (Layer::Ingress, kubectl("describe", Kind::Ingress, ingress)),
+        };
+        if own_layer == layer {
+            let cause = format!("Ingress {name} is not served as written: {found}");
+            let evidence = format!("the built-in ingress reports it as {}", found.reason());
+            return Ok(Some(Finding::new(layer, cause, next).with(evidence)));
+        }
+    }
+    Ok(None)
+}
+
+/// What any controller needs. The built-in one says it itself.
 fn missing_backend(reader: &Reader<'_>, ingress: &Value) -> Outcome {
+    if is_built_in(reader, ingress).unwrap_or(false) {
+        return Ok(None);
+    }
     let (name, namespace) = (ingress.name(), ingress.namespace());
     for backend in backends(ingress) {
         let target = backend.text("name");
@@ -107,17 +132,7 @@ fn missing_backend(reader: &Reader<'_>, ingress: &Value) -> Outcome {
                     )
                 ),
             ),
-            Some(service) if service.text("spec.type") == "ExternalName" => {
-                if !is_built_in(reader, ingress)? {
-                    continue;
-                }
-                (
-                    format!(
-                        "Ingress {name} routes to Service {target}, but an ExternalName Service cannot be a backend"
-                    ),
-                    format!("externalName: {}", service.text("spec.externalName")),
-                )
-            }
+            Some(service) if service.text("spec.type") == "ExternalName" => continue,
             Some(service) if port_of(service, backend).is_none() => {
                 let wanted = backend["port"]
                     .as_object()
@@ -172,6 +187,9 @@ fn missing_class(reader: &Reader<'_>, ingress: &Value) -> Outcome {
 }
 
 fn missing_secret(reader: &Reader<'_>, ingress: &Value) -> Outcome {
+    if is_built_in(reader, ingress).unwrap_or(false) {
+        return Ok(None);
+    }
     let (name, namespace) = (ingress.name(), ingress.namespace());
     let secrets = ingress
         .list("spec.tls")
@@ -192,65 +210,6 @@ fn missing_secret(reader: &Reader<'_>, ingress: &Value) -> Outcome {
         }
     }
     Ok(None)
-}
-
-/// When a client last wrote an object, apart from its status.
-fn changed_at(object: &Value) -> Option<i64> {
-    let writes = object
-        .list("metadata.managedFields")
-        .iter()
-        .filter(|one| !one.has("subresource"));
-    writes.filter_map(|one| one.time("time")).max()
-}
-
-/// Events outlive their cause, so one counts only if neither the Ingress nor what the event names has changed since.
-fn is_current(reader: &Reader<'_>, ingress: &Value, event: &Value) -> bool {
-    let (time, message) = (Some(event_time(event)), event.text("message"));
-    let named = |key| reader.lookup(key, Need::Detail);
-    changed_at(ingress) <= time
-        && match event.text("reason") {
-            "InvalidAnnotation" | "InvalidPath" => true,
-            "InvalidSecret" => {
-                let name = message.split(' ').nth(1).unwrap_or_default();
-                match named((Kind::Secret, ingress.namespace(), name)) {
-                    Ok(Some(secret)) => {
-                        !message.contains("does not exist") && changed_at(secret) <= time
-                    }
-                    Ok(None) => true,
-                    Err(Unseen) => false,
-                }
-            }
-            "RouteConflict" => {
-                let key = message
-                    .rsplit(' ')
-                    .next()
-                    .and_then(|key| key.split_once('/'));
-                let holder = key
-                    .and_then(|(namespace, name)| named((Kind::Ingress, namespace, name)).ok()?);
-                holder.is_some_and(|holder| changed_at(holder) <= time)
-            }
-            _ => false,
-        }
-}
-
-fn rejected(reader: &Reader<'_>, ingress: &Value) -> Outcome {
-    let event = reader
-        .events(ingress)
-        .into_iter()
-        .find(|event| is_current(reader, ingress, event));
-    Ok(event.map(|event| {
-        let layer = if event["reason"] == "InvalidSecret" {
-            Layer::Config
-        } else {
-            Layer::Ingress
-        };
-        let cause = format!(
-            "Ingress {} is not served as written: {}",
-            ingress.name(),
-            event.text("message")
-        );
-        Finding::new(layer, cause, kubectl("describe", Kind::Ingress, ingress)).event(Some(event))
-    }))
 }
 
 fn broken_backend(reader: &Reader<'_>, ingress: &Value) -> Outcome {

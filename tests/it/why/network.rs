@@ -74,7 +74,7 @@ pub fn ingress(scene: &Scene<'_>) {
         "class",
         "web",
         80,
-        json!({"ingressClassName": "nginx"}),
+        json!({"ingressClassName": "haproxy"}),
     );
     route(
         scene,
@@ -89,7 +89,7 @@ pub fn ingress(scene: &Scene<'_>) {
         &["Service shop", "does not exist"],
     );
     scene.why("ingress/port", "ingress", &["port 81"]);
-    scene.why("ingress/class", "ingress", &["IngressClass nginx"]);
+    scene.why("ingress/class", "ingress", &["IngressClass haproxy"]);
     scene.why(
         "ingress/tls",
         "config",

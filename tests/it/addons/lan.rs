@@ -109,13 +109,18 @@ impl Lan {
 
     /// Joins the server on machine 0.
     pub fn agent(&self, index: usize, server: &Sampan) -> Sampan {
+        let agent = self.agent_alone(index, server);
+        wait_ready(server, &node_name(index));
+        agent
+    }
+
+    /// Does not wait for the server, which may be down.
+    pub fn agent_alone(&self, index: usize, server: &Sampan) -> Sampan {
         let token = format!(
             "--token-file={}",
             server.data_dir.join("server/node-token").display()
         );
-        let agent = self.start("agent", index, &["--server=https://10.98.0.1", &token]);
-        wait_ready(server, &node_name(index));
-        agent
+        self.start("agent", index, &["--server=https://10.98.0.1", &token])
     }
 
     fn start(&self, role: &str, index: usize, options: &[&str]) -> Sampan {

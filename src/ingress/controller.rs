@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::Ingress;
-use sampan_client::{Client, Error, ObjectKey, Patch, Reconcile, Reconciler, Recorder, nodes};
+use sampan_client::{
+    Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Recorder, nodes,
+};
 use sampan_util::Shutdown;
 use serde_json::{Value, json};
 
@@ -39,10 +41,15 @@ pub async fn run(client: Client, has_pool: bool, stop: Shutdown) {
 /// Makes way for another controller. Our class goes last: while it is there, the next start tries again.
 pub async fn clean_up(client: &Client) -> Result<(), Error> {
     grants::revoke_all(client).await?;
-    hand_over::release_ingresses(client).await?;
+    let classes = client.list(None, &ListParams::default()).await?;
+    let classes = Classes(classes.into_iter().map(Arc::new).collect());
+    hand_over::release_ingresses(client, &classes).await?;
     pool::remove(client).await?;
-    class::remove(client).await?;
-    traefik::definitions::remove_unused(client).await
+    // Later, or with a Traefik that is already there, an empty CRD may be one that Traefik watches.
+    if classes.get(class::NAME).is_some() && !classes.is_installed(Dialect::Traefik) {
+        traefik::definitions::remove_unused(client).await?;
+    }
+    class::remove(client).await
 }
 
 struct Controller {

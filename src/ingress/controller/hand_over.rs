@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Service};
-use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use k8s_openapi::api::networking::v1::Ingress;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Patch, Recorder};
 use serde_json::json;
 
@@ -32,16 +32,8 @@ fn has_default_class(ingress: &Ingress) -> bool {
 
 /// Takes our addresses off the Ingresses, and our class off those that never asked for it, so that the next controller
 /// serves them. One that only we would protect keeps the class, and so stays closed.
-pub(super) async fn release_ingresses(client: &Client) -> Result<(), Error> {
+pub(super) async fn release_ingresses(client: &Client, classes: &Classes) -> Result<(), Error> {
     let all = ListParams::default();
-    let classes = Classes(
-        client
-            .list::<IngressClass>(None, &all)
-            .await?
-            .into_iter()
-            .map(Arc::new)
-            .collect(),
-    );
     // Later the nodes' addresses on an Ingress of the class `traefik` may be those of the real one.
     let is_first_time = classes.get(class::NAME).is_some();
     let nodes = Vec::from_iter(

@@ -224,7 +224,17 @@ fn compile_one(
     }
     let (mut options, mut verdict) = match Options::read(rule) {
         Ok(options) => (options, Ok(())),
-        Err(problem) => (Options::default(), Err(problem)),
+        // A closed route must still take its requests, or they would go to a more open one.
+        Err(problem) => {
+            let uses_regex = uses_regex(rule).unwrap_or(true);
+            (
+                Options {
+                    uses_regex,
+                    ..Options::default()
+                },
+                Err(problem),
+            )
+        }
     };
     let origin = compiler.origin(options.access_log);
     let middlewares = options

@@ -399,6 +399,7 @@ async fn the_helmchartconfig_of_k3s_is_carried_out_or_closes_the_routes() {
             " 403 ",
             "",
         ),
+        ("ports: {web: null}", " 503 ", "<web>", "ports.web: null"),
         (
             "service: {type: ClusterIP}",
             " 503 ",

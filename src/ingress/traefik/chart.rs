@@ -230,11 +230,9 @@ impl Chart {
                 return Err(Problem::Restriction(format!("{provider}: false")));
             }
         }
-        for object in values.get("extraObjects").items() {
-            if object.value.to_string().contains("clientAuth") {
-                return Err(Problem::Restriction(
-                    "clientAuth in extraObjects".to_owned(),
-                ));
+        for path in ["extraObjects", "providers.file"] {
+            if values.at(path).value.to_string().contains("clientAuth") {
+                return Err(Problem::Restriction(format!("clientAuth in {path}")));
             }
         }
         super::tls::read_store(values.at("tlsStore.default"), compiler);
@@ -253,6 +251,11 @@ impl Chart {
                 arguments.get("entryPoints").get(name),
             );
             self.entry_points[index] = read_entry_point(port, given, listener, compiler)?;
+            // Helm removes a default that is set to null.
+            if values.get("ports").value.get(name) == Some(&Value::Null) {
+                self.entry_points[index].closed =
+                    Some(Problem::Restriction(format!("ports.{name}: null")));
+            }
         }
         Ok(())
     }

@@ -7,6 +7,8 @@ use super::servers::Servers;
 use crate::support::{attempt, eventually, run};
 
 const WORD: &str = "get configmap word -o jsonpath={.data.v}";
+/// Needs no discovery, whose failure would hide the server's message.
+const RAW: &str = "get --raw /api/v1/namespaces/default";
 
 fn put(servers: &Servers, server: usize, value: &str) {
     servers.kubectl(
@@ -98,13 +100,13 @@ fn a_server_that_went_back_in_time_joins_again_by_itself() {
     servers.start(1, &[]);
     servers.start(2, &[]);
     eventually("it says why it does not serve", || {
-        let error = servers.try_kubectl(1, WORD).err().ok_or("it serves")?;
+        let error = servers.try_kubectl(1, RAW).err().ok_or("it serves")?;
         error
             .contains("gone back in time")
             .then_some(())
             .ok_or(error)
     });
-    assert!(servers.try_kubectl(2, WORD).is_err());
+    assert!(servers.try_kubectl(2, RAW).is_err());
     servers.start(0, &[]);
     assert_replaced(&servers, 1, "acknowledged");
     assert_eq!(replaced_stores(&servers, 2), Vec::<PathBuf>::new());
@@ -165,7 +167,7 @@ fn a_leader_whose_disk_hangs_leaves_the_controllers_to_another() {
         "after",
     );
     eventually("it names the disk", || {
-        let error = servers.try_kubectl(0, WORD).err().ok_or("it serves")?;
+        let error = servers.try_kubectl(0, RAW).err().ok_or("it serves")?;
         error
             .contains("disk has not completed a write")
             .then_some(())

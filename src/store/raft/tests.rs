@@ -1,4 +1,4 @@
-//! Storage and membership rules. Whole clusters are simulated in tests/it/raft.
+//! Storage and membership rules. Whole clusters are simulated in tests/it/ha.
 #![allow(clippy::unwrap_used)]
 
 use std::path::PathBuf;
@@ -92,6 +92,41 @@ fn a_member_with_a_missing_or_foreign_file_does_not_open() {
             "{file}: {error:?}"
         );
     }
+}
+
+/// The fixtures are of format 1 and never change.
+#[test]
+fn progress_files_open_and_a_damaged_one_knows_nothing() {
+    let scratch = Scratch::new();
+    std::fs::create_dir(&scratch.0).unwrap();
+    let read = |content: &[u8], member| {
+        std::fs::write(progress_file::path(&scratch.options()), content).unwrap();
+        progress_file::read(&scratch.options(), member)
+    };
+    let (follower, member) = (
+        include_bytes!("fixtures/follower.progress"),
+        0x67c5_821e_758b_4840,
+    );
+    let (synced, knowledge) = read(follower, member);
+    let index = |id: Option<LogId>| id.unwrap().index;
+    assert_eq!((synced.vote.unwrap().term, index(synced.last)), (2, 70));
+    let peer = knowledge.marks.of(0x1932_c3b5_8398_27e4);
+    assert_eq!((index(peer.log), index(peer.membership)), (70, 53));
+    assert_eq!((knowledge.rollback, knowledge.superseded), (None, None));
+    assert_eq!(read(follower, member + 1), Default::default());
+    for at in 0..follower.len() {
+        let mut damaged = follower.to_vec();
+        damaged[at] ^= 1;
+        assert_eq!(read(&damaged, member), Default::default(), "byte {at}");
+    }
+
+    let (_, knowledge) = read(
+        include_bytes!("fixtures/superseded.progress"),
+        0x2d9e_b79c_588f_06b3,
+    );
+    let verdict = knowledge.superseded.unwrap();
+    assert!(knowledge.rollback.is_some() && verdict.has_lost_writes);
+    assert_eq!(verdict.servers, ["10.77.0.2:6443", "10.77.0.3:6443"]);
 }
 
 /// `V` is a voter and `L` a learner; lower case is down.

@@ -21,7 +21,7 @@ use super::transfer::CLIENT_WRITE_TIMEOUT;
 use super::{Proxy, forward};
 use crate::filters::Reply;
 use crate::routes::Listener;
-use crate::wire::{self, Channel, Error, Io, Receiver, Sender, http1, http2};
+use crate::wire::{self, Channel, Chunk, Error, Io, Receiver, Sender, http1, http2};
 
 const MAX_STREAMS: u32 = 250;
 pub(super) const STREAM_WINDOW_BYTES: u32 = 128 << 10;
@@ -261,7 +261,10 @@ async fn serve_http2(client: Channel, peer: Peer, stop: Shutdown) {
                 let Some(Ok((request, respond))) = accepted else { return };
                 let (request, mut client) = http2::accept(request, respond);
                 let peer = Arc::clone(&peer);
-                let stream = async move { forward::serve(request, &mut client, &peer).await };
+                let stream = async move {
+                    forward::serve(request, &mut client, &peer).await;
+                    drop(timeout(LINGER, discard_upload(client)).await);
+                };
                 streams.spawn(task::contain("ingress stream", Box::pin(stream)));
                 idle_timeout = IDLE_TIMEOUT;
                 continue;
@@ -275,5 +278,12 @@ async fn serve_http2(client: Channel, peer: Peer, stop: Shutdown) {
             return;
         }
         connection.graceful_shutdown();
+    }
+}
+
+/// A stream that is reset right after an early response makes curl lose that response.
+async fn discard_upload(mut client: Channel) {
+    if matches!(client.sender, Sender::Http2(http2::Writer::Done)) {
+        while let Ok(Chunk::Data(_)) = client.receiver.next().await {}
     }
 }

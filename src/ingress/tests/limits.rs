@@ -200,6 +200,24 @@ async fn get(sender: &mut h2::client::SendRequest<Bytes>, url: &str) -> Response
 }
 
 #[tokio::test]
+async fn a_refused_upload_is_not_reset_with_its_response() {
+    let (proxy, _) = Cluster::default().serve(&[]);
+    let mut sender = http2(&proxy).await.ready().await.unwrap();
+    let request = Request::put("http://a.test/").body(()).unwrap();
+    let (response, mut upload) = sender.send_request(request, false).unwrap();
+    let mut response = response.await.unwrap();
+    assert_eq!(response.status(), 404);
+    while response.body_mut().data().await.is_some() {}
+    let reset = std::future::poll_fn(|cx| upload.poll_reset(cx));
+    assert!(
+        tokio::time::timeout(Duration::from_millis(300), reset)
+            .await
+            .is_err()
+    );
+    upload.send_data(Bytes::from_static(b"rest"), true).unwrap();
+}
+
+#[tokio::test]
 async fn paused_clients_block_no_other_and_time_out() {
     let mut cluster = Cluster::default();
     cluster.backend("web", streams).await;

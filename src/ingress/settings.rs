@@ -5,6 +5,7 @@ use serde_json::Value;
 use crate::compile::Compiler;
 use crate::fields::{Document, is_name};
 use crate::problem::{Problem, Source};
+use crate::sources::annotations::is_restricting;
 
 pub const NAMESPACE: &str = "kube-system";
 /// Also the name of the Service that gets an address from the pool.
@@ -45,7 +46,14 @@ pub(crate) fn compile(compiler: &mut Compiler<'_>) {
         compiler.namespace = namespace;
         compiler.default_certificate(&name);
     }
-    for (key, _) in root.unread() {
-        compiler.warn(Problem::Ignored(format!("key {key}")));
+    for (key, value) in root.unread() {
+        // As from ingress-nginx's ConfigMap, where it would guard every route.
+        if is_restricting(&key, value.as_str().unwrap_or_default()) {
+            let problem = Problem::Restriction(format!("key {key}"));
+            compiler.report(problem.clone(), true);
+            compiler.all_closed = Some(problem.within(&compiler.source));
+        } else {
+            compiler.warn(Problem::Ignored(format!("key {key}")));
+        }
     }
 }

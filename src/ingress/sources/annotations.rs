@@ -27,6 +27,14 @@ const RESTRICTING: &[&str] = &[
     "verify", "waf", "white",
 ];
 
+/// Parts of names that are meant for a proxy even where their prefix was forgotten.
+const UNMISTAKABLE: &[&str] = &[
+    "auth-url",
+    "auth-secret",
+    "router.middleware",
+    "source-range",
+];
+
 /// Starts of names that have such a word, although leaving them out lets no more requests pass.
 #[rustfmt::skip]
 const HARMLESS: &[&str] = &[
@@ -42,23 +50,35 @@ pub(crate) fn for_proxies(metadata: &ObjectMeta) -> Value {
             .split_once('/')
             .map_or(key.as_str(), |(prefix, _)| prefix);
         let is_ours = key.starts_with("sampan.io/") && is_restricting(&key, "");
+        let lacks_prefix = !key.contains('/') && UNMISTAKABLE.iter().any(|word| key.contains(word));
         is_ours
+            || lacks_prefix
             || PROXIES.iter().any(|part| prefix.contains(part))
             || key == "kubernetes.io/ingress.allow-http"
     };
+    let is_misplaced = |(key, value): &(&String, &String)| {
+        [OWN, NGINX, TRAEFIK]
+            .iter()
+            .any(|prefix| key.starts_with(prefix))
+            && is_restricting(key, value)
+    };
+    let labels = metadata.labels.iter().flatten().filter(is_misplaced);
+    let labels = labels.map(|(key, value)| (format!("{key}, written as a label,"), value.clone()));
     let all = metadata.annotations.iter().flatten();
     all.filter(|(key, _)| is_for_proxies(key))
         .map(|(key, value)| (key.clone(), value.clone()))
+        .chain(labels)
         .collect()
 }
 
-fn is_restricting(key: &str, value: &str) -> bool {
+pub(crate) fn is_restricting(key: &str, value: &str) -> bool {
     let name = key.rsplit('/').next().unwrap_or(key).to_ascii_lowercase();
     let is_switched_off = ["false", "off"]
         .iter()
         .any(|word| value.eq_ignore_ascii_case(word))
         && !name.contains("allow");
-    RESTRICTING.iter().any(|word| name.contains(word))
+    // However the name is misspelled, such a value refers to a Middleware or a TLSOption.
+    (value.contains("@kubernetescrd") || RESTRICTING.iter().any(|word| name.contains(word)))
         && !HARMLESS.iter().any(|start| name.starts_with(start))
         && !is_switched_off
 }

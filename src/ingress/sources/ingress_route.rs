@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use sampan_client::nodes::annotation;
 
+use super::annotations;
 use crate::class::{self, Dialect};
 use crate::compile::Compiler;
 use crate::fields::{Document, Field};
@@ -22,7 +23,8 @@ pub(crate) fn compile(compiler: &mut Compiler<'_>) {
         compiler.begin(Kind::IngressRoute.source(object));
         if is_ours(object, compiler) {
             compiler.out.served.push(compiler.source.clone());
-            compile_one(Document::new(&object.spec).root(), compiler);
+            let verdict = check_annotations(object, compiler);
+            compile_one(Document::new(&object.spec).root(), verdict, compiler);
         }
     }
 }
@@ -42,6 +44,17 @@ fn is_ours(object: &Custom, compiler: &mut Compiler<'_>) -> bool {
     is_ours
 }
 
+/// An IngressRoute has no annotations of its own, but those of the Ingress that it replaces are often left on it.
+fn check_annotations(object: &Custom, compiler: &mut Compiler<'_>) -> Built {
+    let all = annotations::for_proxies(&object.metadata);
+    let document = Document::new(&all);
+    if object.spec["entryPoints"].is_array() {
+        annotations::traefik(document.root(), "router.entrypoints").accept();
+    }
+    let checked = annotations::check_unread(document.root(), compiler);
+    checked.map(|()| Chain::new())
+}
+
 fn exposure(spec: Field<'_>) -> Result<Exposure, Problem> {
     let option = spec.at("tls.options");
     let namespace = option.get("namespace").text()?;
@@ -55,9 +68,9 @@ fn exposure(spec: Field<'_>) -> Result<Exposure, Problem> {
     })
 }
 
-fn compile_one(spec: Field<'_>, compiler: &mut Compiler<'_>) {
+fn compile_one(spec: Field<'_>, verdict: Built, compiler: &mut Compiler<'_>) {
     let (exposure, mut verdict) = match exposure(spec) {
-        Ok(exposure) => (exposure, Ok(Chain::new())),
+        Ok(exposure) => (exposure, verdict),
         Err(problem) => (Exposure::default(), Err(problem)),
     };
     spec.get("ingressClassName").accept();

@@ -170,6 +170,56 @@ async fn what_may_restrict_and_is_not_carried_out_closes_its_routes() {
 }
 
 #[tokio::test]
+async fn a_misplaced_restriction_closes_its_routes() {
+    let cluster = Cluster::with(&["web"]).await;
+    let with = |mut object: Value, field: &str, key: &str, value: &str| {
+        object["metadata"][field] = json!({key: value});
+        vec![object]
+    };
+    let plain = || ingress("a", &[], &["a.test Prefix / web"]);
+    let route = "routes: [{match: 'Host(`a.test`)', services: [{name: web, port: 80}]}]";
+    let (traefik, lan) = (
+        "traefik.ingress.kubernetes.io/router",
+        "ns-lan@kubernetescrd",
+    );
+    for objects in [
+        with(
+            plain(),
+            "annotations",
+            &format!("{traefik}.midlewares"),
+            lan,
+        ),
+        with(
+            plain(),
+            "annotations",
+            "whitelist-source-range",
+            "10.0.0.0/8",
+        ),
+        with(
+            plain(),
+            "labels",
+            "nginx.ingress.kubernetes.io/whitelist-source-range",
+            "10.0.0.1",
+        ),
+        with(
+            custom("IngressRoute", "a", route),
+            "annotations",
+            &format!("{traefik}.middlewares"),
+            lan,
+        ),
+        vec![
+            plain(),
+            settings(json!({"whitelist-source-range": "10.0.0.0/8"})),
+        ],
+    ] {
+        let (proxy, problems) = cluster.serve(&objects);
+        let response = send(&proxy, "GET", "a.test/", "\r\n").await;
+        check(&format!("{objects:?}"), &response, " 503 ");
+        check("problem", &problems[0], "may restrict access");
+    }
+}
+
+#[tokio::test]
 async fn source_lists_believe_only_trusted_proxies() {
     let cluster = Cluster::with(&["web"]).await;
     let mut objects = vec![

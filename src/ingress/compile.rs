@@ -170,6 +170,14 @@ impl Compiler<'_> {
         }
         let route = Arc::new(route);
         for host in hosts {
+            if let Some(other) = self
+                .out
+                .table
+                .shadowing(listener, host, &route)
+                .filter(|_| !route.may_lose)
+            {
+                self.warn(Problem::Shadowed(route.claim.clone(), other.into()));
+            }
             let Err(holder) = self.out.table.add(listener, host, &route) else {
                 continue;
             };

@@ -67,8 +67,9 @@ pub enum Problem {
         "no controller has the class {0}: create an IngressClass of that name with the controller sampan.io/ingress to serve it on ports 80 and 443"
     )]
     Class(String),
-    #[error("{0} {1} does not exist")]
-    Missing(&'static str, String),
+    /// The kind, the name, and where it was looked for.
+    #[error("{0} {1} does not exist{2}")]
+    Missing(&'static str, String, String),
     #[error("Secret {0} does not exist")]
     NoSecret(String),
     /// Passes once the node has been granted the Secret; never reported.
@@ -86,6 +87,10 @@ pub enum Problem {
     Path(String),
     #[error("{0} is already served by the older {1}")]
     Conflict(String, Box<Source>),
+    #[error("{0} gets no requests: {1} takes all of them with a higher priority")]
+    Shadowed(String, Box<Source>),
+    #[error("path {0:?} matches only a literal *; leave it out, as the path is a prefix")]
+    LiteralStar(String),
     #[error("{0}: {1}")]
     Within(String, Box<Problem>),
 }
@@ -127,8 +132,8 @@ impl Finding {
         match self.problem.cause() {
             Problem::NoSecret(_) | Problem::Loading(_) | Problem::Secret(..) => "InvalidSecret",
             Problem::NoService(_) | Problem::NoPort(..) | Problem::Backend(..) => "InvalidBackend",
-            Problem::Path(_) => "InvalidPath",
-            Problem::Conflict(..) => "RouteConflict",
+            Problem::Path(_) | Problem::LiteralStar(_) => "InvalidPath",
+            Problem::Conflict(..) | Problem::Shadowed(..) => "RouteConflict",
             Problem::Ignored(_) => "IgnoredSetting",
             _ if self.source.kind == "Ingress" => "InvalidAnnotation",
             _ => "InvalidSpec",

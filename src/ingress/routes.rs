@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::certificates::Certificates;
 use crate::filters::Chain;
-use crate::matcher::Matcher;
+use crate::matcher::{Matcher, Text};
 use crate::metrics::IngressMetrics;
 use crate::problem::Source;
 use crate::proxy::call::{Call, TrustedProxies};
@@ -181,6 +181,26 @@ impl Table {
         }
         routes.insert(end, Arc::clone(route));
         Ok(())
+    }
+
+    /// Another object whose route for every path of this host comes before `route`.
+    pub(crate) fn shadowing(
+        &self,
+        listener: Listener,
+        host: &str,
+        route: &Route,
+    ) -> Option<Source> {
+        let routes = self.routes.get(&listener)?.names.get(host)?;
+        let mut before = routes
+            .iter()
+            .take_while(|other| other.precedence > route.precedence);
+        let takes_all = before.find(|other| {
+            matches!(&*other.matcher, Matcher::Path(Text::Elements(prefix)) if prefix.is_empty())
+                && other.precedence.tier == route.precedence.tier
+                && other.origin.source != route.origin.source
+                && !other.may_lose
+        });
+        takes_all.map(|other| other.origin.source.clone())
     }
 
     /// `path` comes from [`crate::path::normalize`].

@@ -48,7 +48,13 @@ fn find(
     let mut found = all.iter().filter(is_meant);
     match (found.next(), found.next()) {
         (Some(only), None) => Ok(Arc::clone(only)),
-        (None, _) => Err(Problem::Missing(kind.name(), name.to_owned())),
+        (None, _) => {
+            let hint = match qualified {
+                Some(_) => format!("; the format is NAMESPACE-NAME{PROVIDER}"),
+                None => format!(" in namespace {}", wanted.namespace),
+            };
+            Err(Problem::Missing(kind.name(), name.to_owned(), hint))
+        }
         // `a-b` in `c` and `b` in `c-a`: one namespace must not be able to replace another's.
         _ => Err(Problem::invalid(
             kind.name(),

@@ -96,7 +96,7 @@ fn rejected(reader: &Reader<'_>, ingress: &Value, layer: Layer) -> Outcome {
             }
             Problem::NoSecret(_) | Problem::Secret(..) => (Layer::Config, list("secrets")),
             Problem::NoService(_) | Problem::NoPort(..) => (Layer::Ingress, list("services")),
-            Problem::Missing(kind, _) => (
+            Problem::Missing(kind, ..) => (
                 Layer::Ingress,
                 format!("kubectl get {} -A", kind.to_lowercase()),
             ),

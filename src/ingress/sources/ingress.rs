@@ -408,6 +408,9 @@ fn path_draft(
                 Text::StartsWith(literal.unwrap_or_default().into())
             })
     } else {
+        if text.ends_with('*') {
+            compiler.warn(Problem::LiteralStar(text.to_owned()));
+        }
         let normal = normalize(text).ok_or_else(|| Problem::Path(text.to_owned()));
         let mut normal = compiler.or_warn(normal)?.into_owned();
         let whole = normal.clone();

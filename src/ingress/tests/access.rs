@@ -220,6 +220,19 @@ async fn a_misplaced_restriction_closes_its_routes() {
 }
 
 #[tokio::test]
+async fn a_guard_that_no_request_reaches_is_named() {
+    let cluster = Cluster::with(&["web"]).await;
+    let mut objects = behind("a", "ipAllowList: {sourceRange: [10.0.0.0/8]}").to_vec();
+    let rules = [
+        "a.test Prefix / web",
+        "b.test ImplementationSpecific /admin/* web",
+    ];
+    objects.push(ingress("open", &[], &rules));
+    let expected = ["/admin/*|literal", "gets no requests: Ingress ns/open"];
+    check_problems(&cluster.serve(&objects).1, &expected);
+}
+
+#[tokio::test]
 async fn source_lists_believe_only_trusted_proxies() {
     let cluster = Cluster::with(&["web"]).await;
     let mut objects = vec![

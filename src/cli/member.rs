@@ -157,6 +157,7 @@ fn health(member: &MemberView) -> &'static str {
     match (member.responsive, member.lag) {
         (None, _) => "unknown",
         (Some(false), _) => "down",
+        (Some(true), _) if member.disk_fault => "disk-fault",
         (Some(true), None) => "joining",
         (Some(true), Some(_)) => "up",
     }

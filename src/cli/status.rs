@@ -221,10 +221,20 @@ impl Asker {
 /// What the server says of its parts, and the nodes.
 async fn ask(asker: &Asker) -> anyhow::Result<(String, Vec<Node>)> {
     let transport = asker.transport("sampan-status")?;
-    let health = transport
-        .get_path("/readyz?verbose")
-        .await
-        .with_context(|| format!("the server at {} is not ready", asker.servers.join(", ")))?;
+    let health = match transport.get_path("/readyz?verbose").await {
+        Ok(health) => health,
+        Err(error) => {
+            let mut summary = format!("the server at {} is not ready", asker.servers.join(", "));
+            // The list withholds the reasons; a check's own route has them.
+            if error.to_string().contains("[-]raft")
+                && let Err(why) = transport.get_path("/readyz/raft").await
+                && let Some((_, reason)) = why.to_string().rsplit_once("error: ")
+            {
+                summary = format!("{summary}: {}\nall checks", reason.trim());
+            }
+            return Err(error).context(summary);
+        }
+    };
     let client = Client::new(Arc::new(transport));
     let nodes = match &asker.node {
         Some(name) => vec![client.get(None, name).await.map_err(|error| {

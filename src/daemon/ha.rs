@@ -191,7 +191,8 @@ pub(crate) async fn caught_up(store: &RaftStore) -> anyhow::Result<()> {
     let wait = async {
         let mut is_reported = false;
         while let Err(error) = confirmed_leader(store).await {
-            if !std::mem::replace(&mut is_reported, true) {
+            // A server whose own data is in doubt must not be reset to.
+            if error == Error::NoQuorum && !std::mem::replace(&mut is_reported, true) {
                 tracing::warn!(%error, "waiting for the other servers; if they are gone for good, see --cluster-reset");
             }
             let _ = tokio::time::timeout(POLL, store.role().changed()).await;

@@ -1,4 +1,4 @@
-//! After a server has been replaced because its history forked: saves what only its old store held, and says so.
+//! After a server has taken a fresh copy of the data: says so, and saves what only its old store held.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,8 @@ use sampan_store::{Record, SqliteOptions};
 use serde_json::{Value, json};
 
 const FILE: &str = "lost-records.jsonl";
+/// An empty file in a replaced store, so that its event is recorded once.
+const REPORTED: &str = "reported";
 /// They change all the time, so they would bury the rest.
 const TRANSIENT: [&str; 2] = ["/events/", "/leases/"];
 
@@ -42,16 +44,16 @@ pub(crate) async fn report(
         });
         let unsaved = replaced
             .map(|entry| entry.path())
-            .filter(|directory| !directory.join(FILE).exists());
+            .filter(|directory| !directory.join(REPORTED).exists());
         unsaved
-            .filter_map(|directory| notice(&store, &directory))
+            .map(|directory| notice(&store, &directory))
             .collect::<Vec<_>>()
     };
-    for message in tokio::task::spawn_blocking(save_all)
+    for (reason, message) in tokio::task::spawn_blocking(save_all)
         .await
         .unwrap_or_default()
     {
-        tracing::error!("{message}");
+        tracing::warn!(reason, "{message}");
         let recorder = Recorder::new(
             client.clone(),
             "sampan",
@@ -60,15 +62,24 @@ pub(crate) async fn report(
         recorder.record(
             crate::parts::subject(node.as_deref()),
             true,
-            "WritesLost",
+            reason,
             message,
         );
     }
 }
 
-fn notice(store: &RaftStore, directory: &Path) -> Option<String> {
-    let what = match save(store, directory) {
-        Ok(None | Some(0)) => return None,
+fn notice(store: &RaftStore, directory: &Path) -> (&'static str, String) {
+    let saved = save(store, directory);
+    let _ = std::fs::write(directory.join(REPORTED), "");
+    let what = match saved {
+        Ok(None | Some(0)) => {
+            let old = directory.display();
+            let message = format!(
+                "this server has joined again with a fresh copy of the data, and its old store is in {old}; unless you asked \
+                 for that, see its log and check its disk"
+            );
+            return ("StoreReplaced", message);
+        }
         Ok(Some(count)) => format!(
             "{count} objects as it had them are in {}",
             directory.join(FILE).display()
@@ -78,9 +89,8 @@ fn notice(store: &RaftStore, directory: &Path) -> Option<String> {
             directory.display()
         ),
     };
-    Some(format!(
-        "this server's data differed from the cluster's, so acknowledged writes may be lost; {what}"
-    ))
+    let loss = "this server's data differed from the cluster's, so acknowledged writes may be lost";
+    ("WritesLost", format!("{loss}; {what}"))
 }
 
 fn save(store: &RaftStore, directory: &Path) -> Result<Option<usize>, SaveError> {

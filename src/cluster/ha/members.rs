@@ -35,6 +35,8 @@ pub struct MemberView {
     pub responsive: Option<bool>,
     /// In log entries.
     pub lag: Option<u64>,
+    #[serde(default, rename = "diskFault")]
+    pub disk_fault: bool,
 }
 
 impl From<MemberStatus> for MemberView {
@@ -48,6 +50,7 @@ impl From<MemberStatus> for MemberView {
             witness: status.server.is_witness,
             responsive: status.is_responsive,
             lag: status.lag,
+            disk_fault: status.has_disk_fault,
         }
     }
 }

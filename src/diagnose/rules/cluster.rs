@@ -151,6 +151,10 @@ fn store_writes(reader: &Reader<'_>, _: &Value) -> Outcome {
         _ => "",
     };
     let finding = store_error(reader, reason).unwrap_or_else(|| {
+        if name == "raft" && ["is damaged", "does not serve"].iter().any(|text| reason.contains(text)) {
+            let cause = "This server's copy of the data cannot be trusted; it takes a fresh one once all other servers are up";
+            return Finding::new(Layer::Store, cause, MEMBERS).all(members(reader).iter().map(describe_member));
+        }
         let cause = match name {
             "raft" if reason.is_empty() => "The store has no quorum or cannot write its files",
             _ => "The store does not accept writes",

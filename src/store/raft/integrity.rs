@@ -31,6 +31,8 @@ pub(super) struct Findings {
     pub(super) forked: BTreeSet<MemberId>,
     /// Peers whose state differed from this member's at the same entry.
     pub(super) mismatched: BTreeSet<MemberId>,
+    /// Peers whose last message reported a bad disk.
+    pub(super) faulty: BTreeSet<MemberId>,
     /// A peer has found a mismatch with this member.
     pub(super) is_challenged: bool,
     pub(super) dispute: Option<Dispute>,
@@ -150,6 +152,10 @@ impl Node {
 
     /// Learns from the stamp of a request or a response. `is_leader` says that the peer leads in a current term.
     pub(super) fn inspect(&self, peer: MemberId, stamp: &Stamp, is_leader: bool) {
+        match stamp.is_unfit || stamp.has_rolled_back {
+            true => self.findings().faulty.insert(peer),
+            false => self.findings().faulty.remove(&peer),
+        };
         self.compare_states(peer, stamp);
         for mark in &stamp.marks {
             if mark.member == self.id {

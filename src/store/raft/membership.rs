@@ -37,6 +37,8 @@ pub struct MemberStatus {
     pub is_responsive: Option<bool>,
     /// How many log entries it lacks; only the leader knows, and only once the member has stored any.
     pub lag: Option<u64>,
+    /// Its disk hangs, or its data is damaged or has gone back in time.
+    pub has_disk_fault: bool,
 }
 
 impl MemberStatus {
@@ -55,6 +57,7 @@ impl From<wire::MemberReport> for MemberStatus {
             is_leader: report.is_leader,
             is_responsive: report.is_responsive,
             lag: report.lag,
+            has_disk_fault: report.has_disk_fault,
         }
     }
 }
@@ -146,6 +149,10 @@ impl Node {
                 member: wire::Member::new(*id, server),
                 is_voter: membership.voter_ids().any(|voter| voter == *id),
                 is_leader: has_quorum && metrics.current_leader == Some(*id),
+                has_disk_fault: match *id == self.id {
+                    true => self.unfit_to_copy().is_some(),
+                    false => self.findings().faulty.contains(id),
+                },
                 is_responsive: metrics.heartbeat.as_ref().map(heard),
                 lag: metrics
                     .last_log_index

@@ -138,6 +138,7 @@ fn members(kinds: &str) -> Vec<MemberStatus> {
         is_leader: id == 0,
         is_responsive: Some(kind.is_uppercase()),
         lag: Some(0),
+        has_disk_fault: false,
     };
     (0..).zip(kinds.chars()).map(member).collect()
 }

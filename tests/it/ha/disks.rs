@@ -106,9 +106,15 @@ fn a_server_that_went_back_in_time_joins_again_by_itself() {
             .then_some(())
             .ok_or(error)
     });
+    let status = attempt(&mut servers.sampan(1, "status")).unwrap_err();
+    assert!(
+        status.contains("not ready: this server does not serve"),
+        "{status}"
+    );
     assert!(servers.try_kubectl(2, RAW).is_err());
     servers.start(0, &[]);
     assert_replaced(&servers, 1, "acknowledged");
+    servers.wait_for(0, &event.replace("WritesLost", "StoreReplaced"), "Warning");
     assert_eq!(replaced_stores(&servers, 2), Vec::<PathBuf>::new());
 }
 

@@ -261,6 +261,8 @@ pub(crate) struct MemberReport {
     pub(crate) is_responsive: Option<bool>,
     #[prost(uint64, optional, tag = "5")]
     pub(crate) lag: Option<u64>,
+    #[prost(bool, tag = "6")]
+    pub(crate) has_disk_fault: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]

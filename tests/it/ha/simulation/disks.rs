@@ -229,6 +229,8 @@ fn a_damaged_row_is_neither_read_nor_copied_nor_sent() {
             assert!(matches!(error, Some(Error::Corrupt { .. })), "{error:?}");
         }
         assert!(!target.exists());
+        let mut members = first.store.members().into_iter();
+        assert!(members.all(|one| one.has_disk_fault == one.is_voter));
         // No other server has the data, so this one goes on with what it has in memory.
         acknowledged(world, 0, "later").await;
     });

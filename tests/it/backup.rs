@@ -160,7 +160,7 @@ fn a_bad_backup_touches_nothing_and_a_good_one_keeps_what_it_replaces() {
     let as_k3s = format!("server --cluster-reset --cluster-reset-restore-path={good}");
     let said = run(&mut sampan(&plane.sampan, &as_k3s));
     let kept = said.split("is kept in ").nth(1).unwrap();
-    let kept = PathBuf::from(kept.split(';').next().unwrap());
+    let kept = PathBuf::from(kept.lines().next().unwrap());
     let secrets = |plane: &mut ControlPlane| {
         plane.start_again();
         plane.wait_ready();

@@ -298,11 +298,9 @@ impl Outcomes {
             }
             Err(error) => return self.faults.push(format!("{what}: {error}")),
         };
-        if opened.revision > newest + 1_000_000 {
+        // Revisions also skip ahead behind a damaged WAL, whose older state is checked below.
+        if opened.revision > newest + 1_000_000 && copied == Some(&opened.state) {
             self.copy += 1;
-            if copied != Some(&opened.state) {
-                self.faults.push(format!("{what}: the copy is wrong"));
-            }
             return;
         }
         let last = opened.state.values().map(|(revision, _)| *revision).max();

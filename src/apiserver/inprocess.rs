@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use sampan_api::{Status, UserInfo, Verb, meta};
-use sampan_client::{Body, Error, List, Request, Transport, WatchStream};
+use sampan_api::{Status, UserInfo};
+use sampan_client::{Error, List, Request, Transport, WatchStream};
 use sampan_store::Term;
 use tokio::sync::watch;
 
 use crate::audit::Auditor;
 use crate::audit::policy::Level;
-use crate::request::{ApiRequest, Pipeline, Reply, store_failed};
+use crate::request::{ApiRequest, Pipeline, Reply, require_resource_version, store_failed};
 
 mod audit;
 
@@ -100,25 +100,6 @@ impl<P: Pipeline> InProcess<P> {
             record.received().await?;
             audit::answered(record, answer.await).await
         })
-    }
-}
-
-/// The API lets a client replace most kinds without naming a version. A component never may: its copy comes from a cache, and
-/// would undo whatever was written since.
-pub(crate) fn require_resource_version(request: &Request) -> Result<(), Status> {
-    match (request.verb, &request.body) {
-        (Verb::Update, Body::Object(object))
-            if matches!(
-                meta::text(object, &["metadata", "resourceVersion"]),
-                "" | "0"
-            ) =>
-        {
-            let resource = &request.target.resource.resource;
-            Err(Status::bad_request(format!(
-                "a component's update of {resource} must name the resourceVersion that it replaces"
-            )))
-        }
-        _ => Ok(()),
     }
 }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use sampan_api::{Reason, Status, Target, UserInfo};
-use sampan_client::{List, Request, WatchStream};
+use sampan_api::{Reason, Status, Target, UserInfo, Verb, meta};
+use sampan_client::{Body, List, Request, WatchStream};
 use sampan_store::{Error as StoreError, Term};
 use serde_json::Value;
 
@@ -37,10 +37,29 @@ pub struct ApiRequest {
     pub(crate) fence: Option<Term>,
 }
 
+/// The API lets a client replace most kinds without naming a version. A component never may: its copy comes from a cache, and
+/// would undo whatever was written since.
+pub(crate) fn require_resource_version(request: &Request) -> Result<(), Status> {
+    match (request.verb, &request.body) {
+        (Verb::Update, Body::Object(object))
+            if matches!(
+                meta::text(object, &["metadata", "resourceVersion"]),
+                "" | "0"
+            ) =>
+        {
+            let resource = &request.target.resource.resource;
+            Err(Status::bad_request(format!(
+                "a component's update of {resource} must name the resourceVersion that it replaces"
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
 impl ApiRequest {
     /// One that the server itself makes, in this identity.
     pub(crate) fn own(user: Arc<UserInfo>, request: Request) -> Result<Self, Status> {
-        crate::inprocess::require_resource_version(&request)?;
+        require_resource_version(&request)?;
         Ok(Self {
             user,
             request,

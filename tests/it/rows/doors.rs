@@ -375,11 +375,11 @@ impl Client {
 
 #[test]
 fn every_route_refuses_those_without_rights() {
-    // The table has the built-in resources, not those of the Helm controller's CRDs.
+    // The table has the built-in resources, not those of the CRDs of the Helm controller and the ingress.
     let plane = ControlPlane::start(&[
         "--disable-scheduler",
         "--disable-controller-manager",
-        "--disable=helm-controller",
+        "--disable=helm-controller,traefik",
     ]);
     let admin = Api::admin(&plane);
     create_namespace(&admin);

@@ -309,6 +309,10 @@ impl World {
             ..self.files(machine)
         };
         let directory = files.directory.clone();
+        // A child that another test is forking holds a copy of the last opener's lock until it has called exec.
+        if let Ok(lock) = std::fs::File::open(directory.join("lock")) {
+            lock.lock().and_then(|()| lock.unlock()).unwrap();
+        }
         let images =
             FILES.map(|(_, names)| names.map(|name| std::fs::read(directory.join(name)).ok()));
         let progress = std::fs::read(directory.join(PROGRESS)).ok();

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use sampan_client::HttpsTransport;
 use sampan_cluster::backup::{Error, Manifest, read_manifest};
 use sampan_config::Settings;
-use sampan_daemon::backup::{self, Capture, FLUSH_PATH, Flushed, Sources, Verified};
+use sampan_ops::backup::{self, Capture, FLUSH_PATH, Flushed, Sources, Verified};
 
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::looking_command;
@@ -137,13 +137,13 @@ pub(crate) async fn flush(settings: &Settings) -> anyhow::Result<Flushed> {
         anyhow::Ok(serde_json::from_slice::<Flushed>(&body.await?)?)
     };
     let transport = connection::admin(settings, "backup")?;
-    let mut flushed = match sampan_daemon::check::stopped(settings) {
+    let mut flushed = match sampan_ops::check::stopped(settings) {
         Some(_) => Err(anyhow::anyhow!("the server is not running")),
         None => request(transport).await,
     };
     // A member records where it listens, which the caller may not have said.
     if flushed.is_err()
-        && sampan_daemon::check::stopped(settings).is_none()
+        && sampan_ops::check::stopped(settings).is_none()
         && let Some(address) = backup::member_address(&settings.server_dir())
     {
         let member = Asker::of(settings)?.at(&address);
@@ -161,7 +161,7 @@ pub(crate) async fn capture(settings: &Settings) -> anyhow::Result<Capture> {
     // A single server's database has every durable write at all times.
     let risk = match capture.manifest.replicated {
         true => Some("the cluster's latest writes"),
-        false if sampan_daemon::check::stopped(settings).is_some() => None,
+        false if sampan_ops::check::stopped(settings).is_some() => None,
         false => Some("the files that the server's options name"),
     };
     if let Some((problem, risk)) = problem.zip(risk) {

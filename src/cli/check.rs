@@ -2,7 +2,8 @@
 
 use clap::{ArgMatches, Command};
 
-use sampan_daemon::check::{self, Probes};
+use sampan_daemon::components::Disabled;
+use sampan_ops::check::{self, Probes};
 
 use crate::options::{Installation, looking_command};
 use crate::print;
@@ -32,10 +33,10 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let probes = runtime.block_on(Probes::run(&settings));
+    let probes = runtime.block_on(Probes::run(&settings, &Disabled::lookup(&settings)));
     // A lookup of the server's name may still hang.
     runtime.shutdown_background();
-    let report = check::run(&settings, &probes);
+    let report = check::run(&settings, &Disabled::lookup(&settings), &probes);
     for subject in &report.passed {
         print::say(format_args!("ok: {subject}"));
     }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches, ValueHint, value_parser};
 use sampan_config::Settings;
-use sampan_daemon::check;
 use sampan_diagnose::kind::check_name;
 use sampan_diagnose::kubeconfig::Connection;
 use sampan_diagnose::{LocalNode, Source};
 use sampan_net::Trust;
+use sampan_ops::check;
 
 use crate::options::{Installation, looking_command};
 

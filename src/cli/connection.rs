@@ -22,7 +22,7 @@ pub(crate) fn settings(matches: &ArgMatches) -> anyhow::Result<Settings> {
 
 /// Connects as the administrator. `command` goes into the user agent.
 pub(crate) fn admin(settings: &Settings, command: &str) -> anyhow::Result<HttpsTransport> {
-    sampan_daemon::witness::refuse_on(&settings.data_dir)?;
+    sampan_ops::data_dir::refuse_witness(&settings.data_dir)?;
     member(settings, command)
 }
 

@@ -9,7 +9,7 @@ use sampan_config::file::{self, ConfigFile};
 use sampan_config::{
     Arity, ConfigError, OPTIONS, OptionRow, Role, Settings, Sources, k3s, options,
 };
-use sampan_daemon::uninstall;
+use sampan_ops::uninstall;
 
 use crate::print;
 
@@ -181,7 +181,7 @@ impl Installation {
         {
             settings.data_dir = data_dir;
         }
-        settings.witness |= sampan_daemon::witness::is_witness(&settings.data_dir);
+        settings.witness |= sampan_ops::data_dir::is_witness(&settings.data_dir);
         settings.disable_agent |= settings.witness;
         Ok(Self { settings, problems })
     }

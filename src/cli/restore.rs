@@ -6,9 +6,9 @@ use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use sampan_cluster::backup::Manifest;
 use sampan_config::Settings;
-use sampan_daemon::backup::{self, Restore};
-use sampan_daemon::uninstall::DEFAULT_DATA_DIR;
 use sampan_installer::arguments::ARGUMENTS_FILE;
+use sampan_ops::backup::{self, Restore};
+use sampan_ops::uninstall::DEFAULT_DATA_DIR;
 
 use crate::backup::{FILE, describe, file_argument, passphrase, passphrase_argument};
 use crate::options::looking_command;

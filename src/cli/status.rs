@@ -8,9 +8,9 @@ use k8s_openapi::api::core::v1::Node;
 use sampan_client::{Client, Credentials, HttpsTransport, ListParams};
 use sampan_cluster::tunnel::{self, TunnelList};
 use sampan_config::Settings;
-use sampan_daemon::check::{self, Probes};
 use sampan_daemon::components::{Disabled, tunnel_status};
 use sampan_net::{TcpDialer, Trust};
+use sampan_ops::check::{self, Probes};
 use sampan_pki::Identity;
 
 use crate::options::{Installation, looking_command};
@@ -51,10 +51,10 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let ready = runtime.block_on(show_readiness(&settings, is_quiet));
     // Scripts poll until the node is ready. They should not wait for probes, which can only add warnings then.
     let probes = match ready.is_ok() && !is_quiet {
-        true => runtime.block_on(Probes::run(&settings)),
+        true => runtime.block_on(Probes::run(&settings, &Disabled::lookup(&settings))),
         false => Probes::default(),
     };
-    let checked = check::run(&settings, &probes);
+    let checked = check::run(&settings, &Disabled::lookup(&settings), &probes);
     if !is_quiet {
         let disabled = Disabled::in_effect(&settings);
         for component in disabled.names() {

@@ -1,7 +1,7 @@
 //! `sampan uninstall`: takes back everything that was done to this machine.
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use sampan_daemon::uninstall::{self, Request};
+use sampan_ops::uninstall::{self, Request};
 
 use crate::print;
 

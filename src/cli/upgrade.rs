@@ -10,10 +10,10 @@ use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
 use sampan_client::Client;
 use sampan_cluster::release::checksum;
-use sampan_daemon::backup;
-use sampan_daemon::upgrade::{self, gate::Gate};
 use sampan_duration::Syntax;
 use sampan_installer::{Error, Upgrade};
+use sampan_ops::backup;
+use sampan_ops::upgrade::{self, gate::Gate};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::status::Asker;
@@ -91,11 +91,13 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 
     let transport = asker.transport("sampan-upgrade")?;
     let client = Client::new(Arc::new(transport.clone()));
+    let is_disabled = sampan_daemon::components::Disabled::lookup(&settings);
     let gate = Gate {
         settings: &settings,
         client: &client,
         transport: &transport,
         is_agent: asker.is_agent(),
+        is_disabled: &is_disabled,
     };
     let timeout = *matches.get_one(TIMEOUT).unwrap_or(&BASELINE_TIMEOUT);
     connection::block_on(async {

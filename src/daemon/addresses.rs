@@ -4,8 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use sampan_netlink::{Group, Monitor, Protocol};
-
-use crate::host_facts;
+use sampan_ops::host_facts;
 
 /// Changes come in bursts: the old address goes, the new one comes, then its routes.
 const SETTLE: Duration = Duration::from_millis(500);

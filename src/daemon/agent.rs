@@ -7,7 +7,6 @@
 pub(crate) mod membership;
 mod offline;
 mod offline_store;
-pub(crate) mod results;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -25,6 +24,7 @@ use sampan_config::Settings;
 use sampan_host::Journal;
 use sampan_kubelet::runtime::images::Imported;
 use sampan_network::Network;
+use sampan_ops::data_dir::CLUSTER_FILE;
 use sampan_util::inotify::FileWatcher;
 use sampan_util::{Parts, Shutdown};
 use tokio::sync::{Notify, SetOnce, watch};
@@ -40,8 +40,6 @@ use crate::{notify, parts};
 
 /// How long the components of a round may take to stop.
 const ROUND_END_TIMEOUT: Duration = Duration::from_secs(5);
-/// An agent's copy of the cluster's settings, below its data directory.
-pub(crate) const CLUSTER_FILE: &str = "cluster.json";
 const DEFAULT_RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// What the node components of one round share.

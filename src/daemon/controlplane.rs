@@ -42,6 +42,7 @@ use sampan_cluster::tunnel::Tunnels;
 use sampan_config::Settings;
 use sampan_net::health::{Check, Health, Scope};
 use sampan_net::{CertificateChecker, Dialer, ServerIdentity};
+use sampan_ops::host_facts;
 use sampan_pki::server::ServerPki;
 use sampan_store::Store;
 use sampan_util::metrics::family::Family;
@@ -57,7 +58,6 @@ use crate::components::{self, Disabled, Gate};
 use crate::datastore::{self, Datastore};
 use crate::encryption;
 use crate::ha;
-use crate::host_facts;
 use crate::identity;
 use crate::node::NodeIdentity;
 use crate::parts;
@@ -490,7 +490,10 @@ impl Front {
         };
         let routes = sampan_cluster::release::router(settings, pki.server_ca.certificate_pem())
             .merge(sampan_cluster::ha::admission::router(admission))
-            .merge(crate::backup::router(settings, given.datastore.store()))
+            .merge(sampan_ops::backup::router(
+                settings,
+                given.datastore.store(),
+            ))
             .merge(given.tunnels.router())
             .merge(members::router(raft));
         let front = ApiFront::new(FrontConfig {

@@ -13,6 +13,7 @@ use sampan_cluster::node_name::JoinerKey;
 use sampan_cluster::token;
 use sampan_config::Settings;
 use sampan_config::settings::RaftProfile;
+use sampan_ops::data_dir::RESTORED_MEMBER;
 use sampan_pki::Authority;
 use sampan_store::raft::{self, Contents, MemberId, RaftOptions, RaftStore, Server, Timing};
 use sampan_store::{Error, SqliteOptions, SqliteStore, Store};
@@ -20,10 +21,6 @@ use sampan_store::{Error, SqliteOptions, SqliteStore, Store};
 use crate::components::Disabled;
 use crate::node::NodeIdentity;
 use crate::{certificates, controlplane};
-
-/// In the server directory, from the restore of a member's backup until the next start. That start founds a new cluster on the
-/// data, even if the options still name a server to join.
-pub(crate) const RESTORED_MEMBER: &str = "restored-member";
 
 #[derive(Clone)]
 pub(crate) enum Datastore {
@@ -231,7 +228,7 @@ pub fn prepare_rejoin(settings: &Settings) -> anyhow::Result<PathBuf> {
         record.is_some_and(|record| record.members.len() != 1),
         "this server is the only member of its cluster, so no other one has its data; nothing was changed"
     );
-    let _lock = crate::process::lock(&settings.data_dir)?;
+    let _lock = sampan_ops::data_dir::lock(&settings.data_dir)?;
     move_store_aside(settings)
 }
 
@@ -296,7 +293,8 @@ pub(crate) fn peer_address(
     let address = given.or_else(|| controlplane::advertised(settings, node).first().copied());
     let Some(address) = address.filter(|ip| *ip != crate::placeholder::ADDRESS) else {
         // Its node reports the address once there is one; a server without a node would never learn it.
-        let recorded = node.and_then(|_| crate::backup::member_address(&settings.server_dir()));
+        let recorded =
+            node.and_then(|_| sampan_ops::backup::member_address(&settings.server_dir()));
         return recorded.context("this machine has no address at which other servers could reach it; set --advertise-address");
     };
     Ok(SocketAddr::new(address, settings.https_listen_port).to_string())
@@ -376,7 +374,7 @@ fn forget_membership(settings: &Settings) -> anyhow::Result<()> {
 
 /// `--cluster-reset`.
 pub(crate) fn reset(settings: &Settings) -> anyhow::Result<()> {
-    crate::witness::refuse_on(&settings.data_dir)?;
+    sampan_ops::data_dir::refuse_witness(&settings.data_dir)?;
     anyhow::ensure!(
         situation(settings).contents == Contents::Member,
         "this server is no member of an HA cluster, so there is nothing to reset; start it without --cluster-reset"

@@ -1,6 +1,5 @@
 //! The keys that the store's content is encrypted with, as files and options want it.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context;
@@ -9,6 +8,7 @@ use sampan_apiserver::encryption::{Keyring, Keys, Rules};
 use sampan_apiserver::registry::server::Core;
 use sampan_apiserver::rotation::{Copies, Failure, Rotation};
 use sampan_config::Settings;
+use sampan_ops::encryption::read_rules;
 use sampan_store::{SqliteStore, Store as _};
 use sampan_util::{Shutdown, file};
 
@@ -27,32 +27,11 @@ pub(crate) fn keys(settings: &Settings) -> anyhow::Result<Keys> {
     Ok(Keys::new(own, rules(settings)?).bearing_loss(bears_loss))
 }
 
-/// For reading a store without a server: creates no key.
-pub(crate) fn existing_keys(
-    server_dir: &Path,
-    configuration: Option<&Path>,
-) -> anyhow::Result<Keys> {
-    let directory = server_dir.join("cred");
-    anyhow::ensure!(
-        directory.join("encryption-keys").exists(),
-        "server/cred/encryption-keys is missing"
-    );
-    let rules = configuration.map(read).transpose()?.unwrap_or_default();
-    Ok(Keys::new(Keyring::load_or_create(&directory)?, rules))
-}
-
 fn rules(settings: &Settings) -> anyhow::Result<Rules> {
     match &settings.apiserver.encryption.configuration_file {
-        Some(path) => read(path),
+        Some(path) => read_rules(path),
         None => Ok(Rules::default()),
     }
-}
-
-fn read(path: &Path) -> anyhow::Result<Rules> {
-    let context = || format!("encryption-provider-config {}", path.display());
-    let text = file::read_text(path).with_context(context)?;
-    let rules = Rules::parse(&text).map_err(anyhow::Error::msg);
-    rules.with_context(context)
 }
 
 /// Lets servers compare their EncryptionConfiguration without showing it; empty if there is none.
@@ -109,7 +88,7 @@ pub(crate) fn follow(
     };
     let (read_from, rotation) = (path.clone(), Arc::clone(rotation));
     files::follow(&path, shutdown, move || {
-        let work = rotation.follow(read(&read_from)?);
+        let work = rotation.follow(read_rules(&read_from)?);
         // Whether the store can do without the keys that are gone is known before the file holds.
         let runtime = tokio::runtime::Handle::current();
         tokio::task::block_in_place(|| runtime.block_on(work))?;

@@ -7,9 +7,7 @@ mod addresses;
 mod admission;
 mod agent;
 mod audit;
-pub mod backup;
 mod certificates;
-pub mod check;
 pub mod components;
 mod controlplane;
 mod datastore;
@@ -19,9 +17,7 @@ mod faults;
 mod files;
 mod group;
 mod ha;
-mod host_facts;
 mod identity;
-pub mod inspect;
 mod logging;
 mod lost_records;
 mod memory;
@@ -33,14 +29,13 @@ mod preflight;
 mod process;
 mod server;
 mod started;
-pub mod uninstall;
-pub mod upgrade;
 pub mod witness;
 
 use anyhow::Context;
 pub use sampan_addons::manifests::errors as manifest_errors;
 use sampan_cluster::token;
 use sampan_config::Settings;
+use sampan_ops::{check, data_dir, host_facts, uninstall, upgrade};
 
 pub use crate::datastore::prepare_rejoin;
 
@@ -48,7 +43,7 @@ pub use crate::datastore::prepare_rejoin;
 pub fn run_server(settings: Settings) -> anyhow::Result<()> {
     if settings.cluster_reset {
         logging::init(settings.debug);
-        let _lock = process::lock(&settings.data_dir)?;
+        let _lock = data_dir::lock(&settings.data_dir)?;
         return datastore::reset(&settings);
     }
     let ended = match settings.witness {
@@ -160,7 +155,7 @@ where
     process::raise_file_limit();
     process::stay_when_memory_runs_out();
     let data_dir = settings.data_dir.clone();
-    let _lock = process::lock(&data_dir)?;
+    let _lock = data_dir::lock(&data_dir)?;
     if !settings.disable_agent {
         uninstall::leave_earlier_places(&data_dir)?;
     }

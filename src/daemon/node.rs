@@ -3,13 +3,12 @@
 use std::net::IpAddr;
 
 use anyhow::anyhow;
-use sampan_api::user::well_known;
 use sampan_config::Settings;
 use sampan_config::settings::Taint;
 use sampan_kubelet::arguments;
-use sampan_pki::CertificateInfo;
+use sampan_ops::data_dir::noted_name;
 
-use crate::host_facts;
+use sampan_ops::host_facts;
 
 #[derive(Debug, Clone)]
 pub(crate) struct NodeIdentity {
@@ -48,16 +47,6 @@ pub(crate) fn server_name(
 ) -> anyhow::Result<String> {
     let given = node.map(|node| &node.name).or(settings.node_name.as_ref());
     given.cloned().map_or_else(host_facts::node_name, Ok)
-}
-
-/// The name that the data of a node belongs to: each has a certificate that bears it. None before it has begun for the first time.
-pub(crate) fn noted_name(settings: &Settings) -> Option<String> {
-    let folder = settings.agent_dir().join("tls");
-    let read = |name| std::fs::read_to_string(folder.join(name)).ok();
-    let text = read("client-kubelet.crt").or_else(|| read("serving-kubelet.crt"))?;
-    let user = CertificateInfo::from_pem(&text).ok()?.common_name;
-    let name = user.strip_prefix(well_known::NODE_USER_PREFIX);
-    name.map(str::to_owned)
 }
 
 /// A machine that is renamed stays the same node: its Pods and volumes belong to that.

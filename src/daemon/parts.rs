@@ -10,11 +10,9 @@ use sampan_apiserver::metrics::Metrics;
 use sampan_client::{Client, Recorder};
 use sampan_kubelet::server::metrics::Text;
 use sampan_net::health::Health;
+use sampan_ops::data_dir::FAILING;
 use sampan_util::part::Report;
 use sampan_util::{Parts, Shutdown, task};
-
-/// Below the data directory: a line for each part that is down now, and why.
-const FAILING: &str = "failing-parts";
 
 const UP: &str = "sampan_part_up";
 const UP_HELP: &str = "1 if the component is running, 0 if it failed and is waiting to restart.";
@@ -163,17 +161,6 @@ fn write_failing(path: &Path, text: &str) {
     if let Err(error) = done {
         tracing::warn!(path = %path.display(), %error, "cannot record the failed components");
     }
-}
-
-/// What the process that runs on this data directory has written down; nothing if none does (any more).
-pub(crate) fn read_failing(data_dir: &Path) -> Vec<String> {
-    let pid = std::fs::read_to_string(data_dir.join("lock")).unwrap_or_default();
-    let is_running = !pid.is_empty() && Path::new("/proc").join(pid.trim()).exists();
-    if !is_running {
-        return Vec::new();
-    }
-    let text = std::fs::read_to_string(data_dir.join(FAILING)).unwrap_or_default();
-    text.lines().map(str::to_owned).collect()
 }
 
 #[cfg(test)]

@@ -2,15 +2,13 @@
 //!
 //! 127.0.0.1 would not do: endpoints cannot have it, and Pods could not reach the API server by it.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use anyhow::Context;
 use sampan_host::undo::NetworkUndo as _;
 use sampan_host::{Change, Journal};
 use sampan_netlink::route::{Address, Connection};
-
-/// From the range for benchmarks (RFC 2544), which is never routed.
-pub(crate) const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 19, 255, 254));
+pub(crate) use sampan_ops::host_facts::PLACEHOLDER as ADDRESS;
 
 /// Puts the address on the loopback interface while the node uses it, and removes it afterwards.
 pub(crate) fn follow(node_ips: &[IpAddr], journal: &Journal) -> anyhow::Result<()> {

@@ -7,6 +7,8 @@ use anyhow::Context;
 use sampan_cluster::info;
 use sampan_config::{Settings, conflicts};
 use sampan_kubelet::runtime::registries::Registries;
+use sampan_ops::data_dir::{self, MOVE_ASIDE};
+use sampan_ops::host_facts;
 use sampan_pki::JoinToken;
 
 use crate::access;
@@ -17,10 +19,6 @@ use crate::controlplane;
 use crate::encryption;
 use crate::identity;
 use crate::node::NodeIdentity;
-use crate::{host_facts, process};
-
-/// How a machine changes its role without losing anything, such as its volumes.
-pub(crate) const MOVE_ASIDE: &str = "run `sampan uninstall` and move the data directory aside";
 
 /// The node of a server that may start with these settings, if it is to have one.
 pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>> {
@@ -51,7 +49,7 @@ pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>
     identity::check(settings)?;
     access::check(settings)?;
     encryption::check(settings)?;
-    crate::backup::schedule::parse(settings)?;
+    sampan_ops::backup::schedule::parse(settings)?;
     admission::configuration(settings)?;
     components::scheduler::configuration(settings)?;
     if let Some(before) = info::kept_before(&controlplane::cluster_file(settings)) {
@@ -177,7 +175,7 @@ pub(crate) fn has_port(settings: &Settings) -> anyhow::Result<()> {
             Ok(_) => false,
             Err(error) => error.kind() == ErrorKind::AddrInUse,
         };
-        if taken && !process::listens(&settings.data_dir, port) {
+        if taken && !data_dir::listens(&settings.data_dir, port) {
             anyhow::bail!(
                 "option --https-listen-port={port}: something else listens on {}; choose another port",
                 SocketAddr::new(*address, port)

@@ -1,6 +1,5 @@
 //! `sampan server --witness`: a Raft member and nothing else. It has no API, no node, and of the cluster's keys only the peers' CA.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -14,6 +13,7 @@ use sampan_config::Settings;
 use sampan_net::health::{Health, Scope};
 use sampan_net::server::HTTP_PROTOCOLS;
 use sampan_net::{Peer, ServerIdentity, routes};
+use sampan_ops::data_dir::{MOVE_ASIDE, is_witness};
 use sampan_pki::authority::is_signed_by;
 use sampan_pki::certificate::pem_block;
 use sampan_pki::{Identity, LeafSpec};
@@ -22,24 +22,9 @@ use sampan_store::{Error, NoSink, Role, Store as _};
 use sampan_util::clock::plausible_now;
 use sampan_util::{Shutdown, task};
 
-use crate::preflight::MOVE_ASIDE;
 use crate::{controlplane, datastore, ha, notify};
 
 const NO_API: &str = "this machine is a witness and serves no API; use one of the servers\n";
-
-/// Whether the data directory is a witness's.
-pub fn is_witness(data_dir: &Path) -> bool {
-    record::is_witness(&data_dir.join("server"))
-}
-
-/// For commands that need a server's keys.
-pub fn refuse_on(data_dir: &Path) -> anyhow::Result<()> {
-    anyhow::ensure!(
-        !is_witness(data_dir),
-        "this machine is a witness, which has no API and no keys to read its data with: run this on a server"
-    );
-    Ok(())
-}
 
 /// A data directory never changes between witness and server.
 pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {

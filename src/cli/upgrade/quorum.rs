@@ -72,7 +72,7 @@ pub(super) async fn check_witness(
     let members = crate::member::list(transport)
         .await
         .context("nothing was done")?;
-    let own = sampan_daemon::backup::Sources::of(settings).server;
+    let own = sampan_ops::backup::Sources::of(settings).server;
     may_restart(&members, &own)?
         .into_iter()
         .for_each(crate::print::warn);

@@ -5,12 +5,12 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::{Informers, ListParams};
 use sampan_network::condition::{self, Condition};
+use sampan_ops::check::{self, ProbeSchedule, Report, Severity};
 use sampan_util::Shutdown;
 use tokio::sync::watch;
 
 use super::{Component, Context, Disable, Identity, Instance, Role};
 use crate::agent::NodeHost;
-use crate::check::{self, ProbeSchedule, Report, Severity};
 
 pub(super) const COMPONENT: Component = Component {
     name: "checks",
@@ -58,11 +58,14 @@ async fn keep_checking(node: &NodeHost, reports: &watch::Sender<Report>) -> anyh
     loop {
         components.mark_unchanged();
         network.mark_unchanged();
+        let is_disabled = super::Disabled::lookup(&node.settings);
         let (settings, probes) = (
             node.settings.clone(),
-            schedule.refresh(&node.settings).await,
+            schedule.refresh(&node.settings, &is_disabled).await,
         );
-        let report = tokio::task::spawn_blocking(move || check::run(&settings, &probes)).await?;
+        let report =
+            tokio::task::spawn_blocking(move || check::run(&settings, &is_disabled, &probes))
+                .await?;
         log_new_findings(&reports.borrow(), &report);
         reports.send_replace(report);
         tokio::select! {

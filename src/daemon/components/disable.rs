@@ -43,7 +43,9 @@ impl Disabled {
     /// What is disabled on this machine, by its own options or by the server that it is or has joined. For commands that inspect a
     /// node: options that the node would refuse disable nothing.
     pub fn in_effect(settings: &Settings) -> Self {
-        let cache = settings.agent_dir().join(crate::agent::CLUSTER_FILE);
+        let cache = settings
+            .agent_dir()
+            .join(sampan_ops::data_dir::CLUSTER_FILE);
         let read = sampan_cluster::info::kept_before;
         let cluster = read(&crate::controlplane::cluster_file(settings)).or_else(|| read(&cache));
         let by_server = cluster.map(|info| info.disabled).unwrap_or_default();
@@ -65,6 +67,12 @@ impl Disabled {
             one.name == name && matches!(one.disable, Disable::With { component, .. } if self.0.contains(component))
         });
         with_other || self.0.contains(name)
+    }
+
+    /// [`Disabled::in_effect`] as operations take it.
+    pub fn lookup(settings: &Settings) -> impl Fn(&str) -> bool + Send + Sync + use<> {
+        let disabled = Self::in_effect(settings);
+        move |name| disabled.contains(name)
     }
 
     pub fn names(&self) -> impl Iterator<Item = &'static str> {

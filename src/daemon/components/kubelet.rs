@@ -98,7 +98,8 @@ pub(super) fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
     settings.pause_image = given.pause_image.clone();
     settings.pause_confines_itself =
         settings.pause_image.is_none() && given.container_runtime_endpoint.is_none();
-    let is_default = given.data_dir == std::path::Path::new(crate::uninstall::DEFAULT_DATA_DIR);
+    let is_default =
+        given.data_dir == std::path::Path::new(sampan_ops::uninstall::DEFAULT_DATA_DIR);
     settings.root_dir = is_default.then(|| "/var/lib/kubelet".into());
     sampan_kubelet::arguments::apply(&mut settings, &given.kubelet_args)?;
     Ok(settings)

@@ -1,9 +1,9 @@
 //! Applies `<data-dir>/server/manifests`. Every server has a directory of its own.
 
 use sampan_addons::manifests;
+use sampan_ops::host_facts;
 
 use super::{Cleanup, Component, Context, Disable, Instance, Role, addon};
-use crate::host_facts;
 use crate::server::ServerHost;
 
 pub(super) const COMPONENT: Component = Component {

@@ -18,7 +18,8 @@ use sampan_util::Backoff;
 use tokio::sync::{Mutex, MutexGuard, SetOnce};
 
 use super::{Component, Context, Disable, Identity, Instance, Role};
-use crate::agent::{NodeHost, results};
+use crate::agent::NodeHost;
+use sampan_ops::cni_results as results;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 const CNI_BIN: &str = "/opt/cni/bin";

@@ -12,8 +12,9 @@ use std::fmt;
 
 use sampan_config::Settings;
 
+use crate::IsDisabled;
 use facts::Facts;
-pub(crate) use probes::ProbeSchedule;
+pub use probes::ProbeSchedule;
 pub use probes::Probes;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,12 +59,12 @@ impl Report {
 }
 
 /// Checks this machine, in the calling thread's network namespace. Changes nothing.
-pub fn run(settings: &Settings, probes: &Probes) -> Report {
-    rules::evaluate(&Facts::gather(settings, probes.clone()))
+pub fn run(settings: &Settings, is_disabled: IsDisabled<'_>, probes: &Probes) -> Report {
+    rules::evaluate(&Facts::gather(settings, is_disabled, probes.clone()))
 }
 
 /// Logs a clock that is behind the certificates, which otherwise shows only as failed TLS handshakes.
-pub(crate) fn log_clock(settings: &Settings) {
+pub fn log_clock(settings: &Settings) {
     if let Some(problem) = rules::late_clock(&facts::Clock::read(settings)) {
         tracing::error!("{problem}");
     }
@@ -71,7 +72,7 @@ pub(crate) fn log_clock(settings: &Settings) {
 
 /// Says so if sampan has run on the data directory and does not now.
 pub fn stopped(settings: &Settings) -> Option<String> {
-    let is_stopped = crate::process::is_running(&settings.data_dir) == Some(false);
+    let is_stopped = crate::data_dir::is_running(&settings.data_dir) == Some(false);
     is_stopped.then(|| rules::not_running(&settings.data_dir))
 }
 
@@ -88,10 +89,10 @@ pub fn waiting(settings: &Settings) -> Option<String> {
 
 /// When the process that runs on the data directory began, in seconds since 1970.
 pub fn running_since(settings: &Settings) -> Option<i64> {
-    crate::process::running_since(&settings.data_dir)
+    crate::data_dir::running_since(&settings.data_dir)
 }
 
 /// The name of this machine's node; none before its first start.
 pub fn node_name(settings: &Settings) -> Option<String> {
-    crate::node::noted_name(settings)
+    crate::data_dir::noted_name(settings)
 }

@@ -19,7 +19,7 @@ const KIND: &str = "scheduled";
 /// A backup that was missed or has failed is made up for after this time, so that it does not slow down the start.
 const CATCH_UP: SignedDuration = SignedDuration::from_mins(10);
 
-pub(crate) fn parse(settings: &Settings) -> anyhow::Result<Schedule> {
+pub fn parse(settings: &Settings) -> anyhow::Result<Schedule> {
     let text = &settings.backups.schedule;
     let context = || format!("option --etcd-snapshot-schedule-cron: {text:?}");
     let schedule = Schedule::parse(text).with_context(context)?;
@@ -30,7 +30,7 @@ pub(crate) fn parse(settings: &Settings) -> anyhow::Result<Schedule> {
 }
 
 /// Takes backups until one fails.
-pub(crate) async fn run(settings: Settings, store: Arc<dyn Store>) -> anyhow::Result<()> {
+pub async fn run(settings: Settings, store: Arc<dyn Store>) -> anyhow::Result<()> {
     let (schedule, settings) = (parse(&settings)?, Arc::new(settings));
     // Not `TimeZone::system`, which would hold an index of all zones in memory.
     let zone = std::fs::read("/etc/localtime").ok();

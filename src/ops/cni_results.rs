@@ -7,12 +7,12 @@ use std::fs;
 use std::path::Path;
 
 /// The same for all runtimes of a machine.
-pub(crate) const FOLDER: &str = "/var/lib/cni/results";
+pub const FOLDER: &str = "/var/lib/cni/results";
 /// Names begin with that of the network: ours, and the one that containerd makes for `lo`.
 const OURS: [&str; 2] = ["sampan-", "cni-loopback-"];
 
 /// Removes those of our networks that are not whole.
-pub(crate) fn remove_torn(folder: &Path) {
+pub fn remove_torn(folder: &Path) {
     let is_torn = |text: Vec<u8>| serde_json::from_slice::<serde_json::Value>(&text).is_err();
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let (name, file) = (entry.file_name(), entry.path());

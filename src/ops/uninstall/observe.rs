@@ -11,7 +11,7 @@ use sampan_kubelet::dirs::Dirs;
 use sampan_kubelet::runtime::supervisor::{self, RuntimeSettings};
 
 use super::processes::{self, Process};
-use crate::agent::results;
+use crate::cni_results as results;
 
 /// Everything that was found.
 #[derive(Debug)]

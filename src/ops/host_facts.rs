@@ -1,6 +1,6 @@
 //! What this machine says of itself where the settings are silent: its name and its addresses.
 
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
 use anyhow::Context;
 use sampan_netlink::route::{Address, Connection, Link};
@@ -8,8 +8,11 @@ use sampan_network::names::is_host_link;
 use sampan_network::overlay;
 use sampan_network::settings::{NODE_LINK, NODE_LINK_PEER};
 
+/// The address of a machine that has none. From the range for benchmarks (RFC 2544), which is never routed.
+pub const PLACEHOLDER: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 19, 255, 254));
+
 /// The host name as a node name: lower case, nothing illegal.
-pub(crate) fn node_name() -> anyhow::Result<String> {
+pub fn node_name() -> anyhow::Result<String> {
     let text = std::fs::read_to_string("/proc/sys/kernel/hostname")
         .context("cannot read the host name")?;
     let name = legal_name(text.trim());
@@ -32,7 +35,7 @@ fn legal_name(host: &str) -> String {
 }
 
 /// The address that the default route leaves from, else the first one that is not loopback.
-pub(crate) fn node_address() -> Option<IpAddr> {
+pub fn node_address() -> Option<IpAddr> {
     routed_address().or_else(first_address)
 }
 
@@ -42,7 +45,7 @@ fn routed_address() -> Option<IpAddr> {
     // 192.0.2.0/24 is reserved for documentation: only a default route leads there.
     socket.connect("192.0.2.1:9").ok()?;
     let address = socket.local_addr().ok()?.ip();
-    let is_real = !address.is_unspecified() && address != crate::placeholder::ADDRESS;
+    let is_real = !address.is_unspecified() && address != PLACEHOLDER;
     (is_real && !address.is_loopback()).then_some(address)
 }
 
@@ -62,7 +65,7 @@ fn first_address() -> Option<IpAddr> {
 }
 
 /// The address of one network interface, IPv4 first.
-pub(crate) fn interface_address(name: &str) -> anyhow::Result<IpAddr> {
+pub fn interface_address(name: &str) -> anyhow::Result<IpAddr> {
     let mut kernel = Connection::open()?;
     let mut links = kernel.links()?;
     links.retain(|link| link.name == name);
@@ -72,18 +75,16 @@ pub(crate) fn interface_address(name: &str) -> anyhow::Result<IpAddr> {
 }
 
 /// All addresses of this machine.
-pub(crate) fn addresses() -> Result<Vec<IpAddr>, sampan_netlink::Error> {
+pub fn addresses() -> Result<Vec<IpAddr>, sampan_netlink::Error> {
     let all = Connection::open()?.addresses()?;
     Ok(all.iter().map(|address| address.network.addr()).collect())
 }
 
 /// The new address of a node that has to change it.
-pub(crate) fn moved_address(known: &[IpAddr]) -> Option<IpAddr> {
+pub fn moved_address(known: &[IpAddr]) -> Option<IpAddr> {
     let mut kernel = Connection::open().ok()?;
     let (links, addresses) = (kernel.links().ok()?, kernel.addresses().ok()?);
-    let known = known
-        .strip_prefix(&[crate::placeholder::ADDRESS])
-        .unwrap_or(known);
+    let known = known.strip_prefix(&[PLACEHOLDER]).unwrap_or(known);
     successor(known, links, &addresses, routed_address())
 }
 

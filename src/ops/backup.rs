@@ -5,7 +5,7 @@
 
 mod create;
 mod restore;
-pub(crate) mod schedule;
+pub mod schedule;
 mod sources;
 mod stage;
 
@@ -40,7 +40,7 @@ pub struct Flushed {
 }
 
 /// Mounted behind authentication and authorization. The response holds paths, never content.
-pub(crate) fn router(settings: &Settings, store: Arc<dyn Store>) -> Router {
+pub fn router(settings: &Settings, store: Arc<dyn Store>) -> Router {
     let settings = Arc::new(settings.clone());
     let handler = move || async move {
         let sources = Sources::of(&settings);

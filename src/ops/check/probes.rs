@@ -13,6 +13,7 @@ use tokio::net::{TcpStream, ToSocketAddrs};
 use tokio::time::Instant;
 
 use super::facts;
+use crate::IsDisabled;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Keeps the traffic of a large cluster from growing with the square of its size.
@@ -54,10 +55,10 @@ pub(super) struct Resolvers {
 
 impl Probes {
     /// Makes all probes at once; takes about two seconds if something does not answer.
-    pub async fn run(settings: &Settings) -> Self {
+    pub async fn run(settings: &Settings, is_disabled: IsDisabled<'_>) -> Self {
         let (servers, nodes, resolvers) = tokio::join!(
             servers(settings),
-            nodes(settings),
+            nodes(settings, is_disabled),
             Resolvers::read(settings).probe()
         );
         Self {
@@ -71,18 +72,18 @@ impl Probes {
 /// Repeats the probes of a running node as their results expire. It leaves out the servers: a result could be published
 /// only once they are reachable again.
 #[derive(Default)]
-pub(crate) struct ProbeSchedule {
+pub struct ProbeSchedule {
     latest: Probes,
     nodes_due: Option<Instant>,
     resolvers_due: Option<Instant>,
 }
 
 impl ProbeSchedule {
-    pub(crate) async fn refresh(&mut self, settings: &Settings) -> Probes {
+    pub async fn refresh(&mut self, settings: &Settings, is_disabled: IsDisabled<'_>) -> Probes {
         let now = Instant::now();
         let is_due = |at: Option<Instant>| at.is_none_or(|at| at <= now);
         if is_due(self.nodes_due) {
-            self.latest.nodes = nodes(settings).await;
+            self.latest.nodes = nodes(settings, is_disabled).await;
             let failed = self
                 .latest
                 .nodes
@@ -131,13 +132,13 @@ async fn servers(settings: &Settings) -> Option<Vec<Probe>> {
 }
 
 /// One probe for each address family of each node.
-async fn nodes(settings: &Settings) -> Option<Vec<PathProbe>> {
+async fn nodes(settings: &Settings, is_disabled: IsDisabled<'_>) -> Option<Vec<PathProbe>> {
     let others = facts::other_nodes(settings);
     if others.is_empty() {
         return None;
     }
     let mut running = Vec::new();
-    for own in facts::own_pod_cidrs(settings) {
+    for own in facts::own_pod_cidrs(settings, is_disabled) {
         let of_family = |cidr: &&IpNet| cidr.addr().is_ipv6() == own.addr().is_ipv6();
         for node in others.iter().take(MAX_NODES) {
             let Some(&cidr) = node.pod_cidrs.iter().find(of_family) else {

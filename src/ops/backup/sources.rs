@@ -39,8 +39,9 @@ pub struct Sources {
 
 impl Sources {
     pub fn of(settings: &Settings) -> Self {
-        let name = crate::node::noted_name(settings);
-        let name = name.or_else(|| crate::node::server_name(settings, None).ok());
+        let name = crate::data_dir::noted_name(settings);
+        let name = name.or_else(|| settings.node_name.clone());
+        let name = name.or_else(|| crate::host_facts::node_name().ok());
         let encryption = &settings.apiserver.encryption;
         Self {
             server: name.unwrap_or_else(|| "server".to_owned()),

@@ -46,11 +46,11 @@ impl Restore {
     pub fn prepare(file: &Path, passphrase: Option<&str>, data_dir: &Path) -> anyhow::Result<Self> {
         let data_dir = super::sources::absolute(data_dir);
         let server_dir = data_dir.join("server");
-        crate::witness::refuse_on(&data_dir)?;
+        crate::data_dir::refuse_witness(&data_dir)?;
         anyhow::ensure!(
             server_dir.exists() || !data_dir.join("agent/tls/server-ca.crt").exists(),
             "this machine is an agent: to make it the server, {}",
-            crate::preflight::MOVE_ASIDE
+            crate::data_dir::MOVE_ASIDE
         );
         fs::create_dir_all(&data_dir)
             .with_context(|| format!("cannot create {}", data_dir.display()))?;
@@ -62,7 +62,7 @@ impl Restore {
         let verified = stage::unpack(file, passphrase, &staged, seen)?;
         if verified.manifest.replicated {
             let server_dir = staged.join(DATA).join("server");
-            fs::write(server_dir.join(crate::datastore::RESTORED_MEMBER), "")?;
+            fs::write(server_dir.join(crate::data_dir::RESTORED_MEMBER), "")?;
         }
         Ok(Self {
             verified,
@@ -74,7 +74,7 @@ impl Restore {
     /// The server must be stopped. Configuration files outside the data directory are restored if `with_config` is set, unless
     /// they describe another data directory or another server of this machine's cluster.
     pub fn apply(mut self, with_config: bool) -> anyhow::Result<Restored> {
-        let _lock = crate::process::lock(&self.data_dir)?;
+        let _lock = crate::data_dir::lock(&self.data_dir)?;
         let staged = self.scratch.path.join("backup");
         let replaced = self.scratch.path.join("replaced");
         let (old, new) = (

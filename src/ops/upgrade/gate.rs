@@ -17,8 +17,6 @@ use sampan_netlink::namespace::Namespace;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::components::Disabled;
-
 const NAMESPACE: &str = "kube-system";
 const LABEL: &str = "sampan.io/health-gate";
 /// In the container's environment, by which its process is found.
@@ -43,6 +41,7 @@ pub struct Gate<'a> {
     /// The client's.
     pub transport: &'a HttpsTransport,
     pub is_agent: bool,
+    pub is_disabled: crate::IsDisabled<'a>,
 }
 
 impl Gate<'_> {
@@ -89,8 +88,7 @@ impl Gate<'_> {
         };
         let network = checks.pass("Pod start", started).await?;
 
-        let disabled = Disabled::in_effect(settings);
-        if disabled.contains("kube-proxy") {
+        if (self.is_disabled)("kube-proxy") {
             return Ok(checks.passed);
         }
         let cluster = info::read(client).await?;
@@ -103,7 +101,7 @@ impl Gate<'_> {
         };
         checks.pass("Pod to Service", connect).await?;
         if let Some(server) = cluster.cluster_dns.first()
-            && !disabled.contains("dns")
+            && !(self.is_disabled)("dns")
         {
             let server = SocketAddr::new(server.parse()?, 53);
             let name = format!("kubernetes.default.svc.{}", cluster.cluster_domain);
@@ -141,7 +139,8 @@ impl Gate<'_> {
     }
 
     fn node_name(&self) -> String {
-        let name = crate::node::noted_name(self.settings).filter(|_| !self.settings.disable_agent);
+        let name =
+            crate::data_dir::noted_name(self.settings).filter(|_| !self.settings.disable_agent);
         name.unwrap_or_else(|| "no-node".to_owned())
     }
 

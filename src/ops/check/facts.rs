@@ -16,8 +16,7 @@ use sampan_network::settings::{NODE_LINK, ROUTE_PROTOCOL};
 use sampan_pki::CertificateInfo;
 
 use super::{Probes, boot};
-use crate::components::Disabled;
-use crate::host_facts;
+use crate::{IsDisabled, host_facts};
 
 #[derive(Debug, Default)]
 pub(super) struct Facts {
@@ -76,10 +75,10 @@ pub(super) struct Filter {
 }
 
 impl Facts {
-    pub(super) fn gather(settings: &Settings, probes: Probes) -> Self {
-        let is_running = crate::process::is_running(&settings.data_dir);
+    pub(super) fn gather(settings: &Settings, is_disabled: IsDisabled<'_>, probes: Probes) -> Self {
+        let is_running = crate::data_dir::is_running(&settings.data_dir);
         let has_node = !settings.disable_agent;
-        let has_network = has_node && !Disabled::in_effect(settings).contains("network");
+        let has_network = has_node && !is_disabled("network");
         let cidrs = match has_network {
             true => cluster_cidrs(settings),
             false => Vec::new(),
@@ -94,7 +93,7 @@ impl Facts {
             data_dir: settings.data_dir.clone(),
             is_running,
             waiting: super::waiting(settings),
-            failing_components: crate::parts::read_failing(&settings.data_dir),
+            failing_components: crate::data_dir::read_failing(&settings.data_dir),
             clock: Clock::read(settings),
             node: has_node.then(|| Node::read(settings)),
             network: (has_network && is_up).then(|| Network::read(settings, &cidrs)),
@@ -266,8 +265,8 @@ pub(super) fn other_nodes(settings: &Settings) -> Vec<NodeFacts> {
 }
 
 /// The Pod CIDRs of this node, if the built-in pod network runs.
-pub(super) fn own_pod_cidrs(settings: &Settings) -> Vec<IpNet> {
-    if Disabled::in_effect(settings).contains("network") || !has_link(NODE_LINK) {
+pub(super) fn own_pod_cidrs(settings: &Settings, is_disabled: IsDisabled<'_>) -> Vec<IpNet> {
+    if is_disabled("network") || !has_link(NODE_LINK) {
         return Vec::new();
     }
     own_node(settings)
@@ -314,7 +313,7 @@ fn uplink(settings: &Settings) -> Option<Uplink> {
 
 /// The cluster's ranges if this machine has joined one, else those of the settings.
 fn cluster_cidrs(settings: &Settings) -> Vec<IpNet> {
-    let cache = settings.agent_dir().join(crate::agent::CLUSTER_FILE);
+    let cache = settings.agent_dir().join(crate::data_dir::CLUSTER_FILE);
     match sampan_cluster::info::kept_before(&cache) {
         Some(info) => {
             let ranges = info.cluster_cidrs.iter();

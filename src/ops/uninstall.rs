@@ -35,7 +35,7 @@ pub struct Request {
 
 /// Ends all containers of a node whose sampan has ended, before the machine goes down. After its next boot their pods
 /// start them again.
-pub(crate) fn end_containers(data_dir: &Path) {
+pub fn end_containers(data_dir: &Path) {
     let ended = observe::look(data_dir, None).and_then(|found| {
         tracing::info!(shims = found.shims.len(), "stopping all containers");
         act::end_containers(&found).map_err(anyhow::Error::msg)
@@ -47,7 +47,7 @@ pub(crate) fn end_containers(data_dir: &Path) {
 
 /// Ends what still runs from a time when the data lay elsewhere. The runtime of its new place knows nothing of it and would start
 /// the same Pods beside it, on the same volumes.
-pub(crate) fn leave_earlier_places(data_dir: &Path) -> anyhow::Result<()> {
+pub fn leave_earlier_places(data_dir: &Path) -> anyhow::Result<()> {
     let (places, journal) = observe::earlier_places(data_dir)?;
     if places.is_empty() {
         return Ok(());
@@ -104,7 +104,7 @@ pub fn run(request: &Request, say: &mut dyn FnMut(String)) -> anyhow::Result<()>
     let stopped = act::execute(&found, &plan::stop(&found), 0, say)?;
     // Until its end sampan may have changed something; from now on nobody does.
     let lock = match found.data {
-        true => Some(crate::process::lock(&data_dir)?),
+        true => Some(crate::data_dir::lock(&data_dir)?),
         false => None,
     };
     let found = observe::look(&data_dir, installed)?;

@@ -10,6 +10,8 @@ use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef, Subject
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_api::user::well_known;
 use sampan_client::{Client, Error, Informers, ListParams, Patch, Resource};
+use sampan_config::Settings;
+use sampan_config::options::{self, Scope};
 use sampan_pki::files::{self, PUBLIC};
 use sampan_util::Backoff;
 use serde::{Deserialize, Serialize};
@@ -168,37 +170,24 @@ async fn create<K: Resource>(client: &Client, object: &K) -> Result<bool, Error>
 
 /// What a cluster cannot change any more, and has been asked to.
 pub fn difference(before: &ClusterInfo, now: &ClusterInfo) -> Option<String> {
-    let domain = |info: &ClusterInfo| vec![info.cluster_domain.clone()];
-    let rows = [
-        (
-            "cluster-cidr",
-            networks(&before.cluster_cidrs),
-            networks(&now.cluster_cidrs),
-        ),
-        (
-            "service-cidr",
-            networks(&before.service_cidrs),
-            networks(&now.service_cidrs),
-        ),
-        ("cluster-domain", domain(before), domain(now)),
-    ];
-    let changed = rows.into_iter().find(|(_, before, now)| before != now);
-    changed.map(|(option, before, now)| {
-        format!(
-            "the cluster was created with --{option}={}, and now it is {}",
-            before.join(","),
-            now.join(",")
-        )
+    let (before, now) = (permanent_settings(before), permanent_settings(now));
+    let mut permanent = options::cluster_wide().filter(|(_, mark)| mark.scope == Scope::Permanent);
+    permanent.find_map(|(option, mark)| {
+        let (before, now) = ((mark.value)(&before), (mark.value)(&now));
+        (before != now).then(|| {
+            format!("the cluster was created with --{option}={before}, and now it is {now}")
+        })
     })
 }
 
-/// Ranges as they are meant: 10.42.7.0/16 is 10.42.0.0/16.
-fn networks(texts: &[String]) -> Vec<String> {
-    let network = |text: &String| match text.parse::<ipnet::IpNet>() {
-        Ok(range) => range.trunc().to_string(),
-        Err(_) => text.clone(),
-    };
-    texts.iter().map(network).collect()
+fn permanent_settings(info: &ClusterInfo) -> Settings {
+    let ranges = |texts: &[String]| texts.iter().filter_map(|text| text.parse().ok()).collect();
+    Settings {
+        cluster_cidrs: ranges(&info.cluster_cidrs),
+        service_cidrs: ranges(&info.service_cidrs),
+        cluster_domain: info.cluster_domain.clone(),
+        ..Settings::default()
+    }
 }
 
 fn metadata() -> ObjectMeta {

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use ipnet::IpNet;
+
 use crate::settings::{FlannelBackend, NodeFailover, RaftProfile, Settings};
 use crate::values::{
     absolute_directory, address_range, any_address, boolean, data_dir, domain, file_mode,
@@ -35,6 +37,24 @@ pub enum Arity {
     List,
 }
 
+/// How far an option's value must agree.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Among all servers.
+    Servers,
+    /// Among all servers and witnesses.
+    Members,
+    /// Among all servers, and with the value that the cluster was created with.
+    Permanent,
+}
+
+#[derive(Clone, Copy)]
+pub struct ClusterWide {
+    pub scope: Scope,
+    /// The value as servers of all versions compare it.
+    pub value: fn(&Settings) -> String,
+}
+
 pub struct OptionRow {
     pub name: &'static str,
     pub arity: Arity,
@@ -45,6 +65,7 @@ pub struct OptionRow {
     pub help: &'static str,
     /// A second environment variable, named like k3s's.
     pub alias: Option<&'static str>,
+    pub cluster_wide: Option<ClusterWide>,
     /// Gives one value its meaning; the error says what was expected.
     pub apply: fn(&mut Settings, &str) -> Result<(), String>,
 }
@@ -59,6 +80,11 @@ impl OptionRow {
     pub fn variables(&self) -> Vec<String> {
         let alias = self.alias.map(str::to_owned);
         [self.environment()].into_iter().chain(alias).collect()
+    }
+
+    const fn cluster_wide(mut self, scope: Scope, value: fn(&Settings) -> String) -> Self {
+        self.cluster_wide = Some(ClusterWide { scope, value });
+        self
     }
 
     const fn alias(mut self, variable: &'static str) -> Self {
@@ -84,12 +110,24 @@ const fn row(
         role,
         help,
         alias: None,
+        cluster_wide: None,
         apply,
     }
 }
 
 pub fn find(name: &str) -> Option<&'static OptionRow> {
     OPTIONS.iter().find(|row| row.name == name)
+}
+
+/// The options that must agree in a cluster, by name.
+pub fn cluster_wide() -> impl Iterator<Item = (&'static str, ClusterWide)> {
+    OPTIONS
+        .iter()
+        .filter_map(|row| Some((row.name, row.cluster_wide?)))
+}
+
+fn joined<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
+    Vec::from_iter(values.into_iter().map(|value| value.to_string())).join(",")
 }
 
 /// Every option that the role accepts, including the k3s options that are ignored or refused.
@@ -307,7 +345,7 @@ pub static OPTIONS: &[OptionRow] = &[
             s.raft_profile = RaftProfile::parse(v)?;
             Ok(())
         },
-    ),
+    ).cluster_wide(Scope::Members, |s| s.raft_profile.name().to_owned()),
     row(
         "node-failover",
         One,
@@ -319,7 +357,7 @@ pub static OPTIONS: &[OptionRow] = &[
             s.node_failover = NodeFailover::parse(v)?;
             Ok(())
         },
-    ),
+    ).cluster_wide(Scope::Servers, |s| s.node_failover.name().to_owned()),
     row(
         "bind-address",
         List,
@@ -343,7 +381,7 @@ pub static OPTIONS: &[OptionRow] = &[
             s.https_listen_port = port(v)?;
             Ok(())
         },
-    ),
+    ).cluster_wide(Scope::Servers, |s| s.https_listen_port.to_string()),
     row(
         "advertise-address",
         List,
@@ -477,7 +515,7 @@ pub static OPTIONS: &[OptionRow] = &[
             s.disable.extend(is_none.then(|| "network".to_owned()));
             Ok(())
         },
-    ),
+    ).cluster_wide(Scope::Servers, |s| s.flannel_backend.name().to_owned()),
     row(
         "flannel-external-ip",
         Switch,
@@ -489,7 +527,7 @@ pub static OPTIONS: &[OptionRow] = &[
             s.flannel_external_ip = boolean(v)?;
             Ok(())
         },
-    ),
+    ).cluster_wide(Scope::Servers, |s| s.flannel_external_ip.to_string()),
     row(
         "node-label",
         List,
@@ -525,7 +563,7 @@ pub static OPTIONS: &[OptionRow] = &[
             s.cluster_cidrs.push(net(v)?);
             Ok(())
         },
-    ),
+    ).cluster_wide(Scope::Permanent, |s| joined(s.cluster_cidrs.iter().map(IpNet::trunc))),
     row(
         "service-cidr",
         List,
@@ -537,7 +575,7 @@ pub static OPTIONS: &[OptionRow] = &[
             s.service_cidrs.push(net(v)?);
             Ok(())
         },
-    ),
+    ).cluster_wide(Scope::Permanent, |s| joined(s.service_cidrs.iter().map(IpNet::trunc))),
     row(
         "service-node-port-range",
         One,
@@ -549,7 +587,7 @@ pub static OPTIONS: &[OptionRow] = &[
             s.service_node_ports = port_range(v)?;
             Ok(())
         },
-    ),
+    ).cluster_wide(Scope::Servers, |s| format!("{}-{}", s.service_node_ports.0, s.service_node_ports.1)),
     row(
         "cluster-dns",
         List,
@@ -561,7 +599,7 @@ pub static OPTIONS: &[OptionRow] = &[
             s.cluster_dns.push(reached_address(v)?);
             Ok(())
         },
-    ),
+    ).cluster_wide(Scope::Servers, |s| joined(s.cluster_dns_address())),
     row(
         "cluster-domain",
         One,
@@ -573,7 +611,7 @@ pub static OPTIONS: &[OptionRow] = &[
             s.cluster_domain = domain(v)?;
             Ok(())
         },
-    ),
+    ).cluster_wide(Scope::Permanent, |s| s.cluster_domain.clone()),
     row(
         "write-kubeconfig",
         One,
@@ -657,7 +695,7 @@ pub static OPTIONS: &[OptionRow] = &[
             s.disable.push(v.to_ascii_lowercase());
             Ok(())
         },
-    ),
+    ).cluster_wide(Scope::Servers, |s| joined(&s.disable)),
     row(
         "disable-kube-proxy",
         Switch,
@@ -720,7 +758,7 @@ pub static OPTIONS: &[OptionRow] = &[
             s.lb_pool.push(address_range(v)?);
             Ok(())
         },
-    ),
+    ).cluster_wide(Scope::Servers, |s| joined(s.lb_pool.iter().map(|range| format!("{}-{}", range.start(), range.end())))),
     row(
         "api-vip",
         One,
@@ -732,7 +770,7 @@ pub static OPTIONS: &[OptionRow] = &[
             s.api_vip = Some(node_address(v)?);
             Ok(())
         },
-    ),
+    ).cluster_wide(Scope::Servers, |s| joined(s.api_vip)),
     row(
         "container-runtime-endpoint",
         One,

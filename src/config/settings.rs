@@ -124,6 +124,13 @@ pub enum NodeFailover {
 }
 
 impl NodeFailover {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Fast => "fast",
+            Self::Upstream => "upstream",
+        }
+    }
+
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         match text.to_ascii_lowercase().as_str() {
             "fast" => Ok(Self::Fast),

@@ -12,6 +12,7 @@ use sampan_cluster::ha::start::{self, Situation, Start};
 use sampan_cluster::node_name::JoinerKey;
 use sampan_cluster::token;
 use sampan_config::Settings;
+use sampan_config::options::{self, Scope};
 use sampan_config::settings::RaftProfile;
 use sampan_ops::data_dir::RESTORED_MEMBER;
 use sampan_pki::Authority;
@@ -301,54 +302,20 @@ pub(crate) fn peer_address(
 }
 
 pub(crate) fn shared_settings(settings: &Settings) -> anyhow::Result<SharedSettings> {
-    let profile = ("raft-profile", settings.raft_profile.name().to_owned());
+    let marked = options::cluster_wide()
+        .filter(|(_, mark)| !settings.witness || mark.scope == Scope::Members);
+    let mut shared: SharedSettings = marked
+        .map(|(name, mark)| (name.to_owned(), (mark.value)(settings)))
+        .collect();
     if settings.witness {
-        return Ok([(profile.0.to_owned(), profile.1)].into());
+        return Ok(shared);
     }
-    let ranges = |ranges: &[ipnet::IpNet]| {
-        ranges
-            .iter()
-            .map(|range| range.trunc().to_string())
-            .collect::<Vec<_>>()
-            .join(",")
-    };
-    let (first_port, last_port) = settings.service_node_ports;
-    let disabled: Vec<&str> = Disabled::of(settings)?.names().collect();
-    let dns = settings
-        .cluster_dns_address()
-        .map(|address| address.to_string());
-    let pool = settings
-        .lb_pool
-        .iter()
-        .map(|range| format!("{}-{}", range.start(), range.end()));
-    let all = [
-        ("cluster-cidr", ranges(&settings.cluster_cidrs)),
-        ("service-cidr", ranges(&settings.service_cidrs)),
-        ("cluster-dns", dns.unwrap_or_default()),
-        ("cluster-domain", settings.cluster_domain.clone()),
+    // What the option table cannot work out: aliases of components, and the content of files.
+    let derived = [
         (
-            "service-node-port-range",
-            format!("{first_port}-{last_port}"),
+            "disable",
+            Vec::from_iter(Disabled::of(settings)?.names()).join(","),
         ),
-        ("https-listen-port", settings.https_listen_port.to_string()),
-        ("disable", disabled.join(",")),
-        (
-            "flannel-backend",
-            settings.flannel_backend.name().to_owned(),
-        ),
-        (
-            "flannel-external-ip",
-            settings.flannel_external_ip.to_string(),
-        ),
-        ("lb-pool", pool.collect::<Vec<_>>().join(",")),
-        (
-            "api-vip",
-            settings
-                .api_vip
-                .map(|address| address.to_string())
-                .unwrap_or_default(),
-        ),
-        profile,
         (
             "kube-apiserver-arg=service-account-issuer",
             crate::identity::own_issuer(settings),
@@ -358,10 +325,8 @@ pub(crate) fn shared_settings(settings: &Settings) -> anyhow::Result<SharedSetti
             crate::encryption::configuration_digest(settings)?,
         ),
     ];
-    Ok(all
-        .into_iter()
-        .map(|(name, value)| (name.to_owned(), value))
-        .collect())
+    shared.extend(derived.map(|(name, value)| (name.to_owned(), value)));
+    Ok(shared)
 }
 
 fn forget_membership(settings: &Settings) -> anyhow::Result<()> {

@@ -188,14 +188,7 @@ impl Call {
     pub fn manager(&self) -> &str {
         match self.options.field_manager.as_deref() {
             Some(manager) if !manager.is_empty() => manager,
-            _ => {
-                let program = self.user_agent.split('/').next().unwrap_or_default();
-                if program.is_empty() {
-                    "unknown"
-                } else {
-                    program
-                }
-            }
+            _ => program(&self.user_agent),
         }
     }
 
@@ -302,4 +295,27 @@ pub fn result(
         &name_of(verb, target, options),
         &text,
     ))
+}
+
+/// As much of the user agent's first word as is a valid field manager.
+fn program(user_agent: &str) -> &str {
+    const MAX_BYTES: usize = 128;
+    let mut words = user_agent.split(|c: char| c == '/' || c.is_control());
+    match words.next().unwrap_or_default() {
+        "" => "unknown",
+        name => &name[..name.floor_char_boundary(MAX_BYTES)],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::program;
+
+    #[test]
+    fn any_user_agent_gives_a_valid_field_manager() {
+        assert_eq!(program("kubectl/v1.36.2 (linux)"), "kubectl");
+        assert_eq!(program("tool\t1"), "tool");
+        assert_eq!(program("/1"), "unknown");
+        assert_eq!(program(&"a".repeat(200)), "a".repeat(128));
+    }
 }

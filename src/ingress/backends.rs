@@ -33,6 +33,8 @@ pub(crate) struct Transport {
     pub(crate) infers_tls: bool,
     /// The backend may be this ingress under one of its public names.
     pub(crate) may_be_ingress: bool,
+    /// Whatever else the protocol says.
+    pub(crate) needs_http2: bool,
 }
 
 fn external_name(service: &Service) -> Option<&str> {
@@ -222,6 +224,7 @@ impl Compiler<'_> {
         transport: &Transport,
     ) -> Result<Backend, Problem> {
         let Protocol { tls, http2 } = transport.protocol.unwrap_or_default();
+        let http2 = http2 || transport.needs_http2;
         let tls = match &transport.tls {
             _ if !tls => None,
             Some(given) => Some(Arc::clone(given)),

@@ -16,7 +16,7 @@ use crate::problem::Problem;
 use crate::routes::ByHost;
 
 pub(crate) struct Certificate {
-    key: Arc<CertifiedKey>,
+    pub(crate) key: Arc<CertifiedKey>,
     /// In lower case.
     names: Vec<String>,
     /// In seconds since 1970.
@@ -90,7 +90,7 @@ impl Certificate {
         })
     }
 
-    fn covers(&self, host: &str) -> bool {
+    pub(crate) fn covers(&self, host: &str) -> bool {
         let parent = host.find('.').map(|dot| &host[dot..]);
         let fits =
             |name: &String| name == host || (parent.is_some() && name.strip_prefix('*') == parent);

@@ -26,6 +26,7 @@ const SOURCES: &[fn(&mut Compiler<'_>)] = &[
     traefik::chart::compile,
     sources::ingress::compile,
     sources::ingress_route::compile,
+    sources::gateway::compile,
     traefik::tls::compile_store,
 ];
 
@@ -50,6 +51,7 @@ pub(crate) struct Compiled {
     pub(crate) secrets: BTreeSet<ObjectKey>,
     /// The address that the user wants from the pool, or `none`.
     pub(crate) address: Option<String>,
+    pub(crate) gateways: sources::gateway::Report,
 }
 
 pub(crate) fn compile(objects: &dyn Objects, previous: &Retained, metrics: &Metrics) -> Compiled {

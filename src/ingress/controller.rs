@@ -1,5 +1,6 @@
-//! The cluster's side: grants the nodes their Secrets, keeps the pool address, and writes the Ingresses' status.
+//! The cluster's side: grants the nodes their Secrets, keeps the pool address, and writes the status of Ingresses and Gateways.
 
+pub(crate) mod gateways;
 mod grants;
 mod hand_over;
 mod pool;
@@ -20,6 +21,8 @@ use crate::compile::{Compiled, Retained, compile};
 use crate::events::Events;
 use crate::metrics::Metrics;
 use crate::objects::Kind;
+use crate::secrets::Secrets;
+use crate::sources::gateway::Report;
 use crate::watches::{Loaded, Watches};
 use crate::{PORTS_ANNOTATION, class, traefik};
 
@@ -32,7 +35,9 @@ pub async fn run(client: Client, has_pool: bool, stop: Shutdown) {
         watches: Watches::new(stop.clone()),
         retained: Retained::default(),
         served: BTreeSet::new(),
+        secrets: Secrets::default(),
         has_pool,
+        stop: stop.clone(),
     };
     let api = Reconciler::new(client.with_field_manager("sampan-ingress"), stop);
     api.run("ingress-controller", &mut controller).await;
@@ -45,6 +50,7 @@ pub async fn clean_up(client: &Client) -> Result<(), Error> {
     let classes = Classes(classes.into_iter().map(Arc::new).collect());
     hand_over::release_ingresses(client, &classes).await?;
     pool::remove(client).await?;
+    gateways::clean_up(client).await?;
     // Later, or with a Traefik that is already there, an empty CRD may be one that Traefik watches.
     if classes.get(class::NAME).is_some() && !classes.is_installed(Dialect::Traefik) {
         traefik::definitions::remove_unused(client).await?;
@@ -58,22 +64,36 @@ struct Controller {
     retained: Retained,
     /// The Ingresses whose status is ours.
     served: BTreeSet<ObjectKey>,
+    /// Those that Gateways and their routes name.
+    secrets: Secrets,
     has_pool: bool,
+    stop: Shutdown,
 }
 
 impl Reconcile for Controller {
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
         self.refuse_streams(api).await;
-        let snapshot = match self.watches.load(api).await {
+        let mut snapshot = match self.watches.load(api).await {
             Loaded::Waiting => return Ok(()),
-            Loaded::NoRoutes => return grants::update(BTreeSet::new(), api).await,
+            Loaded::NoRoutes => {
+                let cluster = gateways::Cluster {
+                    has_pool: self.has_pool,
+                    ..Default::default()
+                };
+                let reported = self
+                    .update_gateways(&Report::default(), &cluster, api)
+                    .await;
+                return grants::update(BTreeSet::new(), api).await.and(reported);
+            }
             Loaded::Ready(snapshot) => snapshot,
         };
+        snapshot.secrets = self.secrets.clone();
         let Compiled {
             retained,
             served,
             mut secrets,
             address,
+            gateways: report,
             ..
         } = compile(&*snapshot, &self.retained, &Metrics::default());
         self.retained = retained;
@@ -89,9 +109,13 @@ impl Reconcile for Controller {
                 .filter(|node| nodes::is_ready(node) && listens(node))
                 .cloned(),
         );
+        let apart = report
+            .gateways
+            .iter()
+            .filter(|one| one.own_addresses.is_some() || one.refusal.is_some());
         let wish = pool::Wish {
             is_possible: self.has_pool,
-            is_needed: !served.is_empty(),
+            is_needed: served.len() > apart.count(),
             address,
         };
         let pooled = pool::update(&wish, &serving, &snapshot.services, api).await;
@@ -110,7 +134,13 @@ impl Reconcile for Controller {
             .filter(|source| source.kind == "Ingress")
             .map(|source| source.key);
         let before = std::mem::replace(&mut self.served, served.collect());
-        let mut result = granted.and(pooled.map(drop));
+        let cluster = gateways::Cluster {
+            has_pool: self.has_pool,
+            serving: &serving,
+            addresses: &addresses,
+        };
+        let reported = self.update_gateways(&report, &cluster, api).await;
+        let mut result = granted.and(pooled.map(drop)).and(reported);
         for ingress in &snapshot.ingresses {
             let key = ObjectKey::of(&ingress.metadata);
             let wanted = match self.served.contains(&key) {
@@ -125,6 +155,20 @@ impl Reconcile for Controller {
 }
 
 impl Controller {
+    async fn update_gateways(
+        &mut self,
+        report: &Report,
+        cluster: &gateways::Cluster<'_>,
+        api: &Reconciler,
+    ) -> Result<(), Error> {
+        if self.secrets.update(&report.secrets, api, &self.stop).await {
+            // Compile again first, or a new leader would report every certificate as pending.
+            api.waker()();
+            return Ok(());
+        }
+        gateways::update(report, cluster, &mut self.watches, api).await
+    }
+
     async fn refuse_streams(&mut self, api: &Reconciler) {
         let mut refused = Vec::new();
         for kind in REFUSED {

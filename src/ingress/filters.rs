@@ -8,6 +8,7 @@ mod body_size;
 pub(crate) mod compress;
 mod cors;
 mod forward_auth;
+pub(crate) mod gateway;
 mod headers;
 mod in_flight;
 mod rate_limit;

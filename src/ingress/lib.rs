@@ -10,6 +10,7 @@
 //! | to add | one file | one entry |
 //! |---|---|---|
 //! | a filter | `filters/NAME.rs` | `FILTERS` in `filters.rs` |
+//! | a filter of the Gateway API | `filters/gateway/NAME.rs` | `TYPES` in `filters/gateway.rs` |
 //! | a source of routes | `sources/NAME.rs` | `SOURCES` in `compile.rs`; its resources in [`Kind`] |
 
 mod backends;
@@ -39,6 +40,7 @@ mod sources;
 mod tests;
 mod tls;
 mod traefik;
+mod virtual_hosts;
 mod watches;
 mod wire;
 
@@ -46,6 +48,7 @@ pub use compile::check;
 pub use objects::{Custom, Kind, Objects};
 pub use problem::{Finding, Problem, Source};
 pub use settings::{NAME as SETTINGS_NAME, NAMESPACE as SETTINGS_NAMESPACE};
+pub use sources::gateway::CONTROLLER as GATEWAY_CONTROLLER;
 pub use traefik::definitions::ensure as ensure_definitions;
 
 /// On a Node: the ports that its proxy listens on, separated by commas. Absent while there is no route to serve.

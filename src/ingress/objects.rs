@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -25,6 +25,10 @@ pub trait Objects {
     fn slices(&self, service: &ObjectKey) -> Vec<Arc<EndpointSlice>>;
     /// The outer `None` means that the Secret has not been loaded yet.
     fn secret(&self, key: &ObjectKey) -> Option<Option<Arc<Secret>>>;
+    /// Only Gateways ask for it.
+    fn namespace(&self, _name: &str) -> Option<Arc<Namespace>> {
+        None
+    }
 }
 
 /// A custom resource. Its spec stays JSON: the CRD may be anyone's, and a field of the wrong type must not hide the object.
@@ -50,11 +54,18 @@ pub enum Kind {
     TlsStore,
     TraefikService,
     HelmChartConfig,
+    GatewayClass,
+    Gateway,
+    HttpRoute,
+    GrpcRoute,
+    TlsRoute,
+    ReferenceGrant,
+    BackendTlsPolicy,
 }
 
 impl Kind {
     /// Those that are routes. Nothing else is watched until there is one, or an Ingress.
-    pub(crate) const ROUTES: &[Self] = &[Self::IngressRoute];
+    pub(crate) const ROUTES: &[Self] = &[Self::IngressRoute, Self::Gateway];
     /// Those that routes depend on.
     pub(crate) const SUPPORTING: &[Self] = &[
         Self::Middleware,
@@ -65,9 +76,20 @@ impl Kind {
         Self::HelmChartConfig,
     ];
 
+    /// Those that are watched once there is a Gateway.
+    pub(crate) const OF_GATEWAYS: &[Self] = &[
+        Self::GatewayClass,
+        Self::HttpRoute,
+        Self::GrpcRoute,
+        Self::TlsRoute,
+        Self::ReferenceGrant,
+        Self::BackendTlsPolicy,
+    ];
+
     /// API version, kind and plural.
     pub(crate) fn resource(self) -> (&'static str, &'static str, &'static str) {
         const TRAEFIK: &str = "traefik.io/v1alpha1";
+        const GATEWAY: &str = "gateway.networking.k8s.io/v1";
         match self {
             Self::IngressRoute => (TRAEFIK, "IngressRoute", "ingressroutes"),
             Self::IngressRouteTcp => (TRAEFIK, "IngressRouteTCP", "ingressroutetcps"),
@@ -80,6 +102,13 @@ impl Kind {
             Self::TlsStore => (TRAEFIK, "TLSStore", "tlsstores"),
             Self::TraefikService => (TRAEFIK, "TraefikService", "traefikservices"),
             Self::HelmChartConfig => ("helm.cattle.io/v1", "HelmChartConfig", "helmchartconfigs"),
+            Self::GatewayClass => (GATEWAY, "GatewayClass", "gatewayclasses"),
+            Self::Gateway => (GATEWAY, "Gateway", "gateways"),
+            Self::HttpRoute => (GATEWAY, "HTTPRoute", "httproutes"),
+            Self::GrpcRoute => (GATEWAY, "GRPCRoute", "grpcroutes"),
+            Self::TlsRoute => (GATEWAY, "TLSRoute", "tlsroutes"),
+            Self::ReferenceGrant => (GATEWAY, "ReferenceGrant", "referencegrants"),
+            Self::BackendTlsPolicy => (GATEWAY, "BackendTLSPolicy", "backendtlspolicies"),
         }
     }
 

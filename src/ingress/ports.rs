@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::proxy::{Proxy, listener};
 use crate::routes::Listener;
+use crate::sources::gateway::is_gateway_service;
 use crate::{PORTS_ANNOTATION, settings, tls};
 
 /// How long a port must stay free after a host process had it: that process may only be restarting.
@@ -65,6 +66,7 @@ impl Ports {
         api: &Reconciler,
     ) -> (Vec<String>, Vec<String>) {
         let wanted = Vec::from_iter(proxy.table().listeners());
+        let is_starting = self.states.is_empty();
         self.states.retain(|listener, _| wanted.contains(listener));
         let (mut open, mut refusals) = (Vec::new(), Vec::new());
         for listener in wanted {
@@ -75,7 +77,7 @@ impl Ports {
             let state = self
                 .states
                 .entry(listener)
-                .or_insert_with(|| initial_state(node, port));
+                .or_insert_with(|| initial_state(node, port, is_starting));
             let result = match holder(port, node, host_ports, services) {
                 Some(holder) => {
                     *state = PortState::Closed;
@@ -96,9 +98,9 @@ impl Ports {
 }
 
 /// A port that we did not have before a reboot may belong to a host process that starts after us.
-fn initial_state(node: &Node, port: u16) -> PortState {
+fn initial_state(node: &Node, port: u16, is_starting: bool) -> PortState {
     match had_port(node, port) {
-        Some(false) => PortState::contended(true),
+        Some(false) if is_starting => PortState::contended(true),
         _ => PortState::Closed,
     }
 }
@@ -143,7 +145,9 @@ impl PortState {
             }
             _ => return Err(IN_USE.to_owned()),
         };
-        let tls = listener.is_tls.then(|| tls::acceptor(Arc::clone(proxy)));
+        let tls = listener
+            .is_tls
+            .then(|| tls::acceptor(Arc::clone(proxy), listener));
         let tls = tls.transpose().map_err(|error| error.to_string())?;
         let stop = stop.child();
         task::spawn(
@@ -197,9 +201,9 @@ pub(crate) fn holder(
         tcp.any(|one| one.node_port == Some(port) || (is_here && one.port == port))
     };
     let own_service = ObjectKey::new(settings::NAMESPACE, settings::NAME);
-    let mut others = services
-        .iter()
-        .filter(|service| ObjectKey::of(&service.metadata) != own_service);
+    let mut others = services.iter().filter(|service| {
+        ObjectKey::of(&service.metadata) != own_service && !is_gateway_service(service)
+    });
     let service = others.find(holds)?;
     Some(format!("Service {}", ObjectKey::of(&service.metadata)))
 }

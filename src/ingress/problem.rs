@@ -91,6 +91,9 @@ pub enum Problem {
     Shadowed(String, Box<Source>),
     #[error("path {0:?} matches only a literal *; leave it out, as the path is a prefix")]
     LiteralStar(String),
+    /// What the Gateway API forbids, or what we lack of it.
+    #[error("{0}")]
+    Refused(String),
     #[error("{0}: {1}")]
     Within(String, Box<Problem>),
 }

@@ -1,10 +1,12 @@
 //! The data path. A request passes `listener` → `forward` (`call`, the route's filters) → `transfer` → `upstream`.
+//! The connection of a TLSRoute passes `listener` → `stream`.
 
 pub(crate) mod budget;
 pub(crate) mod call;
 pub(crate) mod dial;
 mod forward;
 pub(crate) mod listener;
+mod stream;
 mod transfer;
 pub(crate) mod upstream;
 

@@ -11,6 +11,7 @@ use crate::metrics::IngressMetrics;
 use crate::problem::Source;
 use crate::proxy::call::{Call, TrustedProxies};
 use crate::proxy::upstream::Backends;
+use crate::virtual_hosts::VirtualHosts;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Listener {
@@ -146,6 +147,7 @@ impl<T> ByHost<T> {
 pub(crate) struct Table {
     /// Each list is in the order of precedence.
     routes: BTreeMap<Listener, ByHost<Vec<Arc<Route>>>>,
+    pub(crate) virtual_hosts: VirtualHosts,
     pub(crate) certificates: Certificates,
     pub(crate) trusted: TrustedProxies,
 }
@@ -156,6 +158,7 @@ impl Table {
         let others = self
             .routes
             .keys()
+            .chain(self.virtual_hosts.listeners())
             .filter(|one| !Listener::STANDARD.contains(one));
         Listener::STANDARD.into_iter().chain(others.copied())
     }
@@ -201,6 +204,21 @@ impl Table {
                 && !other.may_lose
         });
         takes_all.map(|other| other.origin.source.clone())
+    }
+
+    /// 2 if one of the routes that `is_meant` names this host, 1 if one has a wildcard for it, else 0.
+    pub(crate) fn host_level(
+        &self,
+        listener: Listener,
+        host: &str,
+        is_meant: impl Fn(&Arc<Route>) -> bool,
+    ) -> u8 {
+        let has = |routes: &Vec<Arc<Route>>| routes.iter().any(&is_meant);
+        match self.routes.get(&listener) {
+            Some(hosts) if hosts.names.get(host).is_some_and(has) => 2,
+            Some(hosts) => hosts.specific(host).any(has).into(),
+            None => 0,
+        }
     }
 
     /// `path` comes from [`crate::path::normalize`].

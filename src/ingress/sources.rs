@@ -1,5 +1,6 @@
 //! The kinds of objects that have routes.
 
 pub(crate) mod annotations;
+pub(crate) mod gateway;
 pub(crate) mod ingress;
 pub(crate) mod ingress_route;

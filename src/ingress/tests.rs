@@ -7,6 +7,7 @@ macro_rules! object {
 
 mod access;
 mod dialects;
+mod gateway;
 mod grpc;
 mod limits;
 mod routing;
@@ -25,7 +26,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use sampan_client::ObjectKey;
@@ -89,6 +90,10 @@ impl Objects for Cluster {
 
     fn list(&self, kind: Kind) -> Vec<Arc<Custom>> {
         self.all(kind.name(), None)
+    }
+
+    fn namespace(&self, name: &str) -> Option<Arc<Namespace>> {
+        self.all("Namespace", Some(name)).pop()
     }
 
     fn settings(&self) -> Option<Arc<ConfigMap>> {

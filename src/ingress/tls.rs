@@ -12,21 +12,30 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::certificates::certified_key;
 use crate::proxy::Proxy;
+use crate::routes::Listener;
 
 const FALLBACK_NAME: &str = "Sampan ingress default certificate";
 
-pub(crate) fn acceptor(proxy: Arc<Proxy>) -> Result<TlsAcceptor, rustls::Error> {
+pub(crate) fn acceptor(
+    proxy: Arc<Proxy>,
+    listener: Listener,
+) -> Result<TlsAcceptor, rustls::Error> {
     let fallback = OnceLock::new();
     let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(Resolver { proxy, fallback }));
+        .with_cert_resolver(Arc::new(Resolver {
+            proxy,
+            listener,
+            fallback,
+        }));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config).into())
 }
 
 struct Resolver {
     proxy: Arc<Proxy>,
+    listener: Listener,
     /// Trusted by no client, but a user can click through the warning until the real certificate is issued.
     fallback: OnceLock<Option<Arc<CertifiedKey>>>,
 }
@@ -41,7 +50,7 @@ impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let table = self.proxy.table();
         let name = hello.server_name().unwrap_or_default();
-        let found = table.certificates.select(name);
+        let found = table.certificate(self.listener, name);
         found.or_else(|| self.fallback.get_or_init(|| untrusted().ok()).clone())
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -28,6 +28,17 @@ pub(crate) fn target(kind: Kind, namespace: Option<&str>) -> Target {
     target
 }
 
+/// Each release of the Gateway API serves other versions, whose fields agree.
+fn served_version(kind: Kind, served: &Value) -> Option<String> {
+    let names = served
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str);
+    let preferred = |name: &&str| *name == kind.group_and_version().1;
+    names.max_by_key(preferred).map(str::to_owned)
+}
+
 pub(crate) fn by_name(name: &str) -> ListParams {
     ListParams::fields(format!("metadata.name={name}"))
 }
@@ -35,7 +46,7 @@ pub(crate) fn by_name(name: &str) -> ListParams {
 struct Store {
     /// `None` until the first list has arrived.
     objects: Mutex<Option<BTreeMap<ObjectKey, Arc<Custom>>>>,
-    /// A CRD's spec is large, and only its status matters.
+    /// A CRD's spec is large, and of it only the names of the served versions are kept.
     keeps_spec: bool,
     wake: Box<dyn Fn() + Send + Sync>,
 }
@@ -45,7 +56,10 @@ impl Store {
         let mut object: Custom = serde_json::from_slice(bytes).ok()?;
         object.metadata.managed_fields = None;
         if !self.keeps_spec {
-            (object.spec, object.metadata.annotations) = (Value::Null, None);
+            let versions = object.spec["versions"].as_array().into_iter().flatten();
+            let served = versions.filter(|one| one["served"] == true);
+            let names = Value::from_iter(served.map(|one| one["name"].clone()));
+            (object.spec, object.metadata.annotations) = (names, None);
         }
         Some((ObjectKey::of(&object.metadata), Arc::new(object)))
     }
@@ -111,8 +125,8 @@ impl Drop for Watch {
 }
 
 pub(crate) struct Watches {
-    /// For each kind: of its CRD, and of its objects.
-    custom: BTreeMap<Kind, (Watch, Option<Watch>)>,
+    /// For each kind: of its CRD, and of its objects in a version that the CRD serves.
+    custom: BTreeMap<Kind, (Watch, Option<(Target, Watch)>)>,
     stop: Shutdown,
 }
 
@@ -153,19 +167,30 @@ impl Watches {
                 .flatten();
             conditions.any(|one| one["type"] == "Established" && one["status"] == "True")
         };
-        if !definition.list()?.iter().any(is_established) {
+        let definition = definition.list()?.into_iter().find(is_established);
+        let Some(version) = definition.and_then(|one| served_version(kind, &one.spec)) else {
             *objects = None;
             return Some(Vec::new());
-        }
+        };
         let (namespace, params) = match kind {
             Kind::HelmChartConfig => (Some(settings::NAMESPACE), by_name(traefik::chart::NAME)),
             _ => (None, ListParams::default()),
         };
-        objects
-            .get_or_insert_with(|| {
-                Watch::start(target(kind, namespace), params, true, api, &self.stop)
-            })
-            .list()
+        objects.take_if(|(target, _)| *target.resource.version != *version);
+        let (_, watch) = objects.get_or_insert_with(|| {
+            let mut target = target(kind, namespace);
+            target.resource.version = version.into();
+            (
+                target.clone(),
+                Watch::start(target, params, true, api, &self.stop),
+            )
+        });
+        watch.list()
+    }
+
+    /// The collection that [`Self::list`] watches; `None` without its CRD.
+    pub(crate) fn target(&self, kind: Kind) -> Option<Target> {
+        Some(self.custom.get(&kind)?.1.as_ref()?.0.clone())
     }
 
     /// All watches start before any is waited for: without a server each takes seconds to fall back on the offline cache.
@@ -193,7 +218,17 @@ impl Watches {
             }
             _ => self.lists(Kind::SUPPORTING, api),
         };
-        let (classes, services, settings) = tokio::join!(
+        let has_gateways = routes.is_some_and(|routes| !routes[&Kind::Gateway].is_empty());
+        let of_gateways = if has_gateways { Kind::OF_GATEWAYS } else { &[] };
+        self.lists(of_gateways, api);
+        let namespaces = async {
+            match has_gateways {
+                true => Some(api.follow::<Namespace>(|_| true).await),
+                false => None,
+            }
+        };
+        let (namespaces, classes, services, settings) = tokio::join!(
+            namespaces,
             api.follow::<IngressClass>(|_| true),
             api.follow::<Service>(|_| true),
             api.follow_with::<ConfigMap>(
@@ -202,7 +237,10 @@ impl Watches {
                 |_| true
             ),
         );
-        let Some(custom) = self.lists(&[Kind::ROUTES, Kind::SUPPORTING].concat(), api) else {
+        let custom = self.lists(&[Kind::ROUTES, Kind::SUPPORTING, of_gateways].concat(), api);
+        // The first Gateway may have arrived meanwhile, and has then asked to reconcile again.
+        let Some(custom) = custom.filter(|all| has_gateways || all[&Kind::Gateway].is_empty())
+        else {
             return Loaded::Waiting;
         };
         Loaded::Ready(Box::new(Snapshot {
@@ -211,19 +249,21 @@ impl Watches {
             custom,
             settings: settings.list(None).pop(),
             services,
+            namespaces,
             slices: None,
             secrets: Secrets::default(),
         }))
     }
 }
 
-/// Only nodes add endpoints and Secrets to it.
+/// Only nodes add endpoints to it, and Secrets other than those of Gateways.
 pub(crate) struct Snapshot {
     pub(crate) ingresses: Vec<Arc<Ingress>>,
     pub(crate) classes: Vec<Arc<IngressClass>>,
     custom: BTreeMap<Kind, Vec<Arc<Custom>>>,
     settings: Option<Arc<ConfigMap>>,
     pub(crate) services: Lister<Service>,
+    namespaces: Option<Lister<Namespace>>,
     pub(crate) slices: Option<Lister<EndpointSlice>>,
     pub(crate) secrets: Secrets,
 }
@@ -263,5 +303,9 @@ impl Objects for Snapshot {
 
     fn secret(&self, key: &ObjectKey) -> Option<Option<Arc<Secret>>> {
         self.secrets.get(key)
+    }
+
+    fn namespace(&self, name: &str) -> Option<Arc<Namespace>> {
+        self.namespaces.as_ref()?.get(None, name)
     }
 }

@@ -20,6 +20,8 @@ const INGRESSES: &str = "list,watch networking.k8s.io ingresses,ingressclasses";
 const SERVICES: &str = "list,watch - services";
 const DEFINITIONS: &str = "list,watch apiextensions.k8s.io customresourcedefinitions";
 const TRAEFIK: &str = "list,watch traefik.io ingressroutes,ingressroutetcps,ingressrouteudps,middlewares,serverstransports,tlsoptions,tlsstores,traefikservices";
+const GATEWAYS: &str = "list,watch gateway.networking.k8s.io gatewayclasses,gateways,httproutes,grpcroutes,tlsroutes,referencegrants,backendtlspolicies";
+const NAMESPACES: &str = "list,watch - namespaces";
 const SETTINGS: &str = "list,watch - configmaps sampan-ingress";
 const CHART: &str = "list,watch helm.cattle.io helmchartconfigs traefik";
 
@@ -37,6 +39,8 @@ pub(super) const COMPONENT: Component = Component {
             TRAEFIK,
             SETTINGS,
             CHART,
+            GATEWAYS,
+            NAMESPACES,
             "list,watch discovery.k8s.io endpointslices",
             "list,watch rbac.authorization.k8s.io roles sampan:agent:ingress",
         ],
@@ -64,23 +68,35 @@ pub(super) const CONTROLLER: Component = Component {
             controller::run(client, has_pool, stop)
         }))
     }),
-    identity: Identity::Own(&[Grant {
-        namespace: None,
-        rules: &[
-            INGRESSES,
-            EVENTS,
-            SERVICES,
-            DEFINITIONS,
-            TRAEFIK,
-            SETTINGS,
-            CHART,
-            "create,patch,delete,get - services sampan-ingress",
-            "list,watch,create,patch discovery.k8s.io endpointslices sampan-ingress",
-            "patch networking.k8s.io ingresses/status",
-            "list,watch - nodes",
-            "list,watch,create,patch,delete,bind,escalate rbac.authorization.k8s.io roles,rolebindings sampan:agent:ingress",
-        ],
-    }]),
+    identity: Identity::Own(&[
+        Grant {
+            namespace: None,
+            rules: &[
+                INGRESSES,
+                EVENTS,
+                SERVICES,
+                DEFINITIONS,
+                TRAEFIK,
+                SETTINGS,
+                CHART,
+                GATEWAYS,
+                NAMESPACES,
+                "create gateway.networking.k8s.io gatewayclasses",
+                "patch gateway.networking.k8s.io gatewayclasses/status,gateways/status,httproutes/status,grpcroutes/status,tlsroutes/status",
+                "patch networking.k8s.io ingresses/status",
+                "list,watch - nodes",
+                "list,watch,create,patch,delete,bind,escalate rbac.authorization.k8s.io roles,rolebindings sampan:agent:ingress",
+            ],
+        },
+        Grant {
+            // For the addresses from the pool: the ingress's, and one for each Gateway.
+            namespace: Some(sampan_ingress::SETTINGS_NAMESPACE),
+            rules: &[
+                "create,patch,delete,get - services",
+                "list,watch,create,patch discovery.k8s.io endpointslices",
+            ],
+        },
+    ]),
     disable: Disable::With {
         component: COMPONENT.name,
         cleanup: Cleanup::InCluster(|client, _| {

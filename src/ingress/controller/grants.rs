@@ -1,4 +1,4 @@
-//! Lets the nodes read exactly the Secrets that routes name.
+//! Lets the nodes read exactly the Secrets that routes name, and the controller too, which reports on Gateways' certificates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +10,7 @@ use super::unless_gone;
 use crate::watches::by_name;
 use crate::{NODE_USER, secrets};
 
+const CONTROLLER_USER: &str = "sampan:server:ingress-controller";
 const RBAC: &str = "rbac.authorization.k8s.io";
 
 pub(super) async fn revoke_all(client: &Client) -> Result<(), Error> {
@@ -37,7 +38,13 @@ pub(super) async fn update(secrets: BTreeSet<ObjectKey>, api: &Reconciler) -> Re
         let is_bound = secrets::grants::<RoleBinding>(api)
             .await
             .get(Some(namespace), NODE_USER)
-            .is_some();
+            .is_some_and(|binding| {
+                binding
+                    .subjects
+                    .iter()
+                    .flatten()
+                    .any(|one| one.name == CONTROLLER_USER)
+            });
         let role = roles.get(Some(namespace), NODE_USER);
         if !is_bound || role.is_none_or(|role| secrets::granted_by(&role) != *names) {
             result = result.and(grant(&api.client, namespace, names).await);
@@ -50,7 +57,7 @@ pub(super) async fn update(secrets: BTreeSet<ObjectKey>, api: &Reconciler) -> Re
 async fn grant(client: &Client, namespace: &str, names: &[String]) -> Result<(), Error> {
     let binding = json!({
         "roleRef": {"apiGroup": RBAC, "kind": "Role", "name": NODE_USER},
-        "subjects": [{"apiGroup": RBAC, "kind": "User", "name": NODE_USER}],
+        "subjects": ([NODE_USER, CONTROLLER_USER].map(|name| json!({"apiGroup": RBAC, "kind": "User", "name": name}))),
     });
     apply::<RoleBinding>(client, namespace, binding).await?;
     let rule = json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": names, "verbs": ["list", "watch"]});

@@ -70,13 +70,33 @@ pub(super) async fn update(
             .as_ref()
             .is_some_and(|spec| spec.load_balancer_ip == wish.address)
     }) else {
-        // `Local` keeps the client's address, which allow-lists depend on.
-        let spec = json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "allocateLoadBalancerNodePorts": false, "loadBalancerIP": wish.address, "ports": ports});
+        let spec = spec(wish.address.as_deref(), &ports);
         let object = json!({"metadata": {"labels": {MANAGED_BY: NAME}}, "spec": spec});
-        return apply::<Service>(&api.client, object)
+        return apply::<Service>(&api.client, NAME, object)
             .await
             .map(|()| Vec::new());
     };
+    let slices = api
+        .follow_with::<EndpointSlice>(Some(NAMESPACE), by_name(NAME), |_| true)
+        .await;
+    keep_endpoints(&service, &ports, serving, &slices, &api.client).await?;
+    Ok(addresses(&service))
+}
+
+pub(super) fn spec(address: Option<&str>, ports: &Value) -> Value {
+    // `Local` keeps the client's address, which allow-lists depend on.
+    json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "allocateLoadBalancerNodePorts": false, "loadBalancerIP": address, "ports": ports})
+}
+
+/// Makes the nodes the endpoints of the Service.
+pub(super) async fn keep_endpoints(
+    service: &Service,
+    ports: &Value,
+    serving: &[Arc<Node>],
+    slices: &Lister<EndpointSlice>,
+    client: &Client,
+) -> Result<(), Error> {
+    let name = service.metadata.name.as_deref().unwrap_or_default();
     let family = service
         .spec
         .as_ref()
@@ -96,32 +116,34 @@ pub(super) async fn update(
         )
     };
     let endpoints = Value::from_iter(serving.iter().filter_map(endpoint));
-    let slices = api
-        .follow_with::<EndpointSlice>(Some(NAMESPACE), by_name(NAME), |_| true)
-        .await;
     let is_current = |slice: Arc<EndpointSlice>| {
         let mut owners = slice.metadata.owner_references.iter().flatten();
         json!(slice.endpoints.as_deref().unwrap_or_default()) == endpoints
+            && json!(slice.ports) == *ports
             && owners.any(|one| Some(&one.uid) == service.metadata.uid.as_ref())
     };
-    if !slices.get(Some(NAMESPACE), NAME).is_some_and(is_current) {
+    if !slices.get(Some(NAMESPACE), name).is_some_and(is_current) {
         let metadata = json!({
-            "labels": {"kubernetes.io/service-name": NAME, "endpointslice.kubernetes.io/managed-by": NAME},
-            "ownerReferences": [{"apiVersion": "v1", "kind": "Service", "name": NAME, "uid": service.metadata.uid}],
+            "labels": {"kubernetes.io/service-name": name, "endpointslice.kubernetes.io/managed-by": NAME},
+            "ownerReferences": [{"apiVersion": "v1", "kind": "Service", "name": name, "uid": service.metadata.uid}],
         });
         let object = json!({"metadata": metadata, "addressType": family, "ports": ports, "endpoints": endpoints});
-        apply::<EndpointSlice>(&api.client, object).await?;
+        apply::<EndpointSlice>(client, name, object).await?;
     }
-    Ok(addresses(&service))
+    Ok(())
 }
 
-async fn apply<K: Resource>(client: &Client, mut object: Value) -> Result<(), Error> {
+pub(super) async fn apply<K: Resource>(
+    client: &Client,
+    name: &str,
+    mut object: Value,
+) -> Result<(), Error> {
     object["apiVersion"] = K::API_VERSION.into();
     object["kind"] = K::KIND.into();
-    object["metadata"]["name"] = NAME.into();
+    object["metadata"]["name"] = name.into();
     object["metadata"]["namespace"] = NAMESPACE.into();
     client
-        .patch::<K>(Some(NAMESPACE), NAME, &Patch::Apply(object))
+        .patch::<K>(Some(NAMESPACE), name, &Patch::Apply(object))
         .await
         .map(drop)
 }

@@ -89,14 +89,14 @@ impl Filter for SetHeaders {
 }
 
 /// Long values, such as a content security policy, are often written as a block of YAML.
-fn value(field: Field<'_>) -> Result<Option<String>, Problem> {
+pub(super) fn value(field: Field<'_>) -> Result<Option<String>, Problem> {
     field.parse("a header value", |text| {
         let line = text.replace(['\r', '\n'], " ");
         (!line.contains(|c: char| c.is_control() && c != '\t')).then_some(line)
     })
 }
 
-fn host(field: Field<'_>) -> Result<Option<String>, Problem> {
+pub(super) fn host(field: Field<'_>) -> Result<Option<String>, Problem> {
     let host = field.parse("a host name", |text| {
         split_authority(text).map(|_| text.to_owned())
     })?;

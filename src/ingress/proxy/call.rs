@@ -30,6 +30,8 @@ pub(crate) struct Call<'a> {
     pub(crate) peer: &'a Peer,
     /// In lower case, without port and final dot.
     pub(crate) host: String,
+    /// As a Gateway's listener declares it.
+    pub(crate) port: u16,
     pub(crate) client: IpAddr,
     /// What a trusted proxy reported, the nearest hop last.
     pub(crate) forwarded_for: Vec<IpAddr>,
@@ -180,6 +182,7 @@ impl<'a> Call<'a> {
         }
         Ok(Self {
             host: name.to_ascii_lowercase(),
+            port: peer.listener.port,
             client: client_behind(peer.address, &chain, |ip| trusted.own.contains(ip)),
             forwarded_for: chain,
             request,

@@ -9,7 +9,8 @@ use tokio::time::timeout;
 use super::call::Call;
 use super::listener::{Peer, STREAM_WINDOW_BYTES};
 use super::transfer::{self, CLIENT_WRITE_TIMEOUT, Progress};
-use crate::filters::{Reply, Step};
+use super::upstream::Backend;
+use crate::filters::{Chain, Reply, Step};
 use crate::path::normalize;
 use crate::routes::Route;
 use crate::wire::{Channel, Error, Framing, Request, Response, Sender, http2};
@@ -31,10 +32,11 @@ fn cost(request: &Request, client: &Channel) -> usize {
 
 fn route(request: Request, peer: &Peer) -> Result<(Call<'_>, Arc<Route>), StatusCode> {
     let table = peer.proxy.table();
-    let call = Call::new(request, peer, &table.trusted)?;
+    let mut call = Call::new(request, peer, &table.trusted)?;
     let path = normalize(call.request.path()).ok_or(StatusCode::BAD_REQUEST)?;
-    let route = Arc::clone(table.find(&call, &path).ok_or(StatusCode::NOT_FOUND)?);
-    Ok((call, route))
+    let (route, port) = table.route(&call, &path)?;
+    call.port = port;
+    Ok((call, Arc::clone(route)))
 }
 
 pub(super) async fn serve(request: Request, client: &mut Channel, peer: &Peer) {
@@ -61,6 +63,7 @@ pub(super) async fn serve(request: Request, client: &mut Channel, peer: &Peer) {
             .access_log
             .then(|| call.request.path().to_owned()),
         route: &route,
+        backend: None,
         passed: 0,
         started: Instant::now(),
     };
@@ -80,6 +83,8 @@ pub(super) async fn serve(request: Request, client: &mut Channel, peer: &Peer) {
 /// Takes a request through its route's filters, and the response back through them.
 pub(super) struct Responder<'a> {
     pub(super) route: &'a Route,
+    /// Chosen once the route's filters have let the request pass.
+    pub(super) backend: Option<&'a Backend>,
     /// How many filters let the request pass.
     passed: usize,
     started: Instant,
@@ -88,7 +93,16 @@ pub(super) struct Responder<'a> {
 
 impl Responder<'_> {
     async fn filter(&mut self, call: &mut Call<'_>) -> Option<Reply> {
-        for filter in &self.route.filters {
+        let route = self.route;
+        if let Some(reply) = self.run(&route.filters, call).await {
+            return Some(reply);
+        }
+        self.backend = route.backends.pick(call.endpoint);
+        self.run(&self.backend?.filters, call).await
+    }
+
+    async fn run(&mut self, filters: &Chain, call: &mut Call<'_>) -> Option<Reply> {
+        for filter in filters {
             let reply = match filter.request(call) {
                 Step::Next => None,
                 Step::Reply(reply) => Some(reply),
@@ -106,7 +120,12 @@ impl Responder<'_> {
         for (name, value) in call.response_headers.iter() {
             response.headers.append(name, value);
         }
-        for filter in self.route.filters[..self.passed].iter().rev() {
+        let (of_route, of_backend) = (
+            &self.route.filters,
+            self.backend.map_or(&[][..], |one| &one.filters),
+        );
+        let unreached = of_route.len() + of_backend.len() - self.passed;
+        for filter in of_route.iter().chain(of_backend).rev().skip(unreached) {
             filter.response(call, response);
         }
         add_date(response);

@@ -18,7 +18,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::budget::Charge;
 use super::transfer::CLIENT_WRITE_TIMEOUT;
-use super::{Proxy, forward};
+use super::{Proxy, forward, stream};
 use crate::filters::Reply;
 use crate::routes::Listener;
 use crate::wire::{self, Channel, Chunk, Error, Io, Receiver, Sender, http1, http2};
@@ -34,7 +34,7 @@ const CONNECTION_BYTES: usize = 6 << 10;
 pub(super) const TLS_BYTES: usize = 24 << 10;
 pub(super) const HTTP2_BYTES: usize = 24 << 10;
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// From the first byte of a request's head, or from the start of the connection.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(20);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,6 +51,8 @@ pub(crate) struct Peer {
     pub(crate) address: IpAddr,
     pub(super) address_text: String,
     pub(crate) is_tls13: bool,
+    /// From the TLS handshake.
+    pub(crate) server_name: Option<String>,
     _charges: [Charge; 2],
 }
 
@@ -71,6 +73,7 @@ impl Peer {
             address,
             address_text: address.to_string(),
             is_tls13: false,
+            server_name: None,
             _charges,
         })
     }
@@ -124,7 +127,7 @@ pub(crate) async fn accept(
             match tls {
                 None => serve(Box::new(stream), peer, stop).await,
                 Some(tls) => {
-                    if let Some((stream, peer)) = Box::pin(handshake(tls, stream, peer)).await {
+                    if let Some((stream, peer)) = Box::pin(secure(tls, stream, peer)).await {
                         serve(stream, peer, stop).await;
                     }
                 }
@@ -134,9 +137,18 @@ pub(crate) async fn accept(
     }
 }
 
+/// `None` also when a TLSRoute has served the connection.
+async fn secure(tls: TlsAcceptor, socket: TcpStream, peer: Peer) -> Option<(Box<dyn Io>, Peer)> {
+    if !peer.proxy.table().virtual_hosts.has_streams(peer.listener) {
+        return handshake(tls, socket, peer).await;
+    }
+    let replayed = Box::pin(stream::divert(socket, &tls, &peer)).await?;
+    Box::pin(handshake(tls, replayed, peer)).await
+}
+
 async fn handshake(
     tls: TlsAcceptor,
-    stream: TcpStream,
+    stream: impl Io + 'static,
     mut peer: Peer,
 ) -> Option<(Box<dyn Io>, Peer)> {
     let mut stream = tokio::select! {
@@ -146,10 +158,11 @@ async fn handshake(
     let session = stream.get_mut().1;
     session.set_buffer_limit(Some(http2::SEND_BUFFER_BYTES));
     peer.is_tls13 = session.protocol_version() == Some(ProtocolVersion::TLSv1_3);
+    peer.server_name = session.server_name().map(str::to_owned);
     Some((Box::new(stream), peer))
 }
 
-fn configure(stream: &TcpStream) -> std::io::Result<()> {
+pub(super) fn configure(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, CLIENT_WRITE_TIMEOUT / 2)?;

@@ -68,8 +68,7 @@ pub(super) async fn run(
     client: &mut Channel,
     progress: &Progress,
 ) -> Result<(), StatusCode> {
-    let backend = responder.route.backends.pick(call.endpoint);
-    let backend = backend.ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
+    let backend = responder.backend.ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
     let proxy = &call.peer.proxy;
     let mut headers = std::mem::take(&mut call.request.headers);
     call.mark(&mut headers);

@@ -8,12 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use h2::client::SendRequest;
 use rustix::net::sockopt::set_tcp_user_timeout;
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::Proxy;
 use super::budget::Charge;
 use super::dial::{Address, BackendTls};
 use super::listener::{HTTP2_BYTES, TLS_BYTES};
+use crate::filters::Chain;
 use crate::lock;
 use crate::wire::{self, Channel, Error, Io, Receiver, Request, Sender, http1, http2};
 
@@ -95,7 +97,8 @@ impl Backends {
             return Some(only);
         }
         let all = self.weighted.iter();
-        let mut usable = all.filter(|(weight, one)| *weight > 0 && !one.endpoints.is_empty());
+        let mut usable = all
+            .filter(|(weight, one)| *weight > 0 && (one.is_failing || !one.endpoints.is_empty()));
         let has_preferred =
             |(_, one): &&(u32, Backend)| one.endpoints.iter().any(|end| Some(end.id) == preferred);
         let total: u64 = usable.clone().map(|(weight, _)| u64::from(*weight)).sum();
@@ -123,6 +126,10 @@ pub(crate) struct Backend {
     pub(crate) timeouts: Timeouts,
     /// The endpoint's address replaces the client's `Host`.
     pub(crate) names_endpoint: bool,
+    /// They run after the route's.
+    pub(crate) filters: Chain,
+    /// It gets its share of the requests although it has no endpoints.
+    pub(crate) is_failing: bool,
     pub(crate) next: AtomicUsize,
 }
 
@@ -379,7 +386,26 @@ impl Endpoint {
                 },
             ))
         };
-        let connected: std::io::Result<_> = timeout(limit, connect)
+        self.attempt(limit, connect).await
+    }
+
+    /// For a stream that is copied as it is.
+    pub(super) async fn connect_plain(
+        &self,
+        proxy: &Proxy,
+        limit: Duration,
+    ) -> Result<TcpStream, Error> {
+        self.attempt(limit, self.address.connect(&proxy.source))
+            .await
+    }
+
+    /// Records whether the endpoint could be reached.
+    async fn attempt<T>(
+        &self,
+        limit: Duration,
+        connect: impl Future<Output = std::io::Result<T>>,
+    ) -> Result<T, Error> {
+        let connected = timeout(limit, connect)
             .await
             .unwrap_or_else(|elapsed| Err(elapsed.into()));
         let connected = connected.map_err(Error::Io);

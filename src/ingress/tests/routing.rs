@@ -111,7 +111,7 @@ async fn an_https_backend_needs_no_trusted_certificate() {
     cluster
         .services
         .insert("secure", vec![socket.local_addr().unwrap()]);
-    let tls = crate::tls::acceptor(Arc::clone(&inner)).unwrap();
+    let tls = crate::tls::acceptor(Arc::clone(&inner), Listener::HTTPS).unwrap();
     tokio::spawn(listener::accept(
         socket,
         Listener::HTTPS,

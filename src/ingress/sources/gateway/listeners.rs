@@ -1,0 +1,288 @@
+//! A Gateway's listeners: what they accept, and which port of the nodes serves each.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use sampan_api::Selector;
+use sampan_client::ObjectKey;
+
+use super::{
+    Fault, GROUP, Gateway, TARGET_PORTS, check_unread, references, service_key, target_port,
+};
+use crate::certificates::Certificate;
+use crate::compile::Compiler;
+use crate::fields::Field;
+use crate::objects::Kind;
+use crate::problem::{Problem, Source};
+use crate::routes::Listener;
+use crate::virtual_hosts::{Mode, VirtualHost};
+
+const HTTP_KINDS: &[Kind] = &[Kind::HttpRoute, Kind::GrpcRoute];
+
+pub(crate) struct GatewayListener {
+    pub(crate) name: String,
+    /// As clients see it.
+    pub(crate) public: Listener,
+    /// `None` for a protocol that we do not serve.
+    pub(crate) mode: Option<Mode>,
+    pub(super) hostname: String,
+    pub(crate) kinds: Vec<Kind>,
+    /// `None` is the Gateway's own namespace.
+    namespaces: Option<Selector>,
+    certificates: Vec<Arc<Certificate>>,
+    /// Where the nodes serve it, if they do.
+    pub(crate) socket: Option<Listener>,
+    /// With a socket, its routes answer 503.
+    pub(crate) refusal: Option<Fault>,
+    pub(crate) unresolved: Option<Fault>,
+    pub(crate) attached: BTreeSet<Source>,
+}
+
+impl GatewayListener {
+    pub(super) fn ends_tls(&self) -> bool {
+        self.public.is_tls && self.mode != Some(Mode::Passthrough)
+    }
+
+    pub(crate) fn lacks_certificate(&self) -> bool {
+        self.ends_tls() && self.certificates.is_empty()
+    }
+
+    pub(super) fn close(&mut self, problem: Problem) {
+        self.refusal
+            .get_or_insert(Fault::because("UnsupportedValue")(problem));
+    }
+
+    pub(super) fn allows(&self, kind: Kind, gateway: &ObjectKey, compiler: &Compiler<'_>) -> bool {
+        let namespace = &compiler.source.key.namespace;
+        self.kinds.contains(&kind)
+            && match &self.namespaces {
+                None => gateway.namespace == *namespace,
+                Some(selector) if selector.is_everything() => true,
+                Some(selector) => compiler
+                    .objects
+                    .namespace(namespace)
+                    .is_some_and(|one| selector.matches(&one.metadata.labels)),
+            }
+    }
+
+    pub(super) fn virtual_host<'a>(
+        &self,
+        compiler: &'a mut Compiler<'_>,
+    ) -> Option<&'a mut VirtualHost> {
+        let hosts = &mut compiler.out.table.virtual_hosts;
+        Some(hosts.entry(self.socket?, &self.hostname, self.mode?, self.public.port))
+    }
+
+    fn read_allowed(&mut self, allowed: Field<'_>, kinds: &[Kind]) -> Result<(), Problem> {
+        let wanted = allowed.get("kinds").accept();
+        if wanted.items().next().is_none() {
+            self.kinds = kinds.to_vec();
+        }
+        for item in wanted.items() {
+            let name = item.get("kind").required()?;
+            let is_ours = item
+                .get("group")
+                .value
+                .as_str()
+                .is_none_or(|one| one == GROUP);
+            match kinds.iter().find(|kind| is_ours && kind.name() == name) {
+                Some(kind) if self.kinds.contains(kind) => {}
+                Some(kind) => self.kinds.push(*kind),
+                None => {
+                    let message = format!("it cannot serve routes of the kind {name}");
+                    self.unresolved = Some(Fault::new("InvalidRouteKinds", message));
+                }
+            }
+        }
+        let (from, selector) = (
+            allowed.at("namespaces.from"),
+            allowed.at("namespaces.selector"),
+        );
+        selector.accept();
+        self.namespaces = match from.text()?.as_deref() {
+            None | Some("Same") => None,
+            Some("All") => Some(Selector::everything()),
+            Some("Selector") => {
+                let parsed = Selector::from_object(selector.value).ok();
+                let parsed = parsed.filter(|_| selector.exists());
+                Some(parsed.ok_or_else(|| selector.invalid("a label selector"))?)
+            }
+            Some(_) => return Err(from.invalid("Same, All or Selector")),
+        };
+        Ok(())
+    }
+
+    fn read_certificates(&mut self, list: Field<'_>, compiler: &mut Compiler<'_>) {
+        const INVALID: &str = "InvalidCertificateRef";
+        if list.items().next().is_none() {
+            self.unresolved = Some(Fault::new(INVALID, "it has no tls.certificateRefs"));
+        }
+        for reference in list.items() {
+            let key = references::resolve(reference, "Secret", INVALID, compiler);
+            let certificate = key.and_then(|key| {
+                let own = std::mem::replace(&mut compiler.namespace, key.namespace.clone());
+                let loaded = compiler.secret(&key.name).map(drop);
+                let found = loaded.map(|()| compiler.certificate(&key.name, &[]));
+                compiler.namespace = own;
+                let unusable = Problem::Secret(key.name, "has no usable certificate".into());
+                found
+                    .and_then(|found| found.ok_or(unusable))
+                    .map_err(Fault::because(INVALID))
+            });
+            match certificate {
+                Ok(certificate) => self.certificates.push(certificate),
+                Err(fault) => self.unresolved = Some(fault),
+            }
+        }
+    }
+}
+
+pub(super) fn read(field: Field<'_>, compiler: &mut Compiler<'_>) -> GatewayListener {
+    let text = |path| field.at(path).accept().value.as_str().unwrap_or_default();
+    let (protocol, passes) = (text("protocol"), text("tls.mode") == "Passthrough");
+    let (mode, kinds): (_, &[Kind]) = match protocol {
+        "HTTP" | "HTTPS" if !passes => (Some(Mode::Http), HTTP_KINDS),
+        "TLS" if passes => (Some(Mode::Passthrough), &[Kind::TlsRoute]),
+        "TLS" => (Some(Mode::Terminate), &[Kind::TlsRoute]),
+        _ => (None, &[]),
+    };
+    let port = field.get("port").number().ok().flatten();
+    let mut listener = GatewayListener {
+        name: text("name").to_owned(),
+        public: Listener {
+            port: port.unwrap_or(0),
+            is_tls: mode.is_some() && protocol != "HTTP",
+        },
+        mode: mode.filter(|_| port.is_some_and(|port| port > 0)),
+        hostname: text("hostname").to_ascii_lowercase(),
+        kinds: Vec::new(),
+        namespaces: None,
+        certificates: Vec::new(),
+        socket: None,
+        refusal: None,
+        unresolved: None,
+        attached: BTreeSet::new(),
+    };
+    if listener.mode.is_none() {
+        let message = format!(
+            "protocol {protocol} on port {} is not supported: use HTTP, HTTPS or TLS, or a Service of type LoadBalancer",
+            listener.public.port
+        );
+        listener.refusal = Some(Fault::new("UnsupportedProtocol", message));
+        field.accept();
+        return listener;
+    }
+    let allowed = listener.read_allowed(field.get("allowedRoutes"), kinds);
+    if listener.ends_tls() {
+        listener.read_certificates(field.at("tls.certificateRefs"), compiler);
+    }
+    if let Err(problem) = allowed.and(check_unread(field, &["tls.certificateRefs"], compiler)) {
+        listener.close(problem);
+    }
+    listener
+}
+
+/// The ports of the nodes that older Gateways use, and whether they speak TLS.
+#[derive(Default)]
+pub(super) struct Claims(BTreeMap<u16, (bool, ObjectKey)>);
+
+/// Why two listeners cannot be served at one address.
+fn conflict(one: &GatewayListener, other: &GatewayListener) -> Option<Fault> {
+    let (name, port) = (&other.name, one.public.port);
+    if std::ptr::eq(one, other) || one.mode.and(other.mode).is_none() || port != other.public.port {
+        return None;
+    }
+    if one.public.is_tls != other.public.is_tls {
+        let message = format!("listener {name} has another protocol on port {port}");
+        return Some(Fault::new("ProtocolConflict", message));
+    }
+    let message = format!("listener {name} has the same port and hostname");
+    (one.hostname == other.hostname).then(|| Fault::new("HostnameConflict", message))
+}
+
+impl Claims {
+    fn shared(&mut self, public: Listener, gateway: &ObjectKey) -> Result<Listener, Fault> {
+        let port = public.port;
+        let standard = Listener::STANDARD.iter().find(|one| one.port == port);
+        if TARGET_PORTS.contains(&port) || standard.is_some_and(|one| *one != public) {
+            let message = format!(
+                "the nodes keep port 80 for HTTP, 443 for TLS, and {} to {} for Gateways with addresses of their own",
+                TARGET_PORTS.start(),
+                TARGET_PORTS.end()
+            );
+            return Err(Fault::new("PortUnavailable", message));
+        }
+        match self
+            .0
+            .entry(port)
+            .or_insert((public.is_tls, gateway.clone()))
+        {
+            (is_tls, _) if *is_tls == public.is_tls => Ok(public),
+            (_, holder) => {
+                let message = format!("Gateway {holder} has another protocol on port {port}");
+                Err(Fault::new("ProtocolConflict", message))
+            }
+        }
+    }
+
+    /// `None` until the controller has given the Gateway's Service a port that no other has.
+    fn own(
+        &mut self,
+        public: Listener,
+        gateway: &ObjectKey,
+        compiler: &Compiler<'_>,
+    ) -> Option<Listener> {
+        let service = compiler.objects.service(&service_key(gateway))?;
+        let (port, claim) = (
+            target_port(&service, public)?,
+            (public.is_tls, gateway.clone()),
+        );
+        (*self.0.entry(port).or_insert(claim.clone()) == claim)
+            .then_some(Listener { port, ..public })
+    }
+}
+
+/// Puts the listeners into the table, and warns of what is wrong with them.
+pub(super) fn place(gateway: &mut Gateway, claims: &mut Claims, compiler: &mut Compiler<'_>) {
+    let (key, all) = (gateway.key(), &gateway.listeners);
+    let conflicts = Vec::from_iter(
+        all.iter()
+            .map(|one| all.iter().find_map(|other| conflict(one, other))),
+    );
+    for (listener, conflict) in gateway.listeners.iter_mut().zip(conflicts) {
+        let socket = match (conflict, &gateway.own_addresses) {
+            _ if gateway.refusal.is_some() || listener.mode.is_none() => Ok(None),
+            (Some(fault), _) => Err(fault),
+            (None, Some(_)) => Ok(claims.own(listener.public, &key, compiler)),
+            (None, None) => claims.shared(listener.public, &key).map(Some),
+        };
+        match socket {
+            Ok(socket) => listener.socket = socket,
+            Err(fault) => listener.refusal = Some(fault),
+        }
+        match listener.virtual_host(compiler) {
+            Some(host) if Some(host.mode) == listener.mode => {
+                host.certificates.extend_from_slice(&listener.certificates);
+            }
+            Some(_) => {
+                let message = "an older Gateway has this port and hostname with another protocol";
+                listener.refusal = Some(Fault::new("HostnameConflict", message));
+                listener.socket = None;
+            }
+            None => {}
+        }
+        let closes = [listener.socket.is_some(), false];
+        for (fault, closes) in [&listener.refusal, &listener.unresolved]
+            .into_iter()
+            .zip(closes)
+        {
+            if let Some(fault) = fault {
+                let problem = fault.problem.clone();
+                compiler.report(
+                    problem.within(format_args!("listener {}", listener.name)),
+                    closes,
+                );
+            }
+        }
+    }
+}

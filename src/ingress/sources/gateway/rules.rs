@@ -1,0 +1,86 @@
+//! The rules of a route, whichever listeners it is attached to.
+
+use std::sync::Arc;
+
+use super::{Fault, backends, check_annotations, check_unread, matches};
+use crate::compile::Compiler;
+use crate::fields::{Document, Field};
+use crate::filters::{self, Chain, gateway};
+use crate::objects::{Custom, Kind};
+use crate::problem::Problem;
+use crate::routes::{Precedence, Route, Tier};
+use crate::virtual_hosts::Rank;
+
+/// Below every Ingress of the same host.
+const PRECEDENCE: Precedence = Precedence::of(Tier::Ordinary, i64::MIN);
+
+#[derive(Default)]
+pub(super) struct Rules {
+    pub(super) hostnames: Vec<String>,
+    /// One for each match.
+    pub(super) routes: Vec<(Rank, Arc<Route>)>,
+    pub(super) unresolved: Option<Fault>,
+    /// Why the first closed rule is closed.
+    pub(super) closed: Option<Problem>,
+    pub(super) has_open: bool,
+}
+
+pub(super) fn read(kind: Kind, object: &Custom, compiler: &mut Compiler<'_>) -> Rules {
+    let document = Document::new(&object.spec);
+    let spec = document.root();
+    spec.get("parentRefs").accept();
+    let hostnames = spec.get("hostnames").list();
+    let mut rules = Rules::default();
+    let named = hostnames.iter().flatten();
+    rules.hostnames = named.map(|host| host.to_ascii_lowercase()).collect();
+    spec.get("rules").accept();
+    let verdict = check_unread(spec, &["useDefaultGateways"], compiler)
+        .and(check_annotations(object, compiler))
+        .and(hostnames.map(drop))
+        .and(compiler.all_closed.clone().map_or(Ok(()), Err));
+    for rule in spec.get("rules").items() {
+        read_rule(kind, rule, &verdict, &mut rules, compiler);
+    }
+    rules
+}
+
+fn read_rule(
+    kind: Kind,
+    rule: Field<'_>,
+    verdict: &Result<(), Problem>,
+    rules: &mut Rules,
+    compiler: &mut Compiler<'_>,
+) {
+    rule.get("name").accept();
+    let (backends, usable) = backends::read(kind, rule, &mut rules.unresolved, compiler);
+    let backends = Arc::new(backends);
+    let built = Vec::from_iter(
+        matches::read(kind, rule.get("matches"), compiler)
+            .into_iter()
+            .map(|found| {
+                let filters =
+                    gateway::build(rule.get("filters"), found.prefix.as_deref(), compiler);
+                (found, filters)
+            }),
+    );
+    let unread = check_unread(rule, &["retry.", "sessionPersistence."], compiler);
+    let origin = compiler.origin(false);
+    for (found, filters) in built {
+        let checks = [verdict, &found.verdict, &usable, &unread];
+        let checks = checks.map(|check| check.clone().map(|()| Chain::new()));
+        // The filters come first: what a broken one did not get to read is no news.
+        let filters = filters::join([filters].into_iter().chain(checks));
+        match filters.as_ref().map_err(Problem::cause) {
+            Ok(_) | Err(Problem::Loading(_)) => rules.has_open = true,
+            Err(_) => rules.closed = rules.closed.take().or(filters.clone().err()),
+        }
+        let route = Route {
+            matcher: Arc::new(found.matcher),
+            claim: found.claim,
+            filters: compiler.or_closed(filters),
+            backends: Arc::clone(&backends),
+            ..Route::new(&origin, PRECEDENCE)
+        };
+        rules.routes.push((found.rank, Arc::new(route)));
+    }
+}

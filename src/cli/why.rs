@@ -15,7 +15,7 @@ pub(crate) fn cli() -> Command {
     Command::new("why")
         .about("Explain why an object is unhealthy: the broken layer, the cause, the evidence and what to run next")
         .arg(Arg::new(OBJECT).num_args(1..).help(
-            "A pod, deployment, statefulset, daemonset, job, service, ingress, pvc or node [default: all that are unhealthy]",
+            "A pod, deployment, statefulset, daemonset, job, service, ingress, gateway, httproute, grpcroute, tlsroute, pvc or node [default: all that are unhealthy]",
         ))
         .arg(
             Arg::new(OUTPUT)

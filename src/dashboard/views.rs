@@ -61,6 +61,7 @@ pub(crate) async fn why(source: &Source, subject: &Subject) -> Value {
     let path = &diagnosis.finding.path;
     let has_pods = |one: &&Subject| {
         ![Kind::Node, Kind::Ingress, Kind::PersistentVolumeClaim].contains(&one.kind)
+            && !one.kind.is_of_gateway_api()
     };
     let culprit = path.iter().find(|one| one.kind == Kind::Pod);
     let pods = match [subject].into_iter().chain(path).find(has_pods) {

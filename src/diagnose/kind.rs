@@ -18,9 +18,14 @@ pub enum Kind {
     Pod,
     Service,
     Ingress,
+    Gateway,
+    HTTPRoute,
+    GRPCRoute,
+    TLSRoute,
     ConfigMap,
     EndpointSlice,
     Event,
+    GatewayClass,
     HelmChartConfig,
     IngressClass,
     Lease,
@@ -40,7 +45,7 @@ pub enum Kind {
 }
 
 /// What can be diagnosed, causes before their symptoms, each with kubectl's short name.
-pub const SUBJECTS: [(Kind, &str); 9] = [
+pub const SUBJECTS: [(Kind, &str); 13] = [
     (Kind::Node, "no"),
     (Kind::PersistentVolumeClaim, "pvc"),
     (Kind::Deployment, "deploy"),
@@ -50,9 +55,20 @@ pub const SUBJECTS: [(Kind, &str); 9] = [
     (Kind::Pod, "po"),
     (Kind::Service, "svc"),
     (Kind::Ingress, "ing"),
+    (Kind::Gateway, "gtw"),
+    (Kind::HTTPRoute, "httproute"),
+    (Kind::GRPCRoute, "grpcroute"),
+    (Kind::TLSRoute, "tlsroute"),
 ];
 
+const GATEWAY_API: &str = "/apis/gateway.networking.k8s.io/v1";
+
 impl Kind {
+    /// Its CRD may not be installed.
+    pub fn is_of_gateway_api(self) -> bool {
+        self.resource().0 == GATEWAY_API
+    }
+
     /// The path of its API group, its plural, and whether it is namespaced.
     #[rustfmt::skip]
     pub(crate) fn resource(self) -> (&'static str, &'static str, bool) {
@@ -71,6 +87,11 @@ impl Kind {
             Self::Pod => (CORE, "pods", true),
             Self::Service => (CORE, "services", true),
             Self::Ingress => (NETWORKING, "ingresses", true),
+            Self::Gateway => (GATEWAY_API, "gateways", true),
+            Self::GatewayClass => (GATEWAY_API, "gatewayclasses", false),
+            Self::HTTPRoute => (GATEWAY_API, "httproutes", true),
+            Self::GRPCRoute => (GATEWAY_API, "grpcroutes", true),
+            Self::TLSRoute => (GATEWAY_API, "tlsroutes", true),
             Self::ConfigMap => (CORE, "configmaps", true),
             Self::EndpointSlice => ("/apis/discovery.k8s.io/v1", "endpointslices", true),
             Self::Event => (CORE, "events", true),
@@ -109,7 +130,7 @@ pub enum SubjectError {
     #[error("{0:?} is not KIND/NAME, such as pod/web")]
     Format(String),
     #[error(
-        "cannot explain the kind {0:?}: use pod, deployment, statefulset, daemonset, job, service, ingress, pvc or node"
+        "cannot explain the kind {0:?}: use pod, deployment, statefulset, daemonset, job, service, ingress, gateway, httproute, grpcroute, tlsroute, pvc or node"
     )]
     Kind(String),
     #[error("why takes one object, such as pod/web, or none for all that are unhealthy")]

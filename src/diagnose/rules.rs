@@ -4,6 +4,7 @@ mod claim;
 pub(crate) mod cluster;
 mod container;
 mod dns;
+mod gateway;
 mod ingress;
 mod node;
 mod pod;
@@ -31,6 +32,8 @@ fn rules_of(kind: Kind) -> &'static [Rule] {
         Kind::Pod => pod::RULES,
         Kind::Service => service::RULES,
         Kind::Ingress => ingress::RULES,
+        Kind::Gateway => gateway::GATEWAY,
+        Kind::HTTPRoute | Kind::GRPCRoute | Kind::TLSRoute => gateway::ROUTE,
         _ => &[],
     }
 }
@@ -108,6 +111,9 @@ pub(crate) fn overview(facts: &Facts, pending: &Pending, namespace: &str) -> Ove
         }
         for (kind, _) in SUBJECTS {
             let scope = if kind == Kind::Node { "" } else { namespace };
+            if kind.is_of_gateway_api() && !is_listable(&reader, kind, scope) {
+                continue;
+            }
             let objects = reader.list(kind, scope).unwrap_or_default().iter();
             for object in objects.filter(|one| kind != Kind::Pod || !is_covered(&reader, one)) {
                 let own = Reader::new(facts, pending, object.namespace());
@@ -125,6 +131,12 @@ pub(crate) fn overview(facts: &Facts, pending: &Pending, namespace: &str) -> Ove
     }
     diagnoses.sort_by_key(Diagnosis::is_healthy);
     Overview { diagnoses, healthy }
+}
+
+/// Most clusters lack these CRDs, and the built-in roles do not cover them. Neither is a gap in an overview.
+fn is_listable(reader: &Reader<'_>, kind: Kind, namespace: &str) -> bool {
+    let fact = reader.fact(&Query::List(kind, namespace.to_owned()), Need::Required);
+    !matches!(fact, Ok(Err(failure)) if matches!(failure.code(), Some(403 | 404)))
 }
 
 /// Whether the diagnosis of a workload includes this Pod. One that is stuck in deletion has been replaced there.

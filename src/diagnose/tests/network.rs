@@ -220,3 +220,75 @@ async fn a_service_names_its_workload_that_is_scaled_to_zero() {
         .expect("svc/web", Layer::Service, "Deployment idle is scaled to 0")
         .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_httproute_is_followed_to_its_gateway_and_its_pods() {
+    let condition = |name: &str, status: &str| json!([{"type": name, "status": status, "message": "its words"}]);
+    let route = |conditions| {
+        json!({
+            "spec": {"parentRefs": [{"name": "home"}], "rules": [{"backendRefs": [{"name": "web", "port": 80}]}]},
+            "status": {"parents": [{"controllerName": "sampan.io/gateway", "conditions": conditions}]},
+        })
+    };
+    let world = World::healthy().with(Kind::HTTPRoute, "web", route(condition("Accepted", "True")));
+    world
+        .expect(
+            "httproute/web",
+            Layer::Ingress,
+            "Gateway home, which does not exist",
+        )
+        .await;
+    let gateway = json!({"spec": {"gatewayClassName": "sampan"}, "status": {"conditions": condition("Programmed", "True")}});
+    let world = world.with(Kind::Gateway, "home", gateway);
+    world
+        .expect("httproute/web", Layer::Ingress, "GatewayClass sampan")
+        .await;
+    let world = world.with(Kind::GatewayClass, "sampan", json!({}));
+    world
+        .expect("httproute/web", Layer::None, "is healthy")
+        .await;
+    let listener = |routes| json!({"status": {"listeners": [{"name": "tls", "attachedRoutes": routes, "conditions": condition("ResolvedRefs", "False")}]}});
+    for (kind, name, patch, layer, words) in [
+        (
+            Kind::Gateway,
+            "home",
+            listener(0),
+            Layer::None,
+            "is healthy",
+        ),
+        (
+            Kind::Gateway,
+            "home",
+            listener(1),
+            Layer::Ingress,
+            "listener tls as written: its words",
+        ),
+        (
+            Kind::HTTPRoute,
+            "web",
+            route(condition("PartiallyInvalid", "True")),
+            Layer::Ingress,
+            "its words",
+        ),
+        (
+            Kind::HTTPRoute,
+            "web",
+            json!({"metadata": {"generation": 2}}),
+            Layer::Ingress,
+            "No controller has reported",
+        ),
+        (
+            Kind::Pod,
+            "web",
+            json!({"status": {"conditions": []}}),
+            Layer::Probe,
+            "not ready",
+        ),
+    ] {
+        world
+            .clone()
+            .with(kind, name, patch)
+            .expect("httproute/web", layer, words)
+            .await;
+    }
+}

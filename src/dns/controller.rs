@@ -1,4 +1,4 @@
-//! Reports as events what the DNS servers ignore. It runs once in the cluster, so nodes need no permission to write events.
+//! Lists the nodes' names, and reports as events what the DNS servers ignore. It runs once in the cluster, so nodes need no permission to write events.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use sampan_client::{Change, Client, Informers, Recorder};
@@ -14,7 +14,7 @@ const MAX_EVENTS: usize = 5;
 /// Runs until shutdown.
 pub async fn run(client: Client, cluster: ClusterDns, shutdown: Shutdown) {
     let informers = Informers::new(client.clone(), shutdown.clone());
-    let recorder = Recorder::new(client, "dns-controller", "");
+    let recorder = Recorder::new(client.clone(), "dns-controller", "");
     for name in [config::NAME, OF_COREDNS] {
         let (recorder, cluster) = (recorder.clone(), cluster.clone());
         config_map(&informers, name).on_change(move |change| {
@@ -26,7 +26,7 @@ pub async fn run(client: Client, cluster: ClusterDns, shutdown: Shutdown) {
             }
         });
     }
-    shutdown.wait().await;
+    crate::node_names::run(client, shutdown).await;
 }
 
 fn warnings(name: &str, map: &ConfigMap, cluster: &ClusterDns) -> Vec<(&'static str, String)> {

@@ -14,6 +14,7 @@ pub mod controller;
 pub mod forward;
 pub mod message;
 pub mod name;
+mod node_names;
 pub mod publish;
 mod recent;
 pub mod records;
@@ -86,13 +87,17 @@ async fn follow_config(
     shutdown: &Shutdown,
 ) {
     let informers = Informers::new(client.clone(), shutdown.clone());
-    let (map, server) = (config_map(&informers, config::NAME), Arc::clone(server));
-    map.on_change(move |change| {
-        server.set_config(match change {
-            Change::Applied { new, .. } => Config::parse(new, &cluster).0,
-            Change::Deleted(_) => Config::default(),
+    let follow = |name, set: fn(&Server, Config)| {
+        let map = config_map(&informers, name);
+        let (server, cluster) = (Arc::clone(server), cluster.clone());
+        map.on_change(move |change| match change {
+            Change::Applied { new, .. } => set(&server, Config::parse(new, &cluster).0),
+            Change::Deleted(_) => set(&server, Config::default()),
         });
-    });
+        map
+    };
+    follow(node_names::NAME, Server::set_node_names);
+    let map = follow(config::NAME, Server::set_config);
     let _in_time = tokio::time::timeout(CONFIG_TIMEOUT, map.synced()).await;
 }
 

@@ -73,6 +73,8 @@ pub struct Slice {
 pub struct Records {
     pub domain: Name,
     pub config: Arc<Config>,
+    /// As host overrides, which those of `config` come before.
+    pub node_names: Config,
     /// Counts changes.
     pub generation: u64,
     namespaces: HashSet<String>,
@@ -97,6 +99,7 @@ impl Records {
         Ok(Self {
             domain: parse_domain(domain)?,
             config: Arc::default(),
+            node_names: Config::default(),
             generation: 0,
             namespaces: HashSet::new(),
             services: HashMap::new(),

@@ -176,6 +176,12 @@ impl Server {
         }
     }
 
+    pub fn set_node_names(&self, names: Config) {
+        let mut records = self.records.write().unwrap_or_else(PoisonError::into_inner);
+        records.node_names = names;
+        records.generation += 1;
+    }
+
     fn records(&self) -> RwLockReadGuard<'_, Records> {
         self.records.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -189,6 +195,7 @@ impl Server {
             Answer::Forward => records
                 .config
                 .answer(query)
+                .or_else(|| records.node_names.answer(query))
                 .map_or(Answer::Forward, Answer::Reply),
             answer => answer,
         }

@@ -40,7 +40,7 @@ pub(super) const COMPONENT: Component = Component {
             namespace: Some(sampan_dns::publish::NAMESPACE),
             rules: &[
                 "create,update discovery.k8s.io endpointslices",
-                "list,watch - configmaps sampan-dns",
+                "list,watch - configmaps sampan-dns,sampan-dns-nodes",
             ],
         },
     ]),
@@ -55,13 +55,20 @@ pub(super) const COMPONENT: Component = Component {
 pub(super) const CONTROLLER: Component = Component {
     name: "dns-controller",
     role: Role::Leader(|context| Box::pin(start_controller(context))),
-    identity: Identity::Own(&[Grant {
-        namespace: Some(sampan_dns::publish::NAMESPACE),
-        rules: &[
-            "list,watch - configmaps coredns-custom,sampan-dns",
-            "create,patch,update - events",
-        ],
-    }]),
+    identity: Identity::Own(&[
+        Grant {
+            namespace: None,
+            rules: &["list,watch - nodes"],
+        },
+        Grant {
+            namespace: Some(sampan_dns::publish::NAMESPACE),
+            rules: &[
+                "list,watch - configmaps coredns-custom,sampan-dns",
+                "list,watch,create,patch - configmaps sampan-dns-nodes",
+                "create,patch,update - events",
+            ],
+        },
+    ]),
     disable: Disable::With {
         component: COMPONENT.name,
         cleanup: Cleanup::Nothing,

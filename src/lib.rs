@@ -36,6 +36,7 @@
 //! | 3 | `apiserver` | HTTP front, filters, the generic registry, admission, watch cache, discovery, subresources |
 //! | 4 | `controllers` `scheduler` `kubelet` `proxy` `network` `dns` `ingress` `addons` | the actors: never each other, never `store` or `apiserver` |
 //! | 5 | `cluster` | joining nodes and servers, connections between servers, the tunnel, node identity, certificate life cycle, the backup file |
+//! | 5 | `issuer` | certificates for the hosts that `ingress` lists: the home CA, ACME, DNS providers |
 //! | 6 | `diagnose` `dashboard` | `sampan why`: pure rules over gathered facts; the page that shows them. API clients like any other, which share the route compiler of `ingress` |
 //! | 6 | `ops` | backup, restore, upgrade, check, inspect and uninstall; may use layers 0 to 5, of the actors `kubelet`, `network` and `dns` |
 //! | 7 | `daemon` `cli` | the component table; build server and agent from settings; one file per subcommand |
@@ -64,6 +65,7 @@
 //! | a subcommand | `src/cli/<name>.rs` | `COMMANDS` in `src/cli/lib.rs` |
 //! | a cause for `sampan why` | a function in `src/diagnose/rules/<area>.rs`; what it reads is fetched for it | the rule table of its kind |
 //! | a filter of the ingress | `src/ingress/filters/<name>.rs` | `FILTERS` in `src/ingress/filters.rs` |
+//! | a DNS provider for ACME | `src/issuer/dns/<name>.rs` | `PROVIDERS` in `src/issuer/dns.rs` |
 //! | a scheduler plugin | `src/scheduler/plugins/<name>.rs` | `PLUGINS` in `src/scheduler/plugins.rs` |
 //! | an admission plugin | `src/apiserver/admission/<name>.rs` | the chain in `src/apiserver/admission.rs` |
 //! | a default role or binding | – | a block of `src/apiserver/auth/bootstrap/policy.txt` |

@@ -16,6 +16,7 @@ mod failover;
 mod helm;
 mod images;
 mod ingress;
+mod issuer;
 mod kubelet;
 mod launch;
 mod leader;
@@ -68,6 +69,7 @@ static COMPONENTS: &[Component] = &[
     servicelb::CONTROLLER,
     ingress::COMPONENT,
     ingress::CONTROLLER,
+    issuer::COMPONENT,
     api_vip::COMPONENT,
     manifests::COMPONENT,
     helm::COMPONENT,

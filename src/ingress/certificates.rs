@@ -102,6 +102,7 @@ impl Compiler<'_> {
     /// Serves a Secret's certificate for these hosts, and for all that it covers.
     pub(crate) fn certificate(&mut self, name: &str, hosts: &[String]) -> Option<Arc<Certificate>> {
         let invalid = |why: String| Problem::Secret(name.to_owned(), why);
+        self.request_certificate(Some(name), hosts);
         let loaded = self.secret(name).and_then(|secret| {
             let part = |key| data(&secret, key).unwrap_or_default();
             self.retain(&version(&secret), || {
@@ -109,6 +110,9 @@ impl Compiler<'_> {
                 parsed.map_err(|error| invalid(format!("has no usable certificate: {error}")))
             })
         });
+        if let Some(shared) = loaded.as_ref().err().and_then(|why| self.replacement(why)) {
+            return Some(shared);
+        }
         let certificate = self.or_warn(loaded)?;
         let now = self.objects.now();
         if certificate.not_after < now {

@@ -23,11 +23,13 @@ use crate::{settings, sources, traefik};
 /// In this order: settings before routes, and the first route with a claim keeps it.
 const SOURCES: &[fn(&mut Compiler<'_>)] = &[
     settings::compile,
+    crate::hosts::compile_shared,
     traefik::chart::compile,
     sources::ingress::compile,
     sources::ingress_route::compile,
     sources::gateway::compile,
     traefik::tls::compile_store,
+    crate::hosts::compile_challenges,
 ];
 
 /// What a new table takes over from the last one: connection pools, verified passwords, rate limits, and what is slow to build.
@@ -45,6 +47,7 @@ pub(crate) struct Compiled {
     pub(crate) table: Table,
     pub(crate) retained: Retained,
     pub(crate) findings: Vec<Finding>,
+    pub(crate) hosts: crate::hosts::Hosts,
     /// The objects whose routes are ours.
     pub(crate) served: Vec<Source>,
     /// Every Secret that the compiler asked for, loaded or not.
@@ -170,6 +173,7 @@ impl Compiler<'_> {
         if let Some(problem) = self.all_closed.clone() {
             route.filters = self.or_closed(Err(problem));
         }
+        self.out.hosts.announce(hosts);
         let route = Arc::new(route);
         for host in hosts {
             if let Some(other) = self
@@ -208,6 +212,10 @@ impl Compiler<'_> {
             return Err(missing());
         }
         let key = ObjectKey::new(&self.namespace, name);
+        if crate::issuing::is_reserved(&key) {
+            let why = "belongs to the issuer, and no route may use it";
+            return Err(Problem::Secret(name.to_owned(), why.to_owned()));
+        }
         let loaded = self.objects.secret(&key);
         self.out.secrets.insert(key);
         loaded

@@ -3,7 +3,8 @@
 pub(crate) mod gateways;
 mod grants;
 mod hand_over;
-mod pool;
+pub(crate) mod pool;
+mod requests;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -51,6 +52,7 @@ pub async fn clean_up(client: &Client) -> Result<(), Error> {
     hand_over::release_ingresses(client, &classes).await?;
     pool::remove(client).await?;
     gateways::clean_up(client).await?;
+    requests::remove(client).await?;
     // Later, or with a Traefik that is already there, an empty CRD may be one that Traefik watches.
     if classes.get(class::NAME).is_some() && !classes.is_installed(Dialect::Traefik) {
         traefik::definitions::remove_unused(client).await?;
@@ -83,6 +85,8 @@ impl Reconcile for Controller {
                 let reported = self
                     .update_gateways(&Report::default(), &cluster, api)
                     .await;
+                let requested = requests::update(Default::default(), &[], &[], api).await;
+                let reported = reported.and(requested);
                 return grants::update(BTreeSet::new(), api).await.and(reported);
             }
             Loaded::Ready(snapshot) => snapshot,
@@ -94,6 +98,7 @@ impl Reconcile for Controller {
             mut secrets,
             address,
             gateways: report,
+            hosts,
             ..
         } = compile(&*snapshot, &self.retained, &Metrics::default());
         self.retained = retained;
@@ -109,6 +114,10 @@ impl Reconcile for Controller {
                 .filter(|node| nodes::is_ready(node) && listens(node))
                 .cloned(),
         );
+        let ingresses = snapshot.ingresses.iter().map(|one| &one.metadata);
+        let annotated = report.gateways.iter().map(|one| &one.object.metadata);
+        let annotated = Vec::from_iter(annotated.chain(ingresses));
+        let granted = granted.and(requests::update(hosts, &annotated, &serving, api).await);
         let apart = report
             .gateways
             .iter()

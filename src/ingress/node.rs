@@ -9,6 +9,7 @@ use sampan_util::{Shutdown, task};
 
 use crate::compile::{Compiled, Retained, compile};
 use crate::events::Events;
+use crate::mdns::Mdns;
 use crate::metrics::Metrics;
 use crate::ports::Ports;
 use crate::proxy::Proxy;
@@ -42,6 +43,7 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
         watches: Watches::new(stop.clone()),
         secrets: Secrets::default(),
         ports: None,
+        mdns: Mdns::default(),
         stop,
     };
     api.run("ingress", &mut controller).await;
@@ -56,6 +58,7 @@ struct NodeController {
     secrets: Secrets,
     /// `None` while there is no route.
     ports: Option<Ports>,
+    mdns: Mdns,
     stop: Shutdown,
 }
 
@@ -104,6 +107,9 @@ impl Reconcile for NodeController {
             &snapshot.services.list(None),
             api,
         );
+        compiled.hosts.local.retain(|_| !open.is_empty());
+        let local = std::mem::take(&mut compiled.hosts.local);
+        self.mdns.update(local, &node, &snapshot.services);
         let refusals = refusals.iter().flat_map(|message| {
             compiled
                 .served
@@ -125,6 +131,7 @@ impl NodeController {
 
     async fn close(&mut self, compiled: Compiled, api: &Reconciler) -> Result<(), Error> {
         self.ports = None;
+        self.mdns = Mdns::default();
         self.proxy.replace(Default::default());
         *lock(&self.retained) = Retained::default();
         self.events.update(&compiled.findings, []);

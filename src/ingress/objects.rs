@@ -21,6 +21,10 @@ pub trait Objects {
     fn list(&self, kind: Kind) -> Vec<Arc<Custom>>;
     /// The ConfigMap [`crate::SETTINGS_NAME`].
     fn settings(&self) -> Option<Arc<ConfigMap>>;
+    /// The ConfigMap [`crate::issuing::NAME`].
+    fn issued(&self) -> Option<Arc<ConfigMap>> {
+        None
+    }
     fn service(&self, key: &ObjectKey) -> Option<Arc<Service>>;
     fn slices(&self, service: &ObjectKey) -> Vec<Arc<EndpointSlice>>;
     /// The outer `None` means that the Secret has not been loaded yet.

@@ -46,6 +46,7 @@ pub(crate) fn compile(compiler: &mut Compiler<'_>) {
         compiler.namespace = namespace;
         compiler.default_certificate(&name);
     }
+    crate::hosts::read_settings(root, compiler);
     for (key, value) in root.unread() {
         // As from ingress-nginx's ConfigMap, where it would guard every route.
         if is_restricting(&key, value.as_str().unwrap_or_default()) {

@@ -227,7 +227,8 @@ impl Watches {
                 false => None,
             }
         };
-        let (namespaces, classes, services, settings) = tokio::join!(
+        let (issued, namespaces, classes, services, settings) = tokio::join!(
+            crate::hosts::follow(api),
             namespaces,
             api.follow::<IngressClass>(|_| true),
             api.follow::<Service>(|_| true),
@@ -248,6 +249,7 @@ impl Watches {
             classes: classes.list(None),
             custom,
             settings: settings.list(None).pop(),
+            issued,
             services,
             namespaces,
             slices: None,
@@ -262,6 +264,7 @@ pub(crate) struct Snapshot {
     pub(crate) classes: Vec<Arc<IngressClass>>,
     custom: BTreeMap<Kind, Vec<Arc<Custom>>>,
     settings: Option<Arc<ConfigMap>>,
+    issued: Option<Arc<ConfigMap>>,
     pub(crate) services: Lister<Service>,
     namespaces: Option<Lister<Namespace>>,
     pub(crate) slices: Option<Lister<EndpointSlice>>,
@@ -288,6 +291,10 @@ impl Objects for Snapshot {
 
     fn settings(&self) -> Option<Arc<ConfigMap>> {
         self.settings.clone()
+    }
+
+    fn issued(&self) -> Option<Arc<ConfigMap>> {
+        self.issued.clone()
     }
 
     fn service(&self, key: &ObjectKey) -> Option<Arc<Service>> {

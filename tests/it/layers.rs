@@ -52,6 +52,10 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("addons", ACTOR),
     ("cluster", FOUNDATION),
     (
+        "issuer",
+        &["api", "util", "client", "net", "pki", "ingress"],
+    ),
+    (
         "ops",
         &[
             "api",

@@ -22,7 +22,7 @@ const DEFINITIONS: &str = "list,watch apiextensions.k8s.io customresourcedefinit
 const TRAEFIK: &str = "list,watch traefik.io ingressroutes,ingressroutetcps,ingressrouteudps,middlewares,serverstransports,tlsoptions,tlsstores,traefikservices";
 const GATEWAYS: &str = "list,watch gateway.networking.k8s.io gatewayclasses,gateways,httproutes,grpcroutes,tlsroutes,referencegrants,backendtlspolicies";
 const NAMESPACES: &str = "list,watch - namespaces";
-const SETTINGS: &str = "list,watch - configmaps sampan-ingress";
+const SETTINGS: &str = "list,watch - configmaps sampan-ingress,sampan-certificates";
 const CHART: &str = "list,watch helm.cattle.io helmchartconfigs traefik";
 
 pub(super) const COMPONENT: Component = Component {
@@ -94,6 +94,8 @@ pub(super) const CONTROLLER: Component = Component {
             rules: &[
                 "create,patch,delete,get - services",
                 "list,watch,create,patch discovery.k8s.io endpointslices",
+                // For the issuer.
+                "create,patch - configmaps sampan-certificates",
             ],
         },
     ]),

@@ -48,7 +48,7 @@ pub(super) fn layer_of(component: &str) -> Layer {
         "kube-proxy" | "servicelb" | "servicelb-controller" => Layer::Service,
         "network-policy" => Layer::Policy,
         "dns" => Layer::Dns,
-        "ingress" | "ingress-controller" => Layer::Ingress,
+        "ingress" | "ingress-controller" | "issuer" => Layer::Ingress,
         _ => Layer::Node,
     }
 }

@@ -21,12 +21,12 @@ pub(super) struct Wish {
     pub(super) address: Option<String>,
 }
 
-fn is_ours(service: &Service) -> bool {
+pub(crate) fn is_ours(service: &Service) -> bool {
     let mut labels = service.metadata.labels.iter().flatten();
     labels.any(|(key, value)| key == MANAGED_BY && value == NAME)
 }
 
-pub(super) fn addresses(service: &Service) -> Vec<String> {
+pub(crate) fn addresses(service: &Service) -> Vec<String> {
     let balancers = service
         .status
         .iter()

@@ -315,6 +315,7 @@ fn compile_one(
             compiler,
         );
         if listeners == [Listener::HTTPS] {
+            compiler.request_certificate(None, &hosts);
             // Loses to a route that was written for HTTP.
             (route.precedence.tie_break, route.may_lose) = (0, true);
             route.filters = vec![
@@ -470,6 +471,8 @@ fn certificates(spec: &IngressSpec, compiler: &mut Compiler<'_>) {
         }
         if let Some(secret) = entry.secret_name.as_deref().filter(|name| !name.is_empty()) {
             compiler.certificate(secret, &names);
+        } else {
+            compiler.request_certificate(None, &names);
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::fields::{Document, Field};
 use crate::filters::{self, Built, Chain};
 use crate::objects::{Custom, Kind};
 use crate::problem::Problem;
-use crate::routes::{Precedence, Route, Tier};
+use crate::routes::{Listener, Precedence, Route, Tier};
 use crate::traefik::entry_points::{self, Exposure};
 use crate::traefik::{middleware, rule, services, tls};
 
@@ -77,11 +77,14 @@ fn compile_one(spec: Field<'_>, verdict: Built, compiler: &mut Compiler<'_>) {
     if spec.at("tls.store.name").value == "default" {
         spec.at("tls.store").accept();
     }
-    if let Some(secret) = compiler.or_warn(spec.at("tls.secretName").text()).flatten() {
-        compiler.certificate(&secret, &[]);
+    let secret = compiler.or_warn(spec.at("tls.secretName").text()).flatten();
+    if let Some(secret) = &secret {
+        compiler.certificate(secret, &[]);
     }
-    // They only say which certificates Traefik would order.
-    spec.at("tls.domains").accept();
+    for domain in spec.at("tls.domains").accept().items() {
+        let names = ["main", "sans"].map(|key| domain.get(key).list().unwrap_or_default());
+        compiler.request_certificate(secret.as_deref(), &names.concat());
+    }
     let origin = compiler.origin(false);
     let mut routes = Vec::new();
     for field in spec.get("routes").items() {
@@ -101,7 +104,9 @@ fn compile_one(spec: Field<'_>, verdict: Built, compiler: &mut Compiler<'_>) {
     }
     for (hosts, mut route, filters) in routes {
         route.filters = compiler.or_closed(filters::join([verdict.clone(), filters]));
-        entry_points::add(&hosts, &route, &exposure, true, compiler);
+        if entry_points::add(&hosts, &route, &exposure, true, compiler) == [Listener::HTTPS] {
+            compiler.request_certificate(secret.as_deref(), &hosts);
+        }
     }
 }
 

@@ -121,7 +121,10 @@ impl GatewayListener {
             let key = references::resolve(reference, "Secret", INVALID, compiler);
             let certificate = key.and_then(|key| {
                 let own = std::mem::replace(&mut compiler.namespace, key.namespace.clone());
+                let hosts = std::slice::from_ref(&self.hostname);
+                compiler.request_certificate(Some(&key.name), hosts);
                 let loaded = compiler.secret(&key.name).map(drop);
+                let loaded = loaded.or_else(|why| compiler.replacement(&why).map(drop).ok_or(why));
                 let found = loaded.map(|()| compiler.certificate(&key.name, &[]));
                 compiler.namespace = own;
                 let unusable = Problem::Secret(key.name, "has no usable certificate".into());

@@ -133,6 +133,15 @@ fn attach(
 }
 
 fn add(listener: &GatewayListener, rules: &Rules, compiler: &mut Compiler<'_>) {
+    let hosts = common_hosts(&listener.hostname, &rules.hostnames);
+    let hosts = Vec::from_iter(hosts.into_iter().map(str::to_owned));
+    if listener.ends_tls() {
+        compiler.request_certificate(None, &hosts);
+    }
+    // mDNS answers with the addresses of the ingress.
+    if listener.socket == Some(listener.public) {
+        compiler.out.hosts.announce(&hosts);
+    }
     for (rank, route) in &rules.routes {
         let route = match listener.refusal {
             Some(_) => Arc::new(Route {

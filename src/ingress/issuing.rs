@@ -1,0 +1,147 @@
+//! What the ingress and the issuer of certificates exchange. It all passes through one ConfigMap, which holds no secret.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use sampan_client::ObjectKey;
+use serde::{Deserialize, Serialize};
+
+pub use crate::settings::NAMESPACE;
+
+/// The ConfigMap.
+pub const NAME: &str = "sampan-certificates";
+/// From the ingress controller: [`Requests`].
+pub const REQUESTS: &str = "requests";
+/// From the issuer: a list of [`HostStatus`].
+pub const STATUS: &str = "status";
+/// From the issuer, a line each: a Secret of [`NAMESPACE`] to serve, then the missing `NAMESPACE/NAME`s that it replaces.
+pub const SHARED: &str = "shared";
+/// From the issuer, a line each: a host and the key authorization of its HTTP-01 challenge.
+pub const CHALLENGES: &str = "challenges";
+pub const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+
+pub const HOME_CA_SECRET: &str = "sampan-home-ca";
+pub const ACCOUNT_SECRET: &str = "sampan-acme-account";
+pub const DNS_SECRET: &str = "sampan-acme-dns";
+
+/// Nodes are granted every Secret that a route names, so no route may name these.
+pub(crate) fn is_reserved(secret: &ObjectKey) -> bool {
+    secret.namespace == NAMESPACE
+        && [HOME_CA_SECRET, ACCOUNT_SECRET, DNS_SECRET].contains(&secret.name.as_str())
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Requests {
+    pub settings: IssuerSettings,
+    pub routes: BTreeSet<Request>,
+    /// Of the nodes that answer challenges.
+    pub nodes: Vec<IpAddr>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct IssuerSettings {
+    pub is_home_ca_off: bool,
+    /// `None` until the user has agreed to the CA's terms.
+    pub acme: Option<AcmeSettings>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct AcmeSettings {
+    pub email: String,
+    pub directory: String,
+    pub ca_bundle: Option<String>,
+    /// Any change ends the back-off.
+    pub retry: Option<String>,
+}
+
+/// Hosts that an object serves over TLS. Without hosts, a certificate for whichever it covers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Request {
+    pub route: RouteReference,
+    pub hosts: BTreeSet<String>,
+    /// Namespace and name.
+    pub secret: Option<(String, String)>,
+    pub asks_cert_manager: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct RouteReference {
+    pub api_version: String,
+    pub kind: String,
+    pub namespace: String,
+    pub name: String,
+    pub uid: Option<String>,
+}
+
+impl From<&RouteReference> for ObjectReference {
+    fn from(route: &RouteReference) -> Self {
+        Self {
+            api_version: Some(route.api_version.clone()),
+            kind: Some(route.kind.clone()),
+            namespace: Some(route.namespace.clone()),
+            name: Some(route.name.clone()),
+            uid: route.uid.clone(),
+            ..Self::default()
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct HostStatus {
+    pub host: String,
+    pub state: State,
+    /// `home CA`, the host of an ACME directory, `cert-manager` or `provided`.
+    pub issuer: String,
+    /// `NAMESPACE/NAME`.
+    pub secret: Option<String>,
+    /// In seconds since 1970, like `retry_at`.
+    pub not_after: Option<i64>,
+    /// Why it is not [`State::Valid`].
+    pub message: Option<String>,
+    pub retry_at: Option<i64>,
+    pub routes: BTreeSet<RouteReference>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum State {
+    Valid,
+    /// The certificate is still valid.
+    RenewalFailed,
+    Pending,
+    Failed,
+    /// No issuer is set up for the name.
+    NoIssuer,
+    /// Of a Secret that is not ours.
+    Invalid,
+}
+
+impl State {
+    pub fn is_failure(self) -> bool {
+        matches!(self, Self::RenewalFailed | Self::Failed | Self::Invalid)
+    }
+
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Valid => "ok",
+            Self::RenewalFailed => "renewal failed",
+            Self::Pending => "pending",
+            Self::Failed => "failed",
+            Self::NoIssuer => "no issuer",
+            Self::Invalid => "invalid",
+        }
+    }
+}
+
+impl HostStatus {
+    /// Reads the value of [`STATUS`].
+    pub fn list(text: &str) -> Vec<Self> {
+        serde_json::from_str(text).unwrap_or_default()
+    }
+}

@@ -1,0 +1,46 @@
+//! Certificates for the hosts that the ingress serves over TLS. It runs on the leader.
+//!
+//! The `controller` reads the ingress's requests and the Secrets, and `plan` decides which certificates there should be.
+//! Private names get theirs from the [`home`] CA. For public names an `order` speaks `acme` and proves control by HTTP-01,
+//! which the nodes answer, or through a `dns` provider. `backoff` limits the orders, the `ledger` stores it, and `status`
+//! says how each host stands.
+
+mod acme;
+mod backoff;
+mod challenges;
+mod controller;
+mod dns;
+mod error;
+pub mod home;
+mod ledger;
+mod order;
+mod plan;
+mod secrets;
+mod status;
+mod web;
+
+use std::time::SystemTime;
+
+pub use controller::run;
+pub use error::Error;
+
+/// Since 1970.
+fn seconds(time: SystemTime) -> i64 {
+    let elapsed = time.duration_since(SystemTime::UNIX_EPOCH);
+    elapsed.map_or(0, |elapsed| elapsed.as_secs() as i64)
+}
+
+fn now() -> i64 {
+    seconds(sampan_util::clock::plausible_now())
+}
+
+fn short_hash(text: impl AsRef<[u8]>) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, text.as_ref());
+    sampan_pki::certificate::hex(&digest.as_ref()[..8])
+}
+
+/// Whether `name` is `zone` or below it.
+fn is_within(name: &str, zone: &str) -> bool {
+    let rest = name.strip_suffix(zone);
+    rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+}

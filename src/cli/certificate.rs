@@ -1,4 +1,6 @@
-//! `sampan certificate check`: this machine's certificates and when they expire.
+//! `sampan certificate`: this machine's certificates and the ingress's, and when they expire.
+
+mod hosts;
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -12,22 +14,33 @@ use sampan_pki::certificate::certificates_from_pem;
 use crate::options::looking_command;
 use crate::{connection, print};
 
+const HOME_CA: &str = "home-ca";
+
 pub(crate) fn cli() -> Command {
-    let check = looking_command("check", &["data-dir"])
-        .about("List this machine's certificates with their expiry; fail if one is not valid");
+    let check = looking_command("check", connection::SERVER_OPTIONS).about(
+        "List the certificates of this machine and of the ingress's hosts; fail if one is not valid or cannot be issued",
+    );
+    let home_ca = looking_command(HOME_CA, connection::SERVER_OPTIONS).about(
+        "Print the CA that signs for private names such as web.local, and how to install it",
+    );
     Command::new("certificate")
-        .about("Inspect this machine's certificates, which renew themselves")
+        .about("Inspect certificates, which renew themselves")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(check)
+        .subcommand(home_ca)
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let (_, matches) = matches.subcommand().context("no action was given")?;
-    let data_dir = connection::settings(matches)?.data_dir;
+    let (action, matches) = matches.subcommand().context("no action was given")?;
+    let settings = connection::settings(matches)?;
+    if action == HOME_CA {
+        return hosts::print_home_ca(&settings);
+    }
+    let data_dir = &settings.data_dir;
     let mut rows = vec![["FILE", "SUBJECT", "EXPIRES", "", "STATUS"].map(str::to_owned)];
     let mut invalid = 0;
-    for name in certificate_files(&data_dir)? {
+    for name in certificate_files(data_dir)? {
         let certificates = read(&data_dir.join(&name)).unwrap_or_else(|error| {
             print::warn(format_args!("{name}: {}", sampan_util::chain(&*error)));
             invalid += 1;
@@ -47,7 +60,12 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         }
     }
     print::table(&rows).iter().for_each(print::say);
+    let failing = hosts::print_hosts(&settings);
     anyhow::ensure!(invalid == 0, "certificates that are not valid: {invalid}");
+    anyhow::ensure!(
+        failing == 0,
+        "hosts whose certificate needs attention: {failing}"
+    );
     Ok(())
 }
 

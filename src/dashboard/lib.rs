@@ -2,6 +2,7 @@
 //!
 //! The browser never gets the kubeconfig and cannot choose what is requested with it: the routes are the fixed `views`.
 
+mod certificates;
 mod session;
 mod views;
 
@@ -73,6 +74,7 @@ impl Dashboard {
         Ok(assets
             .route("/api/overview", get(overview))
             .route("/api/nodes", get(nodes))
+            .route("/api/certificates", get(hosts))
             .route("/api/why", get(why))
             .route("/api/events", get(events))
             .route("/api/log", get(log))
@@ -209,6 +211,10 @@ async fn overview(State(dashboard): Shared) -> Response {
 
 async fn nodes(State(dashboard): Shared) -> Response {
     json(&views::nodes(&dashboard.source).await)
+}
+
+async fn hosts(State(dashboard): Shared) -> Response {
+    json(&certificates::hosts(&dashboard.source, &dashboard.namespace).await)
 }
 
 async fn why(State(dashboard): Shared, uri: Uri) -> Result<Response, Refusal> {

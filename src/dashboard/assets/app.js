@@ -108,6 +108,17 @@ function drawMembers(members) {
   }));
 }
 
+async function refreshCertificates() {
+  const hosts = await get("certificates");
+  $("tls").hidden = !hosts.length;
+  draw("certificates", hosts, () => hosts.map(({ host, issuer, state, failed, notAfter, message }) => {
+    const until = notAfter && `until ${new Date(notAfter * 1000).toISOString().slice(0, 10)}`;
+    return element("li", { class: failed ? "broken" : state === "ok" ? "ok" : "unseen" },
+      line(span("dot"), element("strong", {}, host), span("muted", issuer), span("muted end", [state, until].filter(Boolean).join(" · "))),
+      message && muted(message));
+  }));
+}
+
 async function refreshNodes() {
   machines = await get("nodes");
   const time = Date.now();
@@ -208,7 +219,7 @@ async function refreshDetail() {
 
 async function refresh() {
   if (!document.hidden) {
-    const failure = await Promise.all([refreshNodes(), refreshOverview().then(refreshDetail)]).then(() => null, (error) => error);
+    const failure = await Promise.all([refreshNodes(), refreshCertificates(), refreshOverview().then(refreshDetail)]).then(() => null, (error) => error);
     $("banner").hidden = !failure;
     $("banner").textContent = failure instanceof TypeError ? "No connection to sampan dashboard. What you see is out of date." : failure?.message;
     document.body.classList.toggle("stale", Boolean(failure));

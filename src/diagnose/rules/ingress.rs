@@ -1,5 +1,6 @@
 //! An Ingress: what it refers to, who serves it, and the Services behind it.
 
+mod certificates;
 mod compiled;
 
 use sampan_ingress::Problem;
@@ -21,6 +22,7 @@ pub(super) const RULES: &[Rule] = &[
     (Layer::Ingress, |reader, ingress| {
         rejected(reader, ingress, Layer::Ingress)
     }),
+    (Layer::Config, certificates::not_issued),
     (Layer::Config, |reader, ingress| {
         rejected(reader, ingress, Layer::Config)
     }),

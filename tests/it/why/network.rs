@@ -81,7 +81,7 @@ pub fn ingress(scene: &Scene<'_>) {
         "tls",
         "web",
         80,
-        json!({"tls": [{"secretName": "certificate"}]}),
+        json!({"tls": [{"hosts": ["shop.example.com"], "secretName": "certificate"}]}),
     );
     scene.why(
         "ingress/missing",

@@ -118,6 +118,12 @@ impl Objects for Seen<'_, '_> {
         decode(self.reader.lookup(key, Need::Detail).ok()??)
     }
 
+    /// It matters only where a shared certificate replaces a Secret.
+    fn issued(&self) -> Option<Arc<ConfigMap>> {
+        self.ingress.list("spec.tls").first()?;
+        decode(super::certificates::config_map(self.reader).ok()??)
+    }
+
     fn service(&self, key: &ObjectKey) -> Option<Arc<Service>> {
         let service = self.reader.get(Kind::Service, &key.namespace, &key.name);
         decode(

@@ -1,0 +1,98 @@
+//! The certificates of the ingress's hosts, and the home CA that signs the private ones.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::ConfigMap;
+use sampan_client::Client;
+use sampan_config::Settings;
+use sampan_ingress::issuing::{HostStatus, NAME, NAMESPACE, STATUS};
+use sampan_issuer::home::{DOMAINS, HomeCa};
+use sampan_pki::CertificateInfo;
+
+use crate::backup::relative;
+use crate::{connection, print};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+const INSTALLATION: &str = r"Save it with `sudo sampan certificate home-ca >home-ca.crt`, copy it to each device, and there:
+
+  Debian, Ubuntu    sudo cp home-ca.crt /usr/local/share/ca-certificates/ && sudo update-ca-certificates
+  Fedora, Arch      sudo trust anchor home-ca.crt
+  Chrome on Linux   chrome://certificate-manager > Custom > Trusted Certificates > Import
+  Firefox           Settings > Privacy & Security > View Certificates > Authorities > Import
+  macOS             sudo security add-trusted-cert -d -k /Library/Keychains/System.keychain home-ca.crt
+  Windows           certutil -user -addstore Root home-ca.crt
+  iOS               open the file and install the profile; Settings > General > About > Certificate Trust Settings
+  Android           Settings > Security > Encryption & credentials > Install a certificate > CA certificate";
+
+fn client(settings: &Settings) -> anyhow::Result<Client> {
+    let transport = connection::admin(settings, "certificate")?;
+    Ok(Client::new(Arc::new(transport)))
+}
+
+/// Only the certificate goes to standard output.
+pub(super) fn print_home_ca(settings: &Settings) -> anyhow::Result<()> {
+    let client = client(settings)?;
+    let ca = connection::block_on(async { Ok(HomeCa::ensure(&client).await?) });
+    let ca = ca.context("failed to read the home CA")?;
+    let info = CertificateInfo::from_pem(ca.certificate_pem())?;
+    print::say(ca.certificate_pem().trim_end());
+    let (name, domains) = (info.common_name, DOMAINS.join(", ."));
+    print::warn(format_args!(
+        "\n{name} signs for names under .{domains}.\nSHA-256: {}\n{INSTALLATION}",
+        info.fingerprint
+    ));
+    Ok(())
+}
+
+fn fetch(settings: &Settings) -> anyhow::Result<Vec<HostStatus>> {
+    let client = client(settings)?;
+    connection::block_on(async {
+        let map = client.get::<ConfigMap>(Some(NAMESPACE), NAME);
+        let map = tokio::time::timeout(TIMEOUT, map).await;
+        let data = match map.context("the API server does not respond")? {
+            Err(error) if error.is_not_found() => None,
+            map => map?.data,
+        };
+        let text = data.and_then(|mut data| data.remove(STATUS));
+        Ok(HostStatus::list(&text.unwrap_or_default()))
+    })
+}
+
+/// Returns how many hosts have a certificate that is invalid, or that cannot be issued or renewed.
+pub(super) fn print_hosts(settings: &Settings) -> usize {
+    let hosts = fetch(settings).unwrap_or_else(|error| {
+        let error = sampan_util::chain(&*error);
+        print::warn(format_args!("the ingress's hosts are left out: {error}"));
+        Vec::new()
+    });
+    if hosts.is_empty() {
+        return 0;
+    }
+    let now = Timestamp::now();
+    let when = |seconds: Option<i64>| Some(relative(Timestamp::from_second(seconds?).ok()?, now));
+    let mut rows = vec![["HOST", "ISSUER", "SECRET", "EXPIRES", "STATUS"].map(str::to_owned)];
+    let mut reasons = Vec::new();
+    for host in &hosts {
+        rows.push([
+            host.host.clone(),
+            host.issuer.clone(),
+            host.secret.clone().unwrap_or_default(),
+            when(host.not_after).unwrap_or_else(|| "-".to_owned()),
+            host.state.text().to_owned(),
+        ]);
+        let retry = when(host.retry_at).map(|when| format!("next attempt {when}"));
+        let parts = Vec::from_iter(host.message.clone().into_iter().chain(retry));
+        if !parts.is_empty() {
+            reasons.push(format!("{}: {}", host.host, parts.join("; ")));
+        }
+    }
+    print::say("");
+    print::table(&rows).iter().for_each(print::say);
+    if !reasons.is_empty() {
+        print::say(format_args!("\n{}", reasons.join("\n")));
+    }
+    hosts.iter().filter(|host| host.state.is_failure()).count()
+}

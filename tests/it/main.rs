@@ -8,6 +8,7 @@ mod admission;
 mod aggregation;
 mod audit;
 mod backup;
+mod certificates;
 mod check;
 mod churn;
 mod clients;

@@ -5,6 +5,9 @@ use crate::support::netns::{self, Namespace};
 use crate::support::process::{ANY_DISK, Sampan};
 use crate::support::{Scratch, attempt, image, run};
 
+/// The test image stands in for it.
+const TOUR_IMAGE: &str = "docker.io/library/busybox:1.37";
+
 /// Machine `n` has the addresses 10.98.0.`n+1` and fd98::`n+1`, and the node name `a`, `b`, …
 pub struct Lan {
     pub machines: Vec<Namespace>,
@@ -87,7 +90,7 @@ impl Lan {
                 .join(node_name(index))
                 .join("d/agent/images/web.tar")
         };
-        image::write(&archive(0), &[IMAGE]);
+        image::write(&archive(0), &[IMAGE, TOUR_IMAGE]);
         for index in 1..self.machines.len() - 1 {
             std::fs::create_dir_all(archive(index).parent().unwrap()).unwrap();
             std::fs::copy(archive(0), archive(index)).unwrap();

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use super::lan::Lan;
 use super::{containing, is_gone, shows};
+use crate::certificates::home;
 use crate::support::cluster::IMAGE;
 use crate::support::load::Load;
 use crate::support::machine::Ended;
@@ -11,8 +12,11 @@ use crate::support::process::Sampan;
 use crate::support::{eventually, long, output, run, tools};
 
 const NODES: [&str; 2] = ["10.98.0.1", "10.98.0.2"];
-const CERTIFICATE: &str = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=web.test \
-    -addext subjectAltName=DNS:web.test -keyout tls.key -out tls.crt";
+/// A UDP load balancer on port 53, which leads to the first node's DNS server.
+const DNS: &str = "{apiVersion: v1, kind: Service, metadata: {name: dns}, spec: {type: LoadBalancer, ports: [{port: 53, protocol: UDP}], \
+    loadBalancerSourceRanges: [10.0.0.0/8]}}\n---\n\
+    {apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: dns, labels: {kubernetes.io/service-name: dns}}, \
+    addressType: IPv4, ports: [{port: 10053, protocol: UDP}], endpoints: [{addresses: [10.42.0.1]}]}";
 
 #[test]
 fn volumes_load_balancers_and_ingresses_work_without_options() {
@@ -24,9 +28,8 @@ fn volumes_load_balancers_and_ingresses_work_without_options() {
         "port 80 is open without an Ingress"
     );
 
-    lan.on_client(CERTIFICATE).unwrap();
-    let secret = "create secret tls web-tls --cert=tls.crt --key=tls.key";
-    run(server.kubectl(secret).current_dir(lan.scratch.path()));
+    home::save_ca(&lan, &server);
+    server.apply(DNS);
     // The volume goes to the agent, whose components have the fewest permissions.
     run(&mut server.kubectl("cordon a"));
     server.apply(include_str!("../../../docs/tour.yaml"));
@@ -49,6 +52,7 @@ fn volumes_load_balancers_and_ingresses_work_without_options() {
     );
 
     only_named_secrets_are_readable(&server);
+    home::check(&lan, &server);
     load_balancers_keep_the_client_address_and_name_conflicts(&lan, &server);
     a_rolling_update_loses_no_request(&lan, &server);
     deletion_frees_the_volume_and_the_ports(&lan, &server, &agent);
@@ -91,7 +95,7 @@ fn is_served(lan: &Lan, starts: usize) -> String {
     let pages = NODES.map(|node| {
         let lookup = format!("{} nslookup -type=a kubernetes.default.svc.cluster.local {node}", busybox());
         eventually("DNS answers on port 53", || containing("10.43.0.1", lan.on_client(&lookup)));
-        let curl = format!("curl -fsS -m 5 --cacert tls.crt --resolve web.test:443:{node} -w %{{http_version}} https://web.test/");
+        let curl = format!("curl -fsS -m 5 --cacert home-ca.crt --resolve web.local:443:{node} -w %{{http_version}} https://web.local/");
         eventually("the Ingress answers over HTTP/2", || {
             let text = lan.on_client(&curl)?;
             let page = text.strip_suffix('2').filter(|page| page.lines().count() == starts);

@@ -143,7 +143,7 @@ fn a_release_is_complete_without_running_its_executables() {
     let scratch = stub_release();
     let web = scratch.path().join("web");
     let verified = shell_in(&web, "sha256sum --check SHA256SUMS");
-    assert_eq!(verified.lines().count(), 6, "{verified}");
+    assert_eq!(verified.lines().count(), 7, "{verified}");
     for arch in ["amd64", "arm64"] {
         let deb = format!("sampan_{}_{arch}.deb", env!("CARGO_PKG_VERSION"));
         let listed = shell_in(

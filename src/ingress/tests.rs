@@ -9,6 +9,7 @@ mod access;
 mod dialects;
 mod gateway;
 mod grpc;
+mod hosts;
 mod limits;
 mod routing;
 mod wire;
@@ -97,7 +98,11 @@ impl Objects for Cluster {
     }
 
     fn settings(&self) -> Option<Arc<ConfigMap>> {
-        self.all("ConfigMap", None).pop()
+        self.all("ConfigMap", Some(crate::SETTINGS_NAME)).pop()
+    }
+
+    fn issued(&self) -> Option<Arc<ConfigMap>> {
+        self.all("ConfigMap", Some(crate::issuing::NAME)).pop()
     }
 
     fn service(&self, key: &ObjectKey) -> Option<Arc<Service>> {

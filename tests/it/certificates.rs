@@ -51,6 +51,24 @@ fn ingress(name: &str, hosts: &[&str], secret: &str) -> Value {
     json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": name}, "spec": spec})
 }
 
+/// Installs a CRD without a schema, and waits until it is served.
+fn define(server: &Sampan, group: &str, kind: &str, plural: &str) {
+    let name = format!("{plural}.{group}");
+    let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+    let version = json!({"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}, "schema": schema});
+    let scope = if kind.ends_with("Class") {
+        "Cluster"
+    } else {
+        "Namespaced"
+    };
+    let spec = json!({"group": group, "scope": scope, "names": {"kind": kind, "plural": plural}, "versions": [version]});
+    let metadata =
+        json!({"name": name, "annotations": {"api-approved.kubernetes.io": "unapproved"}});
+    let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": metadata, "spec": spec});
+    apply(server, &definition);
+    kubectl(server, &format!("get {name}"));
+}
+
 /// Waits until the issuer reports this state.
 fn status(server: &Sampan, host: &str, state: &str) -> Value {
     eventually(&format!("{host} is {state}"), || {

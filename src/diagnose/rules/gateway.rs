@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{finalizers, kubectl, node, policy, service};
+use super::{certificates, finalizers, kubectl, node, policy, service};
 use crate::json::{Json, join};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader, Rule, Unseen};
@@ -13,6 +13,9 @@ pub(super) const GATEWAY: &[Rule] = &[
         finalizers(Kind::Gateway, gateway)
     }),
     (Layer::Ingress, missing_class),
+    (Layer::Config, |reader, gateway| {
+        certificates::not_issued(reader, Kind::Gateway, gateway)
+    }),
     (Layer::Ingress, not_programmed),
     (Layer::Ingress, broken_listener),
 ];
@@ -23,6 +26,9 @@ pub(super) const ROUTE: &[Rule] = &[
     }),
     (Layer::Ingress, broken_parent),
     (Layer::Ingress, rejected),
+    (Layer::Config, |reader, route| {
+        certificates::not_issued(reader, kind_of(route), route)
+    }),
     (Layer::None, broken_backend),
     (Layer::Policy, blocked),
 ];

@@ -1,12 +1,11 @@
 //! An Ingress: what it refers to, who serves it, and the Services behind it.
 
-mod certificates;
 mod compiled;
 
 use sampan_ingress::Problem;
 use serde_json::Value;
 
-use super::{finalizers, kubectl, node, policy, service};
+use super::{certificates, finalizers, kubectl, node, policy, service};
 use crate::json::{Json, join, plain};
 use crate::kind::Kind;
 use crate::reader::{Need, Outcome, Reader, Rule, Unseen};
@@ -22,7 +21,12 @@ pub(super) const RULES: &[Rule] = &[
     (Layer::Ingress, |reader, ingress| {
         rejected(reader, ingress, Layer::Ingress)
     }),
-    (Layer::Config, certificates::not_issued),
+    (Layer::Config, |reader, ingress| {
+        match is_built_in(reader, ingress).unwrap_or(false) {
+            true => certificates::not_issued(reader, Kind::Ingress, ingress),
+            false => Ok(None),
+        }
+    }),
     (Layer::Config, |reader, ingress| {
         rejected(reader, ingress, Layer::Config)
     }),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::peers::{Internet, TSIG_SECRET};
-use super::{apply, ingress, kubectl, nodes_cannot_read, prints, status};
+use super::{apply, define, ingress, kubectl, nodes_cannot_read, prints, status};
 use crate::addons::lan::Lan;
 use crate::support::process::Sampan;
 use crate::support::{attempt, eventually};
@@ -100,6 +100,32 @@ fn certificates_are_issued_and_renewed_by_http_01_and_wildcards_by_dns_01() {
     });
     nodes_cannot_read(&server, "sampan-acme-account");
     nodes_cannot_read(&server, "sampan-acme-dns");
+    a_gateway_gets_certificates_too(&lan, &server);
+}
+
+fn a_gateway_gets_certificates_too(lan: &Lan, server: &Sampan) {
+    const GROUP: &str = "gateway.networking.k8s.io";
+    define(server, GROUP, "GatewayClass", "gatewayclasses");
+    define(server, GROUP, "Gateway", "gateways");
+    let listeners = [("wild", "*.example.com"), ("home", "gateway.lan")].map(|(name, host)| {
+        let tls = json!({"certificateRefs": [{"name": name}]});
+        json!({"name": name, "port": 8443, "protocol": "HTTPS", "hostname": host, "tls": tls})
+    });
+    let spec = json!({"gatewayClassName": "sampan", "listeners": listeners});
+    let gateway = json!({"apiVersion": format!("{GROUP}/v1"), "kind": "Gateway", "metadata": {"name": "web"}, "spec": spec});
+    apply(server, &gateway);
+    eventually("both listeners have a certificate", || {
+        let path = "{.status.listeners[*].conditions[?(@.type=='ResolvedRefs')].status}";
+        let resolved = kubectl(server, &format!("get gateway web -o jsonpath={path}"));
+        (resolved == "True True").then_some(()).ok_or(resolved)
+    });
+    eventually("the listener shows the wildcard", || {
+        lan.on_client("curl -sS -m 5 --cacert pebble.crt --resolve a.example.com:8443:10.98.0.2 https://a.example.com:8443/")
+    });
+    assert_eq!(
+        kubectl(server, "get secrets -o name"),
+        "secret/home\nsecret/web-tls\n"
+    );
 }
 
 fn start(lan: &Lan, index: usize, role: &[String]) -> Sampan {

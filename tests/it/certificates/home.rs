@@ -6,7 +6,7 @@ use std::process::Stdio;
 use serde_json::json;
 
 use super::peers::{Avahi, program};
-use super::{apply, ingress, kubectl, nodes_cannot_read, prints, sampan, status};
+use super::{apply, define, ingress, kubectl, nodes_cannot_read, prints, sampan, status};
 use crate::addons::lan::Lan;
 use crate::support::browser::Browser;
 use crate::support::machine::Ended;
@@ -131,12 +131,7 @@ fn the_ca_is_good_for_private_names_only(lan: &Lan, server: &Sampan, address: &s
 }
 
 fn secrets_of_others_are_left_alone(lan: &Lan, server: &Sampan) {
-    let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-        "metadata": {"name": "certificates.cert-manager.io"},
-        "spec": {"group": "cert-manager.io", "scope": "Namespaced", "names": {"kind": "Certificate", "plural": "certificates"},
-            "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}}]}});
-    apply(server, &definition);
-    kubectl(server, "get certificates.cert-manager.io");
+    define(server, "cert-manager.io", "Certificate", "certificates");
     let mut managed = ingress("managed", &["managed.lan"], "managed");
     managed["metadata"]["annotations"] = json!({"cert-manager.io/cluster-issuer": "any"});
     apply(server, &managed);

@@ -121,7 +121,7 @@ impl Objects for Seen<'_, '_> {
     /// It matters only where a shared certificate replaces a Secret.
     fn issued(&self) -> Option<Arc<ConfigMap>> {
         self.ingress.list("spec.tls").first()?;
-        decode(super::certificates::config_map(self.reader).ok()??)
+        decode(crate::rules::certificates::config_map(self.reader).ok()??)
     }
 
     fn service(&self, key: &ObjectKey) -> Option<Arc<Service>> {

@@ -1,4 +1,4 @@
-//! What the issuer says of the certificates of an Ingress's hosts.
+//! What the issuer says of the certificates of a route's hosts.
 
 use sampan_ingress::issuing::{HostStatus, NAME, NAMESPACE, STATUS, State};
 use serde_json::Value;
@@ -16,18 +16,26 @@ fn date(seconds: Option<i64>) -> Option<jiff::Timestamp> {
     jiff::Timestamp::from_second(seconds?).ok()
 }
 
-pub(super) fn not_issued(reader: &Reader<'_>, ingress: &Value) -> Outcome {
-    if !super::is_built_in(reader, ingress).unwrap_or(false) {
-        return Ok(None);
-    }
+/// Only the listeners in its status count: the rules of a route leave out those that it cannot be on.
+fn listens_for(gateway: &Value, host: &str) -> bool {
+    let counts = |listener: &&Value| {
+        let mut reported = gateway.list("status.listeners").iter();
+        reported.any(|one| one["name"] == listener["name"])
+    };
+    let mut listeners = gateway.list("spec.listeners").iter().filter(counts);
+    listeners.any(|listener| listener["hostname"] == host)
+}
+
+pub(super) fn not_issued(reader: &Reader<'_>, kind: Kind, route: &Value) -> Outcome {
     let Ok(Some(map)) = config_map(reader) else {
         return Ok(None);
     };
-    let (name, namespace) = (ingress.name(), ingress.namespace());
+    let own = (kind.to_string(), route.namespace(), route.name());
     let mut hosts = HostStatus::list(map["data"].text(STATUS));
-    hosts.retain(|host| {
-        let mut routes = host.routes.iter();
-        routes.any(|one| one.kind == "Ingress" && one.namespace == namespace && one.name == name)
+    hosts.retain(|status| {
+        let mut routes = status.routes.iter();
+        routes.any(|one| (&one.kind, &*one.namespace, &*one.name) == (&own.0, own.1, own.2))
+            && (kind != Kind::Gateway || listens_for(route, &status.host))
     });
     hosts.sort_by_key(|host| !host.state.is_failure());
     for status in hosts {
@@ -36,8 +44,7 @@ pub(super) fn not_issued(reader: &Reader<'_>, ingress: &Value) -> Outcome {
         let why = status.message.as_deref();
         let why = why.map(|why| format!(": {why}")).unwrap_or_default();
         let until = date(status.not_after).map(|end| format!("valid until {end}"));
-        let is_named = (ingress.list("spec.tls").iter())
-            .any(|tls| secret == format!("{namespace}/{}", tls.text("secretName")));
+        let is_named = !secret.starts_with(&format!("{NAMESPACE}/sampan-"));
         let cause = match status.state {
             State::Failed => format!("The certificate for {host} cannot be issued{why}"),
             State::RenewalFailed => format!("The certificate for {host} cannot be renewed{why}"),

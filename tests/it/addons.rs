@@ -1,6 +1,7 @@
 //! The packaged components: volumes, load balancer, ingress, virtual addresses, manifests and Helm charts.
 
 mod files;
+mod gateway;
 mod ingress;
 pub mod lan;
 mod tour;

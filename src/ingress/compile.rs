@@ -173,7 +173,7 @@ impl Compiler<'_> {
         if let Some(problem) = self.all_closed.clone() {
             route.filters = self.or_closed(Err(problem));
         }
-        self.out.hosts.announce(hosts);
+        self.out.hosts.announce(hosts, None);
         let route = Arc::new(route);
         for host in hosts {
             if let Some(other) = self

@@ -1,6 +1,6 @@
 //! The hosts that need a certificate or an mDNS name, and what the issuer hands back for them.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,22 +25,25 @@ const STAGING: &str = "https://acme-staging-v02.api.letsencrypt.org/directory";
 /// Routes must not wait for the issuer's ConfigMap, which an older server forbids reading.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The hosts under `.local`, each with the Service of its Gateway if that has an address of its own.
+pub(crate) type LocalHosts = BTreeMap<String, Option<ObjectKey>>;
+
 #[derive(Default)]
 pub(crate) struct Hosts {
     pub(crate) settings: IssuerSettings,
     pub(crate) requests: BTreeSet<Request>,
-    /// Those under `.local`.
-    pub(crate) local: BTreeSet<String>,
+    pub(crate) local: LocalHosts,
     is_mdns_off: bool,
     /// By the `NAMESPACE/NAME` of a Secret that stays missing: the shared one that serves its hosts.
     replacements: HashMap<String, String>,
 }
 
 impl Hosts {
-    pub(crate) fn announce(&mut self, hosts: &[String]) {
+    /// The first route that has a host decides its address.
+    pub(crate) fn announce(&mut self, hosts: &[String], service: Option<&ObjectKey>) {
         let is_local = |host: &&String| host.ends_with(".local") && is_host(host);
-        if !self.is_mdns_off {
-            self.local.extend(hosts.iter().filter(is_local).cloned());
+        for host in hosts.iter().filter(is_local).filter(|_| !self.is_mdns_off) {
+            self.local.entry(host.clone()).or_insert(service.cloned());
         }
     }
 }

@@ -2,9 +2,10 @@
 
 mod responder;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::Message;
@@ -17,6 +18,7 @@ use tokio::sync::watch;
 
 use self::responder::Responder;
 use crate::controller::pool;
+use crate::hosts::LocalHosts;
 use crate::settings;
 
 const GROUP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(224, 0, 0, 251), 5353);
@@ -30,40 +32,48 @@ struct Announcement {
     hosts: BTreeSet<String>,
 }
 
-/// Has neither socket nor task while there is no such host.
+/// By the address that is announced. Has neither socket nor task while there is no such host.
 #[derive(Default)]
-pub(crate) struct Mdns(Option<watch::Sender<Announcement>>);
+pub(crate) struct Mdns(BTreeMap<Ipv4Addr, watch::Sender<Announcement>>);
 
 impl Mdns {
-    pub(crate) fn update(&mut self, hosts: BTreeSet<String>, node: &Node, all: &Lister<Service>) {
+    pub(crate) fn update(&mut self, hosts: LocalHosts, node: &Node, all: &Lister<Service>) {
         let v4 = |address: IpAddr| match address {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(_) => None,
         };
-        let internal = nodes::addresses(node).into_iter().rev().find_map(v4);
-        let Some(interface) = internal.filter(|_| !hosts.is_empty()) else {
-            self.0 = None;
-            return;
+        let Some(interface) = nodes::addresses(node).into_iter().rev().find_map(v4) else {
+            return self.0.clear();
+        };
+        let pooled = |service: Option<Arc<Service>>| {
+            let addresses = pool::addresses(&*service?);
+            addresses.iter().find_map(|one| one.parse().ok())
         };
         let service = all.get(Some(settings::NAMESPACE), settings::NAME);
-        let pooled = service.filter(|service| pool::is_ours(service));
-        let mut pooled = pooled.iter().flat_map(|service| pool::addresses(service));
-        let wanted = Announcement {
-            address: pooled.find_map(|one| one.parse().ok()).unwrap_or(interface),
-            interface,
-            hosts,
-        };
-        let is_same = |sender: &&watch::Sender<Announcement>| {
-            let current = sender.borrow();
-            (current.interface, current.address) == (wanted.interface, wanted.address)
-        };
-        match self.0.as_ref().filter(is_same) {
-            Some(sender) if *sender.borrow() == wanted => {}
-            Some(sender) => drop(sender.send_replace(wanted)),
-            None => {
-                let (sender, receiver) = watch::channel(wanted);
-                task::spawn("mdns", run(receiver));
-                self.0 = Some(sender);
+        let shared = pooled(service.filter(|service| pool::is_ours(service))).unwrap_or(interface);
+        let mut by_address = BTreeMap::<Ipv4Addr, BTreeSet<String>>::new();
+        for (host, service) in hosts {
+            if let Some(address) = service.map_or(Some(shared), |key| pooled(all.get_key(&key))) {
+                by_address.entry(address).or_default().insert(host);
+            }
+        }
+        self.0.retain(|address, sender| {
+            by_address.contains_key(address) && sender.borrow().interface == interface
+        });
+        for (address, hosts) in by_address {
+            let wanted = Announcement {
+                interface,
+                address,
+                hosts,
+            };
+            match self.0.get(&address) {
+                Some(sender) if *sender.borrow() == wanted => {}
+                Some(sender) => drop(sender.send_replace(wanted)),
+                None => {
+                    let (sender, receiver) = watch::channel(wanted);
+                    task::spawn("mdns", run(receiver));
+                    self.0.insert(address, sender);
+                }
             }
         }
     }

@@ -107,7 +107,7 @@ impl Reconcile for NodeController {
             &snapshot.services.list(None),
             api,
         );
-        compiled.hosts.local.retain(|_| !open.is_empty());
+        compiled.hosts.local.retain(|_, _| !open.is_empty());
         let local = std::mem::take(&mut compiled.hosts.local);
         self.mdns.update(local, &node, &snapshot.services);
         let refusals = refusals.iter().flat_map(|message| {

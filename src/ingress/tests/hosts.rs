@@ -63,7 +63,7 @@ fn every_source_lists_its_tls_hosts_and_its_local_names() {
     let expected =
         "*.g.test g, *.t.test -, a.local a, b.test -, c.test -, t.local -, t.test -, x.g.test -";
     assert_eq!(requests.join(", "), expected);
-    let local = Vec::from_iter(hosts.local).join(" ");
+    let local = Vec::from_iter(hosts.local.into_keys()).join(" ");
     assert_eq!(local, "a.local plain.local route.local t.local");
     objects.push(settings(json!({"mdns": "False"})));
     assert!(compiled(&objects).hosts.local.is_empty());

@@ -6,7 +6,7 @@ use sampan_client::ObjectKey;
 use serde_json::Value;
 
 use super::rules::{self, Rules};
-use super::{Fault, GROUP, Gateway, GatewayListener};
+use super::{Fault, GROUP, Gateway, GatewayListener, service_key};
 use crate::compile::Compiler;
 use crate::filters::respond;
 use crate::objects::{Custom, Kind};
@@ -126,21 +126,26 @@ fn attach(
     }
     for listener in listeners {
         if listener.attached.insert(compiler.source.clone()) {
-            add(listener, rules, compiler);
+            add(&key, listener, rules, compiler);
         }
     }
     Ok(())
 }
 
-fn add(listener: &GatewayListener, rules: &Rules, compiler: &mut Compiler<'_>) {
+fn add(
+    gateway: &ObjectKey,
+    listener: &GatewayListener,
+    rules: &Rules,
+    compiler: &mut Compiler<'_>,
+) {
     let hosts = common_hosts(&listener.hostname, &rules.hostnames);
     let hosts = Vec::from_iter(hosts.into_iter().map(str::to_owned));
     if listener.ends_tls() {
         compiler.request_certificate(None, &hosts);
     }
-    // mDNS answers with the addresses of the ingress.
-    if listener.socket == Some(listener.public) {
-        compiler.out.hosts.announce(&hosts);
+    if let Some(socket) = listener.socket {
+        let own = (socket != listener.public).then(|| service_key(gateway));
+        compiler.out.hosts.announce(&hosts, own.as_ref());
     }
     for (rank, route) in &rules.routes {
         let route = match listener.refusal {

@@ -2,7 +2,7 @@
 
 mod acme;
 pub mod home;
-mod peers;
+pub mod peers;
 
 use std::process::Command;
 

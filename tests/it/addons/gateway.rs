@@ -2,6 +2,7 @@
 
 use super::lan::Lan;
 use super::{containing, is_gone, shows};
+use crate::certificates::peers::Avahi;
 use crate::support::cluster::IMAGE;
 use crate::support::{eventually, run};
 
@@ -58,7 +59,10 @@ metadata: {name: private}
 spec:
   gatewayClassName: sampan
   addresses: [{value: 10.98.0.110}]
-  listeners: [{name: https, port: 443, protocol: HTTPS, tls: {certificateRefs: [{namespace: kube-public, name: tls}]}}]
+  listeners:
+  - {name: https, port: 443, protocol: HTTPS, tls: {certificateRefs: [{namespace: kube-public, name: tls}]}}
+  - {name: local, port: 443, protocol: HTTPS, hostname: inner.local, tls: {certificateRefs: [{name: issued}]}}
+  - {name: wildcard, port: 443, protocol: HTTPS, hostname: '*.home.test', tls: {certificateRefs: [{name: wildcard}]}}
 ---
 {apiVersion: API, kind: HTTPRoute, metadata: {name: shared}, spec: {parentRefs: [{name: shared}], rules: [{backendRefs: [{name: web, port: 80}]}]}}
 ---
@@ -129,6 +133,13 @@ fn gateways_are_served_once_their_crds_are_installed() {
     };
     answers(&lan, &private("10.98.0.110"), "web\n200");
     answers(&lan, &format!("-k {}", private("10.98.0.1")), "404");
+
+    // The home CA fills in the missing Secrets, and mDNS knows the Gateway's own address.
+    let programmed = r#"get gateway private -o jsonpath={.status.listeners[*].conditions[?(@.type=="Programmed")].status}"#;
+    shows(&server, programmed, "True True True");
+    let laptop = Avahi::start(&lan, lan.client(), "laptop");
+    assert_eq!(laptop.resolve("inner.local"), "10.98.0.110");
+    drop(laptop);
 
     let parents = "get httproute private -o jsonpath=[{.status.parents[*].conditions[*].reason}]";
     shows(&server, parents, "[Accepted ResolvedRefs]");

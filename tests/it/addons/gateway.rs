@@ -98,7 +98,8 @@ fn gateways_are_served_once_their_crds_are_installed() {
     let lan = Lan::new("gateway", 2).with_image();
     let mut server = lan.server(0, &[POOL]);
     server.apply(&definitions());
-    run(&mut server.kubectl("wait --for=condition=Established --timeout=5m crd --all"));
+    let kinds = "gatewayclasses,gateways,httproutes,tlsroutes,referencegrants,middlewares";
+    shows(&server, &format!("get {kinds}"), "sampan");
     shows(
         &server,
         "get gatewayclass sampan -o jsonpath={.status.conditions[*].status}",

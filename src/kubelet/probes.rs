@@ -4,6 +4,7 @@
 //! verdict that asks for a restart, since the container they speak of is about to go.
 
 mod grpc;
+pub mod pauses;
 
 use crate::handlers::{Handlers, HttpCall, Outcome, port_number};
 use jiff::Timestamp;
@@ -121,7 +122,14 @@ pub async fn run(
     let mut counter = Counter::default();
     loop {
         ticks.tick().await;
+        let (uid, began) = (crate::pod::uid(&target.pod), std::time::Instant::now());
+        if pauses::was_paused(uid, began) {
+            continue;
+        }
         let outcome = once(&probe, &target, &handlers, limit).await;
+        if !matches!(outcome, Outcome::Success) && pauses::was_paused(uid, began) {
+            continue;
+        }
         let Some(result) = judge(kind, &target, outcome, &recorder) else {
             continue;
         };

@@ -13,6 +13,7 @@ pub mod resolve;
 pub mod subpath;
 pub mod token;
 
+pub mod hold;
 mod host_path;
 
 use crate::context::Context;

@@ -319,6 +319,10 @@ async fn claimed(sources: &Sources<'_>, claim: &str, read_only: bool) -> Result<
         .get(None, &volume)
         .await
         .map_err(|e| failed(format!("error processing PVC {namespace}/{claim}: {e}")))?;
+    let node = pod::spec(sources.pod).node_name.as_deref();
+    if let Some(refusal) = super::hold::refusal(&volume, node.unwrap_or_default()) {
+        return Err(failed(refusal));
+    }
     let spec = volume.spec.unwrap_or_default();
     match CsiVolume::persistent(&found, &spec, read_only) {
         Some(volume) => Ok(Work::Csi(Box::new(volume))),

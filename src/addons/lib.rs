@@ -7,7 +7,7 @@ pub mod helm;
 pub mod local_storage;
 pub mod manifests;
 pub mod servicelb;
-mod warnings;
+pub mod warnings;
 
 const SYSTEM_NAMESPACE: &str = "kube-system";
 

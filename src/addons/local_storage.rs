@@ -4,7 +4,7 @@
 //! [`controller`] then creates or deletes the PersistentVolume.
 
 pub mod controller;
-mod directory;
+pub mod directory;
 pub mod node;
 #[cfg(test)]
 mod tests;
@@ -35,7 +35,7 @@ const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const WANTED_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// On a PersistentVolume.
-const NODE_ANNOTATION: &str = "sampan.io/node";
+pub const NODE_ANNOTATION: &str = "sampan.io/node";
 /// On a Node: its [`Report`].
 pub const REPORT_ANNOTATION: &str = "sampan.io/local-volumes";
 /// The ConfigMap through which a server's `--default-local-storage-path` reaches the nodes.
@@ -170,7 +170,7 @@ fn is_waiting(claim: &PersistentVolumeClaim) -> bool {
         && matches!(wanted, Some(PROVISIONER | K3S_PROVISIONER))
 }
 
-fn is_ours(volume: &PersistentVolume) -> bool {
+pub fn is_ours(volume: &PersistentVolume) -> bool {
     annotation(&volume.metadata, PROVISIONED_BY) == Some(PROVISIONER)
 }
 

@@ -12,14 +12,14 @@ use tokio::time::Instant;
 const REPEAT: Duration = Duration::from_secs(30 * 60);
 
 /// Records a problem when a reconcile first finds it, and again before its event expires.
-pub(crate) struct Warnings {
-    pub(crate) recorder: Recorder,
+pub struct Warnings {
+    pub recorder: Recorder,
     earlier: BTreeMap<(Option<String>, String), Instant>,
     current: BTreeMap<(Option<String>, String), Instant>,
 }
 
 impl Warnings {
-    pub(crate) fn new(recorder: Recorder) -> Self {
+    pub fn new(recorder: Recorder) -> Self {
         let (earlier, current) = Default::default();
         Self {
             recorder,
@@ -28,11 +28,11 @@ impl Warnings {
         }
     }
 
-    pub(crate) fn raise<K: Resource>(&mut self, object: &K, reason: &str, message: String) {
+    pub fn raise<K: Resource>(&mut self, object: &K, reason: &str, message: String) {
         self.raise_about(reference_to(object), reason, message);
     }
 
-    pub(crate) fn raise_about(&mut self, about: ObjectReference, reason: &str, message: String) {
+    pub fn raise_about(&mut self, about: ObjectReference, reason: &str, message: String) {
         let key = (about.uid.clone(), message.clone());
         let recent = self.earlier.get(&key).filter(|at| at.elapsed() < REPEAT);
         self.current.entry(key).or_insert_with(|| {
@@ -44,7 +44,7 @@ impl Warnings {
     }
 
     /// Ends a reconcile: what it has not raised is over.
-    pub(crate) fn finish(&mut self, api: &Reconciler) {
+    pub fn finish(&mut self, api: &Reconciler) {
         self.earlier = std::mem::take(&mut self.current);
         if let Some(oldest) = self.earlier.values().min() {
             api.again_after(REPEAT.saturating_sub(oldest.elapsed()));

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_client::client::target_of;
 use sampan_client::nodes::annotation;
 use sampan_client::{
@@ -85,7 +86,7 @@ impl Controller {
         match client
             .create_raw(
                 &target_of::<PersistentVolume>(None, None),
-                volume(pending, &node, &path),
+                persistent_volume(&name, claim, &pending.class, &node, &path),
             )
             .await
         {
@@ -115,7 +116,7 @@ impl Controller {
         let node_name = annotation(&volume.metadata, NODE_ANNOTATION).unwrap_or_default();
         let Some(node) = nodes.get(None, node_name) else {
             let message = format!(
-                "the data of volume {name} is on node {node_name}, which is gone: join that machine again under the same name, or give the workload a new claim to start empty"
+                "the data of volume {name} is on node {node_name}, which is gone: join that machine again under the same name, bring its last snapshot to another node with `sampan volume move`, or give the workload a new claim to start empty"
             );
             if let Some(claim) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) {
                 self.warnings
@@ -136,23 +137,33 @@ impl Controller {
     }
 }
 
-fn volume(pending: &Pending, node: &Node, path: &Path) -> Value {
-    let (claim, class) = (&pending.claim.metadata, &pending.class);
-    let spec = pending.claim.spec.clone().unwrap_or_default();
-    let requests = spec
-        .resources
-        .and_then(|resources| resources.requests)
-        .unwrap_or_default();
+/// Pins a volume to the node.
+pub fn node_affinity(node: &Node) -> Value {
     let hostname = node
         .metadata
         .labels
         .as_ref()
         .and_then(|labels| labels.get(HOSTNAME));
     let on_node = json!({"key": HOSTNAME, "operator": "In", "values": [hostname.or(node.metadata.name.as_ref())]});
+    json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}})
+}
+
+pub fn persistent_volume(
+    name: &str,
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    node: &Node,
+    path: &Path,
+) -> Value {
+    let (spec, claim) = (claim.spec.clone().unwrap_or_default(), &claim.metadata);
+    let requests = spec
+        .resources
+        .and_then(|resources| resources.requests)
+        .unwrap_or_default();
     json!({
         "apiVersion": "v1", "kind": "PersistentVolume",
         "metadata": {
-            "name": pending.volume_name(),
+            "name": name,
             "annotations": {PROVISIONED_BY: PROVISIONER, NODE_ANNOTATION: node.metadata.name},
         },
         "spec": {
@@ -160,7 +171,7 @@ fn volume(pending: &Pending, node: &Node, path: &Path) -> Value {
             "capacity": {"storage": requests.get("storage")},
             "claimRef": {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": claim.namespace, "name": claim.name, "uid": claim.uid},
             "local": {"path": path.to_string_lossy()},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
+            "nodeAffinity": node_affinity(node),
             "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
             "storageClassName": class.metadata.name,
         },

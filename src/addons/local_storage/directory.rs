@@ -17,13 +17,13 @@ const MAX_NAME_BYTES: usize = 255;
 const MAX_DEPTH: usize = 512;
 
 /// As k3s names it, so that its owner can tell volumes apart.
-pub(super) fn name(volume: &str, claim: &ObjectKey) -> String {
+pub fn name(volume: &str, claim: &ObjectKey) -> String {
     let name = format!("{volume}_{}_{}", claim.namespace, claim.name);
     name.chars().take(MAX_NAME_BYTES).collect()
 }
 
 /// Whether `path` has the form of this volume's directory. Nothing else is mounted or deleted.
-pub(super) fn belongs_to(path: &Path, volume: &str) -> bool {
+pub fn belongs_to(path: &Path, volume: &str) -> bool {
     let name = path.file_name().and_then(|name| name.to_str());
     let rest = name.and_then(|name| name.strip_prefix(volume));
     path.is_absolute()
@@ -33,7 +33,7 @@ pub(super) fn belongs_to(path: &Path, volume: &str) -> bool {
 }
 
 /// Any user of a Pod may write to the volume; users of the host cannot reach it through a parent that we create.
-pub(super) fn create(path: &Path) -> io::Result<()> {
+pub fn create(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let directory = File::from(rustix::fs::open(path, flags, Mode::empty())?);

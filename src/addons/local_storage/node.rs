@@ -62,10 +62,13 @@ impl Reconcile for Provisioner {
                 continue;
             }
             let claim = ObjectKey::of(&pending.claim.metadata);
-            let path = self
-                .root(&api.client)
-                .await?
-                .join(directory::name(&volume, &claim));
+            let path = root(
+                &api.client,
+                self.settings.path.as_deref(),
+                &self.settings.default_path,
+            )
+            .await?
+            .join(directory::name(&volume, &claim));
             match blocking(directory::create, &path).await {
                 Ok(()) => report.created.extend([(volume, path)]),
                 Err(error) => {
@@ -103,23 +106,22 @@ impl Reconcile for Provisioner {
     }
 }
 
-impl Provisioner {
-    async fn root(&self, client: &Client) -> Result<PathBuf, Error> {
-        if let Some(path) = &self.settings.path {
-            return Ok(path.clone());
-        }
-        let published = match client
-            .get::<ConfigMap>(Some(SYSTEM_NAMESPACE), CONFIG)
-            .await
-        {
-            Err(error) if error.is_not_found() => None,
-            config => config?.data.and_then(|mut data| data.remove(CONFIG_KEY)),
-        };
-        let published = published
-            .map(PathBuf::from)
-            .filter(|path| path.is_absolute());
-        Ok(published.unwrap_or_else(|| self.settings.default_path.clone()))
+/// The directory for new volumes: the node's `own` option, or the cluster's, or the default.
+pub async fn root(client: &Client, own: Option<&Path>, default: &Path) -> Result<PathBuf, Error> {
+    if let Some(path) = own {
+        return Ok(path.to_owned());
     }
+    let published = match client
+        .get::<ConfigMap>(Some(SYSTEM_NAMESPACE), CONFIG)
+        .await
+    {
+        Err(error) if error.is_not_found() => None,
+        config => config?.data.and_then(|mut data| data.remove(CONFIG_KEY)),
+    };
+    let published = published
+        .map(PathBuf::from)
+        .filter(|path| path.is_absolute());
+    Ok(published.unwrap_or_else(|| default.to_owned()))
 }
 
 async fn delete(volume: &PersistentVolume) -> io::Result<()> {

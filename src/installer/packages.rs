@@ -1,4 +1,4 @@
-//! Installs the container runtime from the distribution, without ever removing a package.
+//! Installs the container runtime and restic from the distribution, without ever removing a package.
 
 use std::path::Path;
 
@@ -43,10 +43,30 @@ const MANAGERS: &[PackageManager] = &[
 
 /// Installs what is missing of the runtime and returns those packages. The node also looks for it in `private_bin`.
 pub(crate) fn ensure_runtime(private_bin: &Path, report: Report) -> Result<Vec<String>, Error> {
-    let missing: Vec<String> = RUNTIME
-        .into_iter()
-        .filter(|name| programs::find(name, Some(private_bin)).is_none())
-        .map(str::to_owned)
+    ensure(&RUNTIME, Some(private_bin), report)
+}
+
+/// Installs restic if it is missing, and notes that for `sampan uninstall`.
+pub fn ensure_restic(report: Report) -> Result<(), Error> {
+    let added = ensure(&["restic"], None, report)?;
+    if !added.is_empty()
+        && let Some(mut manifest) = crate::Manifest::read()?
+    {
+        manifest.packages.extend(added);
+        manifest.write()?;
+    }
+    Ok(())
+}
+
+fn ensure(
+    names: &[&str],
+    private_bin: Option<&Path>,
+    report: Report,
+) -> Result<Vec<String>, Error> {
+    let missing: Vec<String> = names
+        .iter()
+        .filter(|name| programs::find(name, private_bin).is_none())
+        .map(|&name| name.to_owned())
         .collect();
     if missing.is_empty() {
         return Ok(missing);

@@ -105,7 +105,16 @@ pub fn merge(
 
     // Every user can read a process's command line, but not its environment.
     let mut flags = [inherited.clone(), request.flags].concat();
-    let is_secret = |flag: &Flag| matches!(flag.name.as_str(), "token" | "agent-token");
+    let is_secret = |flag: &Flag| {
+        matches!(
+            flag.name.as_str(),
+            "token"
+                | "agent-token"
+                | "etcd-s3-access-key"
+                | "etcd-s3-secret-key"
+                | "etcd-s3-session-token"
+        )
+    };
     inherited.retain(|flag| !is_secret(flag));
     for secret in flags.extract_if(.., |flag| is_secret(flag)) {
         environment.insert(variable_of(&secret.name), secret.value.unwrap_or_default());

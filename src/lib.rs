@@ -38,7 +38,7 @@
 //! | 5 | `cluster` | joining nodes and servers, connections between servers, the tunnel, node identity, certificate life cycle, the backup file |
 //! | 5 | `issuer` | certificates for the hosts that `ingress` lists: the home CA, ACME, DNS providers |
 //! | 6 | `diagnose` `dashboard` | `sampan why`: pure rules over gathered facts; the page that shows them. API clients like any other, which share the route compiler of `ingress` |
-//! | 6 | `ops` | backup, restore, upgrade, check, inspect and uninstall; may use layers 0 to 5, of the actors `kubelet`, `network` and `dns` |
+//! | 6 | `ops` | backup and restore of the cluster and of volumes, upgrade, check, inspect and uninstall; may use layers 0 to 5, of the actors `addons`, `kubelet`, `network` and `dns` |
 //! | 7 | `daemon` `cli` | the component table; build server and agent from settings; one file per subcommand |
 //!
 //! ## Invariants

@@ -1,5 +1,7 @@
 //! `sampan backup`: takes, lists and verifies backups.
 
+pub(crate) mod repository;
+
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -11,6 +13,7 @@ use sampan_client::HttpsTransport;
 use sampan_cluster::backup::{Error, Manifest, read_manifest};
 use sampan_config::Settings;
 use sampan_ops::backup::{self, Capture, FLUSH_PATH, Flushed, Sources, Verified};
+use sampan_ops::repository::config::ClusterJob;
 
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::looking_command;
@@ -21,21 +24,21 @@ pub(crate) const FILE: &str = "FILE";
 const OUTPUT: &str = "output";
 const PASSPHRASE_FILE: &str = "passphrase-file";
 pub(crate) const NO_VOLUMES: &str =
-    "Volume data is not included: back up PersistentVolumes and hostPath directories separately.";
+    "Volume data is not included in the file; `sampan backup setup` backs up local-path volumes.";
 
 pub(crate) fn cli() -> Command {
     let list = looking_command("list", &["data-dir", "etcd-snapshot-dir"])
-        .about("List the backups in the backup directory");
+        .about("List the cluster's backups in the backup directory and the repository");
     let verify = Command::new("verify")
         .about("Rehearse a restore in a temporary directory")
         .args([file_argument(), passphrase_argument()]);
     looking_command("backup", &[SERVER_OPTIONS, &["etcd-snapshot-dir"]].concat())
-        .about("Back up this server's objects, keys, tokens, configuration and manifests; not volume data")
+        .about("Back up this server's objects, keys, tokens, configuration and manifests, also to the repository if one is set up")
         // Here -o is not k3s's --write-kubeconfig.
         .mut_arg("write-kubeconfig", |argument| argument.short(None))
         .args([output_argument("a new file in the backup directory"), passphrase_argument()])
         .args_conflicts_with_subcommands(true)
-        .subcommands([list, verify])
+        .subcommands([list, verify]).subcommands(repository::subcommands())
 }
 
 fn path_argument(name: &'static str) -> Arg {
@@ -87,10 +90,14 @@ pub(crate) fn passphrase_argument() -> Arg {
 }
 
 pub(crate) fn passphrase(matches: &ArgMatches) -> anyhow::Result<Option<String>> {
-    let Some(path) = matches.get_one::<PathBuf>(PASSPHRASE_FILE) else {
+    first_line(matches, PASSPHRASE_FILE)
+}
+
+fn first_line(matches: &ArgMatches, option: &str) -> anyhow::Result<Option<String>> {
+    let Some(path) = matches.get_one::<PathBuf>(option) else {
         return Ok(None);
     };
-    let context = || format!("option --{PASSPHRASE_FILE}: {}", path.display());
+    let context = || format!("option --{option}: {}", path.display());
     let text = sampan_util::file::read_text(path).with_context(context)?;
     let line = text.lines().next().filter(|line| !line.is_empty());
     let line = line.context("its first line is empty");
@@ -100,7 +107,17 @@ pub(crate) fn passphrase(matches: &ArgMatches) -> anyhow::Result<Option<String>>
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     match matches.subcommand() {
         Some(("verify", matches)) => verify(matches),
-        Some((_, matches)) => list(&connection::settings(matches)?),
+        Some((name, matches)) => {
+            let settings = connection::settings(matches)?;
+            connection::block_on(async {
+                match name {
+                    "setup" => repository::setup(matches, &settings).await,
+                    "check" => repository::maintain(ClusterJob::Check, &settings).await,
+                    "prune" => repository::maintain(ClusterJob::Prune, &settings).await,
+                    _ => list(&settings).and(repository::list(&settings).await),
+                }
+            })
+        }
         None => save(matches),
     }
 }
@@ -126,7 +143,15 @@ fn save(matches: &ArgMatches) -> anyhow::Result<()> {
             "The file holds the cluster's keys unencrypted. Copy it to a safe place off this machine.",
         );
     }
-    Ok(())
+    connection::block_on(async {
+        if let Some(address) = repository::address(&settings).await {
+            repository::upload(&settings, capture).await?;
+            print::say(format_args!(
+                "uploaded it to {address}; `sampan volume backup` uploads the volumes too"
+            ));
+        }
+        Ok(())
+    })
 }
 
 /// Asks the server to flush its datastore. One that does not answer is backed up as it is on disk.
@@ -174,24 +199,28 @@ pub(crate) async fn capture(settings: &Settings) -> anyhow::Result<Capture> {
 
 fn verify(matches: &ArgMatches) -> anyhow::Result<()> {
     let file = matches.get_one::<PathBuf>(FILE).context("no file")?;
-    // /tmp is often in memory.
-    let on_disk = Some(Path::new("/var/tmp")).filter(|path| path.is_dir());
-    let on_disk = on_disk.filter(|_| std::env::var_os("TMPDIR").is_none());
-    let parent = on_disk.map_or_else(std::env::temp_dir, Path::to_owned);
-    let passphrase = passphrase(matches)?;
+    let (parent, passphrase) = (scratch_parent(), passphrase(matches)?);
     // First, or damage may show as whatever error the garbled content causes.
     let verified = backup::verify_checksums(file, passphrase.as_deref())
         .and_then(|_| backup::rehearse(file, passphrase.as_deref(), &parent))
         .with_context(|| format!("{} cannot be restored", file.display()))?;
     describe(&verified);
+    print::say(NO_VOLUMES);
     print::say(format_args!("{} can be restored", file.display()));
     Ok(())
+}
+
+pub(crate) fn scratch_parent() -> PathBuf {
+    // /tmp is often in memory.
+    let on_disk = Some(Path::new("/var/tmp")).filter(|path| path.is_dir());
+    let on_disk = on_disk.filter(|_| std::env::var_os("TMPDIR").is_none());
+    on_disk.map_or_else(std::env::temp_dir, Path::to_owned)
 }
 
 pub(crate) fn describe(verified: &Verified) {
     let manifest = &verified.manifest;
     print::say(format_args!(
-        "backup of server {} by sampan {}, taken {}\n{} objects ({} decrypted as a check), {} files\n{NO_VOLUMES}",
+        "backup of server {} by sampan {}, taken {}\n{} objects ({} decrypted as a check), {} files",
         manifest.server,
         manifest.version,
         taken(manifest),
@@ -256,9 +285,10 @@ pub(crate) fn relative(time: Timestamp, now: Timestamp) -> String {
 }
 
 pub(crate) fn size(bytes: u64) -> String {
-    match bytes >= 1 << 20 {
-        true => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
-        false => format!("{} KiB", bytes.div_ceil(1024)),
+    match bytes {
+        0..0x10_0000 => format!("{} KiB", bytes.div_ceil(1024)),
+        0x10_0000..0x4000_0000 => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
+        _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
     }
 }
 

@@ -24,6 +24,7 @@ mod tools;
 mod uninstall;
 mod upgrade;
 mod version;
+mod volume;
 mod why;
 
 use std::ffi::OsString;
@@ -88,6 +89,10 @@ static COMMANDS: &[Subcommand] = &[
         run: restore::run,
     },
     Subcommand {
+        cli: volume::cli,
+        run: volume::run,
+    },
+    Subcommand {
         cli: upgrade::cli,
         run: upgrade::run,
     },
@@ -129,7 +134,7 @@ static COMMANDS: &[Subcommand] = &[
     },
 ];
 
-/// Runs the program under the name it was called by: as a CNI plugin, or as `sampan`.
+/// Runs the program under the name it was called by: as a CNI plugin, as the watchdog of frozen Pods, or as `sampan`.
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
     let called_as = arguments
         .first()
@@ -138,6 +143,9 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
         .unwrap_or("sampan");
     if sampan_network::shim::is_plugin_name(called_as) {
         return sampan_network::shim::main(called_as);
+    }
+    if called_as == sampan_ops::volumes::freezer::WATCHDOG_NAME {
+        return sampan_ops::volumes::freezer::watchdog(&arguments[1..]);
     }
     let matches = match command().try_get_matches_from(&arguments) {
         Ok(matches) => matches,

@@ -8,12 +8,21 @@ use sampan_cluster::backup::Manifest;
 use sampan_config::Settings;
 use sampan_installer::arguments::ARGUMENTS_FILE;
 use sampan_ops::backup::{self, Restore};
+use sampan_ops::repository::cluster::{self, Download, Recovery};
+use sampan_ops::repository::control::Control;
+use sampan_ops::repository::restic::Restic;
+use sampan_ops::repository::snapshot::CLUSTER;
 use sampan_ops::uninstall::DEFAULT_DATA_DIR;
 
-use crate::backup::{FILE, describe, file_argument, passphrase, passphrase_argument};
+use crate::backup::{
+    FILE, NO_VOLUMES, describe, file_argument, passphrase, passphrase_argument, repository,
+    scratch_parent,
+};
 use crate::options::looking_command;
+use crate::volume::{AT, at_argument};
 use crate::{connection, print};
 
+const FROM: &str = "from";
 const NO_START: &str = "no-start";
 const FORCE: &str = "force";
 const SKIP_CONFIG: &str = "skip-config";
@@ -23,26 +32,92 @@ pub(crate) fn cli() -> Command {
     looking_command("restore", &["data-dir"])
         .about("Restore this server from a backup, and start it; what is replaced is kept")
         .args([
-            file_argument(),
+            file_argument().required(false).required_unless_present(FROM),
+            Arg::new(FROM).long(FROM).value_name("REPOSITORY").conflicts_with(FILE).help("Restore the cluster and its volumes from the repository of `sampan backup setup`"),
+            at_argument().conflicts_with(FILE),
             passphrase_argument(),
             switch(SKIP_CONFIG).help("Leave the files outside the data directory as they are"),
             switch(FORCE).help("Restore although other servers of the cluster answer, which makes this a second cluster"),
             switch(NO_START).help("Do not install or start the service"),
-        ])
+        ]).args(repository::access_arguments("a prompt").map(|argument| argument.conflicts_with(FILE)))
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let file = matches.get_one::<PathBuf>(FILE).context("no file")?;
+    let settings = connection::settings(matches)?;
+    let remote = matches
+        .get_one::<String>(FROM)
+        .map(|address| Remote::fetch(address, matches, &settings));
+    let remote = remote.transpose().context("nothing was changed")?;
+    let file = remote
+        .as_ref()
+        .map(|remote| &remote.download.file)
+        .or(matches.get_one(FILE))
+        .context("no file")?;
     let is_named = matches.contains_id("data-dir") || std::env::var_os("SAMPAN_DATA_DIR").is_some();
     let request = Request {
         file,
-        passphrase: passphrase(matches)?,
+        passphrase: match &remote {
+            Some(remote) => Some(remote.password.clone()),
+            None => passphrase(matches)?,
+        },
+        recovery: remote.as_ref().map(|remote| &remote.recovery),
         is_data_dir_named: is_named,
         with_config: !matches.get_flag(SKIP_CONFIG),
         force: matches.get_flag(FORCE),
         start: !matches.get_flag(NO_START),
     };
-    restore(&connection::settings(matches)?, &request)
+    restore(&settings, &request)?;
+    if let Some(Remote {
+        claims: claims @ 1..,
+        ..
+    }) = remote
+    {
+        print::say(format_args!(
+            "The repository has snapshots of {claims} claims. Each volume is restored on its node before its Pods start, unless its \
+             directory exists; `sampan volume list` shows how far that is.\n\
+             For a node that is gone: `sampan volume move --all-from OLD-NODE --to NODE`."
+        ));
+    }
+    Ok(())
+}
+
+/// The cluster's backup, fetched from a repository.
+struct Remote {
+    download: Download,
+    password: String,
+    recovery: Recovery,
+    claims: usize,
+}
+
+impl Remote {
+    fn fetch(address: &str, matches: &ArgMatches, settings: &Settings) -> anyhow::Result<Self> {
+        let mut repository = repository::given(address, matches)?;
+        if repository.password.is_empty() {
+            repository.password = repository::prompt_password()?;
+        }
+        // With --etcd-s3 it is the server token, in its long or its short form.
+        if let Ok(token) = sampan_pki::JoinToken::parse(&repository.password) {
+            repository.password = token.password;
+        }
+        sampan_installer::ensure_restic(&mut |line| print::say(line))?;
+        let at = matches.get_one(AT).copied();
+        let mut restic = Restic::new(repository, settings, Control::default());
+        restic.has_cache = false;
+        let all = restic.snapshots()?;
+        let download = cluster::download(&restic, &all, at, &scratch_parent())?;
+        let claims = std::collections::BTreeSet::from_iter(
+            all.iter()
+                .map(|one| &one.host)
+                .filter(|host| *host != CLUSTER),
+        )
+        .len();
+        Ok(Self {
+            download,
+            recovery: Recovery::new(&restic, at),
+            password: restic.repository.password,
+            claims,
+        })
+    }
 }
 
 /// k3s's `server --cluster-reset --cluster-reset-restore-path=FILE`.
@@ -54,6 +129,7 @@ pub(crate) fn at_reset(settings: &Settings, file: &Path) -> anyhow::Result<()> {
     let request = Request {
         file,
         passphrase: None,
+        recovery: None,
         is_data_dir_named: true,
         with_config: false,
         force: false,
@@ -65,6 +141,7 @@ pub(crate) fn at_reset(settings: &Settings, file: &Path) -> anyhow::Result<()> {
 struct Request<'a> {
     file: &'a Path,
     passphrase: Option<String>,
+    recovery: Option<&'a Recovery>,
     is_data_dir_named: bool,
     with_config: bool,
     force: bool,
@@ -91,6 +168,10 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
     };
     let restore = Restore::prepare(file, passphrase, &data_dir).with_context(refused)?;
     describe(&restore.verified);
+    match request.recovery {
+        Some(recovery) => restore.recover_volumes(recovery)?,
+        None => print::say(NO_VOLUMES),
+    }
     let revision = restore.verified.revision;
 
     let service = installed.as_ref().filter(|it| it.data_dir == data_dir);

@@ -117,6 +117,14 @@ async fn show_readiness(settings: &Settings, is_quiet: bool) -> anyhow::Result<(
             .iter()
             .for_each(print::say);
     }
+    if !is_quiet && !asker.is_agent {
+        let client =
+            sampan_client::Client::new(std::sync::Arc::new(asker.transport("sampan-status")?));
+        match crate::volume::status(client, settings).await {
+            Ok(lines) => lines.iter().for_each(print::say),
+            Err(error) => print::say(format_args!("backup: unknown: {error:#}")),
+        }
+    }
     if !settings.disable_agent && !report.is_ready {
         anyhow::bail!("the node of this machine is not ready");
     }

@@ -334,6 +334,17 @@ pub static OPTIONS: &[OptionRow] = &[
             Ok(())
         },
     ),
+    row("etcd-s3", Switch, "", None, Server, "Back up the cluster and its volumes to S3, as `sampan backup setup` does, with the server token as the password", |s, v| { s.backups.s3.is_enabled = boolean(v)?; Ok(()) }),
+    row("etcd-s3-endpoint", One, "HOST", Some("s3.amazonaws.com"), Server, "Host, and port if needed, of the S3 service", |s, v| { s.backups.s3.endpoint = v.trim().to_owned(); Ok(()) }),
+    row("etcd-s3-endpoint-ca", One, "FILE", None, Server, "CA certificate of the S3 service", |s, v| { s.backups.s3.ca_file = Some(PathBuf::from(non_empty(v)?)); Ok(()) }),
+    row("etcd-s3-skip-ssl-verify", Switch, "", None, Server, "Do not verify the certificate of the S3 service", |s, v| { s.backups.s3.skips_verification = boolean(v)?; Ok(()) }),
+    row("etcd-s3-insecure", Switch, "", None, Server, "Reach the S3 service over HTTP", |s, v| { s.backups.s3.is_insecure = boolean(v)?; Ok(()) }),
+    row("etcd-s3-bucket", One, "NAME", None, Server, "S3 bucket", |s, v| { s.backups.s3.bucket = v.trim().to_owned(); Ok(()) }),
+    row("etcd-s3-folder", One, "PATH", None, Server, "Directory in the S3 bucket; the repository is its subdirectory sampan", |s, v| { s.backups.s3.folder = v.trim().to_owned(); Ok(()) }),
+    row("etcd-s3-region", One, "REGION", None, Server, "S3 region", |s, v| { s.backups.s3.region = v.trim().to_owned(); Ok(()) }),
+    row("etcd-s3-access-key", One, "KEY", None, Server, "S3 access key, unless AWS_ACCESS_KEY_ID is set", |s, v| { s.backups.s3.access_key = v.trim().to_owned(); Ok(()) }),
+    row("etcd-s3-secret-key", One, "KEY", None, Server, "S3 secret key, unless AWS_SECRET_ACCESS_KEY is set", |s, v| { s.backups.s3.secret_key = v.trim().to_owned(); Ok(()) }),
+    row("etcd-s3-session-token", One, "TOKEN", None, Server, "S3 session token", |s, v| { s.backups.s3.session_token = v.trim().to_owned(); Ok(()) }),
     row(
         "raft-profile",
         One,
@@ -915,7 +926,7 @@ mod tests {
             assert!(
                 row.name
                     .bytes()
-                    .all(|b| b.is_ascii_lowercase() || b == b'-'),
+                    .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-'),
                 "{}",
                 row.name
             );

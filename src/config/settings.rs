@@ -84,7 +84,7 @@ pub struct Settings {
 }
 
 /// Scheduled backups.
-#[derive(Debug, Clone, Default)]
+#[derive(Clone, Default)]
 pub struct Backups {
     pub disabled: bool,
     /// A cron expression, which the daemon parses.
@@ -92,6 +92,23 @@ pub struct Backups {
     /// 0 retains all.
     pub retention: usize,
     pub directory: Option<PathBuf>,
+    pub s3: S3,
+}
+
+/// k3s's `--etcd-s3*` options. An empty text is not set.
+#[derive(Clone, Default)]
+pub struct S3 {
+    pub is_enabled: bool,
+    pub endpoint: String,
+    pub ca_file: Option<PathBuf>,
+    pub skips_verification: bool,
+    pub is_insecure: bool,
+    pub bucket: String,
+    pub folder: String,
+    pub region: String,
+    pub access_key: String,
+    pub secret_key: String,
+    pub session_token: String,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -244,6 +261,7 @@ impl Settings {
             &self.token_file,
             &self.agent_token_file,
             &self.scheduler_config,
+            &self.backups.s3.ca_file,
             &api.access.configuration_file,
             &api.access.webhook.kubeconfig,
             &api.admission.configuration_file,

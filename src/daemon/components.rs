@@ -30,6 +30,7 @@ mod runtime;
 pub(crate) mod scheduler;
 mod servicelb;
 mod tunnel;
+mod volume_backup;
 
 use futures_util::future::BoxFuture;
 use sampan_client::Client;
@@ -65,6 +66,8 @@ static COMPONENTS: &[Component] = &[
     checks::COMPONENT,
     local_storage::COMPONENT,
     local_storage::CONTROLLER,
+    volume_backup::COMPONENT,
+    volume_backup::CONTROLLER,
     servicelb::COMPONENT,
     servicelb::CONTROLLER,
     ingress::COMPONENT,

@@ -356,3 +356,40 @@ pub(crate) fn reset(settings: &Settings) -> anyhow::Result<()> {
     );
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    /// A released server compares these texts with its own.
+    #[test]
+    fn shared_settings_read_as_in_released_versions() {
+        let mut settings = Settings::default();
+        for (name, value) in [
+            ("cluster-cidr", "10.42.0.0/16"),
+            ("service-cidr", "10.43.0.0/16"),
+            ("cluster-domain", "home"),
+            ("service-node-port-range", "30000-30100"),
+            ("https-listen-port", "6443"),
+            ("disable", "traefik"),
+            ("lb-pool", "192.0.2.8-192.0.2.9"),
+            ("node-failover", "upstream"),
+        ] {
+            (options::find(name).unwrap().apply)(&mut settings, value).unwrap();
+        }
+        let shown = |settings: &Settings| {
+            let all = shared_settings(settings).unwrap().into_iter();
+            let own = all.filter(|(name, _)| !name.starts_with("kube-apiserver-arg"));
+            Vec::from_iter(own.map(|(name, value)| format!("{name}={value}"))).join(" ")
+        };
+        assert_eq!(
+            shown(&settings),
+            "api-vip= cluster-cidr=10.42.0.0/16 cluster-dns=10.43.0.10 cluster-domain=home disable=ingress \
+             flannel-backend=vxlan flannel-external-ip=false https-listen-port=6443 lb-pool=192.0.2.8-192.0.2.9 \
+             node-failover=upstream raft-profile=fast service-cidr=10.43.0.0/16 service-node-port-range=30000-30100"
+        );
+        settings.witness = true;
+        assert_eq!(shown(&settings), "raft-profile=fast");
+    }
+}

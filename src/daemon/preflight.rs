@@ -50,6 +50,9 @@ pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>
     access::check(settings)?;
     encryption::check(settings)?;
     sampan_ops::backup::schedule::parse(settings)?;
+    if settings.backups.s3.is_enabled {
+        sampan_ops::repository::Repository::of_s3_options(&settings.backups.s3)?;
+    }
     admission::configuration(settings)?;
     components::scheduler::configuration(settings)?;
     if let Some(before) = info::kept_before(&controlplane::cluster_file(settings)) {

@@ -74,6 +74,12 @@ pub struct Inspection {
 pub fn inspect(settings: &Settings, sources: &Sources) -> Inspection {
     let mut inspection = Inspection::default();
     let tokens = settings.token.iter().chain(&settings.agent_token);
+    let s3 = &settings.backups.s3;
+    let tokens = tokens.chain(
+        [&s3.access_key, &s3.secret_key, &s3.session_token]
+            .into_iter()
+            .filter(|key| !key.is_empty()),
+    );
     tokens.for_each(|token| inspection.redactor.add_token(token));
     let identity = &settings.apiserver.identity;
     let named = [

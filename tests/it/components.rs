@@ -42,6 +42,7 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
         "network-policy",
         "servicelb",
         "tunnel",
+        "volume-backup",
     ];
     wait_for_components(&cluster, &all);
     let health = cluster.kubectl("get --raw /api/v1/nodes/b/proxy/healthz?verbose");
@@ -97,6 +98,7 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
             "kube-proxy",
             "kubelet",
             "tunnel",
+            "volume-backup",
         ],
     );
     assert_eq!(
@@ -141,7 +143,14 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
     cluster.start_agent();
     wait_for_components(
         &cluster,
-        &["checks", "containerd", "images", "kubelet", "tunnel"],
+        &[
+            "checks",
+            "containerd",
+            "images",
+            "kubelet",
+            "tunnel",
+            "volume-backup",
+        ],
     );
     assert!(!tables(&cluster).contains("sampan-proxy"));
 }

@@ -71,6 +71,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "apiserver",
             "installer",
             "cluster",
+            "addons",
             "kubelet",
             "network",
             "dns",

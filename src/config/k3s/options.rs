@@ -34,10 +34,6 @@ const NO_EXTERNAL_DATASTORE: Verdict =
     Refused("external datastores are not supported; remove the option to use the built-in SQLite");
 const DATASTORE_DETAIL: Verdict = Ignored("it only applies to an external datastore");
 const NO_ETCD: Verdict = Ignored("there is no etcd");
-const NO_S3: Verdict = Refused(
-    "backups would not be uploaded; remove the option, and copy them from --etcd-snapshot-dir with a tool such as rclone",
-);
-const S3_DETAIL: Verdict = Ignored("it only applies to etcd-s3");
 const NO_FLANNEL: Verdict =
     Refused("the pod network is not flannel; remove the option, or use --flannel-backend=none");
 const NO_CLOUD_CONTROLLER: Verdict = Ignored("there is no cloud controller manager");
@@ -70,22 +66,11 @@ pub static OPTIONS: &[K3sOption] = &[
     option("etcd-snapshot-compress", Switch, Server, Ignored("backups are always compressed")),
     option("etcd-snapshot-name", One, Server, Ignored("backups are named after the server and the time")),
     option("etcd-snapshot-reconcile-interval", One, Server, Ignored("backups are not recorded in the API; see `sampan backup list`")),
-    option("etcd-s3", Switch, Server, NO_S3),
-    option("etcd-s3-endpoint", One, Server, S3_DETAIL),
-    option("etcd-s3-endpoint-ca", One, Server, S3_DETAIL),
-    option("etcd-s3-skip-ssl-verify", Switch, Server, S3_DETAIL),
-    option("etcd-s3-access-key", One, Server, S3_DETAIL),
-    option("etcd-s3-secret-key", One, Server, S3_DETAIL),
-    option("etcd-s3-session-token", One, Server, S3_DETAIL),
-    option("etcd-s3-bucket", One, Server, S3_DETAIL),
-    option("etcd-s3-bucket-lookup-type", One, Server, S3_DETAIL),
-    option("etcd-s3-region", One, Server, S3_DETAIL),
-    option("etcd-s3-folder", One, Server, S3_DETAIL),
-    option("etcd-s3-retention", One, Server, S3_DETAIL),
-    option("etcd-s3-proxy", One, Server, S3_DETAIL),
-    option("etcd-s3-config-secret", One, Server, S3_DETAIL),
-    option("etcd-s3-insecure", Switch, Server, S3_DETAIL),
-    option("etcd-s3-timeout", One, Server, S3_DETAIL),
+    option("etcd-s3-bucket-lookup-type", One, Server, Ignored("restic chooses the lookup type")),
+    option("etcd-s3-retention", One, Server, Ignored("the repository has its own retention; see `sampan backup setup --help`")),
+    option("etcd-s3-proxy", One, Server, Refused("remove the option, and set HTTPS_PROXY for the service on every node")),
+    option("etcd-s3-config-secret", One, Server, Refused("remove the option, and run `sampan backup setup s3:https://HOST/BUCKET`")),
+    option("etcd-s3-timeout", One, Server, Ignored("a transfer is given up only when it stalls")),
     // Listeners
     option("advertise-port", One, Server, ONE_PORT).except(&[("0", Ignored("the listen port is advertised"))]),
     option("supervisor-port", One, Server, ONE_PORT),

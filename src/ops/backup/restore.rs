@@ -71,6 +71,14 @@ impl Restore {
         })
     }
 
+    /// Has the restored server bring back the volumes too.
+    pub fn recover_volumes(
+        &self,
+        recovery: &crate::repository::cluster::Recovery,
+    ) -> anyhow::Result<()> {
+        recovery.write(&self.scratch.path.join("backup").join(DATA).join("server"))
+    }
+
     /// The server must be stopped. Configuration files outside the data directory are restored if `with_config` is set, unless
     /// they describe another data directory or another server of this machine's cluster.
     pub fn apply(mut self, with_config: bool) -> anyhow::Result<Restored> {

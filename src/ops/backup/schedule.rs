@@ -32,10 +32,7 @@ pub fn parse(settings: &Settings) -> anyhow::Result<Schedule> {
 /// Takes backups until one fails.
 pub async fn run(settings: Settings, store: Arc<dyn Store>) -> anyhow::Result<()> {
     let (schedule, settings) = (parse(&settings)?, Arc::new(settings));
-    // Not `TimeZone::system`, which would hold an index of all zones in memory.
-    let zone = std::fs::read("/etc/localtime").ok();
-    let zone = zone.and_then(|data| TimeZone::tzif("local", &data).ok());
-    let zone = zone.unwrap_or(TimeZone::UTC);
+    let zone = local_zone();
     let modified = |path: PathBuf| path.metadata().ok()?.modified().ok()?.try_into().ok();
     let mut last = latest(&settings, &Sources::of(&settings)).and_then(modified);
     loop {
@@ -53,6 +50,13 @@ pub async fn run(settings: Settings, store: Arc<dyn Store>) -> anyhow::Result<()
         taken.context("the scheduled backup failed")?;
         last = Some(Timestamp::now());
     }
+}
+
+pub(crate) fn local_zone() -> TimeZone {
+    // Not `TimeZone::system`, which would hold an index of all zones in memory.
+    let zone = std::fs::read("/etc/localtime").ok();
+    let zone = zone.and_then(|data| TimeZone::tzif("local", &data).ok());
+    zone.unwrap_or(TimeZone::UTC)
 }
 
 fn next_due(

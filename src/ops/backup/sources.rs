@@ -23,7 +23,12 @@ const TREES: &[&str] = &[
     "agent/tls/serving-kubelet.key",
 ];
 /// All other files directly in the server directory are included.
-const TRANSIENT: &[&str] = &["member.json", "waiting", "manifest-errors"];
+const TRANSIENT: &[&str] = &[
+    "member.json",
+    "waiting",
+    "manifest-errors",
+    crate::repository::cluster::RECOVERY_FILE,
+];
 /// Symbolic links are followed, and may form a cycle.
 const MAX_DEPTH: usize = 16;
 

@@ -1,0 +1,291 @@
+//! The subcommands of `sampan backup` that concern the repository.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use sampan_client::Client;
+use sampan_config::Settings;
+use sampan_duration::Syntax;
+use sampan_ops::backup::Capture;
+use sampan_ops::repository::config::{ClusterJob, Config};
+use sampan_ops::repository::control::Control;
+use sampan_ops::repository::restic::{self, Restic};
+use sampan_ops::repository::snapshot::CLUSTER;
+use sampan_ops::repository::{Repository, blocking, cluster, maintenance, owner_password, setup};
+
+use super::{first_line, path_argument, relative, size};
+use crate::connection::{self, SERVER_OPTIONS};
+use crate::options::looking_command;
+use crate::print;
+
+const REPOSITORY: &str = "REPOSITORY";
+pub(crate) const PASSWORD_FILE: &str = "password-file";
+const CACERT: &str = "cacert";
+const MAX_PAUSE: &str = "max-pause";
+const OFF: &str = "off";
+const KEEP: [(&str, &str); 3] = [
+    ("keep-daily", "7"),
+    ("keep-weekly", "4"),
+    ("keep-monthly", "6"),
+];
+const PAUSE_LIMITS: std::ops::RangeInclusive<Duration> =
+    Duration::from_millis(1)..=Duration::from_mins(10);
+
+pub(super) fn subcommands() -> [Command; 3] {
+    let keep = KEEP.map(|(name, default)| {
+        let help = format!(
+            "Number of {} snapshots to retain [default: {default}]",
+            &name["keep-".len()..]
+        );
+        Arg::new(name)
+            .long(name)
+            .value_name("COUNT")
+            .value_parser(value_parser!(u32))
+            .help(help)
+    });
+    let pause = |text: &str| {
+        let parsed = sampan_duration::parse(text, Syntax::Extended)
+            .ok()
+            .filter(|limit| PAUSE_LIMITS.contains(limit));
+        parsed.ok_or("expected a duration from 1ms to 10m, such as 5s")
+    };
+    let setup = looking_command("setup", SERVER_OPTIONS)
+        .about("Back up the cluster and all local-path volumes to a restic repository from now on")
+        .arg(Arg::new(REPOSITORY).help(
+            "A directory, sftp:USER@HOST:PATH, s3:https://HOST/BUCKET or rest:https://HOST/PATH; credentials come from \
+             AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or RESTIC_REST_USERNAME and RESTIC_REST_PASSWORD [default: the present one]",
+        ))
+        .args(access_arguments("a generated one"))
+        .arg(Arg::new(MAX_PAUSE).long(MAX_PAUSE).value_name("DURATION").value_parser(pause).help("Longest time for which a Pod is frozen [default: 5s]"))
+        .args(keep)
+        .arg(Arg::new(OFF).long(OFF).action(ArgAction::SetTrue).conflicts_with(REPOSITORY).help("Stop backing up, and leave the repository as it is"));
+    [
+        setup,
+        looking_command("check", SERVER_OPTIONS)
+            .about("Check the repository now, as is done every week"),
+        looking_command("prune", SERVER_OPTIONS)
+            .about("Remove expired snapshots from the repository now, as is done every day"),
+    ]
+}
+
+pub(crate) fn access_arguments(default_password: &str) -> [Arg; 2] {
+    [
+        path_argument(PASSWORD_FILE).long(PASSWORD_FILE).help(format!("File or pipe whose first line is the repository's password [default: RESTIC_PASSWORD, or {default_password}]")),
+        path_argument(CACERT).long(CACERT).help("CA certificate of the repository's server"),
+    ]
+}
+
+/// The repository at `address`, with the password if one is given.
+pub(crate) fn given(address: &str, matches: &ArgMatches) -> anyhow::Result<Repository> {
+    let is_relative = address.starts_with('.') || (!address.is_empty() && !address.contains(':'));
+    let absolute = is_relative
+        .then(|| std::path::absolute(address))
+        .transpose()?;
+    let address = absolute
+        .as_ref()
+        .map_or(address.into(), |path| path.to_string_lossy());
+    let mut repository =
+        Repository::new(&address, |name| std::env::var(name).ok()).context("invalid repository")?;
+    repository.password = first_line(matches, PASSWORD_FILE)?
+        .or_else(|| std::env::var("RESTIC_PASSWORD").ok())
+        .unwrap_or_default()
+        .trim()
+        .to_owned();
+    if let Some(path) = matches.get_one::<PathBuf>(CACERT) {
+        repository.ca = sampan_util::file::read_text(path)
+            .with_context(|| format!("option --{CACERT}: {}", path.display()))?;
+    }
+    Ok(repository)
+}
+
+/// Asks on the terminal, without an echo.
+pub(crate) fn prompt_password() -> anyhow::Result<String> {
+    use std::io::IsTerminal as _;
+    anyhow::ensure!(
+        std::io::stdin().is_terminal(),
+        "give the repository's password with --{PASSWORD_FILE}"
+    );
+    let stty = |mode| drop(std::process::Command::new("stty").arg(mode).status());
+    print::warn("The repository's password:");
+    let mut line = String::new();
+    stty("-echo");
+    let read = std::io::stdin().read_line(&mut line);
+    stty("echo");
+    read?;
+    Ok(line.trim().to_owned())
+}
+
+fn client(settings: &Settings) -> anyhow::Result<Client> {
+    Ok(Client::new(Arc::new(connection::admin(
+        settings, "backup",
+    )?)))
+}
+
+pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::Result<()> {
+    let client = client(settings)?;
+    let (before, present) = (
+        Config::load(&client).await?.policy(),
+        owner_password(&client).await,
+    );
+    if matches.get_flag(OFF) {
+        let policy = before.context("no backup repository is set up")?;
+        print::say(format_args!(
+            "Backups to {} stop. Its password is\n\n    {}\n",
+            policy.repository, present?
+        ));
+        return setup::deactivate(&client).await;
+    }
+    let mut policy = before.clone().unwrap_or_default();
+    let address = matches
+        .get_one::<String>(REPOSITORY)
+        .or(before.as_ref().map(|policy| &policy.repository));
+    let mut repository = given(
+        address.context("name a repository; see `sampan backup setup --help`")?,
+        matches,
+    )?;
+    if repository.address == policy.repository {
+        let stored = Repository::load(&client).await.unwrap_or_default();
+        repository.skips_tls_verification = stored.skips_tls_verification;
+        repository.variables = stored
+            .variables
+            .into_iter()
+            .chain(repository.variables)
+            .collect();
+        if repository.ca.is_empty() {
+            repository.ca = stored.ca;
+        }
+    } else {
+        policy.options = None;
+    }
+    let is_given = !repository.password.is_empty();
+    if !is_given {
+        repository.password = present.or_else(|_| sampan_pki::join::random_password())?;
+    }
+    if let Some(limit) = matches.get_one::<Duration>(MAX_PAUSE) {
+        policy.max_pause_millis = limit.as_millis().try_into()?;
+    }
+    for ((name, _), count) in KEEP.iter().zip([
+        &mut policy.keep_daily,
+        &mut policy.keep_weekly,
+        &mut policy.keep_monthly,
+    ]) {
+        *count = matches.get_one(name).copied().unwrap_or(*count);
+    }
+    restic::ensure_installed(&settings.data_dir)?;
+    let password = match is_given {
+        true => "Keep the password away from this cluster: nothing can be restored without it."
+            .to_owned(),
+        false => format!(
+            "Keep this password away from this cluster: nothing can be restored without it.\n\n    {}\n",
+            repository.password
+        ),
+    };
+    let (restic, mut is_created) = (Restic::new(repository, settings, Control::default()), false);
+    let prepared = setup::prepare(restic.clone(), || is_created = true);
+    if is_created || prepared.is_ok() {
+        let verb = if is_created { "created" } else { "opened" };
+        print::say(format_args!(
+            "{verb} the repository {}\n{password}",
+            restic.repository.address
+        ));
+    }
+    let prepared = prepared.map_err(|error| match error.downcast_ref() {
+        Some(restic::Error::WrongPassword(_)) if !is_given => {
+            anyhow::anyhow!("the repository exists; give its password with --{PASSWORD_FILE}")
+        }
+        _ => error,
+    })?;
+    setup::activate(&client, &prepared, policy).await?;
+    print::say(
+        "The cluster and all local-path volumes are now backed up on the schedule; `sampan volume backup` does it at once.\n\
+         Every node can read and delete the snapshots of all volumes. Only servers can decrypt the cluster's backup.",
+    );
+    match restic.repository.directory() {
+        Some(path) => print::say(format_args!(
+            "Every node needs this same directory mounted at {}.",
+            path.display()
+        )),
+        None if prepared.repository.address.starts_with("sftp:") => print::say(
+            "On every node, root must be able to log in there by SSH without a question.",
+        ),
+        None => {}
+    }
+    if restic.shared_disk(&settings.data_dir).is_some() {
+        print::warn(
+            "sampan: warning: the repository is on the same disk as the data directory, and is lost with it",
+        );
+    }
+    Ok(())
+}
+
+/// `check` or `prune`.
+pub(super) async fn maintain(job: ClusterJob, settings: &Settings) -> anyhow::Result<()> {
+    let client = client(settings)?;
+    let restic = Restic::new(
+        Repository::load(&client).await?,
+        settings,
+        Control::default(),
+    );
+    let result = match job {
+        ClusterJob::Prune => maintenance::prune(
+            &restic,
+            &Config::load(&client).await?.policy().unwrap_or_default(),
+        ),
+        _ => maintenance::check(&restic),
+    };
+    Config::record(&client, job, &result).await?;
+    result?;
+    print::say(format_args!("{} succeeded", job.description()));
+    Ok(())
+}
+
+/// The address of the repository, if the server runs and one is set up.
+pub(super) async fn address(settings: &Settings) -> Option<String> {
+    if sampan_ops::check::stopped(settings).is_some() {
+        return None;
+    }
+    Some(
+        Config::load(&client(settings).ok()?)
+            .await
+            .ok()?
+            .policy()?
+            .repository,
+    )
+}
+
+pub(crate) async fn upload(settings: &Settings, capture: Capture) -> anyhow::Result<()> {
+    let client = client(settings)?;
+    let restic = Restic::new(
+        Repository::load(&client).await?,
+        settings,
+        Control::default(),
+    );
+    let password = owner_password(&client).await?;
+    let result = blocking(move || cluster::upload(&restic, &capture, &password)).await;
+    Config::record(&client, ClusterJob::Backup, &result).await?;
+    result.context("cannot upload the cluster's backup")
+}
+
+pub(super) async fn list(settings: &Settings) -> anyhow::Result<()> {
+    let Some(address) = address(settings).await else {
+        return Ok(());
+    };
+    let restic = Restic::new(
+        Repository::load(&client(settings)?).await?,
+        settings,
+        Control::default(),
+    );
+    for one in restic.snapshots()?.iter().filter(|one| one.host == CLUSTER) {
+        print::say(format_args!(
+            "{address} snapshot {}  {}, {:.0} ({})",
+            one.short_id(),
+            size(one.bytes),
+            one.time,
+            relative(one.time, jiff::Timestamp::now())
+        ));
+    }
+    Ok(())
+}

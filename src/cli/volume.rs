@@ -1,0 +1,413 @@
+//! `sampan volume`: lists, backs up, restores and moves `local-path` volumes.
+
+pub(crate) mod console;
+pub(crate) mod report;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::{Arg, ArgAction, ArgMatches, Command};
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp, civil};
+use sampan_client::{Client, ObjectKey};
+use sampan_config::Settings;
+use sampan_diagnose::kind::check_name;
+use sampan_duration::Syntax;
+use sampan_ops::repository::config::Config;
+use sampan_ops::repository::snapshot::CLUSTER;
+use sampan_ops::volumes::host;
+use sampan_ops::volumes::operator::{Console as _, Operator, Placed, Selection};
+use serde_json::{Value, json};
+
+use crate::backup::size;
+use crate::connection::{self, SERVER_OPTIONS};
+use crate::options::looking_command;
+use crate::{Reported, print};
+use console::Terminal;
+
+const CLAIM: &str = "CLAIM";
+const NAMESPACE: &str = "namespace";
+const OUTPUT: &str = "output";
+const YES: &str = "yes";
+pub(crate) const AT: &str = "at";
+const SNAPSHOT: &str = "snapshot";
+const TO_CLAIM: &str = "to-claim";
+const NODE: &str = "node";
+const TO: &str = "to";
+const ALL_FROM: &str = "all-from";
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) fn cli() -> Command {
+    let name = |id: &'static str| {
+        Arg::new(id).value_parser(|text: &str| {
+            check_name(text.strip_prefix("pvc/").unwrap_or(text)).map(str::to_owned)
+        })
+    };
+    let option = |id: &'static str, value: &'static str| name(id).long(id).value_name(value);
+    let command = |command: &'static str, about: &'static str| {
+        let output = Arg::new(OUTPUT)
+            .long(OUTPUT)
+            .short('o')
+            .value_name("FORMAT")
+            .value_parser(["text", "json"]);
+        looking_command(command, SERVER_OPTIONS)
+            .about(about)
+            // Here -o is not k3s's --write-kubeconfig.
+            .mut_arg("write-kubeconfig", |argument| argument.short(None))
+            .arg(
+                option(NAMESPACE, "NAMESPACE")
+                    .short('n')
+                    .help("Namespace of the claim [default: default; all if no claim is named]"),
+            )
+            .arg(output.default_value("text").help("Output format"))
+    };
+    let claims = || {
+        name(CLAIM)
+            .num_args(1..)
+            .help("PersistentVolumeClaims [default: all]")
+    };
+    let yes = || {
+        Arg::new(YES)
+            .long(YES)
+            .short('y')
+            .action(ArgAction::SetTrue)
+            .help("Do not ask")
+    };
+    Command::new("volume")
+        .about("List, back up, restore and move local-path volumes")
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .subcommands([
+            command("list", "Show each claim's node, size, last snapshot and failures").arg(claims()),
+            command("backup", "Take snapshots now; without a claim, of all volumes and the cluster").arg(claims()),
+            command("snapshots", "List the snapshots in the repository, also those of deleted claims").arg(claims()),
+            command("restore", "Replace a claim's data with a snapshot, or restore it into a new claim; replaced data is kept").args([
+                claims().required(true).help("PersistentVolumeClaims; name all of a Pod's to restore them together"),
+                at_argument(),
+                Arg::new(SNAPSHOT).long(SNAPSHOT).value_name("ID").conflicts_with(AT).value_parser(clap::builder::NonEmptyStringValueParser::new()).help("Use this snapshot"),
+                option(TO_CLAIM, "NEW").help("Create this claim, and leave the original alone"),
+                option(NODE, "NODE").help("Node of the new claim [default: the snapshot's]"),
+                yes(),
+            ]),
+            command("move", "Move a claim, with the other claims of its Pods, to another node; from a dead node, by its last snapshot").args([
+                name(CLAIM).required_unless_present(ALL_FROM).help("The PersistentVolumeClaim"),
+                option(TO, "NODE").required(true).help("The node to move to"),
+                option(ALL_FROM, "NODE").conflicts_with(CLAIM).help("Move all claims of this node"),
+                at_argument(),
+                yes(),
+            ]),
+        ])
+}
+
+pub(crate) fn at_argument() -> Arg {
+    let parse = |text: &str| parse_time(text, Timestamp::now(), &TimeZone::system());
+    Arg::new(AT).long(AT).value_name("TIME").value_parser(parse).help("Use the last snapshot taken by this time: 2026-07-01T12:00:00Z, '2026-07-01 14:00' (local), 2026-07-01 (its end) or 3h (ago)")
+}
+
+fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, &'static str> {
+    let text = text.trim();
+    let ago = || {
+        let age =
+            sampan_duration::parse(text.strip_suffix(" ago").unwrap_or(text), Syntax::Extended)
+                .ok()?;
+        now.checked_sub(SignedDuration::try_from(age).ok()?).ok()
+    };
+    let local = || {
+        let time: civil::DateTime = text.parse().ok()?;
+        zone.to_timestamp(if text.contains(':') {
+            time
+        } else {
+            time.date().at(23, 59, 59, 0)
+        })
+        .ok()
+    };
+    text.parse()
+        .ok()
+        .or_else(local)
+        .or_else(ago)
+        .ok_or("expected a time such as 2026-07-01T12:00:00Z, a date, or an age such as 3h")
+}
+
+pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    let (name, matches) = matches.subcommand().context("no subcommand")?;
+    let settings = connection::settings(matches)?;
+    let terminal = Arc::new(Terminal::new(
+        matches.try_get_one(YES).is_ok_and(|yes| yes == Some(&true)),
+    ));
+    connection::block_on(async {
+        let client = Client::new(Arc::new(connection::admin(&settings, "volume")?));
+        let operator = Operator::new(client.clone(), settings.clone(), terminal.clone());
+        let invocation = Invocation {
+            matches,
+            settings: &settings,
+            client,
+            operator: &operator,
+            terminal: &terminal,
+        };
+        let result = tokio::select! {
+            result = invocation.run(name) => Some(result),
+            _ = tokio::signal::ctrl_c() => None,
+        };
+        terminal.clear();
+        if !matches!(result, Some(Ok(())))
+            && tokio::time::timeout(ABANDON_TIMEOUT, operator.abandon())
+                .await
+                .is_err()
+        {
+            print::warn("the Pods may still be stopped: run the command again");
+        }
+        // A question may still be reading the terminal.
+        result.unwrap_or_else(|| std::process::exit(130))
+    })
+}
+
+struct Invocation<'a> {
+    matches: &'a ArgMatches,
+    settings: &'a Settings,
+    client: Client,
+    operator: &'a Operator,
+    terminal: &'a Terminal,
+}
+
+impl Invocation<'_> {
+    async fn run(&self, name: &str) -> anyhow::Result<()> {
+        match name {
+            "list" => self.list().await,
+            "backup" => self.back_up().await,
+            "snapshots" => self.snapshots().await,
+            "restore" => self.restore().await,
+            _ => self.relocate().await,
+        }
+    }
+
+    fn text(&self, id: &str) -> Option<&str> {
+        self.matches
+            .try_get_one::<String>(id)
+            .ok()?
+            .map(String::as_str)
+    }
+
+    fn key(&self, name: &str) -> ObjectKey {
+        ObjectKey::new(self.text(NAMESPACE).unwrap_or("default"), name)
+    }
+
+    fn claims(&self) -> Vec<ObjectKey> {
+        let names = std::collections::BTreeSet::from_iter(
+            self.matches.get_many::<String>(CLAIM).into_iter().flatten(),
+        );
+        names.into_iter().map(|name| self.key(name)).collect()
+    }
+
+    /// `claim` is `NAMESPACE/NAME`.
+    fn selects(&self, claim: &str) -> bool {
+        match &self.claims()[..] {
+            [] => self
+                .text(NAMESPACE)
+                .is_none_or(|namespace| claim.split('/').next() == Some(namespace)),
+            claims => claims.iter().any(|one| host(one) == claim),
+        }
+    }
+
+    fn selection(&self) -> Selection {
+        Selection {
+            at: self.matches.get_one(AT).copied(),
+            id: self.text(SNAPSHOT).map(str::to_ascii_lowercase),
+        }
+    }
+
+    fn show(&self, json: Value, lines: impl IntoIterator<Item = String>) {
+        self.terminal.clear();
+        match self.text(OUTPUT) {
+            Some("json") => print::say(format_args!("{json:#}")),
+            _ => lines.into_iter().for_each(print::say),
+        }
+    }
+
+    async fn list(&self) -> anyhow::Result<()> {
+        let mut volumes = self.operator.volumes().await?;
+        volumes.retain(|(volume, _)| self.selects(&volume.host()));
+        if let Some(missing) = self
+            .claims()
+            .iter()
+            .find(|claim| volumes.iter().all(|(volume, _)| volume.claim != **claim))
+        {
+            anyhow::bail!(
+                "there is no claim {} with a local-path volume",
+                host(missing)
+            );
+        }
+        if Config::load(&self.client).await?.policy().is_none() {
+            print::warn("sampan: warning: volumes are not backed up; see `sampan backup setup`");
+        }
+        self.show(
+            volumes.iter().map(report::volume_json).collect(),
+            report::volume_table(&volumes),
+        );
+        Ok(())
+    }
+
+    async fn back_up(&self) -> anyhow::Result<()> {
+        let mut claims = self.claims();
+        if let (true, Some(namespace)) = (claims.is_empty(), self.text(NAMESPACE)) {
+            let all = self.operator.volumes().await?.into_iter();
+            let wanted = all.filter(|(volume, frequency)| {
+                volume.claim.namespace == namespace
+                    && *frequency != sampan_ops::volumes::schedule::Frequency::Never
+            });
+            claims.extend(wanted.map(|(volume, _)| volume.claim));
+            anyhow::ensure!(
+                !claims.is_empty(),
+                "namespace {namespace} has no local-path volume to back up"
+            );
+        }
+        let (captured, mut errors) = self.operator.back_up(&claims).await?;
+        if claims.is_empty() {
+            self.terminal.note("uploading the cluster's backup");
+            let capture = crate::backup::capture(self.settings).await?;
+            errors.extend(
+                crate::backup::repository::upload(self.settings, capture)
+                    .await
+                    .err()
+                    .map(|error| format!("{error:#}")),
+            );
+        }
+        let line = |one: &sampan_ops::volumes::task::Captured| {
+            let snapshot = &one.snapshot;
+            format!(
+                "{}: {} snapshot {}, {}, paused for {} ms",
+                snapshot.host,
+                snapshot.consistency.name(),
+                snapshot.short_id(),
+                size(snapshot.allocated_bytes),
+                one.pause_millis
+            )
+        };
+        self.show(json!(captured), captured.iter().map(line));
+        for (one, why) in captured
+            .iter()
+            .filter_map(|one| Some((one, one.warning.as_ref()?)))
+        {
+            print::warn(format_args!(
+                "sampan: warning: the snapshot of {} is live, not of one instant: {why}",
+                one.snapshot.host
+            ));
+        }
+        errors
+            .iter()
+            .for_each(|error| print::warn(format_args!("sampan: {error}")));
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(Reported.into())
+        }
+    }
+
+    async fn snapshots(&self) -> anyhow::Result<()> {
+        let mut all = self.operator.snapshots().await?;
+        all.retain(|one| one.host != CLUSTER && self.selects(&one.host));
+        self.show(json!(all), report::snapshot_table(&all));
+        Ok(())
+    }
+
+    async fn restore(&self) -> anyhow::Result<()> {
+        let (claims, selection, node) = (self.claims(), self.selection(), self.text(NODE));
+        let placed = match (self.text(TO_CLAIM), &claims[..]) {
+            (None, _) => self.operator.restore(&claims, &selection, node).await?,
+            (Some(new), [claim]) => vec![
+                self.operator
+                    .restore_to(claim, &self.key(new), &selection, node)
+                    .await?,
+            ],
+            (Some(_), _) => anyhow::bail!("--{TO_CLAIM} takes one claim"),
+        };
+        self.show_placed(&placed);
+        Ok(())
+    }
+
+    async fn relocate(&self) -> anyhow::Result<()> {
+        let (to, selection) = (self.text(TO).unwrap_or_default(), self.selection());
+        let Some(from) = self.text(ALL_FROM) else {
+            let claim = self.key(self.text(CLAIM).unwrap_or_default());
+            self.show_placed(&self.operator.relocate(&claim, to, &selection).await?);
+            return Ok(());
+        };
+        let mut volumes = self.operator.volumes().await?;
+        volumes.retain(|(volume, _)| volume.node == from && self.selects(&volume.host()));
+        anyhow::ensure!(!volumes.is_empty(), "node {from} has no local-path volumes");
+        let (mut placed, mut result) = (Vec::<Placed>::new(), Ok(()));
+        for (volume, _) in volumes {
+            if placed.iter().any(|one| one.claim == volume.host()) {
+                continue;
+            }
+            match self.operator.relocate(&volume.claim, to, &selection).await {
+                Ok(more) => placed.extend(more),
+                Err(error) => {
+                    self.terminal
+                        .note(&format!("sampan: cannot move {}: {error:#}", volume.host()));
+                    self.operator.abandon().await;
+                    result = Err(Reported.into());
+                }
+            }
+        }
+        self.show_placed(&placed);
+        result
+    }
+
+    fn show_placed(&self, placed: &[Placed]) {
+        let line = |Placed {
+                        claim,
+                        node,
+                        snapshot,
+                        replaced,
+                        ..
+                    }: &Placed| {
+            let kept = replaced
+                .as_ref()
+                .map(|path| format!("\nthe replaced data is kept in {path} until you remove it"));
+            format!(
+                "{claim} is on node {node}, with {}{}",
+                self.terminal.describe(snapshot),
+                kept.unwrap_or_default()
+            )
+        };
+        self.show(json!(placed), placed.iter().map(line));
+    }
+}
+
+/// For `sampan status`.
+pub(crate) async fn status(client: Client, settings: &Settings) -> anyhow::Result<Vec<String>> {
+    let config = Config::load(&client).await?;
+    let volumes = Operator::new(client, settings.clone(), Arc::new(Terminal::new(false)))
+        .volumes()
+        .await?;
+    Ok(report::status_lines(&config, &volumes))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn times_are_read_as_people_write_them() {
+        let (now, zone) = (
+            "2026-07-02T12:00:00Z".parse().unwrap(),
+            TimeZone::fixed(jiff::tz::offset(2)),
+        );
+        for (text, expected) in [
+            ("2026-07-01T12:00:00Z", Some("2026-07-01T12:00:00Z")),
+            ("2026-07-01 14:00", Some("2026-07-01T12:00:00Z")),
+            ("2026-07-01", Some("2026-07-01T21:59:59Z")),
+            ("1d ago", Some("2026-07-01T12:00:00Z")),
+            ("90m", Some("2026-07-02T10:30:00Z")),
+            ("yesterday", None),
+        ] {
+            assert_eq!(
+                parse_time(text, now, &zone).ok(),
+                expected.map(|time| time.parse().unwrap()),
+                "{text}"
+            );
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Progress and questions, on standard error: standard output may be JSON.
+
+use std::io::{IsTerminal as _, Write as _};
+use std::sync::{Mutex, PoisonError};
+
+use jiff::Timestamp;
+use sampan_ops::repository::control::Progress;
+use sampan_ops::repository::snapshot::{Consistency, Snapshot};
+use sampan_ops::volumes::operator::Console;
+
+use crate::backup::{relative, size};
+use crate::print;
+
+const BAR_WIDTH: u64 = 24;
+const CLEAR_LINE: &str = "\r\x1b[K";
+
+pub(crate) struct Terminal {
+    assumes_yes: bool,
+    /// The line that was shown last.
+    shown: Mutex<String>,
+}
+
+impl Terminal {
+    pub(crate) fn new(assumes_yes: bool) -> Self {
+        Self {
+            assumes_yes,
+            shown: Mutex::default(),
+        }
+    }
+
+    /// Removes the progress bar.
+    pub(crate) fn clear(&self) {
+        if std::io::stderr().is_terminal() {
+            drop(std::io::stderr().write_all(CLEAR_LINE.as_bytes()));
+        }
+    }
+}
+
+fn bar(Progress { phase, done, total }: &Progress) -> String {
+    if *total == 0 {
+        return phase.clone();
+    }
+    let done = *done.min(total);
+    let filled = (u128::from(done) * u128::from(BAR_WIDTH) / u128::from(*total)) as usize;
+    format!(
+        "[{:<1$}] {2} of {3}  {phase}",
+        "#".repeat(filled),
+        BAR_WIDTH as usize,
+        size(done),
+        size(*total)
+    )
+}
+
+impl Console for Terminal {
+    /// A log gets one line for each phase.
+    fn progress(&self, progress: &Progress) {
+        let is_terminal = std::io::stderr().is_terminal();
+        let line = if is_terminal {
+            bar(progress)
+        } else {
+            progress.phase.clone()
+        }
+        .replace(char::is_control, " ");
+        if std::mem::replace(
+            &mut *self.shown.lock().unwrap_or_else(PoisonError::into_inner),
+            line.clone(),
+        ) == line
+        {
+            return;
+        }
+        match is_terminal {
+            // A line that wraps could not be drawn over.
+            true => drop(write!(std::io::stderr(), "{CLEAR_LINE}{line:.79}")),
+            false => print::warn(line),
+        }
+    }
+
+    fn note(&self, text: &str) {
+        self.clear();
+        print::warn(text);
+    }
+
+    fn confirm(&self, question: &str) -> anyhow::Result<()> {
+        self.clear();
+        if self.assumes_yes {
+            print::warn(format_args!("{question} yes"));
+            return Ok(());
+        }
+        drop(write!(std::io::stderr(), "{question} [y/N] "));
+        let mut answer = String::new();
+        std::io::stdin().read_line(&mut answer)?;
+        if !answer.ends_with('\n') {
+            print::warn("");
+        }
+        let is_yes = ["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str());
+        anyhow::ensure!(is_yes, "nothing was changed; answer yes, or add --yes");
+        Ok(())
+    }
+
+    fn describe(&self, snapshot: &Snapshot) -> String {
+        let Snapshot {
+            host,
+            time,
+            consistency,
+            ..
+        } = snapshot;
+        let caveat = if *consistency == Consistency::Live {
+            "; it is live, so its files may not fit together"
+        } else {
+            ""
+        };
+        format!(
+            "snapshot {} of {host}, taken {} ({time:.0}){caveat}",
+            snapshot.short_id(),
+            relative(*time, Timestamp::now())
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bar_never_overflows() {
+        let shown = |done| {
+            bar(&Progress {
+                phase: "up".into(),
+                done,
+                total: 4 << 20,
+            })
+        };
+        assert_eq!(
+            shown(1 << 20),
+            "[######                  ] 1.0 MiB of 4.0 MiB  up"
+        );
+        assert_eq!(
+            shown(u64::MAX),
+            "[########################] 4.0 MiB of 4.0 MiB  up"
+        );
+    }
+}

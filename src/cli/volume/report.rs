@@ -1,0 +1,129 @@
+//! How volumes and their backups are shown.
+
+use jiff::Timestamp;
+use sampan_ops::repository::config::{ClusterJob, Config, Status};
+use sampan_ops::repository::snapshot::{Consistency, Snapshot};
+use sampan_ops::volumes::Volume;
+use sampan_ops::volumes::schedule::Frequency;
+use serde_json::{Value, json};
+
+use crate::backup::{relative, size};
+use crate::print;
+
+fn last_success(status: &Status) -> String {
+    status.last_success.map_or_else(
+        || "never".to_owned(),
+        |time| relative(time, Timestamp::now()),
+    )
+}
+
+/// With `FAILED` at its start if it needs attention.
+fn state(volume: &Volume, frequency: Frequency) -> String {
+    let status = volume.status();
+    let text = match (volume.hold(), status.error, status.warning) {
+        (Some(reason), ..) => format!("held: {reason}"),
+        (_, Some(error), _) if volume.awaits_recovery() => format!("FAILED to restore: {error}"),
+        _ if volume.awaits_recovery() => format!("waiting to be restored on node {}", volume.node),
+        _ if frequency == Frequency::Never => "opted out".to_owned(),
+        (_, Some(error), _) => format!("FAILED ({}x): {error}", status.failures),
+        (.., Some(warning)) => format!("live: {warning}"),
+        _ if status.last_success.is_none() => "no snapshot yet".to_owned(),
+        _ => "ok".to_owned(),
+    };
+    text.replace(char::is_control, " ")
+}
+
+fn size_of(status: &Status) -> String {
+    status.bytes.map_or_else(|| "unknown".to_owned(), size)
+}
+
+pub(super) fn volume_table(volumes: &[(Volume, Frequency)]) -> Vec<String> {
+    let row = |(volume, frequency): &(Volume, Frequency)| {
+        let (claim, status) = (volume.claim.clone(), volume.status());
+        [
+            claim.namespace,
+            claim.name,
+            volume.node.clone(),
+            size_of(&status),
+            last_success(&status),
+            state(volume, *frequency),
+        ]
+    };
+    let header = [
+        "NAMESPACE",
+        "CLAIM",
+        "NODE",
+        "SIZE",
+        "LAST SNAPSHOT",
+        "STATUS",
+    ]
+    .map(str::to_owned);
+    print::table(&Vec::from_iter(
+        [header].into_iter().chain(volumes.iter().map(row)),
+    ))
+}
+
+pub(super) fn volume_json((volume, frequency): &(Volume, Frequency)) -> Value {
+    json!({
+        "namespace": volume.claim.namespace, "claim": volume.claim.name, "volume": volume.name, "node": volume.node,
+        "path": volume.path, "optedOut": *frequency == Frequency::Never, "held": volume.hold().is_some(),
+        "awaitsRestore": volume.awaits_recovery(), "backup": volume.status(),
+    })
+}
+
+pub(super) fn snapshot_table(snapshots: &[Snapshot]) -> Vec<String> {
+    let row = |one: &Snapshot| {
+        let (time, age) = (
+            format!("{:.0}", one.time),
+            relative(one.time, Timestamp::now()),
+        );
+        [
+            one.short_id().to_owned(),
+            one.host.clone(),
+            time,
+            age,
+            size(one.allocated_bytes),
+            one.node.clone(),
+            Consistency::name(one.consistency).to_owned(),
+        ]
+    };
+    let header = ["ID", "CLAIM", "TIME", "AGE", "SIZE", "NODE", "CONSISTENCY"].map(str::to_owned);
+    print::table(&Vec::from_iter(
+        [header].into_iter().chain(snapshots.iter().map(row)),
+    ))
+}
+
+/// For `sampan status`.
+pub(crate) fn status_lines(config: &Config, volumes: &[(Volume, Frequency)]) -> Vec<String> {
+    let failed = |job: ClusterJob| {
+        Some(format!(
+            "backup: FAILED: {}: {}",
+            job.description(),
+            config.status(job).error?
+        ))
+    };
+    let mut lines = Vec::from_iter(ClusterJob::ALL.into_iter().filter_map(failed));
+    let Some(policy) = config.policy() else {
+        lines
+            .extend((!volumes.is_empty()).then(|| {
+                "backup: volumes are not backed up; see `sampan backup setup`".to_owned()
+            }));
+        return lines;
+    };
+    lines.push(format!(
+        "backup: to {}; the cluster's last: {}",
+        policy.repository,
+        last_success(&config.status(ClusterJob::Backup))
+    ));
+    lines.extend(volumes.iter().map(|(volume, frequency)| {
+        let status = volume.status();
+        format!(
+            "volume {}: size {}, last snapshot {}, {}",
+            volume.host(),
+            size_of(&status),
+            last_success(&status),
+            state(volume, *frequency)
+        )
+    }));
+    lines
+}

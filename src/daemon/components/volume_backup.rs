@@ -1,0 +1,98 @@
+//! Backups to the repository of `sampan backup setup`: of volumes on each node, and of the cluster on the leader.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use sampan_ops::volumes::metrics::Metrics;
+use sampan_ops::volumes::{controller, node};
+use tokio::sync::OnceCell;
+
+use super::addon::EVENTS;
+use super::{Component, Context, Disable, Grant, Identity, Instance, Role};
+use crate::agent::NodeHost;
+use crate::server::ServerHost;
+
+pub(super) const COMPONENT: Component = Component {
+    name: "volume-backup",
+    role: Role::EveryNode(|context| Box::pin(start(context))),
+    identity: Identity::Own(&[
+        Grant {
+            namespace: None,
+            rules: &["get - persistentvolumes"],
+        },
+        Grant {
+            namespace: Some("kube-system"),
+            rules: &[
+                "get - secrets sampan-backup",
+                "get - configmaps sampan-local-storage",
+            ],
+        },
+    ]),
+    disable: Disable::Never,
+    bootstrap: None,
+    health: None,
+};
+
+pub(super) const CONTROLLER: Component = Component {
+    name: "volume-backup-controller",
+    role: Role::Leader(|context| Box::pin(start_controller(context))),
+    identity: Identity::Own(&[
+        Grant {
+            namespace: None,
+            rules: &[
+                "get,list,watch,patch - persistentvolumes,nodes",
+                "list,watch - persistentvolumeclaims",
+                "list - pods",
+                EVENTS,
+            ],
+        },
+        Grant {
+            namespace: Some("kube-system"),
+            rules: &[
+                "create - configmaps,secrets",
+                "get,list,watch,patch - configmaps sampan-backup",
+                "get,update - secrets sampan-backup,sampan-backup-password",
+            ],
+        },
+    ]),
+    disable: Disable::Never,
+    bootstrap: None,
+    health: None,
+};
+
+async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
+    let host = Arc::clone(&context.host);
+    // An agent gets the certificate only with its first task.
+    let lazy = Arc::new((context, OnceCell::new()));
+    let client = move || {
+        let lazy = Arc::clone(&lazy);
+        async move { lazy.1.get_or_try_init(|| lazy.0.client()).await.cloned() }.boxed()
+    };
+    let worker = Arc::new(node::Worker {
+        settings: host.settings.clone(),
+        name: host.identity.name.clone(),
+        node_client: host.membership.kubelet.clone(),
+        client: Box::new(client),
+    });
+    Ok(Some(Instance::new(move |stop| {
+        node::run(Arc::clone(&worker), stop).map(Ok)
+    })))
+}
+
+async fn start_controller(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>> {
+    let (client, host) = (context.client().await?, context.host);
+    let (settings, metrics) = (Arc::new(host.settings.clone()), Arc::<Metrics>::default());
+    let exported = Arc::clone(&metrics);
+    let run = move |stop| {
+        controller::run(
+            client.clone(),
+            Arc::clone(&settings),
+            host.plane.datastore.store(),
+            Arc::clone(&metrics),
+            stop,
+        )
+    };
+    Ok(Some(
+        Instance::new(run).with_metrics(move |out| exported.render(out)),
+    ))
+}

@@ -1,0 +1,170 @@
+//! The ConfigMap that switches backups on: their policy, and how the cluster's own jobs went.
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::jiff::Timestamp;
+use sampan_client::{Client, Error, Patch};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::snapshot::Consistency;
+use super::{NAME, NAMESPACE, unless_gone};
+
+pub(crate) const POLICY: &str = "policy";
+/// A digest of the volumes that the cluster's last backup knew.
+pub(crate) const VOLUMES: &str = "volumes";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Policy {
+    pub repository: String,
+    pub max_pause_millis: u64,
+    pub keep_daily: u32,
+    pub keep_weekly: u32,
+    pub keep_monthly: u32,
+    /// A digest of the `--etcd-s3` options, if those set the repository up.
+    pub options: Option<String>,
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        Self {
+            repository: String::new(),
+            max_pause_millis: 5000,
+            keep_daily: 7,
+            keep_weekly: 4,
+            keep_monthly: 6,
+            options: None,
+        }
+    }
+}
+
+/// What the leading server does with the repository.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClusterJob {
+    Setup,
+    Backup,
+    Prune,
+    Check,
+}
+
+impl ClusterJob {
+    pub const ALL: [Self; 4] = [Self::Setup, Self::Backup, Self::Prune, Self::Check];
+
+    /// Its key in the ConfigMap, and its label in metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Setup => "setup",
+            Self::Backup => "cluster",
+            Self::Prune => "prune",
+            Self::Check => "check",
+        }
+    }
+
+    pub fn description(self) -> &'static str {
+        match self {
+            Self::Setup => "setting up the repository of --etcd-s3",
+            Self::Backup => "the cluster's backup",
+            Self::Prune => "pruning the repository",
+            Self::Check => "the repository's check",
+        }
+    }
+}
+
+/// How a recurring job, or the backup of one volume, went.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Status {
+    pub last_success: Option<Timestamp>,
+    pub last_attempt: Option<Timestamp>,
+    /// Since the last success.
+    pub failures: u32,
+    pub error: Option<String>,
+    /// Of the last snapshot of a volume, as are the next three.
+    pub consistency: Option<Consistency>,
+    pub warning: Option<String>,
+    pub bytes: Option<u64>,
+    pub pause_millis: Option<u64>,
+}
+
+impl Status {
+    pub(crate) fn succeeded(now: Timestamp) -> Self {
+        Self {
+            last_success: Some(now),
+            last_attempt: Some(now),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn failed(self, now: Timestamp, error: String) -> Self {
+        Self {
+            last_attempt: Some(now),
+            failures: self.failures.saturating_add(1),
+            error: Some(error),
+            ..self
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Config(pub(crate) ConfigMap);
+
+impl Config {
+    pub async fn load(client: &Client) -> Result<Self, Error> {
+        Ok(Self(
+            unless_gone(client.get(Some(NAMESPACE), NAME).await)?.unwrap_or_default(),
+        ))
+    }
+
+    pub(crate) fn text(&self, key: &str) -> &str {
+        self.0
+            .data
+            .as_ref()
+            .and_then(|data| data.get(key))
+            .map_or("", String::as_str)
+    }
+
+    /// `None` if no repository is set up.
+    pub fn policy(&self) -> Option<Policy> {
+        serde_json::from_str(self.text(POLICY)).ok()
+    }
+
+    pub fn status(&self, job: ClusterJob) -> Status {
+        serde_json::from_str(self.text(job.name())).unwrap_or_default()
+    }
+
+    /// Sets or removes keys, and leaves the others.
+    pub(crate) async fn write(client: &Client, data: serde_json::Value) -> Result<(), Error> {
+        let mut empty = ConfigMap::default();
+        (empty.metadata.namespace, empty.metadata.name) =
+            (Some(NAMESPACE.into()), Some(NAME.into()));
+        let patch = Patch::Merge(json!({"data": data}));
+        if unless_gone(
+            client
+                .patch::<ConfigMap>(Some(NAMESPACE), NAME, &patch)
+                .await,
+        )?
+        .is_none()
+        {
+            client.create(&empty).await?;
+            client
+                .patch::<ConfigMap>(Some(NAMESPACE), NAME, &patch)
+                .await?;
+        }
+        Ok(())
+    }
+
+    pub async fn record<T>(
+        client: &Client,
+        job: ClusterJob,
+        result: &anyhow::Result<T>,
+    ) -> Result<(), Error> {
+        let status = match result {
+            Ok(_) => Status::succeeded(Timestamp::now()),
+            Err(error) => Self::load(client)
+                .await?
+                .status(job)
+                .failed(Timestamp::now(), format!("{error:#}")),
+        };
+        Self::write(client, json!({job.name(): json!(status).to_string()})).await
+    }
+}

@@ -1,0 +1,217 @@
+//! Snapshots as restic stores them. What Sampan knows of one is in its host name and its tags.
+
+use std::collections::BTreeMap;
+
+use anyhow::Context as _;
+use k8s_openapi::jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::restic::Restic;
+
+/// On all of our snapshots. No other snapshot of the repository is read or forgotten.
+pub(crate) const OURS: &str = "sampan";
+const FORMAT: &str = "1";
+/// The host of the cluster's backups. A volume's is `NAMESPACE/CLAIM`.
+pub const CLUSTER: &str = "cluster";
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Consistency {
+    /// The state of one instant, with Pods running.
+    Frozen,
+    /// No Pod was running.
+    Stopped,
+    /// Files may be of different instants.
+    Live,
+    /// An attempt that was abandoned. It is never restored.
+    #[default]
+    Incomplete,
+}
+
+impl Consistency {
+    pub(crate) const ALL: [Self; 4] = [Self::Frozen, Self::Stopped, Self::Live, Self::Incomplete];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Frozen => "frozen",
+            Self::Stopped => "stopped",
+            Self::Live => "live",
+            Self::Incomplete => "incomplete",
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Snapshot {
+    pub id: String,
+    #[serde(rename = "claim")]
+    pub host: String,
+    /// The same for all claims of a Pod.
+    pub time: Timestamp,
+    pub consistency: Consistency,
+    /// Names the attempt; unlike the ID, it survives a change of tags.
+    pub run: String,
+    pub volume: String,
+    pub node: String,
+    pub storage_class: String,
+    pub capacity: String,
+    /// The sum of the files' lengths.
+    pub bytes: u64,
+    /// What they occupy on disk.
+    pub allocated_bytes: u64,
+    /// Some file is sparse.
+    pub has_holes: bool,
+}
+
+#[derive(Deserialize)]
+struct Stored {
+    id: String,
+    #[serde(default)]
+    hostname: String,
+    tags: Option<Vec<String>>,
+}
+
+impl Snapshot {
+    /// The arguments of `restic backup` that describe it.
+    pub(crate) fn arguments(&self) -> [String; 2] {
+        let Self {
+            time,
+            run,
+            volume,
+            node,
+            storage_class,
+            capacity,
+            bytes,
+            allocated_bytes,
+            has_holes,
+            ..
+        } = self;
+        let consistency = self.consistency.name();
+        [
+            format!("--host={}", self.host),
+            format!(
+                "--tag={OURS},{consistency},format={FORMAT},taken={time},run={run},volume={volume},node={node},\
+                 class={storage_class},capacity={capacity},bytes={bytes},allocated={allocated_bytes},sparse={has_holes}"
+            ),
+        ]
+    }
+
+    fn parse_all(json: &str) -> anyhow::Result<Vec<Self>> {
+        let stored: Option<Vec<Stored>> =
+            serde_json::from_str(json).context("cannot understand restic's list of snapshots")?;
+        let mut all = Vec::new();
+        for Stored { id, hostname, tags } in stored.into_iter().flatten() {
+            let tags = tags.unwrap_or_default();
+            let values: BTreeMap<&str, &str> = tags
+                .iter()
+                .map(|tag| tag.split_once('=').unwrap_or((tag, "")))
+                .collect();
+            let text = |key: &str| values.get(key).copied().unwrap_or_default().to_owned();
+            let Ok(time) = text("taken").parse() else {
+                continue;
+            };
+            anyhow::ensure!(
+                text("format") == FORMAT,
+                "the repository holds snapshots of a newer version of Sampan; upgrade this one"
+            );
+            let mut worst_first = Consistency::ALL.into_iter().rev();
+            all.push(Self {
+                id,
+                host: hostname,
+                time,
+                consistency: worst_first
+                    .find(|one| values.contains_key(one.name()))
+                    .unwrap_or_default(),
+                run: text("run"),
+                volume: text("volume"),
+                node: text("node"),
+                storage_class: text("class"),
+                capacity: text("capacity"),
+                bytes: text("bytes").parse().unwrap_or(0),
+                allocated_bytes: text("allocated").parse().unwrap_or(0),
+                has_holes: text("sparse") == "true",
+            });
+        }
+        all.sort_by_key(|one| one.time);
+        Ok(all)
+    }
+
+    pub fn short_id(&self) -> &str {
+        self.id.get(..8).unwrap_or(&self.id)
+    }
+}
+
+impl Restic {
+    /// Oldest first. Takes no lock, so that one left by a dead cluster does not stand in the way of its restore.
+    pub(crate) fn all_snapshots(&self) -> anyhow::Result<Vec<Snapshot>> {
+        Snapshot::parse_all(&self.run(&["snapshots", "--json", "--no-lock", "--tag", OURS])?)
+    }
+
+    /// Those that can be restored, oldest first.
+    pub fn snapshots(&self) -> anyhow::Result<Vec<Snapshot>> {
+        let mut all = self.all_snapshots()?;
+        all.retain(|one| one.consistency != Consistency::Incomplete);
+        Ok(all)
+    }
+}
+
+/// The last of `all` that `is_wanted` and was taken by `at`. Times are shown in seconds, so all of that second counts.
+pub fn latest(
+    all: &[Snapshot],
+    at: Option<Timestamp>,
+    is_wanted: impl Fn(&Snapshot) -> bool,
+) -> Option<&Snapshot> {
+    let is_in_time = |one: &Snapshot| {
+        at.is_none_or(|at| {
+            one.time <= at
+                || (at.subsec_nanosecond() == 0 && one.time.as_second() == at.as_second())
+        })
+    };
+    all.iter().rfind(|one| is_in_time(one) && is_wanted(one))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    const FORMAT_1: &str = r#"[
+        {"id":"bb","hostname":"home/photos","tags":["sampan","frozen","live","format=1","taken=2026-07-02T00:00:00Z"]},
+        {"id":"aa","hostname":"home/photos","tags":["sampan","frozen","format=1","taken=2026-07-01T00:00:00.5Z","run=r",
+            "volume=pvc-1","node=pi","class=local-path","capacity=1Gi","bytes=7","allocated=4096","sparse=true"]},
+        {"id":"cc","hostname":"laptop","tags":["sampan"]}]"#;
+
+    #[test]
+    fn format_1_is_read_and_written() {
+        let all = Snapshot::parse_all(FORMAT_1).unwrap();
+        assert_eq!(
+            Vec::from_iter(all.iter().map(|one| one.consistency)),
+            [Consistency::Frozen, Consistency::Live]
+        );
+        assert_eq!(
+            all[0].arguments().join(" "),
+            "--host=home/photos --tag=sampan,frozen,format=1,taken=2026-07-01T00:00:00.5Z,run=r,volume=pvc-1,node=pi,\
+             class=local-path,capacity=1Gi,bytes=7,allocated=4096,sparse=true"
+        );
+        assert!(Snapshot::parse_all(&FORMAT_1.replace("format=1", "format=2")).is_err());
+        assert_eq!(Snapshot::parse_all("null").unwrap(), []);
+    }
+
+    #[test]
+    fn a_time_selects_the_last_snapshot_up_to_it() {
+        let all = Snapshot::parse_all(FORMAT_1).unwrap();
+        for (at, expected) in [
+            ("2026-06-30T23:59:59Z", None),
+            ("2026-07-01T00:00:00Z", Some("aa")),
+            ("2026-07-01T00:00:00.4Z", None),
+            ("2026-08-01T00:00:00Z", Some("bb")),
+        ] {
+            assert_eq!(
+                latest(&all, at.parse().ok(), |_| true).map(Snapshot::short_id),
+                expected,
+                "{at}"
+            );
+        }
+    }
+}

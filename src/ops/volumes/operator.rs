@@ -1,0 +1,382 @@
+//! What `sampan volume` does, as the administrator. Each command waits for its tasks, and can be run again after an interruption.
+
+mod hold;
+mod relocate;
+mod restore;
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use k8s_openapi::jiff::Timestamp;
+use sampan_client::nodes::is_ready;
+use sampan_client::{Client, Error, ListParams, ObjectKey};
+use sampan_config::Settings;
+use serde::Serialize;
+
+use super::schedule::Frequency;
+use super::task::{self, Action, Captured, Destination, Outcome};
+use super::{Volume, group_of, host, names, record};
+use crate::repository::config::Config;
+use crate::repository::control::{Control, Progress};
+use crate::repository::restic::Restic;
+use crate::repository::snapshot::{self, Snapshot};
+use crate::repository::{Repository, blocking, unless_gone};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Longer than it takes to find that a node is not ready.
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(3);
+/// For a server that restarts, or an election.
+const API_TIMEOUT: Duration = Duration::from_mins(2);
+
+/// The user's terminal.
+pub trait Console: Send + Sync {
+    fn progress(&self, progress: &Progress);
+    fn note(&self, text: &str);
+    /// May block. Fails unless the user agrees.
+    fn confirm(&self, question: &str) -> anyhow::Result<()>;
+    /// Such as `the frozen snapshot 1a2b3c4d of home/photos, taken 3 hours ago`.
+    fn describe(&self, snapshot: &Snapshot) -> String;
+}
+
+/// Which snapshot of a claim to use; by default the last.
+#[derive(Debug, Clone, Default)]
+pub struct Selection {
+    pub at: Option<Timestamp>,
+    /// A prefix.
+    pub id: Option<String>,
+}
+
+/// A volume that a command has filled.
+#[derive(Debug, Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Placed {
+    pub claim: String,
+    pub node: String,
+    pub path: String,
+    pub snapshot: Snapshot,
+    /// Where the earlier data is kept, as `NODE:PATH`.
+    pub replaced: Option<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("node {0} is not ready")]
+struct NotReady(String);
+
+pub struct Operator {
+    client: Client,
+    settings: Settings,
+    console: Arc<dyn Console>,
+    /// The node and ID of the task that is awaited.
+    awaited: Mutex<Option<(String, String)>>,
+    hold: Mutex<Option<hold::Hold>>,
+}
+
+impl Operator {
+    pub fn new(client: Client, settings: Settings, console: Arc<dyn Console>) -> Self {
+        Self {
+            client,
+            settings,
+            console,
+            awaited: Mutex::default(),
+            hold: Mutex::default(),
+        }
+    }
+
+    /// After a failure or an interruption: cancels the task, and lets the Pods start unless data was already replaced.
+    pub async fn abandon(&self) {
+        let awaited = self
+            .awaited
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+        if let Some((node, id)) = awaited {
+            drop(task::remove(&self.client, &node, &id).await);
+        }
+        self.abandon_hold().await;
+    }
+
+    pub async fn restic(&self) -> anyhow::Result<Restic> {
+        Ok(Restic::new(
+            Repository::load(&self.client).await?,
+            &self.settings,
+            Control::default(),
+        ))
+    }
+
+    /// Of all claims, oldest first.
+    pub async fn snapshots(&self) -> anyhow::Result<Vec<Snapshot>> {
+        let restic = self.restic().await?;
+        blocking(move || restic.snapshots()).await
+    }
+
+    /// The volumes that are bound, and how often each is backed up.
+    pub async fn volumes(&self) -> anyhow::Result<Vec<(Volume, Frequency)>> {
+        let claims: Vec<PersistentVolumeClaim> =
+            self.client.list(None, &ListParams::default()).await?;
+        let with_frequency = |volume: Volume| {
+            let claim = claims
+                .iter()
+                .find(|claim| claim.metadata.uid == volume.claim_reference().uid)?;
+            Some((volume, Frequency::of(claim).0))
+        };
+        Ok(Volume::list(&self.client)
+            .await?
+            .into_iter()
+            .filter_map(with_frequency)
+            .collect())
+    }
+
+    /// Backs up these claims, or all that have not opted out, each with the other claims of its Pods. One failure does not stop
+    /// the others.
+    pub async fn back_up(
+        &self,
+        claims: &[ObjectKey],
+    ) -> anyhow::Result<(Vec<Captured>, Vec<String>)> {
+        self.restic().await?;
+        let mut wanted = Vec::new();
+        for claim in claims {
+            wanted.push(self.volume_of(claim).await?);
+        }
+        let all = self.volumes().await?.into_iter();
+        let all = all.filter(|(volume, frequency)| {
+            *frequency != Frequency::Never || claims.contains(&volume.claim)
+        });
+        let all = Vec::from_iter(all.map(|(volume, _)| volume));
+        let (mut captured, mut errors, mut tried) = (Vec::new(), Vec::new(), Vec::new());
+        for volume in if claims.is_empty() { &all } else { &wanted } {
+            if !tried.contains(&volume.name) {
+                let group = group_of(volume, &all, &self.pods(&volume.claim.namespace).await?);
+                tried.extend(names(&group));
+                match self.capture(&group).await {
+                    Ok(more) => captured.extend(more),
+                    Err(error) => {
+                        errors.push(format!("cannot back up {}: {error:#}", volume.host()))
+                    }
+                }
+            }
+        }
+        Ok((captured, errors))
+    }
+
+    /// The volumes are on one node.
+    async fn capture(&self, volumes: &[Volume]) -> anyhow::Result<Vec<Captured>> {
+        let node = &volumes.first().context("no volume")?.node;
+        let max_pause_millis = Config::load(&self.client)
+            .await?
+            .policy()
+            .unwrap_or_default()
+            .max_pause_millis;
+        let outcome = self
+            .outcome_of(
+                node,
+                Action::Backup {
+                    volumes: names(volumes),
+                    max_pause_millis,
+                },
+            )
+            .await;
+        let outcome = outcome.unwrap_or_else(|error| Outcome::failed(format!("{error:#}")));
+        record(&self.client, node, &names(volumes), &outcome).await?;
+        outcome
+            .error
+            .map_or(Ok(outcome.captured), |error| Err(anyhow::anyhow!(error)))
+    }
+
+    async fn run(&self, node: &str, action: Action) -> anyhow::Result<Outcome> {
+        let mut outcome = self.outcome_of(node, action).await?;
+        outcome
+            .error
+            .take()
+            .map_or(Ok(outcome), |error| Err(anyhow::anyhow!(error)))
+    }
+
+    async fn outcome_of(&self, node: &str, action: Action) -> anyhow::Result<Outcome> {
+        self.ready_node(node).await?;
+        let id = task::submit(&self.client, node, action, false).await?;
+        *self.awaited.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some((node.to_owned(), id.clone()));
+        let outcome = self.wait_for_task(node, &id).await;
+        retry(async || task::remove(&self.client, node, &id).await).await?;
+        outcome
+    }
+
+    async fn wait_for_task(&self, name: &str, id: &str) -> anyhow::Result<Outcome> {
+        let began = Instant::now();
+        loop {
+            let node = self.ready_node(name).await?;
+            match task::report(&node, id) {
+                Some(task::Report {
+                    outcome: Some(outcome),
+                    ..
+                }) => return Ok(outcome),
+                Some(report) => self.console.progress(&report.progress),
+                None if began.elapsed() > RESPONSE_TIMEOUT => anyhow::bail!(
+                    "node {name} does not respond; upgrade it if it runs an older version"
+                ),
+                None if began.elapsed() > Duration::from_secs(2) => {
+                    self.phase(&format!("waiting for node {name}"))
+                }
+                None => {}
+            }
+            anyhow::ensure!(
+                task::tasks(&node).iter().any(|(other, _)| other == id),
+                "another command has taken over"
+            );
+            tokio::time::sleep((began.elapsed() / 50).clamp(POLL_INTERVAL / 4, POLL_INTERVAL * 5))
+                .await;
+        }
+    }
+
+    async fn ready_node(&self, name: &str) -> anyhow::Result<Node> {
+        let node = retry(async || unless_gone(self.client.get::<Node>(None, name).await)).await?;
+        Ok(node
+            .filter(is_ready)
+            .ok_or_else(|| NotReady(name.to_owned()))?)
+    }
+
+    /// A machine that has just died is still Ready.
+    async fn is_alive(&self, node: &str) -> anyhow::Result<bool> {
+        match self.run(node, Action::Ping).await {
+            Err(error) if error.is::<NotReady>() => Ok(false),
+            pinged => pinged.map(|_| true),
+        }
+    }
+
+    fn phase(&self, phase: &str) {
+        self.console.progress(&Progress {
+            phase: phase.to_owned(),
+            ..Progress::default()
+        });
+    }
+
+    async fn confirm(&self, question: String) -> anyhow::Result<()> {
+        let console = Arc::clone(&self.console);
+        blocking(move || console.confirm(&question)).await
+    }
+
+    async fn pods(&self, namespace: &str) -> Result<Vec<Pod>, Error> {
+        retry(async || {
+            self.client
+                .list(Some(namespace), &ListParams::default())
+                .await
+        })
+        .await
+    }
+
+    async fn claim(&self, key: &ObjectKey) -> Result<Option<PersistentVolumeClaim>, Error> {
+        unless_gone(self.client.get(key.namespace(), &key.name).await)
+    }
+
+    async fn volume_of(&self, key: &ObjectKey) -> anyhow::Result<Volume> {
+        let claim = self.claim(key).await?.with_context(|| {
+            format!(
+                "there is no claim {} in namespace {}",
+                key.name, key.namespace
+            )
+        })?;
+        let name = claim
+            .spec
+            .and_then(|spec| spec.volume_name)
+            .filter(|name| !name.is_empty());
+        let name = name.with_context(|| format!("claim {} has no volume yet", host(key)))?;
+        let volume = Volume::get(&self.client, &name)
+            .await?
+            .filter(|volume| volume.claim == *key);
+        volume.with_context(|| format!("claim {} has no local-path volume", host(key)))
+    }
+
+    async fn fetch(
+        &self,
+        node: &str,
+        destination: &Destination,
+        snapshot: &Snapshot,
+    ) -> anyhow::Result<()> {
+        self.run(
+            node,
+            Action::Fetch {
+                destination: destination.clone(),
+                snapshot: snapshot.clone(),
+            },
+        )
+        .await
+        .map(drop)
+    }
+
+    async fn install(
+        &self,
+        node: &str,
+        destination: &Destination,
+        snapshot: &Snapshot,
+    ) -> anyhow::Result<Placed> {
+        let action = Action::Install {
+            destination: destination.clone(),
+            snapshot_id: snapshot.id.clone(),
+        };
+        let Outcome { path, replaced, .. } = self.run(node, action).await?;
+        let path = path.filter(|path| {
+            sampan_addons::local_storage::directory::belongs_to(path, &destination.volume)
+        });
+        Ok(Placed {
+            claim: format!("{}/{}", destination.namespace, destination.claim),
+            node: node.to_owned(),
+            path: path
+                .with_context(|| format!("node {node} reports an invalid directory"))?
+                .display()
+                .to_string(),
+            snapshot: snapshot.clone(),
+            replaced: replaced.map(|path| format!("{node}:{}", path.display())),
+        })
+    }
+}
+
+impl Selection {
+    fn find(
+        &self,
+        all: &[Snapshot],
+        claim: &ObjectKey,
+        volume: Option<&str>,
+    ) -> anyhow::Result<Snapshot> {
+        let host = host(claim);
+        let is_wanted = |one: &Snapshot| {
+            one.host == host
+                && volume.is_none_or(|volume| volume == one.volume)
+                && self.id.as_ref().is_none_or(|id| one.id.starts_with(id))
+        };
+        let which = if self.at.is_some() || self.id.is_some() {
+            "such "
+        } else {
+            ""
+        };
+        let missing = || {
+            format!(
+                "the repository holds no {which}snapshot of claim {host}; see `sampan volume snapshots`"
+            )
+        };
+        snapshot::latest(all, self.at, is_wanted)
+            .cloned()
+            .with_context(missing)
+    }
+}
+
+fn destination(volume: &Volume) -> Destination {
+    Destination {
+        volume: volume.name.clone(),
+        namespace: volume.claim.namespace.clone(),
+        claim: volume.claim.name.clone(),
+    }
+}
+
+/// For requests that may be repeated.
+async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
+    let began = Instant::now();
+    loop {
+        match request().await {
+            Err(error) if error.is_uncertain() && began.elapsed() < API_TIMEOUT => {
+                tokio::time::sleep(POLL_INTERVAL * 5).await
+            }
+            result => return result,
+        }
+    }
+}

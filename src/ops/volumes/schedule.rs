@@ -1,0 +1,164 @@
+//! When a backup is due. Pure.
+
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::jiff::tz::TimeZone;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use sampan_api::cron::Schedule;
+use sampan_client::nodes::annotation;
+use sampan_duration::Syntax;
+
+use crate::repository::config::Status;
+
+/// On a claim: `false` opts out.
+const ENABLED_ANNOTATION: &str = "sampan.io/backup";
+const INTERVAL_ANNOTATION: &str = "sampan.io/backup-interval";
+const MIN_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
+/// After a failure, and before a new volume's first backup.
+const RETRY: SignedDuration = SignedDuration::from_mins(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Frequency {
+    Never,
+    OnSchedule,
+    Every(SignedDuration),
+}
+
+impl Frequency {
+    /// With what cannot be understood in the claim's annotations. Such a claim is backed up on the schedule.
+    pub fn of(claim: &PersistentVolumeClaim) -> (Self, Option<String>) {
+        let value =
+            |key| annotation(&claim.metadata, key).map(|text| text.trim().to_ascii_lowercase());
+        let invalid = |key: &str, expected: &str| {
+            (
+                Self::OnSchedule,
+                Some(format!(
+                    "annotation {key}: expected {expected}; the claim is backed up on the cluster's schedule"
+                )),
+            )
+        };
+        match value(ENABLED_ANNOTATION).as_deref() {
+            Some("false" | "no" | "off" | "0") => return (Self::Never, None),
+            None if is_ephemeral(claim) => return (Self::Never, None),
+            None | Some("true" | "yes" | "on" | "1") => {}
+            Some(_) => return invalid(ENABLED_ANNOTATION, "true or false"),
+        }
+        let Some(text) = value(INTERVAL_ANNOTATION) else {
+            return (Self::OnSchedule, None);
+        };
+        let interval = sampan_duration::parse(&text, Syntax::Extended)
+            .ok()
+            .and_then(|interval| interval.try_into().ok());
+        match interval.filter(|interval| *interval >= MIN_INTERVAL) {
+            Some(interval) => (Self::Every(interval), None),
+            None => invalid(INTERVAL_ANNOTATION, "a duration of 1m or more, such as 2h"),
+        }
+    }
+}
+
+/// Whether the claim is deleted with its Pod.
+pub(super) fn is_ephemeral(claim: &PersistentVolumeClaim) -> bool {
+    claim
+        .metadata
+        .owner_references
+        .iter()
+        .flatten()
+        .any(|owner| owner.kind == "Pod" && owner.controller == Some(true))
+}
+
+pub(super) struct Calendar {
+    pub(super) schedule: Schedule,
+    pub(super) zone: TimeZone,
+}
+
+impl Calendar {
+    pub(super) fn due(
+        &self,
+        frequency: Frequency,
+        status: &Status,
+        created: Timestamp,
+        now: Timestamp,
+    ) -> Timestamp {
+        let later =
+            |time: Timestamp, by: SignedDuration| time.checked_add(by).unwrap_or(Timestamp::MAX);
+        let last = status.last_attempt.unwrap_or(created);
+        let regular = match frequency {
+            Frequency::Never => return Timestamp::MAX,
+            // The clock was wrong then, which must not stop backups until that day comes.
+            _ if last > later(now, RETRY) => return now,
+            Frequency::OnSchedule => self
+                .schedule
+                .next(last, &self.zone)
+                .unwrap_or(Timestamp::MAX),
+            Frequency::Every(interval) => later(last, interval),
+        };
+        match status.failures > 0 || status.last_attempt.is_none() {
+            true => regular.min(later(last, RETRY)),
+            false => regular,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn annotations_set_the_frequency() {
+        let hours = |count| Frequency::Every(SignedDuration::from_hours(count));
+        for (key, value, expected, is_invalid) in [
+            (ENABLED_ANNOTATION, " False", Frequency::Never, false),
+            (ENABLED_ANNOTATION, "never", Frequency::OnSchedule, true),
+            (INTERVAL_ANNOTATION, "2H", hours(2), false),
+            (INTERVAL_ANNOTATION, "1d", hours(24), false),
+            (INTERVAL_ANNOTATION, "1s", Frequency::OnSchedule, true),
+            (INTERVAL_ANNOTATION, "often", Frequency::OnSchedule, true),
+        ] {
+            let mut claim = PersistentVolumeClaim::default();
+            claim.metadata.annotations = Some([(key.to_owned(), value.to_owned())].into());
+            let (frequency, problem) = Frequency::of(&claim);
+            assert_eq!(
+                (frequency, problem.is_some()),
+                (expected, is_invalid),
+                "{value}"
+            );
+        }
+    }
+
+    #[test]
+    fn new_and_failing_volumes_do_not_wait_for_the_schedule() {
+        let calendar = Calendar {
+            schedule: Schedule::parse("0 */12 * * *").unwrap(),
+            zone: TimeZone::UTC,
+        };
+        let at = |time: &str| format!("2026-07-{time}:00Z").parse::<Timestamp>().unwrap();
+        let hourly = Frequency::Every(SignedDuration::from_hours(1));
+        for (frequency, last, failures, expected) in [
+            (Frequency::OnSchedule, None, 0, "02T07:10"),
+            (Frequency::OnSchedule, Some("02T07:30"), 0, "02T12:00"),
+            (Frequency::OnSchedule, Some("02T07:30"), 1, "02T07:40"),
+            (Frequency::OnSchedule, Some("30T00:00"), 0, "02T08:00"),
+            (hourly, Some("02T07:30"), 0, "02T08:30"),
+        ] {
+            let status = Status {
+                last_attempt: last.map(at),
+                failures,
+                ..Status::default()
+            };
+            assert_eq!(
+                calendar.due(frequency, &status, at("02T07:00"), at("02T08:00")),
+                at(expected),
+                "{last:?}"
+            );
+        }
+        assert_eq!(
+            calendar.due(
+                Frequency::Never,
+                &Status::default(),
+                at("02T07:00"),
+                at("02T08:00")
+            ),
+            Timestamp::MAX
+        );
+    }
+}

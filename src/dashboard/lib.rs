@@ -5,6 +5,7 @@
 mod certificates;
 mod session;
 mod views;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -19,6 +19,7 @@ pub(crate) async fn overview(source: &Source, namespace: &str) -> Value {
         "server": source.server(),
         "summary": overview.healthy.finding.cause,
         "partial": overview.healthy.is_partial,
+        "volumes": crate::volumes::volumes(source, namespace).await,
         "rows": overview.diagnoses.iter().map(row).collect::<Value>(),
     })
 }

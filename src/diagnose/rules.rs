@@ -1,5 +1,6 @@
 //! One small rule per cause, in one table per kind. Within a table, causes come before their symptoms.
 
+mod backup;
 mod certificates;
 mod claim;
 pub(crate) mod cluster;

@@ -119,6 +119,17 @@ async function refreshCertificates() {
   }));
 }
 
+function drawVolumes(volumes) {
+  $("backups").hidden = !volumes.length;
+  const item = ({ namespace, name, bytes, time, live, failures }) => {
+    const facts = [bytes != null && `${(bytes / 2 ** 20).toFixed(1)} MiB`, time ? age(time) : "no snapshot", live && "live", failures && `${failures} failed`];
+    return element("li", { class: `line ${failures ? "broken" : live ? "unseen" : "ok"}` }, span("dot"),
+      element("a", { href: linkTo({ kind: "PersistentVolumeClaim", namespace, name }) }, element("strong", {}, `${namespace}/${name}`)),
+      span("muted end", facts.filter(Boolean).join(" · ")));
+  };
+  draw("volumes", [volumes, volumes.map((one) => age(one.time))], () => volumes.map(item));
+}
+
 async function refreshNodes() {
   machines = await get("nodes");
   const time = Date.now();
@@ -146,6 +157,7 @@ async function refreshOverview() {
   document.title = count ? `(${count}) Sampan` : "Sampan";
   drawRows();
   drawNodes();
+  drawVolumes(overview.volumes);
 }
 
 function drawWhy(why, { object }) {

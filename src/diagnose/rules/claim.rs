@@ -19,7 +19,9 @@ pub(super) const RULES: &[Rule] = &[
     ),
     (Layer::None, volume_node),
     (Layer::None, first_consumer),
+    (Layer::Storage, super::backup::unavailable),
     (Layer::Storage, unmountable),
+    (Layer::Storage, super::backup::of_claim),
 ];
 
 /// What keeps a claim from its volume, whichever Pod uses it.

@@ -27,6 +27,7 @@ pub(super) const COMPONENTS: &[Rule] = &[
     (Layer::Api, webhook_without_backend),
     (Layer::Controller, |reader, _| stopped(reader, CONTROLLERS)),
     (Layer::Scheduler, |reader, _| stopped(reader, SCHEDULER)),
+    (Layer::None, super::backup::of_cluster),
 ];
 
 /// The text of `/readyz?verbose`, which comes with status 500 if a check fails.

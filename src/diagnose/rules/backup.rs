@@ -1,0 +1,129 @@
+//! Backups that fail, and volumes that wait for a restore or a move.
+
+use serde_json::Value;
+
+use crate::backup::status_of;
+use crate::json::Json;
+use crate::kind::Kind;
+use crate::reader::{Outcome, Reader};
+use crate::report::{Finding, Layer};
+
+fn volume_of<'a>(
+    reader: &Reader<'a>,
+    claim: &Value,
+) -> Result<Option<&'a Value>, crate::reader::Unseen> {
+    match claim.text("spec.volumeName") {
+        "" => Ok(None),
+        name => reader.get(Kind::PersistentVolume, "", name),
+    }
+}
+
+fn command(verb: &str, claim: &Value) -> String {
+    format!(
+        "sampan volume {verb} {} -n {}",
+        claim.name(),
+        claim.namespace()
+    )
+}
+
+pub(super) fn unavailable(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    let Some(volume) = volume_of(reader, claim)? else {
+        return Ok(None);
+    };
+    let name = claim.name();
+    let cause = match (
+        volume.annotation("sampan.io/hold"),
+        volume.annotation("sampan.io/recover"),
+    ) {
+        (Some(reason), _) => format!("The volume of claim {name} is held: {reason}"),
+        (None, Some(_)) => match status_of(claim, volume).text("error") {
+            "" => format!(
+                "The volume of claim {name} waits to be restored on node {}",
+                volume.annotation("sampan.io/node").unwrap_or_default()
+            ),
+            error => format!("The volume of claim {name} cannot be restored: {error}"),
+        },
+        (None, None) => return Ok(None),
+    };
+    Ok(Some(Finding::new(
+        Layer::Storage,
+        cause,
+        command("list", claim),
+    )))
+}
+
+pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    let status = volume_of(reader, claim)?
+        .map(|volume| status_of(claim, volume))
+        .unwrap_or_default();
+    let last = match status
+        .text("lastSuccess")
+        .split('.')
+        .next()
+        .unwrap_or_default()
+        .trim_end_matches('Z')
+    {
+        "" => "it has no snapshot".to_owned(),
+        time => format!(
+            "its last snapshot is of {time}Z: {}, {:.1} MiB",
+            status.text("consistency"),
+            status.int("bytes") as f64 / f64::from(1 << 20)
+        ),
+    };
+    let cause = match (status.text("error"), status.text("warning")) {
+        ("", "") => {
+            if !status.is_null() {
+                reader.note(last);
+            }
+            return Ok(None);
+        }
+        ("", why) => format!(
+            "The last snapshot of claim {} is live, not of one instant: {why}",
+            claim.name()
+        ),
+        (error, _) => format!("The backup of claim {} fails: {error}", claim.name()),
+    };
+    let finding = Finding::new(Layer::Storage, cause, command("backup", claim));
+    Ok(Some(finding.with(last).with(format!(
+        "failures since: {}",
+        status.int("failures")
+    ))))
+}
+
+pub(super) fn of_cluster(reader: &Reader<'_>, _: &Value) -> Outcome {
+    // Not a gap if it cannot be read: most users may not, and most of what they ask does not depend on it.
+    let query = crate::Query::Get(
+        Kind::ConfigMap,
+        "kube-system".to_owned(),
+        "sampan-backup".to_owned(),
+    );
+    let Ok(Ok(config)) = reader.fact(&query, crate::reader::Need::Detail) else {
+        return Ok(None);
+    };
+    let jobs = [
+        ("setup", "Setting up the backup repository", "sampan status"),
+        ("cluster", "The cluster's backup", "sampan backup"),
+        (
+            "check",
+            "The check of the backup repository",
+            "sampan backup check",
+        ),
+        (
+            "prune",
+            "Pruning the backup repository",
+            "sampan backup prune",
+        ),
+    ];
+    Ok(jobs.into_iter().find_map(|(key, what, next)| {
+        let status: Value = serde_json::from_str(config["data"].text(key)).ok()?;
+        let finding = Finding::new(
+            Layer::Storage,
+            format!("{what} fails: {}", status["error"].as_str()?),
+            next,
+        );
+        Some(finding.with(format!(
+            "last success: {}",
+            status["lastSuccess"].as_str().unwrap_or("never")
+        )))
+    }))
+}

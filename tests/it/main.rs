@@ -50,6 +50,7 @@ mod tokens;
 mod two_nodes;
 mod upgrade;
 mod verdicts;
+mod volumes;
 mod webhooks;
 mod why;
 mod workloads;

@@ -11,9 +11,30 @@ const PROGRAMS: &[&str] = &["curl"];
 
 /// Writes an archive that holds one image under several names.
 pub fn write(archive: &Path, names: &[&str]) {
+    write_with(archive, names, |_| {});
+}
+
+/// Copies a program, or a library that one loads, into an image with the libraries that it needs.
+pub fn add_program(root: &Path, program: &Path) {
+    for file in libraries(program)
+        .iter()
+        .map(PathBuf::as_path)
+        .chain([program])
+    {
+        let inside = root.join(file.strip_prefix("/").unwrap());
+        if !inside.exists() {
+            std::fs::create_dir_all(inside.parent().unwrap()).unwrap();
+            std::fs::copy(file, inside).unwrap();
+        }
+    }
+}
+
+/// `add` gets the image's root directory.
+pub fn write_with(archive: &Path, names: &[&str], add: impl FnOnce(&Path)) {
     let scratch = Scratch::new("img");
     let root = scratch.path().join("root");
     fill_root(&root);
+    add(&root);
     let layer = scratch.path().join("layer.tar");
     run(Command::new("tar")
         .args(["--owner=0", "--group=0", "-C"])

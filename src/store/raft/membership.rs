@@ -15,6 +15,8 @@ use crate::{Error, Role};
 
 /// A member that has not answered the leader for this long counts as down.
 const UNRESPONSIVE: Duration = Duration::from_secs(3);
+/// How long a member's old address is given to respond before a new one is believed. Shorter than the announcer waits.
+const ORIGINAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A learner this close to the leader may be promoted.
 const CAUGHT_UP_ENTRIES: u64 = 64;
 /// More voters slow every write down; further servers stay learners.
@@ -186,40 +188,9 @@ impl Node {
             let is_recorded = self.membership().get_node(&self.id) == Some(&server);
             let mut is_removed = false;
             if !is_recorded || self.silence().is_none_or(|time| time > UNRESPONSIVE / 2) {
-                let announcement = Announce {
-                    member: wire::Member::new(self.id, &server),
-                    is_joining: self.progress.applied.borrow().index.is_none(),
-                    replaces: self.options.replaces,
-                    process: self.progress.proposals.origin,
-                };
-                let send = async |member: MemberId| match member == self.id {
-                    true => self
-                        .on_announcement(member, announcement.clone())
-                        .await
-                        .ok(),
-                    false => self
-                        .peers
-                        .call(
-                            member,
-                            Request::Announce(announcement.clone()),
-                            UNRESPONSIVE,
-                        )
-                        .await
-                        .ok(),
-                };
-                let verdicts: Vec<Option<Verdict>> =
-                    join_all(self.peers.ids().into_iter().map(send)).await;
-                for verdict in verdicts.into_iter().flatten() {
-                    match verdict.refusal {
-                        Some(reason) if reason.starts_with(REMOVED) => {
-                            is_removed |= verdict.removed_in.map(Into::into) > self.membership_id();
-                        }
-                        Some(reason) => return self.end(Error::NotMember { reason }),
-                        None => {}
-                    }
-                    if let Some((leader, server)) = verdict.leader.map(wire::Member::into_parts) {
-                        self.peers.announced(leader, &server);
-                    }
+                match self.announce().await {
+                    Ok(removed) => is_removed = removed,
+                    Err(refusal) => return self.end(refusal),
                 }
             }
             refusals = if is_removed { refusals + 1 } else { 0 };
@@ -234,6 +205,39 @@ impl Node {
             }
             tokio::time::sleep(2 * TICK).await;
         }
+    }
+
+    /// One announcement to all members. Returns whether one of them knows of this member's removal.
+    pub(super) async fn announce(&self) -> Result<bool, Error> {
+        let announcement = Announce {
+            member: wire::Member::new(self.id, &lock(&self.server)),
+            is_joining: self.progress.applied.borrow().index.is_none(),
+            replaces: self.options.replaces,
+            process: self.progress.proposals.origin,
+        };
+        let send = async |member: MemberId| -> Option<Verdict> {
+            let announcement = announcement.clone();
+            if member == self.id {
+                return self.on_announcement(member, announcement).await.ok();
+            }
+            let request = Request::Announce(announcement);
+            self.peers.call(member, request, UNRESPONSIVE).await.ok()
+        };
+        let verdicts = join_all(self.peers.ids().into_iter().map(send)).await;
+        let mut is_removed = false;
+        for verdict in verdicts.into_iter().flatten() {
+            match verdict.refusal {
+                Some(reason) if reason.starts_with(REMOVED) => {
+                    is_removed |= verdict.removed_in.map(Into::into) > self.membership_id();
+                }
+                Some(reason) => return Err(Error::NotMember { reason }),
+                None => {}
+            }
+            if let Some((leader, server)) = verdict.leader.map(wire::Member::into_parts) {
+                self.peers.try_address(leader, &server, UNRESPONSIVE).await;
+            }
+        }
+        Ok(is_removed)
     }
 
     /// The entry of this member's own membership, unless that is already its removal.
@@ -256,7 +260,7 @@ impl Node {
         {
             let report = self
                 .peers
-                .call::<wire::Report>(from, Request::Report(()), 2 * TICK)
+                .call::<wire::Report>(from, Request::Report(()), ORIGINAL_TIMEOUT)
                 .await;
             // Two disks that vote under one id could each forget what the other has promised.
             if report.is_ok_and(|report| report.process != announcement.process) {

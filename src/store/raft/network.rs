@@ -114,6 +114,24 @@ impl Peers {
         known.announced = Some(server.address.clone());
     }
 
+    /// Takes an address that a third member has named, if `member` responds there. The third may be out of date, and
+    /// nothing would correct its word.
+    pub(super) async fn try_address(&self, member: MemberId, server: &Server, timeout: Duration) {
+        if self.address(member).as_ref() == Some(&server.address) {
+            return;
+        }
+        let request = wire::encode(&wire::Envelope {
+            request: Some(Request::Report(())),
+            stamp: None,
+        });
+        let response = self
+            .transport
+            .call(member, &server.address, request, timeout);
+        if response.await.is_ok() {
+            self.announced(member, server);
+        }
+    }
+
     pub(super) async fn call<R: prost::Message + Default>(
         &self,
         member: MemberId,

@@ -152,6 +152,10 @@ impl Node {
         let own = self.own_view();
         match after_rollback(&own, &peers) {
             Plan::Rejoin => {
+                // A clone of a running server's disk is behind too, and must not take that server's place.
+                if let Err(refusal) = self.announce().await {
+                    return self.end(refusal);
+                }
                 // A sole voter has gone on by itself.
                 let has_lost_writes = own.voters.len() == 1 || !self.findings().forked.is_empty();
                 let reason = format!("its disk has gone back in time: {why}");

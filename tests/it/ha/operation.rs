@@ -176,7 +176,9 @@ fn a_cluster_is_repaired_and_reset() {
         .args([servers.directory(2), servers.directory(3)]));
     servers.start(2, &[]);
     servers.wait_healthy();
+    servers.kubectl(2, "create configmap after-the-copy");
     assert_contains(&servers.refusal(3, &[]), "is a copy of a running server's");
+    assert!(servers.file(3, "db/raft.db").exists());
 
     // A server that is removed while it runs, and leads, ends.
     let removed = servers.leader(0);

@@ -223,6 +223,33 @@ async fn finish(world: &World) -> Violations {
     world.history.check(&replicas)
 }
 
+/// No quorum can record the new addresses first, and each member passes on what it knows of the leader's.
+#[test]
+fn two_members_come_back_with_other_addresses() {
+    for seed in 0..12 {
+        let world = World::new(seed);
+        simulate(async {
+            world.form(FAST_DISK).await;
+            let stays = 1 + seed as usize % 2;
+            let moved = [0, 3 - stays];
+            for machine in moved {
+                world.cut_power(machine, Unsynced::Written);
+                world.moved.lock().unwrap().insert(machine);
+            }
+            for machine in moved {
+                sleep(Duration::from_millis(world.pick(0..1_500))).await;
+                world.power_on(machine, FAST_DISK).await;
+            }
+            world.wait_healthy().await;
+            for machine in 0..3 {
+                let outcome = create(&world, machine, &format!("through-{machine}")).await;
+                let is_stored = matches!(outcome, Some(Outcome::Acknowledged(_)));
+                assert!(is_stored, "seed {seed}, machine {machine}: {outcome:?}");
+            }
+        });
+    }
+}
+
 #[test]
 fn seeded_faults_lose_no_write_and_show_nothing_stale() {
     let seeds = match std::env::var("SAMPAN_TEST_SEED") {

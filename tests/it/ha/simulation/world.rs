@@ -58,6 +58,8 @@ pub struct World {
     pub snapshots: Arc<AtomicU32>,
     /// The machines whose disks were made to lose data.
     pub corrupted: Mutex<BTreeSet<usize>>,
+    /// The machines that have their second address.
+    pub moved: Mutex<BTreeSet<usize>>,
     running: Mutex<BTreeMap<usize, Arc<Boot>>>,
     /// What the next power-on finds.
     directories: Mutex<BTreeMap<usize, PathBuf>>,
@@ -79,14 +81,6 @@ pub fn flip(path: &Path, needle: &[u8]) {
     std::fs::write(path, content).unwrap();
 }
 
-fn server(machine: usize) -> Server {
-    Server {
-        is_witness: false,
-        name: format!("s{machine}"),
-        address: machine.to_string(),
-    }
-}
-
 impl World {
     pub fn new(seed: u64) -> Arc<Self> {
         Arc::new(Self {
@@ -96,6 +90,7 @@ impl World {
             loss: AtomicU32::new(0),
             snapshots: Arc::default(),
             corrupted: Mutex::default(),
+            moved: Mutex::default(),
             running: Mutex::default(),
             directories: Mutex::default(),
             ids: Mutex::default(),
@@ -104,6 +99,15 @@ impl World {
             cluster_id: std::sync::OnceLock::new(),
             scratch: Scratch::new("sim"),
         })
+    }
+
+    fn server(&self, machine: usize) -> Server {
+        let is_moved = self.moved.lock().unwrap().contains(&machine);
+        Server {
+            is_witness: false,
+            name: format!("s{machine}"),
+            address: format!("{machine}:{}", u8::from(is_moved)),
+        }
     }
 
     pub fn pick(&self, range: std::ops::Range<u64>) -> u64 {
@@ -125,7 +129,7 @@ impl World {
 
     /// Converts the store of machine 0, whose disk has this latency.
     pub async fn found(self: &Arc<Self>, latency: Duration) {
-        raft::found(&self.files(0), &server(0)).unwrap();
+        raft::found(&self.files(0), &self.server(0)).unwrap();
         self.power_on(0, latency).await;
     }
 
@@ -324,13 +328,13 @@ impl World {
         let options = RaftOptions {
             seeds: ids
                 .into_iter()
-                .map(|(other, id)| (id, server(other)))
+                .map(|(other, id)| (id, self.server(other)))
                 .collect(),
             replaces,
             timing: Timing::millis(150, election..election + 1),
             snapshot_entries: 20,
             disk_io: DiskIo::Simulated(latency.subscribe()),
-            ..RaftOptions::new(files, server(machine))
+            ..RaftOptions::new(files, self.server(machine))
         };
         let cache = Arc::new(Cache {
             is_powered: AtomicBool::new(true),
@@ -426,8 +430,14 @@ impl Transport for Link {
         request: Bytes,
         limit: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        let (from, to) = (self.machine, address.parse().unwrap());
+        let (from, to) = (self.machine, address[..1].parse().unwrap());
         let world = self.world.upgrade().filter(|_| self.cache.is_powered());
+        if (world.as_ref()).is_some_and(|world| world.server(to).address != address) {
+            return Box::pin(async move {
+                sleep(limit.min(Duration::from_secs(1))).await;
+                Err(CallError::NotSent("timed out".to_owned()))
+            });
+        }
         let ends =
             world.and_then(|world| Some((world.boot(from)?.store.id(), world.boot(to)?, world)));
         let Some((sender, receiver, world)) =

@@ -174,10 +174,11 @@ impl Clients {
     }
 }
 
-/// Each fault hits the leader if its flag is set, else a follower.
+/// Each fault hits the leader if its flag is set, else a follower. It lasts until the history of updates shows `awaited`.
 fn run_with(
     servers: &mut Servers,
     faults: impl Iterator<Item = (Fault, bool)>,
+    awaited: Option<Violation>,
 ) -> (Violations, BTreeSet<Violation>) {
     let runtime = servers.runtime();
     let clients = Arc::new(Clients {
@@ -237,6 +238,12 @@ fn run_with(
                 .then_some(())
                 .ok_or(format!("{now} in all"))
         });
+        if let Some(awaited) = awaited {
+            eventually("the check finds the violation", || {
+                let found = swappers.history().check(KEYS);
+                (found.contains(&awaited).then_some(())).ok_or(format!("{found:?}"))
+            });
+        }
         match fault {
             Fault::Kill => servers.start(victim, &[]),
             Fault::Pause => servers.signal(victim, "CONT"),
@@ -302,6 +309,7 @@ fn faults_lose_no_write_and_show_nothing_stale() {
     let violations = run_with(
         &mut servers,
         faults.cycle().take(if long() { 200 } else { 10 }),
+        None,
     );
     assert_eq!(violations, Default::default());
 
@@ -312,7 +320,11 @@ fn faults_lose_no_write_and_show_nothing_stale() {
         servers.start(server, &[]);
         servers.wait_healthy();
     }
-    let (violations, of_chains) = run_with(&mut servers, [(TWO_WAY, false)].into_iter());
+    let (violations, of_chains) = run_with(
+        &mut servers,
+        [(TWO_WAY, false)].into_iter(),
+        Some(Violation::StaleRead),
+    );
     assert!(
         violations.stale_reads > 0 && violations.lost_writes == 0,
         "{violations:?}"

@@ -146,7 +146,17 @@ impl Servers {
 
     /// Repeats until it succeeds: on a busy machine the leader can change at any moment.
     pub fn kubectl(&self, server: usize, arguments: &str) -> String {
-        eventually(arguments, || self.try_kubectl(server, arguments))
+        let mut may_be_stored = false;
+        eventually(arguments, || match self.try_kubectl(server, arguments) {
+            Err(error) if error.contains("already exists") => {
+                assert!(may_be_stored, "{error}");
+                Ok(String::new())
+            }
+            result => {
+                may_be_stored = true;
+                result
+            }
+        })
     }
 
     pub fn wait_for(&self, server: usize, arguments: &str, expected: &str) {

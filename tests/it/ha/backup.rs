@@ -19,7 +19,9 @@ fn a_followers_backup_restores_the_cluster() {
             .ok_or(text)
     });
     servers.kubectl(leader, "create secret generic last --from-literal=k=v");
-    run(&mut servers.sampan(follower, &format!("backup --output={}", file.display())));
+    servers
+        .with_leader(follower, &format!("backup --output={}", file.display()))
+        .unwrap();
     servers.kubectl(leader, "create secret generic too-late");
     let restore = format!("restore {}", file.display());
     let refusal = fails(&mut servers.sampan(follower, &restore));
@@ -65,7 +67,9 @@ fn three_new_machines_take_the_old_names() {
         "-n kube-system create secret generic s3.node-password.sampan",
     );
     let file = servers.directory(0).join("backup");
-    run(&mut servers.sampan(0, &format!("backup --output={}", file.display())));
+    servers
+        .with_leader(0, &format!("backup --output={}", file.display()))
+        .unwrap();
     for server in 0..3 {
         servers.process_mut(server).kill();
         run(&mut servers.sampan(server, "uninstall --purge"));

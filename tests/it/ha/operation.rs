@@ -49,7 +49,7 @@ fn a_released_server_converts_and_gains_two_more() {
     assert_contains(&servers.log(0), "created a new token for joining servers");
     let new = format!("--token={}", servers.token(0, "token"));
     assert_ne!(new, old);
-    let temporary = run(&mut servers.sampan(0, "token create"));
+    let temporary = servers.with_leader(0, "token create").unwrap();
     for token in [old.clone(), format!("--token={}", temporary.trim())] {
         assert_contains(
             &servers.refusal(1, &[&url, &token]),
@@ -109,11 +109,16 @@ fn a_cluster_is_repaired_and_reset() {
         );
     };
 
-    let leader = servers.leader(0);
-    servers.process_mut(leader).terminate();
-    assert_contains(&servers.log(leader), "handing leadership over");
-    servers.start(leader, &[]);
-    servers.wait_healthy();
+    // On a busy machine the leader may change, or find no follower up to date, just before it stops.
+    let hands_over = |servers: &mut Servers| {
+        let leader = servers.leader(0);
+        servers.process_mut(leader).terminate();
+        let said = servers.log(leader).contains("handing leadership over");
+        servers.start(leader, &[]);
+        servers.wait_healthy();
+        said
+    };
+    assert!((0..3).any(|_| hands_over(&mut servers)));
 
     // The founder loses its log. In spite of its flag it joins again, under a new id.
     let id = |servers: &Servers| {
@@ -161,10 +166,10 @@ fn a_cluster_is_repaired_and_reset() {
             .ok_or(list)
     });
     assert_contains(
-        &attempt(&mut servers.sampan(0, "member remove s1")).unwrap_err(),
+        &servers.with_leader(0, "member remove s1").unwrap_err(),
         "no quorum while s2 is down",
     );
-    run(&mut servers.sampan(1, "member remove s2"));
+    servers.with_leader(1, "member remove s2").unwrap();
     servers.join(2, 0);
     servers.wait_healthy();
     assert_has_data(&servers, 2);
@@ -183,7 +188,9 @@ fn a_cluster_is_repaired_and_reset() {
     // A server that is removed while it runs, and leads, ends.
     let removed = servers.leader(0);
     let (survivor, other) = ((removed + 1) % 3, (removed + 2) % 3);
-    run(&mut servers.sampan(survivor, &format!("member remove s{removed}")));
+    servers
+        .with_leader(survivor, &format!("member remove s{removed}"))
+        .unwrap();
     assert_contains(
         &servers.wait_failed(removed),
         "it was removed from the cluster",

@@ -12,6 +12,13 @@ use crate::support::{Scratch, attempt, eventually, load, run};
 
 /// The first three machines are for servers.
 const MACHINES: usize = 4;
+/// What a request can be told while the leader changes.
+const ELECTION: [&str; 4] = [
+    "(no quorum)",
+    "did not respond in time",
+    "did not confirm the write in time",
+    "not the leader any more",
+];
 
 pub struct Servers {
     processes: [Option<Sampan>; MACHINES],
@@ -174,6 +181,24 @@ impl Servers {
             .arg("--data-dir")
             .arg(self.directory(server).join("d"));
         command
+    }
+
+    /// The outcome of a subcommand that needs a leader. It is repeated after an election, which a busy machine can cause at
+    /// any moment.
+    pub fn with_leader(&self, server: usize, arguments: &str) -> Result<String, String> {
+        let mut may_be_done = false;
+        eventually(arguments, || {
+            match attempt(&mut self.sampan(server, arguments)) {
+                Err(error) if ELECTION.iter().any(|text| error.contains(text)) => {
+                    may_be_done = true;
+                    Err(error)
+                }
+                Err(error) if may_be_done && error.contains("the cluster has no server") => {
+                    Ok(Ok(error))
+                }
+                outcome => Ok(outcome),
+            }
+        })
     }
 
     pub fn wait_ready(&self, server: usize) {

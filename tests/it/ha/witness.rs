@@ -33,7 +33,9 @@ fn two_servers_and_a_witness_survive_the_loss_of_each() {
         format!("--token={}", servers.token(0, "token")),
     );
     servers.start(1, &["--disable-agent", &url, &token]);
-    let line = run(&mut servers.sampan(0, "member join-command --witness"));
+    let line = servers
+        .with_leader(0, "member join-command --witness")
+        .unwrap();
     assert!(
         line.trim().ends_with("| sh -s - server --witness"),
         "{line}"
@@ -55,7 +57,9 @@ fn two_servers_and_a_witness_survive_the_loss_of_each() {
     wait_until_whole(&servers);
 
     servers.kubectl(0, "create secret generic word --from-literal=a=b");
-    run(&mut servers.sampan(1, "secrets-encrypt rotate-keys"));
+    servers
+        .with_leader(1, "secrets-encrypt rotate-keys")
+        .unwrap();
     let keys = run(Command::new("ls").arg(servers.file(WITNESS, "tls")));
     assert_eq!(keys.trim(), "peer-ca.crt\npeer-ca.key");
     assert!(!servers.file(WITNESS, "cred").exists() && !servers.file(WITNESS, "token").exists());
@@ -143,7 +147,7 @@ fn two_servers_and_a_witness_survive_the_loss_of_each() {
         "Yg=="
     );
 
-    run(&mut servers.sampan(0, "member remove s1"));
+    servers.with_leader(0, "member remove s1").unwrap();
     eventually("the last server stays", || {
         let refusal = fails(&mut servers.sampan(0, "member remove s0"));
         refusal

@@ -1,23 +1,22 @@
 //! Proves control of an order's names: by DNS-01 where the provider has their zone, and else by HTTP-01.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use http::{Request, header};
+use instant_acme::{AuthorizationStatus, ChallengeStatus, ChallengeType, Order, OrderStatus};
 use sampan_ingress::issuing::CHALLENGE_PATH;
 use sampan_net::{TcpDialer, Trust};
-use serde_json::json;
 
 use crate::Error;
-use crate::acme::{self, Account, Authorization, Order, PEER, Status};
+use crate::acme::{self, PEER};
 use crate::dns::{self, Provider, TxtRecord};
 use crate::order::Job;
 use crate::web::Web;
 
-const HTTP_01: &str = "http-01";
-const DNS_01: &str = "dns-01";
 /// After it the CA is asked all the same: it may reach nodes that we do not.
 const NODE_TIMEOUT: Duration = Duration::from_secs(60);
 const NODE_POLL: Duration = Duration::from_millis(250);
@@ -29,65 +28,89 @@ struct Proofs {
     /// Host and key authorization.
     http: Vec<(String, String)>,
     dns: Vec<TxtRecord>,
-    /// The challenges that the CA has yet to be told of.
-    urls: Vec<String>,
+    /// The challenges that the CA has yet to be told of, by the URL of their authorization.
+    untold: BTreeMap<String, ChallengeType>,
+}
+
+fn label(kind: &ChallengeType) -> &'static str {
+    match kind {
+        ChallengeType::Dns01 => "dns-01",
+        _ => "http-01",
+    }
 }
 
 async fn prepare(
     job: &Job,
     provider: Option<&dyn Provider>,
-    account: &mut Account,
-    authorizations: &[String],
+    order: &mut Order,
 ) -> Result<Proofs, Error> {
     let mut proofs = Proofs::default();
-    for url in authorizations {
-        let authorization: Authorization = account.get(url).await?;
-        let host = authorization.identifier.value;
-        if authorization.status != Status::Pending {
+    let mut authorizations = order.authorizations();
+    while let Some(mut authorization) = authorizations.next().await.transpose()? {
+        if authorization.status != AuthorizationStatus::Pending {
             continue;
         }
+        let ordered = authorization.identifier().to_string();
         // What follows writes to the user's DNS and to the nodes' routes.
-        if !(job.names.iter()).any(|name| name.trim_start_matches("*.") == host) {
+        if !job.names.contains(&ordered) {
             return Err(Error::peer(PEER, "it asks for a name that was not ordered"));
         }
+        let host = ordered.trim_start_matches("*.").to_owned();
         let name = format!("_acme-challenge.{host}");
         let zone = match provider {
             Some(provider) => provider.zone(&name).await?,
             None => None,
         };
-        if zone.is_none() && authorization.wildcard {
-            return Err(Error::NoZone(host));
-        }
-        let kind = if zone.is_some() { DNS_01 } else { HTTP_01 };
+        let kind = match zone {
+            Some(_) => ChallengeType::Dns01,
+            None if authorization.wildcard => return Err(Error::NoZone(host)),
+            None => ChallengeType::Http01,
+        };
+        let url = authorization.url().to_owned();
         let is_base64 = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-        let mut offered = authorization.challenges.into_iter();
-        let challenge = offered.find(|one| one.kind == kind && one.token.bytes().all(is_base64));
-        let challenge = challenge
-            .ok_or_else(|| Error::peer(PEER, format!("it offers no {kind} for {host}")))?;
-        let response = account.key_authorization(&challenge.token);
+        let challenge = authorization.challenge(kind.clone());
+        let Some(challenge) = challenge.filter(|one| one.token.bytes().all(is_base64)) else {
+            let kind = label(&kind);
+            return Err(Error::peer(PEER, format!("it offers no {kind} for {host}")));
+        };
+        let response = challenge.key_authorization();
         match zone {
             Some(zone) => {
-                let value = acme::sha256(&response);
+                let value = response.dns_value();
                 proofs.dns.push(TxtRecord { zone, name, value });
             }
-            None => proofs.http.push((host, response)),
+            None => proofs.http.push((host, response.as_str().to_owned())),
         }
-        if challenge.status == Status::Pending {
-            proofs.urls.push(challenge.url);
+        if challenge.status == ChallengeStatus::Pending {
+            proofs.untold.insert(url, kind);
         }
     }
     Ok(proofs)
 }
 
-/// Returns the order once it is no longer pending.
+async fn tell(order: &mut Order, untold: &BTreeMap<String, ChallengeType>) -> Result<(), Error> {
+    let mut authorizations = order.authorizations();
+    while let Some(mut authorization) = authorizations.next().await.transpose()? {
+        if let Some(kind) = untold.get(authorization.url())
+            && let Some(mut challenge) = authorization.challenge(kind.clone())
+        {
+            match challenge.set_ready().await {
+                // A challenge that has failed already makes the order invalid, which is explained later.
+                Err(instant_acme::Error::Api(problem)) if !acme::is_bad_nonce(&problem) => {}
+                result => result?,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns once the order is no longer pending.
 pub(crate) async fn solve(
     job: &Job,
     provider: Option<&dyn Provider>,
-    account: &mut Account,
-    order_url: &str,
-    authorizations: &[String],
-) -> Result<Order, Error> {
-    let proofs = prepare(job, provider, account, authorizations).await?;
+    order: &mut Order,
+) -> Result<(), Error> {
+    let proofs = prepare(job, provider, order).await?;
     let validate = async {
         if let Some(provider) = provider.filter(|_| !proofs.dns.is_empty()) {
             for record in &proofs.dns {
@@ -98,10 +121,8 @@ pub(crate) async fn solve(
         if !proofs.http.is_empty() {
             publish(job, &proofs.http).await?;
         }
-        for url in &proofs.urls {
-            account.post(url, Some(json!({}))).await?;
-        }
-        let validated = account.wait_while(order_url, &[Status::Pending]);
+        tell(order, &proofs.untold).await?;
+        let validated = acme::wait_while(order, &[OrderStatus::Pending]);
         let validated = tokio::time::timeout(VALIDATION_TIMEOUT, validated).await;
         validated.unwrap_or(Err(Error::Timeout))
     };
@@ -150,26 +171,27 @@ async fn answers(web: &Web, node: IpAddr, challenges: &[(String, String)]) {
 }
 
 /// Why an order is invalid. The order itself seldom says.
-pub(crate) async fn explain(job: &Job, order: &Order, account: &mut Account) -> String {
-    for url in &order.authorizations {
-        let Ok(authorization) = account.get::<Authorization>(url).await else {
+pub(crate) async fn explain(job: &Job, order: &mut Order) -> String {
+    let mut authorizations = order.authorizations();
+    while let Some(authorization) = authorizations.next().await {
+        let Ok(authorization) = authorization else {
             continue;
         };
-        for challenge in authorization.challenges {
-            let Some(problem) = challenge.error else {
+        for challenge in &authorization.challenges {
+            let Some(problem) = &challenge.error else {
                 continue;
             };
-            let hint = match (challenge.kind == HTTP_01, job.dns.is_some()) {
+            let hint = match (challenge.r#type == ChallengeType::Http01, job.dns.is_some()) {
                 (true, true) => "; no zone of the DNS provider holds this name",
                 (true, false) => {
                     "; the name must lead to port 80 of a node from the internet, or set up DNS-01"
                 }
                 (false, _) => "",
             };
-            let host = &authorization.identifier.value;
-            return format!("{} for {host}: {problem}{hint}", challenge.kind);
+            let (kind, host) = (label(&challenge.r#type), authorization.identifier());
+            return format!("{kind} for {host}: {}{hint}", acme::describe(problem));
         }
     }
-    let problem = order.error.as_ref().map(ToString::to_string);
+    let problem = order.state().error.as_ref().map(acme::describe);
     problem.unwrap_or_else(|| "the order has expired or is invalid".to_owned())
 }

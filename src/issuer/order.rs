@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use instant_acme::{Identifier, NewOrder, Order, OrderStatus};
 use k8s_openapi::api::core::v1::Secret;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use sampan_client::{Client, ObjectKey, Patch};
@@ -19,7 +20,7 @@ use sampan_pki::{CertificateInfo, Identity, PrivateKey};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::acme::{self, Account, Order, PEER, Status};
+use crate::acme::{self, PEER};
 use crate::ledger::Ledger;
 use crate::{Error, challenges, dns, now, secrets, short_hash};
 
@@ -89,7 +90,7 @@ impl Job {
         Ok(written.await.map(drop)?)
     }
 
-    async fn open_order(&self) -> Result<(Account, OpenOrder, Order), Error> {
+    async fn open_order(&self) -> Result<(OpenOrder, Order), Error> {
         let key = ObjectKey::new(NAMESPACE, ACCOUNT_SECRET);
         let stored = secrets::get_or_create(&self.client, &key, || {
             let new = PrivateKey::generate()?;
@@ -97,54 +98,49 @@ impl Job {
         });
         let stored = stored.await?;
         let text = |key: &str| secrets::text(&stored, key).unwrap_or_default();
-        let mut account = Account::open(&self.settings, text(ACCOUNT_KEY)).await?;
+        let account = acme::account(&self.settings, text(ACCOUNT_KEY)).await?;
         let purpose = json!([self.settings.directory, self.names, self.replaces]).to_string();
         let open = serde_json::from_str::<OpenOrder>(text(&self.order_key())).ok();
         if let Some(open) = open.filter(|open| open.purpose == purpose) {
-            match account.get(&open.url).await {
+            match account.order(open.url.clone()).await.map_err(Error::from) {
                 // The CA has forgotten it.
                 Err(Error::Rejected {
                     retry_after: None, ..
                 }) => {}
-                order => return Ok((account, open, order?)),
+                order => return Ok((open, order?)),
             }
         }
+        let names = Vec::from_iter(self.names.iter().cloned().map(Identifier::Dns));
+        let order = account.new_order(&NewOrder::new(&names)).await?;
         let open = OpenOrder {
             purpose,
             key: PrivateKey::generate()?.pem().to_owned(),
-            url: account.new_order(self.names.iter()).await?,
+            url: order.url().to_owned(),
         };
         self.store_order(Some(&open)).await?;
-        let order = account.get(&open.url).await?;
-        Ok((account, open, order))
+        Ok((open, order))
     }
 
     async fn attempt(&self) -> Result<(), Error> {
         let provider = (self.dns.as_ref()).map(|secret| dns::provider(secret, Arc::new(TcpDialer)));
         let provider = provider.transpose()?;
-        let (mut account, open, mut order) = self.open_order().await?;
-        if order.status == Status::Pending {
-            let urls = &order.authorizations;
-            order =
-                challenges::solve(self, provider.as_deref(), &mut account, &open.url, urls).await?;
+        let (open, mut order) = self.open_order().await?;
+        if order.state().status == OrderStatus::Pending {
+            challenges::solve(self, provider.as_deref(), &mut order).await?;
         }
-        if order.status == Status::Ready {
-            let request = json!({"csr": acme::base64(signing_request(&self.names, &open.key)?)});
-            account.post(&order.finalize, Some(request)).await?;
+        if order.state().status == OrderStatus::Ready {
+            let request = signing_request(&self.names, &open.key)?;
+            order.finalize_csr(&request).await?;
         }
-        let issuing = [Status::Ready, Status::Processing];
-        if issuing.contains(&order.status) {
-            order = account.wait_while(&open.url, &issuing).await?;
-        }
-        let (Status::Valid, Some(url)) = (order.status, &order.certificate) else {
+        acme::wait_while(&mut order, &[OrderStatus::Ready, OrderStatus::Processing]).await?;
+        if order.state().status != OrderStatus::Valid {
             return Err(Error::Rejected {
-                detail: challenges::explain(self, &order, &mut account).await,
+                detail: challenges::explain(self, &mut order).await,
                 retry_after: None,
             });
-        };
-        let chain = account.post(url, None).await?.into_body();
+        }
         let identity = Identity {
-            certificate_pem: String::from_utf8_lossy(&chain).into_owned(),
+            certificate_pem: order.certificate().await?.unwrap_or_default(),
             key_pem: open.key,
         };
         let names = CertificateInfo::from_pem(&identity.certificate_pem)?.dns_names;

@@ -1,8 +1,11 @@
 //! Every dependency is permissive, and no unknown C library comes in by a `-sys` crate.
 
+use std::collections::BTreeSet;
+use std::process::Command;
+
 use serde_json::Value;
 
-use crate::support::cargo_metadata;
+use crate::support::{cargo_metadata, run};
 
 const ALLOWED: &[&str] = &[
     "MIT",
@@ -128,37 +131,16 @@ fn noticed() -> Vec<(String, String)> {
 }
 
 /// Name and version of every crate from a registry that `sampan` is made of, also by proc macros.
-fn built_in() -> Vec<String> {
-    let metadata = cargo_metadata();
-    let packages = metadata["packages"].as_array().expect("packages");
-    let package = |id: &Value| packages.iter().find(|package| package["id"] == *id);
-    let nodes = metadata["resolve"]["nodes"].as_array().expect("nodes");
-    let mut reached: Vec<&Value> = nodes
-        .iter()
-        .map(|node| &node["id"])
-        .filter(|id| package(id).is_some_and(|package| package["name"] == "sampan"))
-        .collect();
-    let mut next = 0;
-    while let Some(&id) = reached.get(next) {
-        next += 1;
-        let node = nodes.iter().find(|node| node["id"] == *id);
-        for edge in node
-            .and_then(|node| node["deps"].as_array())
-            .into_iter()
-            .flatten()
-        {
-            let mut kinds = edge["dep_kinds"].as_array().into_iter().flatten();
-            if kinds.any(|kind| kind["kind"].is_null()) && !reached.contains(&&edge["pkg"]) {
-                reached.push(&edge["pkg"]);
-            }
-        }
-    }
-    let crates = reached.into_iter().filter_map(package);
+/// `cargo metadata` would also list optional dependencies that a feature only mentions.
+fn built_in() -> BTreeSet<String> {
+    let mut cargo = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()));
+    cargo.current_dir(env!("CARGO_MANIFEST_DIR"));
+    let tree = run(cargo.args("tree --offline -p sampan -e normal --prefix none".split(' ')));
+    let crates = tree.lines().filter(|line| !line.starts_with("sampan"));
     crates
-        .filter(|package| !package["source"].is_null())
-        .map(|package| {
-            let text = |field: &str| package[field].as_str().unwrap_or_default().to_owned();
-            format!("{} {}", text("name"), text("version"))
+        .filter_map(|line| {
+            let (name, rest) = line.split_once(" v")?;
+            Some(format!("{name} {}", rest.split(' ').next()?))
         })
         .collect()
 }

@@ -362,6 +362,11 @@ async fn a_gateway_shares_the_ports_with_ingresses_unless_it_has_an_address_or_a
             "guarded.test|gets no requests: Ingress ns/old",
         ],
     );
+    let status = conditions(&cluster, &objects);
+    assert!(
+        status.contains("guarded PartiallyInvalid=True") && !status.contains("home Partially"),
+        "{status}"
+    );
     let rows = [
         ("home.test/", "<web>"),
         ("guarded.test/admin", "<old>"),

@@ -223,12 +223,10 @@ pub(crate) fn route(
     });
     let unresolved = attachment.and_then(|one| one.unresolved.as_ref());
     let partly = attachment.and_then(|one| one.partly_closed.as_ref());
-    let partly = partly.map(|problem| {
-        Fault::new(
-            "UnsupportedValue",
-            format!("Dropped Rule, whose requests get 503: {problem}"),
-        )
-    });
+    let partly = partly.map(|problem| format!("Dropped Rule, whose requests get 503: {problem}"));
+    let shadowed = attachment.and_then(|one| one.shadowed.as_ref());
+    let partly = partly.or(shadowed.map(|problem| format!("Dropped Rule: {problem}")));
+    let partly = partly.map(|message| Fault::new("UnsupportedValue", message));
     for Parent { reference, refusal } in parents {
         let known = entries
             .iter()

@@ -23,6 +23,8 @@ pub(crate) struct Attachment {
     pub(crate) unresolved: Option<Fault>,
     /// Why some of its rules, but not all, are closed.
     pub(crate) partly_closed: Option<Problem>,
+    /// An Ingress takes its requests, so its filters do not apply.
+    pub(crate) shadowed: Option<Problem>,
 }
 
 pub(crate) struct Parent {
@@ -68,7 +70,11 @@ fn compile_one(kind: Kind, object: &Custom, gateways: &mut [Gateway], compiler: 
             refusal: refusal.or(closed.map(Fault::because("UnsupportedValue"))),
         });
     }
+    let shadowed = compiler.out.findings.iter().rfind(|found| {
+        found.source == compiler.source && matches!(found.problem, Problem::Shadowed(..))
+    });
     let attachment = Attachment {
+        shadowed: shadowed.map(|found| found.problem.clone()),
         generation: object.metadata.generation,
         parents,
         unresolved: rules.unresolved,
@@ -109,7 +115,10 @@ fn attach(
         (section.is_null() || *section == one.name) && (port.is_null() || *port == one.public.port)
     }));
     if listeners.is_empty() {
-        return fault("NoMatchingParent", "with this sectionName and port");
+        let given = [("sectionName", section), ("port", port)].into_iter();
+        let given = given.filter(|(_, value)| !value.is_null());
+        let given = Vec::from_iter(given.map(|(name, value)| format!("{name} {value}")));
+        return fault("NoMatchingParent", &format!("with {}", given.join(" and ")));
     }
     listeners.retain(|one| one.allows(kind, &key, compiler));
     if listeners.is_empty() {

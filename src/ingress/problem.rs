@@ -89,6 +89,8 @@ pub enum Problem {
     Conflict(String, Box<Source>),
     #[error("{0} gets no requests: {1} takes all of them with a higher priority")]
     Shadowed(String, Box<Source>),
+    #[error("tls names the host {0}, which no rule has, and leaves out {1}")]
+    TlsHost(String, String),
     #[error("path {0:?} matches only a literal *; leave it out, as the path is a prefix")]
     LiteralStar(String),
     /// What the Gateway API forbids, or what we lack of it.
@@ -138,6 +140,7 @@ impl Finding {
             Problem::Path(_) | Problem::LiteralStar(_) => "InvalidPath",
             Problem::Conflict(..) | Problem::Shadowed(..) => "RouteConflict",
             Problem::Ignored(_) => "IgnoredSetting",
+            Problem::TlsHost(..) => "InvalidSpec",
             _ if self.source.kind == "Ingress" => "InvalidAnnotation",
             _ => "InvalidSpec",
         }

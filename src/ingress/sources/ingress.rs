@@ -461,6 +461,7 @@ fn path_draft(
 }
 
 fn certificates(spec: &IngressSpec, compiler: &mut Compiler<'_>) {
+    let mut loaded = Vec::new();
     for entry in spec.tls.iter().flatten() {
         let mut names = entry.hosts.clone().unwrap_or_default();
         if names.is_empty() {
@@ -470,9 +471,20 @@ fn certificates(spec: &IngressSpec, compiler: &mut Compiler<'_>) {
             names.push(String::new());
         }
         if let Some(secret) = entry.secret_name.as_deref().filter(|name| !name.is_empty()) {
-            compiler.certificate(secret, &names);
+            loaded.extend(compiler.certificate(secret, &names));
         } else {
             compiler.request_certificate(None, &names);
         }
+    }
+    // Either alone can be meant; both together are a typo.
+    let mut named = spec
+        .tls
+        .iter()
+        .flatten()
+        .flat_map(|entry| entry.hosts.iter().flatten());
+    let unused = named.find(|name| !name.starts_with('*') && hosts(spec).all(|host| host != *name));
+    let is_bare = |host: &&str| !has_tls(spec, host) && !loaded.iter().any(|one| one.covers(host));
+    if let Some((unused, bare)) = unused.zip(hosts(spec).find(is_bare)) {
+        compiler.warn(Problem::TlsHost(unused.clone(), bare.to_owned()));
     }
 }

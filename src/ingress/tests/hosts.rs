@@ -156,3 +156,17 @@ async fn a_shared_certificate_replaces_missing_secrets_and_challenges_pass_no_fi
     stream.write_all(request.as_bytes()).await.unwrap();
     check("a Gateway's port", &read_all(stream).await, "token.key");
 }
+
+#[test]
+fn a_typo_in_the_tls_hosts_is_named() {
+    let findings = |names: &[&str]| {
+        let object = with_tls("web", "web.local", json!([{"hosts": names}]));
+        let found = compiled(&[object]).findings;
+        Vec::from_iter(found.iter().map(ToString::to_string))
+    };
+    assert_eq!(
+        findings(&["wbe.local"]),
+        ["tls names the host wbe.local, which no rule has, and leaves out web.local"]
+    );
+    assert_eq!(findings(&["web.local", "spare.local"]), [""; 0]);
+}

@@ -34,7 +34,9 @@ pub(crate) enum Issuer {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoIssuer {
-    #[error("set acmeEmail in the ConfigMap kube-system/sampan-ingress to get one by ACME")]
+    #[error(
+        "set acmeEmail in the ConfigMap kube-system/sampan-ingress to get one by ACME; if you have, see its events"
+    )]
     Email,
     #[error("homeCA is false in the ConfigMap kube-system/sampan-ingress")]
     HomeCaOff,

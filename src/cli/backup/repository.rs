@@ -184,13 +184,17 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         ),
     };
     let (restic, mut is_created) = (Restic::new(repository, settings, Control::default()), false);
-    let prepared = setup::prepare(restic.clone(), || is_created = true);
+    // The present repository is more likely unmounted than gone.
+    let may_create = matches.contains_id(REPOSITORY);
+    let prepared = setup::prepare(restic.clone(), may_create, || is_created = true);
     if is_created || prepared.is_ok() {
         let verb = if is_created { "created" } else { "opened" };
         print::say(format_args!(
             "{verb} the repository {}\n{password}",
             restic.repository.address
         ));
+    } else if !may_create && !is_given {
+        print::say(&password);
     }
     let prepared = prepared.map_err(|error| match error.downcast_ref() {
         Some(restic::Error::WrongPassword(_)) if !is_given => {

@@ -27,12 +27,16 @@ pub(crate) fn node_password(owner_password: &str) -> String {
     sampan_pki::join::authority_hash(&format!("sampan node key {owner_password} ."))
 }
 
-/// `restic` has the owner's password. `created` is called as soon as data depends on that password.
-pub fn prepare(mut restic: Restic, created: impl FnOnce()) -> anyhow::Result<Prepared> {
+/// `restic` has the owner's password. A missing repository is an error unless it `may_create` one. `created` is called as soon as data depends on that password.
+pub fn prepare(
+    mut restic: Restic,
+    may_create: bool,
+    created: impl FnOnce(),
+) -> anyhow::Result<Prepared> {
     match restic.run(&["cat", "config", "--no-lock"]) {
         Ok(_) => {}
         // Backends word a missing repository differently, and `init` never overwrites one.
-        Err(Error::NoDirectory(_) | Error::Unreachable { .. }) => {
+        Err(Error::NoDirectory(_) | Error::Unreachable { .. }) if may_create => {
             let context = format!(
                 "cannot open or create the repository {}",
                 restic.repository.address

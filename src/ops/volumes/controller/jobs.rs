@@ -229,7 +229,7 @@ async fn execute(
         blocking(move || restic::ensure_installed(&restic.data_dir).map(|()| restic)).await?;
     match job {
         ClusterJob::Setup => {
-            let prepared = blocking(move || setup::prepare(restic, || ())).await?;
+            let prepared = blocking(move || setup::prepare(restic, true, || ())).await?;
             setup::activate(
                 client,
                 &prepared,

@@ -126,7 +126,7 @@ fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, 
         .ok()
         .or_else(local)
         .or_else(ago)
-        .ok_or("expected a time such as 2026-07-01T12:00:00Z, a date, or an age such as 3h")
+        .ok_or("expected a time such as '2026-07-01 14:00' or 2026-07-01T12:00:00Z, a date, or an age such as 3h")
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
@@ -305,7 +305,17 @@ impl Invocation<'_> {
 
     async fn snapshots(&self) -> anyhow::Result<()> {
         let mut all = self.operator.snapshots().await?;
-        all.retain(|one| one.host != CLUSTER && self.selects(&one.host));
+        all.retain(|one| one.host != CLUSTER);
+        let (all, others): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|one| self.selects(&one.host));
+        if all.is_empty() && !others.is_empty() {
+            let claims =
+                std::collections::BTreeSet::from_iter(others.iter().map(|one| one.host.as_str()));
+            let claims = Vec::from_iter(claims).join(", ");
+            print::warn(format_args!(
+                "sampan: no snapshot matches; the repository has some of {claims}"
+            ));
+        }
         self.show(json!(all), report::snapshot_table(&all));
         Ok(())
     }

@@ -332,6 +332,13 @@ impl Operator {
 }
 
 impl Selection {
+    /// For the command that continues an interrupted one, which must not fall back on the last snapshot.
+    fn options(&self) -> String {
+        let at = self.at.map(|at| format!(" --at {at}"));
+        let id = self.id.as_ref().map(|id| format!(" --snapshot {id}"));
+        at.into_iter().chain(id).collect()
+    }
+
     fn find(
         &self,
         all: &[Snapshot],
@@ -344,14 +351,20 @@ impl Selection {
                 && volume.is_none_or(|volume| volume == one.volume)
                 && self.id.as_ref().is_none_or(|id| one.id.starts_with(id))
         };
-        let which = if self.at.is_some() || self.id.is_some() {
-            "such "
-        } else {
-            ""
-        };
         let missing = || {
+            let wanted = match (self.at, &self.id) {
+                (Some(at), _) => format!("snapshot taken by {at:.0}"),
+                (None, Some(id)) => format!("snapshot {id}"),
+                (None, None) => "snapshot".to_owned(),
+            };
+            let is_namesake = |one: &&Snapshot| {
+                one.host != host && one.host.split('/').nth(1) == Some(claim.name.as_str())
+            };
+            let namesake = all.iter().find(is_namesake);
+            let hint = namesake.map(|one| format!(" (but has some of {}: check -n)", one.host));
+            let hint = hint.unwrap_or_default();
             format!(
-                "the repository holds no {which}snapshot of claim {host}; see `sampan volume snapshots`"
+                "the repository holds no {wanted} of claim {host}{hint}; see `sampan volume snapshots`"
             )
         };
         snapshot::latest(all, self.at, is_wanted)
@@ -378,5 +391,32 @@ async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Erro
             }
             result => return result,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_selection_is_named_in_errors_and_in_the_command_to_repeat() {
+        let stored = [Snapshot {
+            host: "home/photos".to_owned(),
+            ..Snapshot::default()
+        }];
+        let selection = Selection {
+            at: "2026-07-01T12:00:00Z".parse().ok(),
+            id: None,
+        };
+        assert_eq!(selection.options(), " --at 2026-07-01T12:00:00Z");
+        let found = selection.find(&stored, &ObjectKey::new("default", "photos"), None);
+        let error = found.unwrap_err().to_string();
+        assert!(
+            error.contains("by 2026-07-01T12:00:00Z") && error.contains("home/photos"),
+            "{error}"
+        );
+        let id = Some("963f".to_owned());
+        assert_eq!(Selection { at: None, id }.options(), " --snapshot 963f");
     }
 }

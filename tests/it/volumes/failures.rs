@@ -184,7 +184,7 @@ fn bad_repositories_are_refused(lab: &Lab) {
         ),
         (
             "volume restore files --at 2001-01-01 --yes",
-            "no such snapshot",
+            "no snapshot taken by 2001-01-0",
         ),
         ("volume move files --to nowhere", "there is no node nowhere"),
     ] {
@@ -208,7 +208,7 @@ fn a_missing_repository_is_loud(lab: &Lab) {
         sampan(server, "volume backup files")
     });
     lab.wait_for_event("VolumeBackupFailed");
-    for command in ["status", "volume list", "why pvc/files"] {
+    for command in ["status", "volume list", "why pvc/files", "backup setup"] {
         wait_for_text(command, expected, || sampan(server, command));
     }
     let healthy =

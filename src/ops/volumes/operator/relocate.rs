@@ -40,7 +40,7 @@ impl Operator {
         volumes.retain(|volume| volume.node != to);
         if volumes.is_empty() {
             self.console
-                .note(&format!("claim {} is on node {to}", claim.name));
+                .note(&format!("claim {} is on node {to} already", claim.name));
             if hold.exists() {
                 self.start_pods(hold).await?;
             }
@@ -89,8 +89,10 @@ impl Operator {
         }
         self.cancel_stale_tasks(to, &volumes).await?;
         let command = format!(
-            "sampan volume move {} -n {} --to {to}",
-            claim.name, claim.namespace
+            "sampan volume move {} -n {} --to {to}{}",
+            claim.name,
+            claim.namespace,
+            selection.options()
         );
         self.stop_pods(&mut hold, &volumes, &command, &dead).await?;
         for node in BTreeSet::from_iter(present.iter().map(|volume| &volume.node)) {

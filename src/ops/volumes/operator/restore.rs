@@ -71,8 +71,9 @@ impl Operator {
         }
         let names = Vec::from_iter(claims.iter().map(|claim| claim.name.as_str())).join(" ");
         let command = format!(
-            "sampan volume restore {names} -n {}",
-            claims.first().context("no claim")?.namespace
+            "sampan volume restore {names} -n {}{}",
+            claims.first().context("no claim")?.namespace,
+            selection.options()
         );
         self.stop_pods(&mut hold, &volumes, &command, &[]).await?;
         self.commit(&mut hold, Vec::new()).await?;

@@ -12,7 +12,7 @@ use super::{
 use crate::support::cluster::Cluster;
 use crate::support::machine::{Ended, fails};
 use crate::support::process::Sampan;
-use crate::support::{Scratch, eventually, long, run};
+use crate::support::{Scratch, eventually, run};
 
 /// Keeps a large file open and changing, so that every backup has to freeze the Pod for a while.
 const WRITER: &str = "cd /files; [ -e busy ] || head -c 16000000 /dev/zero >busy; exec 3>>busy; while :; do echo line >&3; sleep 0.2; done";
@@ -134,10 +134,8 @@ fn failures_are_loud_and_lose_nothing() {
 }
 
 #[test]
+#[ignore = "runs with --long"]
 fn kills_full_disks_and_stale_locks_lose_nothing() {
-    if !long() {
-        return;
-    }
     let mut lab = Lab::start("vkill");
     for (phase, to) in [
         ("starting", "a"),

@@ -9,7 +9,7 @@ use super::{
 use crate::support::cluster::{IMAGE, wait_ready};
 use crate::support::machine::Ended;
 use crate::support::process::{ANY_DISK, Sampan};
-use crate::support::{Scratch, attempt, eventually, image, long, netns, run, tools};
+use crate::support::{Scratch, attempt, eventually, image, netns, run, tools};
 
 const ACCESS_KEY: &str = "GK0123456789abcdef01234567";
 const SECRET_KEY: &str = "5ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e70123";
@@ -19,7 +19,7 @@ fn start_garage(machine: &netns::Namespace, directory: &std::path::Path) -> Ende
     let (program, config) = (tools().join("s3/bin/garage"), directory.join("garage.toml"));
     assert!(
         program.exists(),
-        "Garage is missing: install micromamba, and run tests/tools/need"
+        "Garage is missing: install micromamba, and run tests/run --long"
     );
     let text = format!(
         "metadata_dir = '{0}/meta'\ndata_dir = '{0}/data'\nreplication_factor = 1\nrpc_bind_addr = '127.0.0.1:3901'\n\
@@ -50,10 +50,8 @@ fn start_garage(machine: &netns::Namespace, directory: &std::path::Path) -> Ende
 }
 
 #[test]
+#[ignore = "runs with --long"]
 fn the_options_of_k3s_and_the_token_bring_everything_back() {
-    if !long() {
-        return;
-    }
     let (scratch, [machine, nas]) = (Scratch::new("s3"), netns::pair());
     let _garage = start_garage(&nas, scratch.path());
     let (directory, endpoint) = (scratch.path().join("a"), format!("{}:3900", nas.address));

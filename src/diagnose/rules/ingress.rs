@@ -101,6 +101,7 @@ fn rejected(reader: &Reader<'_>, ingress: &Value, layer: Layer) -> Outcome {
                 continue;
             }
             Problem::NoSecret(_) | Problem::Secret(..) => (Layer::Config, list("secrets")),
+            Problem::TlsHost(..) => (Layer::Config, kubectl("describe", Kind::Ingress, ingress)),
             Problem::NoService(_) | Problem::NoPort(..) => (Layer::Ingress, list("services")),
             Problem::Missing(kind, ..) => (
                 Layer::Ingress,

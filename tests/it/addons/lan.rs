@@ -6,7 +6,7 @@ use crate::support::process::{ANY_DISK, Sampan};
 use crate::support::{Scratch, attempt, image, run};
 
 /// The test image stands in for it.
-const TOUR_IMAGE: &str = "docker.io/library/busybox:1.37";
+const TOUR_IMAGE: &str = "busybox:1.37";
 
 /// Machine `n` has the addresses 10.98.0.`n+1` and fd98::`n+1`, and the node name `a`, `b`, …
 pub struct Lan {

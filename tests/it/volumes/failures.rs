@@ -168,6 +168,46 @@ fn kills_full_disks_and_stale_locks_lose_nothing() {
     full_disks_are_left_alone(&lab);
 }
 
+#[test]
+#[ignore = "runs with --long"]
+fn retention_expires_only_our_old_snapshots() {
+    let lab = Lab::start("vkeep");
+    let list = |host: &str| -> Vec<serde_json::Value> {
+        let text = run(restic(&lab.repository).args(["snapshots", "--json", "--host", host]));
+        serde_json::from_str(&text).unwrap()
+    };
+    let tags = list("default/files")[0]["tags"].clone();
+    let tags: Vec<String> = serde_json::from_value(tags).unwrap();
+    let days = ["01-31", "02-10", "02-20", "03-01", "03-02", "03-03"];
+    for day in days {
+        for (host, tags) in [("default/old", tags.join(",")), ("laptop", "own".into())] {
+            run(restic(&lab.repository)
+                .args(["backup", "--host", host, "--tag", &tags])
+                .arg(format!("--time=2020-{day} 12:00:00"))
+                .arg(lab.scratch.path().join("password")));
+        }
+    }
+    succeed(
+        lab.server(),
+        "backup setup --keep-daily=1 --keep-weekly=0 --keep-monthly=3",
+    );
+    succeed(lab.server(), "backup prune");
+    let days_of = |host| {
+        Vec::from_iter(
+            list(host)
+                .iter()
+                .map(|one| one["time"].as_str().unwrap()[5..10].to_owned()),
+        )
+    };
+    // The last three, and the last of each month.
+    assert_eq!(
+        days_of("default/old"),
+        ["01-31", "02-20", "03-01", "03-02", "03-03"]
+    );
+    assert_eq!(days_of("laptop"), days);
+    assert!(!list("default/files").is_empty());
+}
+
 fn bad_repositories_are_refused(lab: &Lab) {
     let own = format!("backup setup {}", lab.repository.display());
     for (arguments, expected) in [

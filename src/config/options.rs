@@ -336,7 +336,7 @@ pub static OPTIONS: &[OptionRow] = &[
     ),
     row("etcd-s3", Switch, "", None, Server, "Back up the cluster and its volumes to S3, as `sampan backup setup` does, with the server token as the password", |s, v| { s.backups.s3.is_enabled = boolean(v)?; Ok(()) }),
     row("etcd-s3-endpoint", One, "HOST", Some("s3.amazonaws.com"), Server, "Host, and port if needed, of the S3 service", |s, v| { s.backups.s3.endpoint = v.trim().to_owned(); Ok(()) }),
-    row("etcd-s3-endpoint-ca", One, "FILE", None, Server, "CA certificate of the S3 service", |s, v| { s.backups.s3.ca_file = Some(PathBuf::from(non_empty(v)?)); Ok(()) }),
+    row("etcd-s3-endpoint-ca", One, "FILE", None, Server, "CA certificate of the S3 service", |s, v| { s.backups.s3.ca_file = (!v.is_empty()).then(|| v.into()); Ok(()) }),
     row("etcd-s3-skip-ssl-verify", Switch, "", None, Server, "Do not verify the certificate of the S3 service", |s, v| { s.backups.s3.skips_verification = boolean(v)?; Ok(()) }),
     row("etcd-s3-insecure", Switch, "", None, Server, "Reach the S3 service over HTTP", |s, v| { s.backups.s3.is_insecure = boolean(v)?; Ok(()) }),
     row("etcd-s3-bucket", One, "NAME", None, Server, "S3 bucket", |s, v| { s.backups.s3.bucket = v.trim().to_owned(); Ok(()) }),

@@ -132,6 +132,11 @@ fn read(role: Role, sources: &Sources<'_>) -> (Settings, Vec<ConfigError>) {
     resolver.check_names(role);
     for row in OPTIONS {
         let is_set = row.role.covers(role) && resolver.apply_given(row);
+        // The row of etcd-s3 comes before those of its details.
+        if is_set && row.name.starts_with("etcd-s3-") && !resolver.settings.backups.s3.is_enabled {
+            let notice = format!("ignoring option --{}: it only applies to etcd-s3", row.name);
+            resolver.settings.note(notice);
+        }
         if let Some(default) = row.default.filter(|_| !is_set) {
             resolver.apply(row, vec![(default.to_owned(), Origin::Default)]);
         }
@@ -521,6 +526,14 @@ mod tests {
             assert!(text.contains(expected), "{text}");
             assert!(!text.contains("hunter2"), "{text}");
         }
+    }
+
+    #[test]
+    fn s3_details_without_etcd_s3_are_accepted_and_named() {
+        let file = "etcd-s3-bucket: b\netcd-s3-endpoint-ca: ca.crt\netcd-s3-proxy: http://p\netcd-s3-config-secret: s\n";
+        let notices = |file: &str| run(Role::Server, &[], &[], Some(file)).unwrap().notices;
+        assert_eq!(notices(file).len(), 4, "{:?}", notices(file));
+        assert_eq!(notices("etcd-s3: true\netcd-s3-bucket: b\n"), [""; 0]);
     }
 
     #[test]

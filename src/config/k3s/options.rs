@@ -68,8 +68,8 @@ pub static OPTIONS: &[K3sOption] = &[
     option("etcd-snapshot-reconcile-interval", One, Server, Ignored("backups are not recorded in the API; see `sampan backup list`")),
     option("etcd-s3-bucket-lookup-type", One, Server, Ignored("restic chooses the lookup type")),
     option("etcd-s3-retention", One, Server, Ignored("the repository has its own retention; see `sampan backup setup --help`")),
-    option("etcd-s3-proxy", One, Server, Refused("remove the option, and set HTTPS_PROXY for the service on every node")),
-    option("etcd-s3-config-secret", One, Server, Refused("remove the option, and run `sampan backup setup s3:https://HOST/BUCKET`")),
+    option("etcd-s3-proxy", One, Server, Ignored("set HTTPS_PROXY for the service on every node instead")),
+    option("etcd-s3-config-secret", One, Server, Ignored("give the other etcd-s3 options, or run `sampan backup setup s3:https://HOST/BUCKET`")),
     option("etcd-s3-timeout", One, Server, Ignored("a transfer is given up only when it stalls")),
     // Listeners
     option("advertise-port", One, Server, ONE_PORT).except(&[("0", Ignored("the listen port is advertised"))]),

@@ -160,7 +160,7 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     } else {
         policy.options = None;
     }
-    let is_given = !repository.password.is_empty();
+    let (is_given, is_stored) = (!repository.password.is_empty(), present.is_ok());
     if !is_given {
         repository.password = present.or_else(|_| sampan_pki::join::random_password())?;
     }
@@ -193,7 +193,7 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
             "{verb} the repository {}\n{password}",
             restic.repository.address
         ));
-    } else if !may_create && !is_given {
+    } else if !may_create && !is_given && is_stored {
         print::say(&password);
     }
     let prepared = prepared.map_err(|error| match error.downcast_ref() {

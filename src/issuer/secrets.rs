@@ -78,7 +78,7 @@ pub(crate) fn new(key: &ObjectKey, kind: &str, data: &[(&str, &str)]) -> Secret 
     secret
 }
 
-/// Whoever creates it first decides its content.
+/// If two servers race, both get the first one's content.
 pub(crate) async fn get_or_create(
     client: &Client,
     key: &ObjectKey,
@@ -95,7 +95,7 @@ pub(crate) async fn get_or_create(
     }
 }
 
-/// Fails if the Secret is somebody else's, also if it becomes so meanwhile.
+/// Fails if the Secret is not ours, also if it is replaced meanwhile.
 pub(crate) async fn store(
     client: &Client,
     key: &ObjectKey,

@@ -189,13 +189,19 @@ impl RaftNetworkFactory<Types> for Peers {
             self.record(member, server);
         }
         let peers = self.clone();
-        Link { peers, member }
+        Link {
+            peers,
+            member,
+            failed_installs: 0,
+        }
     }
 }
 
 pub(super) struct Link {
     peers: Peers,
     pub(super) member: MemberId,
+    /// Snapshots in a row whose last chunk was not confirmed.
+    pub(super) failed_installs: u32,
 }
 
 impl Link {
@@ -329,7 +335,8 @@ impl RaftNetworkV2<Types> for Link {
             // openraft retries an absent member every second, and the state is not worth reading for that.
             self.call::<wire::Report>(Request::Report(()), RPC_TIMEOUT)
                 .await?;
-            self.send_snapshot(&*self.node()?, vote).await
+            let node = self.node()?;
+            self.send_snapshot(&node, vote).await
         };
         tokio::select! {
             biased;

@@ -17,9 +17,17 @@ use super::{Types, Vote};
 use crate::sqlite::{Digest, Export, sum};
 use crate::{Error, Record};
 
-/// The response to a snapshot's last chunk comes after the installation.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 const CHUNK_BYTES: usize = 1 << 20;
+const CHUNK_TIMEOUT: Duration = RPC_TIMEOUT.saturating_mul(2);
+/// The timeout of an installation doubles with each failure, this many times.
+const MAX_BACKOFF: u32 = 5;
+
+/// The response to the last chunk comes after the installation. A server that loses power meanwhile never responds, and
+/// gets nothing else until this has passed; so the first attempt allows a second for each chunk, and a slower disk gets
+/// its time in a later one.
+fn install_timeout(chunks: u32, failures: u32) -> Duration {
+    (CHUNK_TIMEOUT + Duration::from_secs(chunks.into())) * (1 << failures.min(MAX_BACKOFF))
+}
 
 /// The sending side.
 pub(super) struct Source {
@@ -136,7 +144,7 @@ impl Spool {
 
 impl Link {
     pub(super) async fn send_snapshot(
-        &self,
+        &mut self,
         node: &Node,
         vote: Vote,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
@@ -153,18 +161,20 @@ impl Link {
             return Err(ReplicationClosed::new("the state is from a later leader").into());
         }
         let source = Worker::spawn("raft-export", source, &node.options.disk_io).map_err(failed)?;
+        let mut chunks = 0;
         loop {
+            chunks += 1;
             let mut chunk = source.run(Source::chunk).await.map_err(failed)?;
             (chunk.vote, chunk.position.member) = (vote.into(), self.member);
             let is_last = chunk.is_last();
-            // The installation takes longer the more there is.
-            let timeout = if is_last {
-                INSTALL_TIMEOUT
-            } else {
-                RPC_TIMEOUT * 2
-            };
+            let mut timeout = CHUNK_TIMEOUT;
+            if is_last {
+                timeout = install_timeout(chunks, self.failed_installs);
+                self.failed_installs += 1;
+            }
             let response: wire::Vote = self.call(Request::Snapshot(chunk), timeout).await?;
             if is_last {
+                self.failed_installs = 0;
                 return Ok(SnapshotResponse::new(response.into()));
             }
         }
@@ -185,5 +195,17 @@ impl Node {
         };
         let response = self.raft.install_full_snapshot(vote.into(), snapshot).await;
         Ok(response.map_err(|_| Error::Unavailable)?.vote.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_installation_gets_its_time_in_the_end() {
+        let seconds = |chunks, failures| install_timeout(chunks, failures).as_secs();
+        assert_eq!([seconds(1, 0), seconds(100, 0)], [11, 110]);
+        assert_eq!([seconds(1, 1), seconds(1, u32::MAX)], [22, 352]);
     }
 }

@@ -12,7 +12,7 @@ use sampan_store::{
     Change, Class, Error, Expect, Mutation, NoSink, RangeQuery, Role, SqliteStore, Store,
     Transaction,
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::history::{Outcome, State, Violations};
 use crate::faults::disk::Unsynced;
@@ -185,6 +185,17 @@ async fn inject_fault(world: &Arc<World>) {
     sleep(Duration::from_millis(world.pick(1..3_000))).await;
 }
 
+/// Within a minute, which leaves time to send a lost snapshot again.
+async fn catches_up(world: &World, machine: usize) -> bool {
+    let store = &world.boot(machine).unwrap().store;
+    let wait = async {
+        while store.barrier().unwrap().await.is_err() {
+            sleep(Duration::from_secs(1)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), wait).await.is_ok()
+}
+
 /// Waits until all members have caught up, compares their caches with their files, and checks the history.
 async fn finish(world: &World) -> Violations {
     // Whatever is still on its way has arrived or is lost by then.
@@ -193,11 +204,10 @@ async fn finish(world: &World) -> Violations {
     let (mut replicas, mut contents) = (Vec::new(), Vec::new());
     for machine in 0..3 {
         let boot = world.boot(machine).unwrap();
-        boot.store
-            .barrier()
-            .unwrap()
-            .await
-            .expect("the cluster has recovered");
+        assert!(
+            catches_up(world, machine).await,
+            "the cluster has recovered"
+        );
         let query = RangeQuery {
             prefix: "/".to_owned(),
             ..RangeQuery::default()
@@ -318,6 +328,27 @@ fn a_leader_that_returns_at_once_overwrites_nothing() {
             create(&world, 0, "after").await,
             Some(Outcome::Acknowledged(_))
         ));
+        assert_eq!(finish(&world).await, Violations::default());
+    });
+}
+
+/// As when a server loses power while it installs one: its connection stays silent.
+#[test]
+fn a_snapshot_that_gets_no_response_is_sent_again() {
+    let world = World::new(0);
+    simulate(async {
+        world.form(FAST_DISK).await;
+        create(&world, 2, "only-in-snapshots").await;
+        sleep(Duration::from_secs(1)).await;
+        world.cut_power(2, Unsynced::Written);
+        for number in 0..80 {
+            create(&world, 0, &number.to_string()).await;
+            sleep(Duration::from_millis(200)).await;
+        }
+        *world.doomed.lock().unwrap() = Some(b"only-in-snapshots");
+        world.power_on(2, FAST_DISK).await;
+        assert!(catches_up(&world, 2).await);
+        assert_eq!(*world.doomed.lock().unwrap(), None);
         assert_eq!(finish(&world).await, Violations::default());
     });
 }

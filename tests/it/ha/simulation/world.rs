@@ -69,6 +69,8 @@ pub struct World {
     replaced: Mutex<BTreeMap<usize, SqliteOptions>>,
     /// The next request to this machine that holds these bytes has a bit of them flipped.
     garbled: Mutex<Option<(usize, &'static [u8])>>,
+    /// The next request that holds these bytes is lost.
+    pub doomed: Mutex<Option<&'static [u8]>>,
     cluster_id: std::sync::OnceLock<String>,
     scratch: Scratch,
 }
@@ -96,6 +98,7 @@ impl World {
             ids: Mutex::default(),
             replaced: Mutex::default(),
             garbled: Mutex::default(),
+            doomed: Mutex::default(),
             cluster_id: std::sync::OnceLock::new(),
             scratch: Scratch::new("sim"),
         })
@@ -215,6 +218,11 @@ impl World {
     /// As bad memory would, before any checksum is made.
     pub fn garble(&self, machine: usize, needle: &'static [u8]) {
         *self.garbled.lock().unwrap() = Some((machine, needle));
+    }
+
+    fn is_doomed(&self, request: &[u8]) -> bool {
+        let holds = |needle: &mut &[u8]| request.windows(needle.len()).any(|one| one == *needle);
+        self.doomed.lock().unwrap().take_if(holds).is_some()
     }
 
     fn as_received(&self, machine: usize, request: Bytes) -> Bytes {
@@ -447,7 +455,8 @@ impl Transport for Link {
         };
         // On a task of its own, as a request is not called back when its sender gives up.
         let exchange = tokio::spawn(async move {
-            if world.carries(from, to).await && receiver.cache.is_powered() {
+            let arrives = world.carries(from, to).await && !world.is_doomed(&request);
+            if arrives && receiver.cache.is_powered() {
                 let request = world.as_received(to, request);
                 let response = receiver.store.handle(sender, request).await;
                 if receiver.cache.is_powered() && world.carries(to, from).await {

@@ -218,18 +218,18 @@ fn move_store_aside(settings: &Settings) -> anyhow::Result<PathBuf> {
 
 /// `sampan member rejoin`: makes the next start join as a new member. Returns where the store is now.
 pub fn prepare_rejoin(settings: &Settings) -> anyhow::Result<PathBuf> {
-    let record = Record::read(&settings.server_dir());
+    let read = || Record::read(&settings.server_dir());
     anyhow::ensure!(
-        situation(settings).contents == Contents::Member && record.is_some(),
+        situation(settings).contents == Contents::Member && read().is_some(),
         "{} holds no store of an HA member; nothing was changed",
         settings.data_dir.display()
     );
-    // A record that cannot be read lists no member at all.
+    // First, because the record of a running server lags behind its membership.
+    let _lock = sampan_ops::data_dir::lock(&settings.data_dir)?;
     anyhow::ensure!(
-        record.is_some_and(|record| record.members.len() != 1),
+        !read().is_some_and(|record| record.is_alone()),
         "this server is the only member of its cluster, so no other one has its data; nothing was changed"
     );
-    let _lock = sampan_ops::data_dir::lock(&settings.data_dir)?;
     move_store_aside(settings)
 }
 

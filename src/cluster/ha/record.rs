@@ -63,6 +63,11 @@ impl Record {
         files::write_atomic(&path(server_dir), &text, PUBLIC)
     }
 
+    /// A joiner's first record lacks the joiner, and one that cannot be read lists no member at all.
+    pub fn is_alone(&self) -> bool {
+        !self.members.is_empty() && self.others().next().is_none()
+    }
+
     pub fn others(&self) -> impl Iterator<Item = &Member> {
         self.members
             .iter()
@@ -86,5 +91,28 @@ impl Record {
             )
         };
         self.others().cloned().map(seed).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_server_that_lists_no_other_is_alone() {
+        let is_alone = |id, members: &[MemberId]| {
+            let member = |id: &MemberId| Member {
+                id: *id,
+                name: String::new(),
+                address: String::new(),
+                witness: false,
+            };
+            let members = members.iter().map(member).collect();
+            Record { id, members }.is_alone()
+        };
+        assert!(is_alone(Some(1), &[1]));
+        assert!(!is_alone(Some(1), &[1, 2]));
+        assert!(!is_alone(Some(2), &[1]) && !is_alone(None, &[1]));
+        assert!(!is_alone(None, &[]));
     }
 }

@@ -120,6 +120,19 @@ impl CertificateRequest {
         }
     }
 
+    pub(crate) fn with_only_uri(&self, uri: &str) -> Self {
+        let mut request = Self {
+            dns_names: Vec::new(),
+            ips: Vec::new(),
+            emails: Vec::new(),
+            uris: Vec::new(),
+            alt_names: Vec::new(),
+            ..self.clone()
+        };
+        request.add_alt_names(&[GeneralName::URI(uri)]);
+        request
+    }
+
     /// What tells its key from others, see [`crate::node_name`].
     pub fn key_hash(&self) -> String {
         crate::node_name::key_hash(&self.spki)

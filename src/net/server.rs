@@ -26,6 +26,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::activity::{Activity, guarded};
+use crate::disconnect::Disconnect;
 use crate::gather::gathering;
 use crate::io::{Body, BoxedIo, empty};
 use crate::patience::{Due, Streams, limited};
@@ -56,6 +57,8 @@ pub struct Peer {
     pub local_address: SocketAddr,
     /// The client's certificate first; that it holds the key is proven, all else is not checked.
     pub certificates: Vec<CertificateDer<'static>>,
+    /// Ends the connection. A [`StreamHandler`] that wants this guards its stream with it.
+    pub disconnect: Arc<Disconnect>,
 }
 
 /// Answers requests.
@@ -167,8 +170,10 @@ impl Server {
                 address,
                 local_address,
                 certificates: Vec::new(),
+                disconnect: Arc::default(),
             });
-            return self.http(Box::new(stream), peer, shutdown).await;
+            let stream = peer.disconnect.guard(stream);
+            return self.http(stream, peer, shutdown).await;
         };
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(stream, tls));
         match handshake.await {
@@ -181,12 +186,16 @@ impl Server {
                         .peer_certificates()
                         .map(<[CertificateDer<'_>]>::to_vec)
                         .unwrap_or_default(),
+                    disconnect: Arc::default(),
                 });
                 let chosen = session.alpn_protocol().unwrap_or_default();
                 let other = self.protocols.iter().find(|(name, _)| name == chosen);
                 match other.map(|(_, handler)| Arc::clone(handler)) {
                     Some(handler) => handler.handle_tls(stream, peer).await,
-                    None => self.http(Box::new(stream), peer, shutdown).await,
+                    None => {
+                        let stream = peer.disconnect.guard(stream);
+                        self.http(stream, peer, shutdown).await;
+                    }
                 }
             }
             Ok(Ok(None)) => {}

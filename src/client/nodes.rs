@@ -16,6 +16,28 @@ use crate::{Error, ListParams, ObjectKey, Patch, Reconciler};
 /// Node's at which it is free.
 pub const OTHER_ADDRESSES_ANNOTATION: &str = "sampan.io/load-balancer-other-addresses";
 
+/// From a node's DNS server to the leader: the addresses at which it is ready, as `IP:PORT` with commas between.
+pub const DNS_ANNOTATION: &str = "sampan.io/dns-addresses";
+
+/// Without a report the leader does not write the node's EndpointSlices; an older version writes them itself.
+pub fn publishes_own_dns(node: &Node) -> bool {
+    annotation(&node.metadata, DNS_ANNOTATION).is_none()
+}
+
+pub fn dns_slice_name(node: &str, is_ipv6: bool) -> String {
+    format!("kube-dns-{node}{}", if is_ipv6 { "-ipv6" } else { "" })
+}
+
+/// Whether the address is one of the Node's, or in one of its Pod CIDRs.
+pub fn owns_address(node: &Node, address: IpAddr) -> bool {
+    let cidrs = node
+        .spec
+        .iter()
+        .flat_map(|spec| spec.pod_cidrs.iter().flatten());
+    let mut cidrs = cidrs.filter_map(|cidr| cidr.parse::<ipnet::IpNet>().ok());
+    cidrs.any(|cidr| cidr.contains(&address)) || addresses(node).contains(&address)
+}
+
 pub fn is_ready(node: &Node) -> bool {
     let conditions = node.status.iter().flat_map(|status| &status.conditions);
     conditions

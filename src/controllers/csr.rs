@@ -21,7 +21,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::{
-    CertificateSigningRequest, CertificateSigningRequestCondition, CertificateSigningRequestStatus,
+    CertificateSigningRequest, CertificateSigningRequestCondition, CertificateSigningRequestSpec,
+    CertificateSigningRequestStatus,
 };
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Secret, Service};
@@ -288,6 +289,11 @@ fn parse(request: &CertificateSigningRequest) -> Result<CertificateRequest, samp
     CertificateRequest::from_pem(&String::from_utf8_lossy(&request.spec.request.0))
 }
 
+/// From the requester's authenticated `extra`, which the API server writes into the request.
+fn extra_value<'a>(spec: &'a CertificateSigningRequestSpec, key: &str) -> Option<&'a str> {
+    spec.extra.as_ref()?.get(key)?.first().map(String::as_str)
+}
+
 fn conditions(
     request: &CertificateSigningRequest,
 ) -> impl Iterator<Item = &CertificateSigningRequestCondition> {
@@ -336,12 +342,16 @@ fn signature(
     now: Timestamp,
 ) -> Action {
     let usages = request.spec.usages.as_deref().unwrap_or_default();
-    if let Err(message) = sign::check(signer, content, usages) {
-        let failed = ("Failed", "SignerValidationFailure", &*message);
-        return write_condition(request, "status", failed, now);
-    }
+    let checked = sign::check(signer, content, usages);
+    let content = match checked.and_then(|()| sign::bind(signer, content, &request.spec)) {
+        Ok(content) => content,
+        Err(message) => {
+            let failed = ("Failed", "SignerValidationFailure", &*message);
+            return write_condition(request, "status", failed, now);
+        }
+    };
     let authority = Arc::clone(signer.authority(authorities));
-    let (request, content) = (Arc::clone(request), content.clone());
+    let request = Arc::clone(request);
     let key = ObjectKey::of(&request.metadata);
     let change = Maker::new(
         move || match sign::sign(&authority, &content, &request.spec, now) {

@@ -6,13 +6,14 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{Node, Secret};
-use sampan_api::user::well_known::{AGENT_COMPONENT_PREFIX, KUBE_PROXY, NODE_USER_PREFIX, NODES};
+use sampan_api::user::well_known::{NODE_USER_PREFIX, NODES};
+use sampan_client::node_trust::{extra, is_component_user};
 use sampan_pki::CertificateRequest;
 use sampan_pki::node_name::{refusal, refusal_in_use};
 
 use super::name::{self, Holder};
 use super::rights::Rights;
-use super::sign::{check_kubelet_client, check_kubelet_serving};
+use super::sign::{ONLY_FOR_NODES, check_kubelet_client, check_kubelet_serving};
 use super::{Observed, Signer};
 
 /// Machines that hold the node token and nothing else yet.
@@ -97,7 +98,8 @@ const RULES: &[Rule] = &[
         signer: Signer::ApiServerClient,
         allows: |observed, content| {
             is_agent_user(content)
-                && (observed.comes_from(NODES) || observed.comes_from(BOOTSTRAPPERS))
+                && observed.comes_from(NODES)
+                && node_name(&observed.request).is_some()
         },
         right: Some(|rights| rights.node_client || rights.self_node_client),
         name: Name::None,
@@ -135,6 +137,9 @@ pub(super) fn judge(
 ) -> Verdict {
     let rules = fitting(observed, signer, content);
     if rules.is_empty() {
+        if is_component_user(&content.common_name) && observed.comes_from(BOOTSTRAPPERS) {
+            return Verdict::Deny("NotANode", ONLY_FOR_NODES.to_owned());
+        }
         return Verdict::Leave;
     }
     let is_granted = |rule: &&&Rule| rule.right.is_none_or(|right| right(observed.rights));
@@ -152,7 +157,8 @@ pub(super) fn judge(
             {
                 return verdict;
             }
-            match name::secret(node, content) {
+            let token = super::extra_value(&observed.request.spec, extra::JOIN_TOKEN);
+            match name::secret(node, content, token) {
                 None => return Verdict::Deny("NodeNameInvalid", refusal(node)),
                 made => made,
             }
@@ -215,8 +221,7 @@ fn is_kubelet_client(observed: &Observed, content: &CertificateRequest) -> bool 
 
 /// Whether the request is for one of the users as which an agent's components act, beside the kubelet.
 fn is_agent_user(content: &CertificateRequest) -> bool {
-    let user = &content.common_name;
-    (user == KUBE_PROXY || user.starts_with(AGENT_COMPONENT_PREFIX))
+    is_component_user(&content.common_name)
         && content.organizations.is_empty()
         && content.dns_names.is_empty()
         && content.ips.is_empty()

@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_api::user::well_known::NODE_USER_PREFIX;
 use sampan_client::Lister;
+use sampan_client::node_trust::extra::JOIN_TOKEN;
 use sampan_pki::CertificateRequest;
 use sampan_pki::node_name::{DATA_KEY, NAMESPACE, SECRET_TYPE, secret_name};
 
@@ -35,13 +36,19 @@ fn held(secret: &Secret) -> Holder {
     Holder::Key(hash.unwrap_or_default())
 }
 
-/// What takes the name for the request's key; `None` if there cannot be such a Secret.
-pub(super) fn secret(node: &str, content: &CertificateRequest) -> Option<Secret> {
+/// What takes the name for the request's key; `None` if there cannot be such a Secret. `token` is the kind of join token
+/// that the machine holds, which a revocation must end.
+pub(super) fn secret(
+    node: &str,
+    content: &CertificateRequest,
+    token: Option<&str>,
+) -> Option<Secret> {
     let hash = k8s_openapi::ByteString(content.key_hash().into_bytes());
     Some(Secret {
         metadata: ObjectMeta {
             name: Some(secret_name(node)?),
             namespace: Some(NAMESPACE.to_owned()),
+            annotations: token.map(|kind| [(JOIN_TOKEN.to_owned(), kind.to_owned())].into()),
             ..ObjectMeta::default()
         },
         type_: Some(SECRET_TYPE.to_owned()),

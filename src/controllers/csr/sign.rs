@@ -5,7 +5,8 @@ use std::time::{Duration, SystemTime};
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequestSpec;
 use sampan_api::user::well_known::{NODE_USER_PREFIX, NODES};
-use sampan_pki::{Authority, CertificateRequest, Usage};
+use sampan_client::node_trust::{extra, is_component_user};
+use sampan_pki::{Authority, CertificateRequest, NodeBinding, Usage};
 
 use super::Signer;
 
@@ -16,6 +17,37 @@ const DIGITAL_SIGNATURE: &str = "digital signature";
 const KEY_ENCIPHERMENT: &str = "key encipherment";
 const CLIENT_AUTH: &str = "client auth";
 const SERVER_AUTH: &str = "server auth";
+
+pub(super) const ONLY_FOR_NODES: &str =
+    "a certificate for a node's component is issued only to a node that has joined";
+
+/// The request with the node that its client certificate will belong to, if it is for a kubelet or a node's component.
+///
+/// The generation is that of the requester's own credential when it made the request, so a revocation also covers the requests
+/// that are still pending.
+pub(super) fn bind(
+    signer: Signer,
+    content: &CertificateRequest,
+    spec: &CertificateSigningRequestSpec,
+) -> Result<CertificateRequest, String> {
+    let is_client = matches!(signer, Signer::ApiServerClient | Signer::KubeletClient);
+    let node = match content.common_name.strip_prefix(NODE_USER_PREFIX) {
+        Some(node) if is_client => node,
+        None if is_client && is_component_user(&content.common_name) => {
+            let is_node = spec.groups.iter().flatten().any(|group| group == NODES);
+            let user = spec.username.as_deref().filter(|_| is_node);
+            user.and_then(|user| user.strip_prefix(NODE_USER_PREFIX))
+                .ok_or(ONLY_FOR_NODES)?
+        }
+        _ => return Ok(content.clone()),
+    };
+    let generation = super::extra_value(spec, extra::GENERATION).and_then(|text| text.parse().ok());
+    let binding = NodeBinding {
+        node: node.to_owned(),
+        generation: generation.unwrap_or(0),
+    };
+    Ok(binding.apply(content))
+}
 
 pub(super) fn check(
     signer: Signer,

@@ -316,11 +316,11 @@ fn who_may_have_another_client_certificate() {
             subject,
             "kube-apiserver-client",
             &CLIENT,
-            "someone",
+            "system:node:a",
             group,
         )))
     };
-    assert!(ask(&named("system:kube-proxy"), "system:bootstrappers"));
+    assert!(!ask(&named("system:kube-proxy"), "system:bootstrappers"));
     assert!(ask(&named("system:kube-proxy"), "system:nodes"));
     assert!(!ask(&named("system:kube-proxy"), "developers"));
     assert!(ask(&named("sampan:agent:dns"), "system:nodes"));
@@ -330,6 +330,37 @@ fn who_may_have_another_client_certificate() {
     let mut more = named("system:kube-proxy");
     more.organizations = vec!["system:masters".to_owned()];
     assert!(!ask(&more, "system:nodes"));
+}
+
+#[test]
+fn a_component_certificate_belongs_to_the_node_that_requested_it() {
+    let subject = RequestSpec {
+        common_name: "sampan:agent:dns".to_owned(),
+        ..RequestSpec::default()
+    };
+    let from = |user, group| request(&subject, "kube-apiserver-client", &CLIENT, user, group);
+    let plan = |request| CertificateController::reconcile(&observed(request), at(1));
+    let approve = |request| decided(request, "Approved", "1970-01-01T00:00:00Z");
+
+    let with_token = from("system:bootstrap:node-token", "system:bootstrappers");
+    let said = written(&plan(with_token.clone())).unwrap();
+    assert!(said.starts_with("approval Denied NotANode"), "{said}");
+    let said = written(&plan(approve(with_token))).unwrap();
+    assert!(
+        said.starts_with("status Failed"),
+        "approved by hand: {said}"
+    );
+
+    let mut of_node = from("system:node:a", "system:nodes");
+    of_node["spec"]["extra"] = json!({"sampan.io/trust-generation": ["7"]});
+    let plan = plan(approve(of_node));
+    let Action::Make { change, .. } = &plan.actions[0].action else {
+        panic!("{plan}")
+    };
+    let pem = STANDARD.decode(change.make()["status"]["certificate"].as_str().unwrap());
+    let pem = String::from_utf8(pem.unwrap()).unwrap();
+    let binding = sampan_pki::NodeBinding::from_pem(&pem).unwrap();
+    assert_eq!((&*binding.node, binding.generation), ("a", 7));
 }
 
 fn decided(mut request: Value, kind: &str, at: &str) -> Value {

@@ -27,6 +27,7 @@ mod mutating_policy;
 mod mutating_webhook;
 mod namespace_lifecycle;
 mod node_names;
+mod node_ownership;
 mod node_restriction;
 mod node_taint;
 mod pod_resize;
@@ -78,6 +79,7 @@ pub fn chain(parts: &Parts<'_>) -> Chain {
         }),
         // Ours.
         Arc::new(node_names::NodeNames),
+        Arc::new(node_ownership::NodeOwnership(core.clone())),
         Arc::new(node_taint::TaintNodesByCondition),
         Arc::new(pod_security::PodSecurity {
             core: core.clone(),

@@ -49,6 +49,7 @@ pub mod negotiate;
 mod openapi;
 pub mod path;
 pub mod query;
+mod redact;
 pub mod resource;
 pub mod respond;
 pub mod routes;

@@ -12,20 +12,23 @@ use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use http::header::{AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL};
 use sampan_api::UserInfo;
+use sampan_client::node_trust::{extra, is_component_user};
 use sampan_net::websocket::is_websocket;
 use sampan_net::{CertificateChecker, Peer};
-use sampan_pki::CertificateInfo;
+use sampan_pki::{CertificateInfo, NodeBinding};
 use sampan_util::lru::Lru;
 
 use super::bootstrap_token::BootstrapTokens;
 use super::legacy_token::LegacyTokens;
 use super::measures::MEASURES;
 use super::notes::Notes;
+use super::revocation::{BOOTSTRAPPERS, Revocations};
 use super::service_account::{Authenticated, ServiceAccountTokens};
 use super::token_file::StaticTokens;
 
 /// Certificates whose chain was checked and that are remembered.
 const CACHE_SIZE: usize = 1024;
+pub(super) const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 
 /// Who may speak for others by headers.
 pub struct FrontProxy {
@@ -100,6 +103,7 @@ pub struct Authenticator {
     service_accounts: Option<Arc<ServiceAccountTokens>>,
     legacy_tokens: Option<Arc<LegacyTokens>>,
     bootstrap_tokens: Option<BootstrapTokens>,
+    revocations: Arc<Revocations>,
     configured: RwLock<Arc<Configured>>,
     /// Users by the certificate's hash, with the time at which it ends.
     known: Mutex<KnownUsers>,
@@ -114,6 +118,7 @@ impl Authenticator {
             service_accounts: None,
             legacy_tokens: None,
             bootstrap_tokens: None,
+            revocations: Arc::default(),
             configured: RwLock::default(),
             known: Mutex::new(Lru::new(CACHE_SIZE)),
         }
@@ -146,6 +151,12 @@ impl Authenticator {
     #[must_use]
     pub fn with_bootstrap_tokens(mut self, tokens: BootstrapTokens) -> Self {
         self.bootstrap_tokens = Some(tokens);
+        self
+    }
+
+    #[must_use]
+    pub fn with_revocations(mut self, revocations: Arc<Revocations>) -> Self {
+        self.revocations = revocations;
         self
     }
 
@@ -188,6 +199,28 @@ impl Authenticator {
         now: SystemTime,
         notes: &mut Notes,
     ) -> Result<Arc<UserInfo>, Refused> {
+        // Read first: a token that is revoked meanwhile must not get the new generation.
+        let generation = self.revocations.generation();
+        let mut user = self.by_credentials(headers, peer, path, now, notes).await?;
+        if user.in_group(BOOTSTRAPPERS) && user.node_name().is_none() {
+            let extras = &mut Arc::make_mut(&mut user).extra;
+            extras.insert(extra::GENERATION.to_owned(), vec![generation.to_string()]);
+            let token = extras.entry(extra::JOIN_TOKEN.to_owned());
+            token.or_insert_with(|| vec![extra::AGENT_TOKEN.to_owned()]);
+        }
+        let admitted = self.revocations.admit(&user, peer);
+        admitted.map_err(|why| Refused::Wrong(why.to_owned()))?;
+        Ok(user)
+    }
+
+    async fn by_credentials(
+        &self,
+        headers: &HeaderMap,
+        peer: &Peer,
+        path: &str,
+        now: SystemTime,
+        notes: &mut Notes,
+    ) -> Result<Arc<UserInfo>, Refused> {
         if let Some(user) = self.by_front_proxy(headers, peer, now) {
             return Ok(Arc::new(user));
         }
@@ -222,7 +255,9 @@ impl Authenticator {
         if let Some(tokens) = &self.service_accounts
             && tokens.claims_to_be_ours(token)
         {
-            return tokens.authenticate(token, audiences, now, notes);
+            let found = tokens.authenticate(token, audiences, now, notes)?;
+            self.revocations.check(&found.user)?;
+            return Ok(found);
         }
         if let Some(tokens) = &self.legacy_tokens
             && tokens.claims_to_be_one(token)
@@ -231,6 +266,7 @@ impl Authenticator {
         }
         let find = |token: &str| {
             let known = self.static_tokens.find(token).cloned();
+            let known = known.filter(|_| !self.revocations.is_token_revoked(token));
             known.or_else(|| self.bootstrap_tokens.as_ref()?.find(token, now))
         };
         // The installer sends a join token whole, with the hash of the CA in front of its password.
@@ -313,7 +349,7 @@ impl Authenticator {
         }
         let left = info.not_after.duration_since(now);
         MEASURES.certificate(left.unwrap_or_default());
-        let user = Arc::new(user_of(&info));
+        let user = Arc::new(user_of(&info, leaf));
         self.known()
             .insert(hash, (Arc::clone(&user), info.not_after));
         Ok(user)
@@ -343,13 +379,28 @@ impl Authenticator {
     }
 }
 
-fn user_of(info: &CertificateInfo) -> UserInfo {
+pub(super) fn user_of(info: &CertificateInfo, certificate: &[u8]) -> UserInfo {
     let groups: Vec<&str> = info.organizations.iter().map(String::as_str).collect();
     let mut user = UserInfo::authenticated(&info.common_name, &groups);
-    user.extra.insert(
-        "authentication.kubernetes.io/credential-id".to_owned(),
-        vec![format!("X509SHA256={}", info.fingerprint)],
-    );
+    let mut extras = vec![(CREDENTIAL_ID, format!("X509SHA256={}", info.fingerprint))];
+    let binding = NodeBinding::from_der(certificate);
+    // A kubelet's subject names its node, also in a certificate of an older server.
+    let binding = match user.node_name() {
+        Some(node) => binding.filter(|one| one.node == node).or(Some(NodeBinding {
+            node: node.to_owned(),
+            generation: 0,
+        })),
+        None => binding.filter(|_| is_component_user(&user.username)),
+    };
+    if let Some(NodeBinding { node, generation }) = binding {
+        extras.extend([
+            (extra::NODE, node),
+            (extra::GENERATION, generation.to_string()),
+        ]);
+    }
+    for (key, value) in extras {
+        user.extra.insert(key.to_owned(), vec![value]);
+    }
     user
 }
 
@@ -475,6 +526,7 @@ mod tests {
                 address,
                 local_address: address,
                 certificates,
+                disconnect: Arc::default(),
             };
             let mut map = HeaderMap::new();
             for (name, value) in headers {

@@ -10,7 +10,7 @@ mod reconcile;
 #[cfg(test)]
 mod tests;
 
-pub use policy::{Kind, Policy, policies};
+pub use policy::{Kind, Policy, parse, policies};
 pub use reconcile::reconcile;
 
 const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";

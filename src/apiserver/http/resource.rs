@@ -22,7 +22,7 @@ use super::negotiate::{self, MediaType, Negotiated, Offer, Transform};
 use super::respond::{self, Form};
 use super::table::{IncludeObject, TableSource};
 use super::watch::{self, WatchRenderer};
-use super::{Context, Front, audited, warning, wire};
+use super::{Context, Front, audited, redact, warning, wire};
 use crate::audit::Record;
 use crate::audit::event::ResponseStatus;
 use crate::audit::policy::Level;
@@ -217,6 +217,7 @@ async fn call(
         .await;
     let response = match reply {
         Ok(reply) => {
+            let reply = redact::reply(&context.user, &place.def, reply);
             let noted = noted_answer(front, &context.record, &reply, &form, place);
             if let Some(answer) = noted {
                 audited::note_object(&context.record, answer).await;

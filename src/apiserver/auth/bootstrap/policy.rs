@@ -58,7 +58,8 @@ pub fn policies() -> Vec<Policy> {
     parse(TABLE)
 }
 
-pub(super) fn parse(text: &str) -> Vec<Policy> {
+/// Reads text in the format of `policy.txt`.
+pub fn parse(text: &str) -> Vec<Policy> {
     let mut all: Vec<Policy> = Vec::new();
     for line in text.lines() {
         if line.is_empty() || line.starts_with('#') {

@@ -1,0 +1,129 @@
+//! Reduces Pods and Secrets to what a node's components need of them. RBAC can limit neither fields nor types.
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use sampan_api::meta::{at, items, set, text};
+use sampan_api::{ResourceDef, UserInfo};
+use sampan_client::node_trust::{ROUTE_SECRET_TYPES, is_component_user};
+use sampan_client::{EventKind, WatchEvent};
+use serde_json::{Value, json};
+
+use crate::request::Reply;
+
+const INGRESS_USER: &str = "sampan:agent:ingress";
+
+const IDENTITY: &[&[&str]] = &[
+    &["kind"],
+    &["apiVersion"],
+    &["metadata", "name"],
+    &["metadata", "namespace"],
+    &["metadata", "uid"],
+    &["metadata", "resourceVersion"],
+];
+/// What NetworkPolicies select Pods by, beside the ports of their containers.
+const OF_A_POD: &[&[&str]] = &[
+    &["metadata", "labels"],
+    &["metadata", "annotations", "kubernetes.io/config.mirror"],
+    &["spec", "nodeName"],
+    &["spec", "hostNetwork"],
+    &["status", "phase"],
+    &["status", "podIPs"],
+];
+const OF_A_CONTAINER: &[&[&str]] = &[&["name"], &["ports"], &["restartPolicy"]];
+
+pub(super) fn reply(user: &UserInfo, def: &ResourceDef, mut reply: Reply) -> Reply {
+    let reduce: fn(Value) -> Value = match (def.group(), &*def.plural) {
+        ("", "pods") if is_component_user(&user.username) => pod,
+        ("", "secrets") if user.username == INGRESS_USER => secret,
+        _ => return reply,
+    };
+    let redact = move |object: &mut Bytes| {
+        let whole = serde_json::from_slice(object).unwrap_or_default();
+        *object = reduce(whole).to_string().into();
+    };
+    match &mut reply {
+        Reply::Object { object, .. } => redact(object),
+        Reply::List { list, .. } => list.items.iter_mut().for_each(redact),
+        Reply::Watch(_) => {}
+    }
+    let Reply::Watch(events) = reply else {
+        return reply;
+    };
+    Reply::Watch(Box::pin(events.map_ok(move |mut event: WatchEvent| {
+        if event.kind != EventKind::Bookmark {
+            redact(&mut event.object);
+        }
+        event
+    })))
+}
+
+fn copy(from: &Value, paths: &[&[&str]], mut to: Value) -> Value {
+    for path in paths {
+        let value = at(from, path);
+        if !value.is_null() {
+            set(&mut to, path, value.clone());
+        }
+    }
+    to
+}
+
+fn pod(whole: Value) -> Value {
+    let mut pod = copy(&whole, OF_A_POD, copy(&whole, IDENTITY, json!({})));
+    for list in ["containers", "initContainers"] {
+        let containers = items(&whole, &["spec", list]).iter();
+        let reduced = containers.map(|container| copy(container, OF_A_CONTAINER, json!({})));
+        set(&mut pod, &["spec", list], reduced.collect::<Value>());
+    }
+    pod
+}
+
+/// One of another type keeps its name and type, so that the ingress can say why the route fails.
+fn secret(whole: Value) -> Value {
+    match ROUTE_SECRET_TYPES.contains(&text(&whole, &["type"])) {
+        true => whole,
+        false => copy(&whole, &[&["type"]], copy(&whole, IDENTITY, json!({}))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pod_keeps_what_policies_select_by() {
+        let needed = json!({
+            "kind": "Pod",
+            "metadata": {"name": "p", "labels": {"app": "web"}, "annotations": {"kubernetes.io/config.mirror": "m"}},
+            "spec": {
+                "nodeName": "a",
+                "hostNetwork": true,
+                "containers": [{"name": "c", "ports": [{"name": "http", "containerPort": 80}]}],
+                "initContainers": [{"name": "i", "restartPolicy": "Always"}],
+            },
+            "status": {"phase": "Running", "podIPs": [{"ip": "10.42.0.5"}]},
+        });
+        let mut whole = needed.clone();
+        whole["metadata"]["annotations"]["last-applied"] = "hidden".into();
+        whole["spec"]["containers"][0]["env"] = json!([{"name": "PASSWORD", "value": "hidden"}]);
+        whole["spec"]["initContainers"][0]["args"] = json!(["hidden"]);
+        whole["status"]["message"] = "hidden".into();
+        assert_eq!(pod(whole), needed);
+    }
+
+    #[test]
+    fn only_secrets_that_a_route_can_use_keep_their_data() {
+        for (kind, is_whole) in [
+            ("kubernetes.io/tls", true),
+            ("Opaque", true),
+            ("kubernetes.io/service-account-token", false),
+            ("bootstrap.kubernetes.io/token", false),
+            ("helm.sh/release.v1", false),
+        ] {
+            let metadata = json!({"name": "s", "annotations": {"last-applied": "hidden"}});
+            let given =
+                secret(json!({"metadata": metadata, "type": kind, "data": {"k": "hidden"}}));
+            assert_eq!(given.to_string().contains("hidden"), is_whole, "{kind}");
+            assert_eq!(given["type"], kind);
+        }
+    }
+}

@@ -218,9 +218,19 @@ impl Compiler<'_> {
         }
         let loaded = self.objects.secret(&key);
         self.out.secrets.insert(key);
-        loaded
+        let secret = loaded
             .ok_or_else(|| Problem::Loading(name.to_owned()))?
-            .ok_or_else(missing)
+            .ok_or_else(missing)?;
+        // The API server withholds the data of other types.
+        let usable = sampan_client::node_trust::ROUTE_SECRET_TYPES;
+        if let Some(other) = secret.type_.as_deref().filter(|one| !usable.contains(one)) {
+            let why = format!(
+                "has the type {other}; a route can use {}",
+                usable.join(", ")
+            );
+            return Err(Problem::Secret(name.to_owned(), why));
+        }
+        Ok(secret)
     }
 
     /// The value that this or the previous table has under the key, or else a new one.

@@ -64,6 +64,12 @@ async fn a_broken_ingress_is_reported_and_harms_no_other() {
             &[("auth-secret", "lost")],
             &["d.test Prefix / other"],
         ),
+        ingress(
+            "typed",
+            &[("auth-secret", "release")],
+            &["e.test Prefix / other"],
+        ),
+        json!({"kind": "Secret", "metadata": {"name": "release"}, "type": "helm.sh/release.v1"}),
     ]);
     let expected = [
         "Service missing",
@@ -71,6 +77,7 @@ async fn a_broken_ingress_is_reported_and_harms_no_other() {
         "\"lots\" is invalid",
         "Middleware x does not exist",
         "Secret lost",
+        "Secret release has the type helm.sh/release.v1",
     ];
     check_problems(&problems, &expected);
     let rows = [

@@ -154,7 +154,7 @@ impl CertificateSpec {
         key.map_err(|source| self.pki(source))
     }
 
-    fn save(&self, dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
+    pub(crate) fn save(&self, dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
         let (certificate, key) = self.paths(dir);
         let write = |path: &Path, text: &str| {
             files::write_atomic(path, text.as_bytes(), PRIVATE).map_err(|source| self.pki(source))

@@ -1,5 +1,7 @@
 //! How a machine becomes a node: it learns the cluster's CA, checks it against the token, and asks for certificates.
 
+pub mod binding;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -52,8 +54,8 @@ pub enum JoinError {
     )]
     NoToken,
     #[error(
-        "the server {server} does not accept the token: it is wrong, expired or deleted. Get another on the server, with \
-         `sampan token create` or from <data-dir>/server/node-token"
+        "the server {server} does not accept the token: it is wrong, expired, deleted or revoked. Get another on the \
+         server, with `sampan token create`"
     )]
     TokenRefused { server: String },
     #[error(transparent)]
@@ -395,11 +397,17 @@ impl Membership {
             return Ok(self.proxy.clone());
         }
         let spec = identity::component_client(user);
-        let stored = spec.load(&self.newcomer.dir, SystemTime::now())?;
-        let is_missing = stored.is_none();
-        let credentials = stored.map_or_else(|| self.fallback.clone(), Credentials::Certificate);
-        let transport = self.newcomer.transport(&self.authority_pem, &credentials)?;
-        self.components().insert(user.to_owned(), transport.clone());
+        let (transport, is_missing) = {
+            // Locked from the load on, so that a certificate that is bound meanwhile reaches this transport.
+            let mut components = self.components();
+            let stored = spec.load(&self.newcomer.dir, SystemTime::now())?;
+            let is_missing = stored.is_none();
+            let credentials =
+                stored.map_or_else(|| self.fallback.clone(), Credentials::Certificate);
+            let transport = self.newcomer.transport(&self.authority_pem, &credentials)?;
+            components.insert(user.to_owned(), transport.clone());
+            (transport, is_missing)
+        };
         let issued = Arc::new(Notify::new());
         let (install, notify) = (as_client(transport.clone()), Arc::clone(&issued));
         let apply: Apply = Arc::new(move |new| install(new).inspect(|()| notify.notify_one()));
@@ -498,20 +506,16 @@ impl Membership {
         })
     }
 
-    /// As the node itself; should its own certificate have expired (a clock was set), with the token.
+    /// As the node itself; should its own certificate have expired (a clock was set), that one with the token, which buys
+    /// no other.
     async fn renew(&self, spec: &CertificateSpec) -> Result<Identity, JoinError> {
         let client = Client::new(Arc::new(self.kubelet.clone()));
         let newcomer = &self.newcomer;
         match identity::request(&client, spec, &newcomer.dir).await {
             Err(IdentityError::Request { source, .. })
-                if is_unauthorized(&source) && newcomer.token.is_some() =>
+                if is_unauthorized(&source) && newcomer.token.is_some() && spec.keeps_key =>
             {
-                // Only the kubelet's own certificate, on which the others depend, is worth waiting for without a limit.
-                if spec.keeps_key {
-                    return newcomer.bootstrap(&self.authority_pem, spec).await;
-                }
-                let client = newcomer.token_client(&self.authority_pem)?;
-                Ok(identity::request(&client, spec, &newcomer.dir).await?)
+                newcomer.bootstrap(&self.authority_pem, spec).await
             }
             other => Ok(other?),
         }

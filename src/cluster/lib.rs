@@ -10,6 +10,8 @@ pub mod lost_nodes;
 pub mod node_name;
 pub mod release;
 pub mod renew;
+pub mod revoke;
 pub mod servers;
+pub mod shared_identities;
 pub mod token;
 pub mod tunnel;

@@ -89,8 +89,15 @@ fn trimmed(text: &str) -> &str {
 pub struct Passwords {
     /// Joins servers, if this is an HA cluster.
     pub server: String,
-    /// Everything that joins agents; includes `server`.
+    /// Everything that joins agents; `server` comes first.
     pub accepted: Vec<String>,
+}
+
+impl Passwords {
+    /// Those that are meant for agents. `server` is among them unless agents have a token of their own.
+    pub fn of_agents(&self) -> impl Iterator<Item = &str> {
+        self.accepted.iter().skip(1).map(String::as_str)
+    }
 }
 
 fn password(token: Option<String>) -> Result<Option<String>, TokenError> {

@@ -24,6 +24,9 @@ mod local_storage;
 mod manifests;
 mod network;
 mod network_policy;
+mod node_trust;
+#[cfg(test)]
+mod permissions;
 mod proxy;
 mod rbac;
 mod runtime;
@@ -52,6 +55,7 @@ static COMPONENTS: &[Component] = &[
     certificates::COMPONENT,
     backup::COMPONENT,
     failover::COMPONENT,
+    node_trust::COMPONENT,
     controllers::COMPONENT,
     scheduler::COMPONENT,
     runtime::COMPONENT,
@@ -179,6 +183,12 @@ impl Component {
             Identity::Own(_) => Some(format!("sampan:server:{}", self.name)),
         }
     }
+}
+
+/// The users for which a node holds certificates, beside its own.
+pub(crate) fn node_users() -> impl Iterator<Item = String> {
+    let on_nodes = COMPONENTS.iter().filter(|one| one.runs_on_nodes());
+    on_nodes.filter_map(Component::user)
 }
 
 fn enabled(disabled: &Disabled) -> impl Iterator<Item = &'static Component> {

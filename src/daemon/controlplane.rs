@@ -14,7 +14,10 @@ use sampan_apiserver::allocate::{Range, ServiceReserve};
 use sampan_apiserver::audit::Auditor;
 use sampan_apiserver::auth::bootstrap_token::BootstrapTokens;
 use sampan_apiserver::auth::node::NodeAuthorizer;
+use sampan_apiserver::auth::older_agents::OlderAgents;
 use sampan_apiserver::auth::rbac::Rbac;
+use sampan_apiserver::auth::revocation::Revocations;
+use sampan_apiserver::auth::union::Union;
 use sampan_apiserver::auth::{
     Authenticator, FrontProxy, LegacyTokens, ObjectSource, ServiceAccountTokens, StaticTokens,
     bootstrap,
@@ -35,6 +38,7 @@ use sampan_apiserver::streams::{Relay, RelayConfig};
 use sampan_apiserver::webhook::Webhooks;
 use sampan_apiserver::{admission, subresources};
 use sampan_client::Client;
+use sampan_client::node_trust::extra;
 use sampan_cluster::ha::{admission::Admission, members};
 use sampan_cluster::info::ClusterInfo;
 use sampan_cluster::token::Passwords;
@@ -86,6 +90,7 @@ pub(crate) struct ControlPlane {
     auditor: Option<Arc<Auditor>>,
     pub(crate) datastore: Datastore,
     pub(crate) tunnels: Tunnels,
+    pub(crate) revocations: Arc<Revocations>,
     /// Ends the connections of other servers, and the tunnels.
     closed: Shutdown,
     /// What the objects say of this server that every cluster has.
@@ -131,6 +136,9 @@ impl ControlPlane {
         let own_node = node.map(|node| node.name.clone());
         let client_ca = CertificateChecker::new(pki.client_ca.certificate_pem())?;
         let tunnels = Tunnels::new(client_ca, closed.clone());
+        let revocations = Revocations::follow(&*core);
+        let of_tunnels = Arc::clone(&revocations);
+        tunnels.check_revocations(Box::new(move |peer| of_tunnels.admit_certificate(peer)));
         let relay = Arc::new(relay(&core, &pki, own_node, &tunnels)?);
         let given = Given {
             pki: &pki,
@@ -140,6 +148,7 @@ impl ControlPlane {
             legacy: &legacy,
             relay: &relay,
             tunnels: &tunnels,
+            revocations: &revocations,
             rotation: &rotation,
         };
         let front = Front::new(settings, core, &given, shutdown)?;
@@ -192,6 +201,7 @@ impl ControlPlane {
             auditor,
             datastore,
             tunnels,
+            revocations,
             closed,
             common: watch::Sender::new(common_objects(settings, &advertise)),
             serving: serving.into(),
@@ -377,6 +387,7 @@ struct Given<'a> {
     legacy: &'a Arc<LegacyTokens>,
     relay: &'a Arc<Relay>,
     tunnels: &'a Tunnels,
+    revocations: &'a Arc<Revocations>,
     rotation: &'a Arc<Rotation>,
 }
 
@@ -403,8 +414,13 @@ impl Front {
     ) -> anyhow::Result<Self> {
         let source: Arc<dyn ObjectSource> = core.clone();
         let rbac = Rbac::follow(&*source);
+        let older_agents = Arc::new(OlderAgents {
+            source: Arc::clone(&source),
+            revocations: Arc::clone(given.revocations),
+        });
+        let kubelets = NodeAuthorizer::follow(&*source, bootstrap::node_rules());
         let own = access::Own {
-            node: NodeAuthorizer::follow(&*source, bootstrap::node_rules()),
+            node: Arc::new(Union(vec![older_agents, kubelets])),
             rbac: rbac.clone(),
         };
         let authorizer = access::authorizer(settings, own, shutdown)?;
@@ -495,6 +511,11 @@ impl Front {
                 given.datastore.store(),
             ))
             .merge(given.tunnels.router())
+            .merge(crate::exposure::router(
+                Client::new(self.server.transport(setup_user())),
+                Arc::clone(&self.authorizer),
+                given.passwords,
+            ))
             .merge(members::router(raft));
         let front = ApiFront::new(FrontConfig {
             registry: self.server.core().registry.clone(),
@@ -599,7 +620,11 @@ fn authenticator(
     let pki = given.pki;
     let mut tokens = static_tokens(settings)?;
     for password in &given.passwords.accepted {
-        let user = UserInfo::authenticated("system:bootstrap:node-token", &[BOOTSTRAPPERS]);
+        let mut user = UserInfo::authenticated("system:bootstrap:node-token", &[BOOTSTRAPPERS]);
+        if *password == given.passwords.server {
+            let kind = vec![extra::SERVER_TOKEN.to_owned()];
+            user.extra.insert(extra::JOIN_TOKEN.to_owned(), kind);
+        }
         tokens.insert(password, user);
     }
     let accounts = ServiceAccountTokens::new(
@@ -616,6 +641,7 @@ fn authenticator(
         Authenticator::new(CertificateChecker::new(pki.client_ca.certificate_pem())?)
             .with_front_proxy(front_proxy)
             .with_static_tokens(tokens)
+            .with_revocations(Arc::clone(given.revocations))
             .with_service_accounts(Arc::new(accounts))
             .with_legacy_tokens(Arc::clone(given.legacy));
     if settings.apiserver.identity.bootstrap_tokens {

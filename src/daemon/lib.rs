@@ -13,6 +13,7 @@ mod controlplane;
 mod datastore;
 mod encryption;
 #[cfg(debug_assertions)]
+mod exposure;
 mod faults;
 mod files;
 mod group;

@@ -1,4 +1,4 @@
-//! Lists the nodes' names, and reports as events what the DNS servers ignore. It runs once in the cluster, so nodes need no permission to write events.
+//! Publishes the nodes' DNS servers, lists the nodes' names, and reports as events what the DNS servers ignore. It runs once in the cluster, so nodes need no permission to write events.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use sampan_client::{Change, Client, Informers, Recorder};
@@ -26,7 +26,8 @@ pub async fn run(client: Client, cluster: ClusterDns, shutdown: Shutdown) {
             }
         });
     }
-    crate::node_names::run(client, shutdown).await;
+    let endpoints = crate::endpoints::run(client.clone(), shutdown.clone());
+    tokio::join!(endpoints, crate::node_names::run(client, shutdown));
 }
 
 fn warnings(name: &str, map: &ConfigMap, cluster: &ClusterDns) -> Vec<(&'static str, String)> {

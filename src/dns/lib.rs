@@ -11,6 +11,7 @@ pub mod answer;
 pub mod cache;
 pub mod config;
 pub mod controller;
+mod endpoints;
 pub mod forward;
 pub mod message;
 pub mod name;
@@ -101,10 +102,11 @@ async fn follow_config(
     let _in_time = tokio::time::timeout(CONFIG_TIMEOUT, map.synced()).await;
 }
 
-/// Answers queries until shutdown.
+/// Answers queries until shutdown. `node_client` acts as the node.
 pub async fn run(
     informers: Informers,
     client: Client,
+    node_client: Client,
     settings: Settings,
     shutdown: Shutdown,
 ) -> Result<(), Error> {
@@ -142,7 +144,7 @@ pub async fn run(
     };
     tokio::select! {
         () = ready => {
-            publish::run(&informers, &client, &settings, &shutdown).await;
+            publish::run(&informers, &client, &node_client, &settings, &shutdown).await;
         }
         () = shutdown.wait() => {}
     }

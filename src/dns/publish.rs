@@ -1,12 +1,11 @@
 //! Makes the server of this node an endpoint of the `kube-dns` Service.
 //!
-//! One EndpointSlice per node and address family, written by the node's own server and owned by its
-//! Node object. Its hint names the node, so that pods ask the server beside them.
+//! The node reports its addresses on its Node, and [the leader](crate::endpoints) writes one EndpointSlice per node and address
+//! family. Its hint names the node, so that pods ask the server beside them. An older leader writes none, and then the node does.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{
@@ -14,174 +13,177 @@ use k8s_openapi::api::discovery::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use sampan_client::{Client, DeleteOptions, Error, Informers, ListParams, Lister};
-use sampan_util::{Backoff, Shutdown};
-use tokio::sync::Notify;
+use sampan_client::nodes::{self, DNS_ANNOTATION, OwnNode};
+use sampan_client::{
+    Client, DeleteOptions, Error, Informers, ListParams, Lister, Patch, Reconcile, Reconciler,
+};
+use sampan_util::Shutdown;
+use serde_json::json;
 
 use crate::Settings;
+use crate::endpoints::is_of_leader;
 
 pub const NAMESPACE: &str = "kube-system";
 pub const SERVICE: &str = "kube-dns";
 const MANAGER: &str = "sampan-dns";
 /// How long saying goodbye may take.
 const FAREWELL: Duration = Duration::from_secs(2);
+/// How long the leader has to write a slice before the node tries.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// After a server refused that, which leaves it to the leader.
+const REFUSED_RETRY: Duration = Duration::from_secs(30);
 const PORTS: [(&str, &str); 2] = [("dns", "UDP"), ("dns-tcp", "TCP")];
 
-/// Keeps the slices as they should be until shutdown, then takes the endpoint out.
-pub async fn run(informers: &Informers, client: &Client, settings: &Settings, shutdown: &Shutdown) {
-    let publisher = Publisher {
+/// Keeps the report as it should be until shutdown, then takes the endpoint out. `node_client` acts as the node.
+pub async fn run(
+    informers: &Informers,
+    client: &Client,
+    node_client: &Client,
+    settings: &Settings,
+    shutdown: &Shutdown,
+) {
+    let api = Reconciler::new(node_client.clone(), shutdown.clone());
+    let mut publisher = Publisher {
         client,
+        node: OwnNode::new(&settings.node_name, api.clone()),
         slices: informers.lister(),
-        settings,
+        listen: &settings.listen,
+        differs_since: None,
     };
-    let changed = Arc::new(Notify::new());
-    let (notify, node) = (changed.clone(), settings.node_name.clone());
+    let (wake, names) = (api.waker(), publisher.slice_names());
     publisher.slices.on_change(move |change| {
-        let metadata = &change.object().metadata;
-        let ours = metadata
-            .name
-            .as_deref()
-            .is_some_and(|name| name.starts_with(&slice_prefix(&node)));
-        if ours && metadata.namespace.as_deref() == Some(NAMESPACE) {
-            notify.notify_one();
+        if names.iter().any(|name| name == name_of(change.object())) {
+            wake();
         }
     });
-    tokio::select! {
-        () = publisher.keep(&changed) => {}
-        () = shutdown.wait() => {}
+    api.run("dns-publish", &mut publisher).await;
+    let withdrawn = tokio::time::timeout(FAREWELL, publisher.withdraw(node_client)).await;
+    if !matches!(withdrawn, Ok(Ok(()))) {
+        tracing::debug!(?withdrawn, "cannot take this node's DNS out of its Service");
     }
-    if tokio::time::timeout(FAREWELL, publisher.withdraw())
-        .await
-        .is_err()
-    {
-        tracing::debug!("no time to take this node's DNS out of its Service");
-    }
-}
-
-fn slice_prefix(node: &str) -> String {
-    format!("{SERVICE}-{node}")
 }
 
 struct Publisher<'a> {
     client: &'a Client,
+    node: OwnNode,
     slices: Lister<EndpointSlice>,
-    settings: &'a Settings,
+    listen: &'a [SocketAddr],
+    differs_since: Option<Instant>,
 }
 
-impl Publisher<'_> {
-    async fn keep(&self, changed: &Notify) {
-        let backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(30));
-        let mut failures = 0;
-        loop {
-            match self.publish(true).await {
-                Ok(()) => {
-                    failures = 0;
-                    changed.notified().await;
-                }
-                Err(error) => {
-                    // At the very start the Node may not be registered yet.
-                    tracing::debug!(%error, "cannot publish this node's DNS yet");
-                    tokio::time::sleep(backoff.delay(failures)).await;
-                    failures += 1;
-                }
-            }
+impl Reconcile for Publisher<'_> {
+    async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
+        let report = Vec::from_iter(self.listen.iter().map(ToString::to_string)).join(",");
+        self.node.annotate(DNS_ANNOTATION, Some(&report)).await?;
+        let Some(node) = self.node.get().await else {
+            return Ok(());
+        };
+        let current = |slice: &EndpointSlice| self.slices.get(Some(NAMESPACE), name_of(slice));
+        let mut differing = slices(&node, self.listen);
+        differing.retain(|slice| !current(slice).is_some_and(|one| is_same(&one, slice)));
+        if differing.is_empty() {
+            self.differs_since = None;
+            return Ok(());
         }
-    }
-
-    async fn withdraw(&self) {
-        if let Err(error) = self.publish(false).await {
-            tracing::debug!(%error, "cannot take this node's DNS out of its Service");
+        if self
+            .differs_since
+            .get_or_insert_with(Instant::now)
+            .elapsed()
+            < LEADER_TIMEOUT
+        {
+            api.again_after(LEADER_TIMEOUT);
+            return Ok(());
         }
-    }
-
-    async fn publish(&self, ready: bool) -> Result<(), Error> {
-        let mut uid = None;
-        for ipv6 in [false, true] {
-            let addresses = self.addresses(ipv6);
-            if addresses.is_empty() {
-                continue;
+        for slice in differing {
+            match write(self.client, current(&slice).as_deref(), slice).await {
+                Err(Error::Api(status)) if status.code == 403 => api.again_after(REFUSED_RETRY),
+                written => written?,
             }
-            let name = slice_name(&self.settings.node_name, ipv6);
-            let current = self.slices.get(Some(NAMESPACE), &name);
-            let owner = match uid.clone() {
-                Some(uid) => uid,
-                None => self.node_uid(current.as_deref()).await?,
-            };
-            uid = Some(owner.clone());
-            let wanted = slice(&self.settings.node_name, &owner, &addresses, ipv6, ready);
-            self.write(current, wanted).await?;
         }
         Ok(())
     }
+}
 
-    fn addresses(&self, ipv6: bool) -> Vec<SocketAddr> {
-        self.settings
-            .listen
-            .iter()
-            .filter(|address| address.is_ipv6() == ipv6)
-            .copied()
-            .collect()
+impl Publisher<'_> {
+    fn slice_names(&self) -> [String; 2] {
+        [false, true].map(|ipv6| nodes::dns_slice_name(&self.node.name, ipv6))
     }
 
-    /// The uid of the Node; a slice that has it already saves the question.
-    async fn node_uid(&self, current: Option<&EndpointSlice>) -> Result<String, Error> {
-        let owners = current.and_then(|slice| slice.metadata.owner_references.as_ref());
-        if let Some(owner) = owners.and_then(|owners| owners.first()) {
-            return Ok(owner.uid.clone());
-        }
-        let node = self
-            .client
-            .get::<Node>(None, &self.settings.node_name)
+    /// Without the report, an older version that takes over after a rollback may write its slices again.
+    async fn withdraw(&self, node_client: &Client) -> Result<(), Error> {
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {DNS_ANNOTATION: null}}}));
+        node_client
+            .patch::<Node>(None, &self.node.name, &patch)
             .await?;
-        Ok(node.metadata.uid.unwrap_or_default())
-    }
-
-    async fn write(
-        &self,
-        current: Option<Arc<EndpointSlice>>,
-        mut wanted: EndpointSlice,
-    ) -> Result<(), Error> {
-        match current {
-            Some(current) if says_the_same(&current, &wanted) => Ok(()),
-            Some(current) => {
-                wanted
-                    .metadata
-                    .resource_version
-                    .clone_from(&current.metadata.resource_version);
-                self.client.update(&wanted).await.map(drop)
+        for name in self.slice_names() {
+            let slice = self.slices.get(Some(NAMESPACE), &name);
+            if let Some(slice) = slice.filter(|slice| !is_of_leader(slice)) {
+                write(self.client, Some(&slice), withdrawn(&slice)).await?;
             }
-            None => self.client.create(&wanted).await.map(drop),
         }
+        Ok(())
     }
 }
 
-fn slice_name(node: &str, ipv6: bool) -> String {
-    let suffix = if ipv6 { "-ipv6" } else { "" };
-    format!("{}{suffix}", slice_prefix(node))
+pub(crate) async fn write(
+    client: &Client,
+    current: Option<&EndpointSlice>,
+    mut wanted: EndpointSlice,
+) -> Result<(), Error> {
+    let Some(current) = current else {
+        return client.create(&wanted).await.map(drop);
+    };
+    wanted.metadata.resource_version = current.metadata.resource_version.clone();
+    client.update(&wanted).await.map(drop)
 }
 
-fn says_the_same(current: &EndpointSlice, wanted: &EndpointSlice) -> bool {
-    let labels = |slice: &EndpointSlice| slice.metadata.labels.clone().unwrap_or_default();
+pub(crate) fn name_of(slice: &EndpointSlice) -> &str {
+    slice.metadata.name.as_deref().unwrap_or_default()
+}
+
+pub(crate) fn is_same(current: &EndpointSlice, wanted: &EndpointSlice) -> bool {
     current.endpoints == wanted.endpoints
         && current.ports == wanted.ports
-        && labels(current) == labels(wanted)
+        && current.metadata.labels == wanted.metadata.labels
         && current.metadata.owner_references == wanted.metadata.owner_references
 }
 
-fn slice(
-    node: &str,
-    uid: &str,
-    addresses: &[SocketAddr],
-    ipv6: bool,
-    ready: bool,
-) -> EndpointSlice {
+/// One for each family among the addresses.
+pub(crate) fn slices(node: &Node, addresses: &[SocketAddr]) -> Vec<EndpointSlice> {
+    let name = node.metadata.name.as_deref().unwrap_or_default();
+    let uid = node.metadata.uid.as_deref().unwrap_or_default();
+    let of_family = |ipv6: bool| {
+        let own = Vec::from_iter(
+            addresses
+                .iter()
+                .copied()
+                .filter(|one| one.is_ipv6() == ipv6),
+        );
+        (!own.is_empty()).then(|| slice(name, uid, &own, ipv6))
+    };
+    [false, true].into_iter().filter_map(of_family).collect()
+}
+
+pub(crate) fn withdrawn(slice: &EndpointSlice) -> EndpointSlice {
+    let mut slice = slice.clone();
+    for endpoint in slice.endpoints.iter_mut().flatten() {
+        endpoint.conditions = Some(conditions(false));
+    }
+    slice
+}
+
+fn conditions(ready: bool) -> EndpointConditions {
+    EndpointConditions {
+        ready: Some(ready),
+        serving: Some(ready),
+        terminating: Some(!ready),
+    }
+}
+
+fn slice(node: &str, uid: &str, addresses: &[SocketAddr], ipv6: bool) -> EndpointSlice {
     let endpoints = addresses.iter().map(|address| Endpoint {
         addresses: vec![address.ip().to_string()],
-        conditions: Some(EndpointConditions {
-            ready: Some(ready),
-            serving: Some(ready),
-            terminating: Some(!ready),
-        }),
+        conditions: Some(conditions(true)),
         hints: Some(EndpointHints {
             for_nodes: Some(vec![ForNode {
                 name: node.to_owned(),
@@ -194,7 +196,7 @@ fn slice(
     let port = addresses.first().map_or(53, SocketAddr::port);
     EndpointSlice {
         metadata: ObjectMeta {
-            name: Some(slice_name(node, ipv6)),
+            name: Some(nodes::dns_slice_name(node, ipv6)),
             namespace: Some(NAMESPACE.to_owned()),
             labels: Some(BTreeMap::from([
                 ("kubernetes.io/service-name".to_owned(), SERVICE.to_owned()),
@@ -257,7 +259,7 @@ pub async fn ensure_service(client: &Client, cluster_ips: &[IpAddr]) -> Result<(
     }
 }
 
-/// No selector: the slices come from the servers themselves.
+/// No selector: the slices come from the nodes' reports.
 pub fn service(cluster_ips: &[IpAddr]) -> Service {
     let addresses: Vec<String> = cluster_ips.iter().map(IpAddr::to_string).collect();
     let ports = PORTS.iter().map(|(name, protocol)| ServicePort {

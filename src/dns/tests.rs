@@ -53,11 +53,15 @@ struct World {
 
 impl World {
     async fn start() -> Self {
+        Self::start_with(true).await
+    }
+
+    /// An older leader writes no EndpointSlices.
+    async fn start_with(has_current_leader: bool) -> Self {
         let (server, shutdown) = (FakeServer::new(), Shutdown::new());
         let client = server.client();
-        let object = |json: serde_json::Value| json;
-        let node: Node =
-            serde_json::from_value(object(json!({"metadata": {"name": "a"}}))).unwrap();
+        let node = json!({"metadata": {"name": "a"}, "spec": {"podCIDRs": ["127.0.0.0/24"]}});
+        let node: Node = serde_json::from_value(node).unwrap();
         client.create(&node).await.unwrap();
         let namespace: Namespace =
             serde_json::from_value(json!({"metadata": {"name": "shop"}})).unwrap();
@@ -72,7 +76,16 @@ impl World {
             node_name: "a".to_owned(),
         };
         let informers = Informers::new(client.clone(), shutdown.clone());
-        let running = tokio::spawn(run(informers, client, settings, shutdown.clone()));
+        if has_current_leader {
+            tokio::spawn(endpoints::run(client.clone(), Shutdown::new()));
+        }
+        let running = tokio::spawn(run(
+            informers,
+            client.clone(),
+            client,
+            settings,
+            shutdown.clone(),
+        ));
         let mut world = Self {
             server,
             address,
@@ -222,8 +235,21 @@ async fn the_config_map_takes_effect_at_once_and_so_does_its_deletion() {
 }
 
 #[tokio::test]
-async fn the_endpoint_is_published_repaired_and_withdrawn() {
-    let mut world = World::start().await;
+async fn the_leader_publishes_repairs_and_withdraws_the_endpoint() {
+    publishes_repairs_and_withdraws(true).await;
+}
+
+#[tokio::test]
+async fn beside_an_older_leader_the_node_does_that_itself() {
+    publishes_repairs_and_withdraws(false).await;
+}
+
+async fn publishes_repairs_and_withdraws(by_leader: bool) {
+    let mut world = World::start_with(by_leader).await;
+    let is_by = |slice: EndpointSlice| endpoints::is_of_leader(&slice) == by_leader;
+    world
+        .until("written", |world| world.slice().is_some_and(is_by))
+        .await;
     let slice = world.slice().unwrap();
     assert_eq!(slice.metadata.name.as_deref(), Some("kube-dns-a"));
     assert_eq!(
@@ -248,8 +274,11 @@ async fn the_endpoint_is_published_repaired_and_withdrawn() {
         .await;
     world.shutdown.trigger();
     world.running.take().unwrap().await.unwrap().unwrap();
-    let withdrawn = world.slice().unwrap().endpoints.unwrap();
-    assert_eq!(withdrawn[0].conditions.as_ref().unwrap().ready, Some(false));
+    let is_withdrawn = |world: &World| {
+        let endpoints = world.slice().unwrap().endpoints.unwrap();
+        endpoints[0].conditions.as_ref().unwrap().ready == Some(false)
+    };
+    world.until("withdrawn", is_withdrawn).await;
 }
 
 /// A server on loopback with records that the test fills.

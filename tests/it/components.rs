@@ -70,7 +70,7 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
         ("network-policy", "watch networkpolicies -A", "yes"),
         ("network-policy", "create networkpolicies", "no"),
         ("dns", "watch services -A", "yes"),
-        ("dns", "create endpointslices -n kube-system", "yes"),
+        ("dns", "create endpointslices -n kube-system", "no"),
         ("dns", "create endpointslices -n default", "no"),
         ("dns", "list pods -A", "no"),
         ("dns", "watch configmaps/sampan-dns -n kube-system", "yes"),

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use axum::Router;
@@ -54,9 +54,13 @@ pub struct TunnelList {
 #[derive(Clone)]
 pub struct Tunnels(Arc<Inner>);
 
+/// Refuses a node whose certificate is revoked, and disconnects it if that happens later.
+type Admit = Box<dyn Fn(&Peer) -> Result<(), &'static str> + Send + Sync>;
+
 struct Inner {
     id: ServerId,
     client_ca: CertificateChecker,
+    admit: OnceLock<Admit>,
     by_node: Mutex<BTreeMap<String, Tunnel>>,
     /// Ends the monitor of a node's latest tunnel, which outlasts that tunnel.
     monitors: Mutex<BTreeMap<String, Shutdown>>,
@@ -76,11 +80,17 @@ impl Tunnels {
         Self(Arc::new(Inner {
             id: rand::random_range(REFUSED + 1..ServerId::MAX),
             client_ca,
+            admit: OnceLock::new(),
             by_node: Mutex::default(),
             monitors: Mutex::default(),
             silences: watch::Sender::default(),
             closed,
         }))
+    }
+
+    /// Only the first call has an effect.
+    pub fn check_revocations(&self, admit: Admit) {
+        self.0.admit.get_or_init(|| admit);
     }
 
     pub fn id(&self) -> ServerId {
@@ -168,6 +178,9 @@ impl Tunnels {
         let node = node
             .filter(|name| is_node && !name.is_empty())
             .ok_or("the certificate is not a node's")?;
+        if let Some(admit) = self.0.admit.get() {
+            admit(peer)?;
+        }
         let validity = info.not_after.duration_since(now).unwrap_or_default();
         Ok((node.to_owned(), validity))
     }
@@ -236,7 +249,7 @@ impl Tunnels {
         heartbeat: Option<Heartbeat>,
         peer: Arc<Peer>,
     ) -> BoxFuture<'static, ()> {
-        let tunnels = self.clone();
+        let (tunnels, stream) = (self.clone(), peer.disconnect.guard(stream));
         Box::pin(async move {
             // A node's tunnel is detached, or the server's drain would wait for it. Other clients stay within the server's
             // connection limit.

@@ -9,7 +9,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use sampan_api::UserInfo;
 use sampan_api::user::well_known;
 use sampan_client::{Client, Informers, ListParams};
-use sampan_cluster::join::Membership as Joined;
+use sampan_cluster::join::{Membership as Joined, binding};
 use sampan_cluster::renew::{self, Kept};
 use sampan_cluster::tunnel::{Agent, LocalTargets};
 use sampan_cluster::{identity, servers};
@@ -17,7 +17,7 @@ use sampan_config::Settings;
 use sampan_net::ServerIdentity;
 use sampan_pki::authority::LeafSpec;
 use sampan_pki::server::ServerPki;
-use sampan_pki::{CertificateInfo, Identity};
+use sampan_pki::{CertificateInfo, Identity, NodeBinding};
 use sampan_util::{Shutdown, task};
 use tokio::sync::watch;
 
@@ -90,6 +90,17 @@ impl Membership {
         };
         let renewing = renew::keep(renewals, round.clone());
         drop(task::spawn("renew-certificates", renewing));
+        let joined = match &self.server {
+            ServerLocation::Remote(joined) => Some(Joined::clone(joined)),
+            ServerLocation::InProcess(_) => None,
+        };
+        let binding = binding::run(
+            self.kubelet.clone(),
+            node.name.clone(),
+            joined,
+            round.clone(),
+        );
+        drop(task::spawn("bind-certificates", binding));
         Ok(())
     }
 
@@ -154,10 +165,12 @@ impl Membership {
                 let user = format!("{}{node}", well_known::NODE_USER_PREFIX);
                 let spec = LeafSpec::client(&user, &[well_known::NODES]);
                 let pki = Arc::clone(&plane.pki);
+                let (node, revocations) = (node.to_owned(), Arc::clone(&plane.revocations));
                 let issue = move || {
-                    Ok(pki
-                        .client_ca
-                        .issue(&spec, sampan_util::clock::plausible_now())?)
+                    // This server may have the name of a revoked machine.
+                    let (node, generation) = (node.clone(), revocations.generation());
+                    let now = sampan_util::clock::plausible_now();
+                    Ok(NodeBinding { node, generation }.issue(&pki.client_ca, &spec, now)?)
                 };
                 Agent {
                     server_ca: plane.pki.server_ca.certificate_pem().to_owned(),

@@ -10,7 +10,9 @@ use sampan_config::Settings;
 use sampan_dns::config::ClusterDns;
 use sampan_dns::forward::Upstreams;
 
-use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role, network};
+use super::{
+    Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role, addon, network,
+};
 use crate::agent::NodeHost;
 use crate::server::ServerHost;
 
@@ -35,18 +37,16 @@ pub(super) const COMPONENT: Component = Component {
                 "get - nodes",
             ],
         },
-        // Only here: elsewhere a compromised node could redirect any Service.
         Grant {
             namespace: Some(sampan_dns::publish::NAMESPACE),
-            rules: &[
-                "create,update discovery.k8s.io endpointslices",
-                "list,watch - configmaps sampan-dns,sampan-dns-nodes",
-            ],
+            rules: &["list,watch - configmaps sampan-dns,sampan-dns-nodes"],
         },
     ]),
     disable: Disable::ByName {
         aliases: &["coredns"],
-        cleanup: Cleanup::InCluster(|client, _| Box::pin(remove_endpoints(client))),
+        cleanup: Cleanup::OnEveryNode(|node| {
+            addon::remove_report(node, sampan_client::nodes::DNS_ANNOTATION)
+        }),
     },
     bootstrap: Some(|client, settings| Box::pin(create_service(client, settings))),
     health: None,
@@ -65,13 +65,14 @@ pub(super) const CONTROLLER: Component = Component {
             rules: &[
                 "list,watch - configmaps coredns-custom,sampan-dns",
                 "list,watch,create,patch - configmaps sampan-dns-nodes",
+                "list,watch,create,update discovery.k8s.io endpointslices",
                 "create,patch,update - events",
             ],
         },
     ]),
     disable: Disable::With {
         component: COMPONENT.name,
-        cleanup: Cleanup::Nothing,
+        cleanup: Cleanup::InCluster(|client, _| Box::pin(remove_endpoints(client))),
     },
     bootstrap: None,
     health: None,
@@ -115,6 +116,7 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
                 let run = sampan_dns::run(
                     informers.scoped(round.clone()),
                     client.clone(),
+                    node.membership.kubelet.clone(),
                     settings,
                     round.clone(),
                 );

@@ -1,0 +1,156 @@
+//! Replaces the certificates that do not belong to this node: shared ones from an older server, and revoked ones.
+
+use std::time::{Duration, SystemTime};
+
+use k8s_openapi::api::authentication::v1::SelfSubjectReview;
+use sampan_api::user::well_known::KUBE_PROXY;
+use sampan_client::node_trust::{BOUND_ANNOTATION, extra, is_component_user};
+use sampan_client::nodes::OwnNode;
+use sampan_client::{Client, Credentials, Error, Reconcile, Reconciler};
+use sampan_pki::{CertificateInfo, NodeBinding, files};
+use sampan_util::Shutdown;
+
+use super::{JoinError, Membership, Newcomer, is_unauthorized};
+use crate::identity::{self, CertificateSpec, IdentityError};
+
+/// While no server responds, or only an older one. That check writes nothing.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// After a request that was refused, or signed by an older leader.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(30);
+/// Holds the next key of a node that joins again, until its certificate is issued.
+const NEXT_KEY_DIRECTORY: &str = "rejoin";
+
+/// Reports on the Node that all its certificates are bound to it, once they are. A server's node has no `membership`, and no
+/// certificates. Runs until `stop`.
+pub async fn run(kubelet: Client, name: String, membership: Option<Membership>, stop: Shutdown) {
+    let api = Reconciler::new(kubelet, stop);
+    let mut binder = Binder {
+        node: OwnNode::new(&name, api.clone()),
+        membership,
+        is_accepted: false,
+    };
+    api.run("bind-certificates", &mut binder).await;
+}
+
+struct Binder {
+    node: OwnNode,
+    membership: Option<Membership>,
+    /// A server has accepted the kubelet's certificate.
+    is_accepted: bool,
+}
+
+impl Reconcile for Binder {
+    async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
+        let has_work = |own: &&Membership| !self.is_accepted || !own.unbound().is_empty();
+        if let Some(membership) = self.membership.as_ref().filter(has_work) {
+            let replaced = match server_binds(&api.client).await {
+                Ok(true) => Ok(()),
+                Ok(false) => {
+                    api.again_after(CHECK_INTERVAL);
+                    return self.node.annotate(BOUND_ANNOTATION, None).await;
+                }
+                Err(error) if is_unauthorized(&error) => membership.join_again().await,
+                Err(_) => {
+                    api.again_after(CHECK_INTERVAL);
+                    return Ok(());
+                }
+            };
+            let replaced = match replaced {
+                Ok(()) => membership.bind_components(&api.client).await,
+                failed => failed,
+            };
+            if let Err(error) = &replaced {
+                tracing::warn!(%error, "cannot replace this node's certificates, which are shared or refused: was it revoked, or is a clock wrong?");
+            }
+            self.is_accepted = replaced.is_ok();
+            if !self.is_accepted || !membership.unbound().is_empty() {
+                api.again_after(REQUEST_INTERVAL);
+                return Ok(());
+            }
+        }
+        self.node.annotate(BOUND_ANNOTATION, Some("true")).await
+    }
+}
+
+async fn server_binds(kubelet: &Client) -> Result<bool, Error> {
+    let review = kubelet.create(&SelfSubjectReview::default()).await?;
+    let extras = review.status.and_then(|status| status.user_info?.extra);
+    Ok(extras.is_some_and(|extras| extras.contains_key(extra::NODE)))
+}
+
+impl Membership {
+    /// The valid component certificates on disk that belong to no node, to another, or to this one before it joined again.
+    fn unbound(&self) -> Vec<CertificateSpec> {
+        let (directory, name) = (&self.newcomer.dir, &self.newcomer.node_name);
+        let stored = |spec: &CertificateSpec| spec.load(directory, SystemTime::now()).ok()?;
+        let kubelet = stored(&identity::kubelet_client(name));
+        let kubelet = kubelet.and_then(|own| NodeBinding::from_pem(&own.certificate_pem));
+        let generation = kubelet.map_or(0, |binding| binding.generation);
+        let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        let paths = files.map(|file| file.path());
+        let certificates = paths.filter(|path| path.extension().is_some_and(|end| end == "crt"));
+        let unbound = certificates.filter_map(|path| {
+            let info = CertificateInfo::from_pem(&std::fs::read_to_string(path).ok()?).ok()?;
+            let user = Some(info.common_name).filter(|user| is_component_user(user))?;
+            let spec = identity::component_client(&user);
+            let binding = NodeBinding::from_pem(&stored(&spec)?.certificate_pem);
+            let is_own =
+                binding.is_some_and(|one| one.node == *name && one.generation >= generation);
+            (!is_own).then_some(spec)
+        });
+        unbound.collect()
+    }
+
+    async fn bind_components(&self, kubelet: &Client) -> Result<(), JoinError> {
+        for spec in self.unbound() {
+            let identity = identity::request(kubelet, &spec, &self.newcomer.dir).await?;
+            let is_bound = NodeBinding::from_pem(&identity.certificate_pem).is_some();
+            let transport = match &*spec.subject.common_name {
+                KUBE_PROXY => Some(self.proxy.clone()),
+                user => self.components().get(user).cloned(),
+            };
+            if let Some(transport) = transport {
+                let replaced = transport.replace_credentials(&Credentials::Certificate(identity));
+                replaced.map_err(|error| self.newcomer.unreachable(error))?;
+            }
+            if !is_bound {
+                // The leader is an older server.
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// A revoked machine that was found again returns with a new token, and with a new key: the old one may have been copied.
+    async fn join_again(&self) -> Result<(), JoinError> {
+        let newcomer = &self.newcomer;
+        let spec = identity::kubelet_client(&newcomer.node_name);
+        // The renewal of an expired certificate uses the token already.
+        if newcomer.token.is_none() || spec.load(&newcomer.dir, SystemTime::now())?.is_none() {
+            return Err(JoinError::NoToken);
+        }
+        let with_new_key = Newcomer {
+            dir: newcomer.dir.join(NEXT_KEY_DIRECTORY),
+            ..newcomer.clone()
+        };
+        files::create_private_dir(&with_new_key.dir)?;
+        let identity = match with_new_key.bootstrap(&self.authority_pem, &spec).await {
+            // The name still belongs to the old key, so the certificate was refused for another reason, such as a clock.
+            Err(JoinError::Identity(IdentityError::Denied { .. })) => {
+                newcomer.bootstrap(&self.authority_pem, &spec).await?
+            }
+            issued => {
+                let identity = issued?;
+                // A crash must not leave the new key beside the old certificate.
+                let _gone = std::fs::remove_file(newcomer.dir.join(format!("{}.crt", spec.name)));
+                spec.save(&newcomer.dir, &identity)?;
+                identity
+            }
+        };
+        let _gone = std::fs::remove_dir_all(&with_new_key.dir);
+        let replaced = self
+            .kubelet
+            .replace_credentials(&Credentials::Certificate(identity));
+        replaced.map_err(|error| newcomer.unreachable(error))
+    }
+}

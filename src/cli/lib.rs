@@ -11,6 +11,7 @@ mod dashboard;
 mod inspect;
 mod install;
 mod member;
+mod node;
 mod options;
 mod print;
 #[cfg(test)]
@@ -71,6 +72,10 @@ static COMMANDS: &[Subcommand] = &[
     Subcommand {
         cli: token::cli,
         run: token::run,
+    },
+    Subcommand {
+        cli: node::cli,
+        run: node::run,
     },
     Subcommand {
         cli: member::cli,

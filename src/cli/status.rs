@@ -120,6 +120,8 @@ async fn show_readiness(settings: &Settings, is_quiet: bool) -> anyhow::Result<(
     if !is_quiet && !asker.is_agent {
         let client =
             sampan_client::Client::new(std::sync::Arc::new(asker.transport("sampan-status")?));
+        let identities = crate::node::status(&client, settings, &nodes).await;
+        identities.iter().for_each(print::say);
         match crate::volume::status(client, settings).await {
             Ok(lines) => lines.iter().for_each(print::say),
             Err(error) => print::say(format_args!("backup: unknown: {error:#}")),

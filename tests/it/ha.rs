@@ -10,6 +10,7 @@ mod faults;
 mod history;
 mod operation;
 mod races;
+mod revocation;
 mod servers;
 mod simulation;
 mod swappers;

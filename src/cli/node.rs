@@ -1,0 +1,298 @@
+//! `sampan node`: locks a lost machine out of the cluster.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context as _, ensure};
+use clap::{Arg, ArgAction, ArgMatches, Command};
+use k8s_openapi::api::core::v1::Node;
+use sampan_client::node_trust::{NodeTrust, is_unbound, token_digest};
+use sampan_client::{Client, HttpsTransport};
+use sampan_cluster::ha::members::MemberView;
+use sampan_cluster::revoke::{self, Exposure, Target};
+use sampan_config::Settings;
+use sampan_pki::JoinToken;
+
+use crate::connection::{self, SERVER_OPTIONS};
+use crate::options::looking_command;
+use crate::print::say;
+use crate::status::Asker;
+
+const NAME: &str = "NAME";
+const FORCE: &str = "force";
+const KEEP_SERVER_TOKEN: &str = "keep-server-token";
+const END_SHARED: &str = "end-shared-identities";
+const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
+const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) fn cli() -> Command {
+    let flag = |name: &'static str, help: &'static str| {
+        Arg::new(name)
+            .long(name)
+            .action(ArgAction::SetTrue)
+            .help(help)
+    };
+    let revoke = looking_command("revoke", SERVER_OPTIONS)
+        .about("Lock a lost machine out: refuse its certificates and all existing join tokens, and delete its Node and Pods")
+        .args([
+            Arg::new(NAME).required(true).help("The node's name"),
+            flag(FORCE, "Revoke a name of which the cluster has no trace, such as a Node deleted long ago"),
+            flag(KEEP_SERVER_TOKEN, "Leave a separate server token valid: the machine never had it"),
+            flag(END_SHARED, "Refuse shared identities now, although other nodes of an older version stop working until they are upgraded"),
+        ]);
+    Command::new("node")
+        .about("Manage the cluster's nodes")
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .subcommand(revoke)
+}
+
+pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    let (_, matches) = matches.subcommand().context("no action was given")?;
+    let settings = connection::settings(matches)?;
+    let name = matches
+        .get_one::<String>(NAME)
+        .context("no node was given")?;
+    let name = name.to_ascii_lowercase();
+    ensure!(
+        sampan_pki::node_name::secret_name(&name).is_some(),
+        "{name:?} is not a node name; see `kubectl get nodes`"
+    );
+    let transport = connection::admin(&settings, "node")?;
+    ensure!(
+        sampan_ops::check::node_name(&settings).as_ref() != Some(&name),
+        "{name} is this machine; run the command on another server"
+    );
+    connection::block_on(revoke(&settings, &transport, &name, matches))
+}
+
+async fn revoke(
+    settings: &Settings,
+    transport: &HttpsTransport,
+    name: &str,
+    matches: &ArgMatches,
+) -> anyhow::Result<()> {
+    let client = Client::new(Arc::new(transport.clone()));
+    let exposure = match Exposure::fetch(transport, name).await {
+        Err(error) if error.is_not_found() => {
+            anyhow::bail!("the running server is too old to revoke nodes; restart or upgrade it")
+        }
+        fetched => fetched.context("nothing was revoked")?,
+    };
+    let (target, members) = tokio::join!(
+        Target::observe(&client, name),
+        crate::member::list(transport)
+    );
+    let (target, members) = (target?, members?);
+    let member = members.iter().find(|one| one.name == name);
+    ensure!(
+        member.is_some() || matches.get_flag(FORCE) || target.is_known(&client).await?,
+        "the cluster has no node {name}; see `kubectl get nodes`. If its Node was deleted long ago, add --{FORCE}"
+    );
+    let labels = target
+        .node
+        .as_ref()
+        .and_then(|node| node.metadata.labels.as_ref());
+    let is_server = member.is_some() || labels.is_some_and(|all| all.contains_key(SERVER_LABEL));
+    let with_server_token =
+        is_server || (target.may_hold_server_token() && !matches.get_flag(KEEP_SERVER_TOKEN));
+
+    // The tokens go first: one that is used after the record is written would join at the new generation.
+    let unfinished = || format!("{name} is not fully revoked; run the command again");
+    let deleted = revoke::delete_tokens(&client)
+        .await
+        .with_context(unfinished)?;
+    let trust = NodeTrust::update(&client, |trust| {
+        target.revoke_in(trust, SystemTime::now());
+        trust.tokens.extend(exposure.tokens(with_server_token));
+        trust.shared_identities_ended |= matches.get_flag(END_SHARED);
+    });
+    let trust = trust.await.with_context(unfinished)?;
+    say(format_args!(
+        "revoked the certificates of {name} and the ServiceAccount tokens of its Pods"
+    ));
+    // Before the Pods go: afterwards the list cannot be made again.
+    exposure_lines(&target, &exposure).iter().for_each(say);
+    let ends_server_joins = !members.is_empty() && trust.tokens.contains(&exposure.server_token);
+    token_lines(&deleted, ends_server_joins)
+        .iter()
+        .for_each(say);
+    let pods = target.remove(&client).await.with_context(unfinished)?;
+    say(format_args!("\ndeleted the Node and its Pods ({pods})"));
+
+    let others = members
+        .iter()
+        .filter(|one| one.name != name && !one.witness);
+    let (tokens, mut gaps) = ask_servers(settings, others, name, with_server_token).await?;
+    let all_tokens = NodeTrust::update(&client, |trust| trust.tokens.extend(tokens.clone()));
+    all_tokens.await.with_context(unfinished)?;
+    if !target.names_without_node.is_empty() {
+        say(format_args!(
+            "these names hold certificates but have no Node; revoke those that you do not know: {}",
+            target.names_without_node.join(", ")
+        ));
+    }
+    if is_server {
+        say(server_advice(name, member.is_some()));
+    }
+    if !trust.shared_identities_ended && target.node.as_ref().is_none_or(is_unbound) {
+        gaps.push(format!(
+            "it may hold shared identities, which stay valid for the older nodes {}. Upgrade those, or run this again with --{END_SHARED}",
+            target.unbound_others.join(", ")
+        ));
+    }
+    ensure!(
+        gaps.is_empty(),
+        "{name} is not fully locked out: {}",
+        gaps.join("; ")
+    );
+    Ok(())
+}
+
+/// Returns the servers' permanent tokens, which can differ, and which servers enforce nothing. A server responds only once it
+/// has caught up, so its response also confirms the revocation.
+async fn ask_servers(
+    settings: &Settings,
+    servers: impl Iterator<Item = &MemberView>,
+    node: &str,
+    with_server_token: bool,
+) -> anyhow::Result<(BTreeSet<String>, Vec<String>)> {
+    let (mut tokens, mut gaps) = (BTreeSet::new(), Vec::new());
+    for MemberView { name, address, .. } in servers {
+        let transport = Asker::of(settings)?.at(address).transport("sampan-node")?;
+        match tokio::time::timeout(SERVER_TIMEOUT, Exposure::fetch(&transport, node)).await {
+            Ok(Ok(exposure)) => {
+                tokens.extend(exposure.tokens(with_server_token));
+                say(format_args!("server {name}: confirmed"));
+            }
+            Ok(Err(error)) if error.is_not_found() => gaps.push(format!(
+                "the server {name} runs an older version and still accepts it. Upgrade that server"
+            )),
+            _ => say(format_args!(
+                "server {name}: no response; it applies the revocation before it serves again"
+            )),
+        }
+    }
+    Ok((tokens, gaps))
+}
+
+fn exposure_lines(target: &Target, exposure: &Exposure) -> Vec<String> {
+    let section = |title: &str, names: Vec<String>| match names.is_empty() {
+        true => vec![format!("\n{title}: none")],
+        false => {
+            let items = names.into_iter().map(|name| format!("  {name}"));
+            [format!("\n{title}:")].into_iter().chain(items).collect()
+        }
+    };
+    let accounts = target.service_accounts().into_iter().collect();
+    [
+        section(
+            "Secrets that the machine could read, whose contents you should replace",
+            exposure.secrets.clone(),
+        ),
+        section(
+            "ServiceAccounts whose tokens it held, and so could read what they may read",
+            accounts,
+        ),
+    ]
+    .concat()
+}
+
+fn token_lines(deleted: &[String], ends_server_joins: bool) -> Vec<String> {
+    let mut lines = vec![
+        "\nJoin tokens that it may hold, now refused; `sampan token create` makes a new one:"
+            .to_owned(),
+        "  the permanent token in server/node-token".to_owned(),
+    ];
+    lines.extend(deleted.iter().map(|id| format!("  token {id}")));
+    if ends_server_joins {
+        let line = "  the server token. No server can join or rejoin until you change the password in server/token on every server and restart them";
+        lines.push(line.to_owned());
+    }
+    lines
+}
+
+fn server_advice(name: &str, is_member: bool) -> String {
+    let remove = is_member.then(|| {
+        format!("`sampan member remove {name}`: it is still a member, and receives all data")
+    });
+    let rest = [
+        "`sampan certificate rotate-ca`: until then it can issue itself any certificate or ServiceAccount token",
+        "`sampan secrets-encrypt rotate-keys`",
+        "replace the contents of ALL Secrets: its disk has the datastore and the encryption keys",
+    ];
+    let steps = remove
+        .into_iter()
+        .chain(rest.map(str::to_owned))
+        .enumerate();
+    let steps: Vec<String> = steps
+        .map(|(index, step)| format!("  {}. {step}", index + 1))
+        .collect();
+    format!(
+        "\n{name} was a SERVER and has the keys of the CAs, so this alone does not lock it out. Do these now:\n{}",
+        steps.join("\n")
+    )
+}
+
+/// The lines for `sampan status` on a server.
+pub(crate) async fn status(client: &Client, settings: &Settings, nodes: &[Node]) -> Vec<String> {
+    let trust = match NodeTrust::read(client).await {
+        Ok(trust) => trust,
+        Err(error) => return vec![format!("identity: unknown: {error}")],
+    };
+    let token = std::fs::read_to_string(settings.server_dir().join("node-token"));
+    let token = token.ok().and_then(|text| JoinToken::parse(&text).ok());
+    status_lines(&trust, nodes, token.map(|token| token.password).as_deref())
+}
+
+fn status_lines(trust: &NodeTrust, nodes: &[Node], password: Option<&str>) -> Vec<String> {
+    let older = nodes.iter().filter(|node| is_unbound(node));
+    let older = older.filter_map(|node| node.metadata.name.as_deref());
+    let mut lines = Vec::from_iter(older.map(|name| match trust.shared_identities_ended {
+        false => format!("identity: node {name} still holds a shared identity; upgrade it"),
+        true => format!("identity: node {name} runs an older version, which expects a shared identity; upgrade it"),
+    }));
+    if !trust.shared_identities_ended {
+        lines.push("identity: shared identities are accepted until no node needs them".to_owned());
+    }
+    if password.is_some_and(|password| trust.tokens.contains(&token_digest(password))) {
+        lines.push(
+            "identity: server/node-token is revoked; join agents with `sampan token create`"
+                .to_owned(),
+        );
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use sampan_client::node_trust::BOUND_ANNOTATION;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn status_names_older_nodes_and_a_revoked_token() {
+        let nodes = json!([
+            {"metadata": {"name": "new", "annotations": {BOUND_ANNOTATION: "true"}}},
+            {"metadata": {"name": "old"}},
+        ]);
+        let nodes: Vec<Node> = serde_json::from_value(nodes).unwrap();
+        let mut trust = NodeTrust::default();
+        let lines = status_lines(&trust, &nodes, Some("t")).join("\n");
+        assert!(
+            lines.contains("node old still holds a shared identity"),
+            "{lines}"
+        );
+        assert!(
+            !lines.contains("node new") && !lines.contains("revoked"),
+            "{lines}"
+        );
+        trust.shared_identities_ended = true;
+        assert_eq!(status_lines(&trust, &nodes[..1], Some("t")), [""; 0]);
+        trust.tokens.insert(token_digest("t"));
+        assert!(status_lines(&trust, &[], Some("t"))[0].contains("node-token is revoked"));
+    }
+}

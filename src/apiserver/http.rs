@@ -89,7 +89,7 @@ pub struct FrontConfig {
     /// Further fixed routes, served behind authentication and authorization.
     pub routes: axum::Router,
     /// What newcomers may read without credentials: the CA that signs serving certificates.
-    pub authorities_pem: String,
+    pub authorities_pem: tokio::sync::watch::Receiver<String>,
     /// Where clients reach this server (`host:port`), for legacy discovery.
     pub public_address: String,
     pub shutdown: Shutdown,

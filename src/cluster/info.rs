@@ -16,6 +16,9 @@ use sampan_pki::files::{self, PUBLIC};
 use sampan_util::Backoff;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tokio::sync::watch;
+
+use crate::ca_rotation::PublishedRotation;
 
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "sampan-cluster";
@@ -42,6 +45,8 @@ pub struct ClusterInfo {
     pub flannel_backend: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub flannel_external_ip: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_rotation: Option<PublishedRotation>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -79,16 +84,21 @@ pub async fn read(client: &Client) -> Result<ClusterInfo, InfoError> {
     parse(&client.get(Some(NAMESPACE), NAME).await?)
 }
 
-/// Returns the cluster's settings once they disable other components than `current` does, or choose another overlay.
-pub async fn changed(informers: &Informers, current: &ClusterInfo) -> ClusterInfo {
+/// Keeps `latest` current until the informers end.
+pub fn follow(informers: &Informers, latest: watch::Sender<ClusterInfo>) {
     let by_name = ListParams::fields(format!("metadata.name={NAME}"));
     let configs = informers.lister_with::<ConfigMap>(Some(NAMESPACE), by_name);
-    let (sender, mut published) = tokio::sync::watch::channel(current.clone());
     configs.on_change(move |change| {
         if let Ok(info) = parse(change.object()) {
-            sender.send_replace(info);
+            latest.send_replace(info);
         }
     });
+}
+
+/// Returns the cluster's settings once they disable other components than `current` does, or choose another overlay.
+pub async fn changed(informers: &Informers, current: &ClusterInfo) -> ClusterInfo {
+    let (sender, mut published) = watch::channel(current.clone());
+    follow(informers, sender);
     let changed = published.wait_for(|info| {
         info.disabled != current.disabled
             || info.flannel_backend != current.flannel_backend
@@ -242,6 +252,7 @@ mod tests {
             disabled: Vec::new(),
             flannel_backend: None,
             flannel_external_ip: false,
+            ca_rotation: None,
         }
     }
 

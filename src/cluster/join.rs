@@ -11,16 +11,17 @@ use std::time::{Duration, SystemTime};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use sampan_api::user::well_known;
 use sampan_client::{Client, Credentials, Error, HttpsTransport};
+use sampan_net::ServerIdentity;
 use sampan_net::liveness::KeepAliveDialer;
-use sampan_net::{ServerIdentity, Trust};
 use sampan_pki::authority::is_signed_by;
 use sampan_pki::files::{self, PUBLIC};
 use sampan_pki::{Authority, Identity, JoinToken, LeafSpec};
 use sampan_util::{Backoff, Shutdown, task};
 use tokio::sync::Notify;
 
+use crate::ca_rotation::node::{NodeAuthorities, is_of_cluster};
 use crate::identity::{self, CertificateSpec, IdentityError};
-use crate::renew::{self, Kept};
+use crate::renew::Kept;
 use crate::servers::Servers;
 
 const USER_AGENT: &str = concat!("sampan-agent/", env!("CARGO_PKG_VERSION"));
@@ -83,7 +84,9 @@ pub struct Newcomer {
 #[derive(Clone)]
 pub struct Membership {
     pub newcomer: Newcomer,
+    /// The server CAs as they were at the start.
     pub authority_pem: String,
+    pub trust: NodeAuthorities,
     pub kubelet: HttpsTransport,
     pub proxy: HttpsTransport,
     /// What the kubelet shows. On the first start nobody has signed it yet.
@@ -114,17 +117,17 @@ impl Newcomer {
     pub async fn join(&self) -> Result<Membership, JoinError> {
         let servers = Servers::new(&self.server, &self.dir.join(SERVERS_FILE));
         let authority_pem = self.authority(AUTHORITY_FILE, "/cacerts").await?;
+        let trust = NodeAuthorities::new(&self.dir, &authority_pem)?;
         let now = SystemTime::now();
         let kubelet_spec = identity::kubelet_client(&self.node_name);
         let kubelet_identity = match kubelet_spec.load(&self.dir, now)? {
             Some(identity) => identity,
             None => {
-                let request = self.bootstrap(&authority_pem, &kubelet_spec);
+                let request = self.bootstrap(&trust, &kubelet_spec);
                 self.or_expired(&kubelet_spec, request).await?
             }
         };
-        let kubelet =
-            self.transport(&authority_pem, &Credentials::Certificate(kubelet_identity))?;
+        let kubelet = self.transport(&trust, &Credentials::Certificate(kubelet_identity))?;
         let proxy_spec = identity::proxy_client();
         let proxy = match proxy_spec.load(&self.dir, now)? {
             Some(identity) => identity,
@@ -143,7 +146,8 @@ impl Newcomer {
         let fallback = Credentials::Certificate(proxy);
         Ok(Membership {
             newcomer: self.clone(),
-            proxy: self.transport(&authority_pem, &fallback)?,
+            proxy: self.transport(&trust, &fallback)?,
+            trust,
             authority_pem,
             kubelet,
             serving: ServerIdentity::new(&serving)?,
@@ -186,9 +190,13 @@ impl Newcomer {
         Authority::create("not signed yet", now)?.issue(&spec, now)
     }
 
-    fn transport(&self, authority: &str, who: &Credentials) -> Result<HttpsTransport, JoinError> {
+    fn transport(
+        &self,
+        authority: &NodeAuthorities,
+        who: &Credentials,
+    ) -> Result<HttpsTransport, JoinError> {
         let servers = Servers::new(&self.server, &self.dir.join(SERVERS_FILE)).known();
-        let trust = Trust::Authorities(authority.to_owned());
+        let trust = authority.servers();
         HttpsTransport::with_servers(servers, trust, who, USER_AGENT, Arc::new(KeepAliveDialer))
             .map_err(|source| self.unreachable(source))
     }
@@ -205,7 +213,9 @@ impl Newcomer {
         let token = self.token.as_deref().map(JoinToken::parse).transpose()?;
         let kept = self.dir.join(file);
         if let Some(pem) = files::read_optional(&kept)? {
-            if let Some(token) = &token {
+            if let Some(token) = &token
+                && !is_of_cluster(token, &pem, &self.server, &self.dir).await
+            {
                 self.vouch(token, &pem)?;
             }
             return Ok(pem);
@@ -358,7 +368,7 @@ impl Newcomer {
         }
     }
 
-    fn token_client(&self, authority: &str) -> Result<Client, JoinError> {
+    fn token_client(&self, authority: &NodeAuthorities) -> Result<Client, JoinError> {
         let token = self.token.as_deref().ok_or(JoinError::NoToken)?;
         let password = JoinToken::parse(token)?.password;
         let transport = self.transport(authority, &Credentials::Token(password))?;
@@ -368,7 +378,7 @@ impl Newcomer {
     /// The first certificate, asked for with the token, and the next one of a node that was away for too long.
     async fn bootstrap(
         &self,
-        authority: &str,
+        authority: &NodeAuthorities,
         spec: &CertificateSpec,
     ) -> Result<Identity, JoinError> {
         let client = self.token_client(authority)?;
@@ -404,14 +414,16 @@ impl Membership {
             let is_missing = stored.is_none();
             let credentials =
                 stored.map_or_else(|| self.fallback.clone(), Credentials::Certificate);
-            let transport = self.newcomer.transport(&self.authority_pem, &credentials)?;
+            let transport = self.newcomer.transport(&self.trust, &credentials)?;
             components.insert(user.to_owned(), transport.clone());
             (transport, is_missing)
         };
         let issued = Arc::new(Notify::new());
         let (install, notify) = (as_client(transport.clone()), Arc::clone(&issued));
         let apply: Apply = Arc::new(move |new| install(new).inspect(|()| notify.notify_one()));
-        let renewing = renew::keep(vec![self.kept(spec, apply)], shutdown.clone());
+        let renewing = self
+            .trust
+            .keep(vec![self.kept(spec, apply)], shutdown.clone());
         drop(task::spawn("renew-certificate", renewing));
         let wait = tokio::time::timeout(FIRST_CERTIFICATE_TIMEOUT, issued.notified());
         if is_missing && wait.await.is_err() {
@@ -515,7 +527,7 @@ impl Membership {
             Err(IdentityError::Request { source, .. })
                 if is_unauthorized(&source) && newcomer.token.is_some() && spec.keeps_key =>
             {
-                newcomer.bootstrap(&self.authority_pem, spec).await
+                newcomer.bootstrap(&self.trust, spec).await
             }
             other => Ok(other?),
         }

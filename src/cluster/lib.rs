@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub mod bootstrap_token;
+pub mod ca_rotation;
 pub mod ha;
 pub mod identity;
 pub mod info;

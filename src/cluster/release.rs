@@ -75,15 +75,15 @@ fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> ReleaseError + use<> {
 
 struct Site {
     server_dir: PathBuf,
-    authority_pem: String,
+    authority_pem: tokio::sync::watch::Receiver<String>,
     own_checksum: OnceCell<String>,
 }
 
 /// `authority_pem` is the CA of the API server's certificate.
-pub fn router(settings: &Settings, authority_pem: &str) -> Router {
+pub fn router(settings: &Settings, authority_pem: tokio::sync::watch::Receiver<String>) -> Router {
     let site = Site {
         server_dir: settings.server_dir(),
-        authority_pem: authority_pem.to_owned(),
+        authority_pem,
         own_checksum: OnceCell::new(),
     };
     Router::new()
@@ -131,7 +131,7 @@ async fn installer(
         ),
         (
             "release_token",
-            JoinToken::new(&site.authority_pem, "node", &password).format(),
+            JoinToken::new(&site.authority_pem.borrow(), "node", &password).format(),
         ),
         ("release_server", server),
     ]);

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::BoxFuture;
 use sampan_util::clock::wall_clock_reaches;
 use sampan_util::{Backoff, Shutdown};
+use tokio::sync::watch;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 /// However short a life is, a certificate made now is not due now.
@@ -22,9 +23,22 @@ pub struct Kept {
 }
 
 /// Renews what is due, until shutdown. Follows the wall clock, also when that is set.
-pub async fn keep(mut all: Vec<Kept>, shutdown: Shutdown) {
+pub async fn keep(all: Vec<Kept>, shutdown: Shutdown) {
+    keep_and_reissue(all, |_| false, watch::channel(()).1, shutdown).await;
+}
+
+/// Also renews the certificates that are outdated, by name. That is checked again after each of the `changes`.
+pub(crate) async fn keep_and_reissue<T>(
+    mut all: Vec<Kept>,
+    is_outdated: impl Fn(&str) -> bool,
+    mut changes: watch::Receiver<T>,
+    shutdown: Shutdown,
+) {
     let mut failures = 0;
     loop {
+        for kept in all.iter_mut().filter(|kept| is_outdated(&kept.name)) {
+            kept.due = SystemTime::UNIX_EPOCH;
+        }
         let Some(next) = all.iter().map(|kept| kept.due).min() else {
             return;
         };
@@ -32,7 +46,8 @@ pub async fn keep(mut all: Vec<Kept>, shutdown: Shutdown) {
             reached = wall_clock_reaches(next) => match reached {
                 // A renewal may wait for long, for example for an answer that nobody listens to any more.
                 Ok(()) => tokio::select! {
-                    done = renew_due(&mut all) => !done,
+                    // The signer may not have the new CA yet.
+                    done = renew_due(&mut all) => !done || all.iter().any(|kept| is_outdated(&kept.name)),
                     () = shutdown.wait() => return,
                 },
                 Err(error) => {
@@ -40,6 +55,7 @@ pub async fn keep(mut all: Vec<Kept>, shutdown: Shutdown) {
                     true
                 }
             },
+            Ok(()) = changes.changed() => false,
             () = shutdown.wait() => return,
         };
         if !failed {
@@ -48,6 +64,7 @@ pub async fn keep(mut all: Vec<Kept>, shutdown: Shutdown) {
         }
         tokio::select! {
             () = tokio::time::sleep(RETRY.delay(failures)) => failures += 1,
+            Ok(()) = changes.changed() => failures = 0,
             () = shutdown.wait() => return,
         }
     }

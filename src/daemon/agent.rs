@@ -4,6 +4,7 @@
 //! run in rounds: a new round starts when the node's addresses or the server's settings for nodes change. The container
 //! runtime and all containers keep running across rounds.
 
+mod authorities;
 pub(crate) mod membership;
 mod offline;
 mod offline_store;
@@ -29,6 +30,7 @@ use sampan_util::inotify::FileWatcher;
 use sampan_util::{Parts, Shutdown};
 use tokio::sync::{Notify, SetOnce, watch};
 
+use self::authorities::{AuthoritySource, KubeletKeys};
 use self::membership::Membership;
 use self::offline::CachingTransport;
 use self::offline_store::OfflineStore;
@@ -49,6 +51,7 @@ pub(crate) struct NodeHost {
     pub(crate) cluster: ClusterInfo,
     pub(crate) disabled: Disabled,
     pub(crate) membership: Arc<Membership>,
+    pub(crate) kubelet_keys: KubeletKeys,
     pub(crate) journal: Journal,
     pub(crate) parts: Parts,
     pub(crate) watcher: FileWatcher,
@@ -145,11 +148,16 @@ pub(crate) async fn run(
         node_name: node.name.clone(),
         dir: settings.agent_dir().join("tls"),
     };
-    let membership = tokio::select! {
-        joined = newcomer.join() => Membership::remote(joined?),
+    let joined = tokio::select! {
+        joined = newcomer.join() => joined?,
         () = shutdown.wait() => return Ok(()),
     };
     let cache = settings.agent_dir().join(CLUSTER_FILE);
+    let authorities = AuthoritySource::Cluster {
+        servers: joined.servers.clone(),
+        cache: cache.clone(),
+    };
+    let membership = Membership::remote(joined);
     let cluster = tokio::select! {
         learned = info::learn(&membership.kubelet, &cache) => learned?,
         () = shutdown.wait() => return Ok(()),
@@ -161,6 +169,7 @@ pub(crate) async fn run(
         journal: open_journal(&settings)?,
         settings: &settings,
         membership: Arc::new(membership),
+        authorities,
         cluster_cache: Some(cache),
         offline: offline_store(&settings, true, &shutdown)?,
         parts,
@@ -197,11 +206,11 @@ pub(crate) async fn run_beside(
     parts: Parts,
     shutdown: Shutdown,
 ) -> anyhow::Result<()> {
-    let client_ca = plane.pki.client_ca.certificate_pem().to_owned();
-    let cluster = crate::controlplane::cluster_info(settings, client_ca)?;
+    let cluster = plane.cluster_info(settings)?;
     let rounds = Rounds {
         settings,
         membership: Arc::new(Membership::in_process(settings, plane, &node)?),
+        authorities: AuthoritySource::OwnServer(plane.certificates.changes()),
         cluster_cache: None,
         offline: offline_store(settings, plane.datastore.member().is_some(), &shutdown)?,
         journal,
@@ -214,6 +223,7 @@ pub(crate) async fn run_beside(
 struct Rounds<'a> {
     settings: &'a Settings,
     membership: Arc<Membership>,
+    authorities: AuthoritySource,
     /// `None` on a server, whose cluster settings cannot change while it runs.
     cluster_cache: Option<PathBuf>,
     /// `None` on a single server, which always has its API.
@@ -247,6 +257,9 @@ impl Rounds<'_> {
         let watcher = FileWatcher::new().context("cannot watch files")?;
         let mut addresses = Addresses::follow(!self.settings.node_ips.is_empty());
         let kubelet_has_run = Arc::new(AtomicBool::new(false));
+        let kubelet_keys =
+            self.authorities
+                .follow(&identity.name, &self.membership, &cluster, shutdown)?;
         loop {
             crate::placeholder::follow(&identity.ips, &self.journal)?;
             let round = shutdown.child();
@@ -257,6 +270,7 @@ impl Rounds<'_> {
                 cluster: cluster.clone(),
                 disabled: Disabled::of(self.settings)?.with_cluster(&cluster.disabled),
                 membership: Arc::clone(&self.membership),
+                kubelet_keys: kubelet_keys.clone(),
                 journal: self.journal.clone(),
                 parts: self.parts.clone(),
                 watcher: watcher.clone(),

@@ -10,15 +10,53 @@ use sampan_apiserver::aggregation::Aggregation;
 use sampan_apiserver::streams::Relay;
 use sampan_cluster::renew::Kept;
 use sampan_config::Settings;
-use sampan_net::ServerIdentity;
-use sampan_pki::files;
-use sampan_pki::kubeconfig::{Credentials, Kubeconfig};
+use sampan_net::{CertificateChecker, ServerIdentity, StreamExpiry};
+use sampan_pki::kubeconfig::{Credentials, Kubeconfig, shares_authority};
+use sampan_pki::rotation::Phase;
 use sampan_pki::server::{ServerNames, ServerPki};
+use sampan_pki::{TokenSigner, TokenVerifier, files};
+use tokio::sync::watch;
 
 use crate::node::NodeIdentity;
 
 /// For the server that a kubeconfig leads to.
 const PATIENCE: Duration = Duration::from_secs(1);
+
+/// What authenticates clients and signs their tokens, shared with the API server. Clones are the same one.
+#[derive(Clone)]
+pub(crate) struct ApiKeys {
+    pub(crate) client_ca: CertificateChecker,
+    pub(crate) request_header_ca: CertificateChecker,
+    pub(crate) token_signer: Arc<TokenSigner>,
+    pub(crate) token_verifier: TokenVerifier,
+    /// The CA that join tokens hash.
+    pub(crate) server_ca: watch::Sender<String>,
+    pub(crate) streams: StreamExpiry,
+}
+
+impl ApiKeys {
+    pub(crate) fn new(pki: &ServerPki) -> anyhow::Result<Self> {
+        Ok(Self {
+            client_ca: CertificateChecker::new(&pki.trusted.client)?,
+            request_header_ca: CertificateChecker::new(&pki.trusted.request_header)?,
+            token_signer: Arc::clone(&pki.token_signer),
+            token_verifier: pki.token_verifier.clone(),
+            server_ca: watch::Sender::new(pki.server_ca.certificate_pem().to_owned()),
+            streams: StreamExpiry::default(),
+        })
+    }
+
+    fn replace(&self, pki: &ServerPki) -> anyhow::Result<()> {
+        self.client_ca.replace(&pki.trusted.client)?;
+        self.request_header_ca
+            .replace(&pki.trusted.request_header)?;
+        self.token_verifier.replace(&pki.token_verifier);
+        self.token_signer.replace(&pki.token_signer);
+        self.server_ca
+            .send_replace(pki.server_ca.certificate_pem().to_owned());
+        Ok(())
+    }
+}
 
 /// What shows certificates, and what decides on their content. Copies are the same one.
 #[derive(Clone)]
@@ -26,7 +64,10 @@ pub(crate) struct Certificates(Arc<Inner>);
 
 struct Inner {
     settings: Settings,
+    /// Locked throughout a renewal.
     node: Mutex<Option<NodeIdentity>>,
+    current: watch::Sender<Arc<ServerPki>>,
+    keys: ApiKeys,
     serving: Arc<ServerIdentity>,
     relay: Arc<Relay>,
     aggregation: Arc<Aggregation>,
@@ -36,6 +77,7 @@ impl Certificates {
     pub(crate) fn new(
         settings: &Settings,
         node: Option<&NodeIdentity>,
+        (pki, keys): (&Arc<ServerPki>, &ApiKeys),
         serving: &Arc<ServerIdentity>,
         relay: &Arc<Relay>,
         aggregation: &Arc<Aggregation>,
@@ -43,10 +85,24 @@ impl Certificates {
         Self(Arc::new(Inner {
             settings: settings.clone(),
             node: Mutex::new(node.cloned()),
+            current: watch::Sender::new(Arc::clone(pki)),
+            keys: keys.clone(),
             serving: Arc::clone(serving),
             relay: Arc::clone(relay),
             aggregation: Arc::clone(aggregation),
         }))
+    }
+
+    pub(crate) fn current(&self) -> Arc<ServerPki> {
+        Arc::clone(&self.0.current.borrow())
+    }
+
+    pub(crate) fn serving(&self) -> Arc<ServerIdentity> {
+        Arc::clone(&self.0.serving)
+    }
+
+    pub(crate) fn changes(&self) -> watch::Receiver<Arc<ServerPki>> {
+        self.0.current.subscribe()
     }
 
     /// From now on the node has these addresses; the serving certificate names them when this returns.
@@ -58,11 +114,11 @@ impl Certificates {
     }
 
     /// To be kept fresh.
-    pub(crate) fn kept(&self, pki: &ServerPki) -> Kept {
+    pub(crate) fn kept(&self) -> Kept {
         let own = self.clone();
         Kept {
             name: "server".to_owned(),
-            due: pki.due_at().unwrap_or(SystemTime::UNIX_EPOCH),
+            due: self.current().due_at().unwrap_or(SystemTime::UNIX_EPOCH),
             renew: Box::new(move || {
                 let own = own.clone();
                 Box::pin(async move { own.renew().map_err(|error| sampan_util::chain(&*error)) })
@@ -71,19 +127,29 @@ impl Certificates {
     }
 
     /// Makes what is due and puts it to use; returns when the next one is due.
-    fn renew(&self) -> anyhow::Result<SystemTime> {
-        let node = self
-            .0
-            .node
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
-        let pki = ensure(&self.0.settings, node.as_ref())?;
+    pub(crate) fn renew(&self) -> anyhow::Result<SystemTime> {
+        let node = self.0.node.lock().unwrap_or_else(PoisonError::into_inner);
+        let (before, pki) = (
+            self.current(),
+            Arc::new(ensure(&self.0.settings, node.as_ref())?),
+        );
+        self.0.keys.replace(&pki)?;
+        let has_retired = pki
+            .stage
+            .as_ref()
+            .is_some_and(|stage| stage.phase >= Phase::Retire);
+        if has_retired && pki.trusted != before.trusted {
+            self.0.keys.streams.expire();
+        }
         self.0.serving.replace(&pki.serving)?;
         let authorities = pki.kubelet_authorities(sampan_util::clock::plausible_now())?;
         self.0.relay.replace(&pki.kubelet_client, &authorities)?;
         let proxy = &pki.front_proxy_client;
         self.0.aggregation.replace_identity(proxy);
+        self.0.current.send_replace(Arc::clone(&pki));
+        if pki.stage.is_some() {
+            sampan_cluster::token::ensure(&self.0.settings, pki.server_ca.certificate_pem())?;
+        }
         write_kubeconfig(&self.0.settings, &pki)?;
         Ok(pki.due_at()?)
     }
@@ -132,7 +198,7 @@ pub(crate) fn write_kubeconfig(settings: &Settings, pki: &ServerPki) -> anyhow::
     let text = Kubeconfig {
         name: "default",
         server: &settings.local_url(),
-        authority_pem: pki.server_ca.certificate_pem(),
+        authority_pem: &pki.trusted.server_bundle(),
         credentials: Credentials::Certificate(&pki.admin),
     }
     .render();
@@ -170,7 +236,8 @@ fn other_servers<'a>(text: &'a str, own: &str) -> impl Iterator<Item = &'a str> 
         wanted.map(|(_, value)| value.trim().trim_matches(['"', '\'']))
     }
     const AUTHORITY: &str = "certificate-authority-data";
-    let is_own = values(text, AUTHORITY).any(|one| values(own, AUTHORITY).any(|own| own == one));
+    let is_own = values(text, AUTHORITY)
+        .any(|one| values(own, AUTHORITY).any(|own| shares_authority(own, one)));
     values(text, "server").filter(move |_| !is_own)
 }
 

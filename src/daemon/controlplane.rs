@@ -45,7 +45,7 @@ use sampan_cluster::token::Passwords;
 use sampan_cluster::tunnel::Tunnels;
 use sampan_config::Settings;
 use sampan_net::health::{Check, Health, Scope};
-use sampan_net::{CertificateChecker, Dialer, ServerIdentity};
+use sampan_net::{Dialer, ServerIdentity};
 use sampan_ops::host_facts;
 use sampan_pki::server::ServerPki;
 use sampan_store::Store;
@@ -57,7 +57,8 @@ use tokio::task::JoinHandle;
 
 use crate::access;
 use crate::audit;
-use crate::certificates::{self, Certificates};
+use crate::ca_rotation;
+use crate::certificates::{self, ApiKeys, Certificates};
 use crate::components::{self, Disabled, Gate};
 use crate::datastore::{self, Datastore};
 use crate::encryption;
@@ -78,7 +79,6 @@ const BOOTSTRAPPERS: &str = "system:bootstrappers";
 /// A control plane that serves.
 pub(crate) struct ControlPlane {
     pub(crate) server: ApiServer,
-    pub(crate) pki: Arc<ServerPki>,
     /// Where clients on this machine reach it.
     pub(crate) local_url: String,
     /// What the control plane's components let in.
@@ -126,22 +126,27 @@ impl ControlPlane {
         };
         let (store, closed) = (datastore.store(), Shutdown::new());
         let pki = Arc::new(certificates::ensure(settings, node)?);
+        let api_keys = ApiKeys::new(&pki)?;
+        ca_rotation::warn_if_unfinished(&pki);
         let passwords = sampan_cluster::token::ensure(settings, pki.server_ca.certificate_pem())?;
         let keys = encryption::keys(settings)?;
         let core = Core::open(store.clone(), Arc::new(Registry::builtin()), keys)
             .context("cannot load the store")?;
         let rotation = encryption::rotation(&core, &datastore);
         encryption::follow(settings, &rotation, shutdown)?;
-        let legacy = Arc::new(LegacyTokens::new(pki.token_signer.verifier(), core.clone()));
+        let legacy = Arc::new(LegacyTokens::new(
+            api_keys.token_verifier.clone(),
+            core.clone(),
+        ));
         let own_node = node.map(|node| node.name.clone());
-        let client_ca = CertificateChecker::new(pki.client_ca.certificate_pem())?;
-        let tunnels = Tunnels::new(client_ca, closed.clone());
+        let tunnels = Tunnels::new(api_keys.client_ca.clone(), closed.clone());
         let revocations = Revocations::follow(&*core);
         let of_tunnels = Arc::clone(&revocations);
         tunnels.check_revocations(Box::new(move |peer| of_tunnels.admit_certificate(peer)));
         let relay = Arc::new(relay(&core, &pki, own_node, &tunnels)?);
         let given = Given {
             pki: &pki,
+            keys: &api_keys,
             passwords: &passwords,
             datastore: &datastore,
             closed: &closed,
@@ -186,16 +191,28 @@ impl ControlPlane {
             }
         };
         let aggregation = Arc::clone(&front.aggregation);
-        let certificates = Certificates::new(settings, node, &gate.identity, &relay, &aggregation);
-        let identity = Arc::clone(&gate.identity);
-        let serving = front.serve(listener, &given, identity, &advertise, settings, shutdown)?;
+        let certificates = Certificates::new(
+            settings,
+            node,
+            (&pki, &api_keys),
+            &gate.identity,
+            &relay,
+            &aggregation,
+        );
+        let serving = front.serve(
+            listener,
+            &given,
+            &certificates,
+            &advertise,
+            settings,
+            shutdown,
+        )?;
         let plane = Self {
             certificates,
             aggregation,
             server,
             gate,
             local_url: settings.local_url(),
-            pki,
             metrics,
             webhooks,
             auditor,
@@ -297,10 +314,18 @@ impl ControlPlane {
         self.client(setup_user())
     }
 
+    pub(crate) fn cluster_info(&self, settings: &Settings) -> anyhow::Result<ClusterInfo> {
+        let info = cluster_info(settings, String::new())?;
+        Ok(ca_rotation::with_authorities(
+            info,
+            &self.certificates.current(),
+        ))
+    }
+
     /// Default roles, namespaces, the `kubernetes` Service, and what joining nodes read.
     async fn prepare(&self, settings: &Settings, advertise: &[IpAddr]) -> anyhow::Result<()> {
         let _preparing = self.webhooks.prepare();
-        let info = cluster_info(settings, self.pki.client_ca.certificate_pem().to_owned())?;
+        let info = self.cluster_info(settings)?;
         // Data from before the file was written, or a store that came from elsewhere.
         if let Ok(before) = sampan_cluster::info::read(&self.setup_client()).await {
             preflight::refuse_change(&before, &info)?;
@@ -316,15 +341,11 @@ impl ControlPlane {
         aggregation::registration::at_start(&self.server, &self.aggregation)
             .await
             .context("cannot publish the API's groups")?;
-        let authorities = bootstrap::published::Authorities {
-            clients: self.pki.client_ca.certificate_pem(),
-            request_headers: self.pki.request_header_ca.certificate_pem(),
-            proxies: &["system:auth-proxy"],
-        };
-        bootstrap::published::publish(&*transport, &authorities)
-            .await
-            .context("cannot publish the extension-apiserver-authentication ConfigMap")?;
+        ca_rotation::publish_for_extensions(&self.setup_client(), &self.certificates.current())
+            .await?;
         components::bootstrap(&self.setup_client(), settings).await?;
+        // A rotation may have advanced meanwhile.
+        let info = self.cluster_info(settings)?;
         sampan_cluster::info::publish(&self.setup_client(), &info)
             .await
             .context("cannot publish the cluster's settings")?;
@@ -381,6 +402,7 @@ fn setup_user() -> UserInfo {
 /// What the front is made with.
 struct Given<'a> {
     pki: &'a ServerPki,
+    keys: &'a ApiKeys,
     passwords: &'a Passwords,
     datastore: &'a Datastore,
     closed: &'a Shutdown,
@@ -485,17 +507,25 @@ impl Front {
         self,
         listener: TcpListener,
         given: &Given<'_>,
-        identity: Arc<ServerIdentity>,
+        certificates: &Certificates,
         advertise: &[IpAddr],
         settings: &Settings,
         shutdown: &Shutdown,
     ) -> anyhow::Result<JoinHandle<Option<()>>> {
-        let tls = sampan_net::tls::server_config(identity, &[b"h2", b"http/1.1"])?;
+        let tls = sampan_net::tls::server_config(certificates.serving(), &[b"h2", b"http/1.1"])?;
         let public = advertise.first().map_or_else(
             || format!("localhost:{}", settings.https_listen_port),
             |ip| SocketAddr::new(*ip, settings.https_listen_port).to_string(),
         );
-        let (pki, member) = (given.pki, given.datastore.member());
+        let (keys, member) = (given.keys, given.datastore.member());
+        let own = certificates.clone();
+        let reload = move || {
+            own.renew()
+                .map(drop)
+                .map_err(|error| sampan_util::chain(&*error))
+        };
+        let authorities = ca_rotation::of_server(settings, member, Arc::new(reload))?;
+        let client = Client::new(self.server.transport(setup_user()));
         let raft = member.map(|member| Arc::clone(&member.store));
         let admission = Admission {
             client: Client::new(self.server.transport(setup_user())),
@@ -504,7 +534,12 @@ impl Front {
             password: given.passwords.server.clone(),
             settings: datastore::shared_settings(settings)?,
         };
-        let routes = sampan_cluster::release::router(settings, pki.server_ca.certificate_pem())
+        let routes = sampan_cluster::release::router(settings, keys.server_ca.subscribe())
+            .merge(ca_rotation::router(
+                Arc::clone(&authorities),
+                certificates.clone(),
+                client,
+            ))
             .merge(sampan_cluster::ha::admission::router(admission))
             .merge(sampan_ops::backup::router(
                 settings,
@@ -530,15 +565,19 @@ impl Front {
             aggregation: Some(self.aggregation),
             rotation: Some(self.rotation),
             routes,
-            authorities_pem: pki.server_ca.certificate_pem().to_owned(),
+            authorities_pem: keys.server_ca.subscribe(),
             public_address: public,
             shutdown: shutdown.clone(),
         });
         let mut server = front.server(tls);
+        server.handler = keys.streams.wrap(server.handler);
         given.tunnels.serve(&mut server);
         if let Some(member) = member {
-            let handler =
-                ha::peer_handler(Arc::clone(&member.store), Some(Arc::clone(given.rotation)));
+            let handler = ha::peer_handler(
+                Arc::clone(&member.store),
+                Some(Arc::clone(given.rotation)),
+                authorities,
+            );
             member
                 .network
                 .serve(&mut server, handler, given.closed.clone());
@@ -617,7 +656,7 @@ fn authenticator(
     source: Arc<dyn ObjectSource>,
     given: &Given<'_>,
 ) -> anyhow::Result<Authenticator> {
-    let pki = given.pki;
+    let keys = given.keys;
     let mut tokens = static_tokens(settings)?;
     for password in &given.passwords.accepted {
         let mut user = UserInfo::authenticated("system:bootstrap:node-token", &[BOOTSTRAPPERS]);
@@ -628,22 +667,21 @@ fn authenticator(
         tokens.insert(password, user);
     }
     let accounts = ServiceAccountTokens::new(
-        pki.token_signer.clone(),
-        pki.token_signer.verifier(),
+        keys.token_signer.clone(),
+        keys.token_verifier.clone(),
         &identity::own_issuer(settings),
         Arc::clone(&source),
     );
     let front_proxy = FrontProxy {
-        checker: CertificateChecker::new(pki.request_header_ca.certificate_pem())?,
+        checker: keys.request_header_ca.clone(),
         allowed_names: vec!["system:auth-proxy".to_owned()],
     };
-    let mut authenticator =
-        Authenticator::new(CertificateChecker::new(pki.client_ca.certificate_pem())?)
-            .with_front_proxy(front_proxy)
-            .with_static_tokens(tokens)
-            .with_revocations(Arc::clone(given.revocations))
-            .with_service_accounts(Arc::new(accounts))
-            .with_legacy_tokens(Arc::clone(given.legacy));
+    let mut authenticator = Authenticator::new(keys.client_ca.clone())
+        .with_front_proxy(front_proxy)
+        .with_static_tokens(tokens)
+        .with_revocations(Arc::clone(given.revocations))
+        .with_service_accounts(Arc::new(accounts))
+        .with_legacy_tokens(Arc::clone(given.legacy));
     if settings.apiserver.identity.bootstrap_tokens {
         authenticator = authenticator.with_bootstrap_tokens(BootstrapTokens(source));
     }
@@ -740,6 +778,7 @@ pub(crate) fn cluster_info(
         disabled: Disabled::of(settings)?.on_nodes(),
         flannel_backend: Some(settings.flannel_backend.name().to_owned()),
         flannel_external_ip: settings.flannel_external_ip,
+        ca_rotation: None,
     })
 }
 

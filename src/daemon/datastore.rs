@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use sampan_cluster::ha::join::{self, JoinRequest, Joiner, SharedSettings};
-use sampan_cluster::ha::peer::PeerNetwork;
+use sampan_cluster::ha::peer::{self, PeerNetwork};
 use sampan_cluster::ha::record::{self, Record};
 use sampan_cluster::ha::start::{self, Situation, Start};
 use sampan_cluster::node_name::JoinerKey;
@@ -16,6 +16,7 @@ use sampan_config::options::{self, Scope};
 use sampan_config::settings::RaftProfile;
 use sampan_ops::data_dir::RESTORED_MEMBER;
 use sampan_pki::Authority;
+use sampan_pki::rotation::Rotation;
 use sampan_store::raft::{self, Contents, MemberId, RaftOptions, RaftStore, Server, Timing};
 use sampan_store::{Error, SqliteOptions, SqliteStore, Store};
 
@@ -239,6 +240,7 @@ async fn open_member(
     replaces: Option<MemberId>,
 ) -> anyhow::Result<Member> {
     let directory = settings.server_dir();
+    Rotation::settle(&directory.join("tls"))?;
     if let Some(missing) = join::shared_files(own.is_witness)
         .iter()
         .map(|name| directory.join(name))
@@ -260,7 +262,7 @@ async fn open_member(
         read_barrier: !crate::faults::is_set("read-barrier"),
         ..RaftOptions::new(files(settings), own.clone())
     };
-    let network = PeerNetwork::new(peer_authority(settings)?);
+    let network = PeerNetwork::open(&directory.join("tls"))?;
     let store = RaftStore::open(options, Arc::new(network.clone())).await?;
     network.identify(&store.status().cluster_id, store.id())?;
     let store = Arc::new(store);
@@ -268,16 +270,7 @@ async fn open_member(
 }
 
 pub(crate) fn peer_authority(settings: &Settings) -> anyhow::Result<Authority> {
-    let (directory, now) = (
-        settings.server_dir().join("tls"),
-        sampan_util::clock::plausible_now(),
-    );
-    Ok(Authority::ensure(
-        &directory,
-        "peer-ca",
-        "sampan-peer-ca",
-        now,
-    )?)
+    Ok(peer::authority(&settings.server_dir().join("tls"))?)
 }
 
 /// Where other servers reach this one.

@@ -12,6 +12,7 @@ use sampan_apiserver::bootstrap;
 use sampan_apiserver::metrics::Extra;
 use sampan_apiserver::registry::server::{ApiServer, Core};
 use sampan_apiserver::rotation::{Copies, Failure, Rotation};
+use sampan_cluster::ca_rotation::server::ServerRotation;
 use sampan_cluster::ha::peer::{Handler, Service};
 use sampan_cluster::ha::record::Record;
 use sampan_net::health::Check;
@@ -37,15 +38,21 @@ struct KeyRequest {
 }
 
 /// A witness has no keys, and so no `rotation`.
-pub(crate) fn peer_handler(store: Arc<RaftStore>, rotation: Option<Arc<Rotation>>) -> Handler {
+pub(crate) fn peer_handler(
+    store: Arc<RaftStore>,
+    rotation: Option<Arc<Rotation>>,
+    authorities: Arc<ServerRotation>,
+) -> Handler {
     Arc::new(move |service, from, request| {
         let (store, rotation) = (Arc::clone(&store), rotation.clone());
+        let authorities = Arc::clone(&authorities);
         Box::pin(async move {
             match service {
                 Service::Raft => store
                     .handle(from, request)
                     .await
                     .map_err(|error| error.to_string()),
+                Service::Authorities => authorities.receive(from, request).await,
                 Service::Keys => {
                     let request =
                         serde_json::from_slice(&request).map_err(|error| error.to_string())?;

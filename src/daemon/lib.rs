@@ -7,6 +7,7 @@ mod addresses;
 mod admission;
 mod agent;
 mod audit;
+mod ca_rotation;
 mod certificates;
 pub mod components;
 mod controlplane;

@@ -168,7 +168,7 @@ fn first_kubeconfig(
     plane: &ControlPlane,
     journal: Option<&Journal>,
 ) -> anyhow::Result<Option<Kept>> {
-    match recorded_kubeconfig(settings, &plane.pki, journal) {
+    match recorded_kubeconfig(settings, &plane.certificates.current(), journal) {
         Ok(()) => return Ok(None),
         Err(error) if certificates::is_disk_full(&error) => {
             let path = settings.write_kubeconfig.display();
@@ -183,10 +183,10 @@ fn first_kubeconfig(
         }
         Err(error) => return Err(error),
     }
-    let (settings, pki) = (settings.clone(), Arc::clone(&plane.pki));
+    let (settings, certificates) = (settings.clone(), plane.certificates.clone());
     let journal = journal.cloned();
     let renew = move || {
-        let done = recorded_kubeconfig(&settings, &pki, journal.as_ref());
+        let done = recorded_kubeconfig(&settings, &certificates.current(), journal.as_ref());
         // From then on it is kept with the certificates.
         let done = done.map(|()| SystemTime::now() + authority::AUTHORITY_LIFETIME);
         let done = done.map_err(|error| sampan_util::chain(&*error));

@@ -8,14 +8,13 @@ use axum::extract::Request;
 use axum::middleware::{self, Next};
 use axum::response::IntoResponse as _;
 use http::StatusCode;
+use sampan_cluster::ha::peer::PeerNetwork;
 use sampan_cluster::ha::{members, record};
 use sampan_config::Settings;
 use sampan_net::health::{Health, Scope};
 use sampan_net::server::HTTP_PROTOCOLS;
 use sampan_net::{Peer, ServerIdentity, routes};
 use sampan_ops::data_dir::{MOVE_ASIDE, is_witness};
-use sampan_pki::authority::is_signed_by;
-use sampan_pki::certificate::pem_block;
 use sampan_pki::{Identity, LeafSpec};
 use sampan_store::raft::RaftStore;
 use sampan_store::{Error, NoSink, Role, Store as _};
@@ -66,9 +65,10 @@ pub(crate) async fn run(settings: Settings, shutdown: Shutdown) -> anyhow::Resul
     let spec = LeafSpec::server("sampan-witness", vec!["localhost".to_owned()], Vec::new());
     let identity = ServerIdentity::new(&authority.issue(&spec, plausible_now())?)?;
     let tls = sampan_net::tls::server_config(identity, HTTP_PROTOCOLS)?;
-    let routes = router(&store, authority.certificate_pem().to_owned());
+    let routes = router(&store, member.network.clone());
     let mut server = sampan_net::Server::new(Arc::new(routes), Some(tls));
-    let handler = ha::peer_handler(Arc::clone(&store), None);
+    let authorities = crate::ca_rotation::of_server(&settings, Some(member), Arc::new(|| Ok(())))?;
+    let handler = ha::peer_handler(Arc::clone(&store), None, authorities);
     member.network.serve(&mut server, handler, closed.clone());
     store
         .start(Arc::new(NoSink))
@@ -94,7 +94,7 @@ pub(crate) async fn run(settings: Settings, shutdown: Shutdown) -> anyhow::Resul
 }
 
 /// Health checks for anyone, and the members for a [`client_identity`].
-fn router(store: &Arc<RaftStore>, authority_pem: String) -> Router {
+fn router(store: &Arc<RaftStore>, network: PeerNetwork) -> Router {
     let (health, checked) = (Health::new(), Arc::clone(store));
     let is_voting = move || match checked.disk_problem() {
         Some(problem) => Err(problem.to_string()),
@@ -105,8 +105,7 @@ fn router(store: &Arc<RaftStore>, authority_pem: String) -> Router {
     let authenticate = move |request: Request, next: Next| {
         let peer = request.extensions().get::<Arc<Peer>>();
         let leaf = peer.and_then(|peer| peer.certificates.first());
-        let is_known =
-            leaf.is_some_and(|leaf| is_signed_by(&pem_block("CERTIFICATE", leaf), &authority_pem));
+        let is_known = leaf.is_some_and(|leaf| network.trusts(leaf));
         async move {
             match is_known {
                 true => next.run(request).await,

@@ -50,6 +50,7 @@ pub struct Context {
     /// Addresses and capacity of the node; pod addresses are filled in per pod.
     pub around: Surroundings,
     pub node_memory: i64,
+    pub token_key: crate::volumes::token::TokenKey,
     pub pressure: watch::Receiver<Pressure>,
     /// Why the pod network cannot be used yet.
     pub network: watch::Receiver<Result<(), String>>,

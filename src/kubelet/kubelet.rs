@@ -86,6 +86,7 @@ pub struct Parts {
     pub watchdog: Watchdog,
     /// Turns true when the machine shuts down; dropped once the Pods have stopped.
     pub host_shutdown: Option<watch::Receiver<bool>>,
+    pub token_key: crate::volumes::token::TokenKey,
 }
 
 /// A kubelet that is ready to run.
@@ -317,6 +318,7 @@ impl Kubelet {
             host_names: HostFile::new(self.settings.resolv_conf.clone()),
             relister: Arc::clone(&self.views.relister),
             around: self.around(),
+            token_key: self.parts.token_key.clone(),
             node_memory: i64::try_from(self.machine.memory_bytes).unwrap_or(i64::MAX),
             log_links: self.log_links(&dirs),
             pressure: self.pressure.subscribe(),

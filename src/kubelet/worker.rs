@@ -107,6 +107,7 @@ impl Worker {
     /// Runs until the pod and all its traces are gone, or until shutdown.
     pub async fn run(mut self, shutdown: Shutdown) -> End {
         let mut network = self.context.network.clone();
+        let mut token_key = self.context.token_key.changes();
         self.hold_objects();
         loop {
             self.take_mail();
@@ -131,6 +132,7 @@ impl Worker {
                 }
                 () = until(self.wake_at) => {}
                 Ok(()) = network.changed() => {}
+                Ok(()) = token_key.changed() => self.memory.volumes.invalidate(),
                 () = shutdown.wait() => return End::Retired,
             }
         }
@@ -320,7 +322,7 @@ impl Worker {
             Done::Released(ok) => {
                 busy.releasing = false;
                 if ok {
-                    memory.volumes.phase = Volumes::Released;
+                    memory.volumes.release();
                 } else {
                     memory.release_failures += 1;
                 }

@@ -8,6 +8,7 @@ pub mod channels;
 pub mod client;
 pub mod dial;
 mod disconnect;
+mod expiry;
 mod gather;
 pub mod health;
 pub mod io;
@@ -28,11 +29,12 @@ pub use activity::holding;
 pub use client::{ClientConfig, HttpClient};
 pub use dial::{Dialer, TcpDialer};
 pub use disconnect::Disconnect;
+pub use expiry::StreamExpiry;
 pub use io::{Body, BoxError, BoxedIo, empty, full, stream_body};
 pub use listen::listen_everywhere;
 pub use patience::{TakenBy, paced};
 pub use server::{Handler, Peer, Server};
-pub use tls::{CertificateChecker, ClientTls, ServerIdentity, Trust};
+pub use tls::{CertificateChecker, ClientTls, ServerIdentity, SharedAuthorities, Trust};
 
 /// Makes `ring` the process's crypto provider; harmless if done before.
 pub fn install_crypto_provider() {

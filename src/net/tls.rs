@@ -3,6 +3,7 @@
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::SystemTime;
 
+use ring::digest::{self, Digest, SHA256};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
 use rustls::crypto::{self, CryptoProvider};
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -16,7 +17,7 @@ use rustls::{
 use sampan_pki::{Identity, PrivateKey, certificate};
 
 use crate::signatures;
-use crate::verify::{self, Judge, NoCheck};
+use crate::verify::{self, Judge, NoCheck, SharedJudge};
 
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
@@ -142,11 +143,15 @@ fn verify_version_1_handshake(
     Ok(HandshakeSignatureValid::assertion())
 }
 
-/// Judges client certificates after the handshake.
+/// Judges client certificates after the handshake. Clones share their CAs, which can be replaced.
+#[derive(Debug, Clone)]
+pub struct CertificateChecker(Arc<RwLock<Arc<ClientAuthorities>>>);
+
 #[derive(Debug)]
-pub struct CertificateChecker {
+struct ClientAuthorities {
     verifier: Arc<dyn ClientCertVerifier>,
     trusted: Vec<CertificateDer<'static>>,
+    digest: Digest,
 }
 
 impl CertificateChecker {
@@ -157,7 +162,32 @@ impl CertificateChecker {
             .build()
             .map_err(|error| TlsError::Authorities(error.to_string()))?;
         let trusted = certificate::certificates_from_pem(authorities_pem)?;
-        Ok(Self { verifier, trusted })
+        let authorities = ClientAuthorities {
+            verifier,
+            trusted,
+            digest: digest::digest(&SHA256, authorities_pem.as_bytes()),
+        };
+        Ok(Self(Arc::new(RwLock::new(Arc::new(authorities)))))
+    }
+
+    fn current(&self) -> Arc<ClientAuthorities> {
+        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub fn replace(&self, authorities_pem: &str) -> Result<(), TlsError> {
+        let next = Self::new(authorities_pem)?.current();
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = next;
+        Ok(())
+    }
+
+    /// Under which to cache a verdict on `leaf`: it changes with the CAs. To be taken before the check.
+    pub fn cache_key(&self, leaf: &[u8]) -> [u8; 32] {
+        let mut context = digest::Context::new(&SHA256);
+        context.update(self.current().digest.as_ref());
+        context.update(leaf);
+        let mut hash = [0; 32];
+        hash.copy_from_slice(context.finish().as_ref());
+        hash
     }
 
     /// Whether the chain leads to a trusted authority, is in its time and is meant for clients.
@@ -173,12 +203,36 @@ impl CertificateChecker {
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
         let now = UnixTime::since_unix_epoch(since_epoch);
+        let current = self.current();
         if signatures::is_version_1(leaf) {
-            return signatures::verify_version_1(leaf, &self.trusted, now);
+            return signatures::verify_version_1(leaf, &current.trusted, now);
         }
-        self.verifier.verify_client_cert(leaf, intermediates, now)?;
+        current
+            .verifier
+            .verify_client_cert(leaf, intermediates, now)?;
         Ok(())
     }
+}
+
+/// CAs of servers that can be replaced under the clients that use them.
+#[derive(Debug, Clone)]
+pub struct SharedAuthorities(Arc<SharedJudge>);
+
+impl SharedAuthorities {
+    pub fn new(pem: &str) -> Result<Self, TlsError> {
+        Ok(Self(Arc::new(SharedJudge::new(judge(pem)?))))
+    }
+
+    /// Applies to new handshakes.
+    pub fn replace(&self, pem: &str) -> Result<(), TlsError> {
+        self.0.replace(judge(pem)?);
+        Ok(())
+    }
+}
+
+fn judge(pem: &str) -> Result<Judge, TlsError> {
+    let authorities = certificate::certificates_from_pem(pem)?;
+    Ok(Judge::new(authorities, provider())?)
 }
 
 /// Which servers a client believes.
@@ -186,6 +240,7 @@ impl CertificateChecker {
 pub enum Trust {
     /// Those with a certificate of one of these authorities (PEM).
     Authorities(String),
+    Shared(SharedAuthorities),
     /// Those with a certificate of an authority that this machine trusts.
     Machine,
     /// Any: for relays to backends whose certificates nobody knows, as upstream does.
@@ -195,10 +250,8 @@ pub enum Trust {
 impl Trust {
     fn verifier(&self) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
         Ok(match self {
-            Self::Authorities(pem) => {
-                let authorities = certificate::certificates_from_pem(pem)?;
-                Arc::new(Judge::new(authorities, provider())?)
-            }
+            Self::Authorities(pem) => Arc::new(judge(pem)?),
+            Self::Shared(shared) => shared.0.clone(),
             Self::Machine => Arc::new(Judge::new(verify::of_machine(), provider())?),
             Self::Anything => Arc::new(NoCheck(provider())),
         })
@@ -266,5 +319,12 @@ mod tests {
         let later = now + 2 * sampan_pki::authority::LEAF_LIFETIME;
         assert!(checker.check(&chain(&ours, &client), later).is_err());
         assert!(checker.check(&[], now).is_err());
+
+        let (clone, leaf) = (checker.clone(), chain(&ours, &client));
+        let cached = clone.cache_key(&leaf[0]);
+        checker.replace(other.certificate_pem()).unwrap();
+        assert!(clone.check(&leaf, now).is_err());
+        assert!(clone.check(&chain(&other, &client), now).is_ok());
+        assert_ne!(clone.cache_key(&leaf[0]), cached);
     }
 }

@@ -112,7 +112,7 @@ impl Authority {
                 Usage::KEY_ENCIPHERMENT,
                 Usage::CERT_SIGN,
             ],
-            is_authority: true,
+            authority_id: Some(&key_id),
         };
         let issuer = IssuerName {
             name: &name,
@@ -176,7 +176,16 @@ impl Authority {
         let certificate = files::read_optional(&certificate_path)?;
         let key = files::read_private(&key_path)?;
         match (certificate, key) {
-            (Some(certificate), Some(key)) => {
+            (Some(mut certificate), Some(key)) => {
+                // The file is published.
+                if certificate.contains("PRIVATE KEY-----") {
+                    files::copy_aside(&certificate, &dir.join(format!("{name}.crt.replaced")))?;
+                    certificate = crate::chain::certificates_only(&certificate)?;
+                    files::write_atomic(&certificate_path, certificate.as_bytes(), PUBLIC)?;
+                    tracing::warn!(
+                        "{name}.crt held a private key; the original is now {name}.crt.replaced"
+                    );
+                }
                 Self::load(&certificate, &key).map_err(|_| Error::Mismatch {
                     path: certificate_path,
                 })
@@ -185,7 +194,13 @@ impl Authority {
                 path: certificate_path,
             }),
             // A key without a certificate is what a crash between the two writes leaves behind.
-            (None, _) => {
+            (None, key) => {
+                if let Some(key) = key {
+                    files::copy_aside(&key, &dir.join(format!("{name}.key.replaced")))?;
+                    tracing::warn!(
+                        "{name}.key has no {name}.crt; moved it to {name}.key.replaced and generated a CA"
+                    );
+                }
                 let authority = Self::create(common_name, now)?;
                 files::write_atomic(&key_path, authority.key.pem().as_bytes(), PRIVATE)?;
                 let text = authority.certificate_pem.as_bytes();
@@ -213,6 +228,24 @@ impl Authority {
         &self.certificate_der
     }
 
+    pub(crate) fn key_pem(&self) -> &str {
+        self.key.pem()
+    }
+
+    /// A certificate for `other`, through which a client that trusts only this CA accepts what that one signs.
+    pub fn cross_sign(&self, other: &Self) -> Result<String, Error> {
+        let info = CertificateInfo::from_der(&other.certificate_der)?;
+        self.sign(&Content {
+            subject: &other.name,
+            spki: &other.key.spki(),
+            not_before: info.not_before,
+            not_after: info.not_after,
+            alt_names: &[],
+            usages: &[Usage::DIGITAL_SIGNATURE, Usage::CERT_SIGN],
+            authority_id: Some(&other.key_id),
+        })
+    }
+
     /// A new key and a certificate for it.
     pub fn issue(&self, spec: &LeafSpec, now: SystemTime) -> Result<Identity, Error> {
         self.issue_for(spec, &PrivateKey::generate()?, now)
@@ -238,7 +271,7 @@ impl Authority {
             not_after: end_of(now, self.leaf_life),
             alt_names: &certificate::alt_names(&spec.dns_names, &spec.ips),
             usages: &spec.usages,
-            is_authority: false,
+            authority_id: None,
         })
     }
 
@@ -259,7 +292,7 @@ impl Authority {
             not_after: end_of(now, lifetime).min(last),
             alt_names: request.alt_names_der(),
             usages,
-            is_authority: false,
+            authority_id: None,
         })
     }
 

@@ -38,7 +38,8 @@ pub(crate) struct Content<'a> {
     /// `GeneralName`s in DER, one after the other.
     pub(crate) alt_names: &'a [u8],
     pub(crate) usages: &'a [Usage],
-    pub(crate) is_authority: bool,
+    /// The subject key identifier of a CA; `None` for a leaf.
+    pub(crate) authority_id: Option<&'a [u8]>,
 }
 
 pub(crate) struct IssuerName<'a> {
@@ -96,15 +97,14 @@ fn extensions(content: &Content<'_>, issuer: &IssuerName<'_>) -> Vec<u8> {
     if let Some(list) = usage::extended_usage(content.usages) {
         all.extend(extension(EXTENDED_KEY_USAGE, false, &list));
     }
-    let constraints = if content.is_authority {
+    let constraints = if content.authority_id.is_some() {
         der::sequence(&[&der::boolean_true()])
     } else {
         der::sequence(&[])
     };
     all.extend(extension(BASIC_CONSTRAINTS, true, &constraints));
-    if content.is_authority {
-        let id = der::octets(&key_id(content.spki));
-        all.extend(extension(SUBJECT_KEY_ID, false, &id));
+    if let Some(id) = content.authority_id {
+        all.extend(extension(SUBJECT_KEY_ID, false, &der::octets(id)));
     }
     let authority = der::sequence(&[&der::context(0, false, issuer.key_id)]);
     all.extend(extension(AUTHORITY_KEY_ID, false, &authority));

@@ -38,4 +38,10 @@ pub enum Error {
     JoinToken,
     #[error("{path} does not match its key: restore both, or remove both to regenerate them")]
     Mismatch { path: PathBuf },
+    #[error("invalid CA rotation record: {reason}")]
+    Rotation { reason: String },
+    #[error("{path}: {source}. Copy the file from another server or from a backup")]
+    RotationFile { path: PathBuf, source: Box<Error> },
+    #[error("cannot use {file}: {reason}")]
+    Custom { file: String, reason: String },
 }

@@ -168,6 +168,15 @@ pub fn read_private(path: &Path) -> Result<Option<String>, Error> {
     Ok(text)
 }
 
+/// Keeps what is about to be replaced at `path`, or beside it if something else is there already.
+pub fn copy_aside(content: &str, path: &Path) -> Result<(), Error> {
+    let mut path = path.to_owned();
+    while read_optional(&path)?.is_some_and(|earlier| earlier != content) {
+        path.as_mut_os_string().push("~");
+    }
+    write_atomic(&path, content.as_bytes(), PRIVATE)
+}
+
 fn close_to_others(path: &Path) {
     const OTHERS: u32 = 0o077;
     let metadata = fs::metadata(path).ok().filter(Metadata::is_file);

@@ -3,6 +3,8 @@
 //! Signs with ES256 (or RS256 if it was given an RSA key), verifies ES256, ES384 and RS256. Claims are
 //! JSON values; what they mean is the authenticator's business.
 
+use std::sync::{Arc, PoisonError, RwLock};
+
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
@@ -13,18 +15,19 @@ use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
 use crate::Error;
 use crate::key::{Algorithm, PrivateKey};
 
-/// Signs tokens with one key.
+/// Signs tokens with one key, which can be replaced.
 #[derive(Debug)]
-pub struct TokenSigner {
+pub struct TokenSigner(RwLock<Arc<SigningKey>>);
+
+#[derive(Debug)]
+struct SigningKey {
     key: PrivateKey,
-    key_id: String,
+    id: String,
 }
 
-/// Checks signatures against a set of public keys.
+/// Checks signatures against a set of public keys. Clones share it, and it can be replaced.
 #[derive(Debug, Clone, Default)]
-pub struct TokenVerifier {
-    keys: Vec<PublicKey>,
-}
+pub struct TokenVerifier(Arc<RwLock<Arc<Vec<PublicKey>>>>);
 
 #[derive(Debug, Clone)]
 struct PublicKey {
@@ -37,22 +40,33 @@ struct PublicKey {
 
 impl TokenSigner {
     pub fn new(key: PrivateKey) -> Self {
-        let key_id = key_id(&key.spki());
-        Self { key, key_id }
+        let id = key_id(&key.spki());
+        Self(RwLock::new(Arc::new(SigningKey { key, id })))
     }
 
-    pub fn key(&self) -> &PrivateKey {
-        &self.key
+    fn current(&self) -> Arc<SigningKey> {
+        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub fn replace(&self, other: &Self) {
+        let key = other.current();
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = key;
+    }
+
+    /// The `kid` of its tokens.
+    pub fn key_id(&self) -> String {
+        self.current().id.clone()
     }
 
     pub fn sign(&self, claims: &Value) -> Result<String, Error> {
-        let algorithm = algorithm_name(self.key.algorithm());
-        let header = json!({"alg": algorithm, "kid": self.key_id});
+        let current = self.current();
+        let algorithm = algorithm_name(current.key.algorithm());
+        let header = json!({"alg": algorithm, "kid": current.id});
         let mut token = URL_SAFE_NO_PAD.encode(header.to_string());
         token.push('.');
         token.push_str(&URL_SAFE_NO_PAD.encode(claims.to_string()));
-        let mut signature = self.key.sign(token.as_bytes())?;
-        if let Some(half) = coordinate_size(self.key.algorithm()) {
+        let mut signature = current.key.sign(token.as_bytes())?;
+        if let Some(half) = coordinate_size(current.key.algorithm()) {
             signature = to_fixed(&signature, half)?;
         }
         token.push('.');
@@ -62,9 +76,7 @@ impl TokenSigner {
 
     /// A verifier that knows this signer's key only.
     pub fn verifier(&self) -> TokenVerifier {
-        let mut verifier = TokenVerifier::default();
-        verifier.add(&self.key);
-        verifier
+        TokenVerifier::new([&self.current().key])
     }
 }
 
@@ -79,14 +91,42 @@ pub fn detached_signature(text: &str, token_id: &str, secret: &str) -> String {
 }
 
 impl TokenVerifier {
-    pub fn add(&mut self, key: &PrivateKey) {
-        let spki = key.spki();
-        self.keys.push(PublicKey {
-            id: key_id(&spki),
+    pub fn new<'a>(keys: impl IntoIterator<Item = &'a PrivateKey>) -> Self {
+        let public = keys.into_iter().map(|key| PublicKey {
+            id: key_id(&key.spki()),
             algorithm: key.algorithm(),
             bytes: key.public_key().to_vec(),
-            spki,
+            spki: key.spki(),
         });
+        Self(Arc::new(RwLock::new(Arc::new(public.collect()))))
+    }
+
+    fn keys(&self) -> Arc<Vec<PublicKey>> {
+        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub fn replace(&self, other: &Self) {
+        let keys = other.keys();
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = keys;
+    }
+
+    /// Under which to cache a verdict on `token`: it changes with the keys. To be taken before the verification.
+    pub fn cache_key(&self, token: &str) -> [u8; 32] {
+        let mut context = digest::Context::new(&digest::SHA256);
+        let keys = self.keys();
+        context.update(&keys.len().to_be_bytes());
+        keys.iter()
+            .for_each(|key| context.update(key.id.as_bytes()));
+        context.update(token.as_bytes());
+        let mut hash = [0; 32];
+        hash.copy_from_slice(context.finish().as_ref());
+        hash
+    }
+
+    /// The `kid` in the token's header, without any check.
+    pub fn peek_key_id(token: &str) -> Option<String> {
+        let header = decode_json(token.split('.').next()?).ok()?;
+        header["kid"].as_str().map(str::to_owned)
     }
 
     /// The claims of `token` if one of the keys has signed it.
@@ -99,7 +139,7 @@ impl TokenVerifier {
             .map_err(|_| bad("the signature is not base64"))?;
         let id = header.get("kid").and_then(Value::as_str);
         let algorithm = header.get("alg").and_then(Value::as_str);
-        let known = self.keys.iter().any(|key| {
+        let known = self.keys().iter().any(|key| {
             id.is_none_or(|id| id == key.id)
                 && algorithm == Some(algorithm_name(key.algorithm))
                 && key.has_signed(signed.as_bytes(), &signature)
@@ -123,7 +163,7 @@ impl TokenVerifier {
 
     /// The public keys as a JSON Web Key Set.
     pub fn jwks(&self) -> Value {
-        let keys: Vec<Value> = self.keys.iter().filter_map(PublicKey::to_jwk).collect();
+        let keys: Vec<Value> = self.keys().iter().filter_map(PublicKey::to_jwk).collect();
         json!({ "keys": keys })
     }
 }

@@ -53,6 +53,16 @@ impl Kubeconfig<'_> {
     }
 }
 
+/// Whether two values of `certificate-authority-data` have a CA in common, as those of two phases of a rotation do.
+pub fn shares_authority(one: &str, other: &str) -> bool {
+    let decode = |data: &str| {
+        let pem = String::from_utf8(STANDARD.decode(data).ok()?).ok()?;
+        crate::certificate::certificates_from_pem(&pem).ok()
+    };
+    let both = decode(one).zip(decode(other));
+    both.is_some_and(|(one, other)| one.iter().any(|ca| other.contains(ca)))
+}
+
 /// A double-quoted YAML scalar (JSON strings are such).
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()

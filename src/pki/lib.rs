@@ -7,6 +7,7 @@
 
 pub mod authority;
 pub mod certificate;
+pub mod chain;
 mod der;
 pub mod error;
 pub mod files;
@@ -19,6 +20,7 @@ pub mod node_binding;
 pub mod node_name;
 mod p521;
 pub mod request;
+pub mod rotation;
 pub mod server;
 pub mod usage;
 

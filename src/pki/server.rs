@@ -5,13 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use crate::Error;
-use crate::authority::{Authority, Identity, LEAF_LIFETIME, LeafSpec};
+use crate::authority::{Authority, Identity, LEAF_LIFETIME, LeafSpec, is_signed_by};
 use crate::certificate::CertificateInfo;
 use crate::files::{self, PRIVATE};
 use crate::jws::{TokenSigner, TokenVerifier};
 use crate::key::PrivateKey;
+use crate::rotation::{self, Rotation, Stage};
 use crate::usage::Usage;
+use crate::{Error, chain};
 
 /// Authorities that are so close in time were made together.
 const A_BREATH: Duration = Duration::from_secs(60);
@@ -83,6 +84,25 @@ pub struct ServerPki {
     pub admin: Identity,
     pub token_signer: Arc<TokenSigner>,
     pub token_verifier: TokenVerifier,
+    pub trusted: TrustedAuthorities,
+    /// Of the latest CA rotation.
+    pub stage: Option<Stage>,
+}
+
+/// The CAs to trust, in PEM: during a rotation the old and the new ones.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TrustedAuthorities {
+    /// Each with the exact text of its file, which join tokens hash.
+    pub server: Vec<String>,
+    pub client: String,
+    pub request_header: String,
+    kubelet: String,
+}
+
+impl TrustedAuthorities {
+    pub fn server_bundle(&self) -> String {
+        chain::bundle(&self.server)
+    }
 }
 
 /// Whether an authority has signed something here and is there no more.
@@ -99,6 +119,8 @@ impl ServerPki {
     /// Loads what is there, makes what is missing or due. Idempotent.
     pub fn ensure(dir: &Path, names: &ServerNames, now: SystemTime) -> Result<Self, Error> {
         files::create_private_dir(dir)?;
+        let record = Rotation::settle(dir)?;
+        let also_trusted = |file: &str| record.as_ref()?.also_trusted(file);
         let seconds = now
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default()
@@ -144,10 +166,45 @@ impl ServerPki {
             "system:auth-proxy",
             &[],
         )?;
-        let token_signer = Arc::new(ensure_token_key(&dir.join("service.key"))?);
+        let token_key = ensure_token_key(&dir.join(rotation::SERVICE_KEY))?;
+        let other_token_key = also_trusted(rotation::SERVICE_KEY).map(PrivateKey::from_pem);
+        let other_token_key = other_token_key.transpose()?;
+        let token_verifier = TokenVerifier::new([&token_key].into_iter().chain(&other_token_key));
+        let token_signer = Arc::new(TokenSigner::new(token_key));
+        // Sorted, so that a bundle stays the same when the signing CA changes.
+        let both = |name: &str, own: &Authority| {
+            let other = also_trusted(&format!("{name}.crt"));
+            let texts = other.into_iter().chain([own.certificate_pem()]);
+            let mut texts = Vec::from_iter(texts.map(str::to_owned));
+            texts.sort();
+            texts
+        };
+        let anchors = |name: &str, own: &Authority| {
+            let texts = both(name, own);
+            let anchors = texts.iter().map(|text| chain::anchors(text));
+            anchors.collect::<Result<String, Error>>()
+        };
+        let trusted = TrustedAuthorities {
+            server: both(rotation::SERVER_CA, &server_ca),
+            client: anchors(rotation::CLIENT_CA, &client_ca)?,
+            request_header: anchors(rotation::REQUEST_HEADER_CA, &request_header_ca)?,
+            kubelet: anchors(rotation::KUBELET_CA, &kubelet_ca)?,
+        };
+        let mut serving = ensure_serving(dir, &server_ca, names, now)?;
+        let leaf = serving.certificate_pem;
+        let cross = record.iter().flat_map(Rotation::cross_certificates);
+        let cross = cross.skip_while(|cross| !is_signed_by(&leaf, cross));
+        let mut sent = vec![
+            leaf.clone(),
+            chain::intermediates(server_ca.certificate_pem())?,
+        ];
+        sent.extend(cross.cloned());
+        serving.certificate_pem = chain::bundle(&sent);
         Ok(Self {
-            serving: ensure_serving(dir, &server_ca, names, now)?,
-            token_verifier: token_signer.verifier(),
+            serving,
+            token_verifier,
+            trusted,
+            stage: record.map(|record| record.stage),
             server_ca,
             kubelet_ca,
             client_ca,
@@ -162,13 +219,12 @@ impl ServerPki {
     /// Whose certificates kubelets may show (PEM). Before there was an authority of their own the API server's signed
     /// them: where that was so, what it signed is accepted as long as any of it can be valid.
     pub fn kubelet_authorities(&self, now: SystemTime) -> Result<String, Error> {
-        let made_at = |authority: &Authority| {
-            Ok::<_, Error>(CertificateInfo::from_der(authority.certificate_der())?.not_before)
-        };
-        let own = made_at(&self.kubelet_ca)?;
-        let mut text = self.kubelet_ca.certificate_pem().to_owned();
-        // On a new server both are made in the same breath.
-        let was_alone = own > made_at(&self.server_ca)? + A_BREATH;
+        let own = CertificateInfo::from_der(self.kubelet_ca.certificate_der())?.not_before;
+        let server = CertificateInfo::from_der(self.server_ca.certificate_der())?;
+        let mut text = self.trusted.kubelet.clone();
+        // On a new server both are made in the same breath, unless the user has brought an older server CA.
+        let was_alone = own > server.not_before + A_BREATH
+            && server.common_name.starts_with("sampan-server-ca@");
         let last = own.checked_add(LEAF_LIFETIME.max(self.server_ca.leaf_life()));
         if was_alone && last.is_none_or(|last| now < last) {
             text.push_str(self.server_ca.certificate_pem());
@@ -201,8 +257,11 @@ fn ensure_serving(
     let mut spec = LeafSpec::server("kube-apiserver", names.all_dns_names(), names.all_ips());
     // Other servers of the cluster reach this one with the same certificate.
     spec.usages.push(Usage::CLIENT_AUTH);
-    // Join commands pin this key, so it outlives its certificates.
-    let same_key = || serving_key(dir).or_else(|_| PrivateKey::generate());
+    // Join commands pin this key, so it outlives its certificates, but not its CA: it may have been stolen with that.
+    let same_key = || match files::read_optional(&dir.join("serving-kube-apiserver.crt"))? {
+        Some(last) if !is_signed_by(&last, authority.certificate_pem()) => PrivateKey::generate(),
+        _ => serving_key(dir).or_else(|_| PrivateKey::generate()),
+    };
     authority.ensure_leaf_with(dir, "serving-kube-apiserver", &spec, now, same_key)
 }
 
@@ -219,16 +278,15 @@ pub fn serving_key_pin(dir: &Path) -> Result<String, Error> {
     Ok(format!("sha256//{hash}"))
 }
 
-fn ensure_token_key(path: &Path) -> Result<TokenSigner, Error> {
-    let key = match files::read_private(path)? {
+fn ensure_token_key(path: &Path) -> Result<PrivateKey, Error> {
+    Ok(match files::read_private(path)? {
         Some(pem) => PrivateKey::from_pem(&pem)?,
         None => {
             let key = PrivateKey::generate()?;
             files::write_atomic(path, key.pem().as_bytes(), PRIVATE)?;
             key
         }
-    };
-    Ok(TokenSigner::new(key))
+    })
 }
 
 #[cfg(test)]

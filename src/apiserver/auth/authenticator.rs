@@ -331,8 +331,7 @@ impl Authenticator {
 
     fn by_certificate(&self, peer: &Peer, now: SystemTime) -> Result<Arc<UserInfo>, Refused> {
         let leaf = &peer.certificates[0];
-        let mut hash = [0; 32];
-        hash.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, leaf).as_ref());
+        let hash = self.client_certificates.cache_key(leaf);
         if let Some(user) = self.known_user(&hash, now) {
             return Ok(user);
         }

@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 use super::measures::MEASURES;
 use super::notes::Notes;
 use super::source::ObjectSource;
-use super::token_file::hash;
 
 /// Clocks of two machines may differ by this much.
 const LEEWAY: Duration = Duration::from_secs(60);
@@ -217,7 +216,7 @@ impl ServiceAccountTokens {
     }
 
     fn verify(&self, token: &str) -> Result<Arc<Claims>, String> {
-        let key = hash(token);
+        let key = self.verifier.cache_key(token);
         if let Some(claims) = self.verified().get(&key) {
             MEASURES.known_token();
             return Ok(Arc::clone(claims));

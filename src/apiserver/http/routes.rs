@@ -72,7 +72,8 @@ pub(super) struct Routes {
 impl Routes {
     pub(super) fn new(config: &FrontConfig) -> Self {
         let pem = config.authorities_pem.clone();
-        let certificates = get(move || async move { routes::text(StatusCode::OK, pem) });
+        let certificates =
+            get(move || std::future::ready(routes::text(StatusCode::OK, pem.borrow().clone())));
         let mut authorized = config.health.router().merge(config.routes.clone());
         for (pattern, handler) in table() {
             // As upstream does, accept one trailing slash.

@@ -122,7 +122,7 @@ impl Fixture {
             aggregation: None,
             rotation: None,
             routes: axum::Router::new(),
-            authorities_pem: authority.certificate_pem().to_owned(),
+            authorities_pem: tokio::sync::watch::channel(authority.certificate_pem().to_owned()).1,
             public_address: "127.0.0.1:1".to_owned(),
             shutdown: shutdown.clone(),
         });

@@ -14,6 +14,7 @@ use http::{HeaderMap, StatusCode};
 use ring::digest::{SHA256, digest};
 use sampan_api::Reason;
 use sampan_client::Client;
+use sampan_pki::rotation::Rotation;
 use sampan_store::Store as _;
 use sampan_store::raft::{MemberStatus, RaftStore};
 
@@ -78,8 +79,15 @@ async fn admit(State(own): State<Arc<Admission>>, headers: HeaderMap, body: Byte
             .map_err(|error| format!("cannot read {name}: {error}"))
     };
     let witness = request.is_of_witness();
-    match shared_files(witness).iter().map(read).collect() {
-        Ok(files) => {
+    let files = shared_files(witness).iter().map(read).collect();
+    // Read last: the joining server makes its CA files agree with it.
+    let rotation = Rotation::load(&own.server_dir.join("tls")).map_err(|error| error.to_string());
+    match (files, rotation) {
+        (Ok(files), Ok(rotation)) => {
+            let rotation = rotation.map(|record| match witness {
+                true => record.for_witness().encode(),
+                false => record.encode(),
+            });
             let members = store.members().into_iter().map(Into::into).collect();
             let cluster_id = store.status().cluster_id;
             json(
@@ -89,10 +97,11 @@ async fn admit(State(own): State<Arc<Admission>>, headers: HeaderMap, body: Byte
                     members,
                     files,
                     witness,
+                    rotation,
                 },
             )
         }
-        Err(message) => failure(Reason::InternalError, message),
+        (Err(message), _) | (_, Err(message)) => failure(Reason::InternalError, message),
     }
 }
 

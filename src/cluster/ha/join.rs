@@ -8,6 +8,7 @@ use http::Method;
 use sampan_client::{Credentials, HttpsTransport};
 use sampan_pki::JoinToken;
 use sampan_pki::files::{self, PRIVATE, PUBLIC};
+use sampan_pki::rotation::{self, Rotation};
 use sampan_store::raft::MemberId;
 use sampan_util::Backoff;
 use serde::{Deserialize, Serialize};
@@ -83,6 +84,9 @@ pub struct Bootstrap {
     /// Confirms the request's; a release without witnesses does not.
     #[serde(default)]
     pub(super) witness: bool,
+    /// The record of the latest CA rotation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) rotation: Option<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -251,6 +255,14 @@ impl Bootstrap {
         record.write(server_dir)?;
         stop_waiting(server_dir);
         let replaced = aside(server_dir, "keys");
+        // This server's own record would put its own CAs back, and those may be of before a restore.
+        let rotation_file = Path::new("tls").join(rotation::FILE);
+        let path = server_dir.join(&rotation_file);
+        if let Some(old) = files::read_optional(&path)? {
+            files::write_atomic(&replaced.join(rotation_file), old.as_bytes(), PRIVATE)?;
+            std::fs::remove_file(&path)
+                .map_err(|source| sampan_pki::Error::Write { path, source })?;
+        }
         for name in shared_files(self.witness) {
             let text = self.files.get(*name).ok_or(JoinError::Incomplete(name))?;
             let path = server_dir.join(name);
@@ -265,6 +277,9 @@ impl Bootstrap {
                 files::write_atomic(&replaced.join(name), old.as_bytes(), PRIVATE)?;
             }
             files::write_atomic(&path, text.as_bytes(), mode)?;
+        }
+        if let Some(text) = &self.rotation {
+            Rotation::decode(text)?.adopt(&server_dir.join("tls"))?;
         }
         Ok(record)
     }

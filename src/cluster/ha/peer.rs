@@ -6,8 +6,10 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::path::Path;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -23,7 +25,8 @@ use sampan_net::tls::TlsError;
 use sampan_net::{BoxedIo, ClientTls, Peer, ServerIdentity, Trust};
 use sampan_pki::authority::is_signed_by;
 use sampan_pki::certificate::pem_block;
-use sampan_pki::{Authority, CertificateInfo, LeafSpec};
+use sampan_pki::rotation::{PEER_CA, Rotation};
+use sampan_pki::{Authority, CertificateInfo, Identity, LeafSpec};
 use sampan_store::raft::{CallError, MemberId, Transport};
 use sampan_util::{Shutdown, task};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -52,6 +55,7 @@ const MAX_CALLS: usize = 64;
 pub enum Service {
     Raft = 0,
     Keys = 1,
+    Authorities = 2,
 }
 
 /// The first byte of a request for the [`Silences`], which the network answers itself.
@@ -68,7 +72,9 @@ pub type Handler = Arc<
 pub struct PeerNetwork(Arc<Inner>);
 
 struct Inner {
-    authority: Authority,
+    authorities: RwLock<Arc<PeerAuthorities>>,
+    /// Counts the changes of the CAs. No connection is reused across one.
+    epoch: AtomicU64,
     /// Known only once the store is open, which needs this network first.
     own: OnceLock<OwnIdentity>,
     pools: Mutex<HashMap<MemberId, Pool>>,
@@ -76,51 +82,137 @@ struct Inner {
     silences: OnceLock<watch::Receiver<Silences>>,
 }
 
+struct PeerAuthorities {
+    signing: Authority,
+    /// During a rotation (PEM).
+    also_trusted: Option<String>,
+}
+
+impl PeerAuthorities {
+    fn load(dir: &Path) -> Result<Self, sampan_pki::Error> {
+        let record = Rotation::settle(dir)?;
+        let other = record
+            .as_ref()
+            .and_then(|record| record.also_trusted(&format!("{PEER_CA}.crt")));
+        Ok(Self {
+            signing: authority(dir)?,
+            also_trusted: other.map(str::to_owned),
+        })
+    }
+
+    /// A server's certificate, which lives in memory only.
+    fn issue(
+        &self,
+        cluster_id: &str,
+        member: MemberId,
+    ) -> Result<(Identity, TlsConnector), TlsError> {
+        let spec = LeafSpec::client(&format!("{member:016x}"), &[cluster_id]);
+        let identity = self
+            .signing
+            .issue(&spec, sampan_util::clock::plausible_now())?;
+        // The handshake proves that the peer has its certificate's key; `authenticate` does the rest.
+        let tls = ClientTls {
+            trust: Trust::Anything,
+            identity: Some(identity.clone()),
+        };
+        Ok((identity, tls.config(&[PROTOCOL])?.into()))
+    }
+}
+
+/// The peers' CA in a server's `tls` directory; generated if there is none.
+pub fn authority(dir: &Path) -> Result<Authority, sampan_pki::Error> {
+    Authority::ensure(
+        dir,
+        PEER_CA,
+        "sampan-peer-ca",
+        sampan_util::clock::plausible_now(),
+    )
+}
+
 struct OwnIdentity {
     cluster_id: String,
-    connector: TlsConnector,
+    member: MemberId,
+    connector: RwLock<TlsConnector>,
     serving: Arc<ServerIdentity>,
 }
 
 struct Pool {
     address: String,
-    idle: Vec<(Instant, TlsStream<TcpStream>)>,
+    idle: Vec<(Instant, u64, TlsStream<TcpStream>)>,
     calls: Arc<Semaphore>,
     /// The last reason why no connection came about; logged when it changes.
     problem: Option<String>,
 }
 
 impl PeerNetwork {
-    pub fn new(authority: Authority) -> Self {
+    pub fn open(dir: &Path) -> Result<Self, sampan_pki::Error> {
+        PeerAuthorities::load(dir).map(Self::new)
+    }
+
+    fn new(authorities: PeerAuthorities) -> Self {
         Self(Arc::new(Inner {
-            authority,
+            authorities: RwLock::new(Arc::new(authorities)),
+            epoch: AtomicU64::new(0),
             own: OnceLock::new(),
             pools: Mutex::default(),
             silences: OnceLock::new(),
         }))
     }
 
-    /// Issues this server's certificate, which lives in memory only.
+    fn authorities(&self) -> Arc<PeerAuthorities> {
+        Arc::clone(
+            &self
+                .0
+                .authorities
+                .read()
+                .unwrap_or_else(PoisonError::into_inner),
+        )
+    }
+
+    fn epoch(&self) -> u64 {
+        self.0.epoch.load(Ordering::SeqCst)
+    }
+
+    /// Issues this server's certificate.
     pub fn identify(&self, cluster_id: &str, member: MemberId) -> Result<(), TlsError> {
-        let spec = LeafSpec::client(&format!("{member:016x}"), &[cluster_id]);
-        let identity = self
-            .0
-            .authority
-            .issue(&spec, sampan_util::clock::plausible_now())?;
+        let (identity, connector) = self.authorities().issue(cluster_id, member)?;
         let serving = ServerIdentity::new(&identity)?;
-        // The handshake proves that the peer has its certificate's key; `authenticate` does the rest.
-        let tls = ClientTls {
-            trust: Trust::Anything,
-            identity: Some(identity),
-        };
-        let connector = tls.config(&[PROTOCOL])?.into();
-        let cluster_id = cluster_id.to_owned();
         self.0.own.get_or_init(|| OwnIdentity {
-            cluster_id,
-            connector,
+            cluster_id: cluster_id.to_owned(),
+            member,
+            connector: RwLock::new(connector),
             serving,
         });
         Ok(())
+    }
+
+    /// Follows a CA rotation.
+    pub fn reload(&self, dir: &Path) -> Result<(), TlsError> {
+        let next = Arc::new(PeerAuthorities::load(dir)?);
+        *self
+            .0
+            .authorities
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = Arc::clone(&next);
+        if let Some(own) = self.0.own.get() {
+            let (identity, connector) = next.issue(&own.cluster_id, own.member)?;
+            own.serving.replace(&identity)?;
+            *own.connector
+                .write()
+                .unwrap_or_else(PoisonError::into_inner) = connector;
+        }
+        self.0.epoch.fetch_add(1, Ordering::SeqCst);
+        Ok(())
+    }
+
+    /// Whether a peer CA has signed this certificate.
+    pub fn trusts(&self, leaf: &[u8]) -> bool {
+        let (leaf, all) = (pem_block("CERTIFICATE", leaf), self.authorities());
+        is_signed_by(&leaf, all.signing.certificate_pem())
+            || all
+                .also_trusted
+                .as_ref()
+                .is_some_and(|other| is_signed_by(&leaf, other))
     }
 
     /// Adds the protocol to the API's server. Its connections outlast that server's drain, which needs them, and end with
@@ -149,10 +241,8 @@ impl PeerNetwork {
     fn authenticate(&self, chain: &[CertificateDer<'_>]) -> Option<MemberId> {
         let leaf = chain.first()?;
         let info = CertificateInfo::from_der(leaf).ok()?;
-        let is_ours = is_signed_by(
-            &pem_block("CERTIFICATE", leaf),
-            self.0.authority.certificate_pem(),
-        ) && info.organizations == [self.0.own.get()?.cluster_id.as_str()];
+        let is_ours =
+            self.trusts(leaf) && info.organizations == [self.0.own.get()?.cluster_id.as_str()];
         MemberId::from_str_radix(&info.common_name, 16)
             .ok()
             .filter(|_| is_ours)
@@ -200,6 +290,7 @@ impl PeerNetwork {
             let _permit = calls
                 .try_acquire()
                 .map_err(|_| CallError::NotSent("it does not respond".to_owned()))?;
+            let epoch = network.epoch();
             let mut stream = network.connection(member, &address).await?;
             let exchange = async {
                 write_frame(&mut stream, kind, &request).await?;
@@ -210,7 +301,7 @@ impl PeerNetwork {
                 .unwrap_or_else(|late| Err(late.into()));
             network.with_pool(member, &address, |pool| match &response {
                 Ok(_) if pool.idle.len() < MAX_IDLE_CONNECTIONS => {
-                    pool.idle.push((Instant::now(), stream))
+                    pool.idle.push((Instant::now(), epoch, stream))
                 }
                 Ok(_) => {}
                 // The others are likely to be dead too.
@@ -252,11 +343,12 @@ impl PeerNetwork {
         member: MemberId,
         address: &str,
     ) -> Result<TlsStream<TcpStream>, CallError> {
-        while let Some((since, mut stream)) =
+        while let Some((since, epoch, mut stream)) =
             self.with_pool(member, address, |pool| pool.idle.pop())
         {
             // An idle connection has nothing to read, unless it has been closed.
-            if since.elapsed() < IDLE && stream.read(&mut [0]).now_or_never().is_none() {
+            let is_current = since.elapsed() < IDLE && epoch == self.epoch();
+            if is_current && stream.read(&mut [0]).now_or_never().is_none() {
                 return Ok(stream);
             }
         }
@@ -285,7 +377,12 @@ impl PeerNetwork {
         let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
         stream.set_nodelay(true)?;
         let name = ServerName::from(stream.peer_addr()?.ip());
-        let stream = timeout(HANDSHAKE_TIMEOUT, own.connector.connect(name, stream)).await??;
+        let connector = own
+            .connector
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        let stream = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await??;
         match self.authenticate(stream.get_ref().1.peer_certificates().unwrap_or_default()) {
             Some(found) if found == member => Ok(stream),
             Some(_) => Err(io::Error::other(
@@ -362,13 +459,14 @@ struct Listener {
 
 impl StreamHandler for Listener {
     fn handle(&self, stream: BoxedIo, peer: Arc<Peer>) -> BoxFuture<'static, ()> {
+        let epoch = self.network.epoch();
         match self.network.authenticate(&peer.certificates) {
             Some(member) => {
                 let (handler, closed) = (Arc::clone(&self.handler), self.closed.clone());
                 let network = self.network.clone();
                 drop(task::spawn("peer connection", async move {
                     tokio::select! {
-                        ended = respond(stream, member, handler, network) => tracing::debug!(?ended, "a peer connection ended"),
+                        ended = respond(stream, (member, &peer, epoch), handler, network) => tracing::debug!(?ended, "a peer connection ended"),
                         () = closed.wait() => {}
                     }
                 }));
@@ -383,13 +481,19 @@ impl StreamHandler for Listener {
 
 async fn respond(
     mut stream: BoxedIo,
-    member: MemberId,
+    (member, peer, mut checked_in): (MemberId, &Peer, u64),
     handler: Handler,
     network: PeerNetwork,
 ) -> io::Result<()> {
     loop {
         let (kind, request) = timeout(2 * IDLE, read_frame(&mut stream)).await??;
-        let response = match [Service::Raft, Service::Keys]
+        let epoch = network.epoch();
+        if std::mem::replace(&mut checked_in, epoch) != epoch
+            && network.authenticate(&peer.certificates).is_none()
+        {
+            return Err(io::Error::other("the peer's CA has been retired"));
+        }
+        let response = match [Service::Raft, Service::Keys, Service::Authorities]
             .into_iter()
             .find(|one| *one as u8 == kind)
         {
@@ -441,7 +545,11 @@ mod tests {
     #[test]
     fn a_peer_needs_our_ca_and_cluster_id_but_no_right_clock() {
         let authority = || Authority::create("peer-ca", SystemTime::now()).unwrap();
-        let (network, foreign) = (PeerNetwork::new(authority()), authority());
+        let (foreign, rotating) = (authority(), authority());
+        let network = PeerNetwork::new(PeerAuthorities {
+            signing: authority(),
+            also_trusted: Some(rotating.certificate_pem().to_owned()),
+        });
         network.identify("ours", 1).unwrap();
         let member = |authority: &Authority, cluster: &str, issued| {
             let identity = authority
@@ -449,7 +557,8 @@ mod tests {
                 .unwrap();
             network.authenticate(&certificates_from_pem(&identity.certificate_pem).unwrap())
         };
-        let (own, now) = (&network.0.authority, SystemTime::now());
+        let (own, now) = (&network.authorities().signing, SystemTime::now());
+        assert_eq!(member(&rotating, "ours", now), Some(42));
         assert_eq!(member(own, "ours", now), Some(42));
         assert_eq!(
             member(own, "ours", now + Duration::from_secs(3 * 365 * 86_400)),

@@ -134,10 +134,10 @@ impl Membership {
             ..newcomer.clone()
         };
         files::create_private_dir(&with_new_key.dir)?;
-        let identity = match with_new_key.bootstrap(&self.authority_pem, &spec).await {
+        let identity = match with_new_key.bootstrap(&self.trust, &spec).await {
             // The name still belongs to the old key, so the certificate was refused for another reason, such as a clock.
             Err(JoinError::Identity(IdentityError::Denied { .. })) => {
-                newcomer.bootstrap(&self.authority_pem, &spec).await?
+                newcomer.bootstrap(&self.trust, &spec).await?
             }
             issued => {
                 let identity = issued?;

@@ -88,8 +88,7 @@ impl fmt::Display for LinkState {
 }
 
 pub struct Agent {
-    /// The CA of the servers' certificates (PEM).
-    pub server_ca: String,
+    pub server_ca: Trust,
     /// The node's client certificate. Called for each connection, as certificates are renewed.
     pub identity: Box<dyn Fn() -> Result<Identity, BoxError> + Send + Sync>,
     /// The server in this process, which needs no tunnel.
@@ -175,7 +174,7 @@ impl Agent {
         stream.set_nodelay(true)?;
         let monitor = SilenceMonitor::new(Heartbeat::start(&stream)?, stream.peer_addr()?);
         let tls = ClientTls {
-            trust: Trust::Authorities(self.server_ca.clone()),
+            trust: self.server_ca.clone(),
             identity: Some((self.identity)()?),
         };
         let connector = TlsConnector::from(tls.config(&[PROTOCOL])?);

@@ -98,7 +98,7 @@ impl Fixture {
         let (ips, kubelet) = ([HOST.parse().unwrap()], echo(name as u8).await);
         let targets = LocalTargets::new(&name.to_string(), &ips, kubelet, informers);
         let agent = Agent {
-            server_ca: self.ca.certificate_pem().to_owned(),
+            server_ca: sampan_net::Trust::Authorities(self.ca.certificate_pem().to_owned()),
             identity: Box::new(move || Ok(identity.clone())),
             own_server: None,
             targets: Arc::new(targets),

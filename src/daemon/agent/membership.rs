@@ -9,8 +9,9 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use sampan_api::UserInfo;
 use sampan_api::user::well_known;
 use sampan_client::{Client, Informers, ListParams};
+use sampan_cluster::ca_rotation::node::NodeAuthorities;
 use sampan_cluster::join::{Membership as Joined, binding};
-use sampan_cluster::renew::{self, Kept};
+use sampan_cluster::renew::Kept;
 use sampan_cluster::tunnel::{Agent, LocalTargets};
 use sampan_cluster::{identity, servers};
 use sampan_config::Settings;
@@ -29,6 +30,7 @@ pub(crate) struct Membership {
     pub(crate) kubelet: Client,
     /// The kubelet's serving certificate.
     pub(crate) serving: Arc<ServerIdentity>,
+    pub(super) trust: NodeAuthorities,
     server: ServerLocation,
     /// The URLs to which the node keeps tunnels.
     servers: watch::Sender<BTreeSet<String>>,
@@ -44,6 +46,7 @@ impl Membership {
         Self {
             kubelet: Client::new(Arc::new(joined.kubelet.clone())),
             serving: Arc::clone(&joined.serving),
+            trust: joined.trust.clone(),
             servers: watch::Sender::new(given_server(&joined).into()),
             server: ServerLocation::Remote(Box::new(joined)),
         }
@@ -55,9 +58,14 @@ impl Membership {
         node: &NodeIdentity,
     ) -> anyhow::Result<Self> {
         let user = UserInfo::authenticated(format!("system:node:{}", node.name), &["system:nodes"]);
+        let pki = plane.certificates.current();
         Ok(Self {
             kubelet: plane.client(user),
-            serving: ServerIdentity::new(&ensure_leaf(settings, &plane.pki, node)?)?,
+            serving: ServerIdentity::new(&ensure_leaf(settings, &pki, node)?)?,
+            trust: NodeAuthorities::new(
+                &settings.agent_dir().join("tls"),
+                &pki.trusted.server_bundle(),
+            )?,
             server: ServerLocation::InProcess(Arc::clone(plane)),
             servers: watch::Sender::default(),
         })
@@ -88,7 +96,7 @@ impl Membership {
             ServerLocation::Remote(joined) => joined.renewals(&node.ips),
             ServerLocation::InProcess(plane) => vec![self.serving_renewal(settings, plane, node)?],
         };
-        let renewing = renew::keep(renewals, round.clone());
+        let renewing = self.trust.keep(renewals, round.clone());
         drop(task::spawn("renew-certificates", renewing));
         let joined = match &self.server {
             ServerLocation::Remote(joined) => Some(Joined::clone(joined)),
@@ -154,7 +162,7 @@ impl Membership {
                     Ok(stored.ok_or("this node has no valid client certificate")?)
                 };
                 Agent {
-                    server_ca: joined.authority_pem.clone(),
+                    server_ca: self.trust.servers(),
                     identity: Box::new(load),
                     own_server: None,
                     targets,
@@ -164,16 +172,20 @@ impl Membership {
             ServerLocation::InProcess(plane) => {
                 let user = format!("{}{node}", well_known::NODE_USER_PREFIX);
                 let spec = LeafSpec::client(&user, &[well_known::NODES]);
-                let pki = Arc::clone(&plane.pki);
+                let certificates = plane.certificates.clone();
                 let (node, revocations) = (node.to_owned(), Arc::clone(&plane.revocations));
                 let issue = move || {
                     // This server may have the name of a revoked machine.
                     let (node, generation) = (node.clone(), revocations.generation());
                     let now = sampan_util::clock::plausible_now();
-                    Ok(NodeBinding { node, generation }.issue(&pki.client_ca, &spec, now)?)
+                    Ok(NodeBinding { node, generation }.issue(
+                        &certificates.current().client_ca,
+                        &spec,
+                        now,
+                    )?)
                 };
                 Agent {
-                    server_ca: plane.pki.server_ca.certificate_pem().to_owned(),
+                    server_ca: self.trust.servers(),
                     identity: Box::new(issue),
                     own_server: Some(plane.tunnels.id()),
                     targets,
@@ -228,9 +240,9 @@ impl Membership {
         node: &NodeIdentity,
     ) -> anyhow::Result<Kept> {
         let (settings, node) = (settings.clone(), node.clone());
-        let (pki, serving) = (Arc::clone(&plane.pki), Arc::clone(&self.serving));
+        let (certificates, serving) = (plane.certificates.clone(), Arc::clone(&self.serving));
         let ensure = move || -> anyhow::Result<SystemTime> {
-            let leaf = ensure_leaf(&settings, &pki, &node)?;
+            let leaf = ensure_leaf(&settings, &certificates.current(), &node)?;
             serving.replace(&leaf)?;
             Ok(CertificateInfo::from_pem(&leaf.certificate_pem)?.due_at())
         };

@@ -2,9 +2,13 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use sampan_api::UserInfo;
+use sampan_client::Client;
 use sampan_config::settings::{NODE_PREFIX_V4, NODE_PREFIX_V6, NodeFailover};
 use sampan_controllers::csr::Authorities;
+use sampan_pki::ServerPki;
+use sampan_util::Shutdown;
 use tokio::sync::watch;
 
 use super::{Component, Context, Disable, HealthEndpoint, Identity, Instance, Pages, Role};
@@ -39,6 +43,7 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
         settings.lost_nodes = Some(lost.subscribe());
         let (plane, fence) = (Arc::clone(&context.host.plane), context.fence.clone());
         context.publish_lease(reader.clone(), stop.clone());
+        let keys = plane.certificates.changes();
         let client_of = move |name: &str| {
             let user = match name.starts_with("system:") {
                 true => UserInfo::authenticated(name, &[]),
@@ -54,7 +59,7 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
                 }
             };
             tokio::select! {
-                () = sampan_controllers::run(reader, client_of, settings, stop) => Ok(()),
+                () = run(reader, client_of, settings, keys, stop) => Ok(()),
                 never = detect => match never {},
             }
         }
@@ -62,11 +67,47 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
     Ok(Some(instance.with_metrics(move |out| metrics.measure(out))))
 }
 
+/// The controllers start again in each phase of a CA rotation, and so revisit all objects that hold a CA.
+async fn run(
+    reader: Client,
+    client_of: impl Fn(&str) -> Client + Clone + Send + Sync + 'static,
+    mut settings: sampan_controllers::Settings,
+    mut keys: watch::Receiver<Arc<ServerPki>>,
+    stop: Shutdown,
+) {
+    while !stop.is_triggered() {
+        let pki = Arc::clone(&keys.borrow_and_update());
+        settings.root_ca_pem = pki.trusted.server_bundle();
+        settings.token_signer = Some(pki.token_signer.clone());
+        settings.authorities = Some(Authorities {
+            client: pki.client_ca.clone(),
+            kubelet_serving: pki.kubelet_ca.clone(),
+            serving: pki.server_ca.clone(),
+        });
+        let round = stop.child();
+        let running = sampan_controllers::run(
+            reader.clone(),
+            client_of.clone(),
+            settings.clone(),
+            round.clone(),
+        );
+        let mut running = std::pin::pin!(running);
+        let has_changed = |next: &Arc<ServerPki>| {
+            next.trusted != pki.trusted
+                || next.client_ca.certificate_pem() != pki.client_ca.certificate_pem()
+        };
+        tokio::select! {
+            () = &mut running => return,
+            true = keys.wait_for(has_changed).map(|changed| changed.is_ok()) => round.trigger(),
+        }
+        running.await;
+    }
+}
+
 fn settings(host: &ServerHost) -> sampan_controllers::Settings {
-    let pki = &host.plane.pki;
     let mut settings = sampan_controllers::Settings::new(
         host.plane.server.core().registry.clone(),
-        pki.server_ca.certificate_pem().to_owned(),
+        host.plane.certificates.current().trusted.server_bundle(),
         host.settings.cluster_cidrs.clone(),
     );
     settings.node_mask_v4 = NODE_PREFIX_V4;
@@ -83,15 +124,9 @@ fn settings(host: &ServerHost) -> sampan_controllers::Settings {
             .any(|one| one.server.name == node && !one.server.is_witness),
         None => own.as_deref() == Some(node),
     });
-    settings.authorities = Some(Authorities {
-        client: pki.client_ca.clone(),
-        kubelet_serving: pki.kubelet_ca.clone(),
-        serving: pki.server_ca.clone(),
-    });
     if let Some(period) = host.settings.node_monitor_grace_period {
         settings.node_grace_period = period;
     }
     settings.has_short_tolerations = host.settings.node_failover == NodeFailover::Fast;
-    settings.token_signer = Some(pki.token_signer.clone());
     settings
 }

@@ -28,16 +28,17 @@ pub(super) const COMPONENT: Component = Component {
 
 async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>> {
     let plane = &context.host.plane;
-    let (pki, server) = (Arc::clone(&plane.pki), plane.local_url.clone());
+    let (certificates, server) = (plane.certificates.clone(), plane.local_url.clone());
     let user = LeafSpec::client(&context.component.user().unwrap_or_default(), &[]);
     let kubeconfig = move || {
+        let pki = certificates.current();
         let identity = pki
             .client_ca
             .issue(&user, sampan_util::clock::plausible_now())?;
         let kubeconfig = Kubeconfig {
             name: "default",
             server: &server,
-            authority_pem: pki.server_ca.certificate_pem(),
+            authority_pem: &pki.trusted.server_bundle(),
             credentials: Credentials::Certificate(&identity),
         };
         Ok(kubeconfig.render())

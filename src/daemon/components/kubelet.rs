@@ -13,7 +13,6 @@ use sampan_kubelet::machine::MachineInfo;
 use sampan_kubelet::runtime::supervisor::Up;
 use sampan_kubelet::server::{self, Access, ServerState};
 use sampan_kubelet::{Kubelet, Settings};
-use sampan_net::CertificateChecker;
 use sampan_net::health::Scope;
 use sampan_util::{Shutdown, task};
 use tokio::net::TcpListener;
@@ -167,6 +166,7 @@ impl PreparedKubelet {
                 imported: node.imported.subscribe(),
                 watchdog: self.context.watchdog.clone(),
                 host_shutdown: Some(crate::process::HOST_SHUTDOWN.subscribe()),
+                token_key: node.kubelet_keys.token_key.clone(),
             },
         );
         let state = self.server_state(kubelet.lookup())?;
@@ -180,7 +180,7 @@ impl PreparedKubelet {
 
     fn server_state(&self, lookup: Arc<dyn Lookup>) -> anyhow::Result<ServerState> {
         let (node, name) = (&self.context.host, &self.settings.node_name);
-        let checker = CertificateChecker::new(&node.cluster.client_authority)?;
+        let checker = node.kubelet_keys.client_ca.clone();
         let (parts, ingress) = (node.parts.clone(), Arc::clone(&node.ingress_metrics));
         let policy = node.network_policy.clone();
         Ok(ServerState {

@@ -5,7 +5,10 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount, ServiceAccountTokenProjection};
 use sampan_client::{Client, Error};
+use sampan_pki::TokenVerifier;
 use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use tokio::sync::watch;
 
 const DEFAULT_SECONDS: i64 = 3600;
 /// A token is renewed after this much of its life, and at the latest after a day.
@@ -13,16 +16,61 @@ const USED_PERCENT: i64 = 80;
 const MAX_AGE: SignedDuration = SignedDuration::from_hours(24);
 /// A token from the offline cache may have expired already.
 const MIN_AGE: SignedDuration = SignedDuration::from_secs(30);
+/// For a token from a server that does not sign with the required key yet.
+const OUTDATED_RETRY: SignedDuration = SignedDuration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub struct Token {
     pub text: String,
     pub renew_at: Timestamp,
+    key_id: Arc<String>,
+}
+
+/// The ServiceAccount key that the tokens of all Pods must have, after a rotation. Clones are the same one.
+#[derive(Debug, Clone, Default)]
+pub struct TokenKey {
+    required: watch::Sender<Option<String>>,
+    /// The key of each token, as long as a Pod has that token.
+    in_use: Arc<Mutex<Vec<Weak<String>>>>,
+}
+
+impl TokenKey {
+    pub fn require(&self, key_id: Option<String>) {
+        self.required
+            .send_if_modified(|required| std::mem::replace(required, key_id) != *required);
+    }
+
+    /// How many tokens of other keys Pods still have.
+    pub fn outdated(&self) -> usize {
+        let in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        let keys = in_use.iter().filter_map(Weak::upgrade);
+        keys.filter(|key| !self.allows(key)).count()
+    }
+
+    pub(crate) fn changes(&self) -> watch::Receiver<Option<String>> {
+        self.required.subscribe()
+    }
+
+    fn allows(&self, key_id: &str) -> bool {
+        self.required
+            .borrow()
+            .as_ref()
+            .is_none_or(|id| id == key_id)
+    }
+
+    fn track(&self, token: &Token) {
+        let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        in_use.retain(|key| key.strong_count() > 0);
+        in_use.push(Arc::downgrade(&token.key_id));
+    }
 }
 
 /// The tokens of one pod, by audience and lifetime.
 #[derive(Debug, Clone, Default)]
-pub struct Tokens(HashMap<(String, i64), Token>);
+pub struct Tokens {
+    issued: HashMap<(String, i64), Token>,
+    pub(crate) key: TokenKey,
+}
 
 /// When a token has to be renewed that was issued at `issued` and ends at `expires`.
 fn renewal(issued: Timestamp, expires: Timestamp) -> Timestamp {
@@ -43,11 +91,16 @@ impl Tokens {
         let seconds = source.expiration_seconds.unwrap_or(DEFAULT_SECONDS);
         let key = (audience, seconds);
         let now = Timestamp::now();
-        if let Some(token) = self.0.get(&key).filter(|t| now < t.renew_at) {
+        let is_good = |token: &&Token| now < token.renew_at && self.key.allows(&token.key_id);
+        if let Some(token) = self.issued.get(&key).filter(is_good) {
             return Ok(token.clone());
         }
-        let token = request(client, pod, &key.0, seconds, now).await?;
-        self.0.insert(key, token.clone());
+        let mut token = request(client, pod, &key.0, seconds, now).await?;
+        if !self.key.allows(&token.key_id) {
+            token.renew_at = Timestamp::now() + OUTDATED_RETRY;
+        }
+        self.key.track(&token);
+        self.issued.insert(key, token.clone());
         Ok(token)
     }
 }
@@ -87,6 +140,7 @@ async fn request(
         .token
         .ok_or_else(|| Error::Malformed("the TokenRequest response has no token".to_owned()))?;
     Ok(Token {
+        key_id: Arc::new(TokenVerifier::peek_key_id(&text).unwrap_or_default()),
         text,
         renew_at: renewal(now, expires),
     })
@@ -95,6 +149,23 @@ async fn request(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_token_of_another_key_counts_until_its_pod_drops_it() {
+        let key = TokenKey::default();
+        let tokens = ["old", "new"].map(|id| Token {
+            text: String::new(),
+            renew_at: Timestamp::MAX,
+            key_id: Arc::new(id.to_owned()),
+        });
+        tokens.iter().for_each(|token| key.track(token));
+        assert_eq!(key.outdated(), 0);
+        key.require(Some("new".to_owned()));
+        assert_eq!(key.outdated(), 1);
+        let [old, _new] = tokens;
+        drop(old);
+        assert_eq!(key.outdated(), 0);
+    }
 
     #[test]
     fn renewal_is_early_enough() {

@@ -109,6 +109,7 @@ impl Scope {
     /// Sets up all volumes, or brings their content up to date.
     pub async fn mount(self, held: Arc<Held>, mut tokens: Tokens, pod_ips: Vec<String>) -> Done {
         held.synced().await;
+        tokens.key = self.context.token_key.clone();
         let around = self.context.around(&pod_ips);
         let mut resolved = resolve::resolve_all(
             &resolve::Sources {

@@ -46,6 +46,11 @@ impl VolumeState {
         self.retry_at = None;
     }
 
+    pub fn release(&mut self) {
+        self.phase = Volumes::Released;
+        self.tokens = Tokens::default();
+    }
+
     /// An attempt begins; returns the tokens that it may reuse.
     pub fn begin(&mut self) -> Tokens {
         self.is_outdated = false;
@@ -53,11 +58,11 @@ impl VolumeState {
     }
 
     pub fn finish(&mut self, outcome: MountOutcome, now: Timestamp) {
-        self.tokens = outcome.tokens;
         self.renew_at = outcome.renew_at;
         if self.phase == Volumes::Released {
             return;
         }
+        self.tokens = outcome.tokens;
         if outcome.is_complete {
             self.mounted = outcome.volumes;
             self.failures = 0;

@@ -39,6 +39,8 @@ pub struct Restored {
     pub config: Vec<PathBuf>,
     /// Holds the configuration files that were not restored, and differ from this machine's.
     pub skipped_config: Option<PathBuf>,
+    /// The CAs of a later rotation stay, in place of the backup's.
+    pub has_current_keys: bool,
 }
 
 impl Restore {
@@ -89,6 +91,8 @@ impl Restore {
             self.data_dir.join("server"),
             staged.join(DATA).join("server"),
         );
+        let has_current_keys =
+            sampan_pki::rotation::carry_over(&old.join("tls"), &new.join("tls"))?;
         let is_same = |name: &str| has_same_content(&old.join(name), &new.join(name));
         let is_peer = is_same("tls/server-ca.crt")
             && old.join(NODE_NAME_KEY).exists()
@@ -104,7 +108,10 @@ impl Restore {
         let failed = || format!("what was replaced so far is in {}", replaced.display());
         replace_directory(&old, &new, &replaced.join("server"))
             .with_context(|| format!("cannot replace {}", old.display()))?;
-        let mut restored = Restored::default();
+        let mut restored = Restored {
+            has_current_keys,
+            ..Restored::default()
+        };
         for name in &self.verified.files {
             let source = staged.join(name);
             let (target, is_config) = match name.strip_prefix(DATA) {

@@ -1,6 +1,8 @@
 //! `sampan certificate`: this machine's certificates and the ingress's, and when they expire.
 
 mod hosts;
+mod rotate;
+mod token_secrets;
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -10,6 +12,7 @@ use clap::{ArgMatches, Command};
 use jiff::Timestamp;
 use sampan_pki::CertificateInfo;
 use sampan_pki::certificate::certificates_from_pem;
+use sampan_pki::rotation::{Phase, Rotation};
 
 use crate::options::looking_command;
 use crate::{connection, print};
@@ -24,11 +27,12 @@ pub(crate) fn cli() -> Command {
         "Print the CA that signs for private names such as web.local, and how to install it",
     );
     Command::new("certificate")
-        .about("Inspect certificates, which renew themselves")
+        .about("Inspect certificates, which renew themselves, or rotate the CAs")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(check)
         .subcommand(home_ca)
+        .subcommand(rotate::cli())
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
@@ -36,6 +40,9 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let settings = connection::settings(matches)?;
     if action == HOME_CA {
         return hosts::print_home_ca(&settings);
+    }
+    if action == rotate::NAME {
+        return rotate::run(&settings, matches);
     }
     let data_dir = &settings.data_dir;
     let mut rows = vec![["FILE", "SUBJECT", "EXPIRES", "", "STATUS"].map(str::to_owned)];
@@ -60,6 +67,14 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         }
     }
     print::table(&rows).iter().for_each(print::say);
+    if let Some(record) = Rotation::load(&settings.server_dir().join("tls"))?
+        && record.stage.phase != Phase::Done
+    {
+        print::warn(format_args!(
+            "sampan: warning: a CA rotation is unfinished ({}); `sampan certificate rotate-ca` continues it",
+            record.stage
+        ));
+    }
     let failing = hosts::print_hosts(&settings);
     anyhow::ensure!(invalid == 0, "certificates that are not valid: {invalid}");
     anyhow::ensure!(
@@ -104,7 +119,9 @@ fn status(certificate: &CertificateInfo, now: SystemTime) -> &'static str {
     match (certificate.is_valid(now), certificate.is_due(now)) {
         (false, _) if certificate.has_expired(now) => "expired",
         (false, _) => "not valid yet: check the clock",
-        (true, true) if certificate.is_authority => "expires soon: a CA is not renewed",
+        (true, true) if certificate.is_authority => {
+            "expires soon: a CA is not renewed; see rotate-ca"
+        }
         (true, true) => "due for renewal",
         (true, false) => "ok",
     }

@@ -96,7 +96,7 @@ fn local_node(settings: &Settings, connection: &Connection) -> Option<LocalNode>
     };
     let has_ca = |directory: PathBuf| {
         let own = std::fs::read_to_string(directory.join("tls/server-ca.crt"));
-        own.is_ok_and(|own| own.trim() == trusted.trim())
+        own.is_ok_and(|own| !own.trim().is_empty() && trusted.contains(own.trim()))
     };
     let is_server = has_ca(settings.server_dir());
     (is_server || has_ca(settings.agent_dir())).then(|| LocalNode {

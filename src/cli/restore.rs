@@ -189,6 +189,11 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
     for path in &restored.config {
         print::say(format_args!("restored {}", path.display()));
     }
+    if restored.has_current_keys {
+        print::say(
+            "the CAs were rotated after this backup, and stay as they are now; Secrets with a ServiceAccount token must be created again",
+        );
+    }
     if let Some(path) = &restored.replaced {
         print::say(format_args!(
             "what was replaced is kept in {}",

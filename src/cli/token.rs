@@ -94,7 +94,7 @@ async fn create(
     matches: &ArgMatches,
 ) -> anyhow::Result<()> {
     let tls = settings.server_dir().join("tls");
-    let authority = std::fs::read_to_string(tls.join("server-ca.crt"))?;
+    let authority = sampan_util::file::read_text(&tls.join("server-ca.crt"))?;
     // Whatever can fail comes first, so that no token is left behind unprinted.
     let join = match matches.get_flag(PRINT_JOIN_COMMAND) {
         true => Some((

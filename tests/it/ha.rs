@@ -2,6 +2,7 @@
 
 mod backup;
 mod boot;
+mod ca_rotation;
 mod chains;
 mod diagnosis;
 mod disks;

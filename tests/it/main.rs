@@ -16,6 +16,7 @@ mod compat;
 mod components;
 mod crash;
 mod custom;
+mod custom_ca;
 mod disturbed;
 mod drivers;
 mod encryption;

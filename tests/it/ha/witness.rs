@@ -62,6 +62,13 @@ fn two_servers_and_a_witness_survive_the_loss_of_each() {
         .unwrap();
     let keys = run(Command::new("ls").arg(servers.file(WITNESS, "tls")));
     assert_eq!(keys.trim(), "peer-ca.crt\npeer-ca.key");
+    let old_key = servers.token(WITNESS, "tls/peer-ca.key");
+    servers
+        .with_leader(1, "certificate rotate-ca --grace=0s")
+        .unwrap();
+    assert_ne!(servers.token(WITNESS, "tls/peer-ca.key"), old_key);
+    let keys = run(Command::new("ls").arg(servers.file(WITNESS, "tls")));
+    assert_eq!(keys.trim(), "ca-rotation.json\npeer-ca.crt\npeer-ca.key");
     assert!(!servers.file(WITNESS, "cred").exists() && !servers.file(WITNESS, "token").exists());
     for command in ["backup", "token list", "secrets-encrypt status"] {
         assert_contains(

@@ -10,6 +10,7 @@ pub(crate) const URL: &str = "SAMPAN_URL";
 pub(crate) const BIN_DIR: &str = "SAMPAN_BIN_DIR";
 pub(crate) const SKIP_START: &str = "SAMPAN_SKIP_START";
 pub(crate) const KUBECTL_BINARY: &str = "SAMPAN_KUBECTL_BINARY";
+pub(crate) const RELEASE_KEY: &str = "SAMPAN_RELEASE_KEY";
 
 /// Variables that control the installation and are not passed to the service.
 pub(crate) const INSTALLER_VARIABLES: &[&str] = &[
@@ -17,6 +18,7 @@ pub(crate) const INSTALLER_VARIABLES: &[&str] = &[
     BIN_DIR,
     SKIP_START,
     KUBECTL_BINARY,
+    RELEASE_KEY,
     "SAMPAN_BINARY",
     "SAMPAN_KUBECTL_URL",
     "SAMPAN_SKIP_KUBECTL",

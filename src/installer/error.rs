@@ -38,6 +38,8 @@ pub enum Refusal {
     UpgradeRunning,
     #[error("the file is not a sampan executable that runs on this machine: {0}")]
     NotSampan(String),
+    #[error("{0} must hold one or more minisign public keys, and nothing else")]
+    InvalidKey(&'static str),
     #[error("{0}")]
     InvalidOptions(String),
     #[error(

@@ -10,6 +10,7 @@ use crate::environment::{self, ENVIRONMENT_FILE, Variables};
 use crate::files::{self, PRIVATE};
 use crate::plan::{Destination, ServiceConfig};
 use crate::programs::capture;
+use crate::signature::{KEY_FILE, Keys};
 use crate::wait::Node;
 use crate::{Error, Manager, Manifest, Refusal, Report, packages, proxy, templates};
 
@@ -68,6 +69,7 @@ pub fn install(
     let data_dir = absolute(&settings.data_dir)?;
     validate(&running, &config.arguments, settings, report)?;
     refuse_data_dir_change(previous, &data_dir)?;
+    let keys = keys_to_record(caller, report)?;
 
     let mut manifest = previous.manifest.clone().unwrap_or_default();
     if settings.container_runtime_endpoint.is_none() && !settings.disable_agent {
@@ -87,6 +89,14 @@ pub fn install(
         &mut manifest,
         report,
     )?;
+    if let Some(keys) = keys {
+        manifest.files.push(KEY_FILE.into());
+        manifest.write()?;
+        files::write(KEY_FILE, files::PUBLIC, keys.render().as_bytes())?;
+        report(format!(
+            "upgrades must be signed with the key in {KEY_FILE}"
+        ));
+    }
     proxy::exempt_cluster(
         &mut config.environment,
         settings,
@@ -139,6 +149,25 @@ fn validate(
     let warnings = checked.map_err(|output| Refusal::InvalidOptions(unprefixed(&output)))?;
     warnings.lines().map(unprefixed).for_each(report);
     Ok(())
+}
+
+/// The keys that the machine knows already stay: a release must not bring in another one unnoticed.
+fn keys_to_record(caller: &Variables, report: Report) -> Result<Option<Keys>, Error> {
+    let given = caller.get(environment::RELEASE_KEY);
+    let Some(given) = given.filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    let given = Keys::parse(given, environment::RELEASE_KEY)?;
+    let Some(known) = Keys::installed()? else {
+        return Ok(Some(given));
+    };
+    if !known.includes(&given) {
+        report(format!(
+            "warning: this release has another key than {KEY_FILE}, which stays as it is. If you trust it, add to that file:\n{}",
+            given.render().trim_end()
+        ));
+    }
+    Ok(None)
 }
 
 /// Another data directory is another cluster, and the containers of the old one would be left unmanaged.

@@ -2,7 +2,7 @@
 //!
 //! [`plan`] merges the request with the previous installation and is pure. [`install`] validates the result, installs
 //! packages and files, starts the service and waits until the node works. The [`Manifest`] lists what `sampan uninstall`
-//! removes. An [`Upgrade`] replaces the executable on trial.
+//! removes. An [`Upgrade`] replaces the executable on trial, once its [`signature`] is verified.
 
 pub mod arguments;
 pub mod environment;
@@ -16,6 +16,7 @@ pub mod plan;
 pub mod programs;
 mod proxy;
 mod service;
+pub mod signature;
 mod templates;
 mod upgrade;
 mod wait;

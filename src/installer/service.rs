@@ -133,6 +133,14 @@ impl Started {
     }
 }
 
+/// Gives the process a session of its own, so that signals to the caller's process group miss it.
+pub(crate) fn detach(command: &mut Command) {
+    // SAFETY: the closure makes one system call and does not allocate.
+    unsafe {
+        command.pre_exec(|| Ok(rustix::process::setsid().map(drop)?));
+    }
+}
+
 fn start_background(mut service: Command) -> Result<Child, Error> {
     let log = || {
         let mut options = File::options();
@@ -140,10 +148,7 @@ fn start_background(mut service: Command) -> Result<Child, Error> {
         options.open(LOG_FILE).map_err(Error::io("write", LOG_FILE))
     };
     service.stdin(Stdio::null()).stdout(log()?).stderr(log()?);
-    // SAFETY: the closure makes one system call and does not allocate.
-    unsafe {
-        service.pre_exec(|| Ok(rustix::process::setsid().map(drop)?));
-    }
+    detach(&mut service);
     let child = service.spawn();
     let child = child.map_err(Error::io("start", service.get_program()))?;
     files::write(

@@ -13,7 +13,8 @@ use std::process::Command;
 use crate::arguments::Arguments;
 use crate::environment::Variables;
 use crate::programs::capture;
-use crate::service::{FATAL, Started};
+use crate::service::{FATAL, Started, detach};
+use crate::signature::{Version, version_in};
 use crate::templates::shell_quote;
 use crate::wait::Node;
 use crate::{Error, Manifest, Previous, Refusal, Report, files};
@@ -60,6 +61,28 @@ impl Upgrade {
         let directory = upgrade.path("");
         fs::create_dir_all(&directory).map_err(Error::io("create", directory))?;
         Ok(upgrade)
+    }
+
+    /// The executable of the service that owns this data directory, unless there is none or it belongs to a package.
+    pub fn executable_of(data_dir: &Path) -> Option<PathBuf> {
+        let manifest = Manifest::read().ok()??;
+        let executable = manifest.executables().next()?;
+        files::is_same(&manifest.data_dir, data_dir).then(|| executable.to_owned())
+    }
+
+    /// `sampan upgrade`, for the service to start. Like a container it outlives the service, because systemd (`KillMode=process`)
+    /// and OpenRC stop only the main process. It must not inherit their variables, by which it would pass for the service.
+    pub fn detached(executable: &Path) -> Command {
+        let mut command = Command::new(executable);
+        command.arg("upgrade").current_dir("/").env_clear();
+        command.envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "HOME"));
+        detach(&mut command);
+        command
+    }
+
+    /// Of the installed executable, which need not be the running one.
+    pub fn installed_version(&self) -> Option<Version> {
+        version_in(&capture(Command::new(&self.executable).arg("version")).ok()?)
     }
 
     fn path(&self, name: &str) -> PathBuf {

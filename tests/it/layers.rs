@@ -17,6 +17,7 @@ const FOUNDATION: &[&str] = &[
     "host",
     "net",
     "store",
+    "installer",
     "client",
     "apiserver",
 ];

@@ -10,6 +10,7 @@ use sampan_cluster::backup::{CONFIG, DATA};
 use sampan_config::Settings;
 use sampan_installer::arguments::ARGUMENTS_FILE;
 use sampan_installer::environment::ENVIRONMENT_FILE;
+use sampan_installer::signature::KEY_FILE;
 use serde::{Deserialize, Serialize};
 
 /// Below the data directory, with everything in them. The certificate records the node's name.
@@ -67,7 +68,8 @@ impl Sources {
         roots.push((self.data_dir.join("server"), 1));
         roots.extend(self.input_files.iter().map(|path| (path.clone(), 0)));
         if crate::uninstall::installed_data_dir().as_ref() == Some(&self.data_dir) {
-            roots.extend([ARGUMENTS_FILE, ENVIRONMENT_FILE].map(|path| (path.into(), 0)));
+            let installed = [ARGUMENTS_FILE, ENVIRONMENT_FILE, KEY_FILE];
+            roots.extend(installed.map(|path| (path.into(), 0)));
         }
         let mut paths = Vec::new();
         for (root, depth) in roots {

@@ -16,6 +16,7 @@ Environment:
   SAMPAN_URL, SAMPAN_TOKEN  join this server: as an agent, unless the first argument is `server`
   SAMPAN_BINARY             install this executable instead of downloading or building one
   SAMPAN_BIN_DIR            directory for the executable (default: /usr/local/bin)
+  SAMPAN_RELEASE_KEY        minisign public key with which upgrades must be signed (default: the release's)
   SAMPAN_SKIP_START=1       install without starting
   SAMPAN_SKIP_KUBECTL=1     do not add kubectl
   SAMPAN_KUBECTL_URL        mirror of the Kubernetes download site (default: https://dl.k8s.io/release)
@@ -33,7 +34,7 @@ as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 
 # Sets the release_* variables. packaging/release and a server's join route replace the marker with assignments.
 read_stamp() {
-    release_url='' release_sums='' release_pin='' release_token='' release_server=''
+    release_url='' release_sums='' release_pin='' release_token='' release_server='' release_key=''
 # @RELEASE@
 }
 
@@ -191,6 +192,7 @@ main() {
     read_stamp
     [ -z "$release_server" ] || export SAMPAN_URL="$release_server"
     [ -z "$release_token" ] || export SAMPAN_TOKEN="$release_token"
+    [ -z "$release_key" ] || export SAMPAN_RELEASE_KEY="${SAMPAN_RELEASE_KEY:-$release_key}"
     binary=${SAMPAN_BINARY:-}
     if [ -n "$binary" ]; then :; elif [ -n "$release_url" ]; then download_sampan; else build_sampan; fi
     make_runnable

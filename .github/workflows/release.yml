@@ -50,9 +50,19 @@ jobs:
         with:
           path: built
       - name: Pack
+        env:
+          SECRET_KEY: ${{ secrets.MINISIGN_SECRET_KEY }}
         run: |
           chmod +x built/*/sampan
-          packaging/release --out release --compression 9 \
+          sign=()
+          if [ -n "$SECRET_KEY" ]; then
+            sudo apt-get update
+            sudo apt-get install -y minisign
+            (umask 077 && printf '%s\n' "$SECRET_KEY" >"$RUNNER_TEMP/release.key")
+            sign=(--sign "$RUNNER_TEMP/release.key")
+          fi
+          unset SECRET_KEY
+          packaging/release --out release --compression 9 "${sign[@]}" \
             --url "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME" \
             --binary amd64=built/amd64/sampan --binary arm64=built/arm64/sampan
       - name: Publish

@@ -2,7 +2,7 @@
 //!
 //! The routes are mounted behind the API server's authentication and authorization; the role `sampan:node-installer` opens
 //! them to join tokens. This server's architecture is served from the running executable, others from
-//! `<data-dir>/server/release/`.
+//! `<data-dir>/server/release/`. After `sampan upgrade --cluster`, all of that directory is also served below [`ROLLOUT`].
 
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -19,12 +19,18 @@ use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
 use http::uri::Authority;
 use ring::digest;
 use sampan_config::Settings;
+use sampan_installer::signature::Keys;
 use sampan_net::{TakenBy, reverse_proxy, routes};
 use sampan_pki::JoinToken;
 use tokio::sync::OnceCell;
 use tokio_util::io::ReaderStream;
 
 pub const BASE: &str = "/sampan/v1/release";
+/// Below [`BASE`], the release that root chose for the cluster. In the release directory, the empty file that marks it as such.
+pub const ROLLOUT: &str = "rollout";
+pub const SUMS: &str = "SHA256SUMS";
+pub const SIGNATURE: &str = "SHA256SUMS.minisig";
+const DIRECTORY: &str = "release";
 const INSTALLER: &str = include_str!("../../install.sh");
 const MARKER: &str = "# @RELEASE@\n";
 /// Stays the running executable when an upgrade replaces the file.
@@ -48,6 +54,10 @@ enum ReleaseError {
         own_architecture()
     )]
     NotFound,
+    #[error("this server offers no such file for a cluster upgrade")]
+    NoRollout,
+    #[error(transparent)]
+    Keys(#[from] sampan_installer::Error),
     #[error("failed to read {path}: {source}")]
     Read { path: PathBuf, source: io::Error },
     #[error(transparent)]
@@ -58,8 +68,8 @@ impl IntoResponse for ReleaseError {
     fn into_response(self) -> Response {
         let status = match self {
             Self::NoToken | Self::Host => StatusCode::BAD_REQUEST,
-            Self::NotFound => StatusCode::NOT_FOUND,
-            Self::Read { .. } | Self::Pki(_) => {
+            Self::NotFound | Self::NoRollout => StatusCode::NOT_FOUND,
+            Self::Read { .. } | Self::Keys(_) | Self::Pki(_) => {
                 tracing::error!(error = %self, "failed to serve a joining node");
                 StatusCode::INTERNAL_SERVER_ERROR
             }
@@ -89,7 +99,17 @@ pub fn router(settings: &Settings, authority_pem: tokio::sync::watch::Receiver<S
     Router::new()
         .route(&format!("{BASE}/install.sh"), get(installer))
         .route(&format!("{BASE}/{{file}}"), get(download))
+        .route(&format!("{BASE}/{ROLLOUT}/{{file}}"), get(rollout))
         .with_state(Arc::new(site))
+}
+
+pub fn directory(settings: &Settings) -> PathBuf {
+    settings.server_dir().join(DIRECTORY)
+}
+
+/// For a server that has moved on to another executable: nodes must not be sent back to its earlier release.
+pub fn end_rollout(settings: &Settings) {
+    drop(std::fs::remove_file(directory(settings).join(ROLLOUT)));
 }
 
 /// The line to paste on a new machine; options can be appended to `role`, which is the installer's arguments. `echo` is built into the shell, so the token
@@ -122,7 +142,9 @@ async fn installer(
     let mut sums = vec![format!("{}  {}", own.await?, own_file())];
     let others = site.released_files().await?;
     sums.extend(others.iter().map(|(sum, name)| format!("{sum}  {name}")));
+    let keys = Keys::installed()?.as_ref().map(Keys::render);
     let script = stamp(&[
+        ("release_key", keys.unwrap_or_default().replace('\n', " ")),
         ("release_url", format!("{server}{BASE}")),
         ("release_sums", sums.join("\n")),
         (
@@ -144,20 +166,37 @@ async fn download(
 ) -> Result<Response, ReleaseError> {
     let path = if name == own_file() {
         PathBuf::from(OWN_EXECUTABLE)
-    } else if site
-        .released_files()
-        .await?
-        .iter()
-        .any(|(_, listed)| *listed == name)
+    } else if site.has_index(&name)
+        || site
+            .released_files()
+            .await?
+            .iter()
+            .any(|(_, listed)| *listed == name)
     {
         site.release_dir().join(name)
     } else {
         return Err(ReleaseError::NotFound);
     };
-    let file = tokio::fs::File::open(&path)
+    send(&path).await
+}
+
+async fn rollout(
+    State(site): State<Arc<Site>>,
+    axum::extract::Path(name): axum::extract::Path<String>,
+) -> Result<Response, ReleaseError> {
+    let directory = site.release_dir();
+    let is_there = site.has_index(&name) || is_program(&name) && directory.join(&name).is_file();
+    match is_there && directory.join(ROLLOUT).exists() {
+        true => send(&directory.join(name)).await,
+        false => Err(ReleaseError::NoRollout),
+    }
+}
+
+async fn send(path: &Path) -> Result<Response, ReleaseError> {
+    let file = tokio::fs::File::open(path)
         .await
-        .map_err(unreadable(&path))?;
-    let length = file.metadata().await.map_err(unreadable(&path))?.len();
+        .map_err(unreadable(path))?;
+    let length = file.metadata().await.map_err(unreadable(path))?.len();
     let headers = [
         (CONTENT_TYPE, "application/octet-stream".to_owned()),
         (CONTENT_LENGTH, length.to_string()),
@@ -169,12 +208,17 @@ async fn download(
 
 impl Site {
     fn release_dir(&self) -> PathBuf {
-        self.server_dir.join("release")
+        self.server_dir.join(DIRECTORY)
+    }
+
+    /// Whether the name is that of the checksums or their signature, and the file is there.
+    fn has_index(&self, name: &str) -> bool {
+        [SUMS, SIGNATURE].contains(&name) && self.release_dir().join(name).is_file()
     }
 
     /// Checksum and name of each file that is served from the release directory.
     async fn released_files(&self) -> Result<Vec<(String, String)>, ReleaseError> {
-        let path = self.release_dir().join("SHA256SUMS");
+        let path = self.release_dir().join(SUMS);
         let text = match tokio::fs::read_to_string(&path).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
             text => text.map_err(unreadable(&path))?,
@@ -185,18 +229,23 @@ impl Site {
     }
 }
 
-/// The lines of a `SHA256SUMS` that name a kubectl, or our executable for another architecture. Only these fixed names are
-/// ever opened.
+/// The names that the executable for an architecture has in a release, the packed one first.
+pub fn executable_names(architecture: &str) -> [String; 2] {
+    [".gz", ""].map(|suffix| format!("sampan-linux-{architecture}{suffix}"))
+}
+
+/// Whether this is the name of our executable or of kubectl. Only these fixed names are ever opened.
+pub fn is_program(name: &str) -> bool {
+    ARCHITECTURES.iter().any(|arch| {
+        name == format!("kubectl-linux-{arch}")
+            || executable_names(arch).iter().any(|it| it == name)
+    })
+}
+
+/// The lines of a `SHA256SUMS` that name a kubectl, or our executable for another architecture.
 fn servable(sums: &str, own: &str) -> Vec<(String, String)> {
-    let is_servable = |name: &str| {
-        ARCHITECTURES.iter().any(|arch| {
-            let executable = name.strip_suffix(".gz").unwrap_or(name);
-            name == format!("kubectl-linux-{arch}")
-                || (*arch != own && executable == format!("sampan-linux-{arch}"))
-        })
-    };
     let mut files = checksums(sums);
-    files.retain(|(_, name)| is_servable(name));
+    files.retain(|(_, name)| is_program(name) && !executable_names(own).contains(name));
     files
 }
 
@@ -214,7 +263,7 @@ pub fn checksums(sums: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-fn own_architecture() -> &'static str {
+pub fn own_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",

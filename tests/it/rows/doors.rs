@@ -259,6 +259,7 @@ const ELSEWHERE: &[&str] = &[
     "/.well-known/openid-configuration",
     "/readyz/nothing",
     "/sampan/v1/release/install.sh",
+    "/sampan/v1/release/rollout/SHA256SUMS",
     "/sampan/v1/release/sampan-linux-amd64",
     "/sampan/v1/tunnels",
     "/static/",

@@ -33,6 +33,7 @@ mod runtime;
 pub(crate) mod scheduler;
 mod servicelb;
 mod tunnel;
+mod upgrade;
 mod volume_backup;
 
 use futures_util::future::BoxFuture;
@@ -68,6 +69,8 @@ static COMPONENTS: &[Component] = &[
     dns::COMPONENT,
     dns::CONTROLLER,
     checks::COMPONENT,
+    upgrade::COMPONENT,
+    upgrade::WITHOUT_NODE,
     local_storage::COMPONENT,
     local_storage::CONTROLLER,
     volume_backup::COMPONENT,

@@ -1,6 +1,10 @@
-//! The node's side of `sampan upgrade`: the health [`gate`], and the data after a rollback.
+//! The node's side of `sampan upgrade`: the health [`gate`], the data after a rollback, and the [`worker`] that carries out the
+//! [`order`]s of a cluster upgrade.
 
+pub mod attempt;
 pub mod gate;
+pub mod order;
+pub mod worker;
 
 use std::path::{Path, PathBuf};
 

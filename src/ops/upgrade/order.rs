@@ -1,0 +1,168 @@
+//! What `sampan upgrade --cluster` and a machine say to each other, in two annotations.
+//!
+//! Whoever may write a Node can write an [`Order`], so it grants nothing: it only names a release, which the machine takes from
+//! a server where root has put it. Both sides may run different versions; a change that the other would misread needs a new
+//! [`FORMAT`].
+
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::nodes::annotation;
+use sampan_client::{Client, Error, Patch};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+pub const ORDER_ANNOTATION: &str = "sampan.io/upgrade";
+pub const STATUS_ANNOTATION: &str = "sampan.io/upgrade-status";
+pub const LEASE_NAMESPACE: &str = "kube-system";
+pub(super) const FORMAT: u32 = 1;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Order {
+    format: u32,
+    /// A machine makes one attempt for each.
+    pub id: String,
+    /// The SHA-256 of the release's `SHA256SUMS`.
+    pub release: String,
+    /// For the health gate.
+    pub timeout_seconds: u64,
+}
+
+impl Order {
+    pub fn new(release: &str, timeout_seconds: u64) -> Self {
+        Self {
+            format: FORMAT,
+            id: format!("{:016x}", rand::random::<u64>()),
+            release: release.to_owned(),
+            timeout_seconds,
+        }
+    }
+
+    pub fn of(metadata: &ObjectMeta) -> Option<Self> {
+        let order: Self = serde_json::from_str(annotation(metadata, ORDER_ANNOTATION)?).ok()?;
+        (order.format == FORMAT && order.id.len() <= 64).then_some(order)
+    }
+}
+
+/// Present on every machine that takes orders.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Status {
+    format: u32,
+    pub version: String,
+    pub architecture: String,
+    /// While there is an order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<Progress>,
+}
+
+impl Status {
+    pub(super) fn own(progress: Option<Progress>) -> Self {
+        Self {
+            format: FORMAT,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            architecture: sampan_cluster::release::own_architecture().to_owned(),
+            progress,
+        }
+    }
+
+    pub fn of(metadata: &ObjectMeta) -> Option<Self> {
+        let status: Self = serde_json::from_str(annotation(metadata, STATUS_ANNOTATION)?).ok()?;
+        (status.format == FORMAT).then_some(status)
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Progress {
+    /// The order's.
+    pub id: String,
+    pub state: State,
+    /// How many lines of output came before `lines`.
+    pub skipped: usize,
+    pub lines: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum State {
+    #[default]
+    Running,
+    Succeeded,
+    Failed,
+}
+
+/// The name of the object that carries a machine's annotations.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Subject {
+    Node(String),
+    /// In [`LEASE_NAMESPACE`], for a server without a Node.
+    Lease(String),
+}
+
+impl Subject {
+    pub fn server(name: &str) -> Self {
+        Self::Lease(format!("sampan-server-{name}"))
+    }
+
+    pub async fn metadata(&self, client: &Client) -> Result<ObjectMeta, Error> {
+        Ok(match self {
+            Self::Node(name) => client.get::<Node>(None, name).await?.metadata,
+            Self::Lease(name) => {
+                let lease = client.get::<Lease>(Some(LEASE_NAMESPACE), name);
+                lease.await?.metadata
+            }
+        })
+    }
+
+    /// `None` withdraws the order.
+    pub async fn set_order(&self, client: &Client, order: Option<&Order>) -> Result<(), Error> {
+        let value = order.map(|order| json!(order).to_string());
+        self.annotate(client, ORDER_ANNOTATION, value).await
+    }
+
+    pub(super) async fn annotate(
+        &self,
+        client: &Client,
+        key: &str,
+        value: Option<String>,
+    ) -> Result<(), Error> {
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {key: value}}}));
+        match self {
+            Self::Node(name) => client.patch::<Node>(None, name, &patch).await.map(drop),
+            Self::Lease(name) => {
+                let patched = client.patch::<Lease>(Some(LEASE_NAMESPACE), name, &patch);
+                patched.await.map(drop)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    const ORDER: &str = r#"{"format":1,"id":"7f","release":"ab12","timeoutSeconds":120}"#;
+    const STATUS: &str = r#"{"format":1,"version":"0.2.0","architecture":"arm64","progress":{"id":"7f","state":"failed","skipped":2,"lines":["a"]}}"#;
+
+    fn annotated(order: &str, status: &str) -> ObjectMeta {
+        let annotations = json!({"sampan.io/upgrade": order, "sampan.io/upgrade-status": status});
+        serde_json::from_value(json!({"annotations": annotations})).unwrap()
+    }
+
+    #[test]
+    fn format_1_is_read_and_written_and_no_other() {
+        let metadata = annotated(ORDER, STATUS);
+        assert_eq!(serde_json::to_string(&Order::of(&metadata)).unwrap(), ORDER);
+        assert_eq!(
+            serde_json::to_string(&Status::of(&metadata)).unwrap(),
+            STATUS
+        );
+        let next = |text: &str| text.replace(r#""format":1"#, r#""format":2"#);
+        for metadata in [annotated(&next(ORDER), &next(STATUS)), annotated("{", "")] {
+            assert_eq!((Order::of(&metadata), Status::of(&metadata)), (None, None));
+        }
+    }
+}

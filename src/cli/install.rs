@@ -9,7 +9,7 @@ use sampan_config::{Role, Settings};
 use sampan_installer::arguments::{Flag, parse_role, role_name};
 use sampan_installer::environment::{self, Variables};
 use sampan_installer::plan::{self, Request};
-use sampan_installer::{Error, Outcome, Previous, Refusal};
+use sampan_installer::{Error, Outcome, Previous, Refusal, Upgrade};
 
 use crate::{options, print};
 
@@ -20,6 +20,7 @@ The options of the previous installation are kept unless given again; --NAME= re
 Environment:
   SAMPAN_URL, SAMPAN_TOKEN  Join this server: as an agent, unless the role `server` is given
   SAMPAN_BIN_DIR            Directory for the executable [default: as before, else /usr/local/bin]
+  SAMPAN_RELEASE_KEY        minisign public key with which upgrades must be signed, unless one is known already
   SAMPAN_SKIP_START=1       Install without starting
   Other SAMPAN_* variables, HTTP_PROXY, HTTPS_PROXY and NO_PROXY are passed to the service.";
 
@@ -84,7 +85,12 @@ pub(crate) fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> 
     {
         return Err(Refusal::NoRole.into());
     }
-    match sampan_installer::install(config, &settings, &caller, &previous, &mut report)? {
+    let replaces = Upgrade::executable_of(&settings.data_dir) != std::env::current_exe().ok();
+    let outcome = sampan_installer::install(config, &settings, &caller, &previous, &mut report)?;
+    if replaces {
+        sampan_cluster::release::end_rollout(&settings);
+    }
+    match outcome {
         Outcome::NotStarted => report("installed, not started".to_owned()),
         Outcome::Ready => report(next_steps(role, &settings)),
     }

@@ -1,21 +1,31 @@
 //! `sampan upgrade`: replaces the executable behind a health gate, and rolls back if the gate fails.
 
+mod cluster;
+mod machines;
+mod policy;
 mod quorum;
 mod source;
+mod staged;
 
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
 use sampan_client::Client;
-use sampan_cluster::release::checksum;
+use sampan_cluster::release::{self, checksum};
+use sampan_config::Settings;
 use sampan_duration::Syntax;
+use sampan_installer::signature::{Keys, version_in};
 use sampan_installer::{Error, Upgrade};
 use sampan_ops::backup;
-use sampan_ops::upgrade::{self, gate::Gate};
+use sampan_ops::upgrade::{self, attempt::Attempts, gate::Gate};
 use tokio::signal::unix::{SignalKind, signal};
 
+use self::policy::Policy;
+use self::source::{Choice, Source};
+use self::staged::Staged;
 use crate::status::Asker;
 use crate::{connection, print};
 
@@ -23,6 +33,15 @@ const SOURCE: &str = "FILE|URL";
 const CHECK: &str = "check";
 const SHA256: &str = "sha256";
 const TIMEOUT: &str = "timeout";
+const CLUSTER: &str = "cluster";
+const ALLOW_UNSIGNED: &str = "allow-unsigned";
+const ALLOW_DOWNGRADE: &str = "allow-downgrade";
+/// Hidden: this is the first server of a cluster upgrade.
+const ROLLOUT: &str = "rollout";
+/// Hidden: the service has started this for an order, which names this release.
+const ORDER: &str = "order";
+const STAGING: &str = "release.new";
+const RETRY_QUIETLY: Duration = Duration::from_secs(5);
 /// For the gate that the installed executable must pass, before the upgrade and after a rollback.
 const BASELINE_TIMEOUT: Duration = Duration::from_secs(120);
 const BACKUP_KIND: &str = "upgrade";
@@ -35,6 +54,7 @@ pub(crate) fn cli() -> Command {
         let valid = parsed.filter(|timeout| range.contains(timeout));
         valid.ok_or("expected a duration from 1s to 20m")
     };
+    let switch = |name| Arg::new(name).long(name).action(ArgAction::SetTrue);
     Command::new("upgrade")
         .about("Back up, restart with a new executable and check the node; roll back if that fails. Containers keep running")
         .args([
@@ -42,9 +62,10 @@ pub(crate) fn cli() -> Command {
                 "The new executable, plain or gzipped, or a release directory [default: on an agent the server's executable, \
                  on a server the one that runs this command]",
             ),
-            Arg::new(CHECK)
-                .long(CHECK)
-                .action(ArgAction::SetTrue)
+            switch(CLUSTER)
+                .requires(SOURCE)
+                .help("On a server: upgrade all servers, then all agents, one at a time; stop at the first failure"),
+            switch(CHECK)
                 .help("Verify the new executable, the quorum and this node's health, but do not upgrade"),
             Arg::new(SHA256)
                 .long(SHA256)
@@ -56,6 +77,10 @@ pub(crate) fn cli() -> Command {
                 .default_value("2m")
                 .value_parser(duration)
                 .help("Time that the health gate may take once the node is ready"),
+            switch(ALLOW_UNSIGNED).help("Do not require a signature, although this machine knows a key (/etc/sampan/release.pub)"),
+            switch(ALLOW_DOWNGRADE).help("Accept an older version, although this machine knows a key"),
+            switch(ROLLOUT).hide(true),
+            Arg::new(ORDER).long(ORDER).hide(true).conflicts_with(SOURCE),
         ])
 }
 
@@ -64,50 +89,152 @@ fn say(line: String) {
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let mut upgrade = Upgrade::begin()?;
+    if matches.get_flag(CLUSTER) {
+        return cluster::run(matches);
+    }
+    let result = upgrade_machine(matches);
+    match sampan_ops::uninstall::installed_data_dir().filter(|_| matches.contains_id(ORDER)) {
+        Some(data_dir) => {
+            let recorded = Attempts::new(&data_dir).end(result.is_ok());
+            result.and(recorded)
+        }
+        None => result,
+    }
+}
+
+fn settings(upgrade: &Upgrade) -> anyhow::Result<Settings> {
     let mut settings = crate::tools::node_settings()?;
     settings.data_dir = upgrade.data_dir().to_owned();
+    Ok(settings)
+}
+
+fn policy(matches: &ArgMatches, upgrade: &Upgrade) -> anyhow::Result<Policy> {
+    let running = || env!("CARGO_PKG_VERSION").parse().ok();
+    Ok(Policy {
+        keys: Keys::installed()?,
+        installed: upgrade.installed_version().or_else(running),
+        sha256: matches.get_one(SHA256).cloned(),
+        allow_unsigned: matches.get_flag(ALLOW_UNSIGNED),
+        allow_downgrade: matches.get_flag(ALLOW_DOWNGRADE),
+    })
+}
+
+fn timeout(matches: &ArgMatches) -> Duration {
+    *matches.get_one(TIMEOUT).unwrap_or(&BASELINE_TIMEOUT)
+}
+
+fn is_rollout(matches: &ArgMatches) -> bool {
+    matches.get_flag(ROLLOUT) || matches.contains_id(ORDER)
+}
+
+fn is_same(one: &Path, other: &Path) -> std::io::Result<bool> {
+    Ok(one.metadata()?.len() == other.metadata()?.len() && checksum(one)? == checksum(other)?)
+}
+
+fn upgrade_machine(matches: &ArgMatches) -> anyhow::Result<()> {
+    let mut upgrade = Upgrade::begin()?;
+    let (settings, policy) = (settings(&upgrade)?, policy(matches, &upgrade)?);
     let asker = Asker::of(&settings)?;
-    let text = |name| matches.get_one::<String>(name).map(String::as_str);
-    let download = upgrade.download_path();
-    let fetched = match text(SOURCE) {
-        Some(source) => source::fetch(source, text(SHA256), &download),
-        None if asker.is_agent() => source::fetch_from_servers(&settings, &download),
-        None => source::fetch("/proc/self/exe", text(SHA256), &download),
+    let text = |name| matches.get_one::<String>(name);
+    let sources = match (text(ORDER), text(SOURCE)) {
+        (Some(id), _) => {
+            Source::servers(&settings, asker.is_agent(), &Choice::Rollout(id.clone()))?
+        }
+        (None, Some(source)) => vec![Source::parse(source, policy.sha256.is_some())],
+        (None, None) if asker.is_agent() => {
+            let installed = upgrade.executable().to_owned();
+            Source::servers(&settings, true, &Choice::Served { installed })?
+        }
+        (None, None) => {
+            let running = std::env::current_exe()?;
+            if policy.sha256.is_none() && is_same(&running, upgrade.executable())? {
+                say("nothing to do: name the new executable as a FILE or URL".to_owned());
+                return Ok(());
+            }
+            vec![Source::parse(&running.to_string_lossy(), false)]
+        }
     };
-    fetched.context("nothing was done")?;
-    let installed = upgrade.executable();
-    if download.metadata()?.len() == installed.metadata()?.len()
-        && checksum(&download)? == checksum(installed)?
-    {
-        say(match text(SOURCE).is_some() || asker.is_agent() {
-            true => "this executable is installed already".to_owned(),
-            false => "nothing to do: name the new executable as a FILE or URL".to_owned(),
-        });
+    let serves = !asker.is_agent() && !settings.witness;
+    let staging = match serves {
+        true => settings.server_dir().join(STAGING),
+        false => settings.data_dir.join(STAGING),
+    };
+    let download = upgrade.download_path();
+    let staged = Staged::from_any(&sources, &policy, &staging, serves)
+        .and_then(|staged| staged.unpack(&download).map(|()| staged))
+        .context("nothing was done")?;
+    staged.verdict.iter().cloned().for_each(say);
+    let is_installed = is_same(&download, upgrade.executable())?;
+    if is_installed {
+        say("this executable is installed already".to_owned());
+    } else {
+        replace(&mut upgrade, matches, &settings, &asker, &policy)?;
+    }
+    if !serves || matches.get_flag(CHECK) {
         return Ok(());
     }
+    if staged.is_release {
+        let published = staged.publish(&settings, is_rollout(matches));
+        return published
+            .context("this server runs the release, but cannot offer it to other machines");
+    }
+    if !is_installed {
+        release::end_rollout(&settings);
+    }
+    Ok(())
+}
+
+/// For what a cluster that is restarting its servers fails for a while.
+async fn retry<T>(mut attempt: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let started = Instant::now();
+    let mut is_reported = false;
+    loop {
+        match attempt().await {
+            Err(error) if started.elapsed() < BASELINE_TIMEOUT => {
+                if started.elapsed() > RETRY_QUIETLY && !std::mem::replace(&mut is_reported, true) {
+                    say(format!("still trying: {error:#}"));
+                }
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Installs the verified download.
+fn replace(
+    upgrade: &mut Upgrade,
+    matches: &ArgMatches,
+    settings: &Settings,
+    asker: &Asker,
+    policy: &Policy,
+) -> anyhow::Result<()> {
     let version = upgrade.validate()?;
+    if let Some(new) = version_in(&version) {
+        policy.check_version(new).context("nothing was done")?;
+    }
     say(format!("the new executable is {version}"));
 
     let transport = asker.transport("sampan-upgrade")?;
     let client = Client::new(Arc::new(transport.clone()));
-    let is_disabled = sampan_daemon::components::Disabled::lookup(&settings);
+    let is_disabled = sampan_daemon::components::Disabled::lookup(settings);
     let gate = Gate {
-        settings: &settings,
+        settings,
         client: &client,
         transport: &transport,
         is_agent: asker.is_agent(),
         is_disabled: &is_disabled,
     };
-    let timeout = *matches.get_one(TIMEOUT).unwrap_or(&BASELINE_TIMEOUT);
     connection::block_on(async {
-        let server = backup::Sources::of(&settings).server;
+        let server = backup::Sources::of(settings).server;
+        let acquire = async || quorum::acquire(&transport, &client, &server).await;
         let turn = match gate.is_agent {
             true => None,
-            false if settings.witness => quorum::check_witness(&transport, &settings)
+            false if settings.witness => quorum::check_witness(&transport, settings)
                 .await
                 .map(|()| None)?,
-            false => quorum::acquire(&transport, &client, &server).await?,
+            false if is_rollout(matches) => retry(acquire).await?,
+            false => acquire().await?,
         };
         let result = async {
             pass(&gate, BASELINE_TIMEOUT).await.context(
@@ -118,7 +245,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
                 say("ready to upgrade; nothing was changed".to_owned());
                 return Ok(());
             }
-            trial(&mut upgrade, &gate, timeout).await?;
+            trial(upgrade, &gate, timeout(matches)).await?;
             say(format!("upgraded to {version}"));
             Ok(())
         };

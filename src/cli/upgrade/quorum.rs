@@ -12,6 +12,7 @@ const NAMESPACE: &str = "kube-system";
 const NAME: &str = "sampan-upgrade";
 /// Longer than an upgrade and its rollback can take.
 const LEASE_DURATION: SignedDuration = SignedDuration::from_mins(40);
+const RELEASE_ATTEMPTS: u32 = 10;
 
 pub(super) struct UpgradeLease {
     uid: String,
@@ -83,11 +84,18 @@ impl UpgradeLease {
     /// If this fails, the Lease expires.
     pub(super) async fn release(self, client: &Client) {
         let options = DeleteOptions::uid(self.uid);
-        drop(
-            client
+        // The next server waits for this, and the leader may be changing.
+        for _ in 0..RELEASE_ATTEMPTS {
+            match client
                 .delete::<Lease>(Some(NAMESPACE), NAME, &options)
-                .await,
-        );
+                .await
+            {
+                Err(error) if !error.is_not_found() && !error.is_conflict() => {
+                    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                }
+                _ => return,
+            }
+        }
     }
 }
 

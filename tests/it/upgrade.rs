@@ -1,5 +1,7 @@
 //! Drills of `sampan upgrade`. Shell scripts that wrap the real executable stand in for other versions.
 
+mod cluster;
+
 use std::process::Stdio;
 
 use crate::backup::sampan;

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use super::netns::{Namespace, ip};
 use super::{Scratch, attempt, eventually, output, run, tools};
 
 /// Where [`Machine::serve`] listens.
@@ -95,6 +96,24 @@ impl Machine {
             self.source
         ));
         self.source = alone.to_owned();
+    }
+
+    /// Moves the machine to the network of a [`super::netns::lan`], and returns its address there.
+    pub fn plug_into(&self, switch: &Namespace, host: u8) -> String {
+        let (network, port) = (
+            switch.address.trim_end_matches("254"),
+            format!("port{host}"),
+        );
+        run(Command::new("nsenter")
+            .args(["--net", &format!("--target={}", self.holder.id())])
+            .args(["ip", "link", "set", "eth0p", "netns", &switch.name]));
+        let set = ["-n", &switch.name, "link", "set"];
+        ip(&[&set[..], &["eth0p", "name", &port]].concat());
+        ip(&[&set[..], &[&port, "master", "eth0", "up"]].concat());
+        self.shell(&format!(
+            "ip addr del 10.97.0.1/24 dev eth0 && ip addr add {network}{host}/24 dev eth0"
+        ));
+        format!("{network}{host}")
     }
 
     pub fn command(&self, program: &str) -> Command {

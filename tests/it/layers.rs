@@ -22,12 +22,13 @@ const FOUNDATION: &[&str] = &[
     "apiserver",
 ];
 
-/// Below every layer: any crate may use it.
-const SHARED: &str = "duration";
+/// Below every layer: any crate may use these.
+const SHARED: [&str; 2] = ["duration", "yaml"];
 
 /// Crate, then what it may use of ours.
 const LAYERS: &[(&str, &[&str])] = &[
     ("duration", &[]),
+    ("yaml", &[]),
     ("api", &[]),
     ("util", &[]),
     ("config", &["util"]),
@@ -167,7 +168,7 @@ fn crates_reach_only_what_their_layer_allows() {
         };
         for used in graph.reachable(&format!("sampan-{name}")) {
             if let Some(used) = used.strip_prefix("sampan-")
-                && used != SHARED
+                && !SHARED.contains(&used)
                 && !allowed.contains(&used)
             {
                 wrong.push(format!("{name} reaches {used}"));

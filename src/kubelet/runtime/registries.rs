@@ -95,25 +95,25 @@ fn optional_path<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Pa
 impl Registries {
     /// A missing file configures nothing.
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let text = match sampan_util::file::read_text(path) {
+        let bytes = match sampan_util::file::read_bytes(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 return Ok(Self::default());
             }
-            text => text.map_err(Error::file("read", path))?,
+            bytes => bytes.map_err(Error::file("read", path))?,
         };
-        Self::parse(&text).map_err(|problem| Error::Registries {
-            path: path.to_owned(),
-            problem,
-        })
+        let text = sampan_yaml::decode(bytes).map_err(str::to_owned);
+        text.and_then(|text| Self::parse(&text))
+            .map_err(|problem| Error::Registries {
+                path: path.to_owned(),
+                problem,
+            })
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let parsed: Result<Option<Self>, _> = serde_saphyr::from_str(text);
-        // The excerpt could show a password.
-        let parsed = parsed.map_err(|error| error.without_snippet().to_string());
-        parsed.map(Option::unwrap_or_default).map_err(|problem| {
-            problem.replace(", set DuplicateKeyPolicy in Options if acceptable", "")
-        })
+        let text = sampan_yaml::only_document(text)?;
+        let parsed: Option<Self> =
+            serde_saphyr::from_str(&text).map_err(|error| sampan_yaml::describe(&error, &text))?;
+        Ok(parsed.unwrap_or_default())
     }
 
     /// The credentials to try for an image of this registry, in the order of its endpoints. A pull request carries one

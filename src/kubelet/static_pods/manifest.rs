@@ -14,17 +14,11 @@ static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::builtin);
 
 /// The pod that the text describes, or why it describes none.
 pub fn parse(text: &[u8], path: &Path, node: &str, now: Timestamp) -> Result<Pod, String> {
-    let text = std::str::from_utf8(text).map_err(|_| "is not valid UTF-8".to_owned())?;
+    let text = sampan_yaml::only_document(&sampan_yaml::decode(text.to_vec())?)?;
     let mut options = serde_saphyr::Options::default();
     options.legacy_octal_numbers = true;
-    let mut value: Value = serde_saphyr::from_str_with_options(text, options).map_err(|error| {
-        error
-            .to_string()
-            .lines()
-            .next()
-            .unwrap_or_default()
-            .to_owned()
-    })?;
+    let mut value: Value = serde_saphyr::from_str_with_options(&text, options)
+        .map_err(|error| sampan_yaml::describe(&error, &text))?;
     let field = |name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default();
     if (field("apiVersion"), field("kind")) != ("v1", "Pod") {
         return Err(format!(

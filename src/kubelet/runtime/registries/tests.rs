@@ -125,6 +125,28 @@ fn errors_name_the_line_and_no_password() {
         assert!(problem.contains("line 3"), "{problem}");
         assert!(!problem.contains("hunter2"), "{problem}");
     }
+    for entry in [
+        "m: {auth: {password:hunter2}}",
+        "m: {auth: {password hunter2}}",
+        "m: {auth: {password: a,hunter2}}",
+        "m: {auth: {password: *hunter2}}",
+        "m: {auth: {password: [hunter2]}}",
+        "m: {auth: u:hunter2}",
+        "m: hunter2",
+        "m: {tls: {insecure_skip_verify: hunter2}}",
+        "\"https://u:hunter2@m\": {}",
+        "u:hunter2@m: {}",
+    ] {
+        let problem = Registries::parse(&format!("configs:\n  {entry}\n")).unwrap_err();
+        assert!(problem.contains("line 2"), "{problem}");
+        assert!(!problem.contains("hunter2"), "{problem}");
+    }
+}
+
+#[test]
+fn empty_documents_around_the_one_are_accepted() {
+    let parsed = Registries::parse("---\nmirrors: {a.test: {endpoint: [m]}}\n---\n").unwrap();
+    assert!(parsed.has_entry("a.test"));
 }
 
 #[test]

@@ -70,7 +70,8 @@ pub(crate) fn checked(
         print::warn(format_args!("warning: {warning}"));
     }
     let disabled = sampan_daemon::components::Disabled::notes(&settings);
-    for notice in settings.notices.iter().cloned().chain(disabled) {
+    let others = disabled.chain(sampan_daemon::node_notices(&settings));
+    for notice in settings.notices.iter().cloned().chain(others) {
         print::warn(format_args!("note: {notice}"));
     }
     check(settings)

@@ -122,6 +122,7 @@ fn rule_table(rules: impl IntoIterator<Item = &'static Rule>, prefix: &str) -> S
     }
     let rows = lines.into_iter().map(|(names, verdict)| match verdict {
         Verdict::Ignored(reason) => [names, "accepted".into(), reason.into()],
+        Verdict::Alias(option) => [names, "works".into(), format!("sets `--{option}`")],
         Verdict::Refused(remedy) => [names, "refused".into(), remedy.into()],
     });
     table(["name", "result", "reason or remedy"], rows)

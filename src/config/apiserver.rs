@@ -12,7 +12,7 @@ pub mod access;
 pub mod admission;
 pub mod audit;
 pub mod encryption;
-mod features;
+pub(crate) mod features;
 pub mod identity;
 pub mod limits;
 

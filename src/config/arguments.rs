@@ -100,6 +100,24 @@ fn bind_address_and_port(settings: &mut Settings, port: u16, value: &str) -> Res
 }
 
 pub(crate) fn api_server(settings: &mut Settings, text: &str) -> Result<(), String> {
+    // The items of these lists have verdicts of their own.
+    let (name, list) = match split(text)? {
+        (name @ ("feature-gates" | "enable-admission-plugins"), list) => (name, list),
+        _ => return api_server_argument(settings, text),
+    };
+    for item in list.split(',').map(str::trim) {
+        let gate = item.split_once('=').filter(|_| name == "feature-gates");
+        match gate {
+            Some((gate, _)) if !crate::apiserver::features::KNOWN.contains(&gate) => {
+                settings.note(format!("ignoring feature gate {gate}: it cannot be set"));
+            }
+            _ => api_server_argument(settings, &format!("{name}={item}"))?,
+        }
+    }
+    Ok(())
+}
+
+fn api_server_argument(settings: &mut Settings, text: &str) -> Result<(), String> {
     match screen(settings, "API server", k3s::API_SERVER, text)? {
         Some(argument) => {
             let rows = crate::apiserver::rows();
@@ -149,18 +167,25 @@ fn screen_and_apply(
     }
 }
 
-/// Splits `NAME=VALUE` and returns it unless a rule ignores or refuses it. As in k3s, a bare `NAME` means `NAME=true`.
+/// As in k3s, a bare `NAME` means `NAME=true`.
+fn split(text: &str) -> Result<(&str, &str), String> {
+    let (name, value) = text.split_once('=').unwrap_or((text, "true"));
+    let name = name.trim().trim_start_matches('-');
+    // Later errors quote the name, so it must have no value in it.
+    if name.is_empty() || name.contains([' ', ':']) {
+        return Err("expected NAME=VALUE".to_owned());
+    }
+    Ok((name, value))
+}
+
+/// Returns the argument's name and value, unless a rule has dealt with it.
 fn screen<'a>(
     settings: &mut Settings,
     component: &str,
     rules: &[Rule],
     text: &'a str,
 ) -> Result<Option<(&'a str, &'a str)>, String> {
-    let (name, value) = text.split_once('=').unwrap_or((text, "true"));
-    let name = name.trim().trim_start_matches('-');
-    if name.is_empty() {
-        return Err("expected NAME=VALUE".to_owned());
-    }
+    let (name, value) = split(text)?;
     let Some(rule) = rules.iter().find(|rule| rule.matches(name)) else {
         return Ok(Some((name, value)));
     };
@@ -168,9 +193,21 @@ fn screen<'a>(
         Verdict::Ignored(reason) => {
             settings.note(format!("ignoring {component} argument {name}: {reason}"));
         }
+        Verdict::Alias(option) => set_option(settings, option, value)?,
         Verdict::Refused(remedy) => return Err(remedy.to_owned()),
     }
     Ok(None)
+}
+
+/// As in k3s, the argument wins over the option, whose row comes earlier.
+fn set_option(settings: &mut Settings, option: &str, value: &str) -> Result<(), String> {
+    let row = crate::options::find(option).ok_or("unknown option")?;
+    if option != "node-ip" {
+        return (row.apply)(settings, value);
+    }
+    settings.node_ips.clear();
+    let mut addresses = value.split(',');
+    addresses.try_for_each(|address| (row.apply)(settings, address.trim()))
 }
 
 fn apply<T: 'static>(

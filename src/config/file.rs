@@ -29,7 +29,15 @@ pub fn read(path: &Path, required: bool) -> Result<Vec<ConfigFile>, ConfigError>
     let optional = !required || !drop_ins.is_empty();
     let mut files = Vec::new();
     for file in [path.to_owned()].into_iter().chain(drop_ins) {
-        match sampan_util::file::read_text(&file) {
+        let text = sampan_util::file::read_bytes(&file)
+            .and_then(|bytes| sampan_yaml::decode(bytes).map_err(io::Error::other));
+        // An editor's lock file, or macOS's `._NAME`.
+        let name = file.file_name().unwrap_or_default();
+        let is_hidden = file != path && name.as_encoded_bytes().starts_with(b".");
+        if is_hidden && !text.as_ref().is_ok_and(|text| parse(text).is_ok()) {
+            continue;
+        }
+        match text {
             Ok(text) => files.push(ConfigFile { path: file, text }),
             Err(error) if error.kind() == ErrorKind::NotFound && file == path && optional => {}
             Err(error) => return Err(unreadable(&file, error)),
@@ -91,6 +99,8 @@ pub(crate) fn merge<'a>(
 type Keys = Vec<(String, Vec<String>)>;
 
 fn parse(text: &str) -> Result<Keys, String> {
+    let text = &sampan_yaml::only_document(text)?;
+    let describe = |error: serde_saphyr::Error| sampan_yaml::describe(&error, text);
     let options = || serde_saphyr::options! { legacy_octal_numbers: false };
     let document: Value = serde_saphyr::from_str_with_options(text, options()).map_err(describe)?;
     let map = match &document {
@@ -99,6 +109,7 @@ fn parse(text: &str) -> Result<Keys, String> {
         _ => return Err("expected a YAML mapping with lines such as `node-name: pi`".to_owned()),
     };
     if let Some((name, _)) = map.iter().find(|(_, value)| !is_plain(value)) {
+        let name = sampan_yaml::redact::key(name, text);
         return Err(format!("{name}: expected a value or a list of values"));
     }
     // Parse again, as text, so that what YAML takes for a number (0644, 1.10) stays as written.
@@ -106,16 +117,6 @@ fn parse(text: &str) -> Result<Keys, String> {
         yaml.deserialize_map(Texts(map))
     });
     read.map_err(describe)
-}
-
-/// The error with its line, but without the excerpt (the file may hold a token) or the library's hints for programmers.
-fn describe(error: serde_saphyr::Error) -> String {
-    let hints = [
-        ", set DuplicateKeyPolicy in Options if acceptable",
-        "; use Option<String>",
-    ];
-    let text = error.without_snippet().to_string();
-    hints.iter().fold(text, |text, hint| text.replace(hint, ""))
 }
 
 /// A scalar, a list of scalars, or null.
@@ -180,7 +181,10 @@ mod tests {
         drop_in("30-c.yaml.bak", "node-name: backup\n");
         drop_in("40-d.yaml", "\u{feff}# only a comment\r\n");
         assert_eq!(read(&path, true).unwrap().len(), 3);
-        let main = "tls-san: a\nnode-label: [old=1]\nnode-name: first\ndebug: true\n";
+        std::os::unix::fs::symlink("user@host.1", root.join("config.yaml.d/.#10-a.yaml")).unwrap();
+        drop_in("._10-a.yaml", "\0\u{5}\u{16}\u{7}Mac OS X");
+        assert_eq!(read(&path, true).unwrap().len(), 3);
+        let main = "---\ntls-san: a\nnode-label: [old=1]\nnode-name: first\ndebug: true\n---\n";
         fs::write(&path, main).unwrap();
         let run = || {
             let sources = Sources {
@@ -204,7 +208,14 @@ mod tests {
 
     #[test]
     fn empty_documents_have_no_keys() {
-        for text in ["", "# nothing\n\n", "---\n", "{}"] {
+        for text in [
+            "",
+            "# nothing\n\n",
+            "---\n",
+            "{}",
+            "---\n---\n",
+            "{}\n---\n",
+        ] {
             assert_eq!(parse(text), Ok(Vec::new()), "{text:?}");
         }
     }

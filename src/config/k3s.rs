@@ -16,6 +16,8 @@ use crate::values::boolean;
 pub enum Verdict {
     /// Accepted and logged with this reason.
     Ignored(&'static str),
+    /// Sets the option of this name.
+    Alias(&'static str),
     /// An error with this remedy.
     Refused(&'static str),
 }
@@ -69,6 +71,23 @@ mod tests {
             let mut seen = HashSet::new();
             for (name, _) in crate::options::flags(role) {
                 assert!(seen.insert(name), "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn aliases_name_options() {
+        let tables = [
+            API_SERVER,
+            CONTROLLER_MANAGER,
+            KUBE_PROXY,
+            KUBELET,
+            SCHEDULER,
+        ];
+        let options = OPTIONS.iter().map(|option| &option.rule);
+        for rule in tables.into_iter().flatten().chain(options) {
+            if let Verdict::Alias(name) = rule.otherwise {
+                assert!(crate::options::find(name).is_some(), "{name}");
             }
         }
     }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 
+use sampan_yaml::redact;
+
 use crate::conflicts::{self, Conflict};
 use crate::file::{self, ConfigFile, Entry};
 use crate::k3s::{self, K3sOption, Verdict};
@@ -163,9 +165,13 @@ impl Resolver<'_> {
             }
             let name = name.clone();
             if options::arity(&name).is_none() {
+                let mut files = self.sources.files.iter();
+                let file = files.find(|file| origin == Origin::File(file.path.clone()));
+                // The key may have been written with a `+`.
+                let text = file.map(|file| file.text.replace("+:", ":"));
                 self.errors.push(ConfigError::Unknown {
                     advice: crate::environment::meant(&name),
-                    name,
+                    name: text.map_or(name.clone(), |text| redact::key(&name, &text)),
                     origin,
                 });
             } else if origin == Origin::Flag {
@@ -228,12 +234,11 @@ impl Resolver<'_> {
         let (mut changed, errors_before) = (self.settings.clone(), self.errors.len());
         for (value, origin) in values {
             if let Err(expected) = (row.apply)(&mut changed, &value) {
-                let is_secret = row.name == "token";
                 self.errors.push(ConfigError::Value {
                     name: row.name,
                     origin,
-                    value: if is_secret { "(hidden)".into() } else { value },
-                    expected,
+                    value: shown(row.name, &value),
+                    expected: redact::urls(&expected),
                 });
             }
         }
@@ -252,7 +257,7 @@ impl Resolver<'_> {
                 self.errors.push(ConfigError::Value {
                     name,
                     origin,
-                    value,
+                    value: shown(name, &value),
                     expected,
                 });
                 continue;
@@ -262,6 +267,11 @@ impl Resolver<'_> {
                     let notice = format!("ignoring option --{name}: {reason}");
                     self.settings.note(notice);
                 }
+                Verdict::Alias(other) => {
+                    if let Some(row) = options::find(other) {
+                        self.apply(row, vec![(value, origin)]);
+                    }
+                }
                 Verdict::Refused(remedy) => self.errors.push(ConfigError::Refused {
                     name,
                     origin,
@@ -269,6 +279,21 @@ impl Resolver<'_> {
                 }),
             }
         }
+    }
+}
+
+/// A value as an error may quote it.
+fn shown(option: &str, value: &str) -> String {
+    let value = redact::urls(value);
+    // An argument's name, or a line that YAML has joined to the value because it is indented.
+    let mut words = value.match_indices(['=', ':', ' ']);
+    let label = words.find(|(at, _)| redact::is_sensitive(&value[..*at]));
+    match label {
+        _ if redact::is_sensitive(option) && !option.ends_with("-file") => {
+            redact::HIDDEN.to_owned()
+        }
+        Some((at, _)) => format!("{}{}", &value[..=at], redact::HIDDEN),
+        None => value,
     }
 }
 
@@ -519,13 +544,76 @@ mod tests {
             ("datastore-endpoint: mysql://u:hunter2@db", "SQLite"),
             ("flannel-backend: ipsec", "expected vxlan, host-gw"),
             ("rootless: Yes", "needs root"),
-            ("kubelet-arg: hostname-override=x", "use --node-name"),
+            ("kubelet-arg: root-dir=/x", "use --data-dir"),
         ] {
             let errors = run(Role::Server, &[], &[], Some(line)).unwrap_err();
             let text = errors[0].to_string();
             assert!(text.contains(expected), "{text}");
             assert!(!text.contains("hunter2"), "{text}");
         }
+    }
+
+    #[test]
+    fn errors_quote_no_password() {
+        for file in [
+            "{token:hunter2}",
+            "{token: a,hunter2}",
+            "token hunter2: x",
+            "token=hunter2: {a: b}",
+            "token: [hunter2, b]",
+            "server: https://admin:hunter2@192.0.2.1",
+            "node-name: a\n  token:hunter2",
+            "debug: true\n  agent-token=hunter2",
+            "kube-apiserver-arg: oidc-client-secret=hunter2",
+            "kube-apiserver-arg: oidc-client-secret hunter2",
+            "kube-apiserver-arg: etcd-servers=https://u:hunter2@db",
+            "etcd-s3: true\netcd-s3-endpoint: ftp://key:hunter2@s3\nbogus: 1",
+        ] {
+            for error in run(Role::Server, &[], &[], Some(file)).unwrap_err() {
+                assert!(!error.to_string().contains("hunter2"), "{error}");
+            }
+        }
+    }
+
+    /// Of the kinds that published k3s clusters run with.
+    #[test]
+    fn common_component_arguments_are_carried_out_or_named() {
+        let file = "node-ip: 192.0.2.1\nkube-controller-arg: [node-monitor-grace-period=20s]\n\
+            kubelet-arg: [node-ip=192.0.2.2, pod-infra-container-image=pause.test/pause:1]\n\
+            kube-apiserver-arg: [service-node-port-range=80-32767, 'feature-gates=ImageVolume=true,MaxUnavailableStatefulSet=true']\n";
+        let settings = run(Role::Server, &[], &[], Some(file)).unwrap();
+        assert_eq!(settings.service_node_ports, (80, 32767));
+        assert_eq!(format!("{:?}", settings.node_ips), "[192.0.2.2]");
+        assert_eq!(settings.pause_image.as_deref(), Some("pause.test/pause:1"));
+        assert_eq!(settings.node_monitor_grace_period.unwrap().as_secs(), 20);
+        assert_eq!(settings.apiserver.features, ["MaxUnavailableStatefulSet"]);
+        assert!(matches!(&settings.notices[..], [one] if one.contains("ImageVolume")));
+
+        for (option, argument) in [
+            ("kubelet", "containerd=/run/k3s/containerd/containerd.sock"),
+            ("kubelet", "cloud-provider=external"),
+            ("kubelet", "feature-gates=NodeSwap=true"),
+            ("kubelet", "node-ip=0.0.0.0"),
+            ("kubelet", "read-only-port=10255"),
+            ("kube-apiserver", "event-ttl=72h"),
+            (
+                "kube-apiserver",
+                "enable-admission-plugins=NodeRestriction,PodSecurity",
+            ),
+            ("kube-controller-manager", "pod-eviction-timeout=20s"),
+            ("kube-controller-manager", "allocate-node-cidrs=false"),
+            ("kube-scheduler", "address=0.0.0.0"),
+            ("kube-proxy", "nodeport-addresses=0.0.0.0/0"),
+        ] {
+            let option = format!("{option}-arg");
+            let settings = run(Role::Server, &[(&option, argument)], &[], None).unwrap();
+            let name = argument.split('=').next().unwrap();
+            assert!(settings.notices[0].contains(name), "{argument}");
+            assert!(settings.kubelet_args.is_empty());
+        }
+        let restriction =
+            "kube-apiserver-arg: enable-admission-plugins=NodeRestriction,AlwaysPullImages";
+        assert!(run(Role::Server, &[], &[], Some(restriction)).is_err());
     }
 
     #[test]

@@ -34,6 +34,7 @@ mod started;
 pub mod witness;
 
 use anyhow::Context;
+pub use node::notices as node_notices;
 pub use sampan_addons::manifests::errors as manifest_errors;
 use sampan_cluster::token;
 use sampan_config::Settings;
@@ -142,6 +143,9 @@ where
     }
     for notice in &settings.notices {
         tracing::info!("{notice}");
+    }
+    for notice in node_notices(&settings) {
+        tracing::warn!("{notice}");
     }
     sampan_net::install_crypto_provider();
     let settings = prepared(settings)?;

@@ -16,6 +16,18 @@ pub(crate) struct NodeIdentity {
     pub(crate) ips: Vec<IpAddr>,
 }
 
+/// What the node's files configure without effect.
+pub fn notices(settings: &Settings) -> Vec<String> {
+    let mut notices = arguments::notes(&settings.kubelet_args);
+    if settings.container_runtime_endpoint.is_some() && settings.private_registry.exists() {
+        notices.push(format!(
+            "ignoring {}: configure registries in the runtime of --container-runtime-endpoint",
+            settings.private_registry.display()
+        ));
+    }
+    notices
+}
+
 impl NodeIdentity {
     pub(crate) fn of(settings: &Settings) -> anyhow::Result<Self> {
         // Refused before anything is started.

@@ -1,5 +1,6 @@
 //! Arguments of the kubelet under upstream's names: one row each, for what has an effect here.
 
+use crate::arguments_file;
 use crate::eviction::Signal;
 use crate::qos::Amounts;
 use crate::settings::Settings;
@@ -26,6 +27,8 @@ pub enum Error {
     )]
     Unknown { name: String },
 }
+
+const CONFIG: &str = "config";
 
 pub struct Row {
     pub name: &'static str,
@@ -69,6 +72,14 @@ pub const ROWS: &[Row] = &[
             domain.clone_into(&mut s.cluster_domain);
             Ok(())
         },
+    },
+    Row {
+        name: CONFIG,
+        value: "FILE",
+        default: None,
+        meaning: "`KubeletConfiguration` file. Fields that match an argument of this table work, and arguments win; others are named in the log, except `seccompDefault`, `podPidsLimit` and `registerWithTaints`, which are refused",
+        // `apply` has read it, before all other arguments.
+        apply: |_, _| Ok(()),
     },
     Row {
         name: "container-log-max-files",
@@ -353,7 +364,9 @@ pub fn names() -> Vec<&'static str> {
 
 /// Applies the arguments in the order they were given.
 pub fn apply(settings: &mut Settings, arguments: &[(String, String)]) -> Result<(), Error> {
-    for (name, value) in arguments {
+    let mut from_file = config_file(arguments)?.arguments;
+    from_file.retain(|(name, _)| arguments.iter().all(|(given, _)| given != name));
+    for (name, value) in from_file.iter().chain(arguments) {
         let name = name.trim_start_matches('-');
         let Some(row) = ROWS.iter().find(|row| row.name == name) else {
             let name = name.to_owned();
@@ -384,6 +397,24 @@ pub fn apply(settings: &mut Settings, arguments: &[(String, String)]) -> Result<
         });
     }
     Ok(())
+}
+
+fn config_file(arguments: &[(String, String)]) -> Result<arguments_file::ConfigFile, Error> {
+    let Some((name, path)) = arguments.iter().rfind(|(name, _)| name == CONFIG) else {
+        return Ok(arguments_file::ConfigFile::default());
+    };
+    arguments_file::read(path).map_err(|problem| Error::Value {
+        name: name.clone(),
+        value: path.clone(),
+        problem,
+    })
+}
+
+/// One line for each field of the configuration file that has no effect.
+pub fn notes(arguments: &[(String, String)]) -> Vec<String> {
+    let ignored = config_file(arguments).unwrap_or_default().ignored;
+    let note = |field| format!("ignoring KubeletConfiguration field {field}: it is not supported");
+    ignored.into_iter().map(note).collect()
 }
 
 fn words(text: &str) -> impl Iterator<Item = String> + '_ {

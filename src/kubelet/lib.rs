@@ -27,6 +27,7 @@
 
 pub mod admission;
 pub mod arguments;
+mod arguments_file;
 pub mod backoff;
 pub mod cgroup;
 pub mod claims;

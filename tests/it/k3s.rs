@@ -9,7 +9,7 @@ use crate::support::registry::{Login, Registry};
 use crate::support::{Scratch, attempt, eventually, image, output, run};
 
 const CONFIG: &str = r#"
-disable: [traefik, servicelb]
+disable: [traefik, servicelb, flannel]
 docker: False
 secrets-encryption: true
 flannel-backend: host-gw
@@ -23,6 +23,7 @@ pause-image: pause:1
 snapshotter: native
 kube-controller-manager-arg: [bind-address=0.0.0.0, node-monitor-grace-period=5m]
 node-external-ip: [198.51.100.1]
+---
 "#;
 
 const DROP_IN: &str = "
@@ -43,6 +44,28 @@ mirrors:
 configs:
   $REGISTRY:
     auth: {username: reader, password: secret}
+"#;
+
+const ADDONS: &str = r#"
+{apiVersion: v1, kind: ConfigMap, metadata: {name: local-path-config, namespace: kube-system},
+  data: {config.json: '{"nodePathMap": [{"node": "n", "paths": ["$DIR/mapped"]}]}'}}
+---
+{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: ssd}, provisioner: rancher.io/local-path,
+  parameters: {nodePath: $DIR/ssd, pathPattern: a}, volumeBindingMode: WaitForFirstConsumer}
+---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: fast, annotations: {volume.kubernetes.io/selected-node: "n"}},
+  spec: {storageClassName: ssd, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
+---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: usual, annotations: {volume.kubernetes.io/selected-node: "n"}},
+  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: charts}, spec: {ports: [{name: web, port: 80}]}}
+---
+{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: charts, labels: {kubernetes.io/service-name: charts}},
+  addressType: IPv4, ports: [{name: web, port: 5000}], endpoints: [{addresses: [$OUTSIDE]}]}
+---
+{apiVersion: helm.cattle.io/v1, kind: HelmChart, metadata: {name: app, namespace: kube-system},
+  spec: {repo: "http://user:hunter2@charts.default.svc", chart: app}}
 "#;
 
 #[test]
@@ -128,4 +151,37 @@ fn k3s_files_configure_a_node() {
         let answer = output(curl.args(["-w", "%{http_code}", &url]));
         assert_eq!(String::from_utf8_lossy(&answer.stdout), status, "{url}");
     }
+
+    let addons = ADDONS.replace("$DIR", dir.to_str().unwrap());
+    server.apply(&addons.replace("$OUTSIDE", &outside.address.to_string()));
+    let shows = |arguments: &str, part: &str| {
+        eventually(part, || {
+            let text = attempt(&mut server.kubectl(arguments))?;
+            text.contains(part).then_some(()).ok_or(text)
+        });
+    };
+    for disk in ["ssd", "mapped"] {
+        shows(
+            "get pv -o yaml",
+            &format!("path: {}/{disk}/pvc-", dir.display()),
+        );
+    }
+    shows("get events", "pathPattern of StorageClass ssd is ignored");
+    // The registry has answered, and has no index.
+    shows("get events -n kube-system", "404 Not Found");
+    let events = run(&mut server.kubectl("get events -n kube-system"));
+    assert!(!events.contains("hunter2"), "{events}");
+}
+
+/// The manual's value for Longhorn, which cannot find the kubelet's directory by itself.
+#[test]
+fn longhorn_is_given_the_default_kubelet_directory() {
+    let manual = include_str!("../../docs/storage.md");
+    let (_, rest) = manual.split_once("csi.kubeletRootDir=").unwrap();
+    let directory = rest.split('`').next().unwrap();
+    let reference = include_str!("../../docs/reference/kubelet.md");
+    let link = reference
+        .lines()
+        .find(|line| line.starts_with("| `root-dir-link"));
+    assert!(link.unwrap().contains(&format!("default: `{directory}`")));
 }

@@ -3,13 +3,13 @@
 use super::{Arguments, Row};
 use crate::values::boolean;
 
-const KNOWN: &[&str] = &["MaxUnavailableStatefulSet"];
+pub(crate) const KNOWN: &[&str] = &["MaxUnavailableStatefulSet"];
 
 pub(super) const ROWS: &[Row] = &[Row {
     name: "feature-gates",
     value: "NAME=true,…",
     default: None,
-    meaning: "Feature gates; only `MaxUnavailableStatefulSet` can be set, and it also applies to the controller",
+    meaning: "Feature gates; only `MaxUnavailableStatefulSet` can be set, and it also applies to the controller. Others are accepted without effect",
     apply: |arguments, value| {
         value
             .split(',')

@@ -1,7 +1,7 @@
 //! Upstream arguments that k3s configurations commonly pass with `--kube-*-arg` and `--kubelet-arg`, and that have no
 //! effect here. An argument that is neither implemented nor listed is an error.
 
-use super::Verdict::{Ignored, Refused};
+use super::Verdict::{Alias, Ignored, Refused};
 use super::{Rule, Verdict};
 
 const fn any(name: &'static str, otherwise: Verdict) -> Rule {
@@ -39,38 +39,80 @@ const CIPHERS: Rule = any(
 const TLS_VERSION: Rule = when("tls-min-version", &[("VersionTLS12", ALREADY)], FIXED);
 const FEATURE_GATES: Rule = any(
     "feature-gates",
-    Refused("feature gates are set with --kube-apiserver-arg=feature-gates"),
+    Ignored("this component has no feature gates; see --kube-apiserver-arg=feature-gates"),
 );
+const TUNING: Verdict = Ignored("this interval, rate or size is not configurable");
+const API_RATE: Rule = any("kube-api-*", TUNING);
+const REMOVED: Verdict = Ignored("Kubernetes has removed it");
+const NO_CLOUD: Verdict = Ignored(
+    "nodes initialize themselves: they get no provider ID and no taint for a cloud controller manager",
+);
+const NO_FLEX_VOLUMES: Verdict = Ignored("there are no FlexVolume plugins");
+const NO_PINNING: Verdict = Ignored("Pods are not pinned to CPUs or NUMA nodes");
+const NO_CADVISOR: Verdict =
+    Ignored("there is no cAdvisor; metrics come from the container runtime");
+const OWN_CERTIFICATES: Verdict =
+    Ignored("certificates are always issued and renewed automatically");
+const NO_ADDRESS: Verdict = Ignored("the address is detected unless --node-ip is set");
+const NFTABLES: Verdict = Ignored("Services always use nftables");
+const LOGGING: Rule = any("logging-format", Ignored("logs are plain text"));
+
+#[rustfmt::skip]
+const ENABLED_PLUGINS: &[(&str, Verdict)] = &[
+    ("NodeRestriction", ALREADY), ("NamespaceLifecycle", ALREADY), ("LimitRanger", ALREADY), ("ServiceAccount", ALREADY),
+    ("ResourceQuota", ALREADY), ("PodSecurity", ALREADY), ("Priority", ALREADY), ("DefaultStorageClass", ALREADY),
+    ("DefaultTolerationSeconds", ALREADY), ("MutatingAdmissionWebhook", ALREADY), ("ValidatingAdmissionWebhook", ALREADY),
+    ("ValidatingAdmissionPolicy", ALREADY),
+];
 
 #[rustfmt::skip]
 pub static API_SERVER: &[Rule] = &[
-    any("advertise-address", Refused("use --advertise-address")),
+    any("advertise-address", Alias("advertise-address")),
     when("allow-privileged", ON, Refused("restrict privileged Pods with Pod Security admission")),
     any("audit-webhook-batch-initial-backoff", Refused("use audit-webhook-initial-backoff")),
-    any("bind-address", Refused("use --bind-address")),
-    when("enable-admission-plugins", &[("NodeRestriction", ALREADY)], Refused("NodeRestriction and upstream's default plugins are always enabled, and there are no others; remove the argument")),
+    when("bind-address", &[("0.0.0.0", Ignored("the API server listens on --bind-address, by default on all addresses"))], Refused("use --bind-address")),
+    any("default-watch-cache-size", TUNING),
+    when("enable-admission-plugins", ENABLED_PLUGINS, Refused("NodeRestriction and upstream's default plugins are always enabled, and there are no others; remove the argument")),
+    any("enable-aggregator-routing", Ignored("aggregated APIs are reached through the tunnel")),
+    any("etcd-compaction-interval", TUNING),
+    any("etcd-healthcheck-timeout", TUNING),
     any("etcd-servers", Refused("there is no etcd; remove the argument to use the built-in SQLite")),
+    any("event-ttl", Ignored("events expire after an hour")),
+    any("goaway-chance", TUNING),
+    any("kubelet-preferred-address-types", Ignored("kubelets are reached through the tunnel")),
+    LOGGING,
+    any("min-request-timeout", TUNING),
     PROFILING,
     any("request-timeout", Ignored("the request timeout is 60s")),
     any("secure-port", Refused("use --https-listen-port")),
     when("service-account-lookup", ON, FIXED),
     any("service-cluster-ip-range", Refused("use --service-cidr")),
-    any("service-node-port-range", Refused("use --service-node-port-range")),
+    any("service-node-port-range", Alias("service-node-port-range")),
     CIPHERS,
     TLS_VERSION,
     VERBOSITY,
+    any("watch-cache*", TUNING),
 ];
 
 #[rustfmt::skip]
 pub static CONTROLLER_MANAGER: &[Rule] = &[
-    when("allocate-node-cidrs", ON, FIXED),
+    any("address", REMOVED),
+    when("allocate-node-cidrs", ON, Ignored("every Node gets a Pod CIDR, which a CNI plugin with its own IPAM does not use")),
+    any("cloud-provider", NO_CLOUD),
     any("cluster-cidr", Refused("use --cluster-cidr")),
+    any("concurrent-*", TUNING),
     FEATURE_GATES,
+    any("flex-volume-plugin-dir", NO_FLEX_VOLUMES),
+    any("horizontal-pod-autoscaler-*", TUNING),
+    API_RATE,
     LEADER_ELECTION,
+    LOGGING,
     when("node-cidr-mask-size", &[("24", ALREADY)], FIXED),
     when("node-cidr-mask-size-ipv4", &[("24", ALREADY)], FIXED),
     when("node-cidr-mask-size-ipv6", &[("64", ALREADY)], FIXED),
     any("node-monitor-period", EVENT_DRIVEN),
+    any("node-startup-grace-period", TUNING),
+    any("pod-eviction-timeout", Ignored("Kubernetes has removed it; use --kube-apiserver-arg=default-unreachable-toleration-seconds")),
     PROFILING,
     when("secure-port", &[("10257", ALREADY)], FIXED),
     any("terminated-pod-gc-threshold", Ignored("terminated Pods are collected above 12500")),
@@ -82,8 +124,11 @@ pub static CONTROLLER_MANAGER: &[Rule] = &[
 
 #[rustfmt::skip]
 pub static SCHEDULER: &[Rule] = &[
+    any("address", REMOVED),
     FEATURE_GATES,
+    API_RATE,
     LEADER_ELECTION,
+    LOGGING,
     PROFILING,
     when("secure-port", &[("10259", ALREADY)], FIXED),
     CIPHERS,
@@ -95,9 +140,13 @@ pub static SCHEDULER: &[Rule] = &[
 pub static KUBE_PROXY: &[Rule] = &[
     any("conntrack-*", Ignored("conntrack limits are left as the host sets them")),
     FEATURE_GATES,
-    any("ipvs-*", Ignored("Services always use nftables")),
+    any("iptables-*", NFTABLES),
+    any("ipvs-*", NFTABLES),
+    API_RATE,
+    LOGGING,
+    when("nodeport-addresses", &[("0.0.0.0/0", Ignored("NodePorts are open on all of the node's addresses"))], FIXED),
     PROFILING,
-    any("proxy-mode", Ignored("Services always use nftables")),
+    any("proxy-mode", NFTABLES),
     VERBOSITY,
 ];
 
@@ -107,24 +156,51 @@ pub static KUBELET: &[Rule] = &[
     when("anonymous-auth", OFF, FIXED),
     when("authentication-token-webhook", ON, FIXED),
     when("authorization-mode", &[("Webhook", ALREADY)], FIXED),
-    any("config", Refused("a KubeletConfiguration file is not supported; pass each setting with --kubelet-arg")),
-    any("container-runtime-endpoint", Refused("use --container-runtime-endpoint")),
+    any("cgroup-driver", Ignored("the container runtime's cgroup driver is used")),
+    when("cgroups-per-qos", ON, FIXED),
+    any("cloud-provider", NO_CLOUD),
+    any("config-dir", Refused("put the settings into one file and pass it with --kubelet-arg=config=FILE")),
+    any("container-runtime", REMOVED),
+    any("container-runtime-endpoint", Alias("container-runtime-endpoint")),
+    any("containerd", NO_CADVISOR),
+    any("cpu-manager-*", NO_PINNING),
+    any("event-burst", TUNING),
+    any("event-qps", TUNING),
     when("fail-swap-on", OFF, FIXED),
     FEATURE_GATES,
     any("file-check-frequency", EVENT_DRIVEN),
-    any("hostname-override", Refused("use --node-name")),
+    any("hostname-override", Alias("node-name")),
+    any("housekeeping-interval", NO_CADVISOR),
+    any("image-maximum-gc-age", Ignored("unused images are removed by disk usage; see image-gc-high-threshold")),
     any("image-pull-progress-deadline", Ignored("a pull continues as long as data arrives")),
     any("image-service-endpoint", Refused("use --container-runtime-endpoint")),
+    API_RATE,
     any("kubeconfig", Refused("use --server and --token")),
-    any("make-iptables-util-chains", Ignored("Services always use nftables")),
-    any("node-ip", Refused("use --node-ip")),
-    any("pod-infra-container-image", Refused("use --pause-image")),
+    any("kubelet-cgroups", Ignored("sampan stays in its service's cgroup")),
+    LOGGING,
+    any("make-iptables-util-chains", NFTABLES),
+    any("memory-manager-policy", NO_PINNING),
+    when("node-ip", &[("0.0.0.0", NO_ADDRESS), ("::", NO_ADDRESS)], Alias("node-ip")),
+    any("node-status-max-images", TUNING),
+    any("pod-infra-container-image", Alias("pause-image")),
+    any("pods-per-core", Ignored("only max-pods limits the number of Pods")),
     any("protect-kernel-defaults", Ignored("the kubelet neither changes nor checks the kernel's memory and panic settings")),
-    when("read-only-port", &[("0", ALREADY)], Refused("there is no unauthenticated port; use port 10250")),
-    any("root-dir", Refused("use --data-dir")),
+    any("provider-id", NO_CLOUD),
+    when("read-only-port", &[("0", ALREADY)], Ignored("there is no unauthenticated port; use port 10250")),
+    any("registry-burst", TUNING),
+    any("registry-qps", TUNING),
+    any("reserved-cpus", Ignored("Pods are not pinned to CPUs; reserve CPU time with system-reserved")),
+    when("root-dir", &[("/var/lib/kubelet", Ignored("that is a link to the kubelet's directory; see root-dir-link"))], Refused("use --data-dir")),
+    any("rotate-certificates", OWN_CERTIFICATES),
+    any("rotate-server-certificates", OWN_CERTIFICATES),
+    any("runtime-cgroups", Ignored("sampan stays in its service's cgroup")),
+    any("runtime-request-timeout", TUNING),
     any("streaming-connection-idle-timeout", Ignored("the container runtime times out idle streams")),
     any("sync-frequency", EVENT_DRIVEN),
     CIPHERS,
     TLS_VERSION,
+    any("topology-manager-*", NO_PINNING),
     VERBOSITY,
+    any("volume-plugin-dir", NO_FLEX_VOLUMES),
+    any("volume-stats-agg-period", TUNING),
 ];

@@ -1,6 +1,6 @@
 //! The k3s flags that have no row in [`crate::options::OPTIONS`].
 
-use super::Verdict::{Ignored, Refused};
+use super::Verdict::{Alias, Ignored, Refused};
 use super::{K3sOption, Rule, Verdict};
 use crate::options::Arity::{self, Many, One, Switch};
 use crate::options::Role::{self, Both, Server};
@@ -92,6 +92,9 @@ pub static OPTIONS: &[K3sOption] = &[
     // Packaged components
     option("disable-cloud-controller", Switch, Server, NO_CLOUD_CONTROLLER),
     option("kube-cloud-controller-manager-arg", Many, Server, NO_CLOUD_CONTROLLER),
+    option("kube-cloud-controller-arg", Many, Server, NO_CLOUD_CONTROLLER),
+    option("kube-controller-arg", Many, Server, Alias("kube-controller-manager-arg")),
+    option("no-deploy", Arity::List, Server, Alias("disable")),
     option("helm-job-image", One, Server, NO_HELM_JOBS),
     option("helm-controller-arg", Many, Server, NO_HELM_JOBS),
     option("servicelb-namespace", One, Server, Ignored("ServiceLB needs no Pods")),

@@ -13,7 +13,26 @@ const NOT_BUNDLED: &[(&str, &str)] = &[
         "metrics-server",
         "the API server serves resource metrics until you install a metrics-server",
     ),
+    // k3s accepts any name. These are found in published configurations, and disable nothing there either.
+    (
+        "flannel",
+        "to turn off the pod network, use --flannel-backend=none",
+    ),
+    ("cloud-controller", NO_SUCH_COMPONENT),
+    ("cloud-controller-manager", NO_SUCH_COMPONENT),
+    ("ccm", NO_SUCH_COMPONENT),
+    ("metallb", NO_SUCH_COMPONENT),
+    ("ingress-nginx", NO_SUCH_COMPONENT),
+    (
+        "traefik-crd",
+        "the CRDs come with the ingress; use --disable=traefik",
+    ),
+    ("klipper", "use --disable=servicelb"),
+    ("klipper-lb", "use --disable=servicelb"),
+    ("local-path", "use --disable=local-storage"),
+    ("local-path-provisioner", "use --disable=local-storage"),
 ];
+const NO_SUCH_COMPONENT: &str = "there is no such component";
 
 #[derive(Debug, thiserror::Error)]
 #[error("option --disable={0}: unknown component; expected one of {names}", names = choices())]
@@ -160,6 +179,9 @@ mod tests {
             Disabled::notes(&settings).collect::<Vec<_>>(),
             ["--disable=runtimes has no effect: no RuntimeClasses are created"]
         );
+        let published = self::settings(&["flannel", "cloud-controller"]);
+        assert!(names(&Disabled::of(&published).unwrap()).is_empty());
+        assert_eq!(Disabled::notes(&published).count(), 2);
         assert!(NOT_BUNDLED.iter().all(|(name, _)| find(name).is_none()));
     }
 

@@ -52,6 +52,67 @@ fn findings(command: &mut Command) -> (bool, String) {
     (result.status.success(), lines.join("\n"))
 }
 
+/// Ends with the test.
+struct OwnRuntime(std::process::Child);
+
+impl Drop for OwnRuntime {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+#[test]
+fn check_names_the_cni_directories_that_an_external_runtime_lacks() {
+    let scratch = Scratch::new("own");
+    let [itself, outside] = netns::pair();
+    let dir = scratch.path().to_owned();
+    let start = |cni: &str| {
+        let config = format!(
+            "version = 2\nroot = '{0}/root'\nstate = '{0}/state'\ngrpc.address = '{0}/sock'\n\
+             [plugins.'io.containerd.internal.v1.opt']\npath = '{0}/opt'\n[plugins.'io.containerd.grpc.v1.cri'.cni]\n{1}",
+            dir.display(),
+            cni
+        );
+        std::fs::write(dir.join("config.toml"), config).unwrap();
+        let mut command = itself.command("containerd");
+        command.arg("-c").arg(dir.join("config.toml"));
+        OwnRuntime(command.stderr(Stdio::null()).spawn().unwrap())
+    };
+    let runtime = start(&format!("conf_dir = '{}/net.d'", dir.display()));
+    let option = format!("--container-runtime-endpoint={}/sock", dir.display());
+    let server = Node::launch(&scratch, &itself, &[&option]);
+    let check = || {
+        let mut command = itself.command(env!("CARGO_BIN_EXE_sampan"));
+        command.args(["check", "--resolv-conf=/dev/null", "--data-dir"]);
+        findings(command.arg(&server.data_dir))
+    };
+    let (conf, bin) = eventually("check names the directories", || {
+        let (passes, text) = check();
+        let mut paths = text.split(' ').filter(|word| word.contains("agent/cni/"));
+        let paths = paths
+            .next()
+            .map(str::to_owned)
+            .zip(paths.next().map(str::to_owned));
+        paths.filter(|_| !passes).ok_or(text)
+    });
+
+    drop(runtime);
+    let runtime = start(&format!("conf_dir = '{conf}'\nbin_dir = '{bin}'"));
+    eventually("the finding is gone", || {
+        let (_, text) = check();
+        (!text.contains("agent/cni/")).then_some(()).ok_or(text)
+    });
+    let node = Node {
+        server,
+        itself,
+        outside,
+        scratch,
+    };
+    node.wait_ready();
+    drop(runtime);
+}
+
 /// Waits until all three show the same findings and this verdict, and returns the findings.
 fn agreed(node: &Node, passes: bool) -> String {
     eventually("check, status and the condition agree", || {

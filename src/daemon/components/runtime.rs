@@ -11,6 +11,7 @@ use k8s_openapi::api::node::v1::RuntimeClass;
 use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_config::settings::FlannelBackend;
+use sampan_cri::runtime::v1::{StatusRequest, StatusResponse};
 use sampan_host::{Change, Journal};
 use sampan_kubelet::runtime::binaries::OTHER_RUNTIMES;
 use sampan_kubelet::runtime::supervisor::{self, RuntimeHandle, RuntimeSettings};
@@ -22,6 +23,8 @@ use crate::agent::NodeHost;
 use sampan_ops::cni_results as results;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+/// CRI has no events for the runtime's status: how often an external one is asked, while it is not ready and once it is.
+const STATUS_INTERVALS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(30)];
 const CNI_BIN: &str = "/opt/cni/bin";
 const CNI_CONF: &str = "/etc/cni/net.d";
 /// Created by the first containerd or shim on a machine, wherever its own state is; later ones use them too.
@@ -85,7 +88,10 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         runtime = start_with_retries(node) => runtime?,
         () = node.process_shutdown.wait() => return Ok(None),
     };
-    forward_state(node, &runtime);
+    match node.settings.container_runtime_endpoint {
+        Some(_) => watch_external(node, &runtime),
+        None => forward_state(node, &runtime),
+    }
     let shared = node.runtime.0.set(Mutex::new(runtime));
     anyhow::ensure!(shared.is_ok(), "the container runtime was started twice");
     Ok(None)
@@ -145,9 +151,13 @@ async fn start_once(node: &NodeHost) -> anyhow::Result<RuntimeHandle> {
         record_directories(&node.journal, &settings.state_dir())?;
     }
     results::remove_torn(Path::new(results::FOLDER));
-    supervisor::start(&settings, &node.watcher, &node.process_shutdown)
-        .await
-        .context("container runtime")
+    match supervisor::start(&settings, &node.watcher, &node.process_shutdown).await {
+        // As Docker's packages configure it.
+        Err(sampan_kubelet::runtime::Error::Connection(error)) if error.is_unimplemented() => {
+            Err(error).context("the container runtime does not serve CRI v1; remove \"cri\" from disabled_plugins in its config.toml and restart it")
+        }
+        started => started.context("container runtime"),
+    }
 }
 
 fn record_directories(journal: &Journal, state: &Path) -> anyhow::Result<()> {
@@ -177,4 +187,78 @@ fn forward_state(node: &NodeHost, runtime: &RuntimeHandle) {
             }
         }
     }));
+}
+
+/// An external runtime does not look for our CNI plugin unless its owner has told it to, and the node then stays NotReady.
+fn watch_external(node: &NodeHost, runtime: &RuntimeHandle) {
+    node.parts.tell(COMPONENT.name, Ok(()));
+    if !super::network::is_enabled(node) {
+        return;
+    }
+    let (runtime, parts) = (runtime.runtime(), node.parts.clone());
+    let paths = sampan_network::Paths::new(&node.settings.agent_dir());
+    let (network, shutdown) = (node.network_health.clone(), node.process_shutdown.clone());
+    let watch = async move {
+        // Our configuration is written then; the first interval lets the runtime notice it.
+        network.ready().await;
+        let (mut reported, mut is_ready) = (Ok(()), false);
+        loop {
+            tokio::time::sleep(STATUS_INTERVALS[usize::from(is_ready)]).await;
+            let Ok(status) = runtime.status(StatusRequest::default()).await else {
+                continue;
+            };
+            let state = network_state(&status, &paths);
+            is_ready = state.is_ok();
+            if state != reported {
+                reported.clone_from(&state);
+                parts.tell(COMPONENT.name, state);
+            }
+        }
+    };
+    drop(sampan_util::task::spawn("runtime-state", async move {
+        tokio::select! {
+            () = shutdown.wait() => {}
+            () = watch => {}
+        }
+    }));
+}
+
+fn network_state(status: &StatusResponse, paths: &sampan_network::Paths) -> Result<(), String> {
+    let mut conditions = status.status.iter().flat_map(|status| &status.conditions);
+    if !conditions.any(|one| one.r#type == "NetworkReady" && !one.status) {
+        return Ok(());
+    }
+    Err(format!(
+        "the runtime of --container-runtime-endpoint does not find the pod network, so the node is not Ready: set its CNI \
+         configuration directory to {} and its plugin directory to {} (containerd: conf_dir and bin_dir; CRI-O: network_dir \
+         and plugin_dirs) and restart it, or set --flannel-backend=none and install a CNI plugin",
+        paths.cni_conf.display(),
+        paths.cni_bin.display()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use sampan_cri::runtime::v1::{RuntimeCondition, RuntimeStatus};
+
+    use super::*;
+
+    #[test]
+    fn a_runtime_without_a_network_is_told_our_directories() {
+        let paths = sampan_network::Paths::new(Path::new("/d/agent"));
+        let state = |status| {
+            let conditions = vec![RuntimeCondition {
+                r#type: "NetworkReady".to_owned(),
+                status,
+                ..RuntimeCondition::default()
+            }];
+            let response = StatusResponse {
+                status: Some(RuntimeStatus { conditions }),
+                ..StatusResponse::default()
+            };
+            network_state(&response, &paths)
+        };
+        assert_eq!(state(true), Ok(()));
+        assert!(state(false).is_err_and(|text| text.matches("/d/agent/cni/").count() == 2));
+    }
 }

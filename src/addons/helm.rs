@@ -1,18 +1,24 @@
 //! Carries out k3s's HelmChart and HelmChartConfig resources with the `helm` executable.
 
 mod command;
+mod options;
 mod resources;
+mod sandbox;
+mod service;
 mod set;
+mod source;
+mod static_chart;
 #[cfg(test)]
 mod tests;
 mod upgrade;
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use sampan_client::client::target_of;
 use sampan_client::{
@@ -23,29 +29,43 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use self::command::{HelmError, Invocation};
+use self::options::Options;
 pub use self::resources::ensure_definitions;
 use self::resources::{HelmChart, HelmChartConfig};
 use crate::SYSTEM_NAMESPACE;
+use crate::warnings::Warnings;
 
 const FINALIZER: &str = "sampan.io/helm-uninstall";
 const READY: &str = "Ready";
 const INSTALLING: &str = "Installing";
 const INSTALLED: &str = "Installed";
+const IGNORED: &str = "FieldIgnored";
+/// The built-in ingress reads the HelmChartConfig of this name, and reports on it.
+const TRAEFIK: &str = "traefik";
+/// How long a HelmChartConfig may be ahead of its HelmChart.
+const CHART_DELAY: Duration = Duration::from_secs(10);
+/// How long an optional Secret may be behind its HelmChart. Nothing upgrades the release once it has come.
+const SECRET_DELAY: Duration = Duration::from_secs(1);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 
 #[derive(Clone)]
 pub struct Settings {
     /// Holds the files of one run of helm, and nothing between runs.
     pub work_dir: PathBuf,
-    /// Makes a kubeconfig for one run.
-    pub kubeconfig: Arc<dyn Fn() -> Result<String, sampan_pki::Error> + Send + Sync>,
+    /// The only place on the host that charts may come from.
+    pub static_dir: PathBuf,
+    /// Where the kubeconfig points to.
+    pub api_address: IpAddr,
+    pub cluster_domain: String,
+    /// Makes a kubeconfig for one run, whose certificate is valid for this long.
+    pub kubeconfig: Arc<dyn Fn(Duration) -> std::io::Result<String> + Send + Sync>,
 }
 
 pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
     let recorder = Recorder::new(client.clone(), "helm-controller", "");
     let mut controller = Controller {
         settings,
-        recorder,
+        warnings: Warnings::new(recorder),
         failures: HashMap::new(),
     };
     Reconciler::new(client, stop)
@@ -55,13 +75,14 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
 
 struct Controller {
     settings: Settings,
-    recorder: Recorder,
+    warnings: Warnings,
     /// By the chart's UID.
     failures: HashMap<String, Failure>,
 }
 
 struct Failure {
     digest: String,
+    generation: Option<i64>,
     count: u32,
     retry_at: Instant,
 }
@@ -77,6 +98,13 @@ impl Reconcile for Controller {
             all.iter()
                 .any(|chart| chart.metadata.uid.as_ref() == Some(uid))
         });
+        for config in api.follow::<HelmChartConfig>(|_| true).await.list(None) {
+            self.warn_if_unused(
+                &config,
+                charts.get_key(&ObjectKey::of(&config.metadata)).is_some(),
+                api,
+            );
+        }
         let mut result = Ok(());
         for chart in all {
             // An earlier chart may have taken minutes, and the cache may not show our last write yet.
@@ -87,53 +115,115 @@ impl Reconcile for Controller {
             };
             result = result.and(crate::unless_gone(synced.await));
         }
+        self.warnings.finish(api);
         result
     }
 }
 
 impl Controller {
+    fn warn_if_unused(&mut self, config: &HelmChartConfig, has_chart: bool, api: &Reconciler) {
+        if has_chart || ObjectKey::of(&config.metadata) == ObjectKey::new(SYSTEM_NAMESPACE, TRAEFIK)
+        {
+            return;
+        }
+        let created = config.metadata.creation_timestamp.as_ref();
+        let age = created.and_then(|at| crate::now().0.duration_since(at.0).try_into().ok());
+        match CHART_DELAY.checked_sub(age.unwrap_or(CHART_DELAY)) {
+            Some(left) if !left.is_zero() => api.again_after(left),
+            _ => {
+                let message = "it has no effect: there is no HelmChart of this name and namespace";
+                self.warnings
+                    .raise(config, "NoHelmChart", message.to_owned());
+            }
+        }
+    }
+
+    async fn refuse(
+        &mut self,
+        chart: &mut HelmChart,
+        reason: &str,
+        message: &str,
+        client: &Client,
+    ) -> Result<(), Error> {
+        self.warnings.raise(&*chart, reason, message.to_owned());
+        set_status(client, chart, reason, message).await
+    }
+
     async fn sync(&mut self, chart: &mut HelmChart, api: &Reconciler) -> Result<(), Error> {
         let client = &api.client;
         let is_deleted = chart.metadata.deletion_timestamp.is_some();
-        if chart.metadata.namespace.as_deref() != Some(SYSTEM_NAMESPACE) {
+        let is_system = chart.metadata.namespace.as_deref() == Some(SYSTEM_NAMESPACE);
+        if chart.is_unmanaged() {
+            return match is_system && is_deleted {
+                true => set_finalizer(client, chart, false).await,
+                false => Ok(()),
+            };
+        }
+        if !is_system {
             let message = "charts are installed as cluster-admin, so only HelmCharts in kube-system are honoured; move it there and set spec.targetNamespace";
-            return set_status(client, chart, "WrongNamespace", message).await;
+            return self.refuse(chart, "WrongNamespace", message, client).await;
         }
         if is_deleted && !chart.has_finalizer() {
             return Ok(());
         }
         let invocation = match is_deleted {
             true => Ok(Invocation::uninstall(chart)),
-            false => observe(chart, api).await,
+            false => observe(chart, &self.settings, api).await,
         };
-        let invocation = match invocation {
+        let mut invocation = match invocation {
             Ok(invocation) => invocation,
             Err(error) => {
-                return set_status(client, chart, error.reason(), &error.to_string()).await;
+                return self
+                    .refuse(chart, error.reason(), &error.to_string(), client)
+                    .await;
             }
         };
-        let (uid, digest) = (
+        for warning in &invocation.options.warnings {
+            self.warnings.raise(&*chart, IGNORED, warning.clone());
+        }
+        let (uid, generation) = (
             chart.metadata.uid.clone().unwrap_or_default(),
-            invocation.digest(),
+            chart.metadata.generation,
         );
+        let digest = invocation.digest();
         if chart.status.digest.as_ref() == Some(&digest) {
             return set_installed(client, chart, &digest).await;
         }
         let failure = self
             .failures
             .get(&uid)
-            .filter(|failure| failure.digest == digest);
+            .filter(|failure| failure.digest == digest && failure.generation == generation);
+        let count = failure.map_or(0, |failure| failure.count);
+        let limit = invocation.options.back_off_limit.unwrap_or(u64::MAX);
+        if u64::from(count) > limit {
+            let message = format!(
+                "helm has failed {count} times and is not run again until the HelmChart changes"
+            );
+            self.warnings
+                .raise(&*chart, "BackoffLimitExceeded", message);
+            return Ok(());
+        }
         if let Some(failure) = failure.filter(|failure| failure.retry_at > Instant::now()) {
             api.again_after(failure.retry_at - Instant::now());
             return Ok(());
         }
-        let count = failure.map_or(0, |failure| failure.count);
-        match self.execute(chart, &invocation, client).await? {
-            Ok(()) if is_deleted => set_finalizer(client, chart, false).await,
-            Ok(()) => {
+        if invocation.lacks_optional_values && count == 0 {
+            tokio::time::sleep(SECRET_DELAY).await;
+            let again = observe(chart, &self.settings, api).await.ok();
+            invocation = again
+                .filter(|again| again.digest() == digest)
+                .unwrap_or(invocation);
+        }
+        let outcome = self.execute(chart, &invocation, client).await?;
+        let recorder = &self.warnings.recorder;
+        match outcome {
+            Ok(_) if is_deleted => set_finalizer(client, chart, false).await,
+            Ok(warning) => {
                 self.failures.remove(&uid);
-                self.recorder
-                    .normal(&*chart, INSTALLED, "helm has installed the chart");
+                if let Some(warning) = warning {
+                    recorder.warning(&*chart, IGNORED, warning);
+                }
+                recorder.normal(&*chart, INSTALLED, "helm has installed the chart");
                 set_installed(client, chart, &digest).await
             }
             Err(error) => {
@@ -142,13 +232,13 @@ impl Controller {
                     uid,
                     Failure {
                         digest,
+                        generation,
                         count: count + 1,
                         retry_at: Instant::now() + delay,
                     },
                 );
                 api.again_after(delay);
-                self.recorder
-                    .warning(&*chart, error.reason(), error.to_string());
+                recorder.warning(&*chart, error.reason(), error.to_string());
                 set_status(client, chart, error.reason(), &error.to_string()).await
             }
         }
@@ -159,24 +249,27 @@ impl Controller {
         chart: &mut HelmChart,
         invocation: &Invocation,
         client: &Client,
-    ) -> Result<Result<(), HelmError>, Error> {
+    ) -> Result<Result<Option<&'static str>, HelmError>, Error> {
         let Some(helm) = command::find_helm() else {
             return Ok(Err(HelmError::NotFound));
+        };
+        let repository = match &invocation.host {
+            Some(host) => service::resolve(client, host, &self.settings.cluster_domain).await?,
+            None => None,
         };
         if chart.metadata.deletion_timestamp.is_none() {
             if chart.status.running {
                 remove_pending_revisions(client, chart).await?;
             }
             set_finalizer(client, chart, true).await?;
-            let namespace = Some(chart.target_namespace().to_owned());
-            (
-                chart.status.digest,
-                chart.status.running,
-                chart.status.release_namespace,
-            ) = (None, true, namespace);
+            chart.status.release_namespace = Some(chart.target_namespace().to_owned());
+            chart.status.config_map_driver = invocation.options.stores_in_config_maps;
+            (chart.status.digest, chart.status.running) = (None, true);
             set_status(client, chart, INSTALLING, "helm is running").await?;
         }
-        let outcome = invocation.run(&helm, &self.settings).await;
+        let outcome = invocation
+            .run(&helm, chart, repository.as_ref(), &self.settings)
+            .await;
         // Only a helm that has ended by itself has recorded how the revision went.
         if !matches!(outcome, Err(HelmError::Interrupted)) {
             chart.status.running = false;
@@ -185,11 +278,13 @@ impl Controller {
     }
 }
 
-async fn observe(chart: &HelmChart, api: &Reconciler) -> Result<Invocation, HelmError> {
+async fn observe(
+    chart: &HelmChart,
+    settings: &Settings,
+    api: &Reconciler,
+) -> Result<Invocation, HelmError> {
     let namespace = Some(SYSTEM_NAMESPACE);
-    let configs = api
-        .follow_with::<HelmChartConfig>(namespace, ListParams::default(), |_| true)
-        .await;
+    let configs = api.follow::<HelmChartConfig>(|_| true).await;
     let not_releases = ListParams::fields("type!=helm.sh/release.v1");
     let secrets = api
         .follow_with::<Secret>(namespace, not_releases, |_| true)
@@ -204,9 +299,20 @@ async fn observe(chart: &HelmChart, api: &Reconciler) -> Result<Invocation, Helm
             .map(Arc::new),
         cached => cached,
     };
-    upgrade::invocation(chart, config.as_deref(), &|name| {
-        secrets.get(namespace, name)
-    })
+    let options = Options::of(chart, config.as_deref());
+    let mut ca_config_map = None;
+    if let Some(name) = &options.ca_config_map {
+        let not_releases = ListParams::labels("owner!=helm");
+        let all = api.follow_with::<ConfigMap>(namespace, not_releases, |_| true);
+        ca_config_map = all.await.get(namespace, name);
+    }
+    let inputs = upgrade::Inputs {
+        config: config.as_deref(),
+        secrets: &|name| secrets.get(namespace, name),
+        ca_config_map: ca_config_map.as_deref(),
+        static_dir: &settings.static_dir,
+    };
+    upgrade::invocation(chart, options, &inputs)
 }
 
 /// Helm refuses to touch a release whose last revision is still pending. Without that record it upgrades from the revision
@@ -216,7 +322,10 @@ async fn remove_pending_revisions(client: &Client, chart: &HelmChart) -> Result<
         "owner=helm,name={},status in (pending-install,pending-upgrade,pending-rollback)",
         chart.name()
     ));
-    let target = target_of::<Secret>(Some(chart.release_namespace()), None);
+    let target = match chart.status.config_map_driver {
+        true => target_of::<ConfigMap>(Some(chart.release_namespace()), None),
+        false => target_of::<Secret>(Some(chart.release_namespace()), None),
+    };
     client
         .delete_collection_raw(&target, &pending, &DeleteOptions::default())
         .await

@@ -6,6 +6,7 @@ pub mod api_vip;
 pub mod helm;
 pub mod local_storage;
 pub mod manifests;
+mod redact;
 pub mod servicelb;
 pub mod warnings;
 

@@ -251,6 +251,20 @@ impl Authority {
         self.issue_for(spec, &PrivateKey::generate()?, now)
     }
 
+    /// The same, valid for `life` instead of this CA's usual lifetime.
+    pub fn issue_short_lived(
+        &self,
+        spec: &LeafSpec,
+        now: SystemTime,
+        life: Duration,
+    ) -> Result<Identity, Error> {
+        let key = PrivateKey::generate()?;
+        Ok(Identity {
+            certificate_pem: self.certify_for(spec, &key, now, life)?,
+            key_pem: key.pem().to_owned(),
+        })
+    }
+
     fn issue_for(
         &self,
         spec: &LeafSpec,
@@ -264,11 +278,21 @@ impl Authority {
     }
 
     fn certify(&self, spec: &LeafSpec, key: &PrivateKey, now: SystemTime) -> Result<String, Error> {
+        self.certify_for(spec, key, now, self.leaf_life)
+    }
+
+    fn certify_for(
+        &self,
+        spec: &LeafSpec,
+        key: &PrivateKey,
+        now: SystemTime,
+        life: Duration,
+    ) -> Result<String, Error> {
         self.sign(&Content {
             subject: &certificate::subject(&spec.common_name, &spec.organizations),
             spki: &key.spki(),
-            not_before: certificate::valid_from(now, self.leaf_life),
-            not_after: end_of(now, self.leaf_life),
+            not_before: certificate::valid_from(now, life),
+            not_after: end_of(now, life),
             alt_names: &certificate::alt_names(&spec.dns_names, &spec.ips),
             usages: &spec.usages,
             authority_id: None,

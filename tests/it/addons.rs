@@ -2,6 +2,7 @@
 
 mod files;
 mod gateway;
+mod helm;
 mod ingress;
 pub mod lan;
 mod tour;

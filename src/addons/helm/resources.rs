@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use sampan_client::client::target_of;
-use sampan_client::{Client, Error, ListParams, Reconciler, Resource};
+use sampan_client::nodes::annotation;
+use sampan_client::{Client, Error, ListParams, Patch, Reconciler, Resource};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -61,6 +62,9 @@ pub(super) struct Values {
     pub(super) values: Value,
     pub(super) values_content: String,
     pub(super) values_secrets: Vec<SecretReference>,
+    /// The rest of the spec, of any type: CRDs of earlier releases have let it through unchecked.
+    #[serde(flatten)]
+    pub(super) other: BTreeMap<String, Value>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -68,6 +72,8 @@ pub(super) struct Values {
 pub(super) struct SecretReference {
     pub(super) name: String,
     pub(super) keys: Vec<String>,
+    #[serde(flatten)]
+    pub(super) other: BTreeMap<String, Value>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -77,6 +83,8 @@ pub(super) struct ChartStatus {
     /// Of the arguments and files with which the release was installed.
     pub(super) digest: Option<String>,
     pub(super) release_namespace: Option<String>,
+    /// The release is stored in ConfigMaps instead of Secrets.
+    pub(super) config_map_driver: bool,
     /// Helm was started and has not been seen to end.
     pub(super) running: bool,
 }
@@ -129,6 +137,19 @@ impl HelmChart {
             .unwrap_or(self.target_namespace())
     }
 
+    /// `None` until helm has run.
+    pub(super) fn stored_in_config_maps(&self) -> Option<bool> {
+        let has_run = self.status.release_namespace.is_some();
+        has_run.then_some(self.status.config_map_driver)
+    }
+
+    /// By k3s's annotations, another controller or none is responsible.
+    pub(super) fn is_unmanaged(&self) -> bool {
+        annotation(&self.metadata, "helmcharts.helm.cattle.io/unmanaged").is_some()
+            || annotation(&self.metadata, "helmcharts.cattle.io/managed-by")
+                .is_some_and(|name| name != "helm-controller")
+    }
+
     pub(super) fn has_finalizer(&self) -> bool {
         self.metadata
             .finalizers
@@ -169,23 +190,31 @@ pub async fn ensure_definitions(client: &Client) -> Result<(), Error> {
         ("TargetNamespace", ".spec.targetNamespace"),
         ("Status", ".status.conditions[0].reason"),
     ];
-    ensure::<HelmChart>(client, chart, &columns).await?;
-    ensure::<HelmChartConfig>(client, values, &[]).await
+    ensure::<HelmChart>(client, "hc", chart, &columns).await?;
+    ensure::<HelmChartConfig>(client, "hcc", values, &[]).await
 }
 
-/// Fields of k3s that only concern its Jobs are stored and ignored.
+/// Further fields are stored as they are; `options` reads them.
 async fn ensure<K: Resource>(
     client: &Client,
+    short_name: &str,
     spec: Value,
     columns: &[(&str, &str)],
 ) -> Result<(), Error> {
     let name = format!("{}.{}", K::URL_PATH_SEGMENT, K::GROUP);
-    match client
-        .get_raw(&target_of::<CustomResourceDefinition>(None, Some(&name)))
-        .await
-    {
+    match client.get::<CustomResourceDefinition>(None, &name).await {
         Err(error) if error.is_not_found() => {}
-        found => return found.map(drop),
+        Err(error) => return Err(error),
+        Ok(found) => {
+            let labels = found.metadata.labels.unwrap_or_default();
+            if labels.contains_key(OWN_LABEL) && found.spec.names.short_names.is_none() {
+                let patch = Patch::Merge(json!({"spec": {"names": {"shortNames": [short_name]}}}));
+                client
+                    .patch::<CustomResourceDefinition>(None, &name, &patch)
+                    .await?;
+            }
+            return Ok(());
+        }
     }
     let column =
         |(name, path): &(&str, &str)| json!({"name": name, "type": "string", "jsonPath": path});
@@ -193,7 +222,7 @@ async fn ensure<K: Resource>(
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": name, "labels": {OWN_LABEL: "true"}},
         "spec": {
-            "group": K::GROUP, "scope": "Namespaced", "names": {"kind": K::KIND, "plural": K::URL_PATH_SEGMENT},
+            "group": K::GROUP, "scope": "Namespaced", "names": {"kind": K::KIND, "plural": K::URL_PATH_SEGMENT, "shortNames": [short_name]},
             "versions": [{
                 "name": K::VERSION, "served": true, "storage": true, "subresources": {"status": {}},
                 "additionalPrinterColumns": Vec::from_iter(columns.iter().map(column)),

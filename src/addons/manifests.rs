@@ -23,11 +23,15 @@ use tokio::time::Instant;
 use self::files::{Scan, Watches};
 use self::inventory::{Entry, Inventory, ObjectId};
 use self::parse::{Document, Problem};
+use crate::redact::Redactor;
 use crate::warnings::Warnings;
 
 /// How long an object must be absent from every file. Editors and `git checkout` remove files for a moment.
 const PRUNE_DELAY: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
+/// Further problems are only counted.
+const MAX_REPORTED: usize = 20;
+const MAX_MESSAGE_CHARS: usize = 1000;
 const CRD: (&str, &str) = ("apiextensions.k8s.io", "CustomResourceDefinition");
 const NAMESPACE: (&str, &str) = ("", "Namespace");
 /// Deleting one of these destroys data.
@@ -116,6 +120,9 @@ impl Reconcile for Deployer {
         let mut result = inventory.save(&api.client).await;
         result = result.and(self.prune(&mut inventory, &mut problems, api).await);
         result = result.and(inventory.save(&api.client).await);
+        if let Err(error) = &result {
+            problems.push(Problem::of_file("inventory", error));
+        }
         self.report(&problems, &inventory, api);
         self.inventory = Some(inventory);
         result
@@ -190,7 +197,10 @@ impl Deployer {
                         },
                     );
                 }
-                Err(error) => problems.push(document.problem(format!("{id}: {error}"))),
+                Err(error) => {
+                    let error = Redactor::of_object(&document.object).apply(&error.to_string());
+                    problems.push(document.problem(format!("{id}: {error}")));
+                }
             }
         }
         present
@@ -278,10 +288,17 @@ impl Deployer {
         if self.failures == 1 {
             return;
         }
-        let lines: Vec<String> = problems
-            .iter()
-            .map(|problem| problem.to_string().replace('\n', " "))
-            .collect();
+        let line = |problem: &Problem| {
+            let text = problem.to_string().replace('\n', " ");
+            text.chars().take(MAX_MESSAGE_CHARS).collect::<String>()
+        };
+        let mut lines = Vec::from_iter(problems.iter().take(MAX_REPORTED).map(line));
+        if problems.len() > MAX_REPORTED {
+            lines.push(format!(
+                "and {} more problems",
+                problems.len() - MAX_REPORTED
+            ));
+        }
         for line in &lines {
             self.warnings
                 .raise_about(inventory.reference(), "ApplyManifestFailed", line.clone());

@@ -1,8 +1,9 @@
 //! Reads and watches the manifests directory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::fs;
-use std::io;
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +12,13 @@ use futures_util::future::select_all;
 use sampan_util::inotify::{FileWatch, FileWatcher};
 use tokio::task::JoinSet;
 
-use super::parse::{Document, Problem, parse};
+use super::parse::{Budget, Document, Problem, parse, too_large};
 
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 const MAX_FILE_BYTES: u64 = 16 << 20;
+const MAX_TOTAL_BYTES: u64 = 64 << 20;
+/// Of any name, in all directories.
+const MAX_ENTRIES: usize = 10_000;
 /// Also ends a loop of symbolic links.
 const MAX_DEPTH: usize = 8;
 /// A file is read once it has been quiet for this long, not while it is being written.
@@ -29,7 +33,20 @@ pub(super) struct Scan {
     pub(super) problems: Vec<Problem>,
 }
 
+/// Files that were refused, so that a retry does not parse them again.
+type Refused = HashMap<String, (Attempt, Problem)>;
+
+/// What the result of parsing a file depends on.
+#[derive(PartialEq, Eq)]
+struct Attempt {
+    inode: u64,
+    bytes: u64,
+    changed: (i64, i64),
+    budget: Budget,
+}
+
 pub(super) struct Watches {
+    refused: Refused,
     watcher: Option<FileWatcher>,
     wake: Arc<dyn Fn() + Send + Sync>,
     waiting: JoinSet<()>,
@@ -38,6 +55,7 @@ pub(super) struct Watches {
 impl Watches {
     pub(super) fn new(wake: impl Fn() + Send + Sync + 'static) -> Self {
         Self {
+            refused: Refused::new(),
             watcher: None,
             wake: Arc::new(wake),
             waiting: JoinSet::new(),
@@ -51,6 +69,11 @@ impl Watches {
             watcher: self.watcher.clone(),
             watches: Vec::new(),
             scan: Scan::default(),
+            refused_before: std::mem::take(&mut self.refused),
+            refused: Refused::new(),
+            budget: Budget::FULL,
+            entries: 0,
+            bytes: 0,
         };
         let walked = tokio::task::spawn_blocking(move || {
             if let Err(error) = walker.directory(&root, "", 0) {
@@ -61,7 +84,12 @@ impl Watches {
             }
             walker
         });
-        let Walker { watches, scan, .. } = match walked.await {
+        let Walker {
+            watches,
+            scan,
+            refused,
+            ..
+        } = match walked.await {
             Ok(walker) => walker,
             Err(error) => {
                 return Scan {
@@ -70,6 +98,7 @@ impl Watches {
                 };
             }
         };
+        self.refused = refused;
         let wake = Arc::clone(&self.wake);
         self.waiting = JoinSet::new();
         if !watches.is_empty() {
@@ -88,6 +117,13 @@ struct Walker {
     watcher: Option<FileWatcher>,
     watches: Vec<FileWatch>,
     scan: Scan,
+    refused_before: Refused,
+    refused: Refused,
+    budget: Budget,
+    /// Seen so far.
+    entries: usize,
+    /// Of the files so far, refused ones included.
+    bytes: u64,
 }
 
 impl Walker {
@@ -115,14 +151,25 @@ impl Walker {
         }
         self.watch(path);
         let names = fs::read_dir(path)?.map(|entry| Ok(entry?.file_name()));
-        for name in names.collect::<io::Result<BTreeSet<_>>>()? {
+        let names = names
+            .take(MAX_ENTRIES + 1)
+            .collect::<io::Result<BTreeSet<_>>>()?;
+        self.entries += names.len();
+        if self.entries > MAX_ENTRIES {
+            // First, since a loop of links has caused many other problems by now.
+            let message = too_large(MAX_ENTRIES, "files and directories");
+            let problem = Problem::of_file(&path.to_string_lossy(), message);
+            self.scan.problems.insert(0, problem);
+            return Ok(());
+        }
+        for name in names {
             let (path, name) = (path.join(&name), name.to_string_lossy());
             let relative = format!("{prefix}{name}");
             let extension = name
                 .rsplit_once('.')
                 .map(|(_, last)| last.to_ascii_lowercase())
                 .unwrap_or_default();
-            let read = if name.starts_with('.') {
+            let read = if name.starts_with('.') || (self.entries > MAX_ENTRIES && path.is_dir()) {
                 Ok(())
             } else if let Some(skipped) = relative.strip_suffix(".skip") {
                 self.scan.skipped.insert(skipped.to_owned());
@@ -156,9 +203,37 @@ impl Walker {
                 MAX_FILE_BYTES >> 20
             )));
         }
-        match parse(name, &fs::read(path)?, metadata.modified().ok()) {
-            Ok(documents) => self.scan.documents.extend(documents),
-            Err(problem) => self.scan.problems.push(problem),
+        if self.bytes + metadata.len() > MAX_TOTAL_BYTES {
+            return Err(io::Error::other(too_large(MAX_TOTAL_BYTES >> 20, "MiB")));
+        }
+        self.bytes += metadata.len();
+        let attempt = Attempt {
+            inode: metadata.ino(),
+            bytes: metadata.len(),
+            changed: (metadata.ctime(), metadata.ctime_nsec()),
+            budget: self.budget,
+        };
+        // A refused file takes nothing from those after it.
+        let mut budget = self.budget;
+        let parsed = match self.refused_before.remove(name) {
+            Some((earlier, problem)) if earlier == attempt => Err(problem),
+            _ => {
+                let mut bytes = Vec::new();
+                fs::File::open(path)?
+                    .take(MAX_FILE_BYTES)
+                    .read_to_end(&mut bytes)?;
+                parse(name, bytes, metadata.modified().ok(), &mut budget)
+            }
+        };
+        match parsed {
+            Ok(documents) => {
+                self.budget = budget;
+                self.scan.documents.extend(documents);
+            }
+            Err(problem) => {
+                self.scan.problems.push(problem.clone());
+                self.refused.insert(name.to_owned(), (attempt, problem));
+            }
         }
         Ok(())
     }

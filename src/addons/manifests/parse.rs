@@ -5,8 +5,60 @@ use std::time::SystemTime;
 
 use serde_json::Value;
 
+/// The YAML parser's default, which also applies to JSON.
+const MAX_DOCUMENT_VALUES: usize = 250_000;
+
+/// What all files together may still have. Everything is held in memory while it is applied, and the inventory of all
+/// objects is one ConfigMap.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Budget {
+    objects: usize,
+    values: usize,
+    /// Of keys and strings, with aliases expanded.
+    bytes: usize,
+}
+
+impl Budget {
+    pub(super) const FULL: Self = Self {
+        objects: 5000,
+        values: 1_000_000,
+        bytes: 64 << 20,
+    };
+
+    fn take_object(&mut self) -> Result<(), String> {
+        take(&mut self.objects, 1).ok_or_else(|| too_large(Self::FULL.objects, "objects"))
+    }
+
+    fn take_value(&mut self, value: &Value) -> Result<(), String> {
+        match value {
+            Value::Array(items) => items.iter().try_for_each(|item| self.take_value(item))?,
+            Value::Object(map) => {
+                for (key, value) in map {
+                    self.take_scalar(key)?;
+                    self.take_value(value)?;
+                }
+            }
+            _ => {}
+        }
+        self.take_scalar(value.as_str().unwrap_or_default())
+    }
+
+    fn take_scalar(&mut self, text: &str) -> Result<(), String> {
+        take(&mut self.values, 1).ok_or_else(|| too_large(Self::FULL.values, "keys and values"))?;
+        take(&mut self.bytes, text.len()).ok_or_else(|| too_large(Self::FULL.bytes >> 20, "MiB"))
+    }
+}
+
+fn take(left: &mut usize, amount: usize) -> Option<()> {
+    left.checked_sub(amount).map(|rest| *left = rest)
+}
+
+pub(super) fn too_large(max: impl fmt::Display, unit: &str) -> String {
+    format!("the manifests directory may have at most {max} {unit}")
+}
+
 /// Something that keeps a file, or one object of it, from being applied.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Problem {
     file: String,
     line: Option<usize>,
@@ -79,15 +131,21 @@ impl Document {
 /// All objects of the file, or its first error.
 pub(super) fn parse(
     file: &str,
-    bytes: &[u8],
+    bytes: Vec<u8>,
     modified: Option<SystemTime>,
+    budget: &mut Budget,
 ) -> Result<Vec<Document>, Problem> {
-    let text = decode(bytes)
-        .ok_or_else(|| Problem::of_file(file, "it is neither UTF-8 nor UTF-16 text"))?;
+    let refuse = |message: String| Problem::of_file(file, message);
+    let text = sampan_yaml::decode(bytes).map_err(|why| refuse(why.to_owned()))?;
+    // Counting is much faster than parsing.
+    if sampan_yaml::documents(&text).nth(budget.objects).is_some() {
+        return Err(refuse(too_large(Budget::FULL.objects, "objects")));
+    }
     let mut documents = Vec::new();
-    for (line, part) in split(text.trim_start_matches('\u{feff}')) {
-        let mut object = value(part)
-            .map_err(|(offset, message)| Problem::of_file(file, message).at(line + offset))?;
+    for (line, part) in sampan_yaml::documents(&text) {
+        let mut object =
+            value(part).map_err(|(offset, message)| refuse(message).at(line + offset))?;
+        budget.take_value(&object).map_err(refuse)?;
         let is_list = object["kind"]
             .as_str()
             .is_some_and(|kind| kind.ends_with("List"));
@@ -111,52 +169,31 @@ pub(super) fn parse(
                 return Err(document
                     .problem("an object needs apiVersion, kind and metadata.name".to_owned()));
             }
+            budget.take_object().map_err(refuse)?;
             documents.push(document);
         }
     }
     Ok(documents)
 }
 
-/// PowerShell redirects output as UTF-16.
-fn decode(bytes: &[u8]) -> Option<String> {
-    let unit = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8(bytes.to_vec()).ok(),
+/// Whether the text begins like JSON, and has more keys and values than a document may. Parsed, they would take 50 times
+/// its size.
+fn is_oversized_json(text: &str) -> bool {
+    let (mut in_string, mut is_escaped) = (false, false);
+    let is_separator = |byte: &u8| {
+        in_string ^= *byte == b'"' && !is_escaped;
+        is_escaped = in_string && *byte == b'\\' && !is_escaped;
+        !in_string && matches!(byte, b',' | b':' | b'[' | b'{')
     };
-    String::from_utf16(&Vec::from_iter(
-        bytes.as_chunks().0.iter().copied().map(unit),
-    ))
-    .ok()
-}
-
-/// The documents that have content, each with the number of its first line.
-fn split(text: &str) -> Vec<(usize, &str)> {
-    let (mut parts, mut start, mut offset) = (Vec::new(), None, 0);
-    for (number, line) in (1..).zip(text.split_inclusive('\n')) {
-        let rest = line
-            .strip_prefix("---")
-            .or_else(|| line.strip_prefix("..."));
-        let rest = rest.filter(|rest| rest.chars().next().is_none_or(char::is_whitespace));
-        if rest.is_some() {
-            parts.extend(
-                start
-                    .take()
-                    .map(|(number, from)| (number, &text[from..offset])),
-            );
-        }
-        let content = rest.unwrap_or(line).trim();
-        if !content.is_empty() && !content.starts_with(['#', '%']) {
-            start.get_or_insert((number, offset));
-        }
-        offset += line.len();
-    }
-    parts.extend(start.map(|(number, from)| (number, &text[from..])));
-    parts
+    let mut separators = text.bytes().filter(is_separator);
+    text.trim_start().starts_with(['[', '{']) && separators.nth(MAX_DOCUMENT_VALUES).is_some()
 }
 
 /// An error comes with the number of lines before it.
 fn value(text: &str) -> Result<Value, (usize, String)> {
+    if is_oversized_json(text) {
+        return Err((0, sampan_yaml::too_many_values(MAX_DOCUMENT_VALUES)));
+    }
     // YAML forbids the tabs that JSON is often indented with.
     if let Ok(value) = serde_json::from_str(text) {
         return Ok(value);
@@ -164,13 +201,12 @@ fn value(text: &str) -> Result<Value, (usize, String)> {
     let mut options = serde_saphyr::Options::default();
     options.legacy_octal_numbers = true;
     options.duplicate_keys = serde_saphyr::DuplicateKeyPolicy::LastWins;
-    // The message goes into an event, and the file may hold a Secret.
     options.with_snippet = false;
     serde_saphyr::from_str_with_options(text, options).map_err(|error| {
         let line = error.location().map_or(1, |location| location.line());
-        let message = error.to_string();
-        // Its own line number counts from the document, not from the file.
-        let message = message.split(" at line ").next().unwrap_or_default();
-        (line.saturating_sub(1) as usize, message.to_owned())
+        (
+            line.saturating_sub(1) as usize,
+            sampan_yaml::cause(&error, text),
+        )
     })
 }

@@ -1,6 +1,14 @@
 #![allow(clippy::unwrap_used)]
 
-use super::parse::parse;
+use std::fs;
+
+use super::files::Watches;
+use super::parse::{Budget, Document, Problem};
+use crate::testing::Scratch;
+
+fn parse(bytes: &[u8]) -> Result<Vec<Document>, Problem> {
+    super::parse::parse("f", bytes.to_vec(), None, &mut { Budget::FULL })
+}
 
 const TWO: &str = "# first\n---\napiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\ndata:\n  text: |\n    ---\n    x\n--- # second\n\n{\n\t\"apiVersion\": \"v1\", \"kind\": \"List\", \"items\": [{\"apiVersion\": \"apps/v1\", \"kind\": \"Deployment\", \"metadata\": {\"name\": \"b\"}}]}\n---\n";
 
@@ -9,7 +17,7 @@ fn files_read_the_same_however_they_were_saved() {
     let windows = format!("\u{feff}{}", TWO.replace('\n', "\r\n"));
     let wide: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for bytes in [TWO.as_bytes(), windows.as_bytes(), &wide] {
-        let documents = parse("f", bytes, None).unwrap();
+        let documents = parse(bytes).unwrap();
         let found = documents
             .iter()
             .map(|one| (one.line, one.group(), one.version(), one.name()));
@@ -28,7 +36,7 @@ fn errors_name_the_line_of_the_file_and_quote_nothing() {
         ("kind: Secret\n", "f:15: an object needs"),
         ("- hunter2\n", "f:15: an object needs"),
     ] {
-        let error = parse("f", format!("{TWO}{tail}").as_bytes(), None)
+        let error = parse(format!("{TWO}{tail}").as_bytes())
             .unwrap_err()
             .to_string();
         assert!(
@@ -36,6 +44,59 @@ fn errors_name_the_line_of_the_file_and_quote_nothing() {
             "{error}"
         );
     }
-    assert!(parse("f", &[0xc3, 0x28], None).is_err());
-    assert!(parse("f", "[".repeat(100_000).as_bytes(), None).is_err());
+    assert!(parse(&[0xc3, 0x28]).is_err());
+    assert!(parse("[".repeat(100_000).as_bytes()).is_err());
+}
+
+#[test]
+fn files_past_a_limit_are_refused_with_it() {
+    let rows = r#"{"t":"a,\"b","v":1},"#.repeat(60_000);
+    let aliases = format!("a: &a {}\nb: [{}]\n", "x".repeat(1 << 20), "*a,".repeat(40));
+    let named = "apiVersion: v1\nkind: A\nmetadata: {name: a}\n";
+    for (text, limit) in [
+        (format!("[{rows}1]"), "250000 keys and values"),
+        (format!("{{\"cut\": [{rows}"), "250000 keys and values"),
+        ("---\nnull\n".repeat(5001), "5000 objects"),
+        (format!("---\n{named}{aliases}").repeat(2), "64 MiB"),
+    ] {
+        let error = parse(text.as_bytes()).unwrap_err().to_string();
+        assert!(error.ends_with(limit), "{error}");
+    }
+    let commas = format!(
+        r#"{{"apiVersion": "v1", "kind": "A", "metadata": {{"name": "\"{}"}}}}"#,
+        ",".repeat(300_000)
+    );
+    assert_eq!(parse(commas.as_bytes()).unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn a_directory_past_a_limit_keeps_its_other_files() {
+    let scratch = Scratch::new("manifest-limits");
+    let mut watches = Watches::new(|| {});
+    let item = "{\"apiVersion\": \"v1\", \"kind\": \"A\", \"metadata\": {\"name\": \"a\"}}\n";
+    fs::write(scratch.0.join("a.json"), item).unwrap();
+    let list = format!(
+        "{{\"kind\": \"List\", \"items\": [{}]}}",
+        vec![item; 5000].join(",")
+    );
+    fs::write(scratch.0.join("b.json"), list).unwrap();
+    fs::write(scratch.0.join("c.json"), item).unwrap();
+    for _ in 0..2 {
+        let scan = watches.scan(scratch.0.clone()).await;
+        assert_eq!(scan.documents.len(), 2);
+        let expected = "b.json: the manifests directory may have at most 5000 objects";
+        assert_eq!(
+            Vec::from_iter(scan.problems.iter().map(Problem::to_string)),
+            [expected]
+        );
+    }
+    fs::write(scratch.0.join("b.json"), item).unwrap();
+    assert!(watches.scan(scratch.0.clone()).await.problems.is_empty());
+
+    // Eight levels of these would be 16 million directories.
+    for index in 0..8 {
+        std::os::unix::fs::symlink(".", scratch.0.join(format!("loop-{index}"))).unwrap();
+    }
+    let first = watches.scan(scratch.0.clone()).await.problems[0].to_string();
+    assert!(first.ends_with("10000 files and directories"), "{first}");
 }

@@ -5,6 +5,7 @@
 
 pub mod controller;
 pub mod directory;
+mod k3s;
 pub mod node;
 #[cfg(test)]
 mod tests;

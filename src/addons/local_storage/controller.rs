@@ -12,6 +12,7 @@ use sampan_client::{
 use sampan_util::Shutdown;
 use serde_json::{Value, json};
 
+use super::k3s::{self, K3sConfig};
 use super::{
     NODE_ANNOTATION, PROVISIONED_BY, PROVISIONER, Pending, Report, SELECTED_NODE, directory,
     is_to_be_deleted, observe,
@@ -83,6 +84,10 @@ impl Controller {
         let Some(path) = created.filter(|path| directory::belongs_to(path, &name)) else {
             return Ok(());
         };
+        let config = K3sConfig::get(client).await?;
+        for message in k3s::ignored(&config, &pending.class, claim, &path) {
+            self.warnings.raise(claim, "ParameterIgnored", message);
+        }
         match client
             .create_raw(
                 &target_of::<PersistentVolume>(None, None),

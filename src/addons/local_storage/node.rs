@@ -9,9 +9,10 @@ use sampan_client::nodes::{OwnNode, annotation};
 use sampan_client::{Client, Error, ObjectKey, Reconcile, Reconciler, Recorder};
 use sampan_util::Shutdown;
 
+use super::k3s::{self, K3sConfig};
 use super::{
-    CONFIG, CONFIG_KEY, NODE_ANNOTATION, REPORT_ANNOTATION, Report, directory, is_to_be_deleted,
-    observe,
+    CONFIG, CONFIG_KEY, NODE_ANNOTATION, Pending, REPORT_ANNOTATION, Report, directory,
+    is_to_be_deleted, observe,
 };
 use crate::SYSTEM_NAMESPACE;
 use crate::warnings::Warnings;
@@ -61,19 +62,9 @@ impl Reconcile for Provisioner {
                 report.created.extend([created]);
                 continue;
             }
-            let claim = ObjectKey::of(&pending.claim.metadata);
-            let path = root(
-                &api.client,
-                self.settings.path.as_deref(),
-                &self.settings.default_path,
-            )
-            .await?
-            .join(directory::name(&volume, &claim));
-            match blocking(directory::create, &path).await {
-                Ok(()) => report.created.extend([(volume, path)]),
-                Err(error) => {
-                    let message =
-                        format!("cannot create {} on node {name}: {error}", path.display());
+            match self.create(pending, &api.client).await? {
+                Ok(path) => report.created.extend([(volume, path)]),
+                Err(message) => {
                     self.warnings
                         .raise(&*pending.claim, "ProvisioningFailed", message);
                     api.again_after(DISK_RETRY);
@@ -87,7 +78,7 @@ impl Reconcile for Provisioner {
             .iter()
             .filter(|one| is_here(one) && is_to_be_deleted(one))
         {
-            match delete(volume).await {
+            match delete(volume, &K3sConfig::get(&api.client).await?).await {
                 Ok(()) => report.deleted.extend(volume.metadata.name.clone()),
                 Err(error) => {
                     let message =
@@ -103,6 +94,32 @@ impl Reconcile for Provisioner {
             .ok()
             .filter(|_| report != Report::default());
         self.node.annotate(REPORT_ANNOTATION, text.as_deref()).await
+    }
+}
+
+impl Provisioner {
+    /// The new directory, or why there is none.
+    async fn create(
+        &self,
+        pending: &Pending,
+        client: &Client,
+    ) -> Result<Result<PathBuf, String>, Error> {
+        let (node, own) = (&self.node.name, self.settings.path.as_deref());
+        let (config, volume) = (K3sConfig::get(client).await?, pending.volume_name());
+        let root = match k3s::root(&config, &pending.class, node, own, &volume) {
+            Ok(Some(root)) => root,
+            Ok(None) => root(client, own, &self.settings.default_path).await?,
+            Err(error) => return Ok(Err(error.to_string())),
+        };
+        let claim = ObjectKey::of(&pending.claim.metadata);
+        let path = root.join(directory::name(&volume, &claim));
+        Ok(match blocking(directory::create, &path).await {
+            Ok(()) => Ok(path),
+            Err(error) => Err(format!(
+                "cannot create {} on node {node}: {error}",
+                path.display()
+            )),
+        })
     }
 }
 
@@ -124,7 +141,12 @@ pub async fn root(client: &Client, own: Option<&Path>, default: &Path) -> Result
     Ok(published.unwrap_or_else(|| default.to_owned()))
 }
 
-async fn delete(volume: &PersistentVolume) -> io::Result<()> {
+async fn delete(volume: &PersistentVolume, config: &K3sConfig) -> io::Result<()> {
+    if config.has_own_teardown() {
+        return Err(io::Error::other(
+            "local-path-config has a teardown script, which may be meant to keep the data and is not run; remove it to have the data deleted",
+        ));
+    }
     let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
     let path = Path::new(local.map_or("", |local| &local.path));
     if !directory::belongs_to(path, volume.metadata.name.as_deref().unwrap_or_default()) {

@@ -7,6 +7,7 @@ use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Rol
 use crate::agent::NodeHost;
 
 const VOLUMES: &str = "list,watch - persistentvolumeclaims,persistentvolumes";
+const K3S_CONFIG: &str = "get - configmaps local-path-config";
 const CLASSES: &str = "list,watch storage.k8s.io storageclasses";
 
 pub(super) const COMPONENT: Component = Component {
@@ -19,7 +20,7 @@ pub(super) const COMPONENT: Component = Component {
         },
         Grant {
             namespace: Some("kube-system"),
-            rules: &["get - configmaps sampan-local-storage"],
+            rules: &["get - configmaps sampan-local-storage", K3S_CONFIG],
         },
     ]),
     disable: Disable::ByName {
@@ -41,17 +42,23 @@ pub(super) const COMPONENT: Component = Component {
 pub(super) const CONTROLLER: Component = Component {
     name: "local-storage-controller",
     role: Role::Leader(|context| Box::pin(addon::start(context, controller::run))),
-    identity: Identity::Own(&[Grant {
-        namespace: None,
-        rules: &[
-            VOLUMES,
-            CLASSES,
-            EVENTS,
-            "create,delete - persistentvolumes",
-            "patch - persistentvolumeclaims",
-            "list,watch - nodes",
-        ],
-    }]),
+    identity: Identity::Own(&[
+        Grant {
+            namespace: None,
+            rules: &[
+                VOLUMES,
+                CLASSES,
+                EVENTS,
+                "create,delete - persistentvolumes",
+                "patch - persistentvolumeclaims",
+                "list,watch - nodes",
+            ],
+        },
+        Grant {
+            namespace: Some("kube-system"),
+            rules: &[K3S_CONFIG],
+        },
+    ]),
     disable: Disable::With {
         component: COMPONENT.name,
         cleanup: Cleanup::InCluster(|client, _| {

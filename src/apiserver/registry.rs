@@ -16,6 +16,7 @@ pub mod expiry;
 pub mod filter;
 mod form;
 mod generate;
+mod history;
 pub mod hooks;
 pub mod map;
 pub mod object;

@@ -1,7 +1,7 @@
 //! Assembles an API server and starts the tasks that run beside its requests.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use sampan_store::Role;
 use sampan_util::{Shutdown, task};
@@ -15,6 +15,8 @@ use crate::{allocate, conditions, custom};
 
 /// How long objects of volatile resources (Events) are retained after their last write.
 const EVENT_TTL: Duration = Duration::from_secs(3_600);
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A server that serves the built-in resources and those of all stored CRDs, and its tasks, not yet started.
 pub fn assemble(
@@ -52,6 +54,8 @@ impl BackgroundTasks {
         let work = registration::run(server.clone(), aggregation.clone(), shutdown.clone());
         drop(task::spawn("api service registration", work));
         let core = server.core();
+        let work = sweep_cache(core.clone(), shutdown.clone());
+        drop(task::spawn("cache sweep", work));
         if core.store.is_replicated() {
             drop(task::spawn(
                 "quorum",
@@ -64,6 +68,15 @@ impl BackgroundTasks {
                 drop(task::spawn("expiry", work));
             }
         }
+    }
+}
+
+async fn sweep_cache(core: Arc<Core>, shutdown: Shutdown) {
+    while tokio::time::timeout(SWEEP_INTERVAL, shutdown.wait())
+        .await
+        .is_err()
+    {
+        core.cache.sweep(Instant::now());
     }
 }
 

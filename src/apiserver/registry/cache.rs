@@ -1,11 +1,11 @@
 //! The watch cache: every object of the cluster as served bytes, and the recent changes.
 //!
 //! It is the sink of the store, so it is never behind an acknowledged write. Each resource has a
-//! [`Bucket`]: a copy-on-write map for gets and lists, and a ring of events bounded in bytes for
-//! watches. Watches read the ring at their own pace; one that falls out of it is told 410.
+//! [`Bucket`]: a copy-on-write map for gets and lists, and a `history` of events for watches.
+//! Watches read the history at their own pace; one that falls out of it is told 410.
 
-use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
@@ -15,20 +15,13 @@ use sampan_store::{Event as StoreEvent, Key, Revision, Sink};
 use tokio::sync::watch;
 
 use super::ages::{self, Ages};
+use super::history::{self, History};
 use super::map::Map;
 use super::object::{Field, Object, Selectable, splice};
 use super::storage::{Prepared, StorageCodec};
 use super::topic::{Subject, Topic, Topics};
 use crate::auth::{ChangeHandler, ObjectChange};
 
-/// How many bytes of old and new states one resource's ring may hold.
-const RING_BYTES: usize = 8 << 20;
-/// A ring keeps at least this many events even if they are large …
-const RING_MIN: usize = 64;
-/// … and at most this many even if they are small.
-const RING_MAX: usize = 16_384;
-/// How far behind most watches are at most.
-const NEAR: usize = 16;
 /// How many old states of one resource open pages may hold on to.
 const PAGES: usize = 32;
 /// … how many bytes of objects that have changed since …
@@ -53,9 +46,10 @@ impl Event {
         object.map_or("", |object| &object.key)
     }
 
-    fn size(&self) -> usize {
-        let bytes = |object: &Option<Arc<Object>>| object.as_ref().map_or(0, |one| one.bytes.len());
-        256 + bytes(&self.new) + self.last.as_ref().map_or(0, Bytes::len)
+    /// What only the history holds. An update's old state is the new state of an earlier event.
+    pub(super) fn size(&self) -> usize {
+        let state = self.new.as_ref().or(self.old.as_ref());
+        256 + state.map_or(0, |one| one.bytes.len()) + self.last.as_ref().map_or(0, Bytes::len)
     }
 }
 
@@ -102,9 +96,8 @@ struct Page {
 #[derive(Default)]
 struct State {
     map: Map,
-    ring: VecDeque<Arc<Event>>,
-    ring_bytes: usize,
-    /// Changes after this revision are in the ring.
+    history: History,
+    /// Changes after this revision are in the history.
     oldest: Revision,
     /// The last change of this resource.
     revision: Revision,
@@ -246,11 +239,11 @@ impl Bucket {
                 oldest: state.oldest,
             });
         }
-        events.extend(state.after(after).take(limit).cloned());
+        events.extend(state.history.after(after).take(limit).cloned());
         Ok(())
     }
 
-    /// Those that change from now on, or have changed and are still in the ring, are told by what is returned.
+    /// Those that change from now on, or have changed and are still in the history, are told by what is returned.
     pub fn follow(self: &Arc<Self>, subject: Subject) -> Subscription {
         let mut state = self.state();
         let (oldest, last) = (state.oldest, state.revision.max(state.oldest));
@@ -271,10 +264,15 @@ impl Bucket {
         state.map.insert(object);
     }
 
-    /// Adds those that are to be told of it to `topics`.
-    fn apply(&self, event: &StoreEvent, codec: &StorageCodec, topics: &mut Vec<Arc<Topic>>) {
+    /// Adds those that are to be told of it to `topics`. Returns by how many bytes the history has grown.
+    fn apply(
+        &self,
+        event: &StoreEvent,
+        codec: &StorageCodec,
+        topics: &mut Vec<Arc<Topic>>,
+    ) -> usize {
         let Some(new) = self.state_after(event, codec) else {
-            return;
+            return 0;
         };
         let mut state = self.state();
         let old = match &new {
@@ -303,6 +301,25 @@ impl Bucket {
             let change = self.change(entry.key(), entry.old.as_ref(), entry.new.as_ref());
             observers.iter().for_each(|observer| observer(&change));
         }
+        entry.size()
+    }
+
+    /// Drops the events and pages that are too old, and the events beyond `max_bytes`. Returns what is left of them.
+    fn trim(&self, max_bytes: usize, now: Instant) -> usize {
+        let mut state = self.state();
+        while let Some(gone) = state.history.evict(max_bytes, now) {
+            state.oldest = state.oldest.max(gone.revision);
+            state.topics.lost(&gone);
+        }
+        state.trim_pages();
+        state.history.bytes()
+    }
+
+    /// The last revision of a bucket that holds nothing.
+    fn empty_since(&self) -> Option<Revision> {
+        let state = self.state();
+        let is_empty = state.map.is_empty() && state.history.bytes() == 0;
+        (is_empty && state.observers.is_empty()).then_some(state.oldest)
     }
 
     /// `None` if the value cannot be read, which must not look like a deletion.
@@ -326,8 +343,7 @@ impl Bucket {
             };
             seen.push(self.change(&key, old.as_ref(), new.as_ref()));
         }
-        state.ring.clear();
-        state.ring_bytes = 0;
+        state.history = History::default();
         (state.oldest, state.revision) = (revision, revision);
         state.topics.expire(revision);
         let observers = state.observers.clone();
@@ -416,7 +432,7 @@ impl Subscription {
     ) -> Result<(), TooOld> {
         let state = self.bucket.state();
         if let Some(start) = self.topic.start(position)? {
-            events.extend(state.after(start).take(limit).cloned());
+            events.extend(state.history.after(start).take(limit).cloned());
         }
         Ok(())
     }
@@ -469,24 +485,6 @@ impl State {
         }
     }
 
-    /// The changes in the ring after a revision.
-    fn after(&self, revision: Revision) -> impl Iterator<Item = &Arc<Event>> {
-        let is_seen = |event: &Arc<Event>| event.revision <= revision;
-        // Nearly everybody has seen nearly everything, and looking anywhere else costs memory accesses under the lock.
-        let near = self.ring.len().saturating_sub(NEAR);
-        let start = match self.ring.get(near).is_some_and(is_seen) {
-            true => {
-                near + self
-                    .ring
-                    .range(near..)
-                    .take_while(|event| is_seen(event))
-                    .count()
-            }
-            false => self.ring.partition_point(is_seen),
-        };
-        self.ring.range(start..)
-    }
-
     fn push(&mut self, event: Arc<Event>) {
         // Pages only cost something once what they show has changed.
         if let (Some(page), Some(old)) = (self.pages.back_mut(), &event.old)
@@ -495,18 +493,7 @@ impl State {
             page.bytes += 256 + old.bytes.len();
         }
         self.trim_pages();
-        self.ring_bytes += event.size();
-        self.ring.push_back(event);
-        while self.ring.len() > RING_MAX
-            || (self.ring_bytes > RING_BYTES && self.ring.len() > RING_MIN)
-        {
-            let Some(gone) = self.ring.pop_front() else {
-                return;
-            };
-            self.ring_bytes -= gone.size();
-            self.oldest = gone.revision;
-            self.topics.lost(&gone);
-        }
+        self.history.push(event, Instant::now());
     }
 }
 
@@ -544,6 +531,8 @@ pub struct Cache {
     /// What was not there at start cannot be watched from before it.
     floor: AtomicU64,
     ages: Ages,
+    /// Of all histories: exact after a trim, and growing with each event from there.
+    history_bytes: AtomicUsize,
 }
 
 impl Cache {
@@ -556,6 +545,7 @@ impl Cache {
             changed: watch::Sender::new(0),
             floor: AtomicU64::new(0),
             ages: Ages::default(),
+            history_bytes: AtomicUsize::new(0),
         };
         for def in cache.registry.snapshot().rows() {
             if def.is_stored() {
@@ -593,10 +583,9 @@ impl Cache {
         if let Some(bucket) = self.find(prefix) {
             return bucket;
         }
+        let mut buckets = self.buckets.write().unwrap_or_else(PoisonError::into_inner);
         let floor = self.floor.load(Ordering::Acquire);
-        self.buckets
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
+        buckets
             .entry(prefix.into())
             .or_insert_with(|| Arc::new(Bucket::new(prefix, Arc::new([]), floor)))
             .clone()
@@ -630,6 +619,40 @@ impl Cache {
     fn all_buckets(&self) -> Vec<Arc<Bucket>> {
         let buckets = self.buckets.read().unwrap_or_else(PoisonError::into_inner);
         buckets.values().cloned().collect()
+    }
+
+    fn trim_histories(&self, now: Instant) {
+        let buckets = self.all_buckets();
+        let counted = self.history_bytes.load(Ordering::Relaxed);
+        let sizes = buckets.iter().map(|bucket| bucket.state().history.bytes());
+        let max_bytes = history::share(sizes.collect());
+        let left: usize = buckets.iter().map(|one| one.trim(max_bytes, now)).sum();
+        // Events that came meanwhile are counted twice at worst.
+        let replace = |bytes: usize| Some(bytes.saturating_sub(counted) + left);
+        let _ = (self.history_bytes).fetch_update(Ordering::Relaxed, Ordering::Relaxed, replace);
+    }
+
+    /// Frees what no write would free: old events, old pages, and the buckets of deleted CRDs.
+    pub fn sweep(&self, now: Instant) {
+        self.trim_histories(now);
+        let mut buckets = self.buckets.write().unwrap_or_else(PoisonError::into_inner);
+        let registry = self.registry.snapshot();
+        let served: HashSet<String> = registry.rows().iter().map(|def| def.prefix()).collect();
+        buckets.retain(|prefix, bucket| {
+            let is_unused = !served.contains(&**prefix) && Arc::strong_count(bucket) == 1;
+            let Some(revision) = is_unused.then(|| bucket.empty_since()).flatten() else {
+                return true;
+            };
+            // If the CRD comes back, its old revisions must not be watchable.
+            self.floor.fetch_max(revision, Ordering::AcqRel);
+            false
+        });
+    }
+
+    #[cfg(test)]
+    pub(crate) fn history_bytes(&self) -> usize {
+        let buckets = self.all_buckets();
+        buckets.iter().map(|one| one.state().history.bytes()).sum()
     }
 
     /// Their clients resume them, on another server if this one has fallen behind.
@@ -703,6 +726,7 @@ impl Sink for Cache {
         let mut touched: Vec<Arc<Bucket>> = Vec::new();
         let mut topics = Vec::new();
         let mut last: Option<Arc<Bucket>> = None;
+        let mut bytes = 0;
         for event in batch {
             let Some(prefix) = prefix_of(&event.key) else {
                 continue;
@@ -711,7 +735,7 @@ impl Sink for Cache {
                 Some(bucket) if *bucket.prefix == *prefix => bucket,
                 _ => self.bucket_of_prefix(prefix),
             };
-            bucket.apply(event, &self.codec, &mut topics);
+            bytes += bucket.apply(event, &self.codec, &mut topics);
             if !touched.iter().any(|one| Arc::ptr_eq(one, &bucket)) {
                 touched.push(bucket.clone());
             }
@@ -728,5 +752,8 @@ impl Sink for Cache {
             topic.publish();
         }
         self.changed.send_replace(revision);
+        if self.history_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > history::BUDGET {
+            self.trim_histories(Instant::now());
+        }
     }
 }

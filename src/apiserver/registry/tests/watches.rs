@@ -180,6 +180,40 @@ async fn positions_that_are_gone_are_expired() {
     assert!(stream.next().await.is_none());
 }
 
+#[tokio::test]
+async fn history_has_one_budget_and_an_age_limit() {
+    use crate::registry::history::{BUDGET, MAX_AGE};
+    let bed = bed();
+    let cache = &bed.server.core().cache;
+    let from = |revision: u64| Options {
+        resource_version: Some(revision.to_string()),
+        ..Options::default()
+    };
+    let first = revision(&bed.config("first", json!({})).await);
+    let second = revision(&bed.config("second", json!({})).await);
+    let filler = json!({"filler": "x".repeat(BUDGET / 200)});
+    for resource in ["v1/serviceaccounts", "v1/limitranges"] {
+        for index in 0..150 {
+            let object = json!({"metadata": {"name": format!("o{index}"), "annotations": filler}});
+            bed.create(resource, "default", object).await.unwrap();
+        }
+    }
+    // The last write was answered after the trim.
+    assert!((BUDGET / 2..=BUDGET).contains(&cache.history_bytes()));
+    let mut quiet = bed.watch(from(first)).await;
+    assert_eq!(brief(&quiet.next().await.unwrap().unwrap()).2, second);
+
+    cache.sweep(std::time::Instant::now() + MAX_AGE);
+    assert_eq!(cache.history_bytes(), 0);
+    let gone = bed.watch(from(first)).await.next().await.unwrap();
+    assert_eq!(status(gone.unwrap_err()).reason, Reason::Expired);
+    let mut current = bed.watch(from(second)).await;
+    let third = revision(&bed.config("third", json!({})).await);
+    for watch in [&mut quiet, &mut current] {
+        assert_eq!(brief(&watch.next().await.unwrap().unwrap()).2, third);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn watches_end_with_a_bookmark_when_their_time_is_over() {
     let bed = bed();

@@ -176,6 +176,7 @@ pub(crate) struct Context {
 
 impl ApiFront {
     pub fn new(config: FrontConfig) -> Self {
+        config.metrics.follow(Arc::clone(&config.registry));
         Self(Arc::new(Front {
             documents: discovery::Documents::default(),
             routes: Routes::new(&config),

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use sampan_api::Registry;
 use sampan_util::checked;
 use sampan_util::metrics::family::Family;
-use sampan_util::metrics::series::{self, Labels};
+use sampan_util::metrics::series;
 
 use crate::auth::measures::MEASURES;
 use crate::version;
@@ -36,6 +37,9 @@ pub struct RequestLabels {
     pub scope: &'static str,
     pub dry_run: bool,
 }
+
+/// Group, version and resource.
+type Resource = [String; 3];
 
 /// How a request was answered.
 #[derive(Debug, Clone, Copy, Default)]
@@ -105,10 +109,11 @@ pub struct Metrics {
     running_read_only: AtomicI64,
     running_mutating: AtomicI64,
     panics: AtomicI64,
-    /// The labels of what is deprecated and was asked for.
-    deprecated: Mutex<BTreeSet<String>>,
-    /// By labels.
-    watch_events: Mutex<BTreeMap<String, Arc<AtomicU64>>>,
+    /// What is deprecated and was requested, with the subresource.
+    deprecated: Mutex<BTreeSet<(Resource, String)>>,
+    watch_events: Mutex<BTreeMap<Resource, Arc<AtomicU64>>>,
+    /// Series of resources that it no longer has are dropped.
+    registry: OnceLock<Arc<Registry>>,
     extra: Mutex<Vec<Extra>>,
 }
 
@@ -162,27 +167,52 @@ impl Metrics {
         locked(&self.requests)
     }
 
+    pub(crate) fn follow(&self, registry: Arc<Registry>) {
+        let _ = self.registry.set(registry);
+    }
+
+    /// Runs before a scrape and whenever a series is added, so the series of deleted CRDs never pile up.
+    fn prune(&self) {
+        let Some(rows) = self.registry.get().map(|registry| registry.snapshot()) else {
+            return;
+        };
+        let is_served = |group: &str, version: &str, resource: &str| {
+            resource.is_empty() || rows.by_resource(group, version, resource).is_some()
+        };
+        self.requests().retain(|labels, series| {
+            series.open > 0 || is_served(&labels.group, &labels.version, &labels.resource)
+        });
+        let is_listed = |[group, version, resource]: &Resource| is_served(group, version, resource);
+        locked(&self.deprecated).retain(|(resource, _)| is_listed(resource));
+        locked(&self.watch_events).retain(|resource, _| is_listed(resource));
+    }
+
     /// What lasts as long as its client wants has no time that tells anything.
     pub fn observe(&self, labels: RequestLabels, answered: &Answered, long_running: bool) {
         let reads = matches!(labels.verb, "GET" | "LIST");
         let dry_run = labels.dry_run;
         let mut requests = self.requests();
+        let before = requests.len();
         let series = requests.entry(labels).or_default();
         let code = answered.code;
         *series.answers.entry((code, answered.client)).or_default() += 1;
         if answered.terminated {
             *series.terminated.entry(code).or_default() += 1;
         }
-        if long_running {
-            return;
+        if !long_running {
+            series.times.add(TIMES, answered.took.as_secs_f64());
+            if !dry_run {
+                let own = answered.took.saturating_sub(answered.elsewhere);
+                series.own_times.add(OWN_TIMES, own.as_secs_f64());
+            }
+            if let Some(bytes) = answered.bytes.filter(|_| reads) {
+                series.sizes.add(SIZES, bytes as f64);
+            }
         }
-        series.times.add(TIMES, answered.took.as_secs_f64());
-        if !dry_run {
-            let own = answered.took.saturating_sub(answered.elsewhere);
-            series.own_times.add(OWN_TIMES, own.as_secs_f64());
-        }
-        if let Some(bytes) = answered.bytes.filter(|_| reads) {
-            series.sizes.add(SIZES, bytes as f64);
+        let is_new = requests.len() > before;
+        drop(requests);
+        if is_new {
+            self.prune();
         }
     }
 
@@ -212,14 +242,15 @@ impl Metrics {
         self.panics.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn note_deprecated(&self, labels: Labels<'_>) {
-        locked(&self.deprecated).insert(series::render(labels));
+    /// `resource` is group, version and resource.
+    pub(crate) fn note_deprecated(&self, resource: [&str; 3], subresource: &str) {
+        locked(&self.deprecated).insert((resource.map(str::to_owned), subresource.to_owned()));
     }
 
     /// Where a watch counts the events that it sends.
-    pub(crate) fn watch_events(&self, labels: Labels<'_>) -> Arc<AtomicU64> {
+    pub(crate) fn watch_events(&self, resource: [&str; 3]) -> Arc<AtomicU64> {
         let mut all = locked(&self.watch_events);
-        Arc::clone(all.entry(series::render(labels)).or_default())
+        Arc::clone(all.entry(resource.map(str::to_owned)).or_default())
     }
 
     pub fn add_extra(&self, extra: Extra) {
@@ -227,6 +258,7 @@ impl Metrics {
     }
 
     pub fn render(&self) -> String {
+        self.prune();
         let mut out = String::with_capacity(64 * 1024);
         self.render_requests(&mut out);
         self.render_resources(&mut out);
@@ -293,13 +325,25 @@ impl Metrics {
     fn render_resources(&self, out: &mut String) {
         let help = "[STABLE] Deprecated APIs that have been requested.";
         let mut family = Family::new(out, "apiserver_requested_deprecated_apis", "gauge", help);
-        for labels in locked(&self.deprecated).iter() {
-            family.series(labels, 1);
+        for ([group, version, resource], subresource) in locked(&self.deprecated).iter() {
+            let labels = series::render(&[
+                ("group", group),
+                ("removed_release", ""),
+                ("resource", resource),
+                ("subresource", subresource),
+                ("version", version),
+            ]);
+            family.series(&labels, 1);
         }
         let help = "[ALPHA] Events sent to watch clients.";
         let mut family = Family::new(out, "apiserver_watch_events_total", "counter", help);
-        for (labels, count) in locked(&self.watch_events).iter() {
-            family.series(labels, count.load(Ordering::Relaxed));
+        for ([group, version, resource], count) in locked(&self.watch_events).iter() {
+            let labels = series::render(&[
+                ("group", group),
+                ("resource", resource),
+                ("version", version),
+            ]);
+            family.series(&labels, count.load(Ordering::Relaxed));
         }
     }
 
@@ -403,6 +447,28 @@ fn render_build(out: &mut String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn series_go_with_their_resource() {
+        let (metrics, registry) = (Metrics::default(), Arc::new(Registry::builtin()));
+        metrics.follow(Arc::clone(&registry));
+        for resource in ["deployments", "daemonsets"] {
+            let labels = RequestLabels {
+                group: "apps".to_owned(),
+                version: "v1".to_owned(),
+                resource: resource.to_owned(),
+                ..RequestLabels::default()
+            };
+            metrics.observe(labels, &Answered::default(), false);
+            metrics.note_deprecated(["apps", "v1", resource], "");
+            metrics.watch_events(["apps", "v1", resource]);
+        }
+        let lines = |resource: &str| metrics.render().matches(resource).count();
+        let before = lines("deployments");
+        assert!(before > 3 && lines("daemonsets") == before);
+        registry.remove("apps", "daemonsets");
+        assert_eq!((lines("deployments"), lines("daemonsets")), (before, 0));
+    }
 
     #[test]
     fn requests_are_counted() {

@@ -1,4 +1,5 @@
 //! Metrics in Prometheus' text form, for all components.
 
+mod bounded;
 pub mod family;
 pub mod series;

@@ -62,13 +62,11 @@ pub(super) async fn answer(
     let deprecated = deprecated(&place);
     if deprecated.is_some() {
         context.record.annotate("k8s.io/deprecated", "true");
-        front.config.metrics.note_deprecated(&[
-            ("group", &info.group),
-            ("removed_release", ""),
-            ("resource", &info.resource),
-            ("subresource", &info.subresource),
-            ("version", &info.version),
-        ]);
+        let resource = [&*info.group, &*info.version, &*info.resource];
+        front
+            .config
+            .metrics
+            .note_deprecated(resource, &info.subresource);
     }
     let mut response = match call(front, request, &context, &place, verb).await {
         Ok(response) => response,
@@ -521,10 +519,10 @@ fn render(
                 first: true,
                 recent: Arc::clone(&front.recent),
                 coalescer: Arc::clone(&front.coalescer),
-                sent: front.config.metrics.watch_events(&[
-                    ("group", &place.served.group),
-                    ("resource", &place.def.plural),
-                    ("version", &place.served.version),
+                sent: front.config.metrics.watch_events([
+                    &place.served.group,
+                    &place.served.version,
+                    &place.def.plural,
                 ]),
             };
             let shutdown = front.config.shutdown.clone();

@@ -1,9 +1,9 @@
 //! Counters and histograms with labels, for parts that count for themselves.
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use super::bounded::Bounded;
 use super::family::{Family, escape};
 
 /// `name="value"` pairs.
@@ -24,7 +24,7 @@ fn locked<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
 pub struct Counter {
     name: &'static str,
     help: &'static str,
-    counts: Mutex<BTreeMap<String, u64>>,
+    counts: Mutex<Bounded<u64>>,
 }
 
 impl Counter {
@@ -32,12 +32,12 @@ impl Counter {
         Self {
             name,
             help,
-            counts: Mutex::new(BTreeMap::new()),
+            counts: Mutex::new(Bounded::new()),
         }
     }
 
     pub fn count(&self, labels: Labels<'_>) {
-        *locked(&self.counts).entry(render(labels)).or_default() += 1;
+        *locked(&self.counts).update(render(labels)) += 1;
     }
 
     pub fn measure(&self, out: &mut String) {
@@ -65,7 +65,7 @@ pub struct Histogram {
     help: &'static str,
     /// Upper bounds in seconds.
     bounds: &'static [f64],
-    times: Mutex<BTreeMap<String, Times>>,
+    times: Mutex<Bounded<Times>>,
 }
 
 impl Histogram {
@@ -74,14 +74,14 @@ impl Histogram {
             name,
             help,
             bounds,
-            times: Mutex::new(BTreeMap::new()),
+            times: Mutex::new(Bounded::new()),
         }
     }
 
     pub fn observe(&self, labels: Labels<'_>, took: Duration) {
         let seconds = took.as_secs_f64();
         let mut all = locked(&self.times);
-        let times = all.entry(render(labels)).or_default();
+        let times = all.update(render(labels));
         times.buckets.resize(self.bounds.len() + 1, 0);
         times.seconds += seconds;
         let bucket = self.bounds.iter().position(|bound| seconds <= *bound);

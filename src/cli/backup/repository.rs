@@ -246,18 +246,24 @@ pub(super) async fn maintain(job: ClusterJob, settings: &Settings) -> anyhow::Re
     Ok(())
 }
 
-/// The address of the repository, if the server runs and one is set up.
+/// The address of the repository, if one is set up. Says so where that cannot be known: the local backups work without a server.
 pub(super) async fn address(settings: &Settings) -> Option<String> {
-    if sampan_ops::check::stopped(settings).is_some() {
-        return None;
+    let load = async {
+        anyhow::ensure!(
+            sampan_ops::check::stopped(settings).is_none(),
+            "the server is not running"
+        );
+        anyhow::Ok(Config::load(&client(settings)?).await?)
+    };
+    match load.await {
+        Ok(config) => Some(config.policy()?.repository),
+        Err(error) => {
+            print::warn(format_args!(
+                "sampan: warning: the backup repository, if one is set up, was skipped: {error:#}"
+            ));
+            None
+        }
     }
-    Some(
-        Config::load(&client(settings).ok()?)
-            .await
-            .ok()?
-            .policy()?
-            .repository,
-    )
 }
 
 pub(crate) async fn upload(settings: &Settings, capture: Capture) -> anyhow::Result<()> {

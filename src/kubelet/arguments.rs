@@ -250,6 +250,17 @@ pub const ROWS: &[Row] = &[
         },
     },
     Row {
+        name: "pods-per-shim",
+        value: "N",
+        default: Some("16"),
+        meaning: "Not upstream's: how many Pods share one containerd shim; 1 gives each its own",
+        apply: |s, v| {
+            let count = v.parse().ok().filter(|count| (1..=64).contains(count));
+            s.pods_per_shim = count.ok_or("must be a number from 1 to 64")?;
+            Ok(())
+        },
+    },
+    Row {
         name: "pod-logs-dir",
         value: "DIR",
         default: Some("/var/log/pods"),

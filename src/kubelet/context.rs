@@ -15,6 +15,7 @@ use crate::relist::Relister;
 use crate::resolv::{HostFile, Names};
 use crate::runtime::{self, info, pause};
 use crate::settings::Settings;
+use crate::shim_groups::ShimGroups;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
 use sampan_client::{Client, Lister, Recorder};
@@ -33,6 +34,7 @@ pub struct Context {
     pub recorder: Recorder,
     pub channel: Channel,
     pub runtime: Runtime,
+    pub shim_groups: ShimGroups,
     pub puller: Puller,
     pub image_volumes: ImageVolumes,
     pub handlers: Handlers,

@@ -133,6 +133,7 @@ impl World {
             created_at: at(0),
             ips: vec!["10.42.0.7".into()],
             host_network: false,
+            shim_group: None,
         });
         self
     }

@@ -299,6 +299,7 @@ impl Kubelet {
                 Arc::clone(nudge),
             ),
             devices: DeviceManager::new(&dirs, Arc::clone(nudge)),
+            shim_groups: crate::shim_groups::ShimGroups::new(&self.settings),
             began_at: Timestamp::now(),
             settings: Arc::clone(&self.settings),
             node_name: self.settings.node_name.clone(),

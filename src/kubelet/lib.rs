@@ -67,6 +67,7 @@ pub mod resolv;
 pub mod runtime;
 pub mod server;
 pub mod settings;
+pub mod shim_groups;
 pub mod start;
 pub mod state;
 pub mod static_pods;

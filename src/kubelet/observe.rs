@@ -274,6 +274,7 @@ fn read_sandbox(status: &PodSandboxStatus) -> Sandbox {
         created_at: time(status.created_at).unwrap_or_default(),
         ips,
         host_network,
+        shim_group: status.labels.get(crate::shim_groups::LABEL).cloned(),
     }
 }
 

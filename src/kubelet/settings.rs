@@ -63,6 +63,10 @@ pub struct Settings {
     pub pause_image: Option<String>,
     /// Sandboxes run the built-in program, which needs no seccomp profile.
     pub pause_confines_itself: bool,
+    /// Our own containerd, whose configuration we know.
+    pub is_runtime_managed: bool,
+    /// How many Pods share a shim of a managed runtime.
+    pub pods_per_shim: usize,
     pub eviction: EvictionPolicy,
     /// How long Pods may take to stop when the machine shuts down,
     pub shutdown_grace: Duration,
@@ -118,6 +122,8 @@ impl Settings {
             },
             pause_image: None,
             pause_confines_itself: false,
+            is_runtime_managed: false,
+            pods_per_shim: 16,
             eviction: EvictionPolicy::default(),
             shutdown_grace: Duration::from_secs(60),
             shutdown_grace_critical: Duration::from_secs(10),

@@ -65,8 +65,8 @@ pub struct Sequence {
 impl Sequence {
     /// Starts all; a plain init container that fails ends the sequence.
     pub async fn run(self, report: impl Fn(Progress)) {
-        let attempt = self.sandbox.attempt;
-        let config = match sandbox_config(&self.context, &self.pod, &self.dirs, attempt) {
+        let (attempt, group) = (self.sandbox.attempt, self.sandbox.shim_group.as_deref());
+        let config = match sandbox_config(&self.context, &self.pod, &self.dirs, attempt, group) {
             Ok(config) => config,
             Err(message) => {
                 for name in &self.names {
@@ -426,6 +426,7 @@ pub fn sandbox_config(
     pod: &Pod,
     dirs: &PodDirs,
     attempt: u32,
+    shim_group: Option<&str>,
 ) -> Result<PodSandboxConfig, String> {
     let (resolv, warnings) = resolv::for_pod(pod, &context.names, context.host_names.read());
     for warning in warnings {
@@ -444,6 +445,8 @@ pub fn sandbox_config(
         resolv,
         hostname,
         confines_itself: context.settings.pause_confines_itself,
+        is_runtime_managed: context.settings.is_runtime_managed,
+        shim_group,
         log_directory: dirs.logs.to_string_lossy().into_owned(),
         cgroup_parent: cgroups
             .map(|c| c.pod_path(class, pod::uid(pod)))

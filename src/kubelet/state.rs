@@ -62,6 +62,8 @@ pub struct Sandbox {
     pub created_at: Timestamp,
     pub ips: Vec<String>,
     pub host_network: bool,
+    /// Its containers have to name the same.
+    pub shim_group: Option<String>,
 }
 
 /// Sandboxes and containers of one pod, newest first.
@@ -145,6 +147,7 @@ mod tests {
                 created_at,
                 ips: Vec::new(),
                 host_network: true,
+                shim_group: None,
             });
             runtime.put_instance(Instance {
                 id: count.to_string(),

@@ -14,6 +14,7 @@ mod resources;
 mod rude_clients;
 mod scene;
 mod security;
+mod shims;
 mod static_pods;
 mod streams;
 mod usage;
@@ -43,6 +44,7 @@ scenarios! {
         image_collection => pulls::collection,
         pull_policies => pulls::policies,
         pull_credentials => pulls::credentials,
+        shared_shim => shims::shared,
         storage_limits => usage::storage_limits,
         deleted_log => usage::deleted_log,
         usage_metrics => usage::metrics,

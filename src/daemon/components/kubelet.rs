@@ -95,8 +95,8 @@ pub(super) fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
     settings.taints = given.node_taints.iter().map(taint).collect();
     settings.resolv_conf = Some(node.resolv_conf());
     settings.pause_image = given.pause_image.clone();
-    settings.pause_confines_itself =
-        settings.pause_image.is_none() && given.container_runtime_endpoint.is_none();
+    settings.is_runtime_managed = given.container_runtime_endpoint.is_none();
+    settings.pause_confines_itself = settings.pause_image.is_none() && settings.is_runtime_managed;
     let is_default =
         given.data_dir == std::path::Path::new(sampan_ops::uninstall::DEFAULT_DATA_DIR);
     settings.root_dir = is_default.then(|| "/var/lib/kubelet".into());

@@ -3,6 +3,7 @@
 use super::{labels, namespaces, security};
 use crate::pod;
 use crate::resolv::Resolv;
+use crate::shim_groups;
 use k8s_openapi::api::core::v1::Pod;
 use sampan_cri::runtime::v1::security_profile::ProfileType;
 use sampan_cri::runtime::v1::{
@@ -20,11 +21,22 @@ pub struct Inputs<'a> {
     pub cgroup_parent: String,
     /// The sandbox's program gives up its system calls by itself.
     pub confines_itself: bool,
+    /// The kubelet chooses the shim, and a Pod's own annotation is dropped.
+    pub is_runtime_managed: bool,
+    pub shim_group: Option<&'a str>,
 }
 
 pub fn render(inputs: Inputs<'_>) -> PodSandboxConfig {
     let pod = inputs.pod;
-    let annotations = pod.metadata.annotations.clone().unwrap_or_default();
+    let mut annotations = pod.metadata.annotations.clone().unwrap_or_default();
+    let mut labels = labels::pod_labels(pod);
+    if inputs.is_runtime_managed {
+        annotations.remove(shim_groups::ANNOTATION);
+    }
+    if let Some(group) = inputs.shim_group {
+        annotations.insert(shim_groups::ANNOTATION.to_owned(), group.to_owned());
+        labels.insert(shim_groups::LABEL.to_owned(), group.to_owned());
+    }
     PodSandboxConfig {
         metadata: Some(PodSandboxMetadata {
             name: pod::name(pod).to_owned(),
@@ -40,7 +52,7 @@ pub fn render(inputs: Inputs<'_>) -> PodSandboxConfig {
             options: inputs.resolv.options,
         }),
         port_mappings: port_mappings(pod),
-        labels: labels::pod_labels(pod),
+        labels,
         annotations: annotations.into_iter().collect(),
         linux: Some(linux(pod, inputs.cgroup_parent, inputs.confines_itself)),
         windows: None,
@@ -132,6 +144,8 @@ mod tests {
             log_directory: "/logs".into(),
             cgroup_parent: "/x".into(),
             confines_itself: true,
+            is_runtime_managed: true,
+            shim_group: None,
         });
         let linux = config.linux.unwrap();
         assert_eq!(linux.sysctls["kernel.shm_rmid_forced"], "1");

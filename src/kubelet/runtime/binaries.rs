@@ -17,6 +17,7 @@ pub const USUAL_PLACES: [&str; 6] = [
 /// Runtime handlers beside runc, and their programs. Each has a RuntimeClass of its name, as in k3s.
 pub const OTHER_RUNTIMES: [(&str, &str); 2] =
     [("crun", "crun"), ("nvidia", "nvidia-container-runtime")];
+pub const SHIM: &str = "containerd-shim-runc-v2";
 /// Where NVIDIA's GPU operator installs its runtime.
 const NVIDIA_TOOLKIT: &str = "/usr/local/nvidia/toolkit";
 
@@ -71,7 +72,7 @@ pub fn find(own: &Path, path: &str) -> Result<Binaries, Error> {
             })
     };
     let containerd = locate("containerd")?;
-    locate("containerd-shim-runc-v2")?;
+    locate(SHIM)?;
     locate("runc")?;
     let search_path: Vec<String> = folders
         .iter()

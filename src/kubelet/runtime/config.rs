@@ -114,6 +114,9 @@ fn render_runc(toml: &mut Toml, config: &ContainerdConfig) {
     for (handler, program) in [&runc].into_iter().chain(&config.other_runtimes) {
         toml.table(&format!("{CRI}.containerd.runtimes.{handler}"));
         toml.text("runtime_type", "io.containerd.runc.v2");
+        if *handler == "runc" {
+            toml.strings("pod_annotations", &[crate::shim_groups::ANNOTATION]);
+        }
         toml.table(&format!("{CRI}.containerd.runtimes.{handler}.options"));
         toml.path("BinaryName", program);
         toml.path("Root", &config.state.join(handler));

@@ -84,6 +84,10 @@ fn command(launch: &Launch, output: fs::File) -> io::Result<Command> {
         .stdout(output)
         // Out of reach of the terminal's Ctrl-C.
         .process_group(0);
+    if std::env::var_os("GOGC").is_none() {
+        // Go's default lets the heap double between collections. Containers get their environment from their spec alone.
+        command.env("GOGC", "25");
+    }
     // SAFETY: between fork and exec only this system call is made; it allocates nothing.
     unsafe {
         command.pre_exec(|| {

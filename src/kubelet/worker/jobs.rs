@@ -10,6 +10,7 @@ use crate::events::container_reference;
 use crate::objects::Held;
 use crate::pod;
 use crate::qos;
+use crate::shim_groups::{ANNOTATION, Reservation};
 use crate::start::{sandbox_config, stop_container};
 use crate::state::PodRuntime;
 use crate::text;
@@ -196,7 +197,6 @@ impl Scope {
         self.prepare_host().await?;
         let image = self.context.ensure_sandbox_image().await;
         image.map_err(|error| format!("sandbox image: {}", sampan_util::chain(&error)))?;
-        let config = sandbox_config(&self.context, &self.pod, &self.dirs, attempt)?;
         if let Some(image) = &self.context.settings.pause_image {
             let pulled = self
                 .context
@@ -205,14 +205,40 @@ impl Scope {
                 .await;
             pulled.map_err(|error| format!("sandbox image: {}", text::grpc(&error)))?;
         }
+        let runtime_handler = self.runtime_handler().await?;
+        let reservation = self.reserve_shim(&runtime_handler).await?;
+        let group = reservation.as_ref().map(Reservation::name);
         let request = RunPodSandboxRequest {
-            config: Some(config),
-            runtime_handler: self.runtime_handler().await?,
+            config: Some(sandbox_config(
+                &self.context,
+                &self.pod,
+                &self.dirs,
+                attempt,
+                group,
+            )?),
+            runtime_handler,
         };
         let reply = self.context.runtime.run_pod_sandbox(request).await;
-        reply
-            .map(|reply| reply.pod_sandbox_id)
-            .map_err(|error| text::grpc(&error))
+        let id = reply.map_err(|error| text::grpc(&error))?.pod_sandbox_id;
+        if let Some(reservation) = reservation {
+            reservation.confirm(&id);
+        }
+        Ok(id)
+    }
+
+    async fn reserve_shim(&self, handler: &str) -> Result<Option<Reservation<'_>>, String> {
+        let context = &self.context;
+        let annotations = self.pod.metadata.annotations.as_ref();
+        if context.settings.is_runtime_managed
+            && annotations.is_some_and(|all| all.contains_key(ANNOTATION))
+        {
+            let message =
+                format!("{ANNOTATION} has no effect: the node chooses which Pods share a shim");
+            self.warn("AnnotationIgnored", message);
+        }
+        let groups = &context.shim_groups;
+        let reserved = groups.reserve(&context.runtime, handler, pod::is_critical(&self.pod));
+        reserved.await.map_err(|error| text::grpc(&error))
     }
 
     /// The pod's cgroup and the folder of its logs.
@@ -307,6 +333,7 @@ impl Scope {
     }
 
     async fn stop_sandbox_now(&self, id: &str) -> Result<(), Error> {
+        self.context.shim_groups.leave(id).await;
         let request = StopPodSandboxRequest {
             pod_sandbox_id: id.to_owned(),
         };

@@ -298,6 +298,7 @@ mod tests {
             created_at: Timestamp::UNIX_EPOCH,
             ips: vec!["10.42.0.7".into()],
             host_network: false,
+            shim_group: None,
         });
         let hash = pod::container_hash(&pod::find_container(&memory.pod, "side").unwrap().1);
         let run = Instance {

@@ -22,7 +22,6 @@ mod ha;
 mod identity;
 mod logging;
 mod lost_records;
-mod memory;
 mod node;
 mod notify;
 mod parts;

@@ -9,6 +9,7 @@ pub mod inbox;
 pub mod inotify;
 pub mod listeners;
 pub mod lru;
+pub mod memory;
 pub mod metrics;
 pub mod mountinfo;
 pub mod part;

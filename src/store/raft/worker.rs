@@ -48,6 +48,9 @@ impl<T: Send + 'static> Worker<T> {
                         *lock(&busy) = Some(Instant::now());
                         job(&mut lock(&shared));
                         *lock(&busy) = None;
+                        if queue.is_empty() {
+                            sampan_util::memory::give_back();
+                        }
                     }
                 };
                 thread

@@ -201,6 +201,9 @@ impl Writer {
         if self.compacting() {
             return self.queue.recv_timeout(Duration::ZERO);
         }
+        if self.queue.is_empty() {
+            sampan_util::memory::give_back();
+        }
         let volatile = self
             .volatile_since
             .map(|since| since + self.options.volatile_delay);

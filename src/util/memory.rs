@@ -12,10 +12,10 @@ thread_local! {
     static LAST: Cell<Instant> = Cell::new(Instant::now());
 }
 
-/// For each worker thread when it has nothing to do: only a thread itself can tidy what it has allocated. There is no
+/// For each long-lived thread when it has nothing to do: only a thread itself can tidy what it has allocated. There is no
 /// timer for this: what the end of a burst leaves goes when that thread is next woken, and nothing promises when.
 #[expect(unsafe_code, reason = "the allocator has no safe call for this")]
-pub(crate) fn give_back() {
+pub fn give_back() {
     let now = Instant::now();
     if now.duration_since(LAST.get()) >= PAUSE {
         LAST.set(now);

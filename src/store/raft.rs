@@ -12,6 +12,7 @@ mod election;
 mod handle;
 mod history;
 mod integrity;
+mod linger;
 mod log;
 mod log_file;
 mod machine;

@@ -133,6 +133,7 @@ impl Node {
         self.spawn(|node| async move { node.recover_forever().await });
         self.spawn(|node| async move { node.scrub_forever().await });
         self.spawn(|node| async move { node.propose_forever().await });
+        self.spawn(|node| async move { node.release_forever().await });
         self.spawn(|node| async move { node.read_forever().await });
         self.spawn(|node| async move { node.follow_role().await });
         self.spawn(|node| async move { node.keep_house().await });

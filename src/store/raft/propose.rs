@@ -10,11 +10,14 @@ use std::time::Duration;
 
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
+use openraft::raft::ClientWriteResult;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
+use super::linger::{self, LINGER, Linger};
 use super::node::Node;
 use super::wire::{self, Proposal, Propose, Proposed, Request};
-use super::{CallError, Vote, lock};
+use super::{CallError, Types, Vote, lock};
 use crate::sqlite::Space;
 use crate::{Error, Revision, StoreFuture, Term, Transaction};
 
@@ -51,11 +54,16 @@ impl InFlight {
     }
 }
 
+/// A proposal that the leader has accepted, and where its outcome goes.
+type Accepted = (Propose, ProgressResponder<Types, ClientWriteResult<Types>>);
+
 pub(super) struct Proposals {
     /// Tells this process from any other with the same member id.
     pub(super) origin: u64,
     state: Mutex<State>,
     queued: Notify,
+    linger: Mutex<Linger<Accepted>>,
+    held: Notify,
 }
 
 #[derive(Default)]
@@ -72,6 +80,8 @@ impl Default for Proposals {
             origin: rand::random(),
             state: Mutex::default(),
             queued: Notify::new(),
+            linger: Mutex::new(Linger::new(Instant::now())),
+            held: Notify::new(),
         }
     }
 }
@@ -122,6 +132,7 @@ impl Proposals {
 
     pub(super) fn close(&self) {
         self.abandon();
+        lock(&self.linger).release(Instant::now());
         for write in lock(&self.state).queue.drain(..) {
             let _ = write.reply.send(Err(Error::Unavailable));
         }
@@ -140,7 +151,7 @@ impl Proposals {
     }
 
     /// Takes the next batch for the leader of `term`, and refuses the writes that must not go to it.
-    fn next_batch(&self, term: Term, space: Space) -> Option<(Proposal, oneshot::Receiver<()>)> {
+    fn next_batch(&self, term: Term, space: Space) -> Option<(Propose, oneshot::Receiver<()>)> {
         let state = &mut *lock(&self.state);
         if term < state.applied_term {
             return None;
@@ -183,9 +194,14 @@ impl Proposals {
             writes,
             _resolved: resolve,
         };
-        let proposal = Proposal::new(self.origin, state.next_sequence, batch.transactions());
+        let request = Propose {
+            leader: Vote::new_committed(term.number, term.leader).into(),
+            proposal: Proposal::new(self.origin, state.next_sequence, batch.transactions()),
+            space: space as u32,
+            may_linger: batch.transactions().all(linger::may_linger),
+        };
         state.in_flight.insert(state.next_sequence, batch);
-        Some((proposal, resolved))
+        Some((request, resolved))
     }
 }
 
@@ -202,8 +218,8 @@ impl Node {
                 .space()
                 .max(std::mem::replace(&mut leader_space, Space::Enough));
             let term = *leader.borrow_and_update();
-            let batch = term.and_then(|term| Some((term, proposals.next_batch(term, space)?)));
-            let Some((term, (proposal, mut resolved))) = batch else {
+            let batch = term.and_then(|term| proposals.next_batch(term, space));
+            let Some((request, mut resolved)) = batch else {
                 tokio::select! {
                     biased;
                     () = proposals.queued.notified() => {}
@@ -211,12 +227,7 @@ impl Node {
                 }
                 continue;
             };
-            let sequence = proposal.sequence;
-            let request = Propose {
-                leader: Vote::new_committed(term.number, term.leader).into(),
-                proposal,
-                space: space as u32,
-            };
+            let sequence = request.proposal.sequence;
             let response = tokio::select! {
                 biased;
                 _ = &mut resolved => continue,
@@ -267,12 +278,13 @@ impl Node {
             });
         }
         let (responder, result) = ProgressResponder::complete_only();
-        let leader = Vote::from(request.leader).leader_id;
-        let write = self.raft.write(request.proposal).with_leader(leader);
-        write
-            .responder(responder)
-            .await
-            .map_err(|_| Error::Unavailable)?;
+        let (proposals, may_linger) = (&self.progress.proposals, request.may_linger);
+        let urgent =
+            lock(&proposals.linger).offer((request, responder), may_linger, Instant::now());
+        match urgent {
+            Some(accepted) => self.append_accepted(accepted).await?,
+            None => proposals.held.notify_one(),
+        }
         match result.await {
             Ok(Ok(_)) => Ok(wire::Proposed::default()),
             // Only this error guarantees that the entry was not appended.
@@ -281,6 +293,29 @@ impl Node {
                 space,
             }),
             Ok(Err(_)) | Err(_) => Err(Error::Unknown),
+        }
+    }
+
+    async fn append_accepted(&self, (request, responder): Accepted) -> Result<(), Error> {
+        let leader = Vote::from(request.leader).leader_id;
+        let write = self.raft.write(request.proposal).with_leader(leader);
+        let queued = write.responder(responder).await;
+        queued.map_err(|_| Error::Unavailable)
+    }
+
+    /// Appends the proposals that have lingered. openraft stores and replicates those that it finds waiting as one.
+    pub(super) async fn release_forever(&self) {
+        let proposals = &self.progress.proposals;
+        loop {
+            while !lock(&proposals.linger).is_holding() {
+                proposals.held.notified().await;
+            }
+            tokio::time::sleep(LINGER).await;
+            let held = lock(&proposals.linger).release(Instant::now());
+            for accepted in held {
+                // The proposer learns of a failure from its dropped responder.
+                let _ = self.append_accepted(accepted).await;
+            }
         }
     }
 }

@@ -203,6 +203,9 @@ pub(crate) struct Propose {
     /// The level of free space that the sender has already filtered the batch for.
     #[prost(uint32, tag = "3")]
     pub(crate) space: u32,
+    /// See `linger`. Older leaders skip it.
+    #[prost(bool, tag = "4")]
+    pub(crate) may_linger: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]

@@ -1,6 +1,7 @@
 //! What every node must know of the cluster, published as a ConfigMap that joining nodes may read.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU8;
 use std::path::Path;
 use std::time::Duration;
 
@@ -47,6 +48,9 @@ pub struct ClusterInfo {
     pub flannel_external_ip: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_rotation: Option<PublishedRotation>,
+    /// How often nodes renew their Leases; `None` leaves it to the kubelet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease_renew_seconds: Option<NonZeroU8>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -253,6 +257,7 @@ mod tests {
             flannel_backend: None,
             flannel_external_ip: false,
             ca_rotation: None,
+            lease_renew_seconds: None,
         }
     }
 

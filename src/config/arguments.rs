@@ -33,7 +33,7 @@ pub static CONTROLLER_MANAGER: &[Row<Settings>] = &[
         name: "node-monitor-grace-period",
         value: "DURATION",
         default: Some("50s"),
-        meaning: "How long a node may miss its heartbeats (sent every 10s) before it is marked not ready; at least 15s. More than 50s also turns off the fast detection of dead machines",
+        meaning: "How long a node may miss its heartbeats (sent every 10s) before it is marked not ready; at least 15s. Unless it is set, an HA cluster uses 60s and heartbeats every 20s. More than 50s also turns off the fast detection of dead machines",
         apply: |s, v| {
             let period = duration(v)?;
             // Less would mark healthy nodes as lost between two heartbeats; more could overflow a timestamp.

@@ -64,6 +64,7 @@ use crate::datastore::{self, Datastore};
 use crate::encryption;
 use crate::ha;
 use crate::identity;
+use crate::lease_timing::LeaseTiming;
 use crate::node::NodeIdentity;
 use crate::parts;
 use crate::preflight;
@@ -315,7 +316,10 @@ impl ControlPlane {
     }
 
     pub(crate) fn cluster_info(&self, settings: &Settings) -> anyhow::Result<ClusterInfo> {
-        let info = cluster_info(settings, String::new())?;
+        let info = ClusterInfo {
+            lease_renew_seconds: LeaseTiming::of(settings, &self.datastore).renew_seconds,
+            ..cluster_info(settings, String::new())?
+        };
         Ok(ca_rotation::with_authorities(
             info,
             &self.certificates.current(),
@@ -779,6 +783,7 @@ pub(crate) fn cluster_info(
         flannel_backend: Some(settings.flannel_backend.name().to_owned()),
         flannel_external_ip: settings.flannel_external_ip,
         ca_rotation: None,
+        lease_renew_seconds: None,
     })
 }
 

@@ -20,6 +20,7 @@ mod files;
 mod group;
 mod ha;
 mod identity;
+mod lease_timing;
 mod logging;
 mod lost_records;
 mod node;

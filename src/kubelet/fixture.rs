@@ -31,6 +31,7 @@ pub(crate) fn context() -> Arc<Context> {
     let shutdown = Shutdown::new();
     let (_, runtime_up) = tokio::sync::watch::channel(Err("none".to_owned()));
     let parts = Parts {
+        lease_interval: std::sync::Arc::new(|| crate::node::lease::DEFAULT_INTERVAL),
         token_key: Default::default(),
         informers: sampan_client::Informers::new(client.clone(), shutdown.clone()),
         client,

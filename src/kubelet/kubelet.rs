@@ -87,6 +87,7 @@ pub struct Parts {
     /// Turns true when the machine shuts down; dropped once the Pods have stopped.
     pub host_shutdown: Option<watch::Receiver<bool>>,
     pub token_key: crate::volumes::token::TokenKey,
+    pub lease_interval: crate::node::LeaseInterval,
 }
 
 /// A kubelet that is ready to run.
@@ -246,6 +247,7 @@ impl Kubelet {
             nudge: Arc::clone(&self.parts.nudge),
             up: self.parts.runtime_up.clone(),
             pressure: self.pressure.subscribe(),
+            lease_interval: Arc::clone(&self.parts.lease_interval),
             network,
         }
     }

@@ -1,11 +1,11 @@
 //! The node as the API shows it: registered, kept up to date, and kept alive by its Lease.
 //!
-//! One loop does it all. Every ten seconds it renews the Lease and looks at the runtime; the status
+//! One loop does it all. It renews the Lease and, every ten seconds, looks at the runtime; the status
 //! is written when it says something new, or every five minutes. While the runtime or its network is
 //! not ready the loop looks more often, so that the node turns Ready at once. Upstream counterpart:
 //! `kubelet_node_status` and the node lease controller.
 
-mod lease;
+pub mod lease;
 mod register;
 pub mod status;
 
@@ -44,6 +44,9 @@ const SERVER_ANSWER: Duration = Duration::from_secs(10);
 const RETRY: sampan_util::Backoff =
     sampan_util::Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
+/// How often the cluster wants the Lease renewed, at this moment.
+pub type LeaseInterval = Arc<dyn Fn() -> Duration + Send + Sync>;
+
 pub struct NodeLoop {
     pub settings: Arc<Settings>,
     pub client: Client,
@@ -61,6 +64,7 @@ pub struct NodeLoop {
     pub up: watch::Receiver<Up>,
     pub pressure: watch::Receiver<Pressure>,
     pub plugins: Box<dyn Fn() -> status::PluginStatus + Send + Sync>,
+    pub lease_interval: LeaseInterval,
     /// Told whether pods can have a network.
     pub network: watch::Sender<Result<(), String>>,
 }
@@ -117,7 +121,8 @@ impl NodeLoop {
         let uid = progress.node.as_ref().and_then(|n| n.metadata.uid.clone());
         let renewed = match uid {
             Some(uid) => {
-                let renewed = renewal.renew(&self.client, &self.settings.node_name, &uid);
+                let (name, interval) = (&self.settings.node_name, (self.lease_interval)());
+                let renewed = renewal.renew(&self.client, name, &uid, interval);
                 self.in_time(renewed).await
             }
             None => Ok(RENEW_INTERVAL),
@@ -369,6 +374,7 @@ mod tests {
             client,
             data_dir: "/".into(),
             nudge: Arc::default(),
+            lease_interval: Arc::new(|| lease::DEFAULT_INTERVAL),
             up: watch::channel(Err("none".to_owned())).1,
             network: watch::channel(Ok(())).0,
             pressure: watch::channel(Pressure::default()).1,

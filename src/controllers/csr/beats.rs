@@ -12,7 +12,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use sampan_client::Change;
 
 const NAMESPACE: &str = "kube-node-lease";
-/// A kubelet renews every ten seconds: three misses in a row are no accident.
+/// A kubelet renews every 10 or 20 s, and retries at once.
 const SILENCE: Duration = Duration::from_secs(30);
 /// Longer than anybody asks for; so the table does not grow with nodes that are gone.
 const KEPT: Duration = Duration::from_secs(300);

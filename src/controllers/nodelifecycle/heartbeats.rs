@@ -11,8 +11,8 @@ use crate::pods;
 
 /// How long a node's last write may take to arrive.
 const IN_FLIGHT: Duration = Duration::from_secs(3);
-/// Leases are renewed every 10 s, so nodes that were cut off at once differ by this much, and live ones are not older.
-const LEASE_SPREAD: Duration = Duration::from_secs(14);
+/// Leases are renewed every 10 or 20 s, so nodes that were cut off at once differ by this much, and live ones are not older.
+const LEASE_SPREAD: Duration = Duration::from_secs(24);
 /// With a toleration of 20 s, eviction then comes when upstream's would.
 const MASS_SILENCE_DELAY: Duration = Duration::from_secs(330);
 

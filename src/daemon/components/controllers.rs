@@ -12,6 +12,7 @@ use sampan_util::Shutdown;
 use tokio::sync::watch;
 
 use super::{Component, Context, Disable, HealthEndpoint, Identity, Instance, Pages, Role};
+use crate::lease_timing::LeaseTiming;
 use crate::server::{CONTROLLER_MANAGER, ServerHost};
 
 const SERVICE_ACCOUNT_NAMESPACE: &str = "kube-system";
@@ -124,9 +125,8 @@ fn settings(host: &ServerHost) -> sampan_controllers::Settings {
             .any(|one| one.server.name == node && !one.server.is_witness),
         None => own.as_deref() == Some(node),
     });
-    if let Some(period) = host.settings.node_monitor_grace_period {
-        settings.node_grace_period = period;
-    }
+    settings.node_grace_period =
+        LeaseTiming::of(&host.settings, &host.plane.datastore).grace_period;
     settings.has_short_tolerations = host.settings.node_failover == NodeFailover::Fast;
     settings
 }

@@ -1,6 +1,7 @@
 //! The kubelet and its API on port 10250: they start, stop and fail together.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Taint;
@@ -10,6 +11,7 @@ use sampan_host::Change;
 use sampan_kubelet::cgroup::{Cgroups, Driver};
 use sampan_kubelet::lookup::Lookup;
 use sampan_kubelet::machine::MachineInfo;
+use sampan_kubelet::node::{LeaseInterval, lease};
 use sampan_kubelet::runtime::supervisor::Up;
 use sampan_kubelet::server::{self, Access, ServerState};
 use sampan_kubelet::{Kubelet, Settings};
@@ -137,6 +139,16 @@ fn cgroups(node: &NodeHost, driver: Driver) -> anyhow::Result<Option<Cgroups>> {
     Ok(Some(cgroups))
 }
 
+/// Follows the servers' settings without a restart: a shorter grace period applies at once.
+fn lease_interval(node: &NodeHost, informers: &Informers) -> LeaseInterval {
+    let (sender, cluster) = watch::channel(node.cluster.clone());
+    sampan_cluster::info::follow(informers, sender);
+    Arc::new(move || match cluster.borrow().lease_renew_seconds {
+        Some(seconds) => Duration::from_secs(seconds.get().into()),
+        None => lease::DEFAULT_INTERVAL,
+    })
+}
+
 /// What every run of the kubelet starts from.
 struct PreparedKubelet {
     context: Context<NodeHost>,
@@ -152,10 +164,12 @@ impl PreparedKubelet {
     async fn run(&self, stop: Shutdown) -> anyhow::Result<()> {
         let node = &self.context.host;
         let listener = listener(self.settings.port)?;
+        let informers = Informers::new(self.client.clone(), stop.clone());
         let kubelet = Kubelet::new(
             self.settings.clone(),
             sampan_kubelet::Parts {
-                informers: Informers::new(self.client.clone(), stop.clone()),
+                lease_interval: lease_interval(node, &informers),
+                informers,
                 client: self.client.clone(),
                 channel: self.channel.clone(),
                 runtime_up: self.runtime_up.clone(),

@@ -11,8 +11,9 @@ use crate::reader::{Need, Outcome, Reader, Rule, Unseen};
 use crate::report::{Finding, Layer};
 
 pub(super) const DISK_USAGE: &str = "sudo du -xh --max-depth=4 / | sort -h | tail -20";
-/// Kubelets renew their Lease every 10 s.
-const STALE_LEASE_SECONDS: i64 = 15;
+/// Kubelets renew their Lease four times in its duration, which is at least this long.
+const MIN_LEASE_SECONDS: i64 = 40;
+const LATE_SECONDS: i64 = 5;
 
 pub(super) const RULES: &[Rule] = &[
     (Layer::None, |reader, node| Ok(reader.apply(ALIVE, node))),
@@ -114,7 +115,9 @@ fn stale_lease(reader: &Reader<'_>, node: &Value) -> Outcome {
     }
     let lease = reader.lookup((Kind::Lease, "kube-node-lease", name), Need::Detail)?;
     let age = lease.and_then(|lease| reader.age(lease, "spec.renewTime"));
-    Ok(age.filter(|age| *age > STALE_LEASE_SECONDS).map(|age| {
+    let duration = lease.map_or(0, |lease| lease.int("spec.leaseDurationSeconds"));
+    let stale = duration.max(MIN_LEASE_SECONDS) / 4 + LATE_SECONDS;
+    Ok(age.filter(|age| *age > stale).map(|age| {
         let cause = format!(
             "The kubelet of node {name} has stopped reporting: it is stopped, or the machine is off or cut off"
         );

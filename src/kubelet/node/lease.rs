@@ -5,22 +5,34 @@ use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
 use sampan_client::{Client, Error, Patch};
 use serde_json::json;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 const NAMESPACE: &str = "kube-node-lease";
-const DURATION_SECS: i32 = 40;
-const INTERVAL: Duration = Duration::from_secs(10);
+pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
+/// A timer that fires early by less than this is no reason for another renewal.
+const MIN_GAP: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub struct Renewal {
-    renewed_at: Option<Instant>,
+    due: Option<Instant>,
     exists: bool,
 }
 
 fn stamp() -> MicroTime {
     let now = Timestamp::now();
     MicroTime(Timestamp::from_microsecond(now.as_microsecond()).unwrap_or(now))
+}
+
+/// Renewals fall on multiples of the interval by the wall clock, so that those of all nodes can share one disk sync.
+fn until_next(interval: Duration, since_epoch: Duration) -> Duration {
+    let past = (since_epoch + MIN_GAP).as_nanos() % interval.as_nanos().max(1);
+    interval + MIN_GAP - Duration::from_nanos(u64::try_from(past).unwrap_or_default())
+}
+
+/// Four intervals, as upstream's.
+fn duration_seconds(interval: Duration) -> i32 {
+    i32::try_from(4 * interval.as_secs()).unwrap_or(i32::MAX)
 }
 
 impl Renewal {
@@ -30,42 +42,50 @@ impl Renewal {
         client: &Client,
         node: &str,
         node_uid: &str,
+        interval: Duration,
     ) -> Result<Duration, Error> {
         let left = self
-            .renewed_at
-            .map(|at| INTERVAL.saturating_sub(at.elapsed()));
-        // Timers may fire a little early; that is no reason for another round.
-        if let Some(left) = left.filter(|left| *left > Duration::from_millis(100)) {
+            .due
+            .map(|due| due.saturating_duration_since(Instant::now()));
+        if let Some(left) = left.filter(|left| *left > MIN_GAP && *left <= interval + MIN_GAP) {
             return Ok(left);
         }
         if self.exists {
-            match touch(client, node).await {
+            match touch(client, node, interval).await {
                 Err(error) if error.is_not_found() => {}
                 other => {
                     other?;
-                    return Ok(self.done());
+                    return Ok(self.done(interval));
                 }
             }
         }
-        create(client, node, node_uid).await?;
+        create(client, node, node_uid, interval).await?;
         self.exists = true;
-        Ok(self.done())
+        Ok(self.done(interval))
     }
 
-    fn done(&mut self) -> Duration {
-        self.renewed_at = Some(Instant::now());
-        INTERVAL
+    fn done(&mut self, interval: Duration) -> Duration {
+        let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let left = until_next(interval, since_epoch);
+        self.due = Some(Instant::now() + left);
+        left
     }
 }
 
-/// Writes nothing but the time.
-async fn touch(client: &Client, node: &str) -> Result<(), Error> {
-    let patch = Patch::Merge(json!({"spec": {"renewTime": stamp()}}));
+/// Changes nothing but the time, unless the interval has changed.
+async fn touch(client: &Client, node: &str, interval: Duration) -> Result<(), Error> {
+    let spec = json!({"renewTime": stamp(), "leaseDurationSeconds": duration_seconds(interval)});
+    let patch = Patch::Merge(json!({"spec": spec}));
     let lease: Result<Lease, Error> = client.patch(Some(NAMESPACE), node, &patch).await;
     lease.map(|_| ())
 }
 
-async fn create(client: &Client, node: &str, node_uid: &str) -> Result<(), Error> {
+async fn create(
+    client: &Client,
+    node: &str,
+    node_uid: &str,
+    interval: Duration,
+) -> Result<(), Error> {
     let lease = Lease {
         metadata: ObjectMeta {
             name: Some(node.to_owned()),
@@ -81,7 +101,7 @@ async fn create(client: &Client, node: &str, node_uid: &str) -> Result<(), Error
         },
         spec: Some(LeaseSpec {
             holder_identity: Some(node.to_owned()),
-            lease_duration_seconds: Some(DURATION_SECS),
+            lease_duration_seconds: Some(duration_seconds(interval)),
             renew_time: Some(stamp()),
             ..LeaseSpec::default()
         }),
@@ -89,7 +109,25 @@ async fn create(client: &Client, node: &str, node_uid: &str) -> Result<(), Error
     match client.create(&lease).await {
         Ok(_) => Ok(()),
         // It is there from an earlier run of this node.
-        Err(error) if error.is_already_exists() => touch(client, node).await,
+        Err(error) if error.is_already_exists() => touch(client, node, interval).await,
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renewals_fall_on_multiples_of_the_interval() {
+        for (now, left) in [
+            (40_000, 20_000),
+            (43_500, 16_500),
+            (59_800, 200),
+            (59_990, 20_010),
+        ] {
+            let found = until_next(Duration::from_secs(20), Duration::from_millis(now));
+            assert_eq!(found, Duration::from_millis(left), "at {now} ms");
+        }
     }
 }

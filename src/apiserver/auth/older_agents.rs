@@ -33,7 +33,8 @@ impl Authorizer for OlderAgents {
         let no_opinion = Decision::NoOpinion(String::new());
         // In the oldest agents, DNS acts as the proxy.
         let is_dns = matches!(&*user.username, DNS_USER | KUBE_PROXY);
-        let Some(resource) = attributes.resource.filter(|_| is_dns) else {
+        let resource = attributes.resource.filter(|one| one.subresource.is_empty());
+        let Some(resource) = resource.filter(|_| is_dns) else {
             return no_opinion;
         };
         let is_read = matches!(verb, "get" | "list" | "watch");

@@ -31,6 +31,7 @@ const TABLE: &[(&str, &[&str])] = &[
             "get /sampan/v1/release/*",
             "create tokenreviews,subjectaccessreviews,localsubjectaccessreviews",
             "get,list,watch,create certificatesigningrequests",
+            "create certificatesigningrequests/selfnodeclient",
             "get,list,watch services,csidrivers,runtimeclasses",
             "get endpoints",
             "create,update,patch events,nodes",
@@ -71,6 +72,7 @@ const TABLE: &[(&str, &[&str])] = &[
             "list,watch persistentvolumes,persistentvolumeclaims,storageclasses",
             "create,patch events",
             "get configmaps in kube-system named sampan-local-storage",
+            "get configmaps in kube-system named local-path-config",
         ],
     ),
     (

@@ -86,7 +86,8 @@ async fn a_broken_ingress_is_reported_and_harms_no_other() {
         ("b.test/", " 503 "),
         ("c.test/", " 503 "),
         ("d.test/", " 503 "),
-        ("e.test/", " 404 "),
+        ("e.test/", " 503 "),
+        ("f.test/", " 404 "),
     ];
     expect(&proxy, &rows).await;
 }

@@ -106,10 +106,25 @@ build_sampan() {
     cargo --version | awk '{ split($2, v, "."); exit !(v[1] > 1 || v[2] >= 95) }' ||
         fail "building needs Rust 1.95 or newer, not $(cargo --version): run \`rustup update\`, or set SAMPAN_BINARY"
     has cc || install_compiler || fail "building needs a C compiler"
-    say "building (half an hour on a small machine)"
-    (cd "$here" && cargo build --release --locked) || fail "the build failed"
-    binary=$(cd "$here" && cd "${CARGO_TARGET_DIR:-target}" && pwd)/release/sampan
+    say "building (half an hour or more on a small machine)"
+    # Link-time optimisation makes the executable a third smaller, but takes one process of 5.5 GB.
+    profile=release
+    if awk '$1 == "MemAvailable:" { enough = $2 >= 7 * 1024 * 1024 } END { exit !enough }' /proc/meminfo; then
+        profile=dist
+    else
+        say "less than 7 GiB of memory is free: the executable will be larger than a published one"
+    fi
+    if ! cargo_build; then
+        # A container's memory limit is not in /proc/meminfo.
+        [ "$profile" = dist ] || fail "the build failed"
+        say "trying again without link-time optimisation, which needs less memory"
+        profile=release
+        cargo_build || fail "the build failed"
+    fi
+    binary=$(cd "$here" && cd "${CARGO_TARGET_DIR:-target}" && pwd)/$profile/sampan
 }
+
+cargo_build() { (cd "$here" && cargo build --profile "$profile" --locked); }
 
 install_compiler() {
     say "installing a C compiler"

@@ -229,6 +229,41 @@ fn the_script_hands_over_whole_or_not_at_all() {
 }
 
 #[test]
+fn a_clone_is_built_with_the_profile_that_fits_into_memory() {
+    let (scratch, machine) = (Scratch::new("clone"), Machine::new("profile"));
+    let target = scratch.path().display();
+    std::fs::write(scratch.path().join("stub"), STUB).unwrap();
+    machine.fake(
+        "cargo",
+        &format!(
+            r#"[ "$1" = build ] || exec echo cargo 1.95.0
+            echo "profile $3"; [ "$3" != "$KILLED" ] && install -D {target}/stub "{target}/$3/sampan""#
+        ),
+    );
+    machine.shell(&format!(
+        "touch {target}/meminfo && mount --bind {target}/meminfo /proc/meminfo"
+    ));
+    for (gib, killed, expected) in [
+        (7, "none", &["dist"][..]),
+        (3, "none", &["release"]),
+        (7, "dist", &["dist", "release"]),
+    ] {
+        let meminfo = format!("MemTotal: 8388608 kB\nMemAvailable: {} kB\n", gib << 20);
+        std::fs::write(scratch.path().join("meminfo"), meminfo).unwrap();
+        machine.shell(&format!("rm -rf {target}/dist {target}/release"));
+        let mut install = machine.install(&[]);
+        install.env_remove("SAMPAN_BINARY").env("KILLED", killed);
+        install.env("PATH", "/usr/local/bin:/usr/bin:/bin");
+        let said = run(install.env("CARGO_TARGET_DIR", scratch.path()));
+        let profiles = said
+            .lines()
+            .filter_map(|line| line.strip_prefix("profile "));
+        assert_eq!(Vec::from_iter(profiles), expected, "{said}");
+        assert!(said.contains("ran: install"), "{said}");
+    }
+}
+
+#[test]
 fn a_tool_is_pointed_at_this_node_or_its_source_is_named() {
     let machine = Machine::new("tools");
     let crictl = || {

@@ -258,7 +258,6 @@ async fn open_member(
             RaftProfile::Fast => Timing::FAST,
             RaftProfile::Slow => Timing::SLOW,
         },
-        #[cfg(debug_assertions)]
         read_barrier: !crate::faults::is_set("read-barrier"),
         ..RaftOptions::new(files(settings), own.clone())
     };

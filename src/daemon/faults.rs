@@ -1,4 +1,4 @@
-//! Fault injection for tests; compiled only with debug assertions, so release builds do not have it.
+//! Fault injection for tests; only with debug assertions, so release builds do not have it.
 //!
 //! If `SAMPAN_FAULTS` names a directory, a file in it named after a component keeps that component down while the file
 //! exists. A file that contains `panic` makes one task of the component panic instead.
@@ -13,13 +13,19 @@ use sampan_util::{Parts, Shutdown, task};
 
 const VARIABLE: &str = "SAMPAN_FAULTS";
 
+/// Not `#[cfg]`: CI builds no release, so all code must compile in both.
+fn directory() -> Option<PathBuf> {
+    let given = cfg!(debug_assertions).then(|| std::env::var_os(VARIABLE));
+    given.flatten().map(PathBuf::from)
+}
+
 /// For a fault that is no component's and holds for a whole run.
 pub(crate) fn is_set(name: &str) -> bool {
-    std::env::var_os(VARIABLE).is_some_and(|directory| Path::new(&directory).join(name).exists())
+    directory().is_some_and(|directory| directory.join(name).exists())
 }
 
 pub(crate) fn follow(parts: &Parts, shutdown: &Shutdown) -> anyhow::Result<()> {
-    let Some(directory) = std::env::var_os(VARIABLE).map(PathBuf::from) else {
+    let Some(directory) = directory() else {
         return Ok(());
     };
     tracing::warn!(directory = %directory.display(), "fault injection is on: {VARIABLE} is set");

@@ -13,7 +13,6 @@ pub mod components;
 mod controlplane;
 mod datastore;
 mod encryption;
-#[cfg(debug_assertions)]
 mod exposure;
 mod faults;
 mod files;

@@ -136,7 +136,6 @@ pub(crate) fn follow(parts: &Parts, data_dir: &Path, shutdown: &Shutdown) -> any
             }
         }
     }));
-    #[cfg(debug_assertions)]
     crate::faults::follow(parts, shutdown)?;
     Ok(())
 }

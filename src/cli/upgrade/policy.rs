@@ -22,7 +22,7 @@ pub(super) enum Rejection {
 
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub(super) enum Unsigned {
-    #[error("the executable is not signed: it has no SHA256SUMS and {SIGNATURE} beside it")]
+    #[error("the executable is not signed: that needs both SHA256SUMS and {SIGNATURE} beside it")]
     Missing,
     #[error("the release cannot be verified: {0}")]
     Invalid(SignatureError),

@@ -66,6 +66,20 @@ impl Source {
         }
     }
 
+    /// The other reading of a URL whose last part was taken for a file.
+    pub(super) fn as_directory(&self) -> Option<Self> {
+        match (&self.protocol, &self.choice) {
+            (Protocol::Web, Choice::Named(last)) if !last.starts_with("sampan-linux-") => {
+                Some(Self {
+                    directory: format!("{}/{last}", self.directory),
+                    protocol: Protocol::Web,
+                    choice: Choice::Listed,
+                })
+            }
+            _ => None,
+        }
+    }
+
     /// One for each server that this machine knows.
     pub(super) fn servers(
         settings: &Settings,

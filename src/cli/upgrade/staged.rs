@@ -77,6 +77,12 @@ impl Staged {
             is_release: false,
             verdict: None,
         };
+        let is_release = |nested: &Source| {
+            let index = staged.get_index(nested, policy);
+            index.is_ok_and(|index| index.files().iter().any(|(_, name)| is_program(name)))
+        };
+        let nested = source.as_directory().filter(is_release);
+        let source = nested.as_ref().unwrap_or(source);
         let index = staged.get_index(source, policy)?;
         let download = directory.join(DOWNLOAD);
         let get = || get_first(source, candidates(source, &index, policy)?, &download);
@@ -89,6 +95,11 @@ impl Staged {
                     true => (None, name),
                     false => (policy.signed_checksums(&index)?, name),
                 }
+            }
+            // Nor must a mistyped name look unsigned.
+            Choice::Named(_) => {
+                let name = get()?;
+                (policy.signed_checksums(&index)?, name)
             }
             _ => (policy.signed_checksums(&index)?, get()?),
         };

@@ -259,6 +259,17 @@ fn a_cluster_is_upgraded_one_by_one_and_no_further_than_the_first_failure() {
         let (_, said) = upgrade_until(machine, &[WEB_URL], "installed already");
         assert_eq!(said.contains("warning: plain http://"), is_warned, "{said}");
     }
+    // With a checksum, a URL without a closing slash can be a file or a directory.
+    let _web = a1.serve(workshop.path("").as_ref());
+    let sum = a1.shell(&format!(
+        "sha256sum <{good}/sampan-linux-{}.gz",
+        ARCHITECTURES[0]
+    ));
+    let (url, sha256) = (
+        format!("{WEB_URL}/good"),
+        format!("--sha256={}", &sum[..64]),
+    );
+    upgrade_until(a1, &[&url, &sha256], "installed already");
 }
 
 fn only_what_is_signed_and_not_older_is_run(workshop: &Workshop, machine: &Machine, good: &str) {
@@ -287,6 +298,7 @@ fn only_what_is_signed_and_not_older_is_run(workshop: &Workshop, machine: &Machi
         (&[&*unsigned][..], "is not signed"),
         (&[&unsigned, "--cluster"], "is not signed"),
         (&[&unsigned, &sha256], "is not signed"),
+        (&["/no/such/release"], "cannot get /no/such/release"),
         (&[&foreign], "signed with a key that is not in"),
         (&[&relisted], "does not match the signature"),
         (&[&swapped], "does not match its SHA-256 checksum"),

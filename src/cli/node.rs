@@ -1,6 +1,10 @@
 //! `sampan node`: locks a lost machine out of the cluster.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -37,7 +41,7 @@ pub(crate) fn cli() -> Command {
         .about("Lock a lost machine out: refuse its certificates and all existing join tokens, and delete its Node and Pods")
         .args([
             Arg::new(NAME).required(true).help("The node's name"),
-            flag(FORCE, "Revoke a name of which the cluster has no trace, such as a Node deleted long ago"),
+            flag(FORCE, "Revoke a name of which the cluster has no trace, such as a Node deleted long ago, or one that is revoked already"),
             flag(KEEP_SERVER_TOKEN, "Leave a separate server token valid: the machine never had it"),
             flag(END_SHARED, "Refuse shared identities now, although other nodes of an older version stop working until they are upgraded"),
         ]);
@@ -98,35 +102,66 @@ async fn revoke(
     let with_server_token =
         is_server || (target.may_hold_server_token() && !matches.get_flag(KEEP_SERVER_TOKEN));
 
-    // The tokens go first: one that is used after the record is written would join at the new generation.
     let unfinished = || format!("{name} is not fully revoked; run the command again");
-    let deleted = revoke::delete_tokens(&client)
-        .await
-        .with_context(unfinished)?;
-    let trust = NodeTrust::update(&client, |trust| {
-        target.revoke_in(trust, SystemTime::now());
-        trust.tokens.extend(exposure.tokens(with_server_token));
-        trust.shared_identities_ended |= matches.get_flag(END_SHARED);
-    });
-    let trust = trust.await.with_context(unfinished)?;
-    say(format_args!(
-        "revoked the certificates of {name} and the ServiceAccount tokens of its Pods"
-    ));
-    // Before the Pods go: afterwards the list cannot be made again.
-    exposure_lines(&target, &exposure).iter().for_each(say);
-    let ends_server_joins = !members.is_empty() && trust.tokens.contains(&exposure.server_token);
-    token_lines(&deleted, ends_server_joins)
-        .iter()
-        .for_each(say);
-    let pods = target.remove(&client).await.with_context(unfinished)?;
-    say(format_args!("\ndeleted the Node and its Pods ({pods})"));
+    let report = settings.server_dir().join(format!("revoked-{name}.txt"));
+    let end_shared = matches.get_flag(END_SHARED);
+    // Tokens that were made since cannot be on the machine.
+    let is_repeated = target.is_done() && !matches.get_flag(FORCE);
+    let trust = if is_repeated {
+        say(format_args!(
+            "{name} is revoked already. What it could read is in {} on the server that revoked it. Newer join \
+             tokens stay valid: if it has joined again since, run this with --{FORCE}",
+            report.display()
+        ));
+        // It may have joined again and been deleted since.
+        let trust = NodeTrust::update(&client, |trust| {
+            target.revoke_in(trust, SystemTime::now());
+            trust.shared_identities_ended |= end_shared;
+        });
+        trust.await?
+    } else {
+        // The tokens go first: one that is used after the record is written would join at the new generation.
+        let deleted = revoke::delete_tokens(&client)
+            .await
+            .with_context(unfinished)?;
+        let trust = NodeTrust::update(&client, |trust| {
+            target.revoke_in(trust, SystemTime::now());
+            trust.tokens.extend(exposure.tokens(with_server_token));
+            trust.shared_identities_ended |= end_shared;
+        });
+        let trust = trust.await.with_context(unfinished)?;
+        say(format_args!(
+            "revoked the certificates of {name} and the ServiceAccount tokens of its Pods"
+        ));
+        // Before the Pods go: afterwards the list cannot be made again.
+        let mut lines = exposure_lines(&target, &exposure);
+        let ends_server_joins =
+            !members.is_empty() && trust.tokens.contains(&exposure.server_token);
+        lines.extend(token_lines(&deleted, ends_server_joins));
+        lines.iter().for_each(say);
+        match append(&report, &lines) {
+            Ok(()) => say(format_args!(
+                "\nThese lists are also in {}",
+                report.display()
+            )),
+            Err(error) => say(format_args!(
+                "\nCopy these lists: cannot write {}: {error}",
+                report.display()
+            )),
+        }
+        let pods = target.remove(&client).await.with_context(unfinished)?;
+        say(format_args!("\ndeleted the Node and its Pods ({pods})"));
+        trust
+    };
 
     let others = members
         .iter()
         .filter(|one| one.name != name && !one.witness);
     let (tokens, mut gaps) = ask_servers(settings, others, name, with_server_token).await?;
-    let all_tokens = NodeTrust::update(&client, |trust| trust.tokens.extend(tokens.clone()));
-    all_tokens.await.with_context(unfinished)?;
+    if !is_repeated {
+        let all_tokens = NodeTrust::update(&client, |trust| trust.tokens.extend(tokens.clone()));
+        all_tokens.await.with_context(unfinished)?;
+    }
     if !target.names_without_node.is_empty() {
         say(format_args!(
             "these names hold certificates but have no Node; revoke those that you do not know: {}",
@@ -148,6 +183,16 @@ async fn revoke(
         gaps.join("; ")
     );
     Ok(())
+}
+
+/// A run that continues an interrupted one finds fewer Pods, so it must not replace the first list.
+fn append(path: &Path, lines: &[String]) -> std::io::Result<()> {
+    let mut file = File::options()
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(path)?;
+    writeln!(file, "# {:.0}{}", jiff::Timestamp::now(), lines.join("\n"))
 }
 
 /// Returns the servers' permanent tokens, which can differ, and which servers enforce nothing. A server responds only once it

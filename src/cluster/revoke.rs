@@ -126,6 +126,11 @@ impl Target {
         Ok(!events.is_empty())
     }
 
+    /// Whether an earlier run has revoked the name, and no machine has it now. Pods with finalizers may be left.
+    pub fn is_done(&self) -> bool {
+        self.was_revoked && self.node.is_none() && self.name_secret.is_none()
+    }
+
     /// Also if it is not recorded which token the machine joined with.
     pub fn may_hold_server_token(&self) -> bool {
         match &self.name_secret {

@@ -329,6 +329,16 @@ fn a_revoked_node_is_locked_out_of_every_server() {
     servers.wait_for(0, "get node b --ignore-not-found -o name", "");
     succeeds(&servers, 2, &server_token, WHOAMI);
 
+    // Running it again points to the list, and spares newer tokens.
+    let newer = format!("--token={}", new_token());
+    let again = eventually("the second run", || {
+        attempt(&mut servers.sampan(1, "node revoke b"))
+    });
+    assert!(again.contains("b is revoked already"), "{again}");
+    let saved = std::fs::read_to_string(servers.file(1, "revoked-b.txt")).unwrap();
+    assert!(saved.contains("  default/of-pod\n"), "{saved}");
+    succeeds(&servers, 2, &newer, WHOAMI);
+
     agent.terminate();
     let mut renamed = start_agent(&servers, &directory.join("renamed"), "c", &node_token);
     assert!(!renamed.wait());

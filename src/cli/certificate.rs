@@ -10,6 +10,7 @@ use std::time::SystemTime;
 use anyhow::Context as _;
 use clap::{ArgMatches, Command};
 use jiff::Timestamp;
+use sampan_config::Settings;
 use sampan_pki::CertificateInfo;
 use sampan_pki::certificate::certificates_from_pem;
 use sampan_pki::rotation::{Phase, Rotation};
@@ -33,6 +34,16 @@ pub(crate) fn cli() -> Command {
         .subcommand(check)
         .subcommand(home_ca)
         .subcommand(rotate::cli())
+}
+
+pub(crate) fn unfinished_rotation(settings: &Settings) -> anyhow::Result<Option<String>> {
+    let record = Rotation::load(&settings.server_dir().join("tls"))?;
+    let stage = record
+        .map(|record| record.stage)
+        .filter(|stage| stage.phase != Phase::Done);
+    Ok(stage.map(|stage| {
+        format!("a CA rotation is unfinished ({stage}), so old credentials may still work; `sampan certificate rotate-ca` continues it")
+    }))
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
@@ -67,13 +78,8 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         }
     }
     print::table(&rows).iter().for_each(print::say);
-    if let Some(record) = Rotation::load(&settings.server_dir().join("tls"))?
-        && record.stage.phase != Phase::Done
-    {
-        print::warn(format_args!(
-            "sampan: warning: a CA rotation is unfinished ({}); `sampan certificate rotate-ca` continues it",
-            record.stage
-        ));
+    if let Some(line) = unfinished_rotation(&settings)? {
+        print::warn(format_args!("sampan: warning: {line}"));
     }
     let failing = hosts::print_hosts(&settings);
     anyhow::ensure!(invalid == 0, "certificates that are not valid: {invalid}");

@@ -122,6 +122,10 @@ async fn show_readiness(settings: &Settings, is_quiet: bool) -> anyhow::Result<(
             sampan_client::Client::new(std::sync::Arc::new(asker.transport("sampan-status")?));
         let identities = crate::node::status(&client, settings, &nodes).await;
         identities.iter().for_each(print::say);
+        let rotation = crate::certificate::unfinished_rotation(settings);
+        if let Some(line) = rotation.unwrap_or_else(|error| Some(format!("unknown: {error:#}"))) {
+            print::say(format_args!("certificates: {line}"));
+        }
         match crate::volume::status(client, settings).await {
             Ok(lines) => lines.iter().for_each(print::say),
             Err(error) => print::say(format_args!("backup: unknown: {error:#}")),

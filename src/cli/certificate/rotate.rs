@@ -150,14 +150,12 @@ impl Driver<'_> {
             .list::<Node>(None, &ListParams::default())
             .await?;
         for name in &self.without {
-            if !nodes
-                .iter()
-                .any(|node| node.metadata.name.as_ref() == Some(name))
-            {
-                print::warn(format_args!(
-                    "sampan: warning: --{WITHOUT}: there is no node {name}"
-                ));
-            }
+            ensure!(
+                nodes
+                    .iter()
+                    .any(|node| node.metadata.name.as_ref() == Some(name)),
+                "--{WITHOUT}: there is no node {name}, and a deleted Node is not waited for; nothing was changed"
+            );
         }
         let own = Rotation::load(&self.dir)?;
         let stages = || {
@@ -208,7 +206,7 @@ impl Driver<'_> {
         if grace > TRUST_GRACE {
             let seconds = grace.as_secs();
             print::say(format_args!(
-                "    all nodes have changed; giving Pods {seconds} s to load their new tokens"
+                "    all nodes have changed; giving Pods {seconds} s to load their new tokens. Old credentials work until this command has finished"
             ));
         }
         tokio::time::sleep(grace).await;
@@ -269,10 +267,9 @@ impl Driver<'_> {
         print::say(format_args!(
             "The CAs and the ServiceAccount key are replaced. Old kubeconfigs and ServiceAccount tokens are refused.\n\
              - Copy the admin kubeconfig again wherever you use it.\n\
-             - Nodes keep starting with their old join tokens. New nodes need {} as it is now.\n\
+             - Nodes keep starting with their old join tokens. New nodes need a new one: `sampan token create`.\n\
              - Take a backup: earlier ones hold the old keys.\n\
              - Each server keeps the old keys in {}.",
-            self.settings.server_dir().join("node-token").display(),
             record.aside(&self.dir).display()
         ));
         if !self.without.is_empty() {

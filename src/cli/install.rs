@@ -199,7 +199,7 @@ As another user:
   mkdir -p ~/.kube && (umask 077; sudo cat {kubeconfig} >~/.kube/sampan) && export KUBECONFIG=~/.kube/sampan
 Add a node by pasting there the line that this prints:
   sudo sampan token create --print-join-command
-Or run the installer there with the token from {token}:
+Or run the installer there with the token from {token}, unless you have revoked a node:
   SAMPAN_URL=https://THIS-MACHINE:{port} SAMPAN_TOKEN=TOKEN
 Uninstall:
   sudo sampan uninstall",

@@ -185,7 +185,7 @@ impl Agent {
         };
         let greeted: Result<std::io::Result<_>, _> = timeout(HANDSHAKE_TIMEOUT, handshake).await;
         match greeted.map_err(|_| "the handshake timed out")? {
-            Ok((REFUSED, _)) => Err("the server does not accept this node's certificate".into()),
+            Ok((REFUSED, _)) => Err("the server does not accept this node's certificate; if the node was revoked, install it again with a new token".into()),
             Ok((id, stream)) => Ok(Connection {
                 id,
                 stream: Box::new(stream),

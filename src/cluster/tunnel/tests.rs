@@ -185,7 +185,7 @@ async fn only_a_nodes_certificate_opens_a_tunnel() {
         issue(&fixture.ca, "admin", "system:masters"),
     ] {
         let mut node = fixture.agent('a', identity, &[HOST]).await;
-        let refused = "not connected: the server does not accept this node's certificate";
+        let refused = "not connected: the server does not accept this node's certificate; if the node was revoked, install it again with a new token";
         node.until(|links| links == [refused]).await;
     }
     assert!(fixture.tunnels.list().nodes.is_empty());

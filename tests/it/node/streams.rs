@@ -336,7 +336,7 @@ pub(super) fn attach_anyhow(scene: &Scene<'_>) {
         &format!(
             "restartPolicy: Never, {}",
             main_container(
-                "sleep 6; for i in 1 2 3; do echo told $i; sleep 1; done",
+                "for i in `seq 200`; do [ -e /dev/shm/end ] && break; echo waiting; sleep 1; done; echo told 3",
                 ""
             )
         ),
@@ -344,8 +344,23 @@ pub(super) fn attach_anyhow(scene: &Scene<'_>) {
     scene.ready("pod/tty");
     scene.ready("pod/deaf");
     // A container without input streams its output, and the end of the container is the end of it.
-    let (ok, out, err) = given(by_websocket(scene.command(&["attach", "deaf"])), b"");
-    scene.truth(&format!("attached to its end: {err}"), ok);
+    let mut attach = by_websocket(scene.command(&["attach", "deaf"]));
+    let mut attach = attach
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    attach
+        .stdout
+        .as_mut()
+        .unwrap()
+        .read_exact(&mut [0])
+        .unwrap();
+    // The container may end before the exec does.
+    let _ = scene.try_exec("deaf", "touch /dev/shm/end");
+    let ended = attach.wait_with_output().unwrap();
+    let out = String::from_utf8_lossy(&ended.stdout);
+    scene.truth("attached to its end", ended.status.success());
     scene.has("the output", &out, "told 3");
     // A terminal in the container and none here.
     let attach = by_websocket(scene.command(&["attach", "-it", "tty"]));

@@ -17,7 +17,8 @@ finish() {
     for n in "${!machine[@]}"; do stop "$n" & done 2>/dev/null
     for n in "${!machine[@]}"; do
         tail --pid="${pid[$n]}" -f /dev/null
-        on "$n" "$sampan" uninstall --purge --data-dir "$work/s$n" >/dev/null || return
+        on "$n" "$sampan" uninstall --purge --data-dir "$work/s$n/data" >/dev/null || return
+        ! mountpoint -q "s$n" || umount "s$n"
         kill "${machine[$n]}"
     done
     rm -rf "$work"
@@ -30,14 +31,14 @@ connect() {
     until [ "$(readlink "/proc/$!/ns/net")" != "$(readlink /proc/$$/ns/net)" ]; do sleep 0.1; done
     ip link add "port$1" master lan up type veth peer name eth0 netns $!
     printf '%s\n' 'link set lo up' "addr add 10.97.1.$1/24 dev eth0" 'link set eth0 up' | on "$1" ip -batch -
-    mkdir -p "s$1/agent/images"
-    cp web.tar "s$1/agent/images"
+    mkdir -p "s$1/data/agent/images"
+    cp web.tar "s$1/data/agent/images"
 }
 
 # start N OPTION...: starts server sN and waits for its node.
 start() {
     [ -n "${machine[$1]:-}" ] || connect "$1"
-    nsenter --net --target "${machine[$1]}" "$sampan" server "${@:2}" --token=bench --node-name="s$1" --data-dir="$work/s$1" \
+    nsenter --net --target "${machine[$1]}" "$sampan" server "${@:2}" --token=bench --node-name="s$1" --data-dir="$work/s$1/data" \
         --write-kubeconfig="$work/kubeconfig$1" --kubelet-arg="pod-logs-dir=$work/s$1-logs" >>"s$1.log" 2>&1 &
     pid[$1]=$!
     for _ in $(seq 200); do

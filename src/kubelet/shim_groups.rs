@@ -13,6 +13,7 @@ use std::time::Duration;
 use sampan_cri::runtime::v1::{ListPodSandboxRequest, PodSandbox, PodSandboxState};
 use sampan_cri::{Error, Runtime};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::runtime::binaries;
 use crate::settings::Settings;
@@ -22,7 +23,9 @@ pub const ANNOTATION: &str = "io.containerd.runc.v2.group";
 /// Records the group on the sandbox. It is no valid label key, so no Pod can have it.
 pub const LABEL: &str = "sampan:shim-group";
 /// How long one Pod waits for another's sandbox, which may hang.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long it waits for one such sandbox after the other.
+const MAX_WAIT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 struct Group {
@@ -30,6 +33,8 @@ struct Group {
     members: BTreeSet<String>,
     /// Sandboxes that are being created.
     joining: usize,
+    /// When its first sandbox was begun, unless that was before the kubelet's start.
+    founded: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -42,7 +47,7 @@ struct Groups {
 enum Choice {
     Join(String),
     /// For a group with room, whose first sandbox is being created.
-    Wait,
+    WaitUntil(Instant),
     New,
 }
 
@@ -64,14 +69,20 @@ impl Groups {
     }
 
     /// The fullest group with room, so that the others can run empty.
-    fn choose(&self, prefix: &str, size: usize) -> Choice {
+    fn choose(&self, prefix: &str, size: usize, now: Instant) -> Choice {
         let open = self.by_name.iter().filter(|(name, group)| {
             name.starts_with(prefix) && group.members.len() + group.joining < size
         });
-        match open.max_by_key(|(_, group)| group.members.len()) {
-            Some((_, group)) if group.members.is_empty() => Choice::Wait,
-            Some((name, _)) => Choice::Join(name.clone()),
-            None => Choice::New,
+        match open.max_by_key(|(_, group)| (group.members.len(), group.founded)) {
+            Some((name, group)) if !group.members.is_empty() => Choice::Join(name.clone()),
+            // After the timeout one Pod founds another group, and the rest wait for that.
+            Some((
+                _,
+                Group {
+                    founded: Some(at), ..
+                },
+            )) if now < *at + TIMEOUT => Choice::WaitUntil(*at + TIMEOUT),
+            _ => Choice::New,
         }
     }
 
@@ -167,17 +178,23 @@ impl ShimGroups {
 
     async fn reserve_in(&self, prefix: &str) -> Reservation<'_> {
         let mut changes = self.groups.subscribe();
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        let mut may_wait = true;
+        let deadline = Instant::now() + MAX_WAIT;
         loop {
-            let mut reserved = None;
+            let (now, mut reserved, mut again) = (Instant::now(), None, deadline);
             self.groups.send_if_modified(|groups| {
-                let name = match groups.choose(prefix, self.size) {
+                let name = match groups.choose(prefix, self.size, now) {
                     Choice::Join(name) => name,
-                    Choice::Wait if may_wait => return false,
-                    Choice::Wait | Choice::New => format!("{prefix}{:x}", rand::random::<u64>()),
+                    Choice::WaitUntil(until) if now < deadline => {
+                        again = until;
+                        return false;
+                    }
+                    Choice::WaitUntil(_) | Choice::New => {
+                        format!("{prefix}{:x}", rand::random::<u64>())
+                    }
                 };
-                groups.by_name.entry(name.clone()).or_default().joining += 1;
+                let group = groups.by_name.entry(name.clone()).or_default();
+                group.joining += 1;
+                group.founded.get_or_insert(now);
                 reserved = Some(name);
                 true
             });
@@ -188,8 +205,7 @@ impl ShimGroups {
                     sandbox: None,
                 };
             }
-            let changed = tokio::time::timeout_at(deadline, changes.changed());
-            may_wait = changed.await.is_ok();
+            let _ = tokio::time::timeout_at(again, changes.changed()).await;
         }
     }
 
@@ -288,6 +304,19 @@ mod tests {
         assert!(shims.groups.borrow().by_name[&name].members.is_empty());
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_first_sandbox_does_not_scatter_those_that_wait() {
+        let shims = shims(16);
+        let _slow = shims.reserve_in("p").await;
+        let start = async |sandbox: usize| {
+            let reservation = shims.reserve_in("p").await;
+            tokio::time::sleep(TIMEOUT / 2).await;
+            reservation.confirm(&sandbox.to_string());
+        };
+        futures_util::future::join_all((0..16).map(start)).await;
+        assert_eq!(shims.groups.borrow().by_name.len(), 2);
+    }
+
     #[test]
     fn groups_outlive_the_kubelet_but_not_their_shim() {
         let mut groups = Groups::default();
@@ -296,8 +325,11 @@ mod tests {
             PodSandboxState::SandboxNotready,
         );
         groups.observe(&[listed("a", "p1", ready), listed("b", "p2", dead)]);
-        assert_eq!(groups.choose("p", 2), Choice::Join("p1".to_owned()));
+        assert_eq!(
+            groups.choose("p", 2, Instant::now()),
+            Choice::Join("p1".to_owned())
+        );
         groups.observe(&[listed("a", "p1", dead), listed("stale", "p3", ready)]);
-        assert_eq!(groups.choose("p", 2), Choice::New);
+        assert_eq!(groups.choose("p", 2, Instant::now()), Choice::New);
     }
 }

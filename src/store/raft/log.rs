@@ -256,6 +256,10 @@ impl Log {
         }
     }
 
+    pub(super) fn release_memory(&self) {
+        self.worker.post(|file| file.release_memory());
+    }
+
     pub(super) async fn close(&self) {
         let shared = Arc::clone(&self.shared);
         self.worker.post(move |file| shared.record_progress(file));

@@ -154,6 +154,10 @@ impl LogFile {
         }
     }
 
+    pub(super) fn release_memory(&self) {
+        self.database.release_memory();
+    }
+
     pub(super) fn checkpoint_if_due(&mut self) {
         self.database.checkpoint_if_due();
     }

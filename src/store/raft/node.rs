@@ -289,8 +289,11 @@ impl Node {
                 || self.progress.health.problem().is_some()
             {
                 written = Instant::now();
-                self.machine
-                    .post(|machine| drop(machine.write(Durability::Deferred)));
+                self.machine.post(|machine| {
+                    drop(machine.write(Durability::Deferred));
+                    machine.replica.release_memory();
+                });
+                self.log.release_memory();
             }
             let membership = self.membership();
             if membership.nodes().next().is_some() {

@@ -97,6 +97,11 @@ impl Database {
         }
     }
 
+    /// Empties the page cache, which a burst has filled; the kernel caches the file too.
+    pub(crate) fn release_memory(&self) {
+        let _ = self.connection.execute_batch("PRAGMA shrink_memory");
+    }
+
     /// Moves everything into the database file and frees the WAL's space.
     pub(crate) fn truncate_wal(&mut self) -> Result<(), Error> {
         self.checkpoint("TRUNCATE")

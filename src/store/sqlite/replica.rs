@@ -175,6 +175,10 @@ impl Replica {
         Ok(records)
     }
 
+    pub(crate) fn release_memory(&self) {
+        self.database.release_memory();
+    }
+
     pub(crate) fn unwritten_bytes(&self) -> usize {
         self.unwritten_bytes
     }

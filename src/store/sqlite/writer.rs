@@ -809,6 +809,8 @@ impl Writer {
     fn settle(&mut self) -> Result<(), Error> {
         self.unsettled_since = None;
         self.look()?;
+        // A burst has filled the page cache; the kernel caches the file too.
+        self.connection.execute_batch("PRAGMA shrink_memory")?;
         if self.logged.load(Ordering::Relaxed) < WAL_WORTH_IT {
             return Ok(());
         }

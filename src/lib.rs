@@ -22,6 +22,7 @@
 //! | layer | crate | what lives there |
 //! |---|---|---|
 //! | 0 | `duration` | the parser of Go durations, pure; every crate may use it (`util` re-exports it) |
+//! | 0 | `no-histogram` | takes the place of one of openraft's dependencies, which holds 25 MiB |
 //! | 0 | `yaml` | the YAML files of users: encodings, documents, and errors that quote no password; pure, and every crate may use it |
 //! | 0 | `api` | Kubernetes vocabulary, pure: registry table, schemas, Status, selectors, Quantity, patches, defaulting, validation, codecs, table columns |
 //! | 0 | `util` | clock, back-off, supervised tasks, shutdown, metrics, the file watcher, the LRU cache, mountinfo and resolv.conf readers |

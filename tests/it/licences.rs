@@ -136,7 +136,7 @@ fn built_in() -> BTreeSet<String> {
     let mut cargo = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()));
     cargo.current_dir(env!("CARGO_MANIFEST_DIR"));
     let tree = run(cargo.args("tree --offline -p sampan -e normal --prefix none".split(' ')));
-    let crates = tree.lines().filter(|line| !line.starts_with("sampan"));
+    let crates = tree.lines().filter(|line| !line.contains(" (/"));
     crates
         .filter_map(|line| {
             let (name, rest) = line.split_once(" v")?;
@@ -155,6 +155,13 @@ fn notice_names_every_crate() {
         .collect();
     assert!(missing.is_empty(), "{missing:?}");
     assert!(crates.len() > 100, "{} crates", crates.len());
+}
+
+/// Cargo only warns when an update of openraft makes it ignore the patch.
+#[test]
+fn the_histogram_crate_is_replaced() {
+    let is_real = |name: &&String| name.starts_with("base2histogram ");
+    assert_eq!(built_in().iter().find(is_real), None);
 }
 
 #[test]

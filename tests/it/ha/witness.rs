@@ -130,6 +130,8 @@ fn two_servers_and_a_witness_survive_the_loss_of_each() {
     servers.process_mut(WITNESS).terminate();
     assert_contains(&servers.refusal(WITNESS, &[]), "add --witness");
     run(&mut servers.sampan(WITNESS, "member rejoin"));
+    // A token names the server CA, which has been rotated.
+    let token = format!("--token={}", servers.token(0, "token"));
     let directory = servers.directory(WITNESS);
     let copy = directory.join("sampan");
     std::fs::copy(env!("CARGO_BIN_EXE_sampan"), &copy).unwrap();

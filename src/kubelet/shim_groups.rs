@@ -1,7 +1,7 @@
 //! Which Pods share a containerd shim. A shim costs about 2.5 MiB, and containerd starts one for each Pod unless an
 //! annotation names a group. The reasons are in docs/decisions/0280-shim-groups.md.
 //!
-//! A shim exits with its last container and is started by whoever finds its socket dead, and neither is atomic. So a
+//! A shim exits with its last container and is started by the first sandbox that finds its socket dead, and neither is atomic. So a
 //! group's first sandbox is created alone, its last one is not stopped while another is being created, and the name of
 //! an empty group is never used again.
 

@@ -254,7 +254,7 @@ impl Driver<'_> {
             bail!("server {name}: a command on another server has gone further; stop this one");
         }
         let (mut pending, client) = (pending_servers(stage, &servers), self.client()?);
-        // Not earlier, or whoever has an old credential could read the new tokens.
+        // Not earlier, or a client with an old credential could read the new tokens.
         if stage.phase == Phase::Retire && pending.is_empty() {
             token_secrets::reissue(&client, record).await?;
         }

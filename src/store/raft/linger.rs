@@ -13,7 +13,7 @@ pub(super) const LINGER: Duration = Duration::from_millis(100);
 /// A member sends one batch at a time, so a busy log must never linger.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 
-/// Whether nobody is in a hurry for this write: it updates a volatile key and nothing else.
+/// Whether this write may be delayed: it updates a volatile key and nothing else.
 pub(super) fn may_linger(transaction: &Transaction) -> bool {
     let mutation = &transaction.mutation;
     mutation.class == Class::Volatile

@@ -14,7 +14,6 @@ use serde::de::Error as _;
 use tokio::sync::watch;
 
 use crate::client::{Resource, parse_revision};
-use crate::decode;
 use crate::informer::Change;
 use crate::key::ObjectKey;
 use crate::reflector::Sink;
@@ -89,8 +88,8 @@ impl Meta {
     pub(crate) fn decode<K: Resource>(&self, object: &[u8]) -> Result<K, serde_json::Error> {
         let text = str::from_utf8(object).map_err(serde_json::Error::custom)?;
         match &self.managed {
-            Some(at) => decode::from_str(&[&text[..at.start], "null", &text[at.end..]].concat()),
-            None => decode::from_str(text),
+            Some(at) => K::from_json(&[&text[..at.start], "null", &text[at.end..]].concat()),
+            None => K::from_json(text),
         }
     }
 }

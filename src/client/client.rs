@@ -3,39 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_api::resource::PatchType;
 use sampan_api::{GroupVersionResource, Options, Target, Verb};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+pub use crate::resource::Resource;
 use crate::transport::{Body, Error, List, Request, Transport, WatchStream};
-
-/// Any typed Kubernetes object.
-pub trait Resource:
-    k8s_openapi::Resource
-    + k8s_openapi::Metadata<Ty = ObjectMeta>
-    + Serialize
-    + DeserializeOwned
-    + Clone
-    + Send
-    + Sync
-    + 'static
-{
-}
-
-impl<T> Resource for T where
-    T: k8s_openapi::Resource
-        + k8s_openapi::Metadata<Ty = ObjectMeta>
-        + Serialize
-        + DeserializeOwned
-        + Clone
-        + Send
-        + Sync
-        + 'static
-{
-}
 
 /// The resource behind a type.
 pub fn resource_of<K: Resource>() -> GroupVersionResource {
@@ -233,14 +208,18 @@ impl Client {
     /// The namespace is taken from the object's metadata.
     pub async fn create<K: Resource>(&self, object: &K) -> Result<K, Error> {
         let target = target_of::<K>(object.metadata().namespace.as_deref(), None);
-        decode(&self.create_raw(&target, encode(object)?).await?)
+        decode(
+            &self
+                .create_raw(&target, object.to_json().map_err(malformed)?)
+                .await?,
+        )
     }
 
     pub async fn update<K: Resource>(&self, object: &K) -> Result<K, Error> {
         let metadata = object.metadata();
         let name = metadata.name.as_deref().unwrap_or_default();
         let target = target_of::<K>(metadata.namespace.as_deref(), Some(name));
-        let body = Body::Object(encode(object)?);
+        let body = Body::Object(object.to_json().map_err(malformed)?);
         decode(&self.write(Verb::Update, target, body).await?)
     }
 
@@ -297,7 +276,9 @@ impl Client {
     ) -> Result<R, Error> {
         let mut target = target_of::<K>(namespace, Some(name));
         target.subresource = Some(subresource.into());
-        decode(&self.create_raw(&target, encode(body)?).await?)
+        let body = serde_json::to_value(body).map_err(malformed)?;
+        let response = self.create_raw(&target, body).await?;
+        crate::decode::from_str(str::from_utf8(&response).map_err(malformed)?).map_err(malformed)
     }
 
     pub async fn get_raw(&self, target: &Target) -> Result<Bytes, Error> {
@@ -433,11 +414,10 @@ pub(crate) fn parse_revision(version: &str) -> Option<u64> {
     version.parse().ok()
 }
 
-fn encode<B: Serialize>(body: &B) -> Result<Value, Error> {
-    serde_json::to_value(body).map_err(|error| Error::Malformed(error.to_string()))
+fn malformed(error: impl std::error::Error) -> Error {
+    Error::Malformed(error.to_string())
 }
 
-fn decode<R: DeserializeOwned>(bytes: &Bytes) -> Result<R, Error> {
-    let text = str::from_utf8(bytes).map_err(|error| Error::Malformed(error.to_string()))?;
-    crate::decode::from_str(text).map_err(|error| Error::Malformed(error.to_string()))
+fn decode<K: Resource>(bytes: &Bytes) -> Result<K, Error> {
+    K::from_json(str::from_utf8(bytes).map_err(malformed)?).map_err(malformed)
 }

@@ -19,6 +19,7 @@ pub mod queue;
 pub mod reconciler;
 pub mod recorder;
 pub mod reflector;
+mod resource;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod transport;

@@ -100,6 +100,8 @@ macro_rules! resource {
             type Scope = k8s_openapi::NamespaceResourceScope;
         }
 
+        impl sampan_client::Resource for $type {}
+
         impl k8s_openapi::Metadata for $type {
             type Ty = ObjectMeta;
 

@@ -7,7 +7,10 @@ usage() {
 Install or upgrade Sampan and start it as a service.
 
   curl -fsSL BASE/install.sh | sh -s - [server|agent] [OPTIONS]    from a release
-  ./install.sh [server|agent] [OPTIONS]                           from a clone: builds first
+  ./install.sh [--quick] [server|agent] [OPTIONS]                 from a clone: builds first
+
+--quick builds in minutes instead of half an hour, but the executable is larger and slower. Run
+./install.sh without it later to swap in the optimised one; containers keep running.
 
 OPTIONS are those of `sampan server` or `sampan agent`. The options of the previous run are kept
 unless given again; --NAME= removes one. `sampan uninstall` undoes the installation.
@@ -106,7 +109,21 @@ build_sampan() {
     cargo --version | awk '{ split($2, v, "."); exit !(v[1] > 1 || v[2] >= 95) }' ||
         fail "building needs Rust 1.95 or newer, not $(cargo --version): run \`rustup update\`, or set SAMPAN_BINARY"
     has cc || install_compiler || fail "building needs a C compiler"
-    say "building (half an hour or more on a small machine)"
+    if [ "$quick" = 1 ]; then build_quick; else build_optimised; fi
+    binary=$(cd "$here" && cd "${CARGO_TARGET_DIR:-target}" && pwd)/$profile/sampan
+}
+
+# The build that tests/run uses. There are no examples: asking for them gives the dependencies the features that they have
+# in the tests, so that nothing is compiled again there.
+build_quick() {
+    say "building with little optimisation (up to ten minutes on two cores)"
+    (cd "$here" && CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} cargo build --profile dev --locked --workspace --bin sampan --examples) ||
+        fail "the build failed"
+    profile=debug
+}
+
+build_optimised() {
+    say "building (half an hour or more on two cores; with --quick, up to ten minutes)"
     # Link-time optimisation makes the executable a third smaller, but takes one process of 5.5 GB.
     profile=release
     if awk '$1 == "MemAvailable:" { enough = $2 >= 7 * 1024 * 1024 } END { exit !enough }' /proc/meminfo; then
@@ -121,7 +138,6 @@ build_sampan() {
         profile=release
         cargo_build || fail "the build failed"
     fi
-    binary=$(cd "$here" && cd "${CARGO_TARGET_DIR:-target}" && pwd)/$profile/sampan
 }
 
 cargo_build() { (cd "$here" && cargo build --profile "$profile" --locked); }
@@ -182,7 +198,10 @@ hand_over() {
 
 main() {
     set -eu
+    quick=0 profile=''
     for word in "$@"; do
+        shift
+        if [ "$word" = --quick ]; then quick=1; else set -- "$@" "$word"; fi
         case $word in -h | --help) usage && return ;; esac
         # A witness has no API to use it on.
         case $word in --witness | --witness=true) SAMPAN_SKIP_KUBECTL=1 ;; esac
@@ -210,6 +229,7 @@ main() {
     [ -z "$release_key" ] || export SAMPAN_RELEASE_KEY="${SAMPAN_RELEASE_KEY:-$release_key}"
     binary=${SAMPAN_BINARY:-}
     if [ -n "$binary" ]; then :; elif [ -n "$release_url" ]; then download_sampan; else build_sampan; fi
+    [ "$quick" = 0 ] || [ "$profile" = debug ] || say "warning: --quick has no effect, because nothing is built" >&2
     make_runnable
 
     if [ "${SAMPAN_SKIP_KUBECTL:-0}" != 1 ] && ! has kubectl && ! grep -qs '^file .*/kubectl$' /etc/sampan/installed; then
@@ -220,6 +240,10 @@ main() {
         fi
     fi
     hand_over "$@"
+    if [ "$profile" = debug ]; then
+        say "this quick build is larger and slower than the optimised one, and needs more memory"
+        say "run ./install.sh later to swap that in; your options are kept, and containers keep running"
+    fi
 }
 
 # The braces make a line that is cut short a syntax error. Standard input is the script itself when it is piped.

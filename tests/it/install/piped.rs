@@ -260,6 +260,23 @@ fn a_clone_is_built_with_the_profile_that_fits_into_memory() {
             .filter_map(|line| line.strip_prefix("profile "));
         assert_eq!(Vec::from_iter(profiles), expected, "{said}");
         assert!(said.contains("ran: install"), "{said}");
+        assert!(!said.contains("larger and slower"), "{said}");
+    }
+
+    // Cargo calls the directory of the dev profile `debug`.
+    machine.shell(&format!(
+        "rm -r {target}/release && ln -s dev {target}/debug"
+    ));
+    let mut install = machine.install(&["server", "--quick", "--node-name=n"]);
+    install.env_remove("SAMPAN_BINARY");
+    install.env("PATH", "/usr/local/bin:/usr/bin:/bin");
+    let said = run(install.env("CARGO_TARGET_DIR", scratch.path()));
+    for expected in [
+        "profile dev",
+        "ran: install server --node-name=n",
+        "larger and slower",
+    ] {
+        assert!(said.contains(expected), "{said}");
     }
 }
 

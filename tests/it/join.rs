@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use crate::support::cluster::wait_ready;
 use crate::support::netns::{self, Namespace};
 use crate::support::process::Sampan;
 use crate::support::{Scratch, attempt, eventually, run, tools};
@@ -64,9 +65,7 @@ fn start_server(folder: &Path, namespace: &Namespace, options: &[&str]) -> Sampa
     ];
     all.extend(options.iter().map(|&option| option.to_owned()));
     let server = Sampan::start("server", &folder, Some(namespace), &all);
-    eventually("the API is ready", || {
-        attempt(&mut server.kubectl("get --raw /readyz"))
-    });
+    eventually("the API is ready", || server.get("/readyz"));
     server
 }
 
@@ -86,13 +85,6 @@ fn start_agent_in(home: &Path, nodes: &[Namespace; 2], options: &[&str]) -> Samp
     }
     all.extend(options.iter().map(|&option| option.to_owned()));
     Sampan::start("agent", home, Some(&nodes[1]), &all)
-}
-
-fn wait_ready(server: &Sampan, node: &str) {
-    eventually(&format!("node {node} is Ready"), || {
-        let command = format!("wait --for=condition=Ready node/{node} --timeout=1s");
-        attempt(&mut server.kubectl(&command))
-    });
 }
 
 /// The code and body of an answer, or what curl says.

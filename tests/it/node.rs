@@ -23,7 +23,7 @@ mod volumes;
 use crate::support::netns::{self, Namespace};
 use crate::support::process::{ANY_DISK, Sampan};
 use crate::support::scenarios::{Batch, catch, scenarios};
-use crate::support::{Scratch, attempt, eventually, image};
+use crate::support::{Scratch, image};
 use scene::Scene;
 
 pub(crate) const IMAGE: &str = "sampan.test/node:1";
@@ -154,13 +154,7 @@ impl Node {
     }
 
     pub fn wait_ready(&self) {
-        eventually("the node is Ready", || {
-            attempt(
-                &mut self
-                    .server
-                    .kubectl("wait --for=condition=Ready node/n --timeout=1s"),
-            )
-        });
+        self.server.wait_until_ready("/api/v1/nodes/n");
     }
 }
 

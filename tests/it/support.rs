@@ -1,5 +1,6 @@
 //! What the tests stand on: a running `sampan`, network namespaces, kubectl, images made from local files.
 
+pub mod api;
 pub mod browser;
 pub mod cluster;
 pub mod etcd;
@@ -155,16 +156,23 @@ pub const PATIENCE: Duration = Duration::from_secs(180);
 
 /// Repeats `check` until it gives a value; the last `Err` is the message of the failure.
 pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let started = Instant::now();
     loop {
+        let polled = Instant::now();
         match check() {
             Ok(value) => return value,
-            Err(last) if Instant::now() >= deadline => {
+            Err(last) if started.elapsed() >= PATIENCE => {
                 panic!("{what}: not within {PATIENCE:?}; last: {last}")
             }
-            Err(_) => std::thread::sleep(Duration::from_millis(50)),
+            Err(_) => std::thread::sleep(poll_interval(polled.elapsed(), started.elapsed())),
         }
     }
+}
+
+/// A check that starts a program takes the CPU from what it waits for, so costly checks and long waits poll less often.
+fn poll_interval(cost: Duration, waited: Duration) -> Duration {
+    let interval = (cost * 10).min(waited / 2);
+    interval.clamp(Duration::from_millis(50), Duration::from_secs(2))
 }
 
 /// Standard output of a command that must succeed.
@@ -198,17 +206,20 @@ pub fn attempt(command: &mut Command) -> Result<String, String> {
     }
 }
 
+pub fn cargo() -> Command {
+    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    command.current_dir(env!("CARGO_MANIFEST_DIR"));
+    command
+}
+
 /// What cargo says of this workspace and everything it depends on.
 pub fn cargo_metadata() -> serde_json::Value {
-    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
-    let text = run(Command::new(cargo)
-        .args([
-            "metadata",
-            "--format-version=1",
-            "--locked",
-            "--filter-platform",
-            "x86_64-unknown-linux-gnu",
-        ])
-        .current_dir(env!("CARGO_MANIFEST_DIR")));
+    let text = run(cargo().args([
+        "metadata",
+        "--format-version=1",
+        "--locked",
+        "--filter-platform",
+        "x86_64-unknown-linux-gnu",
+    ]));
     serde_json::from_str(&text).expect("cargo writes JSON")
 }

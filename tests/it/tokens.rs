@@ -64,9 +64,7 @@ fn launch(scratch: &Scratch, namespace: &Namespace, name: &str) -> Sampan {
         format!("--write-kubeconfig={}/kubeconfig", scratch.path().display()),
     ];
     let server = Sampan::start("server", scratch.path(), Some(namespace), &options);
-    eventually("the API is ready", || {
-        attempt(&mut server.kubectl("get --raw /readyz"))
-    });
+    eventually("the API is ready", || server.get("/readyz"));
     server
 }
 

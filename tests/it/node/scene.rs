@@ -3,13 +3,9 @@
 use std::cell::Cell;
 use std::io::Write;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use super::{IMAGE, Node};
 use crate::support::{PATIENCE, attempt, eventually, run};
-
-/// Each look is a kubectl, and those are dear.
-const PACE: Duration = Duration::from_millis(700);
 
 pub(crate) struct Scene<'a> {
     pub node: &'a Node,
@@ -47,6 +43,11 @@ impl<'a> Scene<'a> {
 
     pub fn namespace(&self) -> &str {
         &self.namespace
+    }
+
+    /// The path of a core resource in the scenario's namespace.
+    fn path(&self, resource: &str) -> String {
+        format!("/api/v1/namespaces/{}/{resource}", self.namespace)
     }
 
     /// kubectl in the scenario's namespace.
@@ -112,10 +113,18 @@ impl<'a> Scene<'a> {
     }
 
     pub fn ready(&self, what: &str) {
-        self.kubectl(&format!(
-            "wait --for=condition=Ready {what} --timeout={}s",
-            PATIENCE.as_secs()
-        ));
+        match what.strip_prefix("pod/").filter(|name| !name.contains(' ')) {
+            Some(name) => self
+                .node
+                .server
+                .wait_until_ready(&self.path(&format!("pods/{name}"))),
+            None => {
+                let seconds = PATIENCE.as_secs();
+                self.kubectl(&format!(
+                    "wait --for=condition=Ready {what} --timeout={seconds}s"
+                ));
+            }
+        }
         self.count();
     }
 
@@ -127,8 +136,8 @@ impl<'a> Scene<'a> {
         run(&mut self.command(&["get", what, "-o", &format!("jsonpath={path}")]))
     }
 
-    pub fn until(&self, what: &str, mut check: impl FnMut() -> Result<(), String>) {
-        eventually(what, || check().inspect_err(|_| std::thread::sleep(PACE)));
+    pub fn until(&self, what: &str, check: impl FnMut() -> Result<(), String>) {
+        eventually(what, check);
         self.count();
     }
 
@@ -210,15 +219,14 @@ impl<'a> Scene<'a> {
     pub fn event(&self, name: &str, reason: &str, text: &str) {
         let selector = format!("involvedObject.name={name},reason={reason}");
         self.until(&format!("event {reason} of {name}: {text}"), || {
-            let path = "jsonpath={range .items[*]}{.type} {.message}{\"\\n\"}{end}";
-            let got = run(&mut self.command(&[
-                "get",
-                "events",
-                "--field-selector",
-                &selector,
-                "-o",
-                path,
-            ]));
+            let path = self.path(&format!("events?fieldSelector={selector}"));
+            let events = self.node.server.get_json(&path)?;
+            let lines = events["items"].as_array().unwrap().iter().map(|event| {
+                let fields =
+                    ["type", "message"].map(|name| event[name].as_str().unwrap_or_default());
+                fields.join(" ") + "\n"
+            });
+            let got: String = lines.collect();
             if got.contains(text) { Ok(()) } else { Err(got) }
         });
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::netns::{self, Namespace};
 use super::process::{ANY_DISK, Sampan};
-use super::{Scratch, attempt, eventually, image, run};
+use super::{Scratch, attempt, image, run};
 
 pub const IMAGE: &str = "sampan.test/web:1";
 pub const NEXT_IMAGE: &str = "sampan.test/web:2";
@@ -116,8 +116,5 @@ fn start_agent(server: &Sampan, folder: &Path, nodes: &[Namespace; 2]) -> Sampan
 }
 
 pub fn wait_ready(server: &Sampan, node: &str) {
-    eventually(&format!("node {node} is Ready"), || {
-        let command = format!("wait --for=condition=Ready node/{node} --timeout=1s");
-        attempt(&mut server.kubectl(&command))
-    });
+    server.wait_until_ready(&format!("/api/v1/nodes/{node}"));
 }

@@ -1,11 +1,16 @@
 //! A running `sampan`, with kubectl pointed at it.
 
+use std::net::TcpListener;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use serde_json::Value;
+
 use super::netns::Namespace;
-use super::{Scratch, attempt, eventually, run, tools};
+use super::{Scratch, api, eventually, run, tools};
 
 /// How full the disk of the machine is, is not what is tested.
 pub const ANY_DISK: &str = "--kubelet-arg=eviction-hard=nodefs.available<1%";
@@ -109,10 +114,32 @@ impl Sampan {
             None => Command::new(program),
         };
         command
+            // Garbage collection is a quarter of a short run's CPU time.
+            .env("GOGC", "800")
             .env("KUBECONFIG", self.kubeconfig())
             .env("HOME", self.data_dir.with_file_name("home"))
             .args(arguments);
         command
+    }
+
+    /// A GET as the administrator.
+    pub fn get(&self, path: &str) -> Result<String, String> {
+        let client = api::connect(&self.kubeconfig())?;
+        api::get(client, self.namespace_path.clone(), path)
+    }
+
+    pub fn get_json(&self, path: &str) -> Result<Value, String> {
+        serde_json::from_str(&self.get(path)?).map_err(|error| error.to_string())
+    }
+
+    /// Waits until the Node or Pod at `path` has the condition Ready.
+    pub fn wait_until_ready(&self, path: &str) {
+        eventually(&format!("{path} is Ready"), || {
+            let status = self.get_json(path)?["status"].take();
+            let mut conditions = status["conditions"].as_array().into_iter().flatten();
+            let is_ready = conditions.any(|one| one["type"] == "Ready" && one["status"] == "True");
+            is_ready.then_some(()).ok_or_else(|| status.to_string())
+        });
     }
 
     /// Applies a manifest given as text.
@@ -274,9 +301,7 @@ impl ControlPlane {
     }
 
     pub fn wait_ready(&self) {
-        eventually("the API server is ready", || {
-            attempt(&mut self.sampan.kubectl("get --raw /readyz"))
-        });
+        eventually("the API server is ready", || self.sampan.get("/readyz"));
     }
 
     /// kubectl as somebody who has nothing but a token.
@@ -292,7 +317,15 @@ impl ControlPlane {
     }
 }
 
+/// A port that stays this process's own, also while its server restarts. It is below the ports that the kernel gives to
+/// clients, and an abstract socket of its name keeps other tests from choosing it.
 fn free_port() -> u16 {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().port()
+    let reserve = |port: u16| {
+        let name = SocketAddr::from_abstract_name(format!("sampan-test-port-{port}"))?;
+        let reservation = UnixListener::bind_addr(&name)?;
+        TcpListener::bind(("127.0.0.1", port)).map(|_| std::mem::forget(reservation))
+    };
+    (20_000..30_000)
+        .find(|&port| reserve(port).is_ok())
+        .unwrap()
 }

@@ -192,6 +192,23 @@ fn crates_reach_only_what_their_layer_allows() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
+/// It is the largest dependency, and the API server's build script uses it too.
+#[test]
+fn the_tests_build_compiles_k8s_openapi_once() {
+    let arguments = [
+        "tree",
+        "--locked",
+        "--workspace",
+        "--duplicates",
+        "--depth=0",
+    ];
+    let duplicates = crate::support::run(crate::support::cargo().args(arguments));
+    assert!(
+        !duplicates.contains("k8s-openapi"),
+        "see [build-dependencies] in src/apiserver/Cargo.toml:\n{duplicates}"
+    );
+}
+
 #[test]
 fn the_vocabulary_is_pure() {
     let reached = Graph::read().reachable("sampan-api");

@@ -13,7 +13,7 @@ fn a_server_without_a_quorum_starts_its_pods() {
     servers.wait_ready(0);
     servers.join(1, 0);
     servers.kubectl(1, "create secret generic word --from-literal=word=one");
-    servers.kubectl(1, "get serviceaccount default");
+    servers.poll(1, "get serviceaccount default");
     servers.process(0).apply(&format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: app}}, spec: {{nodeName: s1, terminationGracePeriodSeconds: 1, \
          volumes: [{{name: out, hostPath: {{path: '{}'}}}}], containers: [{{name: app, image: '{IMAGE}', \

@@ -61,7 +61,7 @@ fn wait_until_working(servers: &Servers, node: &str) {
         &format!("get --raw /api/v1/nodes/{node}/proxy/healthz"),
         "ok",
     );
-    servers.kubectl(
+    servers.poll(
         0,
         &format!("wait --for=condition=Ready node/{node} --timeout=1s"),
     );
@@ -164,7 +164,7 @@ fn the_cas_rotate_under_requests_with_an_agent_offline_and_a_server_killed() {
          metadata: {{name: legacy, annotations: {{kubernetes.io/service-account.name: default}}}}}}"
     );
     fs::write(&manifest, objects).unwrap();
-    servers.kubectl(0, "get serviceaccount default");
+    servers.poll(0, "get serviceaccount default");
     servers.kubectl(0, &format!("apply -f {}", manifest.display()));
     servers.wait_for(0, "get pod web -o jsonpath={.status.phase}", "Running");
     wait_until_working(&servers, "agent");

@@ -150,7 +150,7 @@ impl Drop for LoopMount {
 
 #[test]
 fn a_leader_whose_disk_hangs_leaves_the_controllers_to_another() {
-    let mut servers = Servers::new("hahung", &["--disable-agent"]);
+    let mut servers = Servers::with_default_timers("hahung", &["--disable-agent"]);
     let disk = LoopMount::new(servers.file(0, "db"), &servers.directory(0).join("disk"));
     servers.form();
     // On a busy machine another one may lead by now.
@@ -187,7 +187,7 @@ fn a_leader_whose_disk_hangs_leaves_the_controllers_to_another() {
 
 #[test]
 fn syncs_of_two_seconds_need_no_option() {
-    let mut servers = Servers::new("haslow", &["--disable-agent"]);
+    let mut servers = Servers::with_default_timers("haslow", &["--disable-agent"]);
     let (library, flag) = ["slow.so", "slow"]
         .map(|name| servers.directory(0).with_file_name(name))
         .into();

@@ -41,7 +41,7 @@ impl Servers {
 
 #[test]
 fn two_servers_share_an_etcd() {
-    let mut servers = Servers::new("etcd", &["--disable-agent"]);
+    let mut servers = Servers::with_default_timers("etcd", &["--disable-agent"]);
     servers.etcd = Etcd::cluster(&servers.directory(9), &servers.machines[3..], &[]);
     // A single server takes its objects along.
     servers.start(0, &[]);
@@ -128,7 +128,7 @@ fn outage_snapshot_and_ca_rotation(servers: &mut Servers) {
                 .then_some(())
                 .ok_or(said)
         });
-        servers.kubectl(server, "get --raw /livez");
+        servers.poll(server, "get --raw /livez");
     }
     servers.etcd[0].start();
     for server in 0..2 {

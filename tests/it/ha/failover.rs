@@ -51,7 +51,7 @@ fn wait_for_tunnels(servers: &Servers, server: usize) {
 
 #[test]
 fn a_deployment_keeps_answering_while_each_server_dies() {
-    let mut servers = Servers::new("haover", &[]);
+    let mut servers = Servers::with_default_timers("haover", &[]);
     image::write(
         &servers.directory(AGENT).join("d/agent/images/web.tar"),
         &[IMAGE],

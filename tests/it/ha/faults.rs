@@ -329,7 +329,7 @@ fn check_chains(history: &chains::Chains) -> BTreeSet<Violation> {
 
 #[test]
 fn faults_lose_no_write_and_show_nothing_stale() {
-    let mut servers = Servers::new("hafault", &["--disable-agent"]);
+    let mut servers = Servers::with_default_timers("hafault", &["--disable-agent"]);
     servers.form();
     let faults = FAULTS
         .into_iter()
@@ -367,7 +367,8 @@ fn faults_lose_no_write_and_show_nothing_stale() {
 #[test]
 #[ignore = "runs with --long"]
 fn faults_on_etcd_lose_no_write_and_show_nothing_stale() {
-    let mut servers = Servers::new("etcdfault", &["--disable-agent", "--token=shared-secret"]);
+    let mut servers =
+        Servers::with_default_timers("etcdfault", &["--disable-agent", "--token=shared-secret"]);
     servers.etcd = Etcd::cluster(&servers.directory(9), &servers.machines[..3], &[]);
     // All at once, so that they race to create the cluster.
     for server in 0..3 {

@@ -109,16 +109,12 @@ fn a_cluster_is_repaired_and_reset() {
         );
     };
 
-    // On a busy machine the leader may change, or find no follower up to date, just before it stops.
-    let hands_over = |servers: &mut Servers| {
-        let leader = servers.leader(0);
-        servers.process_mut(leader).terminate();
-        let said = servers.log(leader).contains("handing leadership over");
-        servers.start(leader, &[]);
-        servers.wait_healthy();
-        said
-    };
-    assert!((0..3).any(|_| hands_over(&mut servers)));
+    // A leader that is stopped hands over first.
+    let leader = servers.leader(0);
+    servers.process_mut(leader).terminate();
+    assert_contains(&servers.log(leader), "handing leadership over");
+    servers.start(leader, &[]);
+    servers.wait_healthy();
 
     // The founder loses its log. In spite of its flag it joins again, under a new id.
     let id = |servers: &Servers| {

@@ -257,7 +257,7 @@ fn a_revoked_node_is_locked_out_of_every_server() {
     let (directory, node_token) = (servers.directory(AGENT), servers.token(0, "node-token"));
     let mut agent = start_agent(&servers, &directory, "b", &node_token);
     wait_until_bound(&servers);
-    servers.kubectl(0, "get serviceaccount default");
+    servers.poll(0, "get serviceaccount default");
     apply(&servers, OBJECTS);
     let stolen = steal(&servers, &agent);
     reads_and_writes_only_what_it_needs(&servers, &stolen);
@@ -352,7 +352,7 @@ fn a_revoked_node_is_locked_out_of_every_server() {
         // The name stays reserved for 30 s after the last Lease renewal.
         let _agent = start_agent(&servers, &directory, "b", &new_token());
         wait_until_bound(&servers);
-        servers.kubectl(0, "wait --for=condition=Ready node/b --timeout=10s");
+        servers.poll(0, "wait --for=condition=Ready node/b --timeout=10s");
         (0..3).for_each(|server| {
             wait_until("b has a tunnel again", true, r#""b""#, || tunnels(server))
         });

@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use sampan_client::{Credentials, HttpsTransport};
 use serde_json::Value;
 
 use crate::support::etcd::Etcd;
 use crate::support::netns::{self, Namespace};
 use crate::support::process::{ADMIN_TOKEN, ANY_DISK, Sampan, token_file};
 use crate::support::rest::Rest;
-use crate::support::{Scratch, attempt, eventually, load, run};
+use crate::support::{Scratch, api, attempt, eventually, load, run};
 
 /// The first three machines are for servers.
 const MACHINES: usize = 4;
@@ -20,6 +21,10 @@ const ELECTION: [&str; 4] = [
     "did not confirm the write in time",
     "not the leader any more",
 ];
+
+fn is_election(error: &str) -> bool {
+    ELECTION.iter().any(|text| error.contains(text))
+}
 
 pub struct Servers {
     processes: [Option<Sampan>; MACHINES],
@@ -37,8 +42,13 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Nothing runs yet.
+    /// Nothing runs yet. The slow Raft timers keep a busy machine from causing elections.
     pub fn new(name: &str, options: &[&str]) -> Self {
+        Self::with_default_timers(name, &[options, &["--raft-profile=slow"]].concat())
+    }
+
+    /// For tests of failover itself, and of servers without Raft.
+    pub fn with_default_timers(name: &str, options: &[&str]) -> Self {
         let scratch = Scratch::new(name);
         let (hub, machines) = netns::lan(MACHINES);
         let tokens = format!(
@@ -159,19 +169,36 @@ impl Servers {
         attempt(command.env("KUBECONFIG", "/dev/null"))
     }
 
-    /// Repeats until it succeeds: on a busy machine the leader can change at any moment.
+    /// A GET with the credentials of [`Self::try_kubectl`].
+    fn get(&self, server: usize, path: &str) -> Result<String, String> {
+        let token = Credentials::Token(ADMIN_TOKEN.to_owned());
+        let client = HttpsTransport::new("https://127.0.0.1:6443", None, &token, "tests").unwrap();
+        api::get(client, Some(self.machines[server].path()), path)
+    }
+
+    /// A command that must succeed. Only an election is a reason to repeat it.
+    #[track_caller]
     pub fn kubectl(&self, server: usize, arguments: &str) -> String {
         let mut may_be_stored = false;
-        eventually(arguments, || match self.try_kubectl(server, arguments) {
-            Err(error) if error.contains("already exists") => {
-                assert!(may_be_stored, "{error}");
-                Ok(String::new())
-            }
-            result => {
+        let outcome = eventually(arguments, || match self.try_kubectl(server, arguments) {
+            Err(error) if is_election(&error) => {
                 may_be_stored = true;
-                result
+                Err(error)
             }
-        })
+            Err(error) if may_be_stored && error.contains("already exists") => {
+                Ok(Ok(String::new()))
+            }
+            outcome => Ok(outcome),
+        });
+        match outcome {
+            Ok(output) => output,
+            Err(error) => panic!("kubectl {arguments}: {error}"),
+        }
+    }
+
+    /// Repeats a read until it succeeds: for what a controller has yet to create, or a server that is starting.
+    pub fn poll(&self, server: usize, arguments: &str) -> String {
+        eventually(arguments, || self.try_kubectl(server, arguments))
     }
 
     pub fn wait_for(&self, server: usize, arguments: &str, expected: &str) {
@@ -197,7 +224,7 @@ impl Servers {
         let mut may_be_done = false;
         eventually(arguments, || {
             match attempt(&mut self.sampan(server, arguments)) {
-                Err(error) if ELECTION.iter().any(|text| error.contains(text)) => {
+                Err(error) if is_election(&error) => {
                     may_be_done = true;
                     Err(error)
                 }
@@ -210,13 +237,11 @@ impl Servers {
     }
 
     pub fn wait_ready(&self, server: usize) {
-        self.kubectl(server, "get --raw /readyz");
+        eventually("the server is ready", || self.get(server, "/readyz"));
     }
 
     pub fn members(&self, server: usize) -> Result<Vec<Value>, String> {
-        let list: Value =
-            serde_json::from_str(&self.try_kubectl(server, "get --raw /sampan/v1/members")?)
-                .unwrap();
+        let list: Value = serde_json::from_str(&self.get(server, "/sampan/v1/members")?).unwrap();
         Ok(list["members"].as_array().unwrap().clone())
     }
 

@@ -37,7 +37,8 @@ fn two_servers_and_a_witness_survive_the_loss_of_each() {
         .with_leader(0, "member join-command --witness")
         .unwrap();
     assert!(
-        line.trim().ends_with("| sh -s - server --witness"),
+        line.trim()
+            .ends_with("| sh -s - server --witness --raft-profile=slow"),
         "{line}"
     );
     assert_contains(&servers.refusal(WITNESS, &["--witness"]), "needs --server");

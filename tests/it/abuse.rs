@@ -98,11 +98,11 @@ impl Caller {
         let Ok(request) = self.request(method, path, media, body) else {
             return 0;
         };
-        let answer = tokio::time::timeout(Duration::from_secs(70), self.exchange(request)).await;
+        let answer = tokio::time::timeout(Duration::from_secs(30), self.exchange(request)).await;
         let (code, text) = match answer {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => (0, error),
-            Err(_) => (0, "no answer within 70 seconds".to_owned()),
+            Err(_) => (0, "no answer within 30 seconds".to_owned()),
         };
         let mut tally = self.tally.lock().unwrap();
         tally.count(code);

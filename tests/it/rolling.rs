@@ -8,27 +8,24 @@ use crate::support::load::{Load, Tally, namespace_of_process};
 use crate::support::{eventually, long};
 
 const REPLICAS: usize = 10;
-/// With the Pod's above the 500 a second that are promised. The short form sends a quarter.
+/// Together with the Pod's above the 500 a second that are promised.
 const RATE_FROM_NODES: u32 = 220;
 const RATE_FROM_POD: u32 = 120;
 const CLIENTS: u32 = 24;
 
-/// Serves on after SIGTERM until no request has come for longer than a client waits, since a connection that did not get
-/// through at once is tried again at the same Pod. A fixed time would test the machine's speed; a proxy that keeps the
-/// Pod still fails requests when the grace period ends. Probes have their own port, so that they do not count.
+/// Serves on after SIGTERM for as long as a client has patience, as servers must that don't know who still holds
+/// their address: a connection that did not get through at once is tried again at the same Pod.
 /// Without a share of the processor Pods are starved by whatever else the machine does.
 fn deployment() -> String {
-    let line = "hostname >/www/index.html; httpd -f -v -h /www -p 8080 2>/www/log & server=$!; \
-                until netstat -ltn | grep -q :8080; do sleep 0.1; done; httpd -h /www -p 8081; \
-                drain() { until [ x$seen = x$(wc -c </www/log) ]; do seen=$(wc -c </www/log); sleep 6; done; }; \
-                trap 'drain; kill $server; exit 0' TERM; wait $server";
+    let line = "hostname >/www/index.html; httpd -f -h /www -p 8080 & server=$!; \
+                trap 'sleep 6; kill $server; exit 0' TERM; wait $server";
     format!(
         r#"{{apiVersion: apps/v1, kind: Deployment, metadata: {{name: web}}, spec: {{
             replicas: {REPLICAS}, selector: {{matchLabels: {{app: web}}}}, template: {{
-            metadata: {{labels: {{app: web}}}}, spec: {{terminationGracePeriodSeconds: 90, containers: [{{
+            metadata: {{labels: {{app: web}}}}, spec: {{terminationGracePeriodSeconds: 20, containers: [{{
             name: web, image: '{IMAGE}', command: [sh, -c, "{line}"], ports: [{{containerPort: 8080}}],
             resources: {{requests: {{cpu: 50m}}}},
-            readinessProbe: {{httpGet: {{port: 8081, path: /}}, periodSeconds: 1, timeoutSeconds: 5}}}}]}}}}}}}}"#
+            readinessProbe: {{httpGet: {{port: 8080, path: /}}, periodSeconds: 1, timeoutSeconds: 5}}}}]}}}}}}}}"#
     )
 }
 
@@ -59,13 +56,12 @@ fn a_rolling_update_fails_no_request() {
     let [a, b] = [0, 1].map(|index| cluster.nodes[index].path());
     every_replica_answers(&b, target);
 
-    let (share, rounds) = if long() { (1, 10) } else { (4, 2) };
     let loads = [
-        (&a, RATE_FROM_NODES),
-        (&b, RATE_FROM_NODES),
-        (&pod, RATE_FROM_POD),
-    ]
-    .map(|(namespace, rate)| Load::start(namespace, target, rate / share, CLIENTS / share));
+        Load::start(&a, target, RATE_FROM_NODES, CLIENTS),
+        Load::start(&b, target, RATE_FROM_NODES, CLIENTS),
+        Load::start(&pod, target, RATE_FROM_POD, CLIENTS),
+    ];
+    let rounds = if long() { 10 } else { 3 };
     for round in 0..rounds {
         match round % 3 {
             0 => cluster.kubectl(&format!("set image deployment/web web={NEXT_IMAGE}")),

@@ -19,7 +19,7 @@ use crate::support::process::ADMIN_TOKEN;
 /// As large as lists are made.
 const LIST_BYTES: usize = 256 << 10;
 /// Whoever goes through such a list once for each of its elements takes minutes.
-const PATIENCE: Duration = Duration::from_secs(55);
+const PATIENCE: Duration = Duration::from_secs(20);
 
 /// The first element of a list again and again: the same, or with another name each time.
 fn long_list(list: &[Value], distinct: bool) -> Option<Value> {

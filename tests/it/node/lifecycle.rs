@@ -272,7 +272,7 @@ pub(super) fn graceful_end(scene: &Scene<'_>) {
     let took = timed("delete pod stubborn");
     scene.truth(
         &format!("a stubborn Pod is killed after its grace ({took} s)"),
-        (2.5..29.0).contains(&took),
+        (2.5..15.0).contains(&took),
     );
     scene.is(
         "the signal came",

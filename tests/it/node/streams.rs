@@ -176,6 +176,14 @@ pub(super) fn attach(scene: &Scene<'_>) {
     child.wait().unwrap();
     scene.has("attached", &got, "got one");
     scene.is("logged", &scene.kubectl("logs echo"), "got one");
+
+    // The container writes only after it has read, and so after kubectl has attached.
+    let mut once = scene.command(&["run", "once", "--rm", "-i", "--quiet", "--restart=Never"]);
+    once.args(["--image", super::IMAGE, "--command", "--"]);
+    once.args(["sh", "-c", "read name; echo hello $name"]);
+    let (succeeded, output, errors) = talk(once, b"you\n", true);
+    scene.truth(&format!("kubectl run --rm -i: {errors}"), succeeded);
+    scene.is("kubectl run --rm -i", &output, "hello you");
 }
 
 /// A container that ends at once: its output is seen all the same. kubectl may print it twice, from the stream and

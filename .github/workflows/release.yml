@@ -9,25 +9,7 @@ permissions:
 
 jobs:
   test:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    env:
-      RUSTUP_TOOLCHAIN: 1.95.0
-    # The tests use Debian's packages, start containers and create network namespaces.
-    container:
-      image: debian:12
-      options: --privileged --init --cgroupns=host --volume /tmp
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          persist-credentials: false
-      - name: Install the toolchain
-        run: |
-          apt-get update
-          apt-get install -y ca-certificates curl git python3
-          curl -fsSL https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain "$RUSTUP_TOOLCHAIN" --component clippy,rustfmt
-          echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
-      - run: .ci/run
+    uses: ./.github/workflows/ci.yml
 
   build:
     strategy:
@@ -58,8 +40,30 @@ jobs:
           path: target/${{ matrix.target }}/dist/sampan
           if-no-files-found: error
 
+  # Installs the executable that will be published on a virtual machine with systemd and cgroup v2.
+  host:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: debian:12
+      options: --privileged --init --cgroupns=host --volume /tmp
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/toolchain
+      - uses: actions/download-artifact@v4
+        with:
+          name: amd64
+          path: built
+      - name: Test on Debian 13
+        run: |
+          chmod +x built/sampan
+          SAMPAN_BINARY="$PWD/built/sampan" tests/run --host
+
   publish:
-    needs: [test, build]
+    needs: [test, build, host]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

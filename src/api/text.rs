@@ -1,4 +1,9 @@
 //! Work on JSON text without building a tree: members of an object, stripping, indenting.
+//!
+//! This replaces serde_json's `raw_value` feature, which must stay off in the whole workspace. With it, an object whose
+//! first key is `$serde_json::private::RawValue` is parsed as the JSON in that key's string, with a fresh depth limit.
+//! Nesting these overflows the stack, even from an unsigned token's claims, and an object that is stored with that key
+//! can never be read again.
 
 use std::ops::Range;
 

@@ -24,7 +24,8 @@ pub struct InProcess<P> {
     auditor: Option<Arc<Auditor>>,
     user: Arc<UserInfo>,
     fence: Option<Fence>,
-    /// Only for tests of what the API allows its external clients.
+    /// Only for tests of what the API allows its external clients. Components must name a resourceVersion, so that none
+    /// replaces an object that is newer than its copy.
     allows_unconditional_updates: bool,
 }
 

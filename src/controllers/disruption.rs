@@ -23,7 +23,7 @@ use expected::ExpectedPods;
 /// A granted eviction is forgotten if the pod is not deleted within this time.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Requeue interval of a budget that cannot be calculated.
+/// Requeue interval of a budget that cannot be calculated. Its pods' owner may be of any kind, so no event may come.
 const RETRY: Duration = Duration::from_secs(60);
 
 pub struct DisruptionController {

@@ -4,7 +4,7 @@
 //! reads the object and each unknown owner from the API server. It also completes foreground deletion (an owner is
 //! removed after its blocking dependents) and orphaning (dependents are released before their owner is removed). The
 //! set of resources changes at run time and objects are untyped, so it is not a
-//! [`Controller`](crate::runtime::Controller), but it uses the same queue (decision record 51).
+//! [`Controller`](crate::runtime::Controller), but it uses the same queue.
 
 mod collector;
 mod graph;

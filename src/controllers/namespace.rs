@@ -3,7 +3,8 @@
 //! The registry lists the namespaced resources. Each is deleted by collection, pods first. What remains is reported in
 //! the Namespace's conditions, and when nothing remains the `kubernetes` finalizer is removed. It reads from the API
 //! server, because a namespace must not be finalized while it holds an object that a cache has not seen. So it is not a
-//! [`Controller`](crate::runtime::Controller), but it uses the same queue (decision record 51).
+//! [`Controller`](crate::runtime::Controller), but it uses the same queue. It does not poll: a terminating namespace
+//! is requeued when the garbage collector sees one of its objects deleted, or relists.
 
 mod conditions;
 

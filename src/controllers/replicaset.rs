@@ -171,8 +171,8 @@ impl<S: PodSet> Observed<S> {
     }
 }
 
-/// Back-off for pods that the kubelet rejects, whose replacements would fail just as fast:
-/// `docs/decisions/0140-controller-timers.md`.
+/// Back-off for pods that the kubelet rejects, whose replacements would fail just as fast. Upstream relies on its
+/// client rate limit; controllers here have none, so a board's memory and flash would fill in minutes.
 fn wait_after_failures(all: &[Arc<Pod>], missing: usize, now: Timestamp) -> Option<Duration> {
     const DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
     const RECENT: Duration = Duration::from_secs(900);

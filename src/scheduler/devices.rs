@@ -4,6 +4,9 @@
 //! pod's claims on a node; they stay reserved in memory until the API server has the allocation. Devices that need
 //! preparation before binding (`bindingConditions`) are never allocated. Upstream counterpart: the `DynamicResources`
 //! plugin.
+//!
+//! Upstream stores each node's result. Here the search is a pure function of the snapshot and runs again for the chosen
+//! node, so no state passes between steps.
 
 mod capacity;
 mod offer;

@@ -11,7 +11,7 @@ use crate::plugins::{Event, PluginSet};
 use crate::pod_info::PodInfo;
 use crate::snapshot::Snapshot;
 
-/// An unschedulable pod is retried after this long even without an event.
+/// An unschedulable pod is retried after this long even without an event, because extenders send none.
 const MAX_UNSCHEDULABLE_TIME: Duration = Duration::from_secs(300);
 
 /// A queued pod.

@@ -35,6 +35,7 @@ pub fn watch_timeout(asked_seconds: Option<u64>) -> Duration {
 
 /// Coalesces watch writes, since a socket write costs as much as ten events. While the total write rate is high, each
 /// watch pauses after catching up and then sends a larger batch. The first event after a quiet period is never delayed.
+/// All HTTP watches share the budget, so one client's many watches can delay another's busy watch by that pause.
 #[derive(Default)]
 pub struct Coalescer {
     /// The time until which past writes have used up the rate limit.

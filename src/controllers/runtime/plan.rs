@@ -19,9 +19,9 @@ use crate::json;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteMode {
     /// A PUT of the cached object with the change merged in; fails if the cache is stale. For roles that do not allow
-    /// patch.
+    /// patch: widening upstream's default roles would be a difference that clients and conformance tests see.
     Put,
-    /// A merge patch, conditional on the cached resourceVersion.
+    /// A merge patch, conditional on the cached resourceVersion. For every other write that depends on what was read.
     MergeCurrent,
     Merge,
     Strategic,

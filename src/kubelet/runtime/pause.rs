@@ -3,7 +3,9 @@
 //! Its only program holds a pod's namespaces: it sleeps, exits on SIGTERM and SIGINT, and as PID 1
 //! of a shared PID namespace lets the kernel reap orphans (SIGCHLD ignored). That is so little that
 //! it is written as machine code: a static ELF file of some 400 bytes. Before it sleeps it blocks
-//! all other system calls with seccomp (`docs/decisions/0130-sandbox-seccomp.md`).
+//! all other system calls with seccomp, which spares runc compiling the default profile's 350 or so
+//! rules at every pod start. `crictl inspectp` therefore shows no profile, but `/proc/PID/status`
+//! shows the filter. On a kernel without seccomp filters it still sleeps, as an unprivileged user.
 
 use bytes::Bytes;
 use sampan_cri::import::{self, Bundle, Importer, oci};

@@ -14,7 +14,7 @@ use crate::node_info::NodeInfo;
 
 /// Max devices per claim.
 const DEVICES_MAX: usize = 32;
-/// Max candidates tried for one pod on one node.
+/// Max candidates tried for one pod on one node. Unlike a timeout, a count gives the same result on every machine.
 const STEPS_MAX: usize = 200_000;
 
 /// Max claims plus devices of one pod: the search recurses for each.

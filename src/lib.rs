@@ -51,7 +51,8 @@
 //! - Components reach state only through `client`. In one process the in-process transport enters the same pipeline
 //!   (authorization, admission, validation) below HTTP and JSON decoding, and each actor has its own identity.
 //! - Actors write by create, patch, status and delete of their own fields.
-//! - The generic path (store, client, verbs, watch cache, discovery) names no kind; a plural is spelled once, in the table.
+//! - The generic path (store, client, verbs, watch cache, discovery) takes what differs between kinds from the resource
+//!   table. A few upstream quirks, such as the wording of errors and warnings, still name their kinds in place.
 //! - `api` and every planner are pure: time and seeds are arguments.
 //! - Everything that acts is observe → plan → execute; nothing sleeps for luck or polls where an event exists.
 //! - All state of a node derives from its `--data-dir`; every change to the host is recorded in the journal first.

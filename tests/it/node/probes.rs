@@ -42,7 +42,17 @@ pub(super) fn liveness(scene: &Scene<'_>) {
     scene.pod("tcp", &patient("tcpSocket: {port: 8080}"));
     scene.pod("tcp-closed", &spec(HTTPD, "tcpSocket: {port: 8081}"));
     scene.pod("http", &patient("httpGet: {path: /ok, port: 8080}"));
-    scene.until_is("pod/exec", restarts, "1");
+
+    // A probe that always fails keeps raising the count, so a wait for exactly 1 can come too late.
+    let is_restarted = |pod: &str| {
+        scene.until(&format!("{pod} is restarted"), || {
+            let count = scene.field(&format!("pod/{pod}"), restarts);
+            matches!(count.parse(), Ok(1_u32..))
+                .then_some(())
+                .ok_or(count)
+        });
+    };
+    is_restarted("exec");
     scene.event(
         "exec",
         "Unhealthy",
@@ -53,7 +63,7 @@ pub(super) fn liveness(scene: &Scene<'_>) {
         "Killing",
         "Normal Container main failed liveness probe, will be restarted",
     );
-    scene.until_is("pod/tcp-closed", restarts, "1");
+    is_restarted("tcp-closed");
     scene.event(
         "tcp-closed",
         "Unhealthy",
@@ -70,7 +80,7 @@ pub(super) fn liveness(scene: &Scene<'_>) {
         "Unhealthy",
         "Warning Liveness probe failed: HTTP probe failed with statuscode: 404",
     );
-    scene.until_is("pod/hung", restarts, "1");
+    is_restarted("hung");
 }
 
 pub(super) fn readiness(scene: &Scene<'_>) {

@@ -45,6 +45,7 @@ fn two_servers_share_an_etcd() {
     servers.etcd = Etcd::cluster(&servers.directory(9), &servers.machines[3..], &[]);
     // A single server takes its objects along.
     servers.start(0, &[]);
+    servers.wait_ready(0);
     servers.kubectl(0, "create secret generic first --from-literal=k=v");
     servers.process_mut(0).terminate();
     servers.use_etcd(0);

@@ -15,8 +15,10 @@ use crate::support::{Scratch, api, attempt, eventually, load, run};
 /// The first three machines are for servers.
 const MACHINES: usize = 4;
 /// What a request can be told while the leader changes.
-const ELECTION: [&str; 4] = [
+const ELECTION: [&str; 5] = [
     "(no quorum)",
+    // What kubectl prints for the same response to its discovery.
+    "currently unable to handle the request",
     "did not respond in time",
     "did not confirm the write in time",
     "not the leader any more",

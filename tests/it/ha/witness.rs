@@ -25,7 +25,7 @@ fn wait_until_whole(servers: &Servers) {
 
 #[test]
 fn two_servers_and_a_witness_survive_the_loss_of_each() {
-    let mut servers = Servers::new("hawit", &[]);
+    let mut servers = Servers::with_default_timers("hawit", &[]);
     servers.start(0, &["--disable-agent", "--cluster-init"]);
     servers.wait_ready(0);
     let (url, token) = (
@@ -37,8 +37,7 @@ fn two_servers_and_a_witness_survive_the_loss_of_each() {
         .with_leader(0, "member join-command --witness")
         .unwrap();
     assert!(
-        line.trim()
-            .ends_with("| sh -s - server --witness --raft-profile=slow"),
+        line.trim().ends_with("| sh -s - server --witness"),
         "{line}"
     );
     assert_contains(&servers.refusal(WITNESS, &["--witness"]), "needs --server");

@@ -14,7 +14,7 @@ const MACHINE: &str = r#"
 set -e
 upper=$1
 # What other tests, and Pods of any node on this machine, have mounted comes and goes with them.
-cut -d' ' -f2 /proc/self/mounts | grep -e ^/run/sampan/ -e ^/run/netns/ -e ^/tmp/st -e '/pods\b' -e '/containers$' | sort -r |
+cut -d' ' -f2 /proc/self/mounts | grep -e ^/run/sampan/ -e ^/run/containerd/ -e ^/run/netns/ -e ^/tmp/st -e '/pods\b' -e '/containers$' | sort -r |
     while read -r mount; do umount -l "$mount" 2>/dev/null || true; done
 mount -t tmpfs sampan-test "$upper"
 for place in etc usr/local; do

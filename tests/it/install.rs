@@ -213,7 +213,10 @@ fn refusals(machine: &Machine, data: &str) -> usize {
     }
     for call in [&["--help"][..], &["server", "--help"], &["agent", "-h"]] {
         let said = run(&mut machine.install(call));
-        assert!(said.contains("./install.sh [server|agent]"), "{said}");
+        assert!(
+            said.contains("./install.sh [--quick] [server|agent]"),
+            "{said}"
+        );
         assert_eq!(machine.shell(picture), before, "{call:?}");
     }
     let mut check = machine.sampan(&["server", data, "--check"]);

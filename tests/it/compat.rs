@@ -1,8 +1,9 @@
-//! What users of release 0.1.0 have keeps working: their data directory and their options. The inputs are frozen in
+//! What users of each release have keeps working: their data directories, backups and options. The inputs are frozen in
 //! `data/compat`.
 
 mod ha;
 mod options;
+mod volumes;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

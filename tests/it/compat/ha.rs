@@ -1,8 +1,9 @@
-//! What the first release with HA stored: a single server, the three members of a cluster, and a backup.
+//! What the releases with HA stored: a single server, the members of a cluster, a backup, and the keys in etcd.
 
 use std::path::Path;
 
 use super::{assert_serves, frozen, unpack};
+use crate::support::etcd::Etcd;
 use crate::support::netns::{self, Namespace};
 use crate::support::process::{ADMIN_TOKEN, Sampan, token_file};
 use crate::support::{Scratch, attempt, eventually, run};
@@ -12,7 +13,7 @@ fn address(server: usize) -> String {
     format!("127.0.0.{}", server + 1)
 }
 
-fn start(directory: &Path, machine: &Namespace, server: usize) -> Sampan {
+fn start(directory: &Path, machine: &Namespace, server: usize, more: &[String]) -> Sampan {
     // Controllers would update the objects while they are compared.
     let options = format!(
         "--disable-agent --disable-scheduler --disable-controller-manager --node-name=s{server} --bind-address={address} \
@@ -22,7 +23,12 @@ fn start(directory: &Path, machine: &Namespace, server: usize) -> Sampan {
         address = address(server),
     );
     let options: Vec<String> = options.split(' ').map(str::to_owned).collect();
-    Sampan::start("server", directory, Some(machine), &options)
+    Sampan::start(
+        "server",
+        directory,
+        Some(machine),
+        &[&options, more].concat(),
+    )
 }
 
 fn kubectl(process: &Sampan, server: usize, arguments: &str) -> Result<String, String> {
@@ -32,24 +38,48 @@ fn kubectl(process: &Sampan, server: usize, arguments: &str) -> Result<String, S
     )))
 }
 
-fn assert_is_whole(process: &Sampan, server: usize) {
+fn assert_is_whole(release: &str, process: &Sampan, server: usize) {
     let get = |path: &str| kubectl(process, server, &format!("get --raw {path}"));
-    assert_eq!(assert_serves("ha/dump.jsonl", get), 18);
+    assert_eq!(assert_serves(&format!("{release}/dump.jsonl"), get), 18);
+}
+
+fn assert_has_secret(process: &Sampan, server: usize, name: &str) {
+    let get = format!("get secret {name} -o jsonpath={{.data.a}}");
+    assert_eq!(eventually(&get, || kubectl(process, server, &get)), "Yg==");
+}
+
+/// Repeats until there is a leader.
+fn assert_takes_a_write(process: &Sampan, round: usize) {
+    let write = format!("annotate --overwrite namespace default round={round}");
+    eventually(&write, || kubectl(process, 0, &write));
+}
+
+fn member_id(directory: &Path) -> u64 {
+    let record = std::fs::read(directory.join("d/server/member.json")).unwrap();
+    serde_json::from_slice::<serde_json::Value>(&record).unwrap()["id"]
+        .as_u64()
+        .unwrap()
 }
 
 #[test]
 fn a_single_server_and_a_backup_read_back_whole() {
+    for release in ["ha", "0.2.0"] {
+        open_single_server_and_backup(release);
+    }
+}
+
+fn open_single_server_and_backup(release: &str) {
     let (scratch, [machine, _]) = (Scratch::new("frozen"), netns::pair());
     let [single, restored] = ["single", "restored"].map(|name| scratch.path().join(name));
-    unpack("ha/single.tar.gz", &single.join("d"));
+    unpack(&format!("{release}/single.tar.gz"), &single.join("d"));
     let mut restore = machine.command(env!("CARGO_BIN_EXE_sampan"));
     restore.args(["restore", "--skip-config", "--no-start", "--data-dir"]);
     run(restore
         .arg(restored.join("d"))
-        .arg(frozen("ha/backup.tar.gz")));
+        .arg(frozen(&format!("{release}/backup.tar.gz"))));
     for directory in [single, restored] {
-        let mut process = start(&directory, &machine, 0);
-        assert_is_whole(&process, 0);
+        let mut process = start(&directory, &machine, 0, &[]);
+        assert_is_whole(release, &process, 0);
         process.terminate();
     }
 }
@@ -58,26 +88,20 @@ fn a_single_server_and_a_backup_read_back_whole() {
 fn three_members_resume_as_they_were() {
     let (scratch, [machine, _]) = (Scratch::new("frozen"), netns::pair());
     let directory = |server| scratch.path().join(format!("s{server}"));
-    let id = |server| {
-        let record = std::fs::read(directory(server).join("d/server/member.json")).unwrap();
-        serde_json::from_slice::<serde_json::Value>(&record).unwrap()["id"]
-            .as_u64()
-            .unwrap()
-    };
     for server in 0..3 {
         unpack(
             &format!("ha/s{server}.tar.gz"),
             &directory(server).join("d"),
         );
     }
-    let ids = [0, 1, 2].map(id);
+    let ids = [0, 1, 2].map(|server| member_id(&directory(server)));
     // The second round opens what this version has migrated or written.
     for _ in 0..2 {
-        let mut processes = [0, 1, 2].map(|server| start(&directory(server), &machine, server));
+        let mut processes =
+            [0, 1, 2].map(|server| start(&directory(server), &machine, server, &[]));
         for (server, process) in processes.iter().enumerate() {
-            assert_is_whole(process, server);
-            let get = "get secret in-the-log -o jsonpath={.data.a}";
-            assert_eq!(eventually(get, || kubectl(process, server, get)), "Yg==");
+            assert_is_whole("ha", process, server);
+            assert_has_secret(process, server, "in-the-log");
         }
         // None has had to join again.
         let members = eventually("the members", || {
@@ -88,5 +112,62 @@ fn three_members_resume_as_they_were() {
             "{members}"
         );
         processes.iter_mut().for_each(Sampan::terminate);
+    }
+}
+
+#[test]
+fn two_servers_and_a_witness_resume_as_they_were() {
+    let (scratch, [machine, _]) = (Scratch::new("frozen"), netns::pair());
+    let directories = ["s0", "s1", "s2"].map(|name| {
+        let directory = scratch.path().join(name);
+        unpack(&format!("0.2.0/{name}.tar.gz"), &directory.join("d"));
+        directory
+    });
+    let ids = || directories.each_ref().map(|directory| member_id(directory));
+    let released_ids = ids();
+    let witness_options = [
+        "--witness".to_owned(),
+        "--node-name=s2".to_owned(),
+        format!("--server=https://{}:6443", address(0)),
+        format!("--bind-address={}", address(2)),
+        format!("--advertise-address={}", address(2)),
+    ];
+
+    // The second round opens what this version has migrated or written.
+    for round in 0..2 {
+        let mut witness =
+            Sampan::start("server", &directories[2], Some(&machine), &witness_options);
+        let mut servers = [0, 1].map(|server| start(&directories[server], &machine, server, &[]));
+        for (server, process) in servers.iter().enumerate() {
+            assert_is_whole("0.2.0", process, server);
+            assert_has_secret(process, server, "in-the-log");
+        }
+
+        // Now the quorum needs the witness.
+        servers[1].terminate();
+        assert_takes_a_write(&servers[0], round);
+        servers[0].terminate();
+        witness.terminate();
+    }
+    assert_eq!(ids(), released_ids);
+}
+
+#[test]
+fn the_keys_in_etcd_read_back_whole() {
+    let (scratch, machines) = (Scratch::new("frozen"), netns::pair());
+    let mut etcd = Etcd::cluster(&scratch.path().join("etcd"), &machines[..1], &[]).remove(0);
+    unpack("0.2.0/etcd/snapshot.tar.gz", scratch.path());
+    etcd.restore_snapshot(&scratch.path().join("etcd.snapshot"));
+    etcd.start();
+    etcd.wait_healthy();
+    let directory = scratch.path().join("s0");
+    unpack("0.2.0/etcd/server.tar.gz", &directory.join("d"));
+
+    for round in 0..2 {
+        let mut process = start(&directory, &machines[0], 0, &Etcd::sampan_options(&[&etcd]));
+        assert_is_whole("0.2.0/etcd", &process, 0);
+        assert_has_secret(&process, 0, "in-etcd");
+        assert_takes_a_write(&process, round);
+        process.terminate();
     }
 }

@@ -1,4 +1,4 @@
-//! Every subcommand, flag, file key and variable listed in `data/compat/options.txt` is still accepted.
+//! Every subcommand, flag, file key and variable listed in a release's `options.txt` is still accepted.
 
 use std::process::Command;
 
@@ -15,6 +15,10 @@ const FILES: &[(&str, &str)] = &[
     (
         "registries.yaml",
         "mirrors: {sampan.test: {endpoint: ['http://$IP:5000']}}",
+    ),
+    (
+        "kubelet.yaml",
+        "{apiVersion: kubelet.config.k8s.io/v1beta1, kind: KubeletConfiguration, maxPods: 50}",
     ),
     (
         "scheduler.yaml",
@@ -68,6 +72,8 @@ impl Machine {
             machine.write(name, &machine.expand(text));
         }
         machine.write("ca.crt", &released_file("server/tls/server-ca.crt"));
+        machine.write("client.crt", &released_file("server/tls/client-admin.crt"));
+        machine.write("client.key", &released_file("server/tls/client-admin.key"));
         token_file(machine.scratch.path());
         machine
     }
@@ -81,9 +87,10 @@ impl Machine {
             .replace("$IP", &self.namespace.address)
     }
 
-    /// The words of each line of this kind in the frozen list.
+    /// The words of each line of this kind in the frozen lists.
     fn lines(&self, kind: &str) -> Vec<Vec<String>> {
-        let text = self.expand(&std::fs::read_to_string(frozen("options.txt")).unwrap());
+        let read = |list| std::fs::read_to_string(frozen(list)).unwrap();
+        let text = self.expand(&["options.txt", "0.2.0/options.txt"].map(read).concat());
         let lines: Vec<Vec<String>> = text
             .lines()
             .filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '))
@@ -110,6 +117,8 @@ impl Machine {
         let pairs = || options.iter().map(|option| option.split_once('=').unwrap());
         let file: String = pairs()
             .map(|(name, value)| format!("{name}: {value}\n"))
+            // A plain YAML scalar cannot start with this sign.
+            .map(|line| line.replace("@daily", "'@daily'"))
             .collect();
         self.write("config.yaml", &file);
         let variable = |name: &str| format!("SAMPAN_{}", name.to_uppercase().replace('-', "_"));

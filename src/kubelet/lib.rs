@@ -74,6 +74,7 @@ pub mod state;
 pub mod static_pods;
 pub mod status;
 pub mod storage_limits;
+mod strays;
 pub mod text;
 pub mod volumes;
 pub mod worker;

@@ -289,7 +289,11 @@ fn read_sandbox(status: &PodSandboxStatus) -> Sandbox {
 }
 
 fn read_instance(sandbox_id: &str, status: &ContainerStatus) -> ContainerRun {
-    let state = run_state(status.state);
+    let state = match crate::runtime::shims::is_refused_takeover(&status.message) {
+        // It is started again whatever its restart policy, as it has not run.
+        true => RunState::Created,
+        false => run_state(status.state),
+    };
     let text = |map: &HashMap<String, String>, name: &str| map.get(name).cloned();
     let hash = text(&status.annotations, labels::HASH)
         .and_then(|text| u64::from_str_radix(&text, 16).ok())

@@ -12,6 +12,7 @@ mod log;
 pub mod pause;
 mod process;
 pub mod registries;
+pub mod shims;
 pub mod supervisor;
 
 pub use supervisor::{RuntimeHandle, RuntimeSettings, start};

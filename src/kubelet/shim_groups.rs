@@ -15,7 +15,8 @@ use sampan_cri::{Error, Runtime};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::runtime::binaries;
+use crate::runtime::shims::Shims;
+use crate::runtime::{binaries, supervisor};
 use crate::settings::Settings;
 
 /// What the shim reads. Our containerd passes it on for the handler `runc` only.
@@ -54,14 +55,14 @@ enum Choice {
 impl Groups {
     /// Loads the groups from the first list. Later lists may be stale and only remove dead
     /// sandboxes.
-    fn observe(&mut self, sandboxes: &[PodSandbox]) {
+    fn observe(&mut self, sandboxes: &[PodSandbox], pin: impl Fn(&str) -> bool) {
         for sandbox in sandboxes {
             let Some(name) = sandbox.labels.get(LABEL) else {
                 continue;
             };
             if sandbox.state() != PodSandboxState::SandboxReady {
                 self.remove(&sandbox.id);
-            } else if !self.is_loaded {
+            } else if !self.is_loaded && pin(&sandbox.id) {
                 let group = self.by_name.entry(name.clone()).or_default();
                 group.members.insert(sandbox.id.clone());
             }
@@ -104,6 +105,8 @@ pub struct ShimGroups {
     size: usize,
     /// The first directory searched for the shim.
     bin_dir: PathBuf,
+    /// `None` with an external runtime.
+    shims: Option<Shims>,
     groups: watch::Sender<Groups>,
 }
 
@@ -146,6 +149,9 @@ impl ShimGroups {
                 false => 1,
             },
             bin_dir: settings.agent_dir.join("bin"),
+            shims: settings
+                .is_runtime_managed
+                .then(|| Shims::new(&supervisor::state_dir(&settings.agent_dir))),
             groups: watch::Sender::default(),
         }
     }
@@ -165,9 +171,24 @@ impl ShimGroups {
         };
         let list = runtime.list_pod_sandbox(ListPodSandboxRequest::default());
         let sandboxes = list.await?.items;
-        self.groups.send_modify(|groups| groups.observe(&sandboxes));
+        self.groups
+            .send_modify(|groups| groups.observe(&sandboxes, |id| self.pin(id)));
         let class = if is_critical { "critical" } else { "pods" };
         Ok(Some(self.reserve_in(&format!("{class}-{version}-")).await))
+    }
+
+    /// Pins the socket of a sandbox's shim, and returns whether other Pods can safely join that shim.
+    pub fn pin(&self, sandbox: &str) -> bool {
+        let pinned = self.shims.as_ref().map(|shims| shims.pin(sandbox));
+        if let Some(Err(error)) = &pinned {
+            tracing::warn!(sandbox, %error, "failed to pin the socket of a shim; no other Pod will share it");
+        }
+        matches!(pinned, Some(Ok(())))
+    }
+
+    /// To be called after a sandbox was removed.
+    pub fn unpin_unused(&self) {
+        self.shims.iter().for_each(Shims::unpin_unused);
     }
 
     /// Changes with every update of the package, also one that keeps the version number.
@@ -325,12 +346,22 @@ mod tests {
             PodSandboxState::SandboxReady,
             PodSandboxState::SandboxNotready,
         );
-        groups.observe(&[listed("a", "p1", ready), listed("b", "p2", dead)]);
+        groups.observe(
+            &[
+                listed("a", "p1", ready),
+                listed("b", "p2", dead),
+                listed("unpinned", "p4", ready),
+            ],
+            |id| id != "unpinned",
+        );
         assert_eq!(
             groups.choose("p", 2, Instant::now()),
             Choice::Join("p1".to_owned())
         );
-        groups.observe(&[listed("a", "p1", dead), listed("stale", "p3", ready)]);
+        groups.observe(
+            &[listed("a", "p1", dead), listed("stale", "p3", ready)],
+            |_| true,
+        );
         assert_eq!(groups.choose("p", 2, Instant::now()), Choice::New);
     }
 }

@@ -10,13 +10,15 @@ use crate::images::LocalImage;
 use crate::mounts;
 use crate::objects::PodObjects;
 use crate::pod::{self, ContainerKind};
-use crate::state::{PodRuntime, Sandbox};
+use crate::runtime::shims;
+use crate::state::{PodRuntime, RunState, Sandbox};
 use crate::volumes::MountedVolumes;
 use crate::worker::disk::PodFileLock;
-use crate::{env_file, hosts, resolv, text};
+use crate::{env_file, hosts, resolv, strays, text};
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus, ResourceRequirements};
 use sampan_cri::runtime::v1::{
-    CreateContainerRequest, Mount, PodSandboxConfig, StartContainerRequest, StopContainerRequest,
+    ContainerConfig, CreateContainerRequest, Mount, PodSandboxConfig, RemoveContainerRequest,
+    StartContainerRequest, StopContainerRequest,
 };
 use std::sync::Arc;
 use tokio::time::Duration;
@@ -137,19 +139,8 @@ impl StartSequence {
         if restart_count > 0 {
             self.resize_pod_cgroup().await;
         }
-        let id = self.create(container, config, sandbox).await?;
-        self.note(container, false, "Created", "Container created".to_owned());
-        let request = StartContainerRequest {
-            container_id: id.clone(),
-        };
-        let uninterrupted = self.start_call.lock().await;
-        let started = self.context.runtime.start_container(request).await;
-        drop(uninterrupted);
-        if let Err(error) = started {
-            let message = text::message(&error).replace(&id, &container.name);
-            let reason = "RunContainerError".to_owned();
-            return Err(self.failed(container, ContainerStartError { reason, message }));
-        }
+        self.stop_predecessors(container).await?;
+        let id = self.launch(container, &config, sandbox).await?;
         self.note(container, false, "Started", "Container started".to_owned());
         report(StartProgress::Running(Box::new(StartedRun {
             id: id.clone(),
@@ -158,6 +149,49 @@ impl StartSequence {
         })));
         self.link_log(container, &id, restart_count);
         self.after_start(container, &id).await
+    }
+
+    async fn stop_predecessors(&self, container: &Container) -> Result<(), ContainerStartError> {
+        let has_ended = |cgroup: &str| {
+            let mut runs = self.runtime.runs(&container.name);
+            runs.any(|run| run.state != RunState::Running && cgroup.contains(&run.id))
+        };
+        let stopped = strays::stop(&self.context, &self.pod, has_ended).await;
+        stopped.map_err(|error| self.failed(container, run_failure(error.to_string())))
+    }
+
+    /// Creates and starts the container, and returns its ID. A start that fails because the machine stalled is
+    /// repeated, and does not count as a run.
+    async fn launch(
+        &self,
+        container: &Container,
+        config: &ContainerConfig,
+        sandbox: &PodSandboxConfig,
+    ) -> Result<String, ContainerStartError> {
+        const MAX_ATTEMPTS: u32 = 5;
+        let runtime = &self.context.runtime;
+        let mut attempts = 0;
+        loop {
+            let id = self.create(container, config.clone(), sandbox).await?;
+            self.note(container, false, "Created", "Container created".to_owned());
+            let request = StartContainerRequest {
+                container_id: id.clone(),
+            };
+            let uninterrupted = self.start_call.lock().await;
+            let Err(error) = runtime.start_container(request).await else {
+                return Ok(id);
+            };
+            drop(uninterrupted);
+
+            let message = text::message(&error).replace(&id, &container.name);
+            let request = RemoveContainerRequest { container_id: id };
+            let is_undone = shims::is_refused_takeover(&message)
+                && runtime.remove_container(request).await.is_ok();
+            attempts += 1;
+            if !is_undone || attempts == MAX_ATTEMPTS {
+                return Err(self.failed(container, run_failure(message)));
+            }
+        }
     }
 
     /// A container that restarts takes the resources of the spec, which a resize may have raised
@@ -178,7 +212,7 @@ impl StartSequence {
     async fn create(
         &self,
         container: &Container,
-        config: sampan_cri::runtime::v1::ContainerConfig,
+        config: ContainerConfig,
         sandbox: &PodSandboxConfig,
     ) -> Result<String, ContainerStartError> {
         let request = CreateContainerRequest {
@@ -201,7 +235,7 @@ impl StartSequence {
         container: &Container,
         image: LocalImage,
         restart_count: u32,
-    ) -> Result<sampan_cri::runtime::v1::ContainerConfig, String> {
+    ) -> Result<ContainerConfig, String> {
         let context = &self.context;
         // A static pod may host the API server, so it must not wait for the Service informer.
         if !pod::is_static(&self.pod) {
@@ -395,6 +429,13 @@ impl StartSequence {
             reason: "PostStartHookError".to_owned(),
             message,
         })
+    }
+}
+
+fn run_failure(message: String) -> ContainerStartError {
+    ContainerStartError {
+        reason: "RunContainerError".to_owned(),
+        message,
     }
 }
 

@@ -181,6 +181,28 @@ impl Hierarchy {
             .collect()
     }
 
+    /// The processes in those children of a cgroup that are selected by name, and in their descendants.
+    pub(crate) fn processes_below(&self, path: &str, select: impl Fn(&str) -> bool) -> Vec<i32> {
+        let mut pending = self
+            .directory("cpu", path)
+            .map_or_else(Vec::new, |top| subdirectories(&top));
+        pending.retain(|child| select(&child.file_name().unwrap_or_default().to_string_lossy()));
+
+        let mut found = Vec::new();
+        while let Some(directory) = pending.pop() {
+            let listed = fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default();
+            // A process of another PID namespace is listed as 0.
+            found.extend(
+                listed
+                    .lines()
+                    .flat_map(str::parse::<i32>)
+                    .filter(|pid| *pid > 0),
+            );
+            pending.extend(subdirectories(&directory));
+        }
+        found
+    }
+
     /// A cgroup's CPU weight, as v1 shares.
     pub(super) fn cpu_shares(&self, path: &str) -> Option<u64> {
         let folder = self.directory("cpu", path)?;

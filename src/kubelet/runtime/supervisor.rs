@@ -10,6 +10,7 @@ use super::config::{ContainerdConfig, render_config};
 use super::info::{self, DEFAULT_SNAPSHOTTER};
 use super::process::{self, Launch, Process};
 use super::registries::Registries;
+use super::shims::Shims;
 use super::{Error, log, pause};
 use crate::cgroup::Driver;
 use crate::settings::CONTAINERD;
@@ -73,9 +74,7 @@ impl RuntimeSettings {
     /// The directory for sockets, whose paths are too short to fit below any data directory.
     /// Cleared by a reboot.
     pub fn state_dir(&self) -> PathBuf {
-        let digest = oci::digest(self.agent_dir.as_os_str().as_encoded_bytes());
-        let hex = digest.trim_start_matches("sha256:");
-        Path::new("/run/sampan").join(&hex[..12])
+        state_dir(&self.agent_dir)
     }
 
     pub fn images_dir(&self) -> PathBuf {
@@ -86,6 +85,12 @@ impl RuntimeSettings {
     pub fn containerd_dir(&self) -> PathBuf {
         self.agent_dir.join("containerd")
     }
+}
+
+pub(crate) fn state_dir(agent_dir: &Path) -> PathBuf {
+    let digest = oci::digest(agent_dir.as_os_str().as_encoded_bytes());
+    let hex = digest.trim_start_matches("sha256:");
+    Path::new("/run/sampan").join(&hex[..12])
 }
 
 /// Whether the runtime's process is up; else why not.
@@ -176,6 +181,8 @@ async fn supervise(
     shutdown: &Shutdown,
 ) -> Result<RuntimeHandle, Error> {
     let plan = ContainerdLauncher::prepare(settings)?;
+    let shims = Shims::new(&plan.state);
+    shims.prepare_for_restart().await;
     process::end_leftover(&plan.launch.pid_file, &plan.launch.config, &plan.socket).await?;
     let watched = watcher.watch(&plan.state);
     let sockets = watched.map_err(|source| Error::Watch {

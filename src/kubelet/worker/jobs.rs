@@ -17,7 +17,7 @@ use crate::text;
 use crate::volumes::token::Tokens;
 use crate::volumes::{self, MountedVolumes, resolve};
 use crate::worker::disk::PodFileLock;
-use crate::{hooks, plan};
+use crate::{hooks, plan, strays};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use sampan_client::{DeleteOptions, Patch};
@@ -190,6 +190,10 @@ impl JobContext {
         attempt: u32,
         replaces: Option<String>,
     ) -> Result<String, String> {
+        // Nothing of a Pod should run when it needs a new sandbox.
+        let stopped = strays::stop(&self.context, &self.pod, |_| true).await;
+        stopped.map_err(|error| error.to_string())?;
+
         if let Some(old) = replaces {
             let message = "Pod sandbox changed, it will be killed and re-created.";
             self.context
@@ -226,7 +230,9 @@ impl JobContext {
         };
         let reply = self.context.runtime.run_pod_sandbox(request).await;
         let id = reply.map_err(|error| text::grpc(&error))?.pod_sandbox_id;
-        if let Some(reservation) = reservation {
+        if self.context.shim_groups.pin(&id)
+            && let Some(reservation) = reservation
+        {
             reservation.confirm(&id);
         }
         Ok(id)
@@ -394,7 +400,9 @@ impl JobContext {
         let request = RemovePodSandboxRequest {
             pod_sandbox_id: id.to_owned(),
         };
-        match self.context.runtime.remove_pod_sandbox(request).await {
+        let removed = self.context.runtime.remove_pod_sandbox(request).await;
+        self.context.shim_groups.unpin_unused();
+        match removed {
             Err(error) if !error.is_not_found() => Err(error),
             _ => Ok(()),
         }

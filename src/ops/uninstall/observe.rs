@@ -8,6 +8,7 @@ use sampan_host::{Change, Journal};
 use sampan_installer::Manifest;
 use sampan_kubelet::cgroup::Cgroups;
 use sampan_kubelet::dirs::Dirs;
+use sampan_kubelet::runtime::shims::Shims;
 use sampan_kubelet::runtime::supervisor::{self, RuntimeSettings};
 
 use super::processes::{self, Process};
@@ -169,6 +170,7 @@ pub(super) fn inspect_locations(
     };
     let states: Vec<&Path> = places.iter().map(|place| &*place.state).collect();
     let leftovers = |state: &&Path| [shim_sockets(state), network_results(state)].concat();
+    let pinned = states.iter().flat_map(|state| Shims::new(state).pinned());
     let cgroups = places.iter().flat_map(|place| &place.cgroups);
     Footprint {
         data_dir: data_dir.to_owned(),
@@ -180,7 +182,7 @@ pub(super) fn inspect_locations(
             .collect(),
         shims: processes::all().into_iter().filter(is_shim).collect(),
         cgroups: cgroups.filter(|path| path.exists()).cloned().collect(),
-        mounts: mounts_below(&states),
+        mounts: pinned.chain(mounts_below(&states)).collect(),
         leftovers: states.iter().flat_map(leftovers).collect(),
         journal,
         data: data_dir.exists(),
@@ -218,21 +220,11 @@ pub(super) fn mounts_below(folders: &[&Path]) -> Vec<PathBuf> {
     mounts
 }
 
-/// Each task directory names its shim's socket, which is in a directory that all containerd instances share.
+/// The sockets of our shims are in a directory that all containerd instances share.
 fn shim_sockets(state: &Path) -> Vec<PathBuf> {
-    let tasks = state.join("io.containerd.runtime.v2.task/k8s.io");
-    let folders = fs::read_dir(tasks).into_iter().flatten().flatten();
-    let mut sockets: Vec<PathBuf> = folders
-        .filter_map(|folder| fs::read_to_string(folder.path().join("address")).ok())
-        .filter_map(|text| {
-            let path = text.trim().strip_prefix("unix://")?;
-            Some(PathBuf::from(path))
-        })
-        .filter(|path| path.exists())
-        .collect();
-    sockets.sort_unstable();
-    sockets.dedup();
-    sockets
+    let shims = Shims::new(state);
+    let sockets = &shims.used() | &shims.pinned();
+    sockets.into_iter().filter(|path| path.exists()).collect()
 }
 
 /// The cached CNI results of our sandboxes, recognised by the state directory that they mention.

@@ -1,8 +1,14 @@
 //! Locates the runtime's executables.
 
 use super::Error;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+const UPDATE_POLL_INTERVAL: Duration = Duration::from_secs(15);
+/// A package manager replaces the files one by one, so they must stay unchanged for this long.
+const UPDATE_SETTLED: Duration = Duration::from_secs(2);
 
 /// Searched after PATH: service managers often hand down a short one.
 pub const STANDARD_DIRS: [&str; 6] = [
@@ -26,6 +32,44 @@ pub struct Binaries {
     pub containerd: PathBuf,
     /// What containerd gets as PATH, so that it finds its shim, runc and the mount helpers.
     pub search_path: String,
+    own: PathBuf,
+    /// The inode, size and modification time of containerd and of its shim.
+    versions: [Option<(u64, u64, i64)>; 2],
+}
+
+impl Binaries {
+    /// What is installed now; `None` while an executable is missing.
+    pub(super) fn current(&self) -> Option<Self> {
+        find(&self.own, &self.search_path).ok()
+    }
+
+    /// Returns once containerd or its shim has been replaced. A new shim may not work under the old daemon.
+    pub(super) async fn replaced(&self) {
+        let mut broken = None;
+        loop {
+            tokio::time::sleep(UPDATE_POLL_INTERVAL).await;
+            let Some(new) = self.current().filter(|new| new != self) else {
+                continue;
+            };
+            tokio::time::sleep(UPDATE_SETTLED).await;
+            if self.current().as_ref() != Some(&new) {
+                continue;
+            }
+
+            let mut probe = Command::new(&new.containerd);
+            probe
+                .arg("--version")
+                .stdout(Stdio::null())
+                .stderr(Stdio::null());
+            let status = tokio::task::spawn_blocking(move || probe.status()).await;
+            if matches!(status, Ok(Ok(status)) if status.success()) {
+                return;
+            }
+            if broken.replace(new.versions) != Some(new.versions) {
+                tracing::warn!(path = %new.containerd.display(), "the new containerd does not run; keeping the old process");
+            }
+        }
+    }
 }
 
 /// The search order: `own`, PATH, then the standard directories.
@@ -72,7 +116,10 @@ pub fn find(own: &Path, path: &str) -> Result<Binaries, Error> {
             })
     };
     let containerd = locate("containerd")?;
-    locate(SHIM)?;
+    let versions = [&containerd, &locate(SHIM)?].map(|path| {
+        let file = path.metadata().ok()?;
+        Some((file.ino(), file.len(), file.mtime()))
+    });
     locate("runc")?;
     let search_path: Vec<String> = folders
         .iter()
@@ -81,6 +128,8 @@ pub fn find(own: &Path, path: &str) -> Result<Binaries, Error> {
     Ok(Binaries {
         containerd,
         search_path: search_path.join(":"),
+        own: own.to_owned(),
+        versions,
     })
 }
 

@@ -232,9 +232,9 @@ async fn import_pause(settings: &RuntimeSettings, handle: &RuntimeHandle) -> Res
     Ok(pause::ensure(&handle.importer()).await?)
 }
 
-/// Restarts containerd whenever it exits.
+/// Restarts containerd whenever it exits or is updated.
 async fn supervise_loop(
-    plan: ContainerdLauncher,
+    mut plan: ContainerdLauncher,
     mut process: Process,
     sockets: FileWatch,
     up: watch::Sender<RuntimeLiveness>,
@@ -254,6 +254,10 @@ async fn supervise_loop(
                 return;
             }
             never = log::keep_bounded(&plan.launch.log) => match never {},
+            () = plan.launch.binaries.replaced() => {
+                tracing::info!("containerd or its shim was updated; restarting containerd, while the containers keep running");
+                process.stop().await;
+            }
             status = &mut process.exited => {
                 tell(Err(plan.ended(status).to_string()));
             }
@@ -267,6 +271,9 @@ async fn supervise_loop(
             tokio::select! {
                 () = shutdown.wait() => return,
                 () = tokio::time::sleep(delay) => {}
+            }
+            if let Some(current) = plan.launch.binaries.current() {
+                plan.launch.binaries = current;
             }
             tokio::select! {
                 // Dropping the start leaves a child that our next start replaces.

@@ -28,13 +28,21 @@ pub(super) const FOREVER: &str = "trap 'exit 0' TERM; while :; do sleep 0.2; don
 
 impl<'a> Scene<'a> {
     pub fn new(node: &'a Node, name: &str) -> Self {
-        let scene = Self {
-            node,
-            namespace: format!("s-{name}"),
-            checks: Cell::new(0),
-        };
         run(&mut node.server.kubectl(&format!("create namespace s-{name}")));
-        scene
+        Self::resume(node, format!("s-{name}"))
+    }
+
+    pub fn resume(node: &'a Node, namespace: String) -> Self {
+        Self {
+            node,
+            namespace,
+            checks: Cell::new(0),
+        }
+    }
+
+    /// Releases the node for a restart, and keeps the namespace for [`Self::resume`].
+    pub fn leave(self) -> String {
+        std::mem::take(&mut std::mem::ManuallyDrop::new(self).namespace)
     }
 
     pub fn checks(&self) -> u32 {

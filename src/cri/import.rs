@@ -9,6 +9,7 @@ pub mod bundle;
 pub mod layout;
 pub mod oci;
 pub mod reference;
+mod repair;
 mod store;
 mod unpack;
 

@@ -8,6 +8,7 @@ pub mod binaries;
 pub mod config;
 pub mod images;
 pub(crate) mod info;
+mod layers;
 mod log;
 pub mod pause;
 mod process;

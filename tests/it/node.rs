@@ -5,6 +5,7 @@
 
 mod controllers;
 mod external_volumes;
+mod layers;
 mod lifecycle;
 mod network;
 mod pod_features;

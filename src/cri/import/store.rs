@@ -26,9 +26,9 @@ const LEASE_TTL: Duration = Duration::from_secs(3600);
 /// Imports bundles into one containerd. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Importer {
-    containerd: Containerd,
-    cri: Images,
-    snapshotter: String,
+    pub(super) containerd: Containerd,
+    pub(super) cri: Images,
+    pub(super) snapshotter: String,
 }
 
 pub(super) type Labels = HashMap<String, String>;
@@ -51,6 +51,11 @@ impl Importer {
         };
         let result = leased.import_leased(bundle).await;
         // The runtime's garbage collector cleans up after a partial import.
+        self.release(lease).await;
+        result
+    }
+
+    pub(super) async fn release(&self, lease: String) {
         let release = leases::DeleteRequest {
             id: lease,
             sync: false,
@@ -58,7 +63,6 @@ impl Importer {
         if let Err(status) = self.containerd.leases().delete(release).await {
             tracing::warn!(%status, "failed to release the image import lease; it will expire");
         }
-        result
     }
 
     /// Whether CRI resolves all of these names.
@@ -81,7 +85,7 @@ impl Importer {
         Ok(true)
     }
 
-    async fn lease(&self) -> Result<String, Error> {
+    pub(super) async fn lease(&self) -> Result<String, Error> {
         let expires = rfc3339(SystemTime::now() + LEASE_TTL);
         let request = leases::CreateRequest {
             id: format!("sampan-import-{:x}", unique()),

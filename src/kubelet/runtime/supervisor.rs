@@ -8,6 +8,7 @@
 use super::binaries;
 use super::config::{ContainerdConfig, render_config};
 use super::info::{self, DEFAULT_SNAPSHOTTER};
+use super::layers::DurableLayers;
 use super::process::{self, Launch, Process};
 use super::registries::Registries;
 use super::shims::Shims;
@@ -201,8 +202,17 @@ async fn supervise(
         supervision: None,
         registries: Arc::clone(&plan.registries),
     };
+    let layers = DurableLayers::new(
+        handle.importer(),
+        &settings.containerd_dir(),
+        &plan.snapshotter,
+    );
+    let prepare_images = async {
+        layers.recover(shims.has_bundles()).await;
+        import_pause(settings, &handle).await
+    };
     let imported = tokio::select! {
-        imported = import_pause(settings, &handle) => imported,
+        imported = prepare_images => imported,
         // Ended already: there is nothing to stop.
         status = &mut process.exited => return Err(plan.ended(status)),
     };
@@ -215,6 +225,7 @@ async fn supervise(
         plan,
         process,
         sockets,
+        layers,
         tell,
         shutdown.clone(),
     ));
@@ -237,6 +248,7 @@ async fn supervise_loop(
     mut plan: ContainerdLauncher,
     mut process: Process,
     sockets: FileWatch,
+    layers: DurableLayers,
     up: watch::Sender<RuntimeLiveness>,
     shutdown: Shutdown,
 ) {
@@ -253,6 +265,7 @@ async fn supervise_loop(
                 }
                 return;
             }
+            never = layers.keep_flushing() => match never {},
             never = log::keep_bounded(&plan.launch.log) => match never {},
             () = plan.launch.binaries.replaced() => {
                 tracing::info!("containerd or its shim was updated; restarting containerd, while the containers keep running");

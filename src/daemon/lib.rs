@@ -148,6 +148,7 @@ where
         tracing::warn!("{notice}");
     }
     sampan_net::install_crypto_provider();
+    data_dir::wait_for_disk(&settings.data_dir);
     let settings = prepared(settings)?;
     if let Some(replaced) = upgrade::finish(&settings)? {
         tracing::warn!(replaced = %replaced.display(), "an interrupted upgrade had changed the datastore's format; restored the backup from before it");

@@ -42,6 +42,8 @@ pub enum Refusal {
     InvalidKey(&'static str),
     #[error("{0}")]
     InvalidOptions(String),
+    #[error(transparent)]
+    DataDisk(crate::data_disk::NotMounted),
     #[error(
         "this machine's cluster is in {old}, and {new} would be another one: give --data-dir={old}, or run `sampan uninstall` first (it keeps the data)"
     )]

@@ -12,7 +12,7 @@ use crate::plan::{Destination, ServiceConfig};
 use crate::programs::capture;
 use crate::signature::{KEY_FILE, Keys};
 use crate::wait::Node;
-use crate::{Error, Manager, Manifest, Refusal, Report, packages, proxy, templates};
+use crate::{Error, Manager, Manifest, Refusal, Report, data_disk, packages, proxy, templates};
 
 /// What an earlier installation left.
 #[derive(Default)]
@@ -67,6 +67,7 @@ pub fn install(
     };
     let running = std::env::current_exe().map_err(Error::io("resolve", "/proc/self/exe"))?;
     let data_dir = absolute(&settings.data_dir)?;
+    data_disk::check(&data_dir).map_err(Refusal::DataDisk)?;
     validate(&running, &config.arguments, settings, report)?;
     refuse_data_dir_change(previous, &data_dir)?;
     let keys = keys_to_record(caller, report)?;
@@ -78,6 +79,7 @@ pub fn install(
     }
     let manager = Manager::detect();
     (manifest.manager, manifest.data_dir) = (manager, data_dir.clone());
+    manifest.data_mount = data_disk::mount_point_of(&data_dir);
     let bin_dir = path_in(environment::BIN_DIR).map(absolute).transpose()?;
     let destination = Destination::choose(&running, bin_dir.as_deref(), &manifest);
     let kubectl = path_in(environment::KUBECTL_BINARY);

@@ -5,6 +5,7 @@
 //! removes. An [`Upgrade`] replaces the executable on trial, once its [`signature`] is verified.
 
 pub mod arguments;
+pub mod data_disk;
 pub mod environment;
 mod error;
 mod files;

@@ -31,6 +31,8 @@ impl Manager {
 pub struct Manifest {
     pub manager: Manager,
     pub data_dir: PathBuf,
+    /// The mount point of the data directory's file system, unless that is `/`.
+    pub data_mount: Option<PathBuf>,
     /// Removed in reverse order. The executable is first, so that a failed uninstall can be repeated.
     pub files: Vec<PathBuf>,
     pub directories: Vec<PathBuf>,
@@ -42,6 +44,7 @@ impl Default for Manifest {
         Self {
             manager: Manager::None,
             data_dir: DEFAULT_DATA_DIR.into(),
+            data_mount: None,
             files: Vec::new(),
             directories: Vec::new(),
             packages: Vec::new(),
@@ -75,6 +78,7 @@ impl Manifest {
                     manifest.manager = found.unwrap_or(Manager::None);
                 }
                 "data-dir" => manifest.data_dir = value.into(),
+                "data-mount" => manifest.data_mount = Some(value.into()),
                 "file" => manifest.files.push(value.into()),
                 "directory" => manifest.directories.push(value.into()),
                 "package" => manifest.packages.push(value.to_owned()),
@@ -91,6 +95,11 @@ impl Manifest {
             format!("service {}\n", self.manager.name()),
             path("data-dir", &self.data_dir),
         ];
+        lines.extend(
+            self.data_mount
+                .iter()
+                .map(|point| path("data-mount", point)),
+        );
         lines.extend(self.files.iter().map(|file| path("file", file)));
         lines.extend(self.directories.iter().map(|dir| path("directory", dir)));
         lines.extend(self.packages.iter().map(|name| format!("package {name}\n")));

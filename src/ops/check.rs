@@ -67,6 +67,9 @@ pub fn log_clock(settings: &Settings) {
 
 /// Says so if sampan has run on the data directory and does not now.
 pub fn stopped(settings: &Settings) -> Option<String> {
+    if let Err(problem) = sampan_installer::data_disk::check(&settings.data_dir) {
+        return Some(problem.to_string());
+    }
     let is_stopped = crate::data_dir::is_running(&settings.data_dir) == Some(false);
     is_stopped.then(|| rules::not_running(&settings.data_dir))
 }

@@ -4,12 +4,13 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use sampan_api::user::well_known;
 use sampan_cluster::ha::record;
 use sampan_config::Settings;
+use sampan_installer::data_disk;
 use sampan_pki::CertificateInfo;
 
 /// In the data directory: one line for each failing component, with the reason.
@@ -23,6 +24,23 @@ pub const CLUSTER_FILE: &str = "cluster.json";
 pub const RESTORED_MEMBER: &str = "restored-member";
 /// In the server directory, from any restore until the next start. Only that start may replace a cluster in etcd.
 pub const RESTORED_STORE: &str = "db/restored";
+
+/// Blocks until the installed service's data disk is mounted. systemd's `RequiresMountsFor` would give up for good on a
+/// disk that is late.
+pub fn wait_for_disk(data_dir: &Path) {
+    const LOG_INTERVAL_SECONDS: u64 = 300;
+    let mut seconds = 0_u64;
+    while let Err(problem) = data_disk::check(data_dir) {
+        if seconds.is_multiple_of(LOG_INTERVAL_SECONDS) {
+            tracing::error!("waiting: {problem}");
+        }
+        std::thread::sleep(Duration::from_secs(1));
+        seconds += 1;
+    }
+    if let Err(error) = data_disk::record(data_dir) {
+        tracing::warn!(error = %sampan_util::chain(&error), "cannot record which disk holds the data");
+    }
+}
 
 /// Locks the data directory. Fails if another process holds the lock, since the two would corrupt each other's data.
 pub fn lock(data_dir: &Path) -> anyhow::Result<File> {

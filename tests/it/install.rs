@@ -517,6 +517,40 @@ fn options_that_are_not_given_again_stay() {
 }
 
 #[test]
+fn a_server_waits_for_its_data_disk() {
+    let machine = Machine::new("late");
+    let point = &machine.data_dir;
+    let mount = format!("mkdir -p /var/lib/disk {point} && mount --bind /var/lib/disk {point}");
+    machine.shell(&mount);
+    let options = ["server", "--disable-agent", "--data-dir", point];
+    run(&mut machine.install(&options));
+    let kubectl = |arguments| machine.kubectl("/etc/sampan/sampan.yaml", arguments);
+    run(&mut kubectl("create configmap mine"));
+    machine.shell(&format!(
+        "kill $(cat /run/sampan.pid); flock {point}/lock true; umount -l {point}"
+    ));
+
+    let line = format!("exec sampan {} 2>/var/log/late", options.join(" "));
+    let server = Ended(machine.command("sh").args(["-c", &line]).spawn().unwrap());
+    let reason = format!("is not mounted at {point}");
+    eventually("the server says what it waits for", || {
+        attempt(machine.command("grep").args([&reason, "/var/log/late"]))
+    });
+    for command in ["status", "install"] {
+        let said = fails(&mut machine.sampan(&[command]));
+        assert!(said.contains(&reason), "{said}");
+    }
+    assert_eq!(machine.shell(&format!("ls -A {point}")), "");
+
+    machine.shell(&mount);
+    eventually("the same cluster is back", || {
+        attempt(&mut kubectl("get configmap mine"))
+    });
+    drop(server);
+    machine.shell(&format!("umount -l {point}"));
+}
+
+#[test]
 fn an_uninstall_that_failed_goes_on_later() {
     let machine = Machine::new("again");
     let before = machine.picture();

@@ -47,6 +47,7 @@ impl Restore {
     pub fn prepare(file: &Path, passphrase: Option<&str>, data_dir: &Path) -> anyhow::Result<Self> {
         let data_dir = super::sources::absolute(data_dir);
         let server_dir = data_dir.join("server");
+        sampan_installer::data_disk::check(&data_dir)?;
         crate::data_dir::refuse_witness(&data_dir)?;
         anyhow::ensure!(
             server_dir.exists() || !data_dir.join("agent/tls/server-ca.crt").exists(),

@@ -181,6 +181,7 @@ mod tests {
             installed: Some(Manifest {
                 manager: Manager::Systemd,
                 data_dir: "/d".into(),
+                data_mount: None,
                 files: vec!["/bin/sampan".into(), "/etc/unit".into()],
                 directories: vec!["/etc/sampan".into()],
                 packages: vec!["runc".into()],

@@ -223,6 +223,7 @@ pub fn apply(
             Ok(ours(own, true))
         }
         VolumeSetup::Existing { path, read_only } => {
+            host_path::require_disk(path)?;
             // It may be a link to another disk, which fsGroup would not follow.
             let Ok(path) = &path.canonicalize() else {
                 let message = PATH_MISSING.format([&path.display()]);

@@ -1,12 +1,24 @@
 //! Installs the container runtime and restic from the distribution, without ever removing a package.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use crate::programs::{self, capture, command};
-use crate::{Error, Report};
+use crate::{Error, Manager, Report};
 
 /// Program and package have the same name in every supported distribution.
 const RUNTIME: [&str; 2] = ["containerd", "runc"];
+
+/// What apt, apk, pacman and zypper print while another process holds their lock. dnf waits by itself.
+const BUSY_MESSAGES: [&str; 4] = [
+    "Could not get lock",
+    "Unable to lock database",
+    "unable to lock database",
+    "System management is locked",
+];
+/// The automatic upgrades after the first boot of a small board can take this long.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 
 struct PackageManager {
     name: &'static str,
@@ -43,7 +55,15 @@ const MANAGERS: &[PackageManager] = &[
 
 /// Installs what is missing of the runtime and returns those packages. The node also looks for it in `private_bin`.
 pub fn ensure_runtime(private_bin: &Path, report: Report) -> Result<Vec<String>, Error> {
-    ensure(&RUNTIME, Some(private_bin), report)
+    let added = ensure(&RUNTIME, Some(private_bin), report)?;
+    // Debian's package starts a daemon, which would only take memory: the node runs its own.
+    if added.iter().any(|name| name == "containerd") && Manager::detect() == Manager::Systemd {
+        report(match programs::run("systemctl disable --now containerd") {
+            Ok(()) => "disabled the package's containerd service: sampan runs its own".to_owned(),
+            Err(error) => format!("warning: {error}"),
+        });
+    }
+    Ok(added)
 }
 
 /// Installs restic if it is missing, and notes that for `sampan uninstall`.
@@ -85,11 +105,15 @@ fn ensure(
         capture(
             command
                 .args(packages)
+                .env("LC_ALL", "C")
                 .env("DEBIAN_FRONTEND", "noninteractive"),
         )
     };
     report(format!("installing {packages} with {}", manager.name));
-    if let Some(Err(output)) = manager.refresh.map(|refresh| run(refresh, &[])) {
+    if let Some(Err(output)) = manager
+        .refresh
+        .map(|refresh| when_free(|| run(refresh, &[]), report))
+    {
         // One broken repository fails the refresh, and may not be the one we need.
         report(format!(
             "warning: cannot refresh the package lists: {output}"
@@ -103,6 +127,28 @@ fn ensure(
             return Err(Error::PackageConflict { packages, removed });
         }
     }
-    run(manager.install, &missing).map_err(failed)?;
+    when_free(|| run(manager.install, &missing), report).map_err(failed)?;
     Ok(missing)
+}
+
+/// Repeats a command while another process uses the package manager.
+fn when_free(run: impl Fn() -> Result<String, String>, report: Report) -> Result<String, String> {
+    let deadline = Instant::now() + BUSY_TIMEOUT;
+    let is_busy = |line: &&str| BUSY_MESSAGES.iter().any(|message| line.contains(message));
+    let mut is_reported = false;
+    loop {
+        let result = run();
+        let busy = result
+            .as_ref()
+            .err()
+            .and_then(|output| output.lines().find(is_busy));
+        let Some(line) = busy.filter(|_| Instant::now() < deadline) else {
+            return result;
+        };
+        if !is_reported {
+            report(format!("waiting for the package manager: {line}"));
+            is_reported = true;
+        }
+        std::thread::sleep(BUSY_INTERVAL);
+    }
 }

@@ -385,6 +385,18 @@ fn packages_come_from_the_distribution_and_none_is_removed() {
         would.contains("kept: the packages containerd runc"),
         "{would}"
     );
+    // Automatic upgrades hold the lock, and the package brings a service along.
+    machine.fake(
+        "apt-get",
+        "if [ $2 = -y ] && mkdir /run/held; then echo 'E: Could not get lock /x' >&2; exit 100; fi",
+    );
+    machine.shell("mkdir -p /run/systemd/system");
+    machine.fake("systemctl", "");
+    let said = run(&mut skip(&machine));
+    assert!(said.contains("waiting for the package manager"), "{said}");
+    let expected = [ROWS[0].1, ROWS[0].1, "systemctl disable --now containerd"];
+    assert_eq!(machine.calls()[2..5], expected);
+
     // A machine with Docker's packages, which conflict with the distribution's.
     machine.fake(
         "apt-get",

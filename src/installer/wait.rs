@@ -162,6 +162,11 @@ fn findings(output: &str) -> String {
 }
 
 fn diagnosis(reason: &str, errors: &str) -> String {
+    // Every server first lacks its certificates, and then is not ready. A timeout still shows the reason in full.
+    let lacks_certificates = reason.starts_with("cannot read ") && reason.ends_with("(os error 2)");
+    if lacks_certificates || reason.contains("[+]") {
+        return "still waiting: the server is starting".to_owned();
+    }
     let further = errors.lines().filter(|line| !line.contains(reason));
     further.fold(format!("still waiting: {reason}"), |text, line| {
         format!("{text}\n  {line}")
@@ -181,6 +186,23 @@ fn tail(log: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_slow_start_is_not_shown_as_a_failure() {
+        let is_hidden = |reason| diagnosis(reason, "") == "still waiting: the server is starting";
+        assert!(is_hidden(
+            "cannot read /d/a.crt: are you root?: No such file or directory (os error 2)"
+        ));
+        assert!(is_hidden(
+            "the server at https://s is not ready: 500: [+]ping ok"
+        ));
+        assert!(!is_hidden(
+            "cannot read /d/a.crt: Input/output error (os error 5)"
+        ));
+        assert!(!is_hidden(
+            "the server at https://s is not ready: no quorum"
+        ));
+    }
 
     #[test]
     fn only_findings_are_shown_and_none_twice() {

@@ -20,6 +20,7 @@ mod files;
 mod group;
 mod ha;
 mod identity;
+mod inotify_limits;
 mod lease_timing;
 mod logging;
 mod lost_records;
@@ -165,6 +166,9 @@ where
     let _lock = data_dir::lock(&data_dir)?;
     if !settings.disable_agent {
         uninstall::clean_up_previous_locations(&data_dir)?;
+        if let Err(error) = inotify_limits::raise(&settings) {
+            tracing::warn!("cannot raise the inotify limits: {error:#}");
+        }
     }
     let runtime = process::runtime().context("cannot start the asynchronous runtime")?;
     let result = runtime.block_on(async {

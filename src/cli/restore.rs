@@ -7,7 +7,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use sampan_cluster::backup::Manifest;
 use sampan_config::Settings;
 use sampan_installer::arguments::ARGUMENTS_FILE;
-use sampan_ops::backup::{self, Restore};
+use sampan_ops::backup::{self, Restore, RestoredRevocations};
 use sampan_ops::repository::cluster::{self, Download, Recovery};
 use sampan_ops::repository::control::Control;
 use sampan_ops::repository::restic::Restic;
@@ -200,6 +200,7 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
             "sampan: warning: the files of this server's CA rotation are damaged, so the backup's CAs are in use. If they were rotated after the backup, credentials from before are valid again: run `sampan certificate rotate-ca` and join the other nodes again",
         ),
     }
+    report_revocations(&restored.revocations);
     if let Some(path) = &restored.replaced {
         print::say(format_args!(
             "what was replaced is kept in {}",
@@ -237,6 +238,22 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
     }
     let started = crate::install::install(None, &[]);
     started.context("the backup is restored, but `sampan install` failed")
+}
+
+fn report_revocations(revocations: &RestoredRevocations) {
+    const READMITTED: &str = "nodes revoked and join tokens deleted or changed after the backup may be valid again: \
+        check `kubectl get nodes` and `sampan token list`, and repeat `sampan node revoke`";
+    match revocations {
+        RestoredRevocations::OfBackup => print::say(READMITTED),
+        RestoredRevocations::Kept(nodes) if nodes.is_empty() => {}
+        RestoredRevocations::Kept(nodes) => print::say(format_args!(
+            "these nodes were revoked after the backup, and stay revoked: {}. Secrets that you changed since have their old values again",
+            nodes.join(", ")
+        )),
+        RestoredRevocations::Lost(error) => print::warn(format_args!(
+            "sampan: warning: cannot read the replaced state ({error:#}), so {READMITTED}"
+        )),
+    }
 }
 
 /// A machine without any trace of Sampan gets the backup's data directory, which its volumes' paths may name.

@@ -4,6 +4,7 @@
 //! A backup reads the database or etcd beside the server, which therefore need not run. One that does is first asked to flush.
 
 mod create;
+mod credentials;
 mod database;
 mod restore;
 pub mod schedule;
@@ -26,6 +27,7 @@ use sampan_store::{SqliteOptions, Store};
 use serde::{Deserialize, Serialize};
 
 pub use create::Capture;
+pub use credentials::RestoredRevocations;
 pub(crate) use database::StoreCopy;
 pub use restore::{Restore, Restored, verify_checksums};
 pub use sources::Sources;

@@ -107,6 +107,62 @@ fn a_wiped_server_comes_back_and_its_agent_returns() {
 }
 
 #[test]
+fn a_restore_keeps_out_what_was_locked_out_since() {
+    let mut plane = ControlPlane::start(&[]);
+    let server = plane.sampan.data_dir.join("server");
+    let file = plane
+        .sampan
+        .data_dir
+        .with_file_name("noon")
+        .display()
+        .to_string();
+    let port = plane.url.rsplit(':').next().unwrap().to_owned();
+    plane
+        .sampan
+        .apply("{apiVersion: v1, kind: Node, metadata: {name: stolen}}");
+    for command in [
+        "token create",
+        &format!("backup -o {file}"),
+        "node revoke stolen",
+    ] {
+        run(&mut sampan(
+            &plane.sampan,
+            &format!("{command} --https-listen-port={port}"),
+        ));
+    }
+    let trust = "-n kube-system get configmap sampan-node-trust -o jsonpath={.data}";
+    let revoked = run(&mut plane.sampan.kubectl(trust));
+    plane.sampan.terminate();
+    let token = std::fs::read_to_string(server.join("token")).unwrap();
+    std::fs::write(
+        server.join("token"),
+        token.replace("::server:", "::server:changed-since"),
+    )
+    .unwrap();
+
+    let said = run(&mut sampan(&plane.sampan, &format!("restore {file}")));
+    assert!(said.contains("stay revoked: stolen."), "{said}");
+    plane.start_again();
+    plane.wait_ready();
+    assert_eq!(run(&mut plane.sampan.kubectl(trust)), revoked);
+    let left = run(&mut plane.sampan.kubectl("get nodes,secrets -A -o name"));
+    assert!(
+        !left.contains("stolen") && !left.contains("bootstrap-token"),
+        "{left}"
+    );
+    let token = std::fs::read_to_string(server.join("token")).unwrap();
+    assert!(token.contains(":changed-since"));
+
+    plane.sampan.terminate();
+    std::fs::remove_dir_all(server.join("db")).unwrap();
+    let said = run(&mut sampan(&plane.sampan, &format!("restore {file} 2>&1")));
+    assert!(
+        said.contains("warning") && said.contains("may be valid again"),
+        "{said}"
+    );
+}
+
+#[test]
 fn a_bad_backup_touches_nothing_and_a_good_one_keeps_what_it_replaces() {
     let mut plane = ControlPlane::start(&[]);
     let data = plane.sampan.data_dir.clone();

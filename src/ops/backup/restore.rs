@@ -12,6 +12,7 @@ use sampan_cluster::backup::{self, CONFIG, DATA, Manifest};
 use sampan_pki::files::{create_private_dir, write_atomic};
 use sampan_store::sqlite::Snapshot;
 
+use super::credentials::{self, RestoredRevocations};
 use super::stage::{self, Scratch, Verified};
 
 /// Proves to the cluster that this machine owns its node's name.
@@ -40,6 +41,7 @@ pub struct Restored {
     /// Holds the configuration files that were not restored, and differ from this machine's.
     pub skipped_config: Option<PathBuf>,
     pub keys: sampan_pki::rotation::RestoredKeys,
+    pub revocations: RestoredRevocations,
 }
 
 impl Restore {
@@ -105,6 +107,12 @@ impl Restore {
         if is_peer {
             fs::copy(old.join(NODE_NAME_KEY), new.join(NODE_NAME_KEY))?;
         }
+        // The encryption keys identify the cluster if its CA is damaged, or was rotated and is not carried over.
+        let is_same_cluster = is_same("tls/server-ca.crt") || is_same("cred/encryption-keys");
+        let revocations = match is_same_cluster {
+            true => credentials::carry_over(&self.data_dir, &new)?,
+            false => RestoredRevocations::OfBackup,
+        };
         let with_config =
             with_config && !is_peer && self.verified.manifest.data_dir == self.data_dir;
         rustix::fs::syncfs(File::open(&staged)?)?;
@@ -115,6 +123,7 @@ impl Restore {
             .with_context(|| format!("cannot replace {}", old.display()))?;
         let mut restored = Restored {
             keys,
+            revocations,
             ..Restored::default()
         };
         for name in &self.verified.files {

@@ -1,0 +1,181 @@
+//! Keeps out after a restore what was locked out since the backup: revoked nodes, and deleted or replaced join tokens.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use sampan_client::node_trust::{self, NodeTrust};
+use sampan_pki::JoinToken;
+use sampan_pki::files::{PRIVATE, write_atomic};
+use sampan_store::Record;
+use sampan_store::sqlite::{Loader, Snapshot};
+
+use super::StoreCopy;
+
+const NODES: &str = "/registry/core/nodes/";
+const SECRETS: &str = "/registry/core/secrets/kube-system/";
+const CONFIG_MAPS: &str = "/registry/core/configmaps/kube-system/";
+const TOKEN_FILES: [&str; 3] = ["token", "node-token", "agent-token"];
+
+/// What became of the revocations since the backup.
+#[derive(Debug, Default)]
+pub enum RestoredRevocations {
+    /// This machine has no newer state of the cluster.
+    #[default]
+    OfBackup,
+    /// With the nodes that were revoked after the backup.
+    Kept(Vec<String>),
+    /// The newer state could not be read.
+    Lost(anyhow::Error),
+}
+
+/// The part of a store that decides which machines may connect.
+#[derive(Default)]
+struct Credentials {
+    trust: NodeTrust,
+    trust_map: Option<ConfigMap>,
+    /// The Secrets of expiring tokens, by key.
+    tokens: BTreeSet<String>,
+}
+
+impl Credentials {
+    fn read(snapshot: &Snapshot) -> anyhow::Result<Self> {
+        let mut found = Self::default();
+        snapshot.scan(|Record { key, value, .. }| {
+            if key.strip_prefix(CONFIG_MAPS) == Some(node_trust::NAME) {
+                anyhow::ensure!(value.starts_with(b"{"), "ConfigMaps are encrypted");
+                found.trust =
+                    NodeTrust::parse(found.trust_map.insert(serde_json::from_slice(&value)?))?;
+            } else if key
+                .strip_prefix(SECRETS)
+                .is_some_and(|name| name.starts_with("bootstrap-token-"))
+            {
+                found.tokens.insert(key.to_string());
+            }
+            Ok(())
+        })?;
+        Ok(found)
+    }
+}
+
+/// Applies the revocations and tokens of the stopped server in `data_dir` to `restored`, the unpacked server directory
+/// of the same cluster. Damage is the usual reason for a restore, so only a failure to write is an error.
+pub(super) fn carry_over(data_dir: &Path, restored: &Path) -> anyhow::Result<RestoredRevocations> {
+    let snapshot = Snapshot::open(&super::database(restored))?;
+    let copy = StoreCopy::open(data_dir);
+    if copy
+        .as_ref()
+        .is_ok_and(|copy| is_behind(&copy.snapshot, &snapshot))
+    {
+        return Ok(RestoredRevocations::OfBackup);
+    }
+
+    let tokens = read_tokens(&data_dir.join("server"));
+    for (name, text) in tokens.iter().flatten() {
+        write_atomic(&restored.join(name), text.as_bytes(), PRIVATE)?;
+    }
+
+    let read_both = || {
+        let current = Credentials::read(&copy?.snapshot)?;
+        anyhow::Ok((current, Credentials::read(&snapshot)?))
+    };
+    let (current, backup) = match read_both() {
+        Ok(both) => both,
+        Err(error) => return Ok(RestoredRevocations::Lost(error)),
+    };
+
+    // As after `sampan node revoke`, the other nodes drop the machine from the overlay, and its name is free.
+    let mut trust = backup.trust.clone();
+    let revoked = merge(&mut trust, current.trust);
+    let mut dropped = &backup.tokens - &current.tokens;
+    for node in &revoked {
+        dropped.insert(format!("{NODES}{node}"));
+        dropped.extend(
+            sampan_pki::node_name::secret_name(node).map(|name| format!("{SECRETS}{name}")),
+        );
+    }
+    let map = current
+        .trust_map
+        .filter(|_| trust != backup.trust)
+        .map(|map| trust.stored_in(map));
+    if map.is_some() || !dropped.is_empty() {
+        rewrite(snapshot, restored, dropped, map)?;
+    }
+    Ok(tokens.map_or_else(RestoredRevocations::Lost, |_| {
+        RestoredRevocations::Kept(revoked)
+    }))
+}
+
+/// Whether a store is known to be older than the backup, as on an old disk image. Its tokens may be retired ones.
+fn is_behind(current: &Snapshot, backup: &Snapshot) -> bool {
+    let mut newest = 0;
+    let scanned = backup.scan(|record| {
+        newest = record.revision;
+        anyhow::Ok(())
+    });
+    scanned.is_ok() && current.check().is_ok_and(|ceiling| ceiling < newest)
+}
+
+/// The files of the permanent tokens, which only fit together: all or none.
+fn read_tokens(server_dir: &Path) -> anyhow::Result<Vec<(&'static str, String)>> {
+    let read = |name| Some((name, fs::read_to_string(server_dir.join(name)).ok()?));
+    let mut files: Vec<_> = TOKEN_FILES.into_iter().filter_map(read).collect();
+    // A server writes full tokens, while any garbage would pass for a bare password.
+    let is_full =
+        |text: &str| JoinToken::parse(text).is_ok_and(|token| token.authority_hash.is_some());
+    let is_whole = files.iter().any(|(name, _)| *name == "token")
+        && files.iter().all(|(_, text)| is_full(text));
+    anyhow::ensure!(is_whole, "a token file is missing or damaged");
+    files.extend(read("token.digest"));
+    Ok(files)
+}
+
+/// Makes `trust` refuse all that `other` does, since either may be the newer. Returns the nodes that this revokes.
+fn merge(trust: &mut NodeTrust, mut other: NodeTrust) -> Vec<String> {
+    other
+        .nodes
+        .retain(|name, generation| trust.nodes.get(name).is_none_or(|known| known < generation));
+    let revoked = other.nodes.keys().cloned().collect();
+    trust.nodes.extend(other.nodes);
+    trust.uids.extend(other.uids);
+    trust.tokens.extend(other.tokens);
+    trust.generation = trust.generation.max(other.generation);
+    trust.shared_identities_ended |= other.shared_identities_ended;
+    revoked
+}
+
+/// Replaces the unpacked store by a copy without the `dropped` keys, and with another record of revocations.
+fn rewrite(
+    snapshot: Snapshot,
+    server_dir: &Path,
+    mut dropped: BTreeSet<String>,
+    trust: Option<ConfigMap>,
+) -> anyhow::Result<()> {
+    let scratch = super::Scratch::create(server_dir, "rewrite")?;
+    let (old, new) = (super::database(server_dir), super::database(&scratch.path));
+    let (mut loader, revision) = (Loader::create(&new)?, snapshot.check()? + 1);
+    if let Some(map) = trust {
+        let key = format!("{CONFIG_MAPS}{}", node_trust::NAME);
+        loader.insert(Record {
+            key: key.as_str().into(),
+            value: serde_json::to_vec(&map)?.into(),
+            created: revision,
+            revision,
+        })?;
+        dropped.insert(key);
+    }
+    snapshot.scan(|record| match dropped.contains(&*record.key) {
+        true => Ok(()),
+        false => loader.insert(record),
+    })?;
+    loader.finish(revision)?;
+
+    drop(snapshot);
+    fs::remove_dir_all(&old.directory)?;
+    fs::rename(&new.directory, &old.directory)?;
+    Ok(fs::write(
+        server_dir.join(crate::data_dir::RESTORED_STORE),
+        "",
+    )?)
+}

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
-use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use sampan_api::cron::Schedule;
 use sampan_client::recorder::reference_to;
-use sampan_client::{Change, DeleteOptions, Lister, ObjectKey, Propagation};
+use sampan_client::{Change, DeleteOptions, ListParams, Lister, ObjectKey, Propagation};
 use sampan_util::Clock;
 use serde_json::json;
 
@@ -21,7 +21,13 @@ const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// More missed start times than this cause a warning event.
 const MANY_MISSED: usize = 100;
 
+/// The ConfigMap whose [`ZONE_KEY`] is the time zone of CronJobs that name none. Without it they follow UTC.
+pub const ZONE_CONFIG_MAP: &str = "sampan-cronjobs";
+pub const ZONE_NAMESPACE: &str = "kube-system";
+pub const ZONE_KEY: &str = "timeZone";
+
 pub struct CronJobController {
+    zones: Lister<ConfigMap>,
     crons: Lister<CronJob>,
     jobs: Lister<Job>,
     edits: Arc<ScheduleEdits>,
@@ -54,6 +60,17 @@ impl ScheduleEdits {
         }
     }
 
+    fn note_all(&self, crons: &[Arc<CronJob>], clock: &Clock) {
+        if let Ok(now) = Timestamp::try_from(clock.now()) {
+            let mut edits = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            edits.extend(
+                crons
+                    .iter()
+                    .map(|cron| (owner::uid(&cron.metadata).to_owned(), now)),
+            );
+        }
+    }
+
     fn last(&self, uid: &str) -> Option<Timestamp> {
         let edits = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         edits.get(uid).copied()
@@ -67,6 +84,7 @@ pub struct Observed {
     taken: Vec<String>,
     /// When the schedule was changed, if it was.
     edited: Option<Timestamp>,
+    cluster_zone: Option<String>,
 }
 
 impl Controller for CronJobController {
@@ -77,11 +95,28 @@ impl Controller for CronJobController {
     fn new(watches: &mut Watches<'_>, settings: &Settings) -> Self {
         let edits = Arc::new(ScheduleEdits::default());
         let (noted, clock) = (Arc::clone(&edits), settings.clock.clone());
+        let crons = watches.mapped::<CronJob>(move |change| {
+            noted.note(change, &clock);
+            vec![ObjectKey::of(&change.object().metadata)]
+        });
+
+        let (all, noted, clock) = (crons.clone(), Arc::clone(&edits), settings.clock.clone());
+        let by_name =
+            format!("metadata.namespace={ZONE_NAMESPACE},metadata.name={ZONE_CONFIG_MAP}");
+        let zones = watches.mapped_with::<ConfigMap>(ListParams::fields(by_name), move |change| {
+            let mut following = all.list(None);
+            following.retain(|cron| cron.spec.time_zone.is_none());
+            if matches!(change, Change::Applied { old: Some(old), new } if old.data != new.data) {
+                noted.note_all(&following, &clock);
+            }
+            following
+                .iter()
+                .map(|cron| ObjectKey::of(&cron.metadata))
+                .collect()
+        });
         Self {
-            crons: watches.mapped::<CronJob>(move |change| {
-                noted.note(change, &clock);
-                vec![ObjectKey::of(&change.object().metadata)]
-            }),
+            zones,
+            crons,
             jobs: watches.owned::<Job, CronJob>(),
             edits,
         }
@@ -100,7 +135,9 @@ impl Controller for CronJobController {
         let others = named.iter().map(|job| &job.metadata);
         let others = others.filter(|metadata| !owner::is_controlled_by(metadata, uid));
         let taken = others.map(|metadata| owner::name(metadata).to_owned());
+        let zone = self.zones.get(Some(ZONE_NAMESPACE), ZONE_CONFIG_MAP);
         Some(Observed {
+            cluster_zone: zone.and_then(|map| map.data.as_ref()?.get(ZONE_KEY).cloned()),
             taken: taken.collect(),
             edited: self.edits.last(uid),
             cron,
@@ -245,7 +282,7 @@ fn start(
     plan: &mut Plan,
 ) {
     let cron = &*observed.cron;
-    let zone = match zone_of(spec) {
+    let zone = match zone_of(observed) {
         Ok(zone) => zone,
         Err(name) => {
             let message = format!("invalid timeZone: \"{name}\": unknown time zone {name}");
@@ -319,7 +356,7 @@ fn start(
         Some("Replace") => replace_active(observed, status, plan),
         _ => {}
     }
-    let job = new_job(cron, spec, name, due);
+    let job = new_job(cron, spec, name, due, zone);
     plan.push(
         Step::from(Action::create(&job))
             .only_while(cron)
@@ -355,11 +392,13 @@ fn replace_active(observed: &Observed, status: &mut CronJobStatus, plan: &mut Pl
     status.active = Some(Vec::new());
 }
 
-/// UTC unless the spec names a zone.
-fn zone_of(spec: &CronJobSpec) -> Result<TimeZone, String> {
-    match &spec.time_zone {
-        None => Ok(TimeZone::UTC),
-        Some(name) => TimeZone::get(name).map_err(|_| name.clone()),
+/// The CronJob's own zone, or else the cluster's.
+fn zone_of(observed: &Observed) -> Result<TimeZone, String> {
+    let own = observed.cron.spec.time_zone.as_deref();
+    match own.or(observed.cluster_zone.as_deref()) {
+        // These need no time zone database.
+        None | Some("UTC" | "Etc/UTC") => Ok(TimeZone::UTC),
+        Some(name) => TimeZone::get(name).map_err(|_| name.to_owned()),
     }
 }
 
@@ -416,10 +455,15 @@ fn job_name(cron: &CronJob, due: Timestamp) -> String {
     format!("{}-{minutes}", owner::name(&cron.metadata))
 }
 
-fn new_job(cron: &CronJob, spec: &CronJobSpec, name: String, due: Timestamp) -> Job {
+fn new_job(
+    cron: &CronJob,
+    spec: &CronJobSpec,
+    name: String,
+    due: Timestamp,
+    zone: TimeZone,
+) -> Job {
     let template = spec.job_template.metadata.clone().unwrap_or_default();
     let mut annotations = template.annotations.unwrap_or_default();
-    let zone = zone_of(spec).unwrap_or(TimeZone::UTC);
     let at = due
         .to_zoned(zone)
         .strftime("%Y-%m-%dT%H:%M:%S%:z")

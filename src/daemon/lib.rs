@@ -12,6 +12,7 @@ mod ca_rotation;
 mod certificates;
 pub mod components;
 mod controlplane;
+mod cron_zone;
 mod datastore;
 mod encryption;
 mod exposure;

@@ -16,6 +16,7 @@ mod clients;
 mod compat;
 mod components;
 mod crash;
+mod cron_zone;
 mod custom;
 mod custom_ca;
 mod disturbed;

@@ -35,6 +35,7 @@ fn plan(cron: CronJob, jobs: Vec<Arc<Job>>, now: &str) -> Plan {
         cron: Arc::new(cron),
         jobs,
         taken: vec!["tick-29453880".to_owned()],
+        cluster_zone: None,
         edited: None,
     };
     CronJobController::reconcile(&observed, now.parse().unwrap())
@@ -148,6 +149,7 @@ fn a_new_schedule_has_missed_nothing() {
         cron: new,
         jobs: Vec::new(),
         taken: Vec::new(),
+        cluster_zone: None,
         edited: edits.last("uid-tick"),
     };
     let at = |observed: &Observed, now: &str| {

@@ -22,7 +22,7 @@ pub(super) const COMPONENT: Component = Component {
     role: Role::Leader(|context| Box::pin(start(context))),
     identity: Identity::Upstream(CONTROLLER_MANAGER),
     disable: Disable::ByFlag(|settings| settings.disable_controller_manager),
-    bootstrap: None,
+    bootstrap: Some(|client, _| Box::pin(crate::cron_zone::record(client))),
     health: Some(HealthEndpoint {
         ports: &[10257],
         pages: Pages::HealthAndMetrics {

@@ -1,15 +1,18 @@
 //! Renews certificates at run time, in the last quarter of their validity.
 
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::BoxFuture;
-use sampan_util::clock::wall_clock_reaches;
+use sampan_util::clock::{plausible_now, wall_clock_reaches};
 use sampan_util::{Backoff, Shutdown};
 use tokio::sync::watch;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 /// Min time between renewals, however short the validity.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// After a larger step back of the clock, certificates may lie in the future.
+const MAX_STEP_BACK: Duration = Duration::from_secs(3600);
 
 /// Issues and installs a new certificate, and returns when that one is due.
 pub type Renew = Box<dyn Fn() -> BoxFuture<'static, Result<SystemTime, String>> + Send + Sync>;
@@ -35,8 +38,15 @@ pub(crate) async fn run_and_reissue<T>(
     shutdown: Shutdown,
 ) {
     let mut failures = 0;
+    let mut last = (SystemTime::now(), Instant::now());
     loop {
-        for kept in all.iter_mut().filter(|kept| is_outdated(&kept.name)) {
+        let (plausible, now) = (plausible_now(), SystemTime::now());
+        let is_set_back = is_set_back(last.0 + last.1.elapsed(), now, plausible);
+        last = (now, Instant::now());
+        for kept in all
+            .iter_mut()
+            .filter(|kept| is_set_back || is_outdated(&kept.name))
+        {
             kept.due = SystemTime::UNIX_EPOCH;
         }
         let Some(next) = all.iter().map(|kept| kept.due).min() else {
@@ -70,11 +80,16 @@ pub(crate) async fn run_and_reissue<T>(
     }
 }
 
+/// A clock that falls before the `plausible` time has failed, and is no reason to replace good certificates.
+fn is_set_back(expected: SystemTime, now: SystemTime, plausible: SystemTime) -> bool {
+    now >= plausible && now + MAX_STEP_BACK < expected
+}
+
 /// Whether all that were due could be renewed.
 async fn renew_due(all: &mut [RenewalTask]) -> bool {
     let mut done = true;
     for kept in all {
-        let now = sampan_util::clock::plausible_now();
+        let now = plausible_now();
         if kept.due > now {
             continue;
         }
@@ -102,6 +117,16 @@ mod tests {
     use super::*;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU32, Ordering};
+
+    #[test]
+    fn only_a_large_step_back_to_a_plausible_time_renews() {
+        let minute = |n: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(n * 60);
+        let renews = |now| is_set_back(minute(1000), minute(now), minute(now.max(500)));
+        assert_eq!(
+            [100, 800, 990, 5000].map(renews),
+            [false, true, false, false]
+        );
+    }
 
     #[tokio::test]
     async fn a_renewal_that_waits_holds_up_no_shutdown() {

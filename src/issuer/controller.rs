@@ -348,12 +348,12 @@ async fn sign(
     stored: Option<&StoredCertificate>,
     client: &Client,
 ) -> Result<Option<StoredCertificate>, Error> {
-    const DAY: i64 = 86_400;
     let now = crate::now();
     let renewal = stored.and_then(|stored| renewal_time(stored, &wanted.names, &ca.id()));
     // One from the future was signed while the clock was ahead.
     let certificate = stored.and_then(|stored| stored.certificate.as_ref());
-    let has_begun = certificate.is_some_and(|one| seconds(one.not_before) < now + DAY);
+    let has_begun =
+        certificate.is_some_and(|one| !one.is_from_future(sampan_util::clock::plausible_now()));
     if has_begun && renewal.is_some_and(|time| time > now) {
         return Ok(None);
     }

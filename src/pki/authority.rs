@@ -390,7 +390,7 @@ impl Authority {
         };
         self.has_signed(&chain[0], &key)
             && !info.is_due(now)
-            && info.not_before <= now
+            && !info.is_from_future(now)
             && spec.is_covered_by(&info)
     }
 
@@ -467,6 +467,32 @@ mod tests {
         let after_all = SystemTime::UNIX_EPOCH + Duration::from_secs(400_000_000_000);
         let refused = Authority::create("a-ca", after_all).unwrap_err();
         assert!(refused.to_string().contains("clock"), "{refused}");
+    }
+
+    #[test]
+    fn only_a_clock_that_is_set_replaces_a_leaf_from_the_future() {
+        let dir = std::env::temp_dir().join(format!("sampan-clock-{}", std::process::id()));
+        let (now, hours) = (SystemTime::now(), Duration::from_secs(14 * 3600));
+        let authority = Authority::ensure(&dir, "ca", "a-ca", now).unwrap();
+        let ensure = |at| {
+            authority
+                .ensure_leaf(&dir, "leaf", &LeafSpec::client("a", &[]), at)
+                .unwrap()
+        };
+
+        let ahead = ensure(now + LEAF_LIFETIME);
+        assert_eq!(ensure(now + hours), ahead);
+        for pem in [
+            ensure(now).certificate_pem.as_str(),
+            authority.certificate_pem(),
+        ] {
+            assert!(
+                CertificateInfo::from_pem(pem)
+                    .unwrap()
+                    .is_valid(now - hours)
+            );
+        }
+        std::fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]

@@ -27,6 +27,9 @@ const EXTENDED_KEY_USAGE: &[u64] = &[2, 5, 29, 37];
 
 /// Certificates are backdated to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
+/// Long-lived certificates also tolerate a clock that showed local time as UTC, and is then set right.
+const LONG_BACKDATE: Duration = Duration::from_secs(86_400);
+const LONG_LIVED: Duration = Duration::from_secs(300 * 86_400);
 
 /// The fields of a certificate, except its issuer.
 pub(crate) struct CertificateFields<'a> {
@@ -158,7 +161,11 @@ pub(crate) fn alt_names(dns: &[String], ips: &[IpAddr]) -> Vec<u8> {
 }
 
 pub(crate) fn valid_from(now: SystemTime, life: Duration) -> SystemTime {
-    now.checked_sub(BACKDATE.min(life / 10)).unwrap_or(now)
+    let backdate = match life >= LONG_LIVED {
+        true => LONG_BACKDATE,
+        false => BACKDATE.min(life / 10),
+    };
+    now.checked_sub(backdate).unwrap_or(now)
 }
 
 pub fn pem_block(label: &str, content: &[u8]) -> String {
@@ -259,6 +266,12 @@ impl CertificateInfo {
     /// A certificate that is not yet valid has not expired: the local clock is behind.
     pub fn has_expired(&self, now: SystemTime) -> bool {
         now >= self.not_after
+    }
+
+    /// Whether it was signed while the clock was ahead. A `now` beyond the system clock is only the lower bound that
+    /// stands in for a clock that has not been set, and says nothing about that.
+    pub fn is_from_future(&self, now: SystemTime) -> bool {
+        now < self.not_before && now <= SystemTime::now()
     }
 
     /// Whether `now` is within the validity period.

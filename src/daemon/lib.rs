@@ -12,6 +12,7 @@ mod ca_rotation;
 mod certificates;
 pub mod components;
 mod controlplane;
+mod cron_zone;
 mod datastore;
 mod encryption;
 mod exposure;
@@ -20,6 +21,7 @@ mod files;
 mod group;
 mod ha;
 mod identity;
+mod inotify_limits;
 mod lease_timing;
 mod logging;
 mod lost_records;
@@ -148,6 +150,7 @@ where
         tracing::warn!("{notice}");
     }
     sampan_net::install_crypto_provider();
+    data_dir::wait_for_disk(&settings.data_dir);
     let settings = prepared(settings)?;
     if let Some(replaced) = upgrade::finish(&settings)? {
         tracing::warn!(replaced = %replaced.display(), "an interrupted upgrade had changed the datastore's format; restored the backup from before it");
@@ -164,6 +167,9 @@ where
     let _lock = data_dir::lock(&data_dir)?;
     if !settings.disable_agent {
         uninstall::clean_up_previous_locations(&data_dir)?;
+        if let Err(error) = inotify_limits::raise(&settings) {
+            tracing::warn!("cannot raise the inotify limits: {error:#}");
+        }
     }
     let runtime = process::runtime().context("cannot start the asynchronous runtime")?;
     let result = runtime.block_on(async {

@@ -8,10 +8,12 @@ pub mod binaries;
 pub mod config;
 pub mod images;
 pub(crate) mod info;
+mod layers;
 mod log;
 pub mod pause;
 mod process;
 pub mod registries;
+pub mod shims;
 pub mod supervisor;
 
 pub use supervisor::{RuntimeHandle, RuntimeSettings, start};

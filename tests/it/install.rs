@@ -388,6 +388,18 @@ fn packages_come_from_the_distribution_and_none_is_removed() {
         would.contains("kept: the packages containerd runc"),
         "{would}"
     );
+    // Automatic upgrades hold the lock, and the package brings a service along.
+    machine.fake(
+        "apt-get",
+        "if [ $2 = -y ] && mkdir /run/held; then echo 'E: Could not get lock /x' >&2; exit 100; fi",
+    );
+    machine.shell("mkdir -p /run/systemd/system");
+    machine.fake("systemctl", "");
+    let said = run(&mut skip(&machine));
+    assert!(said.contains("waiting for the package manager"), "{said}");
+    let expected = [ROWS[0].1, ROWS[0].1, "systemctl disable --now containerd"];
+    assert_eq!(machine.calls()[2..5], expected);
+
     // A machine with Docker's packages, which conflict with the distribution's.
     machine.fake(
         "apt-get",
@@ -517,6 +529,40 @@ fn options_that_are_not_given_again_stay() {
     println!(
         "install: 4 options kept, replaced and dropped one by one; another data directory refused"
     );
+}
+
+#[test]
+fn a_server_waits_for_its_data_disk() {
+    let machine = Machine::new("late");
+    let point = &machine.data_dir;
+    let mount = format!("mkdir -p /var/lib/disk {point} && mount --bind /var/lib/disk {point}");
+    machine.shell(&mount);
+    let options = ["server", "--disable-agent", "--data-dir", point];
+    run(&mut machine.install(&options));
+    let kubectl = |arguments| machine.kubectl("/etc/sampan/sampan.yaml", arguments);
+    run(&mut kubectl("create configmap mine"));
+    machine.shell(&format!(
+        "kill $(cat /run/sampan.pid); flock {point}/lock true; umount -l {point}"
+    ));
+
+    let line = format!("exec sampan {} 2>/var/log/late", options.join(" "));
+    let server = Ended(machine.command("sh").args(["-c", &line]).spawn().unwrap());
+    let reason = format!("is not mounted at {point}");
+    eventually("the server says what it waits for", || {
+        attempt(machine.command("grep").args([&reason, "/var/log/late"]))
+    });
+    for command in ["status", "install"] {
+        let said = fails(&mut machine.sampan(&[command]));
+        assert!(said.contains(&reason), "{said}");
+    }
+    assert_eq!(machine.shell(&format!("ls -A {point}")), "");
+
+    machine.shell(&mount);
+    eventually("the same cluster is back", || {
+        attempt(&mut kubectl("get configmap mine"))
+    });
+    drop(server);
+    machine.shell(&format!("umount -l {point}"));
 }
 
 #[test]

@@ -8,8 +8,10 @@
 use super::binaries;
 use super::config::{ContainerdConfig, render_config};
 use super::info::{self, DEFAULT_SNAPSHOTTER};
+use super::layers::DurableLayers;
 use super::process::{self, Launch, Process};
 use super::registries::Registries;
+use super::shims::Shims;
 use super::{Error, log, pause};
 use crate::cgroup::Driver;
 use crate::settings::CONTAINERD;
@@ -73,9 +75,7 @@ impl RuntimeSettings {
     /// The directory for sockets, whose paths are too short to fit below any data directory.
     /// Cleared by a reboot.
     pub fn state_dir(&self) -> PathBuf {
-        let digest = oci::digest(self.agent_dir.as_os_str().as_encoded_bytes());
-        let hex = digest.trim_start_matches("sha256:");
-        Path::new("/run/sampan").join(&hex[..12])
+        state_dir(&self.agent_dir)
     }
 
     pub fn images_dir(&self) -> PathBuf {
@@ -86,6 +86,12 @@ impl RuntimeSettings {
     pub fn containerd_dir(&self) -> PathBuf {
         self.agent_dir.join("containerd")
     }
+}
+
+pub(crate) fn state_dir(agent_dir: &Path) -> PathBuf {
+    let digest = oci::digest(agent_dir.as_os_str().as_encoded_bytes());
+    let hex = digest.trim_start_matches("sha256:");
+    Path::new("/run/sampan").join(&hex[..12])
 }
 
 /// Whether the runtime's process is up; else why not.
@@ -176,6 +182,8 @@ async fn supervise(
     shutdown: &Shutdown,
 ) -> Result<RuntimeHandle, Error> {
     let plan = ContainerdLauncher::prepare(settings)?;
+    let shims = Shims::new(&plan.state);
+    shims.prepare_for_restart().await;
     process::end_leftover(&plan.launch.pid_file, &plan.launch.config, &plan.socket).await?;
     let watched = watcher.watch(&plan.state);
     let sockets = watched.map_err(|source| Error::Watch {
@@ -194,8 +202,17 @@ async fn supervise(
         supervision: None,
         registries: Arc::clone(&plan.registries),
     };
+    let layers = DurableLayers::new(
+        handle.importer(),
+        &settings.containerd_dir(),
+        &plan.snapshotter,
+    );
+    let prepare_images = async {
+        layers.recover(shims.has_bundles()).await;
+        import_pause(settings, &handle).await
+    };
     let imported = tokio::select! {
-        imported = import_pause(settings, &handle) => imported,
+        imported = prepare_images => imported,
         // Ended already: there is nothing to stop.
         status = &mut process.exited => return Err(plan.ended(status)),
     };
@@ -208,6 +225,7 @@ async fn supervise(
         plan,
         process,
         sockets,
+        layers,
         tell,
         shutdown.clone(),
     ));
@@ -225,11 +243,12 @@ async fn import_pause(settings: &RuntimeSettings, handle: &RuntimeHandle) -> Res
     Ok(pause::ensure(&handle.importer()).await?)
 }
 
-/// Restarts containerd whenever it exits.
+/// Restarts containerd whenever it exits or is updated.
 async fn supervise_loop(
-    plan: ContainerdLauncher,
+    mut plan: ContainerdLauncher,
     mut process: Process,
     sockets: FileWatch,
+    layers: DurableLayers,
     up: watch::Sender<RuntimeLiveness>,
     shutdown: Shutdown,
 ) {
@@ -246,7 +265,12 @@ async fn supervise_loop(
                 }
                 return;
             }
+            never = layers.keep_flushing() => match never {},
             never = log::keep_bounded(&plan.launch.log) => match never {},
+            () = plan.launch.binaries.replaced() => {
+                tracing::info!("containerd or its shim was updated; restarting containerd, while the containers keep running");
+                process.stop().await;
+            }
             status = &mut process.exited => {
                 tell(Err(plan.ended(status).to_string()));
             }
@@ -260,6 +284,9 @@ async fn supervise_loop(
             tokio::select! {
                 () = shutdown.wait() => return,
                 () = tokio::time::sleep(delay) => {}
+            }
+            if let Some(current) = plan.launch.binaries.current() {
+                plan.launch.binaries = current;
             }
             tokio::select! {
                 // Dropping the start leaves a child that our next start replaces.

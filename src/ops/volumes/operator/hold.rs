@@ -18,7 +18,7 @@ use super::{Operator, POLL_INTERVAL, retry};
 use crate::repository::{NAMESPACE, unless_gone};
 use crate::volumes::schedule::is_ephemeral;
 use crate::volumes::task::{self, Action};
-use crate::volumes::{Volume, annotate, claims_of, uses_any};
+use crate::volumes::{Volume, annotate, claims_of, host, uses_any};
 
 const LABEL: &str = "sampan.io/volume-hold";
 const KEY: &str = "hold.json";
@@ -132,18 +132,30 @@ impl Operator {
         Ok(())
     }
 
-    /// Fails for a claim that would be deleted with its Pod.
+    /// Fails if stopping the Pods of these volumes would let a claim go: one of theirs, or any other of those Pods.
     pub(super) async fn check_can_hold(&self, volumes: &[Volume]) -> anyhow::Result<()> {
-        for volume in volumes {
-            let is_ephemeral = self
-                .claim(&volume.claim)
-                .await?
-                .is_some_and(|claim| is_ephemeral(&claim));
-            anyhow::ensure!(
-                !is_ephemeral,
-                "claim {} is ephemeral: stopping its Pod would delete it",
-                volume.host()
-            );
+        let Some(first) = volumes.first() else {
+            return Ok(());
+        };
+        let mut pods = self.pods(&first.claim.namespace).await?;
+        pods.retain(|pod| uses_any(pod, volumes));
+
+        let held = Vec::from_iter(volumes.iter().map(|volume| volume.claim.clone()));
+        let mut keys = held.clone();
+        keys.extend(
+            pods.iter()
+                .flat_map(claims_of)
+                .filter(|key| !held.contains(key)),
+        );
+        for key in keys {
+            match self.claim(&key).await? {
+                Some(claim) => check_survives(&claim, held.contains(&key))?,
+                None => anyhow::ensure!(
+                    !held.contains(&key),
+                    "claim {} was deleted meanwhile; run the command again",
+                    key.name
+                ),
+            }
         }
         Ok(())
     }
@@ -156,6 +168,8 @@ impl Operator {
         command: &str,
         dead: &[String],
     ) -> anyhow::Result<()> {
+        // Hours may have passed at the prompt and in the download.
+        self.check_can_hold(volumes).await?;
         for volume in volumes {
             hold.record.namespace.clone_from(&volume.claim.namespace);
             if !hold.record.claims.contains(&volume.claim.name) {
@@ -402,6 +416,35 @@ impl Operator {
     }
 }
 
+/// Why a claim would not outlive its Pods.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum ClaimAtRisk {
+    #[error("claim {0} is ephemeral: stopping its Pod would delete it")]
+    Ephemeral(String),
+    #[error(
+        "nothing was changed: claim {name} is being deleted (Terminating), and only its Pods still protect its data. To rescue it, run `sampan volume backup {name} -n {namespace}`, delete the Pods, and run `sampan volume restore {name} -n {namespace}`"
+    )]
+    Terminating { namespace: String, name: String },
+}
+
+/// A Pod's other ephemeral claims are meant to go with it.
+fn check_survives(claim: &PersistentVolumeClaim, is_held: bool) -> Result<(), ClaimAtRisk> {
+    let key = ObjectKey::of(&claim.metadata);
+    let mut owners = claim.metadata.owner_references.iter().flatten();
+    if is_ephemeral(claim) && !is_held {
+        Ok(())
+    } else if owners.any(|owner| owner.kind == "Pod") {
+        Err(ClaimAtRisk::Ephemeral(host(&key)))
+    } else if claim.metadata.deletion_timestamp.is_some() {
+        Err(ClaimAtRisk::Terminating {
+            namespace: key.namespace,
+            name: key.name,
+        })
+    } else {
+        Ok(())
+    }
+}
+
 fn node_of(pod: &Pod) -> &str {
     pod::spec(pod).node_name.as_deref().unwrap_or_default()
 }
@@ -449,6 +492,27 @@ pub(super) fn authored(metadata: &ObjectMeta) -> ObjectMeta {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn no_pod_is_stopped_that_keeps_a_claim_alive() {
+        let owned = |controller: bool| json!({"ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "1", "controller": controller}]});
+        for (metadata, expected) in [
+            (json!({}), [true, true]),
+            (
+                json!({"deletionTimestamp": "2026-07-01T00:00:00Z"}),
+                [false, false],
+            ),
+            (owned(true), [false, true]),
+            (owned(false), [false, false]),
+        ] {
+            let claim = serde_json::from_value(json!({"metadata": metadata})).unwrap();
+            assert_eq!(
+                [true, false].map(|is_held| check_survives(&claim, is_held).is_ok()),
+                expected,
+                "{metadata}"
+            );
+        }
+    }
 
     #[test]
     fn format_1_is_read() {

@@ -113,8 +113,8 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             connection::block_on(async {
                 match name {
                     "setup" => repository::setup(matches, &settings).await,
-                    "check" => repository::maintain(ClusterJob::Check, &settings).await,
-                    "prune" => repository::maintain(ClusterJob::Prune, &settings).await,
+                    "check" => repository::maintain(ClusterJob::Check, matches, &settings).await,
+                    "prune" => repository::maintain(ClusterJob::Prune, matches, &settings).await,
                     _ => list(&settings).and(repository::list(&settings).await),
                 }
             })

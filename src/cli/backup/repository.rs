@@ -12,6 +12,7 @@ use sampan_duration::Syntax;
 use sampan_ops::backup::Capture;
 use sampan_ops::repository::config::{ClusterJob, Config};
 use sampan_ops::repository::control::Control;
+use sampan_ops::repository::maintenance::CheckScope;
 use sampan_ops::repository::restic::{self, Restic};
 use sampan_ops::repository::snapshot::CLUSTER;
 use sampan_ops::repository::{Repository, blocking, cluster, maintenance, owner_password, setup};
@@ -25,6 +26,7 @@ const REPOSITORY: &str = "REPOSITORY";
 pub(crate) const PASSWORD_FILE: &str = "password-file";
 const CACERT: &str = "cacert";
 const MAX_PAUSE: &str = "max-pause";
+const QUICK: &str = "quick";
 const OFF: &str = "off";
 const KEEP: [(&str, &str); 3] = [
     ("keep-daily", "7"),
@@ -65,7 +67,13 @@ pub(super) fn subcommands() -> [Command; 3] {
     [
         setup,
         local_command("check", SERVER_OPTIONS)
-            .about("Check the repository now, as is done every week"),
+            .about("Check the repository now, and read all of its data")
+            .arg(
+                Arg::new(QUICK)
+                    .long(QUICK)
+                    .action(ArgAction::SetTrue)
+                    .help("Read only the next twentieth of the data, as is done every week"),
+            ),
         local_command("prune", SERVER_OPTIONS)
             .about("Remove expired snapshots from the repository now, as is done every day"),
     ]
@@ -226,7 +234,11 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
 }
 
 /// `check` or `prune`.
-pub(super) async fn maintain(job: ClusterJob, settings: &Settings) -> anyhow::Result<()> {
+pub(super) async fn maintain(
+    job: ClusterJob,
+    matches: &ArgMatches,
+    settings: &Settings,
+) -> anyhow::Result<()> {
     let client = client(settings)?;
     let restic = Restic::new(
         Repository::load(&client).await?,
@@ -238,7 +250,10 @@ pub(super) async fn maintain(job: ClusterJob, settings: &Settings) -> anyhow::Re
             &restic,
             &Config::load(&client).await?.policy().unwrap_or_default(),
         ),
-        _ => maintenance::check(&restic),
+        _ if matches.get_flag(QUICK) => {
+            maintenance::check(&client, restic, CheckScope::NextPart).await
+        }
+        _ => maintenance::check(&client, restic, CheckScope::All).await,
     };
     Config::record(&client, job, &result).await?;
     result?;

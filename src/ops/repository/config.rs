@@ -12,6 +12,10 @@ use super::{NAME, NAMESPACE, unless_gone};
 pub(crate) const POLICY: &str = "policy";
 /// A digest of the volumes that the cluster's last backup knew.
 pub(crate) const VOLUMES: &str = "volumes";
+/// The part of the data that the last partial check found intact.
+pub(crate) const CHECKED_PART: &str = "checked-part";
+/// Why the last check of all data failed.
+pub(crate) const DAMAGE: &str = "damage";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use sampan_client::{Client, DeleteOptions};
 use serde_json::{Value, json};
 
-use super::config::{ClusterJob, Config, POLICY, Policy};
+use super::config::{ClusterJob, Config, DAMAGE, POLICY, Policy};
 use super::restic::{Error, Restic, memory_file};
 use super::{NAME, NAMESPACE, PASSWORD_SECRET, Repository, unless_gone};
 use crate::volumes;
@@ -94,6 +94,7 @@ pub async fn activate(
     {
         // What another repository holds says nothing about this one.
         volumes::forget_statuses(client).await?;
+        data[DAMAGE] = Value::Null;
         for job in ClusterJob::ALL {
             data[job.name()] = Value::Null;
         }

@@ -256,6 +256,8 @@ async fn execute(
             .await
         }
         ClusterJob::Prune => blocking(move || maintenance::prune(&restic, &policy)).await,
-        ClusterJob::Check => blocking(move || maintenance::check(&restic)).await,
+        ClusterJob::Check => {
+            maintenance::check(client, restic, maintenance::CheckScope::NextPart).await
+        }
     }
 }

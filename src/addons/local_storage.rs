@@ -3,6 +3,7 @@
 //! Nodes may not write PersistentVolumes. A [`node`] creates and deletes directories and reports that on its own Node; the
 //! [`controller`] then creates or deletes the PersistentVolume.
 
+pub mod claim;
 pub mod controller;
 pub mod directory;
 mod k3s;

@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod config;
 pub mod control;
 pub mod maintenance;
+pub(crate) mod receipt;
 pub mod restic;
 pub mod setup;
 pub mod snapshot;
@@ -16,7 +17,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{Namespace, Secret};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use sampan_client::Client;
 use sampan_config::settings::S3;
@@ -63,6 +64,9 @@ pub struct Repository {
     /// PEM.
     pub ca: String,
     pub skips_tls_verification: bool,
+    /// The identity of the cluster that uses it, which a restore keeps.
+    #[serde(skip)]
+    pub cluster: String,
 }
 
 impl Repository {
@@ -181,7 +185,12 @@ impl Repository {
 
     /// With the nodes' key.
     pub async fn load(client: &Client) -> anyhow::Result<Self> {
-        Ok(Self::from_data(read_secret(client, NAME).await?))
+        let mut repository = Self::from_data(read_secret(client, NAME).await?);
+        let system = unless_forbidden(client.get::<Namespace>(None, NAMESPACE).await)?;
+        repository.cluster = system
+            .and_then(|system| system.metadata.uid)
+            .unwrap_or_default();
+        Ok(repository)
     }
 
     fn from_data(mut data: BTreeMap<String, String>) -> Self {
@@ -190,6 +199,7 @@ impl Repository {
             address: take("repository"),
             password: take("password"),
             key_id: take("key-id"),
+            cluster: String::new(),
             ca: take("ca.crt"),
             skips_tls_verification: take("insecure-tls") == "true",
             variables: data
@@ -251,6 +261,19 @@ pub(crate) fn unless_gone<T>(
     match result {
         Err(error) if error.is_not_found() => Ok(None),
         result => result.map(Some),
+    }
+}
+
+/// For what servers of version 0.2 do not let a component read. Backups go on during an upgrade.
+pub(crate) fn unless_forbidden<T>(
+    result: Result<T, sampan_client::Error>,
+) -> Result<Option<T>, sampan_client::Error> {
+    match result {
+        Err(error) if error.status().is_some_and(|status| status.code == 403) => {
+            tracing::warn!(%error, "snapshots lack some metadata until all servers are upgraded");
+            Ok(None)
+        }
+        result => unless_gone(result),
     }
 }
 

@@ -12,13 +12,18 @@ use super::{Component, Context, Disable, Grant, Identity, Instance, Role};
 use crate::agent::NodeHost;
 use crate::server::ServerHost;
 
+const CLUSTER_IDENTITY: &str = "get - namespaces kube-system";
+
 pub(super) const COMPONENT: Component = Component {
     name: "volume-backup",
     role: Role::EveryNode(|context| Box::pin(start(context))),
     identity: Identity::Own(&[
         Grant {
             namespace: None,
-            rules: &["get - persistentvolumes"],
+            rules: &[
+                "get - persistentvolumes,persistentvolumeclaims",
+                CLUSTER_IDENTITY,
+            ],
         },
         Grant {
             namespace: Some("kube-system"),
@@ -43,6 +48,7 @@ pub(super) const CONTROLLER: Component = Component {
                 "get,list,watch,patch - persistentvolumes,nodes",
                 "list,watch - persistentvolumeclaims",
                 "list - pods",
+                CLUSTER_IDENTITY,
                 EVENTS,
             ],
         },

@@ -65,6 +65,7 @@ pub fn upload(restic: &Restic, capture: &Capture, owner_password: &str) -> anyho
         consistency: Consistency::Frozen,
         node: capture.manifest.server.clone(),
         bytes,
+        cluster: restic.repository.cluster.clone(),
         ..Snapshot::default()
     }
     .arguments();

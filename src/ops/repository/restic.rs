@@ -100,10 +100,13 @@ pub struct Restic {
 pub(crate) struct Call<'a> {
     pub(crate) arguments: &'a [&'a str],
     pub(crate) directory: Option<&'a Path>,
+    pub(crate) input: Option<&'a str>,
     /// restic is stopped before it fills the disk of this path.
     pub(crate) writes_to: Option<&'a Path>,
     /// It may work for long without a transfer.
     pub(crate) is_long: bool,
+    /// A snapshot that cannot be loaded is an error, where restic only warns.
+    pub(crate) needs_all_snapshots: bool,
 }
 
 enum Line {
@@ -122,6 +125,7 @@ struct Transcript {
     is_disk_full: bool,
     has_unreadable_file: bool,
     has_ignored_error: bool,
+    has_skipped_snapshot: bool,
 }
 
 impl Restic {
@@ -201,8 +205,12 @@ impl Restic {
         command
             .args(call.arguments)
             .current_dir(call.directory.unwrap_or(Path::new("/")));
+        let input = match call.input.map(memory_file).transpose()? {
+            Some((_file, path)) => File::open(path)?.into(),
+            None => Stdio::null(),
+        };
         command
-            .stdin(Stdio::null())
+            .stdin(input)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         // SAFETY: `in_background` makes system calls only.
@@ -236,6 +244,9 @@ impl Restic {
             transcript.add(line, &self.control);
         }
         match status.code() {
+            Some(0) if call.needs_all_snapshots && transcript.has_skipped_snapshot => {
+                Err(self.failure(&transcript))
+            }
             Some(0) if !transcript.has_ignored_error => Ok(transcript.output),
             Some(INCOMPLETE) if call.arguments.first() == Some(&"backup") => {
                 Err(Error::Incomplete {
@@ -392,6 +403,7 @@ impl Transcript {
         self.failed_opens += u32::from(text.contains("<config/") && text.contains("retrying"));
         self.is_disk_full |= text.contains("no space left on device");
         self.has_ignored_error |= text.starts_with("ignoring error");
+        self.has_skipped_snapshot |= text.contains("load snapshot");
         let is_noise = |line: &&str| {
             line.is_empty()
                 || line.starts_with("Is there a repository")

@@ -6,10 +6,13 @@ use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::restic::Restic;
+use super::receipt;
+use super::restic::{Call, Restic};
 
 /// On all of our snapshots. No other snapshot of the repository is read or forgotten.
 pub(crate) const OURS: &str = "sampan";
+const LIST: [&str; 5] = ["snapshots", "--json", "--no-lock", "--tag", OURS];
+/// Nodes refuse a repository with a format that they do not know, but ignore unknown tags.
 const FORMAT: &str = "1";
 /// The host of the cluster's backups. A volume's is `NAMESPACE/CLAIM`.
 pub const CLUSTER: &str = "cluster";
@@ -23,7 +26,7 @@ pub enum Consistency {
     Stopped,
     /// Files may be of different instants.
     Live,
-    /// An attempt that was abandoned. It is never restored.
+    /// An attempt that failed, was abandoned or is still under way. It may lack files.
     #[default]
     Incomplete,
 }
@@ -62,6 +65,17 @@ pub struct Snapshot {
     pub allocated_bytes: u64,
     /// Some file is sparse.
     pub has_holes: bool,
+    /// The UID of the cluster's namespace `kube-system`. Version 0.2 recorded none.
+    pub cluster: String,
+    /// The ID of its run's receipt.
+    #[serde(skip)]
+    pub receipt: Option<String>,
+    /// It is tagged as incomplete, so no receipt is to come.
+    #[serde(skip)]
+    pub is_disowned: bool,
+    /// restic's own time, at which the upload began.
+    #[serde(skip)]
+    pub uploaded: Timestamp,
 }
 
 #[derive(Deserialize)]
@@ -70,6 +84,7 @@ struct ResticSnapshot {
     #[serde(default)]
     hostname: String,
     tags: Option<Vec<String>>,
+    time: Option<Timestamp>,
 }
 
 impl Snapshot {
@@ -88,11 +103,15 @@ impl Snapshot {
             ..
         } = self;
         let consistency = self.consistency.name();
+        let cluster = match self.cluster.as_str() {
+            "" => String::new(),
+            id => format!(",cluster={id}"),
+        };
         [
             format!("--host={}", self.host),
             format!(
                 "--tag={OURS},{consistency},format={FORMAT},taken={time},run={run},volume={volume},node={node},\
-                 class={storage_class},capacity={capacity},bytes={bytes},allocated={allocated_bytes},sparse={has_holes}"
+                 class={storage_class},capacity={capacity},bytes={bytes},allocated={allocated_bytes},sparse={has_holes}{cluster}"
             ),
         ]
     }
@@ -100,8 +119,24 @@ impl Snapshot {
     fn parse_all(json: &str) -> anyhow::Result<Vec<Self>> {
         let stored: Option<Vec<ResticSnapshot>> =
             serde_json::from_str(json).context("cannot understand restic's list of snapshots")?;
+        let stored = stored.unwrap_or_default();
+        let receipts = BTreeMap::from_iter(stored.iter().filter_map(|one| {
+            let run = one
+                .tags
+                .iter()
+                .flatten()
+                .find_map(|tag| tag.strip_prefix(receipt::RUN_TAG))?;
+            Some((run.to_owned(), one.id.clone()))
+        }));
+
         let mut all = Vec::new();
-        for ResticSnapshot { id, hostname, tags } in stored.into_iter().flatten() {
+        for ResticSnapshot {
+            id,
+            hostname,
+            tags,
+            time: uploaded,
+        } in stored
+        {
             let tags = tags.unwrap_or_default();
             let values: BTreeMap<&str, &str> = tags
                 .iter()
@@ -116,12 +151,15 @@ impl Snapshot {
                 "the repository holds snapshots of a newer version of Sampan; upgrade this one"
             );
             let mut worst_first = Consistency::ALL.into_iter().rev();
+            let receipt = receipts.get(&text("run")).cloned();
+            let is_proven = receipt.is_some() || !values.contains_key(receipt::REQUIRED_TAG);
             all.push(Self {
                 id,
                 host: hostname,
                 time,
                 consistency: worst_first
                     .find(|one| values.contains_key(one.name()))
+                    .filter(|_| is_proven)
                     .unwrap_or_default(),
                 run: text("run"),
                 volume: text("volume"),
@@ -131,10 +169,23 @@ impl Snapshot {
                 bytes: text("bytes").parse().unwrap_or(0),
                 allocated_bytes: text("allocated").parse().unwrap_or(0),
                 has_holes: text("sparse") == "true",
+                cluster: text("cluster"),
+                receipt,
+                is_disowned: values.contains_key(Consistency::Incomplete.name()),
+                uploaded: uploaded.unwrap_or(time),
             });
         }
         all.sort_by_key(|one| one.time);
         Ok(all)
+    }
+
+    /// Whether it is known to be of another cluster than this one.
+    pub fn is_foreign(&self, cluster: &str) -> bool {
+        !self.cluster.is_empty() && self.cluster != cluster
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.consistency != Consistency::Incomplete
     }
 
     pub fn short_id(&self) -> &str {
@@ -145,13 +196,28 @@ impl Snapshot {
 impl Restic {
     /// Oldest first. Takes no lock, so that a dead cluster's stale lock does not block its restore.
     pub(crate) fn all_snapshots(&self) -> anyhow::Result<Vec<Snapshot>> {
-        Snapshot::parse_all(&self.run(&["snapshots", "--json", "--no-lock", "--tag", OURS])?)
+        Snapshot::parse_all(&self.run(&LIST)?)
+    }
+
+    /// For decisions to delete: reads the repository itself, and fails where restic would skip an unreadable snapshot.
+    pub(crate) fn all_snapshots_strictly(&self) -> anyhow::Result<Vec<Snapshot>> {
+        let uncached = Self {
+            has_cache: false,
+            ..self.clone()
+        };
+        let call = Call {
+            arguments: &LIST,
+            is_long: true,
+            needs_all_snapshots: true,
+            ..Call::default()
+        };
+        Snapshot::parse_all(&uncached.call(&call)?)
     }
 
     /// Those that can be restored, oldest first.
     pub fn snapshots(&self) -> anyhow::Result<Vec<Snapshot>> {
         let mut all = self.all_snapshots()?;
-        all.retain(|one| one.consistency != Consistency::Incomplete);
+        all.retain(Snapshot::is_complete);
         Ok(all)
     }
 }
@@ -196,6 +262,21 @@ mod tests {
         );
         assert!(Snapshot::parse_all(&FORMAT_1.replace("format=1", "format=2")).is_err());
         assert_eq!(Snapshot::parse_all("null").unwrap(), []);
+    }
+
+    #[test]
+    fn a_snapshot_that_needs_a_receipt_is_incomplete_without() {
+        let stored = r#"[
+            {"id":"aa","tags":["sampan","frozen","format=1","taken=2026-07-01T00:00:00Z","run=1","cluster=c","needs-receipt"]},
+            {"id":"bb","tags":["sampan","frozen","format=1","taken=2026-07-02T00:00:00Z","run=2","cluster=c","needs-receipt"]},
+            {"id":"cc","tags":["sampan","receipt=1"],"time":"2026-07-01T02:00:01.5+02:00"}]"#;
+        let all = Snapshot::parse_all(stored).unwrap();
+        let found = Vec::from_iter(
+            all.iter()
+                .map(|one| (one.is_complete(), one.receipt.as_deref())),
+        );
+        assert_eq!(found, [(true, Some("cc")), (false, None)]);
+        assert!(all[0].is_foreign("d") && !all[0].is_foreign("c"));
     }
 
     #[test]

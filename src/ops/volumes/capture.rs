@@ -1,5 +1,6 @@
 //! Takes snapshots of the volumes of a Pod, all of one instant.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -8,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
+use sampan_addons::local_storage::claim::ClaimTemplate;
 use sampan_pki::files::create_private_dir;
 
 use super::freezer::{Frozen, PodCgroup, Writers};
@@ -15,6 +17,7 @@ use super::stage::entry::unless_gone;
 use super::stage::{self, Pass, SETTLE_TIME, Stage, changed_since, in_private_mounts};
 use super::task::{Captured, random_id};
 use super::{DATA, Volume, WORK_DIRECTORY};
+use crate::repository::receipt;
 use crate::repository::restic::{self, Call, Restic};
 use crate::repository::snapshot::{Consistency, Snapshot};
 
@@ -25,6 +28,8 @@ const WORKING_SET_AGE: Duration = Duration::from_hours(1);
 
 pub(super) struct Request {
     pub(super) volumes: Vec<Volume>,
+    /// By the names of their volumes.
+    pub(super) claims: BTreeMap<String, ClaimTemplate>,
     pub(super) pods: Vec<PodCgroup>,
     /// A Pod runs whose cgroup was not found.
     pub(super) lacks_freezer: bool,
@@ -116,6 +121,12 @@ pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<
                 live_because = Some(format!("the files in use could not be copied: {error}"));
                 CopyPolicy::Nothing
             }
+            (Err(Error::Restic(error @ restic::Error::Incomplete { .. })), _) => {
+                if let Err(error) = capture.disown_unverified() {
+                    tracing::warn!("cannot label the snapshot of a failed backup: {error:#}");
+                }
+                return Err(error.into());
+            }
             (Err(error), _) => return Err(error.into()),
         };
     }
@@ -204,6 +215,7 @@ impl Capture<'_> {
             time,
             consistency,
             run: random_id(),
+            cluster: self.restic.repository.cluster.clone(),
             ..Snapshot::default()
         };
         let marker = self.mark_unverified(&common.run);
@@ -225,6 +237,7 @@ impl Capture<'_> {
         if live_because.is_none() {
             verify(&stages)?;
         }
+        receipt::write(self.restic, &common.run, request.claims.clone())?;
         // If it came back after a power cut, a good snapshot would be disowned.
         if unless_gone(fs::remove_file(&marker))?.is_some() {
             File::open(marker.with_file_name(""))?.sync_all()?;
@@ -333,7 +346,15 @@ impl Capture<'_> {
             .begin(format!("uploading {}", snapshot.host), snapshot.bytes);
         let [host, tags] = snapshot.arguments();
         let called = self.restic.call(&Call {
-            arguments: &["backup", "--json", &host, &tags, DATA],
+            arguments: &[
+                "backup",
+                "--json",
+                &host,
+                &tags,
+                "--tag",
+                receipt::REQUIRED_TAG,
+                DATA,
+            ],
             directory: Some(work),
             writes_to: self.restic.shared_disk(work),
             ..Call::default()
@@ -368,7 +389,8 @@ impl Capture<'_> {
         marker
     }
 
-    /// Labels the snapshots of failed and interrupted attempts as incomplete.
+    /// Labels the snapshots of failed and interrupted attempts as incomplete, for readers that know no receipts: restic
+    /// itself, and version 0.2.
     fn disown_unverified(&self) -> anyhow::Result<()> {
         let markers = Vec::from_iter(
             fs::read_dir(self.request.agent_dir.join(UNVERIFIED))
@@ -379,8 +401,14 @@ impl Capture<'_> {
         if markers.is_empty() {
             return Ok(());
         }
-        let mut all = self.restic.snapshots()?;
-        all.retain(|one| markers.iter().any(|marker| marker.file_name() == *one.run));
+        let mislabelled = || {
+            let mut all = self.restic.all_snapshots()?;
+            all.retain(|one| {
+                !one.is_disowned && markers.iter().any(|marker| marker.file_name() == *one.run)
+            });
+            anyhow::Ok(all)
+        };
+        let all = mislabelled()?;
         if !all.is_empty() {
             let mut arguments = vec![
                 "tag",
@@ -389,7 +417,14 @@ impl Capture<'_> {
                 "--add=incomplete",
             ];
             arguments.extend(all.iter().map(|one| one.id.as_str()));
-            self.restic.run(&arguments)?;
+            // The next backup tries again if the repository is in use.
+            let restic = Restic {
+                lock_timeout: Duration::ZERO,
+                ..self.restic.clone()
+            };
+            restic.run(&arguments)?;
+            // restic exits with 0 even if it could not.
+            anyhow::ensure!(mislabelled()?.is_empty(), "restic did not change the tags");
         }
         Ok(markers
             .iter()

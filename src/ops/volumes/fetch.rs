@@ -144,6 +144,7 @@ fn download(restic: &Restic, snapshot: &Snapshot, directory: &Path) -> anyhow::R
         directory: Some(directory),
         writes_to: Some(directory),
         is_long: true,
+        ..Call::default()
     })?;
     let data = Entry::open(&directory.join(DATA))
         .ok()

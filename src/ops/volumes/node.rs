@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
+use sampan_addons::local_storage::claim::ClaimTemplate;
 use sampan_addons::local_storage::{self, directory};
 use sampan_client::nodes::OwnNode;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Reconcile, Reconciler};
@@ -24,7 +25,7 @@ use super::task::{self, Action, Destination, Outcome, REPORT_PREFIX, Report, Tas
 use super::{Volume, uses_any};
 use crate::repository::control::{Control, Job, Progress};
 use crate::repository::restic::{self, Restic};
-use crate::repository::{Repository, blocking, snapshot};
+use crate::repository::{Repository, blocking, snapshot, unless_forbidden};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Long enough for a prune or a check to end.
@@ -210,8 +211,16 @@ impl Worker {
                 max_pause_millis,
             } => {
                 let (restic, mut volumes) = (restic().await?, Vec::new());
+                let mut claims = BTreeMap::new();
                 for name in &names {
-                    volumes.push(self.own_volume(&client, name).await?);
+                    let volume = self.own_volume(&client, name).await?;
+                    let claim = unless_forbidden(
+                        client
+                            .get(volume.claim.namespace(), &volume.claim.name)
+                            .await,
+                    )?;
+                    claims.extend(claim.map(|claim| (name.clone(), ClaimTemplate::of(&claim))));
+                    volumes.push(volume);
                 }
                 let (pods, lacks_freezer) = self.running_pods(&volumes).await?;
                 let (max_pause, agent_dir) = (
@@ -220,6 +229,7 @@ impl Worker {
                 );
                 let request = Request {
                     volumes,
+                    claims,
                     pods,
                     lacks_freezer,
                     max_pause,

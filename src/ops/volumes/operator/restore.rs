@@ -2,6 +2,7 @@
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use sampan_addons::local_storage::claim::ClaimTemplate;
 use sampan_addons::local_storage::controller::persistent_volume;
 use sampan_client::client::target_of;
 use sampan_client::nodes::{annotation, is_ready};
@@ -10,7 +11,7 @@ use serde_json::json;
 
 use super::{Operator, RestoredVolume, Selection, destination};
 use crate::repository::snapshot::Snapshot;
-use crate::repository::unless_gone;
+use crate::repository::{blocking, receipt, unless_gone};
 use crate::volumes::task::{Destination, random_id};
 use crate::volumes::{RECOVER_ANNOTATION, annotate, host};
 
@@ -128,6 +129,23 @@ impl Operator {
         Ok(unless_gone(self.client.get::<PersistentVolume>(None, &name).await)?.is_none())
     }
 
+    /// A copy under another name gets no labels, or the original's release would take it for its own.
+    async fn template(&self, snapshot: &Snapshot, key: &ObjectKey) -> ClaimTemplate {
+        if snapshot.host != host(key) {
+            return ClaimTemplate::default();
+        }
+        let read = async {
+            let (restic, snapshot) = (self.restic().await?, snapshot.clone());
+            blocking(move || receipt::claim_of(&restic, &snapshot)).await
+        };
+        read.await.unwrap_or_else(|error| {
+            self.console.note(&format!(
+                "warning: the claim comes back without its labels and annotations: {error:#}"
+            ));
+            ClaimTemplate::default()
+        })
+    }
+
     async fn create_from(
         &self,
         snapshot: Snapshot,
@@ -150,10 +168,17 @@ impl Operator {
         let claim = match self.claim(key).await? {
             Some(claim) => claim,
             None => {
+                let mut template = self.template(&snapshot, key).await;
+                template
+                    .annotations
+                    .insert(RESTORED_FROM.to_owned(), snapshot.host.clone());
+                let modes = template
+                    .access_modes
+                    .unwrap_or_else(|| vec!["ReadWriteOnce".to_owned()]);
                 let claim: PersistentVolumeClaim = serde_json::from_value(json!({
-                    "metadata": {"namespace": key.namespace, "name": key.name, "annotations": {RESTORED_FROM: snapshot.host}},
+                    "metadata": {"namespace": key.namespace, "name": key.name, "labels": template.labels, "annotations": template.annotations},
                     "spec": {
-                        "accessModes": ["ReadWriteOnce"], "storageClassName": snapshot.storage_class,
+                        "accessModes": modes, "storageClassName": snapshot.storage_class,
                         "resources": {"requests": {"storage": snapshot.capacity}}, "volumeName": format!("pvc-{}", random_id()),
                     },
                 }))?;

@@ -1,5 +1,6 @@
 //! The cluster's backup in the repository: one encrypted backup file for each snapshot.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
@@ -92,6 +93,9 @@ pub fn download(
     at: Option<Timestamp>,
     parent: &Path,
 ) -> anyhow::Result<Download> {
+    if at.is_none() {
+        check_is_one_cluster(all)?;
+    }
     let found = snapshot::latest(all, at, |one| one.host == CLUSTER);
     let by = at.map(|at| format!(" taken by {at}")).unwrap_or_default();
     let snapshot = found
@@ -109,4 +113,59 @@ pub fn download(
         file: scratch.path.join(FILE),
         _scratch: scratch,
     })
+}
+
+/// The newest backup may be that of an empty cluster, which was installed after the real one was lost.
+fn check_is_one_cluster(all: &[Snapshot]) -> anyhow::Result<()> {
+    let backups = all
+        .iter()
+        .filter(|one| one.host == CLUSTER && !one.cluster.is_empty());
+    let last = BTreeMap::from_iter(backups.map(|one| (&one.cluster, one)));
+    let choices = String::from_iter(last.values().map(|one| {
+        format!(
+            "\n  --at {}   server {}, {} KiB",
+            latest_time_of(all, one),
+            one.node,
+            one.bytes >> 10
+        )
+    }));
+    anyhow::ensure!(
+        last.len() < 2,
+        "the repository holds several clusters; choose the last backup of one:{choices}"
+    );
+    Ok(())
+}
+
+/// The latest `--at` that still selects this backup. It also limits the volumes, whose snapshots often follow the cluster's.
+fn latest_time_of(all: &[Snapshot], backup: &Snapshot) -> Timestamp {
+    let later = all.iter().filter(|one| one.time > backup.time);
+    let volumes = later.take_while(|one| one.host != CLUSTER);
+    volumes.map(|one| one.time).max().unwrap_or(backup.time)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_offered_time_includes_the_volumes_that_followed() {
+        let all = [(CLUSTER, 1), ("a/b", 2), (CLUSTER, 3)].map(|(host, second)| Snapshot {
+            host: host.to_owned(),
+            time: Timestamp::constant(second, 0),
+            ..Snapshot::default()
+        });
+        assert_eq!(latest_time_of(&all, &all[0]), all[1].time);
+        assert_eq!(latest_time_of(&all, &all[2]), all[2].time);
+    }
+
+    #[test]
+    fn the_owner_chooses_between_clusters() {
+        let all = ["", "one", "one", "two"].map(|cluster| Snapshot {
+            host: CLUSTER.to_owned(),
+            cluster: cluster.to_owned(),
+            ..Snapshot::default()
+        });
+        assert!(check_is_one_cluster(&all[..3]).is_ok());
+        assert!(check_is_one_cluster(&all).is_err());
+    }
 }

@@ -1,57 +1,41 @@
 //! Retention and the regular check.
 
+use std::collections::BTreeSet;
+
+use k8s_openapi::jiff::Timestamp;
 use sampan_client::Client;
 use serde_json::json;
 
 use super::config::{CHECKED_PART, Config, DAMAGE, Policy};
 use super::restic::{Call, Error, Restic};
-use super::snapshot::{Consistency, OURS};
-use super::{blocking, owner_password};
+use super::{blocking, owner_password, retention};
 
+const MAX_IDS_PER_CALL: usize = 1000;
 const CHECK_PARTS: u32 = 20;
 
-/// Applies the retention policy to each claim and to the cluster, and frees the space.
+/// Applies the retention policy to each volume and to the cluster, and frees the space.
 pub fn prune(restic: &Restic, policy: &Policy) -> anyhow::Result<()> {
-    let long = |arguments: &[&str]| {
-        restic.call(&Call {
-            arguments,
-            is_long: true,
-            ..Call::default()
-        })
+    let all = restic.all_snapshots_strictly()?;
+    let now = Timestamp::now().to_zoned(crate::backup::schedule::local_zone());
+    let plan = retention::plan(&all, policy, &restic.repository.cluster, &now);
+
+    let forget = |ids: &BTreeSet<&str>| {
+        let ids = Vec::from_iter(ids.iter().copied());
+        ids.chunks(MAX_IDS_PER_CALL)
+            .try_for_each(|ids| run_long(restic, &[&["forget", "--quiet"], ids].concat()))
     };
-    let all = restic.all_snapshots()?;
-    let abandoned = all
-        .iter()
-        .filter(|one| one.consistency == Consistency::Incomplete);
-    let ids = Vec::from_iter(abandoned.map(|one| one.id.as_str()));
-    if !ids.is_empty() {
-        long(&[&["forget", "--quiet"], &ids[..]].concat())?;
+    if !plan.snapshots.is_empty() {
+        forget(&plan.snapshots)?;
+        // restic may exit with 0 although it could not.
+        let left = restic.all_snapshots()?;
+        anyhow::ensure!(
+            left.iter()
+                .all(|one| !plan.snapshots.contains(one.id.as_str())),
+            "restic could not remove the expired snapshots; the repository may be append-only"
+        );
+        forget(&plan.receipts)?;
     }
-    let keep = [
-        "--keep-within=24h".to_owned(),
-        "--keep-last=3".to_owned(),
-        format!("--keep-daily={}", policy.keep_daily),
-        format!("--keep-weekly={}", policy.keep_weekly),
-        format!("--keep-monthly={}", policy.keep_monthly),
-    ];
-    // Separately, so that a live snapshot never displaces a consistent one.
-    for labels in [
-        &[Consistency::Frozen, Consistency::Stopped][..],
-        &[Consistency::Live],
-    ] {
-        if all.iter().any(|one| labels.contains(&one.consistency)) {
-            let tags = Vec::from_iter(
-                labels
-                    .iter()
-                    .map(|label| format!("--tag={OURS},{}", label.name())),
-            );
-            let mut arguments = vec!["forget", "--quiet", "--group-by=host"];
-            arguments.extend(tags.iter().chain(&keep).map(String::as_str));
-            long(&arguments)?;
-        }
-    }
-    long(&["prune", "--quiet"])?;
-    Ok(())
+    Ok(run_long(restic, &["prune", "--quiet"])?)
 }
 
 /// How much of the data a check reads.

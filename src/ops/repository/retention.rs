@@ -1,0 +1,133 @@
+//! Which snapshots have expired. Pure.
+//!
+//! A snapshot gives way only to newer ones of the same volume, or of the same cluster. Names do not identify either: a claim can
+//! be deleted and created again, empty.
+
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::jiff::civil::Date;
+use k8s_openapi::jiff::{SignedDuration, Zoned};
+
+use super::config::Policy;
+use super::snapshot::{CLUSTER, Consistency, Snapshot};
+
+const KEEP_LAST: usize = 3;
+const KEEP_WITHIN: SignedDuration = SignedDuration::from_hours(24);
+
+/// Numbers the day, week or month of a date within its year.
+type Period = fn(Date) -> (i16, i16);
+
+/// The IDs to forget.
+#[derive(Debug, Default)]
+pub(super) struct RetentionPlan<'a> {
+    pub(super) snapshots: BTreeSet<&'a str>,
+    pub(super) receipts: BTreeSet<&'a str>,
+}
+
+/// Snapshots of other clusters, and those that a wrong clock dated in the future, neither expire nor displace any.
+pub(super) fn plan<'a>(
+    all: &'a [Snapshot],
+    policy: &Policy,
+    cluster: &str,
+    now: &Zoned,
+) -> RetentionPlan<'a> {
+    let mut histories = BTreeMap::<_, Vec<&Snapshot>>::new();
+    for one in all
+        .iter()
+        .filter(|one| !one.is_foreign(cluster) && one.uploaded <= now.timestamp())
+    {
+        histories
+            .entry((&one.host, identity(one)))
+            .or_default()
+            .push(one);
+    }
+
+    let mut plan = RetentionPlan::default();
+    for mut history in histories.into_values() {
+        history.sort_by_key(|one| Reverse(one.uploaded));
+        let mut kept = kept_attempts(&history, now);
+        // Separately, so that a live snapshot never displaces a consistent one.
+        let complete = history.iter().copied().filter(|one| one.is_complete());
+        let (live, consistent): (Vec<_>, Vec<_>) =
+            complete.partition(|one| one.consistency == Consistency::Live);
+        kept.extend(kept_by_policy(&live, policy, now));
+        kept.extend(kept_by_policy(&consistent, policy, now));
+
+        for one in history.into_iter().filter(|one| !kept.contains(&one.id)) {
+            plan.snapshots.insert(&one.id);
+            plan.receipts.extend(one.receipt.as_deref());
+        }
+    }
+
+    // The volumes of a Pod share their receipt.
+    let kept = all
+        .iter()
+        .filter(|one| !plan.snapshots.contains(one.id.as_str()));
+    for receipt in kept.filter_map(|one| one.receipt.as_deref()) {
+        plan.receipts.remove(receipt);
+    }
+    plan
+}
+
+fn identity(snapshot: &Snapshot) -> &str {
+    match (snapshot.host.as_str(), snapshot.cluster.as_str()) {
+        // Its server is all that version 0.2 recorded of a cluster.
+        (CLUSTER, "") => &snapshot.node,
+        (CLUSTER, cluster) => cluster,
+        _ => &snapshot.volume,
+    }
+}
+
+/// Failures since the last success hold the only copy of a dying disk's new files, and a recent attempt may yet get its receipt.
+fn kept_attempts<'a>(newest_first: &[&'a Snapshot], now: &Zoned) -> BTreeSet<&'a String> {
+    let failed = newest_first
+        .iter()
+        .take_while(|one| !one.is_complete())
+        .take(KEEP_LAST);
+    let open = newest_first.iter().filter(|one| {
+        !one.is_complete()
+            && !one.is_disowned
+            && now.timestamp().duration_since(one.uploaded) < KEEP_WITHIN
+    });
+    failed.chain(open).map(|one| &one.id).collect()
+}
+
+/// Only periods that have a snapshot count, so nothing expires while backups fail.
+fn kept_by_policy<'a>(
+    newest_first: &[&'a Snapshot],
+    policy: &Policy,
+    now: &Zoned,
+) -> Vec<&'a String> {
+    let recent = newest_first.iter().enumerate().take_while(|(index, one)| {
+        *index < KEEP_LAST || newest_first[0].uploaded.duration_since(one.uploaded) < KEEP_WITHIN
+    });
+    let mut kept = Vec::from_iter(recent.map(|(_, one)| &one.id));
+
+    let periods: [(u32, Period); 3] = [
+        (policy.keep_daily, |date| (date.year(), date.day_of_year())),
+        (policy.keep_weekly, |date| {
+            (
+                date.iso_week_date().year(),
+                date.iso_week_date().week().into(),
+            )
+        }),
+        (policy.keep_monthly, |date| {
+            (date.year(), date.month().into())
+        }),
+    ];
+    for (count, period) in periods {
+        let mut last_of_each = newest_first.to_vec();
+        last_of_each.dedup_by_key(|one| period(now.time_zone().to_datetime(one.uploaded).date()));
+        kept.extend(
+            last_of_each
+                .into_iter()
+                .take(count as usize)
+                .map(|one| &one.id),
+        );
+    }
+    kept
+}

@@ -1,0 +1,119 @@
+#![allow(clippy::unwrap_used)]
+
+use k8s_openapi::jiff::Timestamp;
+use k8s_openapi::jiff::tz::TimeZone;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::*;
+
+#[test]
+fn the_last_of_each_period_is_kept() {
+    let days = [
+        "01-30", "01-31", "02-10", "02-20", "03-07", "03-08", "03-09", "03-10", "03-11", "03-12",
+        "03-13", "12-01",
+    ];
+    let all = days.map(|day| Snapshot {
+        id: day.to_owned(),
+        receipt: Some(day[..2].replace("02", day)),
+        uploaded: format!("2026-{day}T12:00:00Z").parse().unwrap(),
+        consistency: Consistency::Frozen,
+        ..Snapshot::default()
+    });
+    let policy = Policy {
+        keep_daily: 4,
+        keep_weekly: 2,
+        keep_monthly: 3,
+        ..Policy::default()
+    };
+    let now = "2026-07-01T00:00:00Z"
+        .parse::<Timestamp>()
+        .unwrap()
+        .to_zoned(TimeZone::UTC);
+    let plan = plan(&all, &policy, "", &now);
+    assert_eq!(plan.snapshots, ["01-30", "02-10", "03-07", "03-09"].into());
+    assert_eq!(plan.receipts, ["02-10"].into());
+}
+
+/// Two clusters share a repository and the names of their claims. Claims are created again and moved, backups fail, and some
+/// nodes record no cluster.
+#[test]
+fn no_history_loses_the_last_good_snapshot_of_a_volume_or_cluster() {
+    for seed in 0..100 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut now = Timestamp::constant(1_780_000_000, 0);
+        let (mut all, mut last_good) = (Vec::<Snapshot>::new(), BTreeMap::new());
+        let (mut generations, mut node, mut forgotten) = ([0_u32; 2], 0_u32, 0_u32);
+        for step in 0..200 {
+            now += SignedDuration::from_mins(1 << random.random_range(0..15_u32));
+            let index: usize = random.random_range(0..2);
+            let cluster = ["one", "two"][index];
+            match random.random_range(0..20) {
+                0 => generations[index] += 1,
+                1 => node += 1,
+                2..5 => {
+                    let [keep_daily, keep_weekly, keep_monthly] =
+                        [(); 3].map(|()| random.random_range(0..4));
+                    let policy = Policy {
+                        keep_daily,
+                        keep_weekly,
+                        keep_monthly,
+                        ..Policy::default()
+                    };
+                    // The pruning server's clock may be years off.
+                    let clock =
+                        now + SignedDuration::from_hours(20_000 * random.random_range(-1..=1_i64));
+                    let before = all.clone();
+                    let plan = plan(&before, &policy, cluster, &clock.to_zoned(TimeZone::UTC));
+                    for one in all.extract_if(.., |one| plan.snapshots.contains(one.id.as_str())) {
+                        assert!(
+                            ["", cluster].contains(&one.cluster.as_str()),
+                            "seed {seed}: {one:?}"
+                        );
+                        assert!(
+                            last_good.values().all(|id| *id != one.id),
+                            "seed {seed}: {one:?}"
+                        );
+                        forgotten += 1;
+                    }
+                    let mut needed = all.iter().filter_map(|one| one.receipt.as_deref());
+                    assert!(needed.all(|id| !plan.receipts.contains(id)), "seed {seed}");
+                }
+                _ => {
+                    let consistency = Consistency::ALL[random.random_range(0..4_usize)];
+                    let is_good = consistency != Consistency::Incomplete;
+                    for host in
+                        &["home/photos", CLUSTER, "home/db"][..random.random_range(1..=3_usize)]
+                    {
+                        let (volume, is_old) = match *host {
+                            CLUSTER => (String::new(), false),
+                            _ => (
+                                format!("{cluster}-{host}-{}", generations[index]),
+                                random.random_bool(0.2),
+                            ),
+                        };
+                        let id = format!("{step}-{host}");
+                        if is_good {
+                            last_good.insert(
+                                (cluster, volume.clone(), consistency == Consistency::Live),
+                                id.clone(),
+                            );
+                        }
+                        all.push(Snapshot {
+                            id,
+                            host: (*host).to_owned(),
+                            volume,
+                            cluster: if is_old { "" } else { cluster }.to_owned(),
+                            node: node.to_string(),
+                            consistency,
+                            receipt: is_good.then(|| step.to_string()),
+                            uploaded: now,
+                            ..Snapshot::default()
+                        });
+                    }
+                }
+            }
+        }
+        assert!(forgotten > 0, "seed {seed}");
+    }
+}

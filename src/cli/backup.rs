@@ -90,8 +90,32 @@ pub(crate) fn passphrase_argument() -> Arg {
         .help("File or pipe whose first line is the passphrase that encrypts the backup")
 }
 
+/// Trimmed like the repository's password, which is also the passphrase of the backups in it.
+fn new_passphrase(matches: &ArgMatches) -> anyhow::Result<Option<String>> {
+    let passphrase = first_line(matches, PASSPHRASE_FILE)?.map(|line| line.trim().to_owned());
+    anyhow::ensure!(
+        passphrase.as_deref() != Some(""),
+        "option --{PASSPHRASE_FILE}: its first line is blank"
+    );
+    Ok(passphrase)
+}
+
+/// The passphrase for the backup in the argument `FILE`. Version 0.2 encrypted with the line as it was, white space included.
 pub(crate) fn passphrase(matches: &ArgMatches) -> anyhow::Result<Option<String>> {
-    first_line(matches, PASSPHRASE_FILE)
+    let opens = |line: &str| {
+        let file = matches
+            .get_one::<PathBuf>(FILE)
+            .and_then(|path| File::open(path).ok());
+        file.is_some_and(|file| {
+            !matches!(read_manifest(file, Some(line)), Err(Error::WrongPassphrase))
+        })
+    };
+    Ok(first_line(matches, PASSPHRASE_FILE)?.map(|line| {
+        match line.trim() == line || opens(&line) {
+            true => line,
+            false => line.trim().to_owned(),
+        }
+    }))
 }
 
 fn first_line(matches: &ArgMatches, option: &str) -> anyhow::Result<Option<String>> {
@@ -124,7 +148,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 }
 
 fn save(matches: &ArgMatches) -> anyhow::Result<()> {
-    let (settings, passphrase) = (connection::settings(matches)?, passphrase(matches)?);
+    let (settings, passphrase) = (connection::settings(matches)?, new_passphrase(matches)?);
     let capture = connection::block_on(capture(&settings))?;
     let path = output(matches)?.unwrap_or_else(|| {
         let path = backup::default_path(&settings, "manual", &capture.manifest.server);

@@ -172,6 +172,9 @@ struct Invocation<'a> {
 
 impl Invocation<'_> {
     async fn run(&self, name: &str) -> anyhow::Result<()> {
+        if matches!(name, "list" | "backup") && self.claims().is_empty() {
+            warn_of_uncovered(self.operator, self.text(NAMESPACE)).await?;
+        }
         match name {
             "list" => self.list().await,
             "backup" => self.back_up().await,
@@ -388,10 +391,29 @@ impl Invocation<'_> {
 /// For `sampan status`.
 pub(crate) async fn status(client: Client, settings: &Settings) -> anyhow::Result<Vec<String>> {
     let config = Config::load(&client).await?;
-    let volumes = Operator::new(client, settings.clone(), Arc::new(Terminal::new(false)))
-        .volumes()
-        .await?;
-    Ok(report::status_lines(&config, &volumes))
+    let operator = Operator::new(client, settings.clone(), Arc::new(Terminal::new(false)));
+    let mut lines = report::status_lines(&config, &operator.volumes().await?);
+    if config.policy().is_some() {
+        let uncovered = operator.uncovered().await?;
+        lines.extend(
+            uncovered
+                .iter()
+                .map(|one| format!("backup: {}", one.description)),
+        );
+    }
+    Ok(lines)
+}
+
+pub(crate) async fn warn_of_uncovered(
+    operator: &Operator,
+    namespace: Option<&str>,
+) -> anyhow::Result<()> {
+    for one in operator.uncovered().await? {
+        if namespace.is_none_or(|namespace| namespace == one.namespace) {
+            print::warn(format_args!("sampan: warning: {}", one.description));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 mod capture;
 pub mod controller;
+pub mod coverage;
 mod fetch;
 pub mod freezer;
 pub mod metrics;

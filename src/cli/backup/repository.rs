@@ -16,11 +16,14 @@ use sampan_ops::repository::maintenance::CheckScope;
 use sampan_ops::repository::restic::{self, Restic};
 use sampan_ops::repository::snapshot::CLUSTER;
 use sampan_ops::repository::{Repository, blocking, cluster, maintenance, owner_password, setup};
+use sampan_ops::volumes::operator::Operator;
 
 use super::{first_line, path_argument, relative, size};
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::print;
+use crate::volume::console::Terminal;
+use crate::volume::warn_of_uncovered;
 
 const REPOSITORY: &str = "REPOSITORY";
 pub(crate) const PASSWORD_FILE: &str = "password-file";
@@ -230,7 +233,9 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
             "sampan: warning: the repository is on the same disk as the data directory, and is lost with it",
         );
     }
-    Ok(())
+
+    let operator = Operator::new(client, settings.clone(), Arc::new(Terminal::new(false)));
+    warn_of_uncovered(&operator, None).await
 }
 
 /// `check` or `prune`.

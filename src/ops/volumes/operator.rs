@@ -4,6 +4,7 @@ mod hold;
 mod relocate;
 mod restore;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -15,6 +16,7 @@ use sampan_client::{Client, Error, ListParams, ObjectKey};
 use sampan_config::Settings;
 use serde::Serialize;
 
+use super::coverage::{self, UncoveredData};
 use super::schedule::Frequency;
 use super::task::{self, Action, Captured, Destination, Outcome};
 use super::{Volume, group_of, host, names, record};
@@ -126,6 +128,17 @@ impl Operator {
             .into_iter()
             .filter_map(with_frequency)
             .collect())
+    }
+
+    pub async fn uncovered(&self) -> anyhow::Result<BTreeSet<UncoveredData>> {
+        let all = ListParams::default();
+        let claims: Vec<PersistentVolumeClaim> = self.client.list(None, &all).await?;
+        let pods: Vec<Pod> = self.client.list(None, &all).await?;
+        Ok(coverage::uncovered(
+            &claims,
+            &Volume::list(&self.client).await?,
+            &pods,
+        ))
     }
 
     /// Backs up these claims, or all that have not opted out, each with the other claims of its Pods. One failure does not stop

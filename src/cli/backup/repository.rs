@@ -1,6 +1,6 @@
 //! The subcommands of `sampan backup` that concern the repository.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -157,7 +157,10 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         address.context("name a repository; see `sampan backup setup --help`")?,
         matches,
     )?;
-    if repository.address == policy.repository {
+    // As paths, they compare equal with a trailing slash.
+    let is_current = Path::new(&repository.address) == Path::new(&policy.repository);
+    if is_current {
+        repository.address.clone_from(&policy.repository);
         let stored = Repository::load(&client).await.unwrap_or_default();
         repository.skips_tls_verification = stored.skips_tls_verification;
         repository.variables = stored
@@ -196,7 +199,7 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     };
     let (restic, mut is_created) = (Restic::new(repository, settings, Control::default()), false);
     // The current repository is more likely unmounted than gone.
-    let may_create = matches.contains_id(REPOSITORY);
+    let may_create = !is_current;
     let prepared = setup::prepare(restic.clone(), may_create, || is_created = true);
     if is_created || prepared.is_ok() {
         let verb = if is_created { "created" } else { "opened" };
@@ -210,6 +213,9 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     let prepared = prepared.map_err(|error| match error.downcast_ref() {
         Some(restic::Error::WrongPassword(_)) if !is_given => {
             anyhow::anyhow!("the repository exists; give its password with --{PASSWORD_FILE}")
+        }
+        Some(restic::Error::NoDirectory(_) | restic::Error::Unreachable { .. }) if is_current => {
+            anyhow::anyhow!("{error:#}\nIf the repository is lost for good, run `sampan backup setup --off` and set it up anew.")
         }
         _ => error,
     })?;
@@ -234,7 +240,15 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         );
     }
 
-    let operator = Operator::new(client, settings.clone(), Arc::new(Terminal::new(false)));
+    let terminal = Arc::new(Terminal::new(false));
+    let operator = Operator::new(client, settings.clone(), terminal.clone());
+    if matches.contains_id(REPOSITORY) {
+        let warnings = operator.probe_repository().await;
+        terminal.clear();
+        for warning in warnings.context("the repository is set up, but could not be tested")? {
+            print::warn(format_args!("sampan: warning: {warning}"));
+        }
+    }
     warn_of_uncovered(&operator, None).await
 }
 

@@ -365,6 +365,12 @@ impl Restic {
         }
     }
 
+    /// Returns the repository's ID. This takes a lock, which proves that the repository can be written.
+    pub(crate) fn probe(&self) -> anyhow::Result<String> {
+        let config: Value = serde_json::from_str(&self.run(&["cat", "config", "--quiet"])?)?;
+        Ok(config["id"].as_str().unwrap_or_default().to_owned())
+    }
+
     /// `--sparse` came with 0.15.
     pub(crate) fn restores_sparse_files(&self) -> Result<bool, Error> {
         Ok(self.run(&["help", "restore"])?.contains("--sparse"))

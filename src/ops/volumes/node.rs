@@ -206,6 +206,10 @@ impl Worker {
         let (mut outcome, node) = (Outcome::default(), self.name.clone());
         match task.action.clone() {
             Action::Ping => {}
+            Action::Probe => {
+                let restic = restic().await?;
+                outcome.repository_id = Some(blocking(move || restic.probe()).await?);
+            }
             Action::Backup {
                 volumes: names,
                 max_pause_millis,

@@ -207,12 +207,64 @@ impl Operator {
 
     async fn outcome_of(&self, node: &str, action: Action) -> anyhow::Result<Outcome> {
         self.ready_node(node).await?;
+        let is_known = action.is_known_to_all_versions();
         let id = task::submit(&self.client, node, action, false).await?;
         *self.awaited.lock().unwrap_or_else(PoisonError::into_inner) =
             Some((node.to_owned(), id.clone()));
-        let outcome = self.wait_for_task(node, &id).await;
+        let outcome = async {
+            if !is_known {
+                self.check_is_accepted(node, &id).await?;
+            }
+            self.wait_for_task(node, &id).await
+        }
+        .await;
         retry(async || task::remove(&self.client, node, &id).await).await?;
         outcome
+    }
+
+    /// A node reports on all tasks that it understands at once, so the response to a later one settles this.
+    async fn check_is_accepted(&self, node: &str, id: &str) -> anyhow::Result<()> {
+        let ping = task::submit(&self.client, node, Action::Ping, false).await?;
+        let pinged = self.wait_for_task(node, &ping).await;
+        retry(async || task::remove(&self.client, node, &ping).await).await?;
+        pinged?;
+        anyhow::ensure!(
+            task::report(&self.ready_node(node).await?, id).is_some(),
+            "node {node} runs an older version of Sampan, which cannot do this"
+        );
+        Ok(())
+    }
+
+    async fn node_names(&self) -> Result<Vec<String>, Error> {
+        let nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
+        Ok(nodes
+            .into_iter()
+            .filter_map(|node| node.metadata.name)
+            .collect())
+    }
+
+    /// What the owner should know of a repository that was just set up: who else uses it, and which nodes cannot.
+    pub async fn probe_repository(&self) -> anyhow::Result<Vec<String>> {
+        let restic = self.restic().await?;
+        let cluster = restic.repository.cluster.clone();
+        let (id, all) = blocking(move || Ok((restic.probe()?, restic.snapshots()?))).await?;
+        let nodes = self.node_names().await?;
+
+        let is_foreign = |one: &&Snapshot| {
+            one.is_foreign(&cluster) || (one.cluster.is_empty() && !nodes.contains(&one.node))
+        };
+        let mut warnings = Vec::from_iter(all.iter().rfind(is_foreign).map(|one| format!(
+            "the repository holds backups of another cluster, last written by node {} at {:.0}; to bring that cluster back, use `sampan restore --from REPOSITORY --at {}`",
+            one.node, one.time, one.time
+        )));
+        for node in nodes {
+            match self.run(&node, Action::Probe).await {
+                Ok(outcome) if outcome.repository_id.as_ref() == Some(&id) => {}
+                Ok(_) => warnings.push(format!("node {node} finds a different repository at that address; its volumes could not be restored from this one")),
+                Err(error) => warnings.push(format!("the test of the repository failed: {error:#}")),
+            }
+        }
+        Ok(warnings)
     }
 
     async fn wait_for_task(&self, name: &str, id: &str) -> anyhow::Result<Outcome> {

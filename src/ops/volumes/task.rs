@@ -40,6 +40,8 @@ pub struct Destination {
 pub enum Action {
     /// Shows that the node takes tasks.
     Ping,
+    /// Opens the repository, and reports its ID.
+    Probe,
     /// Snapshots of one instant.
     Backup {
         volumes: Vec<String>,
@@ -66,9 +68,22 @@ pub enum Action {
 }
 
 impl Action {
+    /// Nodes of version 0.2 ignore the others.
+    pub(super) fn is_known_to_all_versions(&self) -> bool {
+        matches!(
+            self,
+            Self::Ping
+                | Self::Backup { .. }
+                | Self::Fetch { .. }
+                | Self::Install { .. }
+                | Self::Recover { .. }
+                | Self::Retire { .. }
+        )
+    }
+
     pub(super) fn volumes(&self) -> &[String] {
         match self {
-            Self::Ping => &[],
+            Self::Ping | Self::Probe => &[],
             Self::Backup { volumes, .. } => volumes,
             Self::Fetch { destination, .. } | Self::Install { destination, .. } => {
                 std::slice::from_ref(&destination.volume)
@@ -97,6 +112,7 @@ pub struct Outcome {
     pub path: Option<PathBuf>,
     /// Where its earlier content is.
     pub replaced: Option<PathBuf>,
+    pub repository_id: Option<String>,
 }
 
 impl Outcome {

@@ -1,5 +1,6 @@
 //! `sampan backup`: takes, lists and verifies backups.
 
+mod rehearse;
 pub(crate) mod repository;
 
 use std::fs::File;
@@ -39,7 +40,7 @@ pub(crate) fn cli() -> Command {
         .mut_arg("write-kubeconfig", |argument| argument.short(None))
         .args([output_argument("a new file in the backup directory"), passphrase_argument()])
         .args_conflicts_with_subcommands(true)
-        .subcommands([list, verify]).subcommands(repository::subcommands())
+        .subcommands([list, verify, rehearse::cli()]).subcommands(repository::subcommands())
 }
 
 fn path_argument(name: &'static str) -> Arg {
@@ -136,6 +137,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             let settings = connection::settings(matches)?;
             connection::block_on(async {
                 match name {
+                    "rehearse" => rehearse::run(matches, &settings).await,
                     "setup" => repository::setup(matches, &settings).await,
                     "check" => repository::maintain(ClusterJob::Check, matches, &settings).await,
                     "prune" => repository::maintain(ClusterJob::Prune, matches, &settings).await,

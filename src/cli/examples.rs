@@ -88,6 +88,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ]),
     ("backup list", &["sudo sampan backup list"]),
     ("backup verify", &["sudo sampan backup verify /mnt/usb/cluster.age --passphrase-file /root/pass"]),
+    ("backup rehearse", &["sudo sampan backup rehearse --password-file /mnt/usb/password"]),
     ("backup setup", &[
         "# A directory that every node has mounted",
         "sudo sampan backup setup /mnt/nas/sampan",

@@ -101,6 +101,7 @@ pub(crate) struct Call<'a> {
     pub(crate) arguments: &'a [&'a str],
     pub(crate) directory: Option<&'a Path>,
     pub(crate) input: Option<&'a str>,
+    pub(crate) discards_output: bool,
     /// restic is stopped before it fills the disk of this path.
     pub(crate) writes_to: Option<&'a Path>,
     /// It may work for long without a transfer.
@@ -224,15 +225,16 @@ impl Restic {
 
         let (sender, lines) = mpsc::sync_channel(64);
         let mut transcript = Transcript::default();
-        let watched = forward(
-            child.stdout.take(),
-            &sender,
-            Line::Output,
-            Some(Line::OutputEnded),
-        )
-        .and_then(|()| forward(child.stderr.take(), &sender, Line::Error, None))
-        .map_err(Error::Io)
-        .and_then(|()| self.watch(call, &child, &lines, &mut transcript));
+        let output = child.stdout.take().map(|pipe| -> Box<dyn Read + Send> {
+            match call.discards_output {
+                true => Box::new(Discarded(pipe)),
+                false => Box::new(pipe),
+            }
+        });
+        let watched = forward(output, &sender, Line::Output, Some(Line::OutputEnded))
+            .and_then(|()| forward(child.stderr.take(), &sender, Line::Error, None))
+            .map_err(Error::Io)
+            .and_then(|()| self.watch(call, &child, &lines, &mut transcript));
         drop(sender);
         if watched.is_err() {
             stop(&child, &lines);
@@ -467,6 +469,15 @@ fn stop(child: &Child, lines: &mpsc::Receiver<Line>) {
     let next = || lines.recv_timeout(deadline.saturating_duration_since(Instant::now()));
     while matches!(next(), Ok(Line::Output(_) | Line::Error(_))) && Instant::now() < deadline {}
     _ = rustix::process::kill_process_group(pid, Signal::KILL);
+}
+
+/// Yields nothing, and ends when its source does.
+struct Discarded<R>(R);
+
+impl<R: Read> Read for Discarded<R> {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        io::copy(&mut self.0, &mut io::sink()).map(|_| 0)
+    }
 }
 
 fn forward(

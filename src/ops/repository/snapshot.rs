@@ -195,7 +195,7 @@ impl Snapshot {
 
 impl Restic {
     /// Oldest first. Takes no lock, so that a dead cluster's stale lock does not block its restore.
-    pub(crate) fn all_snapshots(&self) -> anyhow::Result<Vec<Snapshot>> {
+    pub fn all_snapshots(&self) -> anyhow::Result<Vec<Snapshot>> {
         Snapshot::parse_all(&self.run(&LIST)?)
     }
 
@@ -212,6 +212,17 @@ impl Restic {
             ..Call::default()
         };
         Snapshot::parse_all(&uncached.call(&call)?)
+    }
+
+    /// Downloads, decrypts and verifies every file of a snapshot, and writes nothing.
+    pub fn read_through(&self, snapshot: &Snapshot) -> anyhow::Result<()> {
+        self.call(&Call {
+            arguments: &["dump", "--quiet", "--no-lock", &snapshot.id, "/"],
+            discards_output: true,
+            is_long: true,
+            ..Call::default()
+        })?;
+        Ok(())
     }
 
     /// Those that can be restored, oldest first.

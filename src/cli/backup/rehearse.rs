@@ -1,0 +1,140 @@
+//! `sampan backup rehearse`: reads all that a restore would, and writes neither to the repository nor to the cluster.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use clap::{Arg, ArgMatches, Command};
+use sampan_config::Settings;
+use sampan_ops::repository::control::Control;
+use sampan_ops::repository::restic::Restic;
+use sampan_ops::repository::snapshot::{self, CLUSTER};
+use sampan_ops::repository::{Repository, cluster, owner_password};
+use sampan_ops::volumes::operator::{Console as _, Operator};
+use sampan_ops::volumes::schedule::Frequency;
+
+use super::repository::{PASSWORD_FILE, access_arguments, client, given, prompt_password};
+use super::{describe, scratch_parent};
+use crate::connection::SERVER_OPTIONS;
+use crate::options::local_command;
+use crate::print;
+use crate::volume::console::Terminal;
+use crate::volume::{AT, at_argument, warn_of_uncovered};
+
+const FROM: &str = "from";
+
+/// Pairs of `NAMESPACE/CLAIM` and the name of its volume.
+type Volumes = BTreeSet<(String, String)>;
+
+pub(super) fn cli() -> Command {
+    local_command("rehearse", SERVER_OPTIONS)
+        .about("Prove that the cluster and each volume can be restored, without changing anything")
+        .arg(
+            Arg::new(FROM)
+                .long(FROM)
+                .value_name("REPOSITORY")
+                .help("Read this repository, which needs no cluster [default: the cluster's]"),
+        )
+        .arg(at_argument())
+        .args(access_arguments("the stored one"))
+}
+
+pub(super) async fn run(matches: &ArgMatches, settings: &Settings) -> anyhow::Result<()> {
+    let (mut repository, volumes) = match matches.get_one::<String>(FROM) {
+        Some(address) => (given(address, matches)?, None),
+        None => of_cluster(matches, settings)
+            .await
+            .map(|(repository, volumes)| (repository, Some(volumes)))?,
+    };
+    if repository.password.is_empty() {
+        repository.password = prompt_password()?;
+    }
+    // With --etcd-s3 it is the server token, in its long or its short form.
+    if let Ok(token) = sampan_pki::JoinToken::parse(&repository.password) {
+        repository.password = token.password;
+    }
+    let mut restic = Restic::new(repository, settings, Control::default());
+    restic.has_cache = false;
+
+    let (mut all, at) = (restic.all_snapshots()?, matches.get_one(AT).copied());
+    all.retain(|one| volumes.is_none() || !one.is_foreign(&restic.repository.cluster));
+    let volumes = volumes.unwrap_or_else(|| {
+        let stored = all
+            .iter()
+            .filter(|one| one.host != CLUSTER && at.is_none_or(|at| one.time <= at));
+        stored
+            .map(|one| (one.host.clone(), one.volume.clone()))
+            .collect()
+    });
+
+    let (terminal, mut failures) = (Terminal::new(false), 0);
+    let mut report = |name: &str, result: anyhow::Result<String>| match result {
+        Ok(snapshot) => print::say(format_args!("ok: {snapshot}")),
+        Err(error) => {
+            failures += 1;
+            print::say(format_args!("FAILED: {name}: {error:#}"));
+        }
+    };
+    let parent = scratch_parent();
+    report(
+        CLUSTER,
+        cluster::download(&restic, &all, at, &parent).and_then(|download| {
+            describe(&sampan_ops::backup::rehearse(
+                &download.file,
+                Some(&restic.repository.password),
+                &parent,
+            )?);
+            Ok(terminal.describe(&download.snapshot))
+        }),
+    );
+    for (claim, volume) in &volumes {
+        let last = snapshot::latest(&all, at, |one| one.volume == *volume && one.is_complete());
+        report(
+            claim,
+            last.context("it has no complete snapshot")
+                .and_then(|last| restic.read_through(last).map(|()| terminal.describe(last))),
+        );
+    }
+
+    anyhow::ensure!(
+        failures == 0,
+        "{failures} of {} backups cannot be restored",
+        volumes.len() + 1
+    );
+    print::say("the cluster and each of these volumes can be restored");
+    Ok(())
+}
+
+/// The cluster's repository with the owner's password, and the volumes that it should hold.
+async fn of_cluster(
+    matches: &ArgMatches,
+    settings: &Settings,
+) -> anyhow::Result<(Repository, Volumes)> {
+    let client = client(settings)?;
+    let mut repository = Repository::load(&client).await?;
+    let typed = given(&repository.address, matches)?;
+    (repository.password, repository.key_id) = (typed.password, String::new());
+    if !typed.ca.is_empty() {
+        repository.ca = typed.ca;
+    }
+    if repository.password.is_empty() {
+        print::warn(format_args!(
+            "using the password that the cluster stores; test your own copy with --{PASSWORD_FILE}"
+        ));
+        repository.password = owner_password(&client).await?;
+    }
+
+    let operator = Operator::new(client, settings.clone(), Arc::new(Terminal::new(false)));
+    warn_of_uncovered(&operator, None).await?;
+    let volumes = operator
+        .volumes()
+        .await?
+        .into_iter()
+        .filter(|(_, frequency)| *frequency != Frequency::Never);
+    Ok((
+        repository,
+        volumes
+            .map(|(volume, _)| (volume.host(), volume.name))
+            .collect(),
+    ))
+}

@@ -10,6 +10,7 @@ mod k3s;
 pub mod node;
 #[cfg(test)]
 mod tests;
+pub mod trash;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

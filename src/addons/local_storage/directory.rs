@@ -1,12 +1,12 @@
 //! The directory of a volume.
 
-use std::ffi::CString;
+use std::ffi::{CString, OsStr};
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, openat, unlinkat};
 use rustix::io::Errno;
@@ -43,8 +43,8 @@ pub fn create(path: &Path) -> io::Result<()> {
     File::open(path.parent().unwrap_or(path))?.sync_all()
 }
 
-/// Follows no link, and refuses while anything is mounted inside.
-pub(super) fn delete(path: &Path) -> io::Result<()> {
+/// Returns the directory's real parent and its name, unless anything is mounted inside.
+pub(super) fn check_unmounted(path: &Path) -> io::Result<(PathBuf, &OsStr)> {
     let (parent, name) = path
         .parent()
         .zip(path.file_name())
@@ -61,6 +61,12 @@ pub(super) fn delete(path: &Path) -> io::Result<()> {
             mount.mount_point.display()
         )));
     }
+    Ok((parent, name))
+}
+
+/// Follows no link, and refuses while anything is mounted inside.
+pub(super) fn delete(path: &Path) -> io::Result<()> {
+    let (parent, name) = check_unmounted(path)?;
     remove(
         File::open(parent)?.as_fd(),
         &CString::new(name.as_bytes())?,

@@ -1,6 +1,10 @@
 //! The `local-path` provisioner.
 
+use std::sync::Arc;
+
+use sampan_addons::local_storage::trash::Trash;
 use sampan_addons::local_storage::{self, controller, node};
+use sampan_ops::repository::control::Reserve;
 
 use super::addon::{self, EVENTS};
 use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role};
@@ -71,11 +75,14 @@ pub(super) const CONTROLLER: Component = Component {
 
 async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let host = &context.host;
+    let reserve = Reserve::of(&host.settings);
     let settings = node::Settings {
         node_name: host.identity.name.clone(),
         node_client: host.membership.kubelet.clone(),
         path: host.settings.local_storage_path.clone(),
         default_path: host.settings.storage_dir(),
+        trash: Trash::new(&host.settings.agent_dir()),
+        is_disk_tight: Arc::new(move |path| reserve.is_near(path)),
     };
     addon::start(context, move |client, stop| {
         node::run(client, settings.clone(), stop)

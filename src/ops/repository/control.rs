@@ -9,6 +9,7 @@ use sampan_config::Settings;
 use sampan_kubelet::eviction::{EvictionPolicy, Signal};
 use serde::{Deserialize, Serialize};
 
+const MAX_HEADROOM_BYTES: u64 = 5 << 30;
 const MAX_MARGIN_BYTES: u64 = 512 << 20;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,6 +123,15 @@ impl Reserve {
         let mut policy = EvictionPolicy::default();
         policy.hard.clear();
         Self(policy)
+    }
+
+    /// Whether no more than a twentieth of the disk is free beyond the reserve, or a tenth of its inodes.
+    pub fn is_near(&self, path: &Path) -> bool {
+        rustix::fs::statvfs(path).is_ok_and(|disk| {
+            let headroom =
+                (disk.f_blocks.saturating_mul(disk.f_frsize) / 20).min(MAX_HEADROOM_BYTES);
+            self.check(path, headroom).is_err() || disk.f_favail < disk.f_files / 10
+        })
     }
 
     /// Whether `needed` more bytes fit. A file system that reports no sizes is believed to have room.

@@ -243,7 +243,8 @@ fn deletion_frees_the_volume_and_the_ports(lan: &Lan, server: &Sampan, agent: &S
 
     run(&mut server.kubectl("delete statefulset/web ingress/web ingress/app pvc/data-web-0"));
     is_gone(server, "persistentvolumes");
-    assert_eq!(std::fs::read_dir(&storage).unwrap().count(), 0);
+    let entries = |below: &str| std::fs::read_dir(storage.join(below)).unwrap().count();
+    assert_eq!((entries(""), entries(".sampan-trash")), (1, 1));
     is_gone(server, "role/sampan:agent:ingress");
     eventually("port 80 is closed", || {
         lan.on_client("! curl -sS http://10.98.0.2")
@@ -259,5 +260,5 @@ fn deletion_frees_the_volume_and_the_ports(lan: &Lan, server: &Sampan, agent: &S
     shows(server, "get pv", "Released");
     run(&mut server.kubectl("delete node b"));
     shows(server, "get events", "is on node b, which is gone");
-    assert_eq!(std::fs::read_dir(&storage).unwrap().count(), 1);
+    assert_eq!((entries(""), entries(".sampan-trash")), (2, 1));
 }

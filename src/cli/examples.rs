@@ -120,6 +120,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "# Restore into a new claim",
         "sudo sampan volume restore photos -n home --to-claim photos-old",
     ]),
+    ("volume trash", &["sudo sampan volume trash", "sudo sampan volume trash photos -n home --empty"]),
     ("volume move", &[
         "sudo sampan volume move photos -n home --to pi2",
         "# All volumes of a node, which may be dead",

@@ -16,8 +16,9 @@ use sampan_diagnose::kind::check_name;
 use sampan_duration::Syntax;
 use sampan_ops::repository::config::Config;
 use sampan_ops::repository::snapshot::CLUSTER;
-use sampan_ops::volumes::host;
 use sampan_ops::volumes::operator::{Console as _, Operator, RestoredVolume, Selection};
+use sampan_ops::volumes::task::Extent;
+use sampan_ops::volumes::{host, relative_path};
 use serde_json::{Value, json};
 
 use crate::backup::size;
@@ -33,6 +34,10 @@ const YES: &str = "yes";
 pub(crate) const AT: &str = "at";
 const SNAPSHOT: &str = "snapshot";
 const TO_CLAIM: &str = "to-claim";
+const FROM_TRASH: &str = "from-trash";
+const PATH: &str = "path";
+const PARTIAL: &str = "partial";
+const EMPTY: &str = "empty";
 const NODE: &str = "node";
 const TO: &str = "to";
 const ALL_FROM: &str = "all-from";
@@ -82,12 +87,20 @@ pub(crate) fn cli() -> Command {
             command("list", "Show each claim's node, size, last snapshot and failures").arg(claims()),
             command("backup", "Take snapshots now; without a claim, of all volumes and the cluster").arg(claims()),
             command("snapshots", "List the snapshots in the repository, also those of deleted claims").arg(claims()),
-            command("restore", "Replace a claim's data with a snapshot, or restore it into a new claim; replaced data is moved aside").args([
+            command("restore", "Replace a claim's data from a snapshot or the trash, or restore it into a new claim; replaced data is moved aside").args([
                 claims().required(true).help("PersistentVolumeClaims; name all of a Pod's to restore them together"),
                 at_argument(),
                 Arg::new(SNAPSHOT).long(SNAPSHOT).value_name("ID").conflicts_with(AT).value_parser(clap::builder::NonEmptyStringValueParser::new()).help("Use this snapshot"),
+                option(FROM_TRASH, "VOLUME").conflicts_with_all([AT, SNAPSHOT, PATH, PARTIAL]).help("Use this volume of the trash [default: the newest copy, there or in the repository]"),
+                Arg::new(PATH).long(PATH).value_name("PATH").value_parser(relative_path).help("Restore only this file or directory, relative to the volume"),
+                Arg::new(PARTIAL).long(PARTIAL).action(ArgAction::SetTrue).help("Restore what a damaged repository or an incomplete snapshot still has"),
                 option(TO_CLAIM, "NEW").help("Create this claim, and leave the original alone"),
                 option(NODE, "NODE").help("Node of the new claim [default: the snapshot's]"),
+                yes(),
+            ]),
+            command("trash", "List the volumes of deleted claims, which are kept for 7 days").args([
+                claims(),
+                Arg::new(EMPTY).long(EMPTY).action(ArgAction::SetTrue).help("Delete them now"),
                 yes(),
             ]),
             command("move", "Move a claim, with the other claims of its Pods, to another node; from a dead node, by its last snapshot").args([
@@ -179,6 +192,7 @@ impl Invocation<'_> {
             "list" => self.list().await,
             "backup" => self.back_up().await,
             "snapshots" => self.snapshots().await,
+            "trash" => self.trash().await,
             "restore" => self.restore().await,
             _ => self.relocate().await,
         }
@@ -216,6 +230,14 @@ impl Invocation<'_> {
         Selection {
             at: self.matches.get_one(AT).copied(),
             id: self.text(SNAPSHOT).map(str::to_ascii_lowercase),
+            trashed: self.text(FROM_TRASH).map(str::to_owned),
+            extent: Extent {
+                path: self.text(PATH).map(str::to_owned),
+                allows_damage: self
+                    .matches
+                    .try_get_one(PARTIAL)
+                    .is_ok_and(|flag| flag == Some(&true)),
+            },
         }
     }
 
@@ -325,16 +347,33 @@ impl Invocation<'_> {
 
     async fn restore(&self) -> anyhow::Result<()> {
         let (claims, selection, node) = (self.claims(), self.selection(), self.text(NODE));
-        let placed = match (self.text(TO_CLAIM), &claims[..]) {
+        let (placed, errors) = match (self.text(TO_CLAIM), &claims[..]) {
             (None, _) => self.operator.restore(&claims, &selection, node).await?,
-            (Some(new), [claim]) => vec![
-                self.operator
-                    .restore_to(claim, &self.key(new), &selection, node)
-                    .await?,
-            ],
+            (Some(new), [claim]) => (
+                vec![
+                    self.operator
+                        .restore_to(claim, &self.key(new), &selection, node)
+                        .await?,
+                ],
+                Vec::new(),
+            ),
             (Some(_), _) => anyhow::bail!("--{TO_CLAIM} takes one claim"),
         };
         self.show_placed(&placed);
+        anyhow::ensure!(errors.is_empty(), errors.join("\n"));
+        Ok(())
+    }
+
+    async fn trash(&self) -> anyhow::Result<()> {
+        let mut entries = self.operator.trash(&self.claims()).await?;
+        entries.retain(|entry| self.selects(&entry.claim));
+        self.show(
+            entries.iter().map(report::trashed_json).collect(),
+            report::trash_table(&entries),
+        );
+        if self.matches.get_flag(EMPTY) && !entries.is_empty() {
+            self.operator.empty_trash(&entries).await?;
+        }
         Ok(())
     }
 
@@ -368,23 +407,10 @@ impl Invocation<'_> {
     }
 
     fn show_placed(&self, placed: &[RestoredVolume]) {
-        let line = |RestoredVolume {
-                        claim,
-                        node,
-                        snapshot,
-                        replaced,
-                        ..
-                    }: &RestoredVolume| {
-            let kept = replaced
-                .as_ref()
-                .map(|path| format!("\nthe replaced data is kept in {path} until you remove it"));
-            format!(
-                "{claim} is on node {node}, with {}{}",
-                self.terminal.describe(snapshot),
-                kept.unwrap_or_default()
-            )
-        };
-        self.show(json!(placed), placed.iter().map(line));
+        self.show(
+            json!(placed),
+            placed.iter().flat_map(report::restored_lines),
+        );
     }
 }
 

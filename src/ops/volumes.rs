@@ -29,6 +29,8 @@ use serde_json::{Value, json};
 
 use crate::repository::config::Status;
 use crate::repository::unless_gone;
+pub use fetch::relative_path;
+pub use sampan_addons::local_storage::trash::TrashedVolume;
 use task::{Captured, Outcome};
 
 /// On a PersistentVolume: its [`Status`].

@@ -104,10 +104,10 @@ impl Console for Terminal {
             consistency,
             ..
         } = snapshot;
-        let caveat = if *consistency == Consistency::Live {
-            "; it is live, so its files may not fit together"
-        } else {
-            ""
+        let caveat = match consistency {
+            Consistency::Live => "; it is live, so its files may not fit together",
+            Consistency::Incomplete => "; it is incomplete, so files may be missing",
+            Consistency::Frozen | Consistency::Stopped => "",
         };
         format!(
             "snapshot {} of {host}, taken {} ({time:.0}){caveat}",

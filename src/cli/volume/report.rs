@@ -3,8 +3,9 @@
 use jiff::Timestamp;
 use sampan_ops::repository::config::{ClusterJob, Config, Status};
 use sampan_ops::repository::snapshot::{Consistency, Snapshot};
-use sampan_ops::volumes::Volume;
+use sampan_ops::volumes::operator::RestoredVolume;
 use sampan_ops::volumes::schedule::Frequency;
+use sampan_ops::volumes::{TrashedVolume, Volume};
 use serde_json::{Value, json};
 
 use crate::backup::{relative, size};
@@ -85,12 +86,69 @@ pub(super) fn snapshot_table(snapshots: &[Snapshot]) -> Vec<String> {
             size(one.allocated_bytes),
             one.node.clone(),
             Consistency::name(one.consistency).to_owned(),
+            one.volume.clone(),
         ]
     };
-    let header = ["ID", "CLAIM", "TIME", "AGE", "SIZE", "NODE", "CONSISTENCY"].map(str::to_owned);
+    let header = [
+        "ID",
+        "CLAIM",
+        "TIME",
+        "AGE",
+        "SIZE",
+        "NODE",
+        "CONSISTENCY",
+        "VOLUME",
+    ]
+    .map(str::to_owned);
     print::table(&Vec::from_iter(
         [header].into_iter().chain(snapshots.iter().map(row)),
     ))
+}
+
+pub(super) fn trash_table(entries: &[TrashedVolume]) -> Vec<String> {
+    let now = Timestamp::now();
+    let row = |one: &TrashedVolume| {
+        [
+            one.claim.clone(),
+            one.volume.clone(),
+            one.node.clone(),
+            relative(one.deleted, now),
+            relative(one.expires(), now),
+        ]
+    };
+    let header = ["CLAIM", "VOLUME", "NODE", "DELETED", "EXPIRES"].map(str::to_owned);
+    print::table(&Vec::from_iter(
+        [header].into_iter().chain(entries.iter().map(row)),
+    ))
+}
+
+pub(super) fn trashed_json(one: &TrashedVolume) -> Value {
+    json!({"claim": one.claim, "volume": one.volume, "node": one.node, "path": one.path(), "deleted": one.deleted, "expires": one.expires()})
+}
+
+pub(super) fn restored_lines(one: &RestoredVolume) -> Vec<String> {
+    let mut lines = vec![format!(
+        "{} is on node {}, with {}",
+        one.claim, one.node, one.source
+    )];
+    lines.extend(
+        one.replaced
+            .iter()
+            .map(|path| format!("the replaced data is kept in {path} until you remove it")),
+    );
+    if let Some(damage) = &one.damage {
+        lines.push(format!(
+            "missing or damaged files: {}, all listed in {}:{}",
+            damage.count,
+            one.node,
+            damage.list.display()
+        ));
+        lines.extend(damage.files.iter().map(|file| format!("  {file}")));
+    }
+    lines
+        .iter()
+        .map(|line| line.replace(char::is_control, " "))
+        .collect()
 }
 
 /// For `sampan status`.

@@ -118,7 +118,7 @@ impl Reserve {
         Self(kubelet.eviction)
     }
 
-    #[cfg(test)]
+    /// Only the margin.
     pub(crate) fn none() -> Self {
         let mut policy = EvictionPolicy::default();
         policy.hard.clear();

@@ -1,6 +1,6 @@
 //! Runs restic 0.14 or newer at low priority, with credentials in its environment. restic never outlives this process.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Write as _};
 use std::os::fd::AsRawFd as _;
@@ -66,6 +66,14 @@ pub enum Error {
         /// All that it lacks was deleted while restic ran.
         is_only_vanished: bool,
     },
+    #[error(
+        "some files cannot be restored ({message}); `sampan volume restore --partial` restores the rest"
+    )]
+    Damaged {
+        message: String,
+        /// As the snapshot names them.
+        files: BTreeSet<String>,
+    },
     #[error("restic failed: {0}")]
     Failed(String),
     #[error(transparent)]
@@ -125,7 +133,7 @@ struct Transcript {
     failed_opens: u32,
     is_disk_full: bool,
     has_unreadable_file: bool,
-    has_ignored_error: bool,
+    damaged_files: BTreeSet<String>,
     has_skipped_snapshot: bool,
 }
 
@@ -249,13 +257,17 @@ impl Restic {
             Some(0) if call.needs_all_snapshots && transcript.has_skipped_snapshot => {
                 Err(self.failure(&transcript))
             }
-            Some(0) if !transcript.has_ignored_error => Ok(transcript.output),
+            Some(0) if transcript.damaged_files.is_empty() => Ok(transcript.output),
             Some(INCOMPLETE) if call.arguments.first() == Some(&"backup") => {
                 Err(Error::Incomplete {
                     message: self.message(&transcript),
                     is_only_vanished: !transcript.has_unreadable_file,
                 })
             }
+            Some(_) if transcript.has_restored_the_rest() => Err(Error::Damaged {
+                message: self.message(&transcript),
+                files: transcript.damaged_files,
+            }),
             Some(_) => Err(self.failure(&transcript)),
             None => Err(Error::Failed(format!("it ended with {status}"))),
         }
@@ -380,6 +392,16 @@ impl Restic {
 }
 
 impl Transcript {
+    /// restic counts its errors only if it got to the end.
+    fn has_restored_the_rest(&self) -> bool {
+        !self.damaged_files.is_empty()
+            && !self.is_disk_full
+            && self
+                .errors
+                .iter()
+                .any(|line| line.starts_with("There were "))
+    }
+
     fn add(&mut self, line: Line, control: &Control) {
         match line {
             Line::Output(line) if line.contains(r#""message_type":"status""#) => {
@@ -410,7 +432,10 @@ impl Transcript {
         };
         self.failed_opens += u32::from(text.contains("<config/") && text.contains("retrying"));
         self.is_disk_full |= text.contains("no space left on device");
-        self.has_ignored_error |= text.starts_with("ignoring error");
+        if let Some(rest) = text.strip_prefix("ignoring error for ") {
+            self.damaged_files
+                .insert(rest.split(": ").next().unwrap_or(rest).to_owned());
+        }
         self.has_skipped_snapshot |= text.contains("load snapshot");
         let is_noise = |line: &&str| {
             line.is_empty()

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use sampan_addons::local_storage::claim::ClaimTemplate;
+use sampan_addons::local_storage::trash::Trash;
 use sampan_addons::local_storage::{self, directory};
 use sampan_client::nodes::OwnNode;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Reconcile, Reconciler};
@@ -21,12 +22,14 @@ use serde_json::{Map, Value, json};
 use super::capture::{self, Request};
 use super::fetch::Directory;
 use super::freezer::{self, PodCgroup};
-use super::task::{self, Action, Destination, Outcome, REPORT_PREFIX, Report, Task};
+use super::task::{self, Action, Destination, Extent, Outcome, REPORT_PREFIX, Report, Task};
 use super::{Volume, uses_any};
 use crate::repository::control::{Control, Job, Progress};
 use crate::repository::restic::{self, Restic};
 use crate::repository::{Repository, blocking, snapshot, unless_forbidden};
 
+/// A report has to fit into an annotation.
+const MAX_TRASH_REPORT_BYTES: usize = 128 << 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Long enough for a prune or a check to end.
 const BACKGROUND_LOCK_TIMEOUT: Duration = Duration::from_hours(1);
@@ -87,11 +90,8 @@ impl Reconcile for Queue {
                 .reports
                 .entry(id.clone())
                 .or_insert_with(|| task::report(&node, id).unwrap_or_else(queued));
-            if task.action == Action::Ping && report.outcome.is_none() {
-                report.outcome = Some(Outcome {
-                    finished: Timestamp::now(),
-                    ..Outcome::default()
-                });
+            if report.outcome.is_none() {
+                report.outcome = self.worker.respond_at_once(&task.action).await;
             }
         }
         self.collect();
@@ -205,7 +205,7 @@ impl Worker {
         };
         let (mut outcome, node) = (Outcome::default(), self.name.clone());
         match task.action.clone() {
-            Action::Ping => {}
+            Action::Ping | Action::ListTrash { .. } => {}
             Action::Probe => {
                 let restic = restic().await?;
                 outcome.repository_id = Some(blocking(move || restic.probe()).await?);
@@ -254,7 +254,22 @@ impl Worker {
             } => {
                 let (restic, path) = (restic().await?, self.path_of(&client, &destination).await?);
                 blocking(move || {
-                    Directory::new(&destination.volume, &path).fetch(&restic, &snapshot)
+                    Directory::new(&destination.volume, &path).fetch(
+                        &restic,
+                        &snapshot,
+                        &Extent::default(),
+                    )
+                })
+                .await?;
+            }
+            Action::FetchPart {
+                destination,
+                snapshot,
+                extent,
+            } => {
+                let (restic, path) = (restic().await?, self.path_of(&client, &destination).await?);
+                outcome.damage = blocking(move || {
+                    Directory::new(&destination.volume, &path).fetch(&restic, &snapshot, &extent)
                 })
                 .await?;
             }
@@ -262,17 +277,42 @@ impl Worker {
                 destination,
                 snapshot_id,
             } => {
-                if let Some(volume) = Volume::get(&client, &destination.volume).await? {
-                    anyhow::ensure!(volume.hold().is_some(), "the volume is not held");
-                    let (pods, is_unseen) = self.running_pods(&[volume]).await?;
-                    anyhow::ensure!(pods.is_empty() && !is_unseen, "a Pod still uses the volume");
-                }
-                let path = self.path_of(&client, &destination).await?;
-                outcome.path = Some(path.clone());
-                outcome.replaced = blocking(move || {
-                    Directory::new(&destination.volume, &path).install(&snapshot_id, &node)
-                })
-                .await?;
+                outcome = self
+                    .install(&client, destination, move |directory| {
+                        directory.install(&snapshot_id, &node)
+                    })
+                    .await?;
+            }
+            Action::InstallPath {
+                destination,
+                snapshot_id,
+                path,
+            } => {
+                outcome = self
+                    .install(&client, destination, move |directory| {
+                        directory.install_path(&snapshot_id, &path)
+                    })
+                    .await?;
+            }
+            Action::InstallEmpty { destination } => {
+                outcome = self
+                    .install(&client, destination, move |directory| {
+                        directory.install_empty(&node).map(|()| None)
+                    })
+                    .await?;
+            }
+            Action::InstallTrashed {
+                destination,
+                trashed,
+                is_dry_run,
+            } => {
+                outcome = self
+                    .install_trashed(&client, destination, &trashed, is_dry_run)
+                    .await?;
+            }
+            Action::DeleteTrashed { trashed } => {
+                let trash = self.trash();
+                blocking(move || Ok(trash.delete(&trash.get(&trashed)?)?)).await?;
             }
             Action::Recover {
                 volume,
@@ -302,6 +342,106 @@ impl Worker {
             tracing::info!(path = %path.display(), "moved a volume's replaced data aside; remove it when you no longer need it");
         }
         Ok(outcome)
+    }
+
+    fn trash(&self) -> Trash {
+        Trash::new(&self.settings.agent_dir())
+    }
+
+    /// Queries neither wait for a running backup nor interrupt it.
+    async fn respond_at_once(&self, action: &Action) -> Option<Outcome> {
+        let mut outcome = Outcome {
+            finished: Timestamp::now(),
+            ..Outcome::default()
+        };
+        let Action::ListTrash { claims } = action else {
+            return (*action == Action::Ping).then_some(outcome);
+        };
+        let (trash, mut bytes) = (self.trash(), 0);
+        let all = blocking(move || Ok(trash.list())).await.unwrap_or_default();
+        for mut entry in all
+            .into_iter()
+            .rev()
+            .filter(|one| claims.is_empty() || claims.contains(&one.claim))
+        {
+            entry.template.take_if(|template| {
+                claims.is_empty() || json!(template).to_string().len() > MAX_TRASH_REPORT_BYTES / 2
+            });
+            bytes += json!(entry).to_string().len();
+            if bytes > MAX_TRASH_REPORT_BYTES {
+                outcome.error = Some(format!(
+                    "only the newest volumes of node {} are listed",
+                    self.name
+                ));
+                break;
+            }
+            outcome.trash.push(entry);
+        }
+        Some(outcome)
+    }
+
+    async fn check_is_unused(
+        &self,
+        client: &Client,
+        destination: &Destination,
+    ) -> anyhow::Result<()> {
+        if let Some(volume) = Volume::get(client, &destination.volume).await? {
+            anyhow::ensure!(volume.hold().is_some(), "the volume is not held");
+            let (pods, is_unseen) = self.running_pods(&[volume]).await?;
+            anyhow::ensure!(pods.is_empty() && !is_unseen, "a Pod still uses the volume");
+        }
+        Ok(())
+    }
+
+    /// `fill` returns where the earlier content is.
+    async fn install(
+        &self,
+        client: &Client,
+        destination: Destination,
+        fill: impl FnOnce(Directory) -> anyhow::Result<Option<PathBuf>> + Send + 'static,
+    ) -> anyhow::Result<Outcome> {
+        self.check_is_unused(client, &destination).await?;
+        let path = self.path_of(client, &destination).await?;
+        blocking(move || {
+            Ok(Outcome {
+                replaced: fill(Directory::new(&destination.volume, &path))?,
+                path: Some(path),
+                ..Outcome::default()
+            })
+        })
+        .await
+    }
+
+    async fn install_trashed(
+        &self,
+        client: &Client,
+        destination: Destination,
+        trashed: &str,
+        is_dry_run: bool,
+    ) -> anyhow::Result<Outcome> {
+        if !is_dry_run {
+            self.check_is_unused(client, &destination).await?;
+        }
+        let is_new = Volume::get(client, &destination.volume).await?.is_none();
+        let mut path = self.path_of(client, &destination).await?;
+        let (trash, trashed) = (self.trash(), trashed.to_owned());
+        blocking(move || {
+            let entry = trash.get(&trashed)?;
+            if is_new {
+                // On the disk that has the data.
+                path = entry
+                    .origin
+                    .with_file_name(path.file_name().unwrap_or_default());
+            }
+            let replaced = Directory::new(&destination.volume, &path)
+                .install_trashed(&trash, &entry, is_dry_run)?;
+            Ok(Outcome {
+                replaced,
+                path: Some(path),
+                ..Outcome::default()
+            })
+        })
+        .await
     }
 
     async fn own_volume(&self, client: &Client, name: &str) -> anyhow::Result<Volume> {
@@ -383,7 +523,7 @@ fn recover(
             ..task::Captured::default()
         }]);
     };
-    directory.fetch(restic, &snapshot)?;
+    directory.fetch(restic, &snapshot, &Extent::default())?;
     directory.install(&snapshot.id, &volume.node)?;
     Ok(vec![task::Captured {
         snapshot,

@@ -3,6 +3,8 @@
 mod hold;
 mod relocate;
 mod restore;
+mod source;
+mod trash;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,13 +20,14 @@ use serde::Serialize;
 
 use super::coverage::{self, UncoveredData};
 use super::schedule::Frequency;
-use super::task::{self, Action, Captured, Destination, Outcome};
+use super::task::{self, Action, Captured, Damage, Destination, Extent, Outcome};
 use super::{Volume, group_of, host, names, record};
 use crate::repository::config::Config;
 use crate::repository::control::{Control, Progress};
 use crate::repository::restic::Restic;
 use crate::repository::snapshot::{self, Snapshot};
 use crate::repository::{Repository, blocking, unless_gone};
+use source::Source;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Longer than it takes to find that a node is not ready.
@@ -48,6 +51,9 @@ pub struct Selection {
     pub at: Option<Timestamp>,
     /// A prefix.
     pub id: Option<String>,
+    /// The name of a volume in the trash, to use instead.
+    pub trashed: Option<String>,
+    pub extent: Extent,
 }
 
 /// A volume that a command has filled.
@@ -57,7 +63,11 @@ pub struct RestoredVolume {
     pub claim: String,
     pub node: String,
     pub path: String,
-    pub snapshot: Snapshot,
+    /// `None` for data from the trash, and for an empty volume.
+    pub snapshot: Option<Snapshot>,
+    /// In words.
+    pub source: String,
+    pub damage: Option<Damage>,
     /// Where the earlier data is kept, as `NODE:PATH`.
     pub replaced: Option<String>,
 }
@@ -352,33 +362,43 @@ impl Operator {
         volume.with_context(|| format!("claim {} has no local-path volume", host(key)))
     }
 
+    /// Does all that can be done while the Pods run.
     async fn fetch(
         &self,
         node: &str,
         destination: &Destination,
-        snapshot: &Snapshot,
-    ) -> anyhow::Result<()> {
-        self.run(
-            node,
-            Action::Fetch {
-                destination: destination.clone(),
-                snapshot: snapshot.clone(),
-            },
-        )
-        .await
-        .map(drop)
+        source: &Source,
+    ) -> anyhow::Result<Option<Damage>> {
+        match source.fetch_action(destination.clone()) {
+            Some(action) => Ok(self.run(node, action).await?.damage),
+            None => Ok(None),
+        }
+    }
+
+    fn describe(&self, source: &Source) -> String {
+        match source {
+            Source::Snapshot(
+                snapshot,
+                Extent {
+                    path: Some(path), ..
+                },
+            ) => format!("{path} from {}", self.console.describe(snapshot)),
+            Source::Snapshot(snapshot, _) => self.console.describe(snapshot),
+            Source::Trash(entry) => format!(
+                "the data of {} from the trash, deleted at {:.0}",
+                entry.claim, entry.deleted
+            ),
+            Source::Empty(claim) => format!("an EMPTY volume, because {claim} has no snapshot"),
+        }
     }
 
     async fn install(
         &self,
         node: &str,
         destination: &Destination,
-        snapshot: &Snapshot,
+        source: &Source,
     ) -> anyhow::Result<RestoredVolume> {
-        let action = Action::Install {
-            destination: destination.clone(),
-            snapshot_id: snapshot.id.clone(),
-        };
+        let action = source.install_action(destination.clone());
         let Outcome { path, replaced, .. } = self.run(node, action).await?;
         let path = path.filter(|path| {
             sampan_addons::local_storage::directory::belongs_to(path, &destination.volume)
@@ -390,7 +410,9 @@ impl Operator {
                 .with_context(|| format!("node {node} reports an invalid directory"))?
                 .display()
                 .to_string(),
-            snapshot: snapshot.clone(),
+            snapshot: source.snapshot().cloned(),
+            source: self.describe(source),
+            damage: None,
             replaced: replaced.map(|path| format!("{node}:{}", path.display())),
         })
     }
@@ -401,7 +423,20 @@ impl Selection {
     fn options(&self) -> String {
         let at = self.at.map(|at| format!(" --at {at}"));
         let id = self.id.as_ref().map(|id| format!(" --snapshot {id}"));
-        at.into_iter().chain(id).collect()
+        let trashed = self
+            .trashed
+            .as_ref()
+            .map(|name| format!(" --from-trash {name}"));
+        let path = self
+            .extent
+            .path
+            .as_ref()
+            .map(|path| format!(" --path='{}'", path.replace('\'', r"'\''")));
+        let partial = self.extent.allows_damage.then(|| " --partial".to_owned());
+        [at, id, trashed, path, partial]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     fn find(
@@ -472,7 +507,7 @@ mod tests {
         }];
         let selection = Selection {
             at: "2026-07-01T12:00:00Z".parse().ok(),
-            id: None,
+            ..Selection::default()
         };
         assert_eq!(selection.options(), " --at 2026-07-01T12:00:00Z");
         let found = selection.find(&stored, &ObjectKey::new("default", "photos"), None);
@@ -482,6 +517,13 @@ mod tests {
             "{error}"
         );
         let id = Some("963f".to_owned());
-        assert_eq!(Selection { at: None, id }.options(), " --snapshot 963f");
+        assert_eq!(
+            Selection {
+                id,
+                ..Selection::default()
+            }
+            .options(),
+            " --snapshot 963f"
+        );
     }
 }

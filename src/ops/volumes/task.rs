@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
+use sampan_addons::local_storage::trash::TrashedVolume;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, Patch};
 use serde::{Deserialize, Serialize};
@@ -34,6 +35,26 @@ pub struct Destination {
     pub claim: String,
 }
 
+/// How much of a snapshot is restored; by default all or nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Extent {
+    /// Relative to the volume.
+    pub path: Option<String>,
+    pub allows_damage: bool,
+}
+
+/// The files that a partial restore lacks, in whole or in part.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Damage {
+    pub count: usize,
+    /// The first of them.
+    pub files: Vec<String>,
+    /// A file on the node that lists all.
+    pub list: PathBuf,
+}
+
 /// Each can be run again after a crash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
@@ -57,6 +78,35 @@ pub enum Action {
         destination: Destination,
         snapshot_id: String,
     },
+    /// Like `Fetch`, for less than all of a snapshot.
+    FetchPart {
+        destination: Destination,
+        snapshot: Snapshot,
+        extent: Extent,
+    },
+    /// Like `Install`, for one file or directory.
+    InstallPath {
+        destination: Destination,
+        snapshot_id: String,
+        path: String,
+    },
+    /// Creates the volume's directory.
+    InstallEmpty {
+        destination: Destination,
+    },
+    /// Like `Install`, with a volume of the trash.
+    InstallTrashed {
+        destination: Destination,
+        trashed: String,
+        is_dry_run: bool,
+    },
+    /// Reports the volumes of these claims in the trash, or else all.
+    ListTrash {
+        claims: Vec<String>,
+    },
+    DeleteTrashed {
+        trashed: String,
+    },
     /// Restores the volume's last snapshot if its directory is missing.
     Recover {
         volume: String,
@@ -64,7 +114,10 @@ pub enum Action {
         may_be_empty: bool,
     },
     /// Moves aside the directory of a volume that is now on another node.
-    Retire { volume: String, path: PathBuf },
+    Retire {
+        volume: String,
+        path: PathBuf,
+    },
 }
 
 impl Action {
@@ -83,11 +136,14 @@ impl Action {
 
     pub(super) fn volumes(&self) -> &[String] {
         match self {
-            Self::Ping | Self::Probe => &[],
+            Self::Ping | Self::Probe | Self::ListTrash { .. } | Self::DeleteTrashed { .. } => &[],
             Self::Backup { volumes, .. } => volumes,
-            Self::Fetch { destination, .. } | Self::Install { destination, .. } => {
-                std::slice::from_ref(&destination.volume)
-            }
+            Self::Fetch { destination, .. }
+            | Self::Install { destination, .. }
+            | Self::FetchPart { destination, .. }
+            | Self::InstallPath { destination, .. }
+            | Self::InstallEmpty { destination }
+            | Self::InstallTrashed { destination, .. } => std::slice::from_ref(&destination.volume),
             Self::Recover { volume, .. } | Self::Retire { volume, .. } => {
                 std::slice::from_ref(volume)
             }
@@ -112,6 +168,8 @@ pub struct Outcome {
     pub path: Option<PathBuf>,
     /// Where its earlier content is.
     pub replaced: Option<PathBuf>,
+    pub damage: Option<Damage>,
+    pub trash: Vec<TrashedVolume>,
     pub repository_id: Option<String>,
 }
 

@@ -225,10 +225,7 @@ impl Operator {
         volumes: &[Volume],
     ) -> anyhow::Result<()> {
         for (id, task) in task::tasks(&self.ready_node(node).await?) {
-            let is_stale = matches!(
-                task.action,
-                Action::Fetch { .. } | Action::Install { .. } | Action::Recover { .. }
-            );
+            let is_stale = !matches!(task.action, Action::Backup { .. } | Action::Retire { .. });
             if is_stale
                 && volumes
                     .iter()

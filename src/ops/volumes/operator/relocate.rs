@@ -10,8 +10,9 @@ use sampan_kubelet::pod;
 use sampan_kubelet::volumes::hold::MOVED_TO_ANNOTATION;
 
 use super::hold::authored;
+use super::source::Source;
 use super::{Operator, RestoredVolume, Selection, destination};
-use crate::repository::snapshot::{Consistency, Snapshot};
+use crate::repository::snapshot::Consistency;
 use crate::repository::unless_gone;
 use crate::volumes::fetch::REPLACED;
 use crate::volumes::task::{self, Action};
@@ -63,18 +64,26 @@ impl Operator {
             .iter()
             .cloned()
             .partition(|volume| dead.contains(&volume.node) || volume.awaits_recovery());
-        let mut moving: Vec<(Volume, Snapshot)> = Vec::new();
+        let mut moving: Vec<(Volume, Source)> = Vec::new();
+        let has_snapshot = |volume: &Volume| stored.iter().any(|one| one.volume == volume.name);
+        let has_data_to_move = !present.is_empty() || lost.iter().any(has_snapshot);
         for volume in lost {
+            // A Pod needs all of its claims, so a cache that opted out would keep its database on the dead node.
+            if has_data_to_move && !has_snapshot(&volume) {
+                let empty = Source::Empty(volume.host());
+                moving.push((volume, empty));
+                continue;
+            }
             let snapshot = selection
                 .find(&stored, &volume.claim, Some(&volume.name))
                 .with_context(|| format!("node {} is not ready", volume.node))?;
-            moving.push((volume, snapshot));
+            moving.push((volume, Source::whole(snapshot)));
         }
         if let Some((first, _)) = moving.first() {
             let lines = String::from_iter(
                 moving
                     .iter()
-                    .map(|(_, snapshot)| format!("\n  {}", self.console.describe(snapshot))),
+                    .map(|(_, source)| format!("\n  {}", self.describe(source))),
             );
             let question = format!(
                 "Node {} cannot provide the data. What was written there after this is left behind:{lines}\nStart on node {to} with that?",
@@ -110,15 +119,15 @@ impl Operator {
                 let snapshot = snapshot.with_context(|| {
                     format!("something still writes to claim {}", volume.host())
                 })?;
-                moving.push((volume, snapshot.clone()));
+                moving.push((volume, Source::whole(snapshot.clone())));
             }
         }
-        for (volume, snapshot) in &moving {
-            self.fetch(to, &destination(volume), snapshot).await?;
+        for (volume, source) in &moving {
+            self.fetch(to, &destination(volume), source).await?;
         }
         let (mut placed, mut replacements) = (Vec::new(), Vec::new());
-        for (volume, snapshot) in &moving {
-            let mut one = self.install(to, &destination(volume), snapshot).await?;
+        for (volume, source) in &moving {
+            let mut one = self.install(to, &destination(volume), source).await?;
             one.replaced = Some(format!(
                 "{}:{}",
                 volume.node,

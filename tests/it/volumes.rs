@@ -1,5 +1,6 @@
 //! Backup, restore and move of volumes, with the real restic, PostgreSQL and SQLite.
 
+mod accidents;
 mod databases;
 mod failures;
 mod s3;
@@ -199,6 +200,7 @@ fn databases_survive_a_dead_node_and_the_loss_of_everything() {
     }
 
     let (committed, _) = back_up_under_load(&cluster.server);
+    tie_a_cache_to_the_databases(&cluster.server);
     run(cluster.nodes[1]
         .command("ip")
         .args(["link", "set", "eth0", "down"]));
@@ -211,6 +213,9 @@ fn databases_survive_a_dead_node_and_the_loss_of_everything() {
         "b"
     );
     succeed(&cluster.server, "volume move pg-db-0 --to a --yes");
+    let cache = path_of(&cluster.server, "cache");
+    assert!(cache.starts_with(&cluster.server.data_dir) && cache.is_dir());
+    cluster.kubectl("delete pod/cache --wait=false");
     databases::check_running(&cluster.server, committed);
     assert_eq!(
         cluster.kubectl("get pod db-0 -o jsonpath={.spec.nodeName}"),
@@ -243,6 +248,22 @@ fn databases_survive_a_dead_node_and_the_loss_of_everything() {
         describe_odd_files(&path_of(&cluster.server, "lite-db-0")),
         odd_files
     );
+}
+
+/// A claim on node `b` that never gets a snapshot, and has to move with those that do.
+fn tie_a_cache_to_the_databases(server: &Sampan) {
+    let mut cache = claim("cache");
+    cache["metadata"]["annotations"] =
+        json!({"sampan.io/backup": "false", "volume.kubernetes.io/selected-node": "b"});
+    server.apply(&cache.to_string());
+    let volumes = ["cache", "lite-db-0"]
+        .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+    let spec = json!({"schedulerName": "none", "terminationGracePeriodSeconds": 0, "containers": [{"name": "main", "image": IMAGE}], "volumes": volumes});
+    server.apply(
+        &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "cache"}, "spec": spec})
+            .to_string(),
+    );
+    assert!(path_of(server, "cache").is_dir());
 }
 
 /// Returns what was committed before, and the snapshots of both claims.

@@ -246,7 +246,14 @@ fn a_missing_repository_is_loud(lab: &Lab) {
         sampan(server, "volume backup files")
     });
     lab.wait_for_event("VolumeBackupFailed");
-    for command in ["status", "volume list", "why pvc/files", "backup setup"] {
+    let again = format!("backup setup {}/", lab.repository.display());
+    for command in [
+        "status",
+        "volume list",
+        "why pvc/files",
+        "backup setup",
+        &again,
+    ] {
         wait_for_text(command, expected, || sampan(server, command));
     }
     let healthy =
@@ -415,6 +422,7 @@ fn a_claim_has_its_own_interval(lab: &Lab) {
 
 fn a_deleted_claim_comes_back(lab: &Lab) {
     lab.cluster.kubectl("delete pod/files pvc/files");
+    succeed(lab.server(), "volume trash files --empty --yes");
     succeed(lab.server(), "volume restore files --node b");
     start_files_pod(lab.server(), WRITER);
     assert_eq!(lab.note(), "changed");

@@ -3,12 +3,14 @@
 //! Nodes may not write PersistentVolumes. A [`node`] creates and deletes directories and reports that on its own Node; the
 //! [`controller`] then creates or deletes the PersistentVolume.
 
+pub mod claim;
 pub mod controller;
 pub mod directory;
 mod k3s;
 pub mod node;
 #[cfg(test)]
 mod tests;
+pub mod trash;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

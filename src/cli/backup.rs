@@ -1,5 +1,6 @@
 //! `sampan backup`: takes, lists and verifies backups.
 
+mod rehearse;
 pub(crate) mod repository;
 
 use std::fs::File;
@@ -39,7 +40,7 @@ pub(crate) fn cli() -> Command {
         .mut_arg("write-kubeconfig", |argument| argument.short(None))
         .args([output_argument("a new file in the backup directory"), passphrase_argument()])
         .args_conflicts_with_subcommands(true)
-        .subcommands([list, verify]).subcommands(repository::subcommands())
+        .subcommands([list, verify, rehearse::cli()]).subcommands(repository::subcommands())
 }
 
 fn path_argument(name: &'static str) -> Arg {
@@ -90,8 +91,32 @@ pub(crate) fn passphrase_argument() -> Arg {
         .help("File or pipe whose first line is the passphrase that encrypts the backup")
 }
 
+/// Trimmed like the repository's password, which is also the passphrase of the backups in it.
+fn new_passphrase(matches: &ArgMatches) -> anyhow::Result<Option<String>> {
+    let passphrase = first_line(matches, PASSPHRASE_FILE)?.map(|line| line.trim().to_owned());
+    anyhow::ensure!(
+        passphrase.as_deref() != Some(""),
+        "option --{PASSPHRASE_FILE}: its first line is blank"
+    );
+    Ok(passphrase)
+}
+
+/// The passphrase for the backup in the argument `FILE`. Version 0.2 encrypted with the line as it was, white space included.
 pub(crate) fn passphrase(matches: &ArgMatches) -> anyhow::Result<Option<String>> {
-    first_line(matches, PASSPHRASE_FILE)
+    let opens = |line: &str| {
+        let file = matches
+            .get_one::<PathBuf>(FILE)
+            .and_then(|path| File::open(path).ok());
+        file.is_some_and(|file| {
+            !matches!(read_manifest(file, Some(line)), Err(Error::WrongPassphrase))
+        })
+    };
+    Ok(first_line(matches, PASSPHRASE_FILE)?.map(|line| {
+        match line.trim() == line || opens(&line) {
+            true => line,
+            false => line.trim().to_owned(),
+        }
+    }))
 }
 
 fn first_line(matches: &ArgMatches, option: &str) -> anyhow::Result<Option<String>> {
@@ -112,9 +137,10 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             let settings = connection::settings(matches)?;
             connection::block_on(async {
                 match name {
+                    "rehearse" => rehearse::run(matches, &settings).await,
                     "setup" => repository::setup(matches, &settings).await,
-                    "check" => repository::maintain(ClusterJob::Check, &settings).await,
-                    "prune" => repository::maintain(ClusterJob::Prune, &settings).await,
+                    "check" => repository::maintain(ClusterJob::Check, matches, &settings).await,
+                    "prune" => repository::maintain(ClusterJob::Prune, matches, &settings).await,
                     _ => list(&settings).and(repository::list(&settings).await),
                 }
             })
@@ -124,7 +150,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 }
 
 fn save(matches: &ArgMatches) -> anyhow::Result<()> {
-    let (settings, passphrase) = (connection::settings(matches)?, passphrase(matches)?);
+    let (settings, passphrase) = (connection::settings(matches)?, new_passphrase(matches)?);
     let capture = connection::block_on(capture(&settings))?;
     let path = output(matches)?.unwrap_or_else(|| {
         let path = backup::default_path(&settings, "manual", &capture.manifest.server);

@@ -88,6 +88,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ]),
     ("backup list", &["sudo sampan backup list"]),
     ("backup verify", &["sudo sampan backup verify /mnt/usb/cluster.age --passphrase-file /root/pass"]),
+    ("backup rehearse", &["sudo sampan backup rehearse --password-file /mnt/usb/password"]),
     ("backup setup", &[
         "# A directory that every node has mounted",
         "sudo sampan backup setup /mnt/nas/sampan",
@@ -119,6 +120,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "# Restore into a new claim",
         "sudo sampan volume restore photos -n home --to-claim photos-old",
     ]),
+    ("volume trash", &["sudo sampan volume trash", "sudo sampan volume trash photos -n home --empty"]),
     ("volume move", &[
         "sudo sampan volume move photos -n home --to pi2",
         "# All volumes of a node, which may be dead",

@@ -1,6 +1,6 @@
 //! The subcommands of `sampan backup` that concern the repository.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,19 +12,24 @@ use sampan_duration::Syntax;
 use sampan_ops::backup::Capture;
 use sampan_ops::repository::config::{ClusterJob, Config};
 use sampan_ops::repository::control::Control;
+use sampan_ops::repository::maintenance::CheckScope;
 use sampan_ops::repository::restic::{self, Restic};
 use sampan_ops::repository::snapshot::CLUSTER;
 use sampan_ops::repository::{Repository, blocking, cluster, maintenance, owner_password, setup};
+use sampan_ops::volumes::operator::Operator;
 
 use super::{first_line, path_argument, relative, size};
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::print;
+use crate::volume::console::Terminal;
+use crate::volume::warn_of_uncovered;
 
 const REPOSITORY: &str = "REPOSITORY";
 pub(crate) const PASSWORD_FILE: &str = "password-file";
 const CACERT: &str = "cacert";
 const MAX_PAUSE: &str = "max-pause";
+const QUICK: &str = "quick";
 const OFF: &str = "off";
 const KEEP: [(&str, &str); 3] = [
     ("keep-daily", "7"),
@@ -65,7 +70,13 @@ pub(super) fn subcommands() -> [Command; 3] {
     [
         setup,
         local_command("check", SERVER_OPTIONS)
-            .about("Check the repository now, as is done every week"),
+            .about("Check the repository now, and read all of its data")
+            .arg(
+                Arg::new(QUICK)
+                    .long(QUICK)
+                    .action(ArgAction::SetTrue)
+                    .help("Read only the next twentieth of the data, as is done every week"),
+            ),
         local_command("prune", SERVER_OPTIONS)
             .about("Remove expired snapshots from the repository now, as is done every day"),
     ]
@@ -118,7 +129,7 @@ pub(crate) fn prompt_password() -> anyhow::Result<String> {
     Ok(line.trim().to_owned())
 }
 
-fn client(settings: &Settings) -> anyhow::Result<Client> {
+pub(super) fn client(settings: &Settings) -> anyhow::Result<Client> {
     Ok(Client::new(Arc::new(connection::admin(
         settings, "backup",
     )?)))
@@ -146,7 +157,10 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         address.context("name a repository; see `sampan backup setup --help`")?,
         matches,
     )?;
-    if repository.address == policy.repository {
+    // As paths, they compare equal with a trailing slash.
+    let is_current = Path::new(&repository.address) == Path::new(&policy.repository);
+    if is_current {
+        repository.address.clone_from(&policy.repository);
         let stored = Repository::load(&client).await.unwrap_or_default();
         repository.skips_tls_verification = stored.skips_tls_verification;
         repository.variables = stored
@@ -185,7 +199,7 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     };
     let (restic, mut is_created) = (Restic::new(repository, settings, Control::default()), false);
     // The current repository is more likely unmounted than gone.
-    let may_create = matches.contains_id(REPOSITORY);
+    let may_create = !is_current;
     let prepared = setup::prepare(restic.clone(), may_create, || is_created = true);
     if is_created || prepared.is_ok() {
         let verb = if is_created { "created" } else { "opened" };
@@ -199,6 +213,9 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     let prepared = prepared.map_err(|error| match error.downcast_ref() {
         Some(restic::Error::WrongPassword(_)) if !is_given => {
             anyhow::anyhow!("the repository exists; give its password with --{PASSWORD_FILE}")
+        }
+        Some(restic::Error::NoDirectory(_) | restic::Error::Unreachable { .. }) if is_current => {
+            anyhow::anyhow!("{error:#}\nIf the repository is lost for good, run `sampan backup setup --off` and set it up anew.")
         }
         _ => error,
     })?;
@@ -222,11 +239,25 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
             "sampan: warning: the repository is on the same disk as the data directory, and is lost with it",
         );
     }
-    Ok(())
+
+    let terminal = Arc::new(Terminal::new(false));
+    let operator = Operator::new(client, settings.clone(), terminal.clone());
+    if matches.contains_id(REPOSITORY) {
+        let warnings = operator.probe_repository().await;
+        terminal.clear();
+        for warning in warnings.context("the repository is set up, but could not be tested")? {
+            print::warn(format_args!("sampan: warning: {warning}"));
+        }
+    }
+    warn_of_uncovered(&operator, None).await
 }
 
 /// `check` or `prune`.
-pub(super) async fn maintain(job: ClusterJob, settings: &Settings) -> anyhow::Result<()> {
+pub(super) async fn maintain(
+    job: ClusterJob,
+    matches: &ArgMatches,
+    settings: &Settings,
+) -> anyhow::Result<()> {
     let client = client(settings)?;
     let restic = Restic::new(
         Repository::load(&client).await?,
@@ -238,7 +269,10 @@ pub(super) async fn maintain(job: ClusterJob, settings: &Settings) -> anyhow::Re
             &restic,
             &Config::load(&client).await?.policy().unwrap_or_default(),
         ),
-        _ => maintenance::check(&restic),
+        _ if matches.get_flag(QUICK) => {
+            maintenance::check(&client, restic, CheckScope::NextPart).await
+        }
+        _ => maintenance::check(&client, restic, CheckScope::All).await,
     };
     Config::record(&client, job, &result).await?;
     result?;

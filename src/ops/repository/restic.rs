@@ -1,6 +1,6 @@
 //! Runs restic 0.14 or newer at low priority, with credentials in its environment. restic never outlives this process.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Write as _};
 use std::os::fd::AsRawFd as _;
@@ -66,6 +66,14 @@ pub enum Error {
         /// All that it lacks was deleted while restic ran.
         is_only_vanished: bool,
     },
+    #[error(
+        "some files cannot be restored ({message}); `sampan volume restore --partial` restores the rest"
+    )]
+    Damaged {
+        message: String,
+        /// As the snapshot names them.
+        files: BTreeSet<String>,
+    },
     #[error("restic failed: {0}")]
     Failed(String),
     #[error(transparent)]
@@ -100,10 +108,14 @@ pub struct Restic {
 pub(crate) struct Call<'a> {
     pub(crate) arguments: &'a [&'a str],
     pub(crate) directory: Option<&'a Path>,
+    pub(crate) input: Option<&'a str>,
+    pub(crate) discards_output: bool,
     /// restic is stopped before it fills the disk of this path.
     pub(crate) writes_to: Option<&'a Path>,
     /// It may work for long without a transfer.
     pub(crate) is_long: bool,
+    /// A snapshot that cannot be loaded is an error, where restic only warns.
+    pub(crate) needs_all_snapshots: bool,
 }
 
 enum Line {
@@ -121,7 +133,8 @@ struct Transcript {
     failed_opens: u32,
     is_disk_full: bool,
     has_unreadable_file: bool,
-    has_ignored_error: bool,
+    damaged_files: BTreeSet<String>,
+    has_skipped_snapshot: bool,
 }
 
 impl Restic {
@@ -201,8 +214,12 @@ impl Restic {
         command
             .args(call.arguments)
             .current_dir(call.directory.unwrap_or(Path::new("/")));
+        let input = match call.input.map(memory_file).transpose()? {
+            Some((_file, path)) => File::open(path)?.into(),
+            None => Stdio::null(),
+        };
         command
-            .stdin(Stdio::null())
+            .stdin(input)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         // SAFETY: `in_background` makes system calls only.
@@ -216,15 +233,16 @@ impl Restic {
 
         let (sender, lines) = mpsc::sync_channel(64);
         let mut transcript = Transcript::default();
-        let watched = forward(
-            child.stdout.take(),
-            &sender,
-            Line::Output,
-            Some(Line::OutputEnded),
-        )
-        .and_then(|()| forward(child.stderr.take(), &sender, Line::Error, None))
-        .map_err(Error::Io)
-        .and_then(|()| self.watch(call, &child, &lines, &mut transcript));
+        let output = child.stdout.take().map(|pipe| -> Box<dyn Read + Send> {
+            match call.discards_output {
+                true => Box::new(Discarded(pipe)),
+                false => Box::new(pipe),
+            }
+        });
+        let watched = forward(output, &sender, Line::Output, Some(Line::OutputEnded))
+            .and_then(|()| forward(child.stderr.take(), &sender, Line::Error, None))
+            .map_err(Error::Io)
+            .and_then(|()| self.watch(call, &child, &lines, &mut transcript));
         drop(sender);
         if watched.is_err() {
             stop(&child, &lines);
@@ -236,13 +254,20 @@ impl Restic {
             transcript.add(line, &self.control);
         }
         match status.code() {
-            Some(0) if !transcript.has_ignored_error => Ok(transcript.output),
+            Some(0) if call.needs_all_snapshots && transcript.has_skipped_snapshot => {
+                Err(self.failure(&transcript))
+            }
+            Some(0) if transcript.damaged_files.is_empty() => Ok(transcript.output),
             Some(INCOMPLETE) if call.arguments.first() == Some(&"backup") => {
                 Err(Error::Incomplete {
                     message: self.message(&transcript),
                     is_only_vanished: !transcript.has_unreadable_file,
                 })
             }
+            Some(_) if transcript.has_restored_the_rest() => Err(Error::Damaged {
+                message: self.message(&transcript),
+                files: transcript.damaged_files,
+            }),
             Some(_) => Err(self.failure(&transcript)),
             None => Err(Error::Failed(format!("it ended with {status}"))),
         }
@@ -354,6 +379,12 @@ impl Restic {
         }
     }
 
+    /// Returns the repository's ID. This takes a lock, which proves that the repository can be written.
+    pub(crate) fn probe(&self) -> anyhow::Result<String> {
+        let config: Value = serde_json::from_str(&self.run(&["cat", "config", "--quiet"])?)?;
+        Ok(config["id"].as_str().unwrap_or_default().to_owned())
+    }
+
     /// `--sparse` came with 0.15.
     pub(crate) fn restores_sparse_files(&self) -> Result<bool, Error> {
         Ok(self.run(&["help", "restore"])?.contains("--sparse"))
@@ -361,6 +392,16 @@ impl Restic {
 }
 
 impl Transcript {
+    /// restic counts its errors only if it got to the end.
+    fn has_restored_the_rest(&self) -> bool {
+        !self.damaged_files.is_empty()
+            && !self.is_disk_full
+            && self
+                .errors
+                .iter()
+                .any(|line| line.starts_with("There were "))
+    }
+
     fn add(&mut self, line: Line, control: &Control) {
         match line {
             Line::Output(line) if line.contains(r#""message_type":"status""#) => {
@@ -391,7 +432,11 @@ impl Transcript {
         };
         self.failed_opens += u32::from(text.contains("<config/") && text.contains("retrying"));
         self.is_disk_full |= text.contains("no space left on device");
-        self.has_ignored_error |= text.starts_with("ignoring error");
+        if let Some(rest) = text.strip_prefix("ignoring error for ") {
+            self.damaged_files
+                .insert(rest.split(": ").next().unwrap_or(rest).to_owned());
+        }
+        self.has_skipped_snapshot |= text.contains("load snapshot");
         let is_noise = |line: &&str| {
             line.is_empty()
                 || line.starts_with("Is there a repository")
@@ -449,6 +494,15 @@ fn stop(child: &Child, lines: &mpsc::Receiver<Line>) {
     let next = || lines.recv_timeout(deadline.saturating_duration_since(Instant::now()));
     while matches!(next(), Ok(Line::Output(_) | Line::Error(_))) && Instant::now() < deadline {}
     _ = rustix::process::kill_process_group(pid, Signal::KILL);
+}
+
+/// Yields nothing, and ends when its source does.
+struct Discarded<R>(R);
+
+impl<R: Read> Read for Discarded<R> {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        io::copy(&mut self.0, &mut io::sink()).map(|_| 0)
+    }
 }
 
 fn forward(

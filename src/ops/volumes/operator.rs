@@ -3,7 +3,10 @@
 mod hold;
 mod relocate;
 mod restore;
+mod source;
+mod trash;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -15,14 +18,16 @@ use sampan_client::{Client, Error, ListParams, ObjectKey};
 use sampan_config::Settings;
 use serde::Serialize;
 
+use super::coverage::{self, UncoveredData};
 use super::schedule::Frequency;
-use super::task::{self, Action, Captured, Destination, Outcome};
+use super::task::{self, Action, Captured, Damage, Destination, Extent, Outcome};
 use super::{Volume, group_of, host, names, record};
 use crate::repository::config::Config;
 use crate::repository::control::{Control, Progress};
 use crate::repository::restic::Restic;
 use crate::repository::snapshot::{self, Snapshot};
 use crate::repository::{Repository, blocking, unless_gone};
+use source::Source;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Longer than it takes to find that a node is not ready.
@@ -46,6 +51,9 @@ pub struct Selection {
     pub at: Option<Timestamp>,
     /// A prefix.
     pub id: Option<String>,
+    /// The name of a volume in the trash, to use instead.
+    pub trashed: Option<String>,
+    pub extent: Extent,
 }
 
 /// A volume that a command has filled.
@@ -55,7 +63,11 @@ pub struct RestoredVolume {
     pub claim: String,
     pub node: String,
     pub path: String,
-    pub snapshot: Snapshot,
+    /// `None` for data from the trash, and for an empty volume.
+    pub snapshot: Option<Snapshot>,
+    /// In words.
+    pub source: String,
+    pub damage: Option<Damage>,
     /// Where the earlier data is kept, as `NODE:PATH`.
     pub replaced: Option<String>,
 }
@@ -128,6 +140,17 @@ impl Operator {
             .collect())
     }
 
+    pub async fn uncovered(&self) -> anyhow::Result<BTreeSet<UncoveredData>> {
+        let all = ListParams::default();
+        let claims: Vec<PersistentVolumeClaim> = self.client.list(None, &all).await?;
+        let pods: Vec<Pod> = self.client.list(None, &all).await?;
+        Ok(coverage::uncovered(
+            &claims,
+            &Volume::list(&self.client).await?,
+            &pods,
+        ))
+    }
+
     /// Backs up these claims, or all that have not opted out, each with the other claims of its Pods. One failure does not stop
     /// the others.
     pub async fn back_up(
@@ -194,12 +217,64 @@ impl Operator {
 
     async fn outcome_of(&self, node: &str, action: Action) -> anyhow::Result<Outcome> {
         self.ready_node(node).await?;
+        let is_known = action.is_known_to_all_versions();
         let id = task::submit(&self.client, node, action, false).await?;
         *self.awaited.lock().unwrap_or_else(PoisonError::into_inner) =
             Some((node.to_owned(), id.clone()));
-        let outcome = self.wait_for_task(node, &id).await;
+        let outcome = async {
+            if !is_known {
+                self.check_is_accepted(node, &id).await?;
+            }
+            self.wait_for_task(node, &id).await
+        }
+        .await;
         retry(async || task::remove(&self.client, node, &id).await).await?;
         outcome
+    }
+
+    /// A node reports on all tasks that it understands at once, so the response to a later one settles this.
+    async fn check_is_accepted(&self, node: &str, id: &str) -> anyhow::Result<()> {
+        let ping = task::submit(&self.client, node, Action::Ping, false).await?;
+        let pinged = self.wait_for_task(node, &ping).await;
+        retry(async || task::remove(&self.client, node, &ping).await).await?;
+        pinged?;
+        anyhow::ensure!(
+            task::report(&self.ready_node(node).await?, id).is_some(),
+            "node {node} runs an older version of Sampan, which cannot do this"
+        );
+        Ok(())
+    }
+
+    async fn node_names(&self) -> Result<Vec<String>, Error> {
+        let nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
+        Ok(nodes
+            .into_iter()
+            .filter_map(|node| node.metadata.name)
+            .collect())
+    }
+
+    /// What the owner should know of a repository that was just set up: who else uses it, and which nodes cannot.
+    pub async fn probe_repository(&self) -> anyhow::Result<Vec<String>> {
+        let restic = self.restic().await?;
+        let cluster = restic.repository.cluster.clone();
+        let (id, all) = blocking(move || Ok((restic.probe()?, restic.snapshots()?))).await?;
+        let nodes = self.node_names().await?;
+
+        let is_foreign = |one: &&Snapshot| {
+            one.is_foreign(&cluster) || (one.cluster.is_empty() && !nodes.contains(&one.node))
+        };
+        let mut warnings = Vec::from_iter(all.iter().rfind(is_foreign).map(|one| format!(
+            "the repository holds backups of another cluster, last written by node {} at {:.0}; to bring that cluster back, use `sampan restore --from REPOSITORY --at {}`",
+            one.node, one.time, one.time
+        )));
+        for node in nodes {
+            match self.run(&node, Action::Probe).await {
+                Ok(outcome) if outcome.repository_id.as_ref() == Some(&id) => {}
+                Ok(_) => warnings.push(format!("node {node} finds a different repository at that address; its volumes could not be restored from this one")),
+                Err(error) => warnings.push(format!("the test of the repository failed: {error:#}")),
+            }
+        }
+        Ok(warnings)
     }
 
     async fn wait_for_task(&self, name: &str, id: &str) -> anyhow::Result<Outcome> {
@@ -287,33 +362,43 @@ impl Operator {
         volume.with_context(|| format!("claim {} has no local-path volume", host(key)))
     }
 
+    /// Does all that can be done while the Pods run.
     async fn fetch(
         &self,
         node: &str,
         destination: &Destination,
-        snapshot: &Snapshot,
-    ) -> anyhow::Result<()> {
-        self.run(
-            node,
-            Action::Fetch {
-                destination: destination.clone(),
-                snapshot: snapshot.clone(),
-            },
-        )
-        .await
-        .map(drop)
+        source: &Source,
+    ) -> anyhow::Result<Option<Damage>> {
+        match source.fetch_action(destination.clone()) {
+            Some(action) => Ok(self.run(node, action).await?.damage),
+            None => Ok(None),
+        }
+    }
+
+    fn describe(&self, source: &Source) -> String {
+        match source {
+            Source::Snapshot(
+                snapshot,
+                Extent {
+                    path: Some(path), ..
+                },
+            ) => format!("{path} from {}", self.console.describe(snapshot)),
+            Source::Snapshot(snapshot, _) => self.console.describe(snapshot),
+            Source::Trash(entry) => format!(
+                "the data of {} from the trash, deleted at {:.0}",
+                entry.claim, entry.deleted
+            ),
+            Source::Empty(claim) => format!("an EMPTY volume, because {claim} has no snapshot"),
+        }
     }
 
     async fn install(
         &self,
         node: &str,
         destination: &Destination,
-        snapshot: &Snapshot,
+        source: &Source,
     ) -> anyhow::Result<RestoredVolume> {
-        let action = Action::Install {
-            destination: destination.clone(),
-            snapshot_id: snapshot.id.clone(),
-        };
+        let action = source.install_action(destination.clone());
         let Outcome { path, replaced, .. } = self.run(node, action).await?;
         let path = path.filter(|path| {
             sampan_addons::local_storage::directory::belongs_to(path, &destination.volume)
@@ -325,7 +410,9 @@ impl Operator {
                 .with_context(|| format!("node {node} reports an invalid directory"))?
                 .display()
                 .to_string(),
-            snapshot: snapshot.clone(),
+            snapshot: source.snapshot().cloned(),
+            source: self.describe(source),
+            damage: None,
             replaced: replaced.map(|path| format!("{node}:{}", path.display())),
         })
     }
@@ -336,7 +423,20 @@ impl Selection {
     fn options(&self) -> String {
         let at = self.at.map(|at| format!(" --at {at}"));
         let id = self.id.as_ref().map(|id| format!(" --snapshot {id}"));
-        at.into_iter().chain(id).collect()
+        let trashed = self
+            .trashed
+            .as_ref()
+            .map(|name| format!(" --from-trash {name}"));
+        let path = self
+            .extent
+            .path
+            .as_ref()
+            .map(|path| format!(" --path='{}'", path.replace('\'', r"'\''")));
+        let partial = self.extent.allows_damage.then(|| " --partial".to_owned());
+        [at, id, trashed, path, partial]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     fn find(
@@ -407,7 +507,7 @@ mod tests {
         }];
         let selection = Selection {
             at: "2026-07-01T12:00:00Z".parse().ok(),
-            id: None,
+            ..Selection::default()
         };
         assert_eq!(selection.options(), " --at 2026-07-01T12:00:00Z");
         let found = selection.find(&stored, &ObjectKey::new("default", "photos"), None);
@@ -417,6 +517,13 @@ mod tests {
             "{error}"
         );
         let id = Some("963f".to_owned());
-        assert_eq!(Selection { at: None, id }.options(), " --snapshot 963f");
+        assert_eq!(
+            Selection {
+                id,
+                ..Selection::default()
+            }
+            .options(),
+            " --snapshot 963f"
+        );
     }
 }

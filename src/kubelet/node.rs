@@ -11,7 +11,7 @@ pub mod status;
 
 use crate::eviction::Pressure;
 use crate::machine::{Disk, MachineInfo};
-use crate::pod::version;
+use crate::pod::WatchedVersion;
 use crate::runtime::supervisor::RuntimeLiveness;
 use crate::settings::Settings;
 use jiff::Timestamp;
@@ -76,6 +76,7 @@ pub struct NodeLoop {
 struct NodeLoopState {
     /// The node as the server has it.
     node: Option<Arc<Node>>,
+    watched: WatchedVersion,
     /// Reset after a failure to force a write: the control plane may have marked the node
     /// unreachable.
     reported_at: Option<Instant>,
@@ -237,7 +238,7 @@ impl NodeLoop {
         };
         let now = Timestamp::now();
         let seen = self.node.get(None, &self.settings.node_name);
-        progress.node = newest(progress.node.take(), seen);
+        progress.node = newest(progress.node.take(), seen, &mut progress.watched);
         let Some(node) = &progress.node else {
             let status = status::render(&facts, &NodeStatus::default(), now);
             let node = register::register(&self.client, &self.settings, status).await?;
@@ -311,9 +312,13 @@ impl NodeLoop {
 
 /// The newer of the last written Node and the informer's copy, since others also write to it.
 /// `None` until this kubelet has registered, whatever the informer has.
-fn newest(known: Option<Arc<Node>>, seen: Option<Arc<Node>>) -> Option<Arc<Node>> {
+fn newest(
+    known: Option<Arc<Node>>,
+    seen: Option<Arc<Node>>,
+    watched: &mut WatchedVersion,
+) -> Option<Arc<Node>> {
     let known = known?;
-    let is_newer = |seen: &Arc<Node>| version(&seen.metadata) > version(&known.metadata);
+    let is_newer = |seen: &Arc<Node>| watched.supersedes(&seen.metadata, &known.metadata);
     Some(seen.filter(is_newer).unwrap_or(known))
 }
 
@@ -358,6 +363,7 @@ fn condition(reply: &StatusResponse, kind: &str, words: &str) -> Result<(), Stri
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::pod::version;
     use sampan_client::testing::FakeServer;
     use sampan_client::{Informers, ListParams};
 

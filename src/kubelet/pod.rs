@@ -31,6 +31,19 @@ pub fn version(metadata: &ObjectMeta) -> u64 {
         .unwrap_or_default()
 }
 
+/// The version of an object that its watch delivered last. A watch may lag behind the responses to our writes, but it goes back
+/// behind itself only if the datastore did, as in a restore. The older copy is then the true one.
+#[derive(Debug, Default)]
+pub struct WatchedVersion(pub u64);
+
+impl WatchedVersion {
+    /// Records a copy from the watch, and returns whether it replaces the known one.
+    pub fn supersedes(&mut self, watched: &ObjectMeta, known: &ObjectMeta) -> bool {
+        let previous = std::mem::replace(&mut self.0, version(watched));
+        self.0 < previous || self.0 >= version(known)
+    }
+}
+
 pub fn uid(pod: &Pod) -> &str {
     pod.metadata.uid.as_deref().unwrap_or_default()
 }

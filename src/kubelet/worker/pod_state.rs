@@ -6,7 +6,7 @@ use crate::backoff::Backoff;
 use crate::objects::PodObjects;
 use crate::observe::{ExitContext, Observer};
 use crate::plan::{InFlightWork, Observed, ProbeState, StartFailure, Verdict, crash_key};
-use crate::pod;
+use crate::pod::{self, WatchedVersion};
 use crate::probes::ProbeKind;
 use crate::state::{ContainerRun, RunState};
 use jiff::Timestamp;
@@ -23,6 +23,8 @@ pub(super) struct WorkerState {
     pub reported: Value,
     /// The mirror pod, for a static pod.
     pub mirror: Option<Arc<Pod>>,
+    /// Of the Pod, or of its mirror pod.
+    pub watched: WatchedVersion,
     pub is_reporting: bool,
     pub report_failures: u32,
     pub observer: Observer,
@@ -70,6 +72,7 @@ impl WorkerState {
             resize: ResizeState::new(&pod),
             previous: pod.status.clone().unwrap_or_default(),
             reported: status_value(&pod),
+            watched: WatchedVersion(version(&pod)),
             pod,
             is_gone,
             ..Self::default()
@@ -111,11 +114,14 @@ impl WorkerState {
         }
     }
 
-    /// Stores a newer version of the Pod; ignores an older one that arrives late.
+    /// Handles a copy of the Pod from the watch.
     pub fn accept_pod(&mut self, pod: Arc<Pod>) {
-        if version(&pod) < version(&self.pod) {
-            return;
+        if self.watched.supersedes(&pod.metadata, &self.pod.metadata) {
+            self.store_pod(pod);
         }
+    }
+
+    fn store_pod(&mut self, pod: Arc<Pod>) {
         let metadata = |pod: &Pod| {
             let metadata = &pod.metadata;
             (metadata.labels.clone(), metadata.annotations.clone())
@@ -147,27 +153,42 @@ impl WorkerState {
 
     /// Handles a created, updated or deleted mirror pod.
     pub fn accept_mirror(&mut self, mirror: Option<Arc<Pod>>) {
-        let is_older = |new: &Pod| {
-            let known = self.mirror.as_deref();
-            known.is_some_and(|old| pod::uid(old) == pod::uid(new) && version(new) < version(old))
-        };
-        if mirror.as_deref().is_some_and(is_older) {
-            return;
+        if let Some(new) = &mirror {
+            let known = self
+                .mirror
+                .as_ref()
+                .filter(|old| pod::uid(old) == pod::uid(new));
+            if !self
+                .watched
+                .supersedes(&new.metadata, &known.unwrap_or(new).metadata)
+            {
+                return;
+            }
         }
+        self.store_mirror(mirror);
+    }
+
+    fn store_mirror(&mut self, mirror: Option<Arc<Pod>>) {
         self.reported = mirror.as_deref().map_or(Value::Null, status_value);
         self.mirror = mirror;
     }
 
-    /// Handles the response to a status write.
+    /// Handles the response to a status write, which the watch may have overtaken.
     pub fn accept_report(&mut self, pod: Option<Box<Pod>>) {
         self.is_reporting = false;
         match pod {
             Some(pod) => {
                 self.report_failures = 0;
+                let is_newer = |known: &Pod| {
+                    pod::uid(known) == pod::uid(&pod) && version(known) > version(&pod)
+                };
+                if is_newer(self.mirror.as_ref().unwrap_or(&self.pod)) {
+                    return;
+                }
                 if pod::is_static(&self.pod) {
-                    self.accept_mirror(Some(Arc::from(pod)));
+                    self.store_mirror(Some(Arc::from(pod)));
                 } else {
-                    self.accept_pod(pod::sanitize_source(Arc::from(pod)));
+                    self.store_pod(pod::sanitize_source(Arc::from(pod)));
                 }
             }
             None => self.report_failures += 1,
@@ -313,6 +334,31 @@ mod tests {
         let plan = plan_pod(&memory.observed(&[], true, Timestamp::now()));
         let actions: Vec<String> = plan.actions.iter().map(ToString::to_string).collect();
         assert_eq!(actions, ["start main"]);
+    }
+
+    #[test]
+    fn late_copies_of_a_pod_are_ignored_but_a_restored_one_is_believed() {
+        let at = |version: &str| {
+            let mut pod = pod_of(json!({"containers": []}));
+            pod.metadata.resource_version = Some(version.to_owned());
+            pod.status.get_or_insert_default().message = Some(version.to_owned());
+            pod
+        };
+        let mut memory = WorkerState::new(Arc::new(at("10")), false);
+        memory.accept_report(Some(Box::new(at("30"))));
+        memory.accept_pod(Arc::new(at("20")));
+        assert_eq!(memory.reported["message"], "30");
+        memory.accept_pod(Arc::new(at("50")));
+        memory.accept_report(Some(Box::new(at("40"))));
+        assert_eq!(memory.reported["message"], "50");
+        memory.accept_pod(Arc::new(at("20")));
+        assert_eq!(memory.reported["message"], "20");
+
+        let mut memory = WorkerState::default();
+        for version in ["50", "20"] {
+            memory.accept_mirror(Some(Arc::new(at(version))));
+            assert_eq!(memory.reported["message"], version);
+        }
     }
 
     #[test]

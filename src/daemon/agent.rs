@@ -5,6 +5,7 @@
 //! runtime and all containers keep running across rounds.
 
 mod authorities;
+mod former_addresses;
 pub(crate) mod membership;
 mod offline;
 mod offline_store;
@@ -25,6 +26,7 @@ use sampan_config::Settings;
 use sampan_host::Journal;
 use sampan_kubelet::runtime::images::Imported;
 use sampan_network::Network;
+use sampan_network::cni::server::FormerAddressLookup;
 use sampan_ops::data_dir::CLUSTER_FILE;
 use sampan_util::inotify::FileWatcher;
 use sampan_util::{ComponentSupervisor, Shutdown};
@@ -73,6 +75,14 @@ pub(crate) struct NodeHost {
 }
 
 impl NodeHost {
+    /// `None` without an offline cache. Pods then start only with a server, which publishes their new addresses.
+    pub(crate) fn former_addresses(&self) -> Option<FormerAddressLookup> {
+        let store = self.offline.clone()?;
+        Some(Box::new(move |uid| {
+            former_addresses::find(&store.own_pods(), uid)
+        }))
+    }
+
     pub(crate) fn cluster_cidrs(&self) -> anyhow::Result<Vec<IpNet>> {
         parse_cidrs(&self.cluster.cluster_cidrs)
     }
@@ -89,6 +99,14 @@ impl NodeHost {
     pub(crate) fn resolv_conf(&self) -> PathBuf {
         let given = self.settings.resolv_conf.clone();
         given.unwrap_or_else(|| PathBuf::from(DEFAULT_RESOLV_CONF))
+    }
+
+    /// A client that bypasses the offline cache, for a component that serves nothing and must not act on old state.
+    pub(crate) async fn uncached_client(&self, user: Option<String>) -> anyhow::Result<Client> {
+        match user {
+            None => Ok(self.membership.kubelet.clone()),
+            Some(user) => self.membership.client(&user, &self.round).await,
+        }
     }
 }
 
@@ -107,12 +125,10 @@ impl Host for NodeHost {
 
     fn client(&self, user: Option<String>) -> BoxFuture<'_, anyhow::Result<Client>> {
         Box::pin(async move {
-            let client = match &user {
-                None => self.membership.kubelet.clone(),
-                Some(user) => self.membership.client(user, &self.round).await?,
-            };
+            let is_kubelet = user.is_none();
+            let client = self.uncached_client(user).await?;
             Ok(match &self.offline {
-                Some(store) => CachingTransport::wrap(&client, store, user.is_none()),
+                Some(store) => CachingTransport::wrap(&client, store, is_kubelet),
                 None => client,
             })
         })

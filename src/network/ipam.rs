@@ -3,7 +3,7 @@
 //! An address is recorded before it is returned and released after its link is deleted, so a crash
 //! cannot allocate it twice. Files are renamed into place but not synced: no pod survives a power
 //! loss, and leftovers are garbage-collected. Allocation is round robin, so that a freed address is
-//! reused last.
+//! reused last. A Pod gets its [former addresses](FormerAddresses) back if they are free.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -77,6 +77,16 @@ pub struct Allocation {
     pub pod: String,
     #[serde(default)]
     pub port_mappings: Vec<PortMapping>,
+}
+
+/// The addresses that the cluster last knew the node's Pods by. Without a server, EndpointSlices and the policies of other
+/// nodes cannot follow a Pod to another address.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct FormerAddresses {
+    /// Of the Pod that is being attached.
+    pub own: Vec<IpAddr>,
+    /// Of Pods that may start later. They are allocated only when no other address is free.
+    pub others: HashSet<IpAddr>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -185,6 +195,7 @@ impl Ipam {
     pub fn allocate(
         &mut self,
         attachment: &Attachment,
+        former: &FormerAddresses,
         describe: impl FnOnce(Vec<IpAddr>) -> Allocation,
     ) -> Result<Allocation, Error> {
         if let Some(known) = self.allocations.get(attachment) {
@@ -195,15 +206,29 @@ impl Ipam {
         }
         let mut addresses = Vec::new();
         for range in &self.ranges {
-            let free = next_free(range, &[&self.used, &self.unrecorded]);
-            let free = free.ok_or(Error::Full(range.network))?;
+            let (used, unrecorded) = (&self.used, &self.unrecorded);
+            let is_free = |address: &IpAddr| {
+                is_assignable(range.network, *address)
+                    && !used.contains(address)
+                    && !unrecorded.contains(address)
+            };
+            let free = former
+                .own
+                .iter()
+                .copied()
+                .find(is_free)
+                .or_else(|| next_free(range, &[used, unrecorded, &former.others]))
+                .or_else(|| next_free(range, &[used, unrecorded]))
+                .ok_or(Error::Full(range.network))?;
             addresses.push(free);
         }
         let allocation = describe(addresses.clone());
         self.restore_directory()?;
         self.write(&allocation)?;
         for (range, address) in self.ranges.iter_mut().zip(&addresses) {
-            range.last = Some(*address);
+            if !former.own.contains(address) {
+                range.last = Some(*address);
+            }
         }
         self.write_last();
         self.insert(allocation.clone());
@@ -273,6 +298,11 @@ impl Ipam {
         let all: Vec<IpAddr> = serde_json::from_slice(&bytes).ok()?;
         all.into_iter().find(|address| network.contains(address))
     }
+}
+
+/// Whether [`next_free`] could return the address.
+fn is_assignable(network: IpNet, address: IpAddr) -> bool {
+    offset(network, 2).is_some_and(|first| (first..network.broadcast()).contains(&address))
 }
 
 /// Skips the network address, the gateway (the first) and the last address.
@@ -355,6 +385,14 @@ mod tests {
     }
 
     fn take(ipam: &mut Ipam, sandbox: &str) -> Result<String, Error> {
+        take_again(ipam, sandbox, &FormerAddresses::default())
+    }
+
+    fn take_again(
+        ipam: &mut Ipam,
+        sandbox: &str,
+        former: &FormerAddresses,
+    ) -> Result<String, Error> {
         let attachment = attachment(sandbox);
         let describe = |addresses| Allocation {
             attachment: attachment.clone(),
@@ -364,7 +402,7 @@ mod tests {
             pod: String::new(),
             port_mappings: vec![],
         };
-        let allocation = ipam.allocate(&attachment, describe)?;
+        let allocation = ipam.allocate(&attachment, former, describe)?;
         Ok(allocation.addresses[0].to_string())
     }
 
@@ -417,6 +455,31 @@ mod tests {
         assert_eq!(ipam.all().count(), 1);
         assert_ne!(take(&mut ipam, "other").unwrap(), kept);
         assert!(!directory.join("torn_eth0.json").exists());
+    }
+
+    #[test]
+    fn a_pod_gets_its_former_address_if_it_can_and_leaves_those_of_others() {
+        let mut ipam = open(&scratch("former"), "10.42.0.0/29");
+        for (sandbox, own, expected) in [
+            ("free", "fd00::5 10.42.0.5", "10.42.0.5"),
+            ("taken", "10.42.0.5", "10.42.0.3"),
+            ("unassignable", "10.42.0.1 10.42.0.7 10.42.1.4", "10.42.0.4"),
+            ("new", "", "10.42.0.6"),
+            ("last", "", "10.42.0.2"),
+        ] {
+            let former = FormerAddresses {
+                own: own
+                    .split_whitespace()
+                    .map(|one| one.parse().unwrap())
+                    .collect(),
+                others: HashSet::from([[10, 42, 0, 2].into()]),
+            };
+            assert_eq!(
+                take_again(&mut ipam, sandbox, &former).unwrap(),
+                expected,
+                "{sandbox}"
+            );
+        }
     }
 
     #[test]

@@ -135,6 +135,11 @@ impl Network {
         })
     }
 
+    /// Lets Pods keep their addresses when they get a new sandbox, as after a boot.
+    pub fn set_former_addresses(&self, lookup: crate::cni::server::FormerAddressLookup) {
+        self.server.set_former_addresses(lookup);
+    }
+
     /// See [`run`].
     pub async fn run(
         self,

@@ -1,8 +1,7 @@
 //! Lets a node start its Pods without a server, from what it last read of the API.
 //!
-//! [`CachingTransport`] records the responses that the kubelet, the pod network, the proxy, DNS and the ingress need to start, and replays
-//! them while no server can be reached. A replayed list has no resource version, so its informer lists again as soon as a
-//! server is back.
+//! [`CachingTransport`] records whatever a component watches, and what the kubelet reads to start a Pod. It replays them while no
+//! server can be reached. A replayed list has no resource version, so its informer lists again as soon as a server is back.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,33 +18,22 @@ use super::offline_store::{OfflineStore, Query};
 /// A server that is switched off may not even refuse connections.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLAYED: &str = "replayed";
-const OF_EVERY_COMPONENT: [&str; 5] = [
-    "endpointslices",
-    "namespaces",
-    "nodes",
-    "servicecidrs",
-    "services",
+/// These only add routes, so they count as empty if the cache lacks them. Any other missing list is waited for: an empty one
+/// could lift a restriction or stop what runs.
+const OPTIONAL: [&str; 6] = [
+    "gatewayclasses",
+    "gateways",
+    "grpcroutes",
+    "httproutes",
+    "referencegrants",
+    "tlsroutes",
 ];
-/// The ingress serves nothing until it has all of these, so a restriction that is not cached lets no request pass.
-const OF_THE_INGRESS: [&str; 11] = [
-    "customresourcedefinitions",
-    "helmchartconfigs",
-    "ingressclasses",
-    "ingresses",
-    "ingressroutes",
-    "middlewares",
-    "roles",
-    "serverstransports",
-    "tlsoptions",
-    "tlsstores",
-    "traefikservices",
-];
-const OF_THE_KUBELET: [&str; 7] = [
+/// What the kubelet gets by name to start a Pod. Its other gets, such as of a VolumeAttachment, need the current state.
+const READ_FOR_PODS: [&str; 6] = [
     "configmaps",
     "csidrivers",
     "persistentvolumeclaims",
     "persistentvolumes",
-    "pods",
     "runtimeclasses",
     "secrets",
 ];
@@ -74,9 +62,9 @@ impl CachingTransport {
         let (target, options) = (&request.target, &request.options);
         let resource = &*target.resource.resource;
         let namespace = target.namespace.as_deref().unwrap_or_default();
-        let is_of_pods = self.is_kubelet && OF_THE_KUBELET.contains(&resource);
+        let is_of_pods = self.is_kubelet && READ_FOR_PODS.contains(&resource);
         match (request.verb, target.subresource.as_deref(), &request.body) {
-            (Verb::Get, None, _) if is_of_pods && resource != "pods" => Some(Query::new(
+            (Verb::Get, None, _) if is_of_pods => Some(Query::new(
                 resource,
                 namespace,
                 target.name.as_deref()?,
@@ -91,11 +79,10 @@ impl CachingTransport {
             {
                 Some(Query::new("peers", "", "", ""))
             }
-            (Verb::List | Verb::Watch, None, _)
-                if namespace.is_empty() && resource == "networkpolicies" =>
-            {
-                Some(Query::new(resource, "", "", ""))
-            }
+            // Those of one namespace are listed only to learn whether the watch is up to date.
+            (Verb::List | Verb::Watch, None, _) if resource == "networkpolicies" => namespace
+                .is_empty()
+                .then(|| Query::new(resource, "", "", "")),
             // DNS and the ingress each read a ConfigMap. Stored under another name, so it is not pruned with those of
             // Pods.
             (Verb::List | Verb::Watch, None, _) if !self.is_kubelet && resource == "configmaps" => {
@@ -110,11 +97,7 @@ impl CachingTransport {
                     .strip_prefix("metadata.name=")?;
                 Some(Query::new("granted", namespace, name, ""))
             }
-            (Verb::List | Verb::Watch, None, _)
-                if is_of_pods
-                    || OF_EVERY_COMPONENT.contains(&resource)
-                    || OF_THE_INGRESS.contains(&resource) =>
-            {
+            (Verb::List | Verb::Watch, None, _) => {
                 let fields = options.field_selector.as_deref().unwrap_or_default();
                 let name = fields.strip_prefix("metadata.name=").unwrap_or_default();
                 let selectors = format!("{fields} {:?}", options.label_selector);
@@ -191,13 +174,17 @@ impl Transport for CachingTransport {
     fn list(&self, request: Request) -> BoxFuture<'static, Result<List, Error>> {
         let is_whole = request.options.limit.is_none() && request.options.continue_token.is_none();
         let (query, this) = (self.query(&request).filter(|_| is_whole), self.clone());
+        let is_optional = OPTIONAL.contains(&&*request.target.resource.resource);
         let response = self.inner.list(request);
         let Some(query) = query else { return response };
         Box::pin(async move {
             let is_live = this.live().contains(&query);
             let response = match is_live {
                 true => Ok(response.await),
-                false => this.or_stored(&query, response).await,
+                false => match this.or_stored(&query, response).await {
+                    Ok(Err(error)) if is_optional && is_outage(&error) => Err(Vec::new()),
+                    response => response,
+                },
             };
             match response {
                 Ok(response) => response.inspect(|list| {
@@ -246,5 +233,79 @@ impl Transport for CachingTransport {
 
     fn start_over(&self) {
         self.inner.start_over();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use k8s_openapi::api::core::v1::Service;
+    use sampan_client::ListParams;
+    use sampan_client::client::target_of;
+    use sampan_util::Shutdown;
+
+    use super::*;
+
+    /// Lists one object of any resource while it is up.
+    struct Server {
+        is_up: bool,
+    }
+
+    fn outage<T: Send + 'static>() -> BoxFuture<'static, Result<T, Error>> {
+        Box::pin(async { Err(Error::Unreachable("switched off".into())) })
+    }
+
+    impl Transport for Server {
+        fn send(&self, _: Request) -> BoxFuture<'static, Result<Bytes, Error>> {
+            outage()
+        }
+
+        fn list(&self, _: Request) -> BoxFuture<'static, Result<List, Error>> {
+            if !self.is_up {
+                return outage();
+            }
+            let items = vec![Bytes::from(r#"{"metadata":{"name":"one"}}"#)];
+            Box::pin(async {
+                Ok(List {
+                    items,
+                    ..List::default()
+                })
+            })
+        }
+
+        fn watch(&self, _: Request) -> BoxFuture<'static, Result<WatchStream, Error>> {
+            outage()
+        }
+    }
+
+    #[tokio::test]
+    async fn any_resource_is_replayed_and_a_missing_one_is_empty_only_if_that_is_safe() {
+        let root = std::env::temp_dir().join(format!("sampan-offline-{}", rand::random::<u64>()));
+        let (store, stop) = (OfflineStore::new(root.clone()), Shutdown::new());
+        let count = async |is_up, resource: &'static str| {
+            let client =
+                CachingTransport::wrap(&Client::new(Arc::new(Server { is_up })), &store, false);
+            let mut target = target_of::<Service>(None, None);
+            target.resource.resource = resource.into();
+            let list = client.list_raw(&target, &ListParams::default()).await;
+            list.ok().map(|list| list.items.len())
+        };
+        let fill = async {
+            count(true, "widgets").await;
+            count(true, "httproutes").await;
+            stop.trigger();
+        };
+        tokio::join!(biased; Arc::clone(&store).run(stop.clone()), fill);
+
+        for (resource, expected) in [
+            ("widgets", Some(1)),
+            ("httproutes", Some(1)),
+            ("gateways", Some(0)),
+            ("networkpolicies", None),
+            ("tlsoptions", None),
+        ] {
+            assert_eq!(count(false, resource).await, expected, "{resource}");
+        }
+        std::fs::remove_dir_all(root).unwrap();
     }
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use sampan_api::text::member;
 use sampan_cri::import::oci;
 use sampan_util::Shutdown;
-use serde_json::Value;
+use serde::de::IgnoredAny;
 use tokio::sync::Notify;
 
 /// Below the agent's directory.
@@ -120,14 +120,17 @@ impl OfflineStore {
     /// `None` if the query was never cached. Files torn by a power cut are skipped.
     pub(super) async fn read(&self, query: &Query) -> Option<Vec<Bytes>> {
         let directory = self.root.join(&query.0);
-        let read = move || {
-            let contents = entries(&directory)
-                .into_iter()
-                .flat_map(|name| fs::read(directory.join(name)));
-            let whole = contents.filter(|content| serde_json::from_slice::<Value>(content).is_ok());
-            directory.is_dir().then(|| whole.map(Bytes::from).collect())
-        };
+        let read = move || directory.is_dir().then(|| objects(&directory));
         tokio::task::spawn_blocking(read).await.ok().flatten()
+    }
+
+    /// The Pods of this node. Blocking.
+    pub(super) fn own_pods(&self) -> Vec<Bytes> {
+        let queries = entries(&self.root).into_iter();
+        let of_pods = queries.filter(|query| query.starts_with("pods_"));
+        of_pods
+            .flat_map(|query| objects(&self.root.join(query)))
+            .collect()
     }
 
     /// Writes changes until shutdown, and once more then.
@@ -189,6 +192,13 @@ impl OfflineStore {
     }
 }
 
+fn objects(directory: &Path) -> Vec<Bytes> {
+    let names = entries(directory).into_iter();
+    let contents = names.flat_map(|name| fs::read(directory.join(name)));
+    let whole = contents.filter(|content| serde_json::from_slice::<IgnoredAny>(content).is_ok());
+    whole.map(Bytes::from).collect()
+}
+
 /// The directory's entries, without temporary files.
 fn entries(directory: &Path) -> Vec<String> {
     let all = fs::read_dir(directory).into_iter().flatten().flatten();
@@ -196,16 +206,26 @@ fn entries(directory: &Path) -> Vec<String> {
     names.filter(|name| !name.starts_with('.')).collect()
 }
 
-/// No fsync: the server has the data, and the kernel writes it back soon enough.
+/// A partial list must not be mistaken for a complete one, so a query's directory appears with all of its objects.
 fn write(directory: &Path, changes: &Changes) -> io::Result<()> {
-    // A partial list must not be mistaken for a complete one.
-    if !changes.is_whole && !directory.is_dir() {
+    if directory.is_dir() {
+        return write_files(directory, changes);
+    }
+    if !changes.is_whole {
         return Ok(());
     }
+    let new = directory.with_file_name(".new");
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(directory)?;
+        .create(&new)?;
+    write_files(&new, changes)?;
+    fs::rename(new, directory)
+}
+
+/// Only an object's first version is synced, as a power cut would leave that file empty. File systems order the data of a
+/// file before a rename that replaces another.
+fn write_files(directory: &Path, changes: &Changes) -> io::Result<()> {
     for name in entries(directory) {
         if changes
             .files
@@ -221,13 +241,16 @@ fn write(directory: &Path, changes: &Changes) -> io::Result<()> {
             && !fs::read(&path).is_ok_and(|old| old == *content)
         {
             let mut options = fs::File::options();
-            options
+            let mut file = options
                 .write(true)
                 .create(true)
                 .truncate(true)
                 .mode(0o600)
-                .open(&new)?
-                .write_all(content)?;
+                .open(&new)?;
+            file.write_all(content)?;
+            if !path.exists() {
+                file.sync_data()?;
+            }
             fs::rename(new, path)?;
         }
     }

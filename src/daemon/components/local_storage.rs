@@ -1,5 +1,6 @@
 //! The `local-path` provisioner.
 
+use futures_util::FutureExt as _;
 use sampan_addons::local_storage::{self, controller, node};
 
 use super::addon::{self, EVENTS};
@@ -77,8 +78,9 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         path: host.settings.local_storage_path.clone(),
         default_path: host.settings.storage_dir(),
     };
-    addon::start(context, move |client, stop| {
-        node::run(client, settings.clone(), stop)
-    })
-    .await
+    // It deletes directories, which only the current state of their volumes may decide.
+    let client = host.uncached_client(context.component.user()).await?;
+    Ok(Some(Instance::new(move |stop| {
+        node::run(client.clone(), settings.clone(), stop).map(Ok)
+    })))
 }

@@ -43,6 +43,9 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     }
     let policy = network_policy::enforcer(&node);
     let network = Network::open(settings, &node.journal, policy).context("pod network")?;
+    if let Some(lookup) = node.former_addresses() {
+        network.set_former_addresses(lookup);
+    }
     let shared = node.network.set(network.clone());
     anyhow::ensure!(shared.is_ok(), "the pod network was started twice");
     let informers = Informers::new(context.client().await?, context.shutdown.clone());

@@ -3,7 +3,7 @@
 use sampan_addons::servicelb::{self, controller, node};
 
 use super::addon::{self, EVENTS};
-use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role};
+use super::{Cleanup, Component, Context, Disable, Grant, Host as _, Identity, Instance, Role};
 use crate::agent::NodeHost;
 use crate::server::ServerHost;
 
@@ -51,7 +51,7 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let settings = node::Settings {
         node_name: host.identity.name.clone(),
         node_ips: host.identity.ips.clone(),
-        node_client: host.membership.kubelet.clone(),
+        node_client: host.client(None).await?,
         offline: super::failover::offline(host, &context.shutdown),
     };
     addon::start(context, move |client, stop| {

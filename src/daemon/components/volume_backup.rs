@@ -66,7 +66,12 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let lazy = Arc::new((context, OnceCell::new()));
     let client = move || {
         let lazy = Arc::clone(&lazy);
-        async move { lazy.1.get_or_try_init(|| lazy.0.client()).await.cloned() }.boxed()
+        async move {
+            let (context, client) = &*lazy;
+            let connect = || context.host.uncached_client(context.component.user());
+            client.get_or_try_init(connect).await.cloned()
+        }
+        .boxed()
     };
     let worker = Arc::new(node::Worker {
         settings: host.settings.clone(),

@@ -20,7 +20,7 @@ use tokio::net::{UnixListener, UnixStream};
 use super::protocol::{AddResult, CniError, Reply, Request, VERSIONS, code, versions};
 use super::socket::with_short_path;
 use crate::attach::{self, NodeLinkConfig};
-use crate::ipam::{Allocation, Attachment, Ipam, PortMapping};
+use crate::ipam::{Allocation, Attachment, FormerAddresses, Ipam, PortMapping};
 use crate::plan::NodePlan;
 use crate::policy::Enforcer;
 use crate::rules::{self, protocol_number};
@@ -31,6 +31,9 @@ use crate::{names, own};
 const MAX_REQUEST_BYTES: u64 = 8 << 20;
 /// Delay after a failed accept, to avoid a busy loop.
 const ACCEPT_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
+
+/// Takes the UID of a Pod. It may block.
+pub type FormerAddressLookup = Box<dyn Fn(&str) -> FormerAddresses + Send>;
 
 /// Shared by all calls and the loop that follows the API.
 #[derive(Clone)]
@@ -46,6 +49,7 @@ struct Inner {
 
 struct State {
     ipam: Ipam,
+    former_addresses: FormerAddressLookup,
     tables: Tables,
     /// Present once the node's network is in place.
     ready: Option<(NodePlan, NodeLinkConfig)>,
@@ -68,6 +72,7 @@ impl Server {
             families,
             state: Mutex::new(State {
                 ipam,
+                former_addresses: Box::new(|_| FormerAddresses::default()),
                 tables,
                 ready: None,
             }),
@@ -76,6 +81,10 @@ impl Server {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn set_former_addresses(&self, lookup: FormerAddressLookup) {
+        self.state().former_addresses = lookup;
     }
 
     /// Applies a new node plan; pods can be attached from now on.
@@ -220,7 +229,11 @@ impl Server {
             pod: pod_of(request),
             port_mappings,
         };
-        let allocation = state.ipam.allocate(attachment, describe).map_err(failed)?;
+        let former = (state.former_addresses)(request.arg("K8S_POD_UID").unwrap_or_default());
+        let allocation = state
+            .ipam
+            .allocate(attachment, &former, describe)
+            .map_err(failed)?;
         self.notify_policy(&state);
         Ok((allocation, side))
     }

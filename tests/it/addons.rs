@@ -1,7 +1,7 @@
 //! The packaged components: volumes, load balancer, ingress, virtual addresses, manifests and Helm charts.
 
 mod files;
-mod gateway;
+pub(crate) mod gateway;
 mod helm;
 mod ingress;
 pub mod lan;

@@ -25,6 +25,7 @@ mod fairness;
 mod faults;
 mod fuzz;
 mod ha;
+mod house;
 mod identity;
 mod inspect;
 mod install;

@@ -9,7 +9,7 @@ use crate::support::{eventually, run};
 const POOL: &str = "--lb-pool=10.98.0.100-10.98.0.110";
 
 /// Just enough of the CRDs. Some have only the versions of older releases, and GRPCRoute is missing.
-fn definitions() -> String {
+pub(crate) fn definitions() -> String {
     let definition = |(kind, plural, version): (&str, &str, &str)| {
         let scope = if kind == "GatewayClass" {
             "Cluster"

@@ -1,0 +1,194 @@
+//! What the owner must see. Apps may take a while to come back, but a lost commit, a second writer or an open guard fails at once.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use super::laptop::GUARDED;
+use super::setup::House;
+use crate::support::eventually;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(700);
+/// Longer waits are printed, to show where a run spends its time.
+const NOTABLE_WAIT: Duration = Duration::from_secs(5);
+const APPS: usize = 3;
+
+/// Like [`eventually`], at a pace that leaves the CPU to four machines.
+pub(super) fn poll<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
+    let started = Instant::now();
+    let value = eventually(what, || {
+        check().inspect_err(|_| std::thread::sleep(POLL_INTERVAL))
+    });
+    if started.elapsed() > NOTABLE_WAIT {
+        println!("  {what}: after {:.0?}", started.elapsed());
+    }
+    value
+}
+
+fn containing(expected: &str, text: String) -> Result<(), String> {
+    text.contains(expected).then_some(()).ok_or(text)
+}
+
+/// For a house whose machines are all on.
+pub(super) fn all(house: &House) {
+    api_matches_machines(house);
+    cluster_is_healthy(house);
+    apps_answer(house);
+    policy_holds(house);
+    database_is_intact(house);
+    route_is_guarded(house);
+}
+
+/// Each app has one ready Pod, whose status names a container that really runs on its node.
+fn api_matches_machines(house: &House) {
+    poll("the API shows the containers that run", || {
+        let list = house.laptop.read_api(&house.server_url(), "pods")?;
+        let pods = list["items"].as_array().unwrap();
+        for pod in pods {
+            let (node, status) = (
+                &pod["spec"]["nodeName"],
+                &pod["status"]["containerStatuses"][0],
+            );
+            let id = status["containerID"]
+                .as_str()
+                .and_then(|id| id.rsplit('/').next());
+            let machine = house.machines.iter().find(|one| *node == one.name);
+            let runs = machine.zip(id).is_some_and(|(machine, id)| {
+                machine
+                    .try_shell(&format!("grep -qs {id} /proc/[0-9]*/cgroup"))
+                    .is_ok()
+            });
+            if !runs || status["ready"] != true || !pod["metadata"]["deletionTimestamp"].is_null() {
+                return Err(format!(
+                    "{} on {node}: {}",
+                    pod["metadata"]["name"], pod["status"]
+                ));
+            }
+        }
+        (pods.len() == APPS)
+            .then_some(())
+            .ok_or(format!("{} Pods", pods.len()))
+    });
+}
+
+fn cluster_is_healthy(house: &House) {
+    poll("all servers vote", || {
+        containing(
+            "3 of 3 voters up",
+            house.machines[0].try_shell("sampan member list")?,
+        )
+    });
+    for machine in &house.machines {
+        poll("`sampan status` passes", || {
+            machine.try_shell("sampan status")
+        });
+    }
+}
+
+pub(super) fn answers(house: &House, url: &str, app: &str) {
+    poll(&format!("{url} answers"), || {
+        containing(app, house.laptop.get(url)?)
+    });
+}
+
+pub(super) fn apps_answer(house: &House) {
+    answers(house, "news.gateway.test", "news");
+    for app in ["lights", "db"] {
+        let host = format!("{app}.home.test");
+        answers(house, &host, app);
+        // The pool address may move to any machine.
+        for machine in &house.machines {
+            poll(&format!("{} serves {host}", machine.name), || {
+                containing(app, house.laptop.get_at(&machine.address(), &host)?)
+            });
+        }
+    }
+}
+
+/// Only the database may use port 81 of the lights.
+fn policy_holds(house: &House) {
+    answers(house, "db.home.test/cgi-bin/fetch?lights:81", "lights");
+    answers(house, "news.gateway.test/cgi-bin/fetch?lights:80", "lights");
+    let url = "news.gateway.test/cgi-bin/fetch?lights:81";
+    let response = poll(url, || house.laptop.get(url));
+    assert_eq!(
+        response, "unreachable\n",
+        "the NetworkPolicy is not enforced"
+    );
+}
+
+pub(super) fn route_is_guarded(house: &House) {
+    poll("the guarded route is refused", || {
+        let refusal = house
+            .laptop
+            .get(GUARDED)
+            .expect_err("the guarded route is open");
+        containing("error: 403", refusal)
+    });
+    let breaches = house.traffic.record().breaches;
+    assert_eq!(breaches, 0, "the guarded route was open for a while");
+}
+
+pub(super) fn database_is_intact(house: &House) {
+    let acknowledged = next_commit(house);
+    let stored = stored_commits(house);
+    let lost = Vec::from_iter(acknowledged.difference(&stored));
+    assert!(lost.is_empty(), "acknowledged commits are lost: {lost:?}");
+
+    let machine = &house.machines[database_machine(house)].name;
+    let signatures = read_database(house, "writers");
+    // A power cut may tear a line.
+    let is_uuid = |line: &&str| line.len() == 36;
+    let writers = Vec::from_iter(signatures.lines().filter(is_uuid));
+    assert!(!writers.is_empty(), "the volume has no signatures");
+    let distinct = BTreeSet::from_iter(&writers).len();
+    assert_eq!(
+        distinct,
+        writers.len(),
+        "the volume had two writers at once: {writers:?}"
+    );
+    println!(
+        "  the database on {machine} has all {} commits",
+        acknowledged.len()
+    );
+}
+
+/// Waits until the database acknowledges another commit, and returns all that it has acknowledged.
+pub(super) fn next_commit(house: &House) -> BTreeSet<u64> {
+    let before = house.traffic.record().commits.len();
+    poll("the database commits", || {
+        let commits = house.traffic.record().commits.clone();
+        (commits.len() > before)
+            .then_some(commits)
+            .ok_or(format!("still {before} commits"))
+    })
+}
+
+pub(super) fn stored_commits(house: &House) -> BTreeSet<u64> {
+    let text = read_database(house, "commits");
+    text.lines().map(|line| line.parse().unwrap()).collect()
+}
+
+fn read_database(house: &House, script: &str) -> String {
+    poll(&format!("the database lists its {script}"), || {
+        let text = house
+            .laptop
+            .get(&format!("db.home.test/cgi-bin/{script}"))?;
+        text.strip_suffix("end\n").map(str::to_owned).ok_or(text)
+    })
+}
+
+/// The index of the one machine that runs the database, whatever the API says.
+pub(super) fn database_machine(house: &House) -> usize {
+    poll("a machine runs the database", || {
+        let runs = |index: &usize| {
+            let machine = &house.machines[*index];
+            machine.is_on()
+                && machine
+                    .try_shell("grep -qsx database /proc/[0-9]*/comm")
+                    .is_ok()
+        };
+        let mut found = Vec::from_iter((0..house.machines.len()).filter(runs));
+        assert!(found.len() < 2, "the database runs on machines {found:?}");
+        found.pop().ok_or("none does".into())
+    })
+}

@@ -1,0 +1,262 @@
+//! What happens in a house. Every event starts from a healthy cluster, and ends with all machines on and connected.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use rand::Rng as _;
+
+use super::checks::{self, poll};
+use super::setup::{AGENT, House};
+use crate::support::power::{PoweredMachine, Unsynced};
+
+pub(super) struct Event {
+    pub(super) name: &'static str,
+    pub(super) run: fn(&mut House),
+    /// Whether the short form of the test may draw it.
+    pub(super) is_quick: bool,
+}
+
+const fn quick(name: &'static str, run: fn(&mut House)) -> Event {
+    Event {
+        name,
+        run,
+        is_quick: true,
+    }
+}
+
+const fn slow(name: &'static str, run: fn(&mut House)) -> Event {
+    Event {
+        name,
+        run,
+        is_quick: false,
+    }
+}
+
+pub(super) const TABLE: &[Event] = &[
+    quick("power-cut", power_cut),
+    quick("blackout", blackout),
+    slow("late-boot", late_boot),
+    quick("offline-boot", offline_boot),
+    slow("database-boots-alone", database_boots_alone),
+    slow("pulled-cable", pulled_cable),
+    slow("no-registry", no_registry),
+    quick("new-address", new_address),
+    quick("restart", restart),
+    slow("upgrade", upgrade),
+    quick("backup", backup),
+    slow("restore", restore),
+    slow("volume-restore", volume_restore),
+    quick("volume-move", volume_move),
+    slow("ca-rotation", ca_rotation),
+];
+
+const MACHINES: Range<usize> = 0..AGENT + 1;
+const SERVERS: Range<usize> = 0..AGENT;
+const CLAIM: &str = "data-db-0";
+/// Some outages end before a node is declared dead, and some after its Pods have been replaced.
+const OUTAGE_SECONDS: Range<u64> = 1..45;
+/// The offline cache is written with a delay. It is complete once it has not changed for this long.
+const CACHE_QUIET_SECONDS: u64 = 5;
+
+fn pick(house: &mut House, among: Range<usize>) -> usize {
+    let index = house.random.random_range(among);
+    println!("  on {}", house.machines[index].name);
+    index
+}
+
+fn wait_out_outage(house: &mut House) {
+    let seconds = house.random.random_range(OUTAGE_SECONDS);
+    println!("  for {seconds}s");
+    std::thread::sleep(Duration::from_secs(seconds));
+}
+
+/// Runs `sampan ARGUMENTS` on any server.
+fn sampan(house: &mut House, arguments: &str) -> String {
+    let server = pick(house, SERVERS);
+    house.machines[server].shell(&format!("sampan {arguments}"))
+}
+
+fn reboot(machine: &mut PoweredMachine) {
+    machine.power_off(Unsynced::Lost);
+    machine.power_on();
+}
+
+fn power_off_all(house: &mut House, unsynced: Unsynced) {
+    // At the same time, so that no machine sees another one die.
+    std::thread::scope(|scope| {
+        for machine in &mut house.machines {
+            scope.spawn(move || machine.power_off(unsynced));
+        }
+    });
+}
+
+fn power_on_all(house: &mut House) {
+    let off = house.machines.iter_mut().filter(|one| !one.is_on());
+    off.for_each(PoweredMachine::power_on);
+}
+
+fn power_cut(house: &mut House) {
+    let index = pick(house, MACHINES);
+    reboot(&mut house.machines[index]);
+}
+
+fn blackout(house: &mut House) {
+    power_off_all(house, Unsynced::Lost);
+    power_on_all(house);
+}
+
+/// After a blackout, two servers have a quorum before the third one and the agent boot.
+fn late_boot(house: &mut House) {
+    power_off_all(house, Unsynced::Lost);
+    let late = pick(house, SERVERS);
+    for index in SERVERS.filter(|index| *index != late) {
+        house.machines[index].power_on();
+    }
+    checks::answers(house, "news.gateway.test", "news");
+    wait_out_outage(house);
+    power_on_all(house);
+}
+
+/// After a blackout only one machine boots, and must serve its app by Service, Ingress and cluster DNS.
+fn boot_alone(house: &mut House, index: usize, app: &str) {
+    let read = |path: String| poll(&path, || house.laptop.read_api(&house.server_url(), &path));
+    let service = read(format!("services/{app}"))["spec"]["clusterIP"].take();
+    let former =
+        read(format!("pods?labelSelector=app={app}"))["items"][0]["status"]["podIP"].take();
+    let machine = &house.machines[index];
+    poll("the offline cache is written", || {
+        let changed = machine.try_shell(&format!(
+            "touch /run/now; sleep {CACHE_QUIET_SECONDS}; find {}/agent/offline-cache -newer /run/now",
+            machine.data_dir
+        ))?;
+        changed.is_empty().then_some(()).ok_or(changed)
+    });
+
+    power_off_all(house, Unsynced::Kept);
+    house.machines[index].power_on();
+    poll(
+        &format!("the Service {app} answers without the API"),
+        || {
+            let line = format!("ip route show scope link; curl -fsS -m 2 {service}");
+            let response = house.machines[index].try_shell(&line);
+            response.map_err(|error| format!("its Pod had the address {former}; routes on {error}"))
+        },
+    );
+    checks::answers(house, &format!("{app}.home.test/cgi-bin/fetch?{app}"), app);
+    checks::route_is_guarded(house);
+}
+
+fn offline_boot(house: &mut House) {
+    boot_alone(house, AGENT, "lights");
+    checks::answers(house, "lights.gateway.test", "lights");
+    power_on_all(house);
+}
+
+/// Until the volume is moved to the agent, this is a server without a quorum.
+fn database_boots_alone(house: &mut House) {
+    let index = checks::database_machine(house);
+    boot_alone(house, index, "db");
+    checks::database_is_intact(house);
+    power_on_all(house);
+}
+
+fn pulled_cable(house: &mut House) {
+    let index = pick(house, MACHINES);
+    house.machines[index].set_connected(false);
+    wait_out_outage(house);
+    checks::answers(house, "news.gateway.test", "news");
+    house.machines[index].set_connected(true);
+}
+
+/// Running apps need no registry, and neither does the start of a pinned one.
+fn no_registry(house: &mut House) {
+    house.registry = None;
+    restart(house);
+    checks::apps_answer(house);
+    reboot(&mut house.machines[AGENT]);
+    checks::answers(house, "lights.home.test", "lights");
+    house.start_registry();
+}
+
+/// The first server keeps its address, which the options of the others name.
+fn new_address(house: &mut House) {
+    let index = pick(house, 1..MACHINES.end);
+    let machine = &mut house.machines[index];
+    machine.host = (machine.host + 10) % 100;
+    reboot(machine);
+}
+
+fn restart(house: &mut House) {
+    let index = pick(house, MACHINES);
+    house.machines[index].stop_service();
+    house.machines[index].start_service();
+}
+
+/// Bytes at its end make the executable another one.
+fn upgrade(house: &mut House) {
+    let executable = format!("{}/sampan", house.nas.path().display());
+    house.machines[0].shell(&format!("echo next >>{executable}"));
+    sampan(house, &format!("upgrade --cluster {executable}"));
+    for machine in &house.machines {
+        machine.shell(&format!("cmp {executable} /usr/local/bin/sampan"));
+    }
+}
+
+fn backup(house: &mut House) {
+    sampan(house, "volume backup");
+    sampan(house, "backup check");
+}
+
+/// Restores the cluster to before a reboot of the agent, by the steps of the manual. Volumes lose nothing.
+fn restore(house: &mut House) {
+    let file = "/var/lib/cluster.backup";
+    house.machines[0].shell(&format!("rm -f {file}; sampan backup --output={file}"));
+    reboot(&mut house.machines[AGENT]);
+    checks::all(house);
+
+    let servers = &house.machines[SERVERS];
+    servers.iter().for_each(PoweredMachine::stop_service);
+    servers[0].shell(&format!("sampan restore {file}"));
+    for server in &servers[1..] {
+        server.shell(&format!(
+            "sampan member rejoin; sampan install server --server={}",
+            house.server_url()
+        ));
+    }
+}
+
+/// The only event that may lose commits: those since the backup.
+fn volume_restore(house: &mut House) {
+    let before_backup = checks::next_commit(house);
+    sampan(house, &format!("volume backup {CLAIM}"));
+    // A scheduled backup may follow at any time.
+    let time = house.machines[0].shell("printf %s $(date -u +%FT%T.%NZ)");
+    // The first commit may have been under way during the backup.
+    checks::next_commit(house);
+    let too_late = checks::next_commit(house).pop_last().unwrap();
+
+    sampan(house, &format!("volume restore {CLAIM} --at={time} --yes"));
+    house.traffic.record().commits = before_backup;
+    assert!(
+        !checks::stored_commits(house).contains(&too_late),
+        "the volume was not restored"
+    );
+}
+
+fn volume_move(house: &mut House) {
+    let from = checks::database_machine(house);
+    let to = (from + house.random.random_range(1..MACHINES.end)) % MACHINES.end;
+    let arguments = format!("volume move {CLAIM} --to={} --yes", house.machines[to].name);
+    sampan(house, &arguments);
+    assert_eq!(checks::database_machine(house), to);
+}
+
+fn ca_rotation(house: &mut House) {
+    let read_ca = format!(
+        "cat {}/server/tls/server-ca.crt",
+        house.machines[0].data_dir
+    );
+    let old = house.machines[0].shell(&read_ca);
+    sampan(house, "certificate rotate-ca --grace=5s");
+    assert_ne!(house.machines[0].shell(&read_ca), old);
+}

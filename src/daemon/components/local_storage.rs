@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use sampan_addons::local_storage::trash::Trash;
 use sampan_addons::local_storage::{self, controller, node};
 use sampan_ops::repository::control::Reserve;
@@ -84,8 +85,9 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         trash: Trash::new(&host.settings.agent_dir()),
         is_disk_tight: Arc::new(move |path| reserve.is_near(path)),
     };
-    addon::start(context, move |client, stop| {
-        node::run(client, settings.clone(), stop)
-    })
-    .await
+    // It deletes directories, which only the current state of their volumes may decide.
+    let client = host.uncached_client(context.component.user()).await?;
+    Ok(Some(Instance::new(move |stop| {
+        node::run(client.clone(), settings.clone(), stop).map(Ok)
+    })))
 }

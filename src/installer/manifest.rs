@@ -117,11 +117,11 @@ mod tests {
     fn a_manifest_is_read_and_written_back() {
         let manifest = Manifest::parse(
             "file /opt/my bin/sampan\nfile /etc/init.d/sampan\ndirectory /etc/sampan\npackage runc\n\
-             future thing\nservice openrc\ndata-dir /srv/s\npackage runc\n",
+             future thing\nservice openrc\ndata-dir /srv/s\ndata-mount /srv\npackage runc\n",
         );
         assert_eq!(
             manifest.render(),
-            "service openrc\ndata-dir /srv/s\nfile /opt/my bin/sampan\nfile /etc/init.d/sampan\n\
+            "service openrc\ndata-dir /srv/s\ndata-mount /srv\nfile /opt/my bin/sampan\nfile /etc/init.d/sampan\n\
              directory /etc/sampan\npackage runc\n"
         );
         let executables: Vec<&Path> = manifest.executables().collect();

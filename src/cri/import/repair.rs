@@ -217,3 +217,31 @@ fn unless_gone<T>(
         _ => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_of_format_1_vouches_only_for_the_layers_that_it_lists() {
+        let layer = |name: &str, parent: &str, seconds| Info {
+            name: name.to_owned(),
+            parent: parent.to_owned(),
+            kind: Kind::Committed.into(),
+            created_at: Some(prost_types::Timestamp { seconds, nanos: 5 }),
+            ..Info::default()
+        };
+        let snapshots = [
+            layer("base", "", 60),
+            layer("unpacked-again", "base", 120),
+            layer("top", "unpacked-again", 60),
+        ];
+        let record = [
+            "base 1970-01-01T00:01:00.000000005Z",
+            "top 1970-01-01T00:01:00.000000005Z",
+            "unpacked-again 1970-01-01T00:01:00.000000005Z",
+        ];
+        let durable = record.map(str::to_owned).into();
+        assert_eq!(suspects(&snapshots, &durable), ["top", "unpacked-again"]);
+    }
+}

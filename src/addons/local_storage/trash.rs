@@ -106,7 +106,7 @@ impl Trash {
         directory::check_unmounted(&entry.origin)?;
         match entry.origin.symlink_metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-            found => drop(found?),
+            found => found.map(drop)?,
         }
 
         let _renaming = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);

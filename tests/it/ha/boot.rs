@@ -12,6 +12,7 @@ fn a_server_without_a_quorum_starts_its_pods() {
     servers.start(0, &["--cluster-init"]);
     servers.wait_ready(0);
     servers.join(1, 0);
+    servers.wait_ready(1);
     servers.kubectl(1, "create secret generic word --from-literal=word=one");
     servers.poll(1, "get serviceaccount default");
     servers.process(0).apply(&format!(
@@ -40,6 +41,7 @@ fn a_server_without_a_quorum_starts_its_pods() {
 
     // Only a kubelet that follows the API again completes a deletion.
     servers.start(0, &[]);
+    servers.wait_ready(0);
     servers.kubectl(0, "delete pod app --ignore-not-found --timeout=60s");
     servers.wait_ready(1);
     wait_for_starts("one\none\n");

@@ -74,6 +74,7 @@ fn a_server_that_went_back_in_time_joins_again_by_itself() {
     (0..3).for_each(|server| servers.process_mut(server).terminate());
     roll_back(&servers, 0, &before_the_joins);
     servers.start(0, &[]);
+    servers.wait_ready(0);
     put(&servers, 0, "written-alone");
     servers.start(1, &[]);
     servers.start(2, &[]);

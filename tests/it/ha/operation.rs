@@ -198,6 +198,7 @@ fn a_cluster_is_repaired_and_reset() {
     servers.process_mut(survivor).kill();
     run(&mut servers.sampan(survivor, "server --cluster-reset"));
     servers.start(survivor, &["--cluster-init"]);
+    servers.wait_ready(survivor);
     servers.kubectl(survivor, "get configmap last-write");
     for server in [removed, other] {
         let said = run(&mut servers.sampan(server, "member rejoin"));

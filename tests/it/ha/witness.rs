@@ -120,6 +120,7 @@ fn two_servers_and_a_witness_survive_the_loss_of_each() {
     servers.kubectl(0, "create configmap last");
     servers.process_mut(0).kill();
     start(&mut servers, 1);
+    servers.wait_ready(1);
     servers.kubectl(1, "get configmap last");
     servers.wait_for(1, endpoints, &servers.machines[1].address);
     assert_contains(&servers.log(WITNESS), "handing leadership over");

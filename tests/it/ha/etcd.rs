@@ -15,7 +15,7 @@ impl Servers {
     /// The controllers run somewhere.
     fn reconciles(&self, server: usize, namespace: &str) {
         self.kubectl(server, &format!("create namespace {namespace}"));
-        self.kubectl(
+        self.poll(
             server,
             &format!("-n {namespace} get serviceaccount default"),
         );

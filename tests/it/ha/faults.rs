@@ -254,8 +254,11 @@ fn run_with(
         });
         // On etcd the others write on at once, so the fault lasts until the victim has felt it.
         if hits_etcd {
-            let probe = format!("create configmap probe-{}", outages.len());
-            servers.kubectl(victim, &probe);
+            let probe = format!(
+                "label --overwrite namespace default probe={}",
+                outages.len()
+            );
+            servers.poll(victim, &probe);
         } else if !servers.etcd.is_empty() {
             eventually("the victim's lease expires", || {
                 let members = servers.members((victim + 1) % 3)?;

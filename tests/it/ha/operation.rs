@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use super::servers::Servers;
+use super::servers::{Servers, is_election};
 use crate::compat::{assert_serves_the_dump, unpack};
 use crate::support::{attempt, eventually, run};
 
@@ -249,13 +249,20 @@ fn a_full_disk_on_the_leader_stops_neither_it_nor_the_cluster() {
     while servers.try_kubectl(0, "get --raw /readyz").is_ok() {
         written += 1;
         assert!(written < 100, "the disk never ran full");
-        servers.kubectl(
-            1,
-            &format!(
-                "create configmap c{written} --from-file={}",
-                content.display()
-            ),
+        let create = format!(
+            "create configmap c{written} --from-file={}",
+            content.display()
         );
+        // The leader refuses creates from when it finds its disk full until it has handed over.
+        if let Err(error) = servers.try_kubectl(1, &create) {
+            assert!(
+                error.contains("the disk of the database is full") || is_election(&error),
+                "{error}"
+            );
+            eventually("another server leads", || {
+                (servers.leader(1) != 0).then_some(()).ok_or(error.clone())
+            });
+        }
     }
     servers.kubectl(1, "create configmap while-full");
     assert_ne!(servers.leader(1), 0);

@@ -193,8 +193,7 @@ fn crd_deletion(servers: &Servers) {
     // An object that slipped in behind the deletion would come back with the CRD.
     define();
     let list: Value =
-        serde_json::from_str(&servers.kubectl(2, "get --raw /apis/example.com/v1/widgets"))
-            .unwrap();
+        serde_json::from_str(&servers.poll(2, "get --raw /apis/example.com/v1/widgets")).unwrap();
     assert_eq!(list["items"], json!([]));
 }
 

@@ -24,7 +24,7 @@ const ELECTION: [&str; 5] = [
     "not the leader any more",
 ];
 
-fn is_election(error: &str) -> bool {
+pub fn is_election(error: &str) -> bool {
     ELECTION.iter().any(|text| error.contains(text))
 }
 
@@ -198,7 +198,7 @@ impl Servers {
         }
     }
 
-    /// Repeats a read until it succeeds: for what a controller has yet to create, or a server that is starting.
+    /// Repeats an idempotent command until it succeeds: for what a controller has yet to create, or a server that is starting.
     pub fn poll(&self, server: usize, arguments: &str) -> String {
         eventually(arguments, || self.try_kubectl(server, arguments))
     }

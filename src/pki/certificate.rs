@@ -27,8 +27,9 @@ const EXTENDED_KEY_USAGE: &[u64] = &[2, 5, 29, 37];
 
 /// Certificates are backdated to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
-/// Long-lived certificates also tolerate a clock that showed local time as UTC, and is then set right.
-const LONG_BACKDATE: Duration = Duration::from_secs(86_400);
+/// Long-lived certificates also tolerate a clock that showed local time as UTC, and is then set right. No zone is
+/// more than 14 hours ahead, and `sampan check` cannot see a clock that is behind by less than this.
+const LONG_BACKDATE: Duration = Duration::from_secs(15 * 3600);
 const LONG_LIVED: Duration = Duration::from_secs(300 * 86_400);
 
 /// The fields of a certificate, except its issuer.

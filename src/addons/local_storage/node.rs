@@ -116,6 +116,20 @@ impl Reconcile for Provisioner {
             });
         self.claims = remembered.collect();
 
+        for volume in volumes.iter().filter(|one| is_here(one) && is_bound(one)) {
+            let (trash, name) = (
+                self.settings.trash.clone(),
+                volume.metadata.name.clone().unwrap_or_default(),
+            );
+            let put_back = tokio::task::spawn_blocking(move || trash.put_back(&name)).await;
+            if let Ok(Err(error)) = put_back {
+                let message = format!("cannot take the volume out of the trash: {error}");
+                self.warnings
+                    .raise(&**volume, "ProvisioningFailed", message);
+                api.again_after(DISK_RETRY);
+            }
+        }
+
         for volume in volumes
             .iter()
             .filter(|one| is_here(one) && is_to_be_deleted(one))
@@ -254,6 +268,14 @@ pub async fn root(client: &Client, own: Option<&Path>, default: &Path) -> Result
         .map(PathBuf::from)
         .filter(|path| path.is_absolute());
     Ok(published.unwrap_or_else(|| default.to_owned()))
+}
+
+fn is_bound(volume: &PersistentVolume) -> bool {
+    let phase = volume
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
+    phase == Some("Bound")
 }
 
 /// Without an annotation, only a Pod's ephemeral volume does.

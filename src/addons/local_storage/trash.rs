@@ -111,6 +111,13 @@ impl Trash {
 
         let _renaming = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);
         create_private_dir(&entry.path().with_file_name("")).map_err(into_io)?;
+        if entry.path().exists() {
+            let aside = entry
+                .path()
+                .with_added_extension(entry.deleted.as_second().to_string());
+            rename(&entry.path(), &aside)?;
+            tracing::warn!(path = %aside.display(), "the trash held an older copy of the volume, which stays until you remove it");
+        }
         self.write(entry)?;
         rename(&entry.origin, &entry.path()).map(|()| true)
     }
@@ -131,6 +138,22 @@ impl Trash {
             rename(&entry.path(), target)?;
         }
         Ok(())
+    }
+
+    /// Puts a volume's directory back, if it is in the trash. A restore of the cluster can undo the deletion of its claim.
+    pub fn put_back(&self, volume: &str) -> io::Result<()> {
+        let _renaming = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);
+        match self.get(volume) {
+            Ok(entry) if entry.path().exists() && entry.origin.symlink_metadata().is_err() => {
+                rename(&entry.path(), &entry.origin)?;
+                tracing::info!(
+                    volume,
+                    "took a volume out of the trash, because its claim exists again"
+                );
+                fs::remove_file(self.record(&entry, KEPT))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Needs no free space, and a crash leaves nothing that looks like a whole volume.

@@ -320,8 +320,13 @@ impl Worker {
                 may_be_empty,
             } => {
                 let (restic, volume) = (restic().await?, self.own_volume(&client, &volume).await?);
-                outcome.captured =
-                    blocking(move || recover(&restic, &volume, at, may_be_empty)).await?;
+                let trash = self.trash();
+                outcome.captured = blocking(move || {
+                    // What is in the trash is newer than any snapshot.
+                    trash.put_back(&volume.name)?;
+                    recover(&restic, &volume, at, may_be_empty)
+                })
+                .await?;
             }
             Action::Retire { volume: name, path } => {
                 anyhow::ensure!(

@@ -10,7 +10,7 @@ use super::{claim, json_of, path_of, sampan, set_up, succeed, wait_for_text};
 use crate::support::cluster::{IMAGE, wait_ready};
 use crate::support::machine::fails;
 use crate::support::process::{ANY_DISK, Sampan};
-use crate::support::{Scratch, image, netns, run};
+use crate::support::{Scratch, eventually, image, netns, run};
 
 /// Root can read any file, so this stands in for a dying disk: restic stores a snapshot without the file, and exits with 3. The
 /// node then cannot retract that snapshot either.
@@ -63,6 +63,38 @@ fn accidents_lose_no_data() {
     succeed(server, &format!("backup rehearse {password}"));
     a_damaged_index_fails_the_check(server, &repository);
     a_damaged_pack_withholds_only_its_file(server, &repository);
+}
+
+#[test]
+fn a_restore_of_the_cluster_takes_its_volumes_out_of_the_trash() {
+    let (scratch, [machine, _peer]) = (Scratch::new("untrash"), netns::pair());
+    let options = [
+        "--node-name=a".to_owned(),
+        ANY_DISK.to_owned(),
+        format!("--node-ip={}", machine.address),
+        format!("--write-kubeconfig={}/kubeconfig", scratch.path().display()),
+    ];
+    let start = || Sampan::start("server", scratch.path(), Some(&machine), &options);
+    let mut server = start();
+    wait_ready(&server, "a");
+    let note = provision(&server, "files").join("note");
+    fs::write(&note, "first").unwrap();
+    let backup = scratch.path().join("backup").display().to_string();
+    succeed(&server, &format!("backup -o {backup}"));
+
+    run(&mut server.kubectl("delete pvc files"));
+    let read = || fs::read_to_string(&note).map_err(|error| error.to_string());
+    eventually("the volume is reclaimed", || {
+        read().err().ok_or(String::new())
+    });
+    server.terminate();
+
+    succeed(
+        &server,
+        &format!("restore --skip-config --no-start {backup}"),
+    );
+    let _restored = start();
+    assert_eq!(eventually("the volume is back", read), "first");
 }
 
 /// Returns the directory of a new claim that has a label and an annotation.

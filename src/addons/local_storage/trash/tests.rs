@@ -57,3 +57,16 @@ fn a_restore_can_be_repeated_and_outlives_the_record() {
     trash.delete(&entry).unwrap();
     assert!(target.join("photos").exists() && trash.list().is_empty());
 }
+
+#[test]
+fn two_copies_of_a_volume_never_replace_each_other() {
+    let scratch = Scratch::new("twice");
+    let (trash, entry) = (Trash::new(&scratch.0), trashed(&scratch, 1));
+    fs::create_dir_all(entry.origin.join("newer")).unwrap();
+    trash.put_back("pvc-1").unwrap();
+    assert!(trash.put(&entry).unwrap());
+    trash.put_back("pvc-1").unwrap();
+    assert!(entry.origin.join("newer").exists() && trash.list().is_empty());
+    let aside = fs::read_dir(scratch.0.join(DIRECTORY)).unwrap().next();
+    assert!(aside.unwrap().unwrap().path().join("photos").exists());
+}

@@ -123,10 +123,8 @@ impl Copies {
         // Another cluster's snapshot of a namesake is the last resort.
         candidates.retain(|one| !one.is_foreign(&self.cluster));
         let own = selection.find(&candidates, claim, None).ok();
-        let is_newest = |entry: &&TrashedVolume| {
-            own.as_ref()
-                .is_none_or(|own| own.volume == entry.volume || own.time < entry.deleted)
-        };
+        let is_newest =
+            |entry: &&TrashedVolume| own.as_ref().is_none_or(|own| own.time < entry.deleted);
         if let Some(entry) = trashed.next_back().filter(is_newest) {
             return Ok(Source::Trash(entry.clone()));
         }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -28,10 +28,12 @@ pub(crate) async fn run(
     recorder: Recorder,
     filled: Arc<Notify>,
 ) {
+    let mut anchor = (Timestamp::now(), Instant::now());
     loop {
+        let now = without_jumps(Timestamp::now(), anchor.0, anchor.1.elapsed());
         let (trash, is_tight) = (trash.clone(), Arc::clone(&is_tight));
         let swept = tokio::task::spawn_blocking(move || {
-            let removed = sweep(&trash, Timestamp::now(), &*is_tight);
+            let removed = sweep(&trash, now, &*is_tight);
             (
                 removed,
                 trash.list().is_empty() && trash.read(CONDEMNED).is_empty(),
@@ -42,10 +44,18 @@ pub(crate) async fn run(
             announce(&recorder, entry, &removal);
         }
         match is_empty {
-            true => filled.notified().await,
+            true => {
+                filled.notified().await;
+                anchor = (Timestamp::now(), Instant::now());
+            }
             false => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
+}
+
+/// A clock that jumps ahead must not empty the trash, so time passes no faster than on the monotonic clock.
+pub(super) fn without_jumps(now: Timestamp, anchor: Timestamp, elapsed: Duration) -> Timestamp {
+    now.min(anchor.checked_add(elapsed).unwrap_or(now))
 }
 
 /// Deletes the oldest first, and measures the disk again after each.

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::expiry::{Removal, sweep};
+use super::expiry::{Removal, sweep, without_jumps};
 use super::*;
 use crate::testing::Scratch;
 
@@ -26,6 +26,8 @@ fn the_oldest_volumes_give_way_and_no_more_than_needed() {
         [3, 1, 2].map(|day| trashed(&scratch, day)),
     );
     let now = "2026-07-08T12:00:00Z".parse().unwrap();
+    let jumped = without_jumps(now, new.deleted, std::time::Duration::from_secs(60));
+    assert_eq!(sweep(&trash, jumped, &|_| false), []);
     assert_eq!(
         sweep(&trash, now, &|_| false),
         [(expired, Removal::Expired)]

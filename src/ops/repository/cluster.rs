@@ -1,6 +1,6 @@
 //! The cluster's backup in the repository: one encrypted backup file for each snapshot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
@@ -117,9 +117,19 @@ pub fn download(
 
 /// The newest backup may be that of an empty cluster, which was installed after the real one was lost.
 fn check_is_one_cluster(all: &[Snapshot]) -> anyhow::Result<()> {
+    // Version 0.2 recorded no cluster. A volume with snapshots from before and after shows that it was only upgraded.
+    let volumes = |has_cluster: bool| {
+        let selected = all
+            .iter()
+            .filter(|one| one.host != CLUSTER && one.cluster.is_empty() != has_cluster);
+        BTreeSet::from_iter(selected.map(|one| &one.volume))
+    };
+    let older = volumes(false);
+    let is_older_distinct = !older.is_empty() && older.is_disjoint(&volumes(true));
+
     let backups = all
         .iter()
-        .filter(|one| one.host == CLUSTER && !one.cluster.is_empty());
+        .filter(|one| one.host == CLUSTER && (is_older_distinct || !one.cluster.is_empty()));
     let last = BTreeMap::from_iter(backups.map(|one| (&one.cluster, one)));
     let choices = String::from_iter(last.values().map(|one| {
         format!(
@@ -167,5 +177,17 @@ mod tests {
         });
         assert!(check_is_one_cluster(&all[..3]).is_ok());
         assert!(check_is_one_cluster(&all).is_err());
+    }
+
+    #[test]
+    fn a_cluster_of_version_0_2_counts_unless_its_volumes_continue() {
+        let all = [(CLUSTER, ""), ("a/b", ""), (CLUSTER, "new"), ("a/b", "new")];
+        let all = all.map(|(host, cluster)| Snapshot {
+            host: host.to_owned(),
+            cluster: cluster.to_owned(),
+            ..Snapshot::default()
+        });
+        let is_one = |count: usize| check_is_one_cluster(&all[..count]).is_ok();
+        assert_eq!([2, 3, 4].map(is_one), [true, false, true]);
     }
 }

@@ -73,7 +73,7 @@ impl TrashedVolume {
         match target.with_file_name("").metadata()?.dev() == device {
             true => Ok(true),
             false => Err(io::Error::other(
-                "the claim's present volume is on another disk; use --to-claim",
+                "the claim's present volume is on another disk; use --to-claim with --from-trash",
             )),
         }
     }

@@ -125,6 +125,8 @@ fn note(server: &Sampan) -> String {
 fn the_trash_needs_no_repository(server: &Sampan) {
     fs::write(provision(server, "files").join("note"), "first").unwrap();
     run(&mut server.kubectl("delete pvc files"));
+    let said = fails(&mut sampan(server, "volume restore files --to-claim peek"));
+    assert!(said.contains("would move the data in the trash"), "{said}");
     succeed(server, "volume restore files");
     assert_eq!(note(server), "first");
 

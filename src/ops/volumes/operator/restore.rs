@@ -56,6 +56,25 @@ impl Operator {
             "--path needs an existing claim, or --to-claim"
         );
 
+        // A download can fill the disk until the trash gives way, so nothing that is needed may still be in there.
+        deleted.sort_by_key(|(_, source)| source.snapshot().is_some());
+        let downloads = deleted
+            .iter()
+            .any(|(_, source)| source.snapshot().is_some())
+            || present
+                .iter()
+                .any(|(_, source)| source.snapshot().is_some());
+        if downloads
+            && let Some((volume, _)) = present
+                .iter()
+                .find(|(_, source)| source.snapshot().is_none())
+        {
+            anyhow::bail!(
+                "nothing was changed: restore claim {} by itself first, because its data is in the trash",
+                volume.host()
+            );
+        }
+
         let mut placed = Vec::new();
         for (claim, source) in deleted {
             // A Pod needs all of its claims on one node.
@@ -92,7 +111,16 @@ impl Operator {
             "claim {} exists; choose another name",
             host(new)
         );
-        let copies = self.copies(std::slice::from_ref(source), selection).await?;
+        let mut copies = self.copies(std::slice::from_ref(source), selection).await?;
+        // The trash has only the original, which goes to another claim only on request.
+        if selection.trashed.is_none() {
+            for entry in copies.trash.drain(..) {
+                self.console.note(&format!(
+                    "note: --from-trash {} would move the data in the trash to the new claim",
+                    entry.volume
+                ));
+            }
+        }
         self.create_from(&copies, self.choose(&copies, source, selection)?, new, node)
             .await
     }

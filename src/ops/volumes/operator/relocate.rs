@@ -65,7 +65,12 @@ impl Operator {
             .cloned()
             .partition(|volume| dead.contains(&volume.node) || volume.awaits_recovery());
         let mut moving: Vec<(Volume, Source)> = Vec::new();
-        let has_snapshot = |volume: &Volume| stored.iter().any(|one| one.volume == volume.name);
+        // By claim, because one that was just restored has snapshots only of its former volume.
+        let has_snapshot = |volume: &Volume| {
+            stored
+                .iter()
+                .any(|one| one.volume == volume.name || one.host == volume.host())
+        };
         let has_data_to_move = !present.is_empty() || lost.iter().any(has_snapshot);
         for volume in lost {
             // A Pod needs all of its claims, so a cache that opted out would keep its database on the dead node.

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -25,6 +26,8 @@ pub(super) struct DurableLayers {
     root: PathBuf,
     /// One layer ID per line. A damaged line only causes its layer to be unpacked again.
     record: PathBuf,
+    /// Damaged layers may be left, so the record must stay as it is until the next boot repairs them.
+    has_repair_failed: AtomicBool,
 }
 
 impl DurableLayers {
@@ -33,6 +36,7 @@ impl DurableLayers {
             importer,
             root: containerd_dir.join("root"),
             record: containerd_dir.join(format!("durable-layers.v1.{snapshotter}")),
+            has_repair_failed: AtomicBool::new(false),
         }
     }
 
@@ -47,6 +51,7 @@ impl DurableLayers {
                 .importer
                 .repair(&self.root, &durable)
                 .await
+                .inspect_err(|_| self.has_repair_failed.store(true, Ordering::Relaxed))
                 .map_err(Error::from),
         };
         if let Err(error) = recovered {
@@ -55,6 +60,10 @@ impl DurableLayers {
     }
 
     pub(super) async fn keep_flushing(&self) -> Infallible {
+        if self.has_repair_failed.load(Ordering::Relaxed) {
+            return std::future::pending().await;
+        }
+
         let mut flushed = None;
         loop {
             tokio::time::sleep(FLUSH_INTERVAL).await;

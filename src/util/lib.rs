@@ -5,6 +5,7 @@ pub mod chain;
 pub mod checked;
 pub mod clock;
 pub mod file;
+pub mod fstab;
 pub mod inbox;
 pub mod inotify;
 pub mod listeners;

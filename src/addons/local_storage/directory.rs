@@ -34,6 +34,7 @@ pub fn belongs_to(path: &Path, volume: &str) -> bool {
 
 /// Any user of a Pod may write to the volume; users of the host cannot reach it through a parent that we create.
 pub fn create(path: &Path) -> io::Result<()> {
+    sampan_util::fstab::check_volume(path).map_err(io::Error::other)?;
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let directory = File::from(rustix::fs::open(path, flags, Mode::empty())?);

@@ -103,6 +103,7 @@ impl Trash {
 
     /// Returns whether there was a directory to move.
     pub(super) fn put(&self, entry: &TrashedVolume) -> io::Result<bool> {
+        sampan_util::fstab::check_volume(&entry.origin).map_err(io::Error::other)?;
         directory::check_unmounted(&entry.origin)?;
         match entry.origin.symlink_metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),

@@ -1,7 +1,6 @@
 //! Tests a repository, creates it if it is new, and makes it the cluster's.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use k8s_openapi::ByteString;
@@ -41,7 +40,7 @@ pub fn prepare(
             restic
                 .repository
                 .directory()
-                .map(check_is_mounted)
+                .map(sampan_util::fstab::check)
                 .transpose()?;
             let context = format!(
                 "cannot open or create the repository {}",
@@ -80,35 +79,6 @@ pub fn prepare(
         repository: restic.repository,
         owner_password: owner.repository.password,
     })
-}
-
-/// A repository below an empty mount point would be on the system disk, and be hidden by the mount later.
-fn check_is_mounted(directory: &Path) -> anyhow::Result<()> {
-    let fstab = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
-    let mounts = sampan_util::mountinfo::read()?;
-    for expected in mount_points_above(directory, &fstab) {
-        let resolved = expected.canonicalize().unwrap_or(expected);
-        anyhow::ensure!(
-            mounts.iter().any(|mount| mount.mount_point == resolved),
-            "{} is listed in /etc/fstab, but is not mounted; mount it first",
-            resolved.display()
-        );
-    }
-    Ok(())
-}
-
-fn mount_points_above(directory: &Path, fstab: &str) -> Vec<PathBuf> {
-    let entries = fstab
-        .lines()
-        .filter(|line| !line.trim_start().starts_with('#'));
-    let points = entries.filter_map(|line| {
-        Some(PathBuf::from(
-            line.split_whitespace().nth(1)?.replace("\\040", " "),
-        ))
-    });
-    points
-        .filter(|point| point.parent().is_some() && directory.starts_with(point))
-        .collect()
 }
 
 /// Backups start once this returns.
@@ -180,15 +150,6 @@ async fn write_secret(
 
 #[cfg(test)]
 mod tests {
-    #[test]
-    fn fstab_names_the_mounts_that_a_directory_needs() {
-        let fstab = "/dev/a / ext4\n #/dev/b /mnt ext4\n\nnas:/x\t/mnt/my\\040nas/ nfs\n/dev/c /mnt/my ext4\n/swap none swap";
-        assert_eq!(
-            super::mount_points_above("/mnt/my nas/sampan".as_ref(), fstab),
-            [std::path::Path::new("/mnt/my nas")]
-        );
-    }
-
     /// Repositories hold keys that were derived this way.
     #[test]
     fn the_nodes_password_never_changes() {

@@ -252,6 +252,11 @@ impl Invocation<'_> {
     async fn list(&self) -> anyhow::Result<()> {
         let mut volumes = self.operator.volumes().await?;
         volumes.retain(|(volume, _)| self.selects(&volume.host()));
+        if volumes.is_empty() {
+            print::warn(
+                "note: `sampan volume trash` and `sampan volume snapshots` list the data of deleted claims",
+            );
+        }
         if let Some(missing) = self
             .claims()
             .iter()

@@ -23,6 +23,8 @@ const BUNDLES: &str = "io.containerd.runtime.v2.task/k8s.io";
 const PINS: &str = "pinned-sockets";
 /// The Pods are not known yet when stranded containers are stopped, so they all get the default grace period.
 const GRACE: Duration = Duration::from_secs(30);
+/// How long the old containerd, which may not be running, gets to store their exit codes.
+const EXIT_CODE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Whether a start failed only because a second shim could not take a pinned socket. The container has not run.
 pub fn is_refused_takeover(message: &str) -> bool {
@@ -107,8 +109,8 @@ impl Shims {
     }
 
     /// Pins all sockets, and gracefully stops the containers of shims that have already lost theirs. A new containerd
-    /// would kill those containers, or report them as exited while they run.
-    pub(super) async fn prepare_for_restart(&self) {
+    /// would kill those containers, or report them as exited while they run. `root` is containerd's root directory.
+    pub(super) async fn prepare_for_restart(&self, root: &Path) {
         // First, because a stranded shim that exits deletes the socket of its successor.
         let (dead, live): (BTreeSet<_>, _) = self.used().into_iter().partition(|one| is_dead(one));
         for socket in &live {
@@ -141,6 +143,13 @@ impl Shims {
             };
             // The kubelet holds back the successors of any that survive.
             drop(strays::terminate(running, GRACE).await);
+
+            // An exit code is lost if the shim or the old containerd ends before it is stored.
+            let unrecorded = || {
+                let unrecorded = tasks.iter().filter(|task| lacks_exit_code(root, &task.id));
+                unrecorded.map(|task| task.pid).collect()
+            };
+            strays::have_exited(&unrecorded, EXIT_CODE_TIMEOUT).await;
         }
         let shims = || {
             let shims = stranded.iter().map(|task| task.shim);
@@ -217,6 +226,12 @@ fn socket_of(bundle: &Path) -> Option<PathBuf> {
             Some(bootstrap["address"].as_str()?.to_owned())
         })?;
     Some(address.trim().strip_prefix("unix://")?.into())
+}
+
+/// Whether containerd's record of a container still says that it runs. A sandbox has no such record.
+fn lacks_exit_code(root: &Path, id: &str) -> bool {
+    let directory = root.join("io.containerd.grpc.v1.cri/containers").join(id);
+    read_json(&directory.join("status"))["FinishedAt"] == 0
 }
 
 fn read_json(path: &Path) -> Value {

@@ -183,7 +183,8 @@ async fn supervise(
 ) -> Result<RuntimeHandle, Error> {
     let plan = ContainerdLauncher::prepare(settings)?;
     let shims = Shims::new(&plan.state);
-    shims.prepare_for_restart().await;
+    let root = settings.containerd_dir().join("root");
+    shims.prepare_for_restart(&root).await;
     process::end_leftover(&plan.launch.pid_file, &plan.launch.config, &plan.socket).await?;
     let watched = watcher.watch(&plan.state);
     let sockets = watched.map_err(|source| Error::Watch {

@@ -79,7 +79,8 @@ const TABLE: &[(&str, &[&str])] = &[
     (
         "sampan:agent:volume-backup",
         &[
-            "get persistentvolumes",
+            "get persistentvolumes,persistentvolumeclaims",
+            "get namespaces named kube-system",
             "get secrets in kube-system named sampan-backup",
             "get configmaps in kube-system named sampan-local-storage",
         ],

@@ -45,12 +45,12 @@ pub async fn run(
     })?;
     let (table, rules) = (Table::new(family, TABLE_NAME), render(vip, local, family));
     let mut kernel = Connection::open()?;
-    kernel.commit(&rules.replace(&table))?;
+    kernel.converge(&table, &rules)?;
     let maintain = async {
         loop {
             tokio::time::sleep(RECHECK).await;
             if !kernel.tables()?.contains(&table) {
-                kernel.commit(&rules.replace(&table))?;
+                kernel.converge(&table, &rules)?;
             }
         }
     };

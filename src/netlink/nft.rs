@@ -7,6 +7,7 @@
 pub mod batch;
 pub mod build;
 pub mod connection;
+mod converge;
 pub mod expr;
 pub mod inspect;
 pub mod ruleset;

@@ -52,7 +52,7 @@ impl Tables {
         match self.applied.remove(&family) {
             None => {
                 self.journal.record(self.change(family))?;
-                self.kernel.commit(&wanted.replace(&table))?;
+                self.kernel.converge(&table, &wanted)?;
             }
             Some((old, left)) if old == wanted => {
                 self.applied.insert(family, (old, left));
@@ -64,7 +64,7 @@ impl Tables {
                 if let Err(error) = main.and_then(|()| self.kernel.commit(&change.cleanup)) {
                     let name = self.name;
                     tracing::warn!(%error, "nftables table {name} was changed by another program; replacing it");
-                    self.kernel.commit(&wanted.replace(&table))?;
+                    self.kernel.converge(&table, &wanted)?;
                 }
             }
         }

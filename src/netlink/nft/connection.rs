@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::batch::{Batch, Command, encode_barrier, message_type};
-use super::inspect::RuleInfo;
-use super::set::DynamicElement;
+use super::inspect::{RuleInfo, verdict};
+use super::ruleset::Elements;
+use super::set::{DynamicElement, ElementData};
 use super::{Family, Ruleset, Table};
 use crate::message::{Attributes, Message, Messages, be32_of, be64_of, string_of};
 use crate::socket::parse_ack;
@@ -189,6 +190,18 @@ impl Connection {
         let mut all = BTreeMap::new();
         self.each_element(table, set, |element| {
             all.insert(value_of(element, KEY), value_of(element, DATA));
+        })?;
+        Ok(all)
+    }
+
+    /// A set's elements as a [`Ruleset`] holds them.
+    pub(super) fn typed_elements(&mut self, table: &Table, set: &str) -> Result<Elements, Error> {
+        let mut all = Elements::new();
+        self.each_element(table, set, |element| {
+            let data = element.nested(DATA);
+            let value = data.find(1).map(|value| ElementData::Value(value.to_vec()));
+            let verdict = verdict(data.nested(2)).map(ElementData::Verdict);
+            all.insert(value_of(element, KEY), value.or(verdict));
         })?;
         Ok(all)
     }

@@ -261,7 +261,7 @@ fn network(version: Family, value: &[u8], mask: Option<&[u8]>) -> Option<IpNet> 
     IpNet::new(address, u8::try_from(length).ok()?).ok()
 }
 
-fn verdict(data: Attributes<'_>) -> Option<Verdict> {
+pub(super) fn verdict(data: Attributes<'_>) -> Option<Verdict> {
     let chain = || data.find(2).map(string_of);
     match data.find(1).map(be32_of)?.cast_signed() {
         0 => Some(Verdict::Drop),

@@ -40,7 +40,7 @@ impl Ruleset {
         elements.insert(key, data);
     }
 
-    /// Makes `table` hold exactly this, whatever it held before.
+    /// Recreates `table` with this content. For a table in use, see [`Connection::converge`](super::Connection::converge).
     pub fn replace(&self, table: &Table) -> Batch {
         let mut batch = Batch::new(table.clone());
         batch.push(Command::AddTable);

@@ -119,6 +119,27 @@ fn kernel_follows_from_one_ruleset_to_the_next() {
 }
 
 #[test]
+fn a_table_is_recreated_only_if_a_definition_differs() {
+    let mut kernel = connect();
+    let mut converge = |rules: &Ruleset| {
+        kernel.converge(&table(), rules).unwrap();
+        assert!(kernel.holds(&table(), rules).unwrap());
+        assert_eq!(
+            kernel.typed_elements(&table(), "services").unwrap(),
+            rules.elements["services"]
+        );
+        kernel.fingerprint(&table()).unwrap()
+    };
+    let first = converge(&ruleset(&[(1, &[2, 3]), (2, &[4, 5])]));
+    let mut next = ruleset(&[(1, &[2, 6]), (3, &[4, 5])]);
+    assert_eq!(converge(&next), first);
+
+    let base = &mut next.chains.get_mut("nat-prerouting").unwrap().base;
+    base.as_mut().unwrap().hook = Hook::Output;
+    assert_ne!(converge(&next), first);
+}
+
+#[test]
 fn refusal_names_the_command_and_changes_nothing() {
     let mut kernel = connect();
     kernel

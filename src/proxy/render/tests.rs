@@ -269,6 +269,31 @@ fn connections_reach_pods_from_everywhere() {
     assert!(source == "10.42.0.2" || source == "10.42.0.1", "{source}");
 }
 
+/// The proxy syncs its whole table at every start, while clients keep connecting.
+#[test]
+fn a_full_sync_refuses_no_connection() {
+    let lab = Lab::new();
+    let spec = json!({"ports": [{"port": 80}]});
+    let rules = render(&[service(spec)], &tcp(&["10.42.0.2", "10.42.0.3"]), &node());
+    lab.apply(&rules);
+    lab.serve_tcp(8080);
+
+    std::thread::scope(|scope| {
+        let syncs = scope.spawn(|| (0..100).for_each(|_| lab.apply(&rules)));
+        let connect = || {
+            while !syncs.is_finished() {
+                let stream = std::net::TcpStream::connect("10.43.0.10:80").unwrap();
+                assert!(
+                    std::io::read_to_string(stream)
+                        .unwrap()
+                        .starts_with("10.42.0.")
+                );
+            }
+        };
+        lab.node.run(connect).unwrap();
+    });
+}
+
 #[test]
 fn a_pod_reaches_itself_and_only_then_under_another_name() {
     let lab = Lab::new();

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use sampan_netlink::conntrack::Conntrack;
-use sampan_netlink::nft::{Batch, Command, Connection, Family, Fingerprint, Ruleset, Table};
+use sampan_netlink::nft::{Connection, Family, Fingerprint, Ruleset, Table};
 use sampan_netlink::route;
 
 use super::Error;
@@ -138,7 +138,7 @@ impl Kernel {
         }
     }
 
-    /// Replaces the whole table atomically.
+    /// Syncs the whole table, whatever it holds.
     fn replace(
         &mut self,
         index: usize,
@@ -150,10 +150,8 @@ impl Kernel {
         state.assembly.update(pieces);
         let mut whole = render_base(node);
         state.assembly.add_to(&mut whole);
-        let mut batch = whole.replace(&state.table);
-        carry_over(&mut self.connection, &whole, &mut batch);
         state.left = None;
-        self.connection.commit(&batch)?;
+        self.connection.converge(&state.table, &whole)?;
         state.left = self.connection.fingerprint(&state.table)?;
         tracing::debug!(table = %state.table.name, chains = whole.chains.len(), "Service rules synced");
         Ok(())
@@ -213,25 +211,6 @@ impl Kernel {
 fn local_addresses() -> Result<Vec<IpAddr>, sampan_netlink::Error> {
     let addresses = route::Connection::open()?.addresses()?;
     Ok(addresses.iter().map(|a| a.network.addr()).collect())
-}
-
-/// Copies the old table's affinity entries into the new maps, so that affinity survives a restart.
-fn carry_over(connection: &mut Connection, whole: &Ruleset, batch: &mut Batch) {
-    let old = connection.sets(&batch.table).unwrap_or_default();
-    for (name, _) in whole
-        .sets
-        .iter()
-        .filter(|(name, set)| set.dynamic && old.contains(name))
-    {
-        match connection.dynamic_elements(&batch.table, name) {
-            Ok(elements) if elements.is_empty() => {}
-            Ok(elements) => batch.push(Command::RestoreElements {
-                set: name.clone(),
-                elements,
-            }),
-            Err(error) => tracing::debug!(map = %name, %error, "cannot read affinities"),
-        }
-    }
 }
 
 #[derive(Default)]

@@ -88,7 +88,7 @@ impl Lab {
 
     pub(crate) fn apply(&self, rules: &Ruleset) {
         let mut kernel = Connection::open_in(&self.node).unwrap();
-        kernel.commit(&rules.replace(&table())).unwrap();
+        kernel.converge(&table(), rules).unwrap();
         assert!(kernel.holds(&table(), rules).unwrap());
     }
 

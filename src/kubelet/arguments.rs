@@ -237,6 +237,19 @@ pub const ARGUMENTS: &[KubeletArgument] = &[
         },
     },
     KubeletArgument {
+        name: "memory-guard",
+        value: "BOOL",
+        default: Some("true"),
+        meaning: "Not upstream's: all Pods together get only the memory that the host can spare, so that a leak cannot freeze the node",
+        apply: |s, v| {
+            s.memory_guard = v
+                .to_ascii_lowercase()
+                .parse()
+                .map_err(|_| "must be true or false")?;
+            Ok(())
+        },
+    },
+    KubeletArgument {
         name: "offline-cache",
         value: "BOOL",
         default: Some("true"),

@@ -9,6 +9,7 @@
 pub mod driver;
 pub mod io;
 pub mod kernel_log;
+mod memory_guard;
 pub mod resources;
 mod systemd;
 pub mod usage;

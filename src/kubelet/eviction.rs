@@ -105,6 +105,11 @@ impl EvictionManager {
     async fn check(&self, tracker: &mut ThresholdTracker, image_fs: &Path) -> Option<Breach> {
         let (context, image_fs) = (Arc::clone(&self.context), image_fs.to_owned());
         let observe = move || {
+            if let Some(cgroups) = &context.cgroups
+                && let Err(error) = cgroups.guard_memory(context.settings.memory_guard)
+            {
+                tracing::warn!(%error, "failed to limit the memory of all Pods together");
+            }
             signals::observe(
                 &context.settings.agent_dir,
                 &image_fs,

@@ -81,6 +81,8 @@ pub struct Settings {
     pub root_dir: Option<PathBuf>,
     /// Whether an agent keeps on disk what it needs to start its Pods without a server.
     pub offline_cache: bool,
+    /// Whether all Pods together are limited to the memory that the host can spare.
+    pub memory_guard: bool,
     /// Where the kubelet's server listens.
     pub port: u16,
     /// What the node reports as its kubelet's version.
@@ -134,6 +136,7 @@ impl Settings {
             shutdown_grace: Duration::from_secs(60),
             shutdown_grace_critical: Duration::from_secs(10),
             offline_cache: true,
+            memory_guard: true,
             root_dir: None,
             port: Self::DEFAULT_PORT,
             version: concat!("v1.36.2+sampan", env!("CARGO_PKG_VERSION")).to_owned(),

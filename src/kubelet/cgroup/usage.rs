@@ -12,6 +12,8 @@ pub struct Usage {
     pub memory_bytes: Option<u64>,
     /// Memory usage minus inactive file cache.
     pub working_set_bytes: Option<u64>,
+    /// Anonymous, shared, locked and (in v2) kernel memory: what only the end of a process frees.
+    pub unreclaimable_bytes: Option<u64>,
     pub rss_bytes: Option<u64>,
     pub page_faults: Option<u64>,
     pub major_page_faults: Option<u64>,
@@ -60,6 +62,14 @@ fn v1(cpu: &Path, memory: &Path) -> Usage {
         cpu_nanos: number(&cpu.join("cpuacct.usage")),
         memory_bytes: used,
         working_set_bytes: working_set(used, get("total_inactive_file")),
+        unreclaimable_bytes: [
+            "total_active_anon",
+            "total_inactive_anon",
+            "total_unevictable",
+        ]
+        .into_iter()
+        .map(get)
+        .sum(),
         rss_bytes: get("total_rss"),
         page_faults: get("total_pgfault"),
         major_page_faults: get("total_pgmajfault"),
@@ -77,12 +87,17 @@ fn v2(folder: &Path) -> Usage {
         // The root has no such file.
         Some(get("anon")? + get("file")?)
     });
+    let reclaimable = ["active_file", "inactive_file", "slab_reclaimable"]
+        .into_iter()
+        .filter_map(get)
+        .sum();
     Usage {
         cpu_nanos: table(&folder.join("cpu.stat"))
             .get("usage_usec")
             .map(|micros| micros * 1000),
         memory_bytes: used,
         working_set_bytes: working_set(used, get("inactive_file")),
+        unreclaimable_bytes: used.map(|used| used.saturating_sub(reclaimable)),
         rss_bytes: get("anon"),
         page_faults: get("pgfault"),
         major_page_faults: get("pgmajfault"),

@@ -1,0 +1,117 @@
+//! Limits the memory of all Pods together to what the machine can spare.
+//!
+//! Without such a limit, the kernel drops the code pages of every program before it kills a leaking container, and the
+//! machine thrashes for minutes. With it, the OOM killer acts among the Pods while the host still has its code in memory.
+//! The limit follows what the host uses, and takes nothing from the node's allocatable memory.
+
+use super::{Cgroups, Error, Resources};
+use crate::machine::Memory;
+
+const MIB: u64 = 1 << 20;
+/// The code of Sampan, containerd, the shims and the init system fits into this.
+const MIN_HEADROOM: u64 = 96 * MIB;
+const MAX_HEADROOM: u64 = 256 * MIB;
+/// The limit is a multiple of this, so that it is rarely written.
+const STEP: u64 = 8 * MIB;
+const ZFS_STATS: &str = "/proc/spl/kstat/zfs/arcstats";
+
+/// All values are in bytes.
+#[derive(Debug, Clone, Copy)]
+struct Observed {
+    total: u64,
+    available: u64,
+    /// What the Pods hold and the kernel cannot reclaim.
+    pods: u64,
+    limit: Option<u64>,
+}
+
+fn limit_for(seen: Observed) -> u64 {
+    let headroom = (seen.total / 8)
+        .clamp(MIN_HEADROOM, MAX_HEADROOM)
+        .min(seen.total / 4);
+    let spare = (seen.pods + seen.available).saturating_sub(headroom);
+
+    // Lowering the limit must not kill what runs. This floor never raises it, or a slow leak would push it up.
+    let floor = (seen.pods + headroom).min(seen.limit.unwrap_or(u64::MAX));
+    spare.max(floor).next_multiple_of(STEP)
+}
+
+/// ZFS gives its cache back under pressure, but the kernel does not count that as available.
+fn reclaimable_zfs_cache(stats: &str) -> u64 {
+    let value = |name: &str| {
+        let line = stats
+            .lines()
+            .find(|line| line.split(' ').next() == Some(name));
+        line.and_then(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
+            .unwrap_or(0)
+    };
+    value("size").saturating_sub(value("c_min"))
+}
+
+impl Cgroups {
+    /// Adjusts the limit, or lifts it. It is on the cgroup above `kubepods`, whose own limit stands for reserved memory.
+    pub fn guard_memory(&self, is_enabled: bool) -> Result<(), Error> {
+        let (usage, machine) = (self.usage(&self.top), Memory::read());
+        let Some(pods) = usage
+            .unreclaimable_bytes
+            .filter(|_| machine.total_bytes > 0)
+        else {
+            return Ok(());
+        };
+        let zfs = std::fs::read_to_string(ZFS_STATS).unwrap_or_default();
+        let seen = Observed {
+            total: machine.total_bytes,
+            available: machine.available_bytes + reclaimable_zfs_cache(&zfs),
+            pods,
+            limit: usage.memory_limit_bytes,
+        };
+
+        let limit = is_enabled.then(|| limit_for(seen));
+        if limit == seen.limit {
+            return Ok(());
+        }
+        let resources = Resources {
+            memory_limit: Some(limit.unwrap_or(0).cast_signed()),
+            ..Resources::default()
+        };
+        self.hierarchy.apply(&self.top, &resources)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_spares_the_host_and_what_already_runs() {
+        for (scene, [total, available, pods], limit, expected) in [
+            ("an idle board", [464, 320, 0], None, 224),
+            ("a leak does not raise it", [464, 104, 216], Some(224), 224),
+            ("the host grows", [464, 240, 16], Some(224), 160),
+            ("the host shrinks", [464, 304, 16], Some(160), 224),
+            ("the host takes everything", [464, 8, 64], Some(224), 160),
+            (
+                "the node was full before it had a limit",
+                [464, 24, 296],
+                None,
+                392,
+            ),
+            ("a large machine", [16_000, 7000, 8000], None, 14_744),
+        ] {
+            let seen = Observed {
+                total: total * MIB,
+                available: available * MIB,
+                pods: pods * MIB,
+                limit: limit.map(|limit: u64| limit * MIB),
+            };
+            assert_eq!(limit_for(seen) / MIB, expected, "{scene}");
+        }
+    }
+
+    #[test]
+    fn the_cache_of_zfs_counts_down_to_its_minimum() {
+        let stats = "name  type data\nc_min   4    100\ndata_size   4    7\nsize    4    900\n";
+        assert_eq!(reclaimable_zfs_cache(stats), 800);
+        assert_eq!(reclaimable_zfs_cache(""), 0);
+    }
+}

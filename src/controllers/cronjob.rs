@@ -312,7 +312,7 @@ fn start(
     let due = last_due(observed, &schedule, &zone, now, plan);
     // An `@every` interval counts from the last run, not from this reconcile.
     let last = due
-        .or(seen_to(observed))
+        .or(seen_to(observed, now))
         .filter(|_| matches!(schedule, Schedule::Every(_)));
     let next = last
         .and_then(|last| schedule.next(last, &zone))
@@ -321,7 +321,9 @@ fn start(
     let Some(due) = due else { return };
     let name = job_name(cron, due);
     let last = status.last_schedule_time.as_ref();
-    if last.is_some_and(|last| last.0 >= due) || observed.taken.contains(&name) {
+    if last.is_some_and(|last| last.0 >= due && is_credible(last.0, now))
+        || observed.taken.contains(&name)
+    {
         return;
     }
     let mut jobs = observed.jobs.iter();
@@ -402,15 +404,22 @@ fn zone_of(observed: &Observed) -> Result<TimeZone, String> {
     }
 }
 
+/// A time far in the future was recorded under a wrong clock, and must not stop the schedule until that day comes.
+fn is_credible(recorded: Timestamp, now: Timestamp) -> bool {
+    recorded.duration_since(now) <= SignedDuration::from_hours(24)
+}
+
 /// The time up to which the schedule has been handled.
-fn seen_to(observed: &Observed) -> Option<Timestamp> {
+fn seen_to(observed: &Observed, now: Timestamp) -> Option<Timestamp> {
     let cron = &*observed.cron;
     let last = cron
         .status
         .as_ref()
-        .and_then(|status| status.last_schedule_time.clone());
+        .and_then(|status| status.last_schedule_time.clone())
+        .filter(|last| is_credible(last.0, now));
     let since = last.or(cron.metadata.creation_timestamp.clone())?.0;
-    Some(observed.edited.map_or(since, |edited| since.max(edited)))
+    let edited = observed.edited.filter(|edited| is_credible(*edited, now));
+    Some(edited.map_or(since, |edited| since.max(edited)))
 }
 
 /// The most recent scheduled time that is due and not yet handled.
@@ -422,7 +431,7 @@ fn last_due(
     plan: &mut Plan,
 ) -> Option<Timestamp> {
     let cron = &*observed.cron;
-    let since = seen_to(observed)?;
+    let since = seen_to(observed, now)?;
     let deadline = cron
         .spec
         .starting_deadline_seconds

@@ -73,6 +73,22 @@ fn a_due_job_is_started_under_the_name_of_its_time() {
     );
 }
 
+#[test]
+fn a_run_under_a_clock_that_was_far_ahead_does_not_stop_the_schedule() {
+    for (last, now, starts) in [
+        ("2027-02-01T01:00:00Z", "2026-01-01T01:00:01Z", true),
+        ("2026-01-01T03:00:00Z", "2026-01-01T01:00:01Z", false),
+        ("2026-01-01T03:00:00Z", "2015-01-01T01:00:01Z", false),
+    ] {
+        let plan = plan(
+            cron(json!({}), json!({"lastScheduleTime": last})),
+            Vec::new(),
+            now,
+        );
+        assert_eq!(!plan.actions.is_empty(), starts, "{last} at {now}");
+    }
+}
+
 /// Steps run in order, and none after one that fails; the plan's status is written in any case.
 #[test]
 fn a_run_counts_only_when_its_job_is_there() {

@@ -40,7 +40,7 @@ pub(crate) async fn run_and_reissue<T>(
     let mut failures = 0;
     let mut last = (SystemTime::now(), Instant::now());
     loop {
-        let (plausible, now) = (plausible_now(), SystemTime::now());
+        let (plausible, now) = (sampan_pki::certificate::build_date(), SystemTime::now());
         let is_set_back = is_set_back(last.0 + last.1.elapsed(), now, plausible);
         last = (now, Instant::now());
         for kept in all

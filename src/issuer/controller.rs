@@ -25,7 +25,7 @@ const MAX_ORDERS: usize = 4;
 /// The Secret that a route names may be further down in the same file.
 const SETTLE: Duration = Duration::from_secs(3);
 const HOME_RETRY: Duration = Duration::from_secs(10);
-/// Timers do not follow the wall clock, which jumps on a board without a battery.
+/// Timers do not follow the wall clock, by which certificates expire.
 const MAX_SLEEP: Duration = Duration::from_secs(300);
 
 type RunningOrders = Arc<Mutex<BTreeSet<ObjectKey>>>;
@@ -44,7 +44,10 @@ pub async fn run(client: Client, stop: Shutdown) {
         stop: stop.clone(),
     };
     let api = Reconciler::new(client.with_field_manager("sampan-issuer"), stop);
-    api.run("issuer", &mut controller).await;
+    tokio::select! {
+        () = api.run("issuer", &mut controller) => {}
+        () = sampan_util::clock::on_clock_set(api.waker()) => {}
+    }
 }
 
 struct Controller {

@@ -12,7 +12,7 @@ use sampan_client::{Client, ObjectKey};
 use sampan_ingress::issuing::HOME_CA_NAME;
 use sampan_ingress::issuing::{HOME_CA_SECRET, NAMESPACE};
 use sampan_pki::authority::AUTHORITY_LIFETIME;
-use sampan_pki::certificate::pem_block;
+use sampan_pki::certificate::{authority_valid_from, pem_block};
 use sampan_pki::{Authority, CertificateInfo, Identity, LeafSpec, PrivateKey, Usage};
 use sampan_util::clock::plausible_now;
 
@@ -38,7 +38,7 @@ fn create(now: SystemTime) -> Result<Identity, Error> {
     // A trust store must be able to distinguish the CAs of two clusters.
     let name = format!("{HOME_CA_NAME} {}", &short_hash(key.public_key())[..8]);
     params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = (now - DAY).into();
+    params.not_before = authority_valid_from(now).into();
     params.not_after = (now + AUTHORITY_LIFETIME).into();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

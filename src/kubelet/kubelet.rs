@@ -418,6 +418,10 @@ impl Kubelet {
             nudge: Arc::clone(&self.parts.nudge),
         };
         task::spawn("eviction", eviction.run(shutdown.clone()));
+        task::spawn(
+            "token-clock",
+            context.token_key.clone().follow_clock(shutdown.clone()),
+        );
     }
 
     /// Watches the static pod directory. Returns the sender for the list of pods that need a mirror

@@ -104,7 +104,7 @@ impl Authority {
         let content = CertificateFields {
             subject: &name,
             spki: &spki,
-            not_before: certificate::valid_from(now, AUTHORITY_LIFETIME),
+            not_before: certificate::authority_valid_from(now),
             not_after: now + AUTHORITY_LIFETIME,
             alt_names: &[],
             usages: &[
@@ -473,7 +473,7 @@ mod tests {
     fn only_a_clock_that_is_set_replaces_a_leaf_from_the_future() {
         let dir = std::env::temp_dir().join(format!("sampan-clock-{}", std::process::id()));
         let (now, hours) = (SystemTime::now(), Duration::from_secs(14 * 3600));
-        let authority = Authority::ensure(&dir, "ca", "a-ca", now).unwrap();
+        let authority = Authority::ensure(&dir, "ca", "a-ca", now + LEAF_LIFETIME).unwrap();
         let ensure = |at| {
             authority
                 .ensure_leaf(&dir, "leaf", &LeafSpec::client("a", &[]), at)
@@ -482,6 +482,7 @@ mod tests {
 
         let ahead = ensure(now + LEAF_LIFETIME);
         assert_eq!(ensure(now + hours), ahead);
+        assert_eq!(ensure(certificate::build_date() - hours), ahead);
         for pem in [
             ensure(now).certificate_pem.as_str(),
             authority.certificate_pem(),

@@ -169,6 +169,16 @@ pub(crate) fn valid_from(now: SystemTime, life: Duration) -> SystemTime {
     now.checked_sub(backdate).unwrap_or(now)
 }
 
+/// The start of a new CA's validity. A CA is never renewed, so it must also work after a clock that was ahead is set right.
+pub fn authority_valid_from(now: SystemTime) -> SystemTime {
+    valid_from(now.min(sampan_util::clock::first_release()), LONG_LIVED)
+}
+
+/// A clock that shows an earlier time is wrong.
+pub fn build_date() -> SystemTime {
+    to_time(env!("BUILD_EPOCH_SECONDS").parse().unwrap_or(0))
+}
+
 pub fn pem_block(label: &str, content: &[u8]) -> String {
     let text = STANDARD.encode(content);
     let mut out = format!("-----BEGIN {label}-----\n");
@@ -269,10 +279,10 @@ impl CertificateInfo {
         now >= self.not_after
     }
 
-    /// Whether it was signed while the clock was ahead. A `now` beyond the system clock is only the lower bound that
-    /// stands in for a clock that has not been set, and says nothing about that.
+    /// Whether it was signed while the clock was ahead. A `now` before the build or beyond the system clock comes from
+    /// a clock that has not been set, and says nothing about that.
     pub fn is_from_future(&self, now: SystemTime) -> bool {
-        now < self.not_before && now <= SystemTime::now()
+        now < self.not_before && (build_date()..=SystemTime::now()).contains(&now)
     }
 
     /// Whether `now` is within the validity period.

@@ -219,11 +219,13 @@ impl ServerPki {
     /// The CAs trusted for kubelet serving certificates (PEM). The server CA signed those before the kubelet CA
     /// existed, so an upgraded cluster also trusts it until all of them have expired.
     pub fn kubelet_authorities(&self, now: SystemTime) -> Result<String, Error> {
-        let own = CertificateInfo::from_der(self.kubelet_ca.certificate_der())?.not_before;
+        let own = created_at(&CertificateInfo::from_der(
+            self.kubelet_ca.certificate_der(),
+        )?);
         let server = CertificateInfo::from_der(self.server_ca.certificate_der())?;
         let mut text = self.trusted.kubelet.clone();
         // A new server creates both CAs together, unless the user supplied an older server CA.
-        let was_alone = own > server.not_before + CREATION_WINDOW
+        let was_alone = own > created_at(&server) + CREATION_WINDOW
             && server.common_name.starts_with("sampan-server-ca@");
         let last = own.checked_add(LEAF_LIFETIME.max(self.server_ca.leaf_lifetime()));
         if was_alone && last.is_none_or(|last| now < last) {
@@ -286,6 +288,17 @@ fn ensure_token_key(path: &Path) -> Result<PrivateKey, Error> {
             files::write_atomic(path, key.pem().as_bytes(), PRIVATE)?;
             key
         }
+    })
+}
+
+/// Our own CAs are backdated, and have the time of their creation at the end of their names.
+fn created_at(authority: &CertificateInfo) -> SystemTime {
+    let seconds = authority
+        .common_name
+        .rsplit_once('@')
+        .and_then(|(_, text)| text.parse::<u32>().ok());
+    seconds.map_or(authority.not_before, |seconds| {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.into())
     })
 }
 

@@ -50,7 +50,20 @@ const FIRST_RELEASE: Duration = Duration::from_secs(1_780_272_000);
 /// The current time, but no earlier than the first release: boards without an RTC boot in 1970, and what they sign then
 /// (certificates above all) must still be valid after NTP has set the clock.
 pub fn plausible_now() -> SystemTime {
-    SystemTime::now().max(UNIX_EPOCH + FIRST_RELEASE)
+    SystemTime::now().max(first_release())
+}
+
+pub fn first_release() -> SystemTime {
+    UNIX_EPOCH + FIRST_RELEASE
+}
+
+/// Calls `act` whenever the wall clock is set, which ordinary timers do not notice. Never returns.
+pub async fn on_clock_set(act: impl Fn()) {
+    const DECADE: Duration = Duration::from_secs(3650 * 86_400);
+    while wall_clock_reaches(SystemTime::now() + DECADE).await.is_ok() {
+        act();
+    }
+    std::future::pending().await
 }
 
 /// Returns when the wall clock reaches `deadline` or is set; the caller must then check the time again.

@@ -6,6 +6,7 @@ use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, T
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount, ServiceAccountTokenProjection};
 use sampan_client::{Client, Error};
 use sampan_pki::TokenVerifier;
+use sampan_util::{Shutdown, clock};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::watch;
@@ -23,6 +24,7 @@ const OUTDATED_RETRY: SignedDuration = SignedDuration::from_secs(5);
 pub struct Token {
     pub text: String,
     pub renew_at: Timestamp,
+    issued_at: Timestamp,
     key_id: Arc<String>,
 }
 
@@ -45,6 +47,14 @@ impl TokenKey {
         let in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
         let keys = in_use.iter().filter_map(Weak::upgrade);
         keys.filter(|key| !self.allows(key)).count()
+    }
+
+    /// Makes every Pod check its tokens when the clock is set: they may have expired, or not be valid yet.
+    pub(crate) async fn follow_clock(self, shutdown: Shutdown) {
+        tokio::select! {
+            () = clock::on_clock_set(|| self.required.send_modify(|_| {})) => {}
+            () = shutdown.wait() => {}
+        }
     }
 
     pub(crate) fn changes(&self) -> watch::Receiver<Option<String>> {
@@ -91,7 +101,9 @@ impl Tokens {
         let seconds = source.expiration_seconds.unwrap_or(DEFAULT_SECONDS);
         let key = (audience, seconds);
         let now = Timestamp::now();
-        let is_good = |token: &&Token| now < token.renew_at && self.key.allows(&token.key_id);
+        let is_good = |token: &&Token| {
+            (token.issued_at..token.renew_at).contains(&now) && self.key.allows(&token.key_id)
+        };
         if let Some(token) = self.issued.get(&key).filter(is_good) {
             return Ok(token.clone());
         }
@@ -142,6 +154,7 @@ async fn request(
     Ok(Token {
         key_id: Arc::new(TokenVerifier::peek_key_id(&text).unwrap_or_default()),
         text,
+        issued_at: now,
         renew_at: renewal(now, expires),
     })
 }
@@ -156,6 +169,7 @@ mod tests {
         let tokens = ["old", "new"].map(|id| Token {
             text: String::new(),
             renew_at: Timestamp::MAX,
+            issued_at: Timestamp::MIN,
             key_id: Arc::new(id.to_owned()),
         });
         tokens.iter().for_each(|token| key.track(token));

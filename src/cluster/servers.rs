@@ -26,18 +26,23 @@ impl Servers {
         }
     }
 
-    /// Saves the list if there is no file yet, so that other programs on this machine use the same servers.
+    /// Saves the list, so that other programs on this machine use the same servers, also after `--server` has changed.
     pub fn remember(&self) {
-        if !self.path.exists() {
-            self.save(&self.known());
+        let known = self.known();
+        if known != self.saved() {
+            self.save(&known);
         }
     }
 
     /// The configured server first, then the saved ones.
     pub fn known(&self) -> Vec<String> {
+        self.with(self.saved())
+    }
+
+    fn saved(&self) -> Vec<String> {
         let text = files::read_optional(&self.path).ok().flatten();
-        let kept = text.and_then(|text| serde_json::from_str::<Vec<String>>(&text).ok());
-        self.with(kept.unwrap_or_default())
+        text.and_then(|text| serde_json::from_str(&text).ok())
+            .unwrap_or_default()
     }
 
     fn with(&self, more: Vec<String>) -> Vec<String> {
@@ -82,6 +87,12 @@ impl Servers {
             tracing::warn!(%error, "cannot save the list of servers");
         }
     }
+}
+
+/// The address to connect to for a server's URL.
+pub fn host_and_port(url: &str) -> Option<String> {
+    let uri: http::Uri = url.parse().ok()?;
+    Some(format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(443)))
 }
 
 /// The URLs of the ready endpoints of the `kubernetes` Service, sorted.

@@ -312,6 +312,10 @@ async fn open_member(
     check_shared_files(settings, own.is_witness)?;
     let options = RaftOptions {
         seeds: Record::read(&directory).unwrap_or_default().seeds(),
+        contact: settings
+            .server
+            .as_deref()
+            .and_then(sampan_cluster::servers::host_and_port),
         replaces,
         timing: match settings.raft_profile {
             RaftProfile::Fast => Timing::FAST,

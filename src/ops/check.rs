@@ -3,6 +3,7 @@
 //!
 //! [`facts`] reads the machine, [`probes`] sends the few packets that are needed, and the rules are pure functions of both.
 
+mod addresses;
 mod boot;
 mod facts;
 mod probes;

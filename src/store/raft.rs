@@ -101,6 +101,8 @@ pub struct RaftOptions {
     pub server: Server,
     /// The members that a joining member requests admission from.
     pub seeds: Vec<(MemberId, Server)>,
+    /// Where to look for another member when none responds at its known address.
+    pub contact: Option<String>,
     /// The id that this server had before it lost its files.
     pub replaces: Option<MemberId>,
     pub timing: Timing,
@@ -117,6 +119,7 @@ impl RaftOptions {
             files,
             server,
             seeds: Vec::new(),
+            contact: None,
             replaces: None,
             timing: Timing::FAST,
             snapshot_entries: 5_000,

@@ -15,6 +15,7 @@ use sampan_network::plan::NodeFacts;
 use sampan_network::settings::{NODE_LINK, ROUTE_PROTOCOL};
 use sampan_pki::CertificateInfo;
 
+use super::addresses::Addresses;
 use super::{Probes, boot};
 use crate::{IsDisabled, host_facts};
 
@@ -26,6 +27,7 @@ pub(super) struct Facts {
     pub(super) waiting: Option<String>,
     pub(super) failing_components: Vec<String>,
     pub(super) clock: Clock,
+    pub(super) addresses: Addresses,
     /// `None` on a server without a node.
     pub(super) node: Option<Node>,
     /// `None` where the built-in pod network does not run.
@@ -95,6 +97,7 @@ impl Facts {
             waiting: super::waiting(settings),
             failing_components: crate::data_dir::read_failing(&settings.data_dir),
             clock: Clock::read(settings),
+            addresses: Addresses::read(settings),
             node: has_node.then(|| Node::read(settings)),
             network: (has_network && is_up).then(|| Network::read(settings, &cidrs)),
             nftables: Filter::of(nftables, settings, &cidrs),

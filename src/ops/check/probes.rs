@@ -1,15 +1,17 @@
-//! The checks that send packets: to an agent's servers, to the other nodes and to the upstream resolvers.
+//! The checks that send packets: to the servers, to the other nodes and to the upstream resolvers.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use ipnet::IpNet;
+use sampan_cluster::ha::record::Record;
+use sampan_cluster::servers::host_and_port;
 use sampan_config::Settings;
 use sampan_dns::forward;
 use sampan_network::overlay::probe::{self, PathFault};
-use tokio::net::{TcpStream, ToSocketAddrs};
+use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::facts;
@@ -107,28 +109,56 @@ impl ProbeSchedule {
     }
 }
 
-async fn connect(target: String, address: impl ToSocketAddrs) -> Probe {
-    let error = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-        Ok(connected) => connected.err().map(|error| error.to_string()),
-        Err(_) => Some("timed out".to_owned()),
-    };
-    Probe { target, error }
+impl Probe {
+    async fn run(url: String) -> Option<Self> {
+        let connect = TcpStream::connect(host_and_port(&url)?);
+        let error = match tokio::time::timeout(CONNECT_TIMEOUT, connect).await {
+            Ok(connected) => connected.err().map(|error| error.to_string()),
+            Err(_) => Some("timed out".to_owned()),
+        };
+        Some(Self { target: url, error })
+    }
+
+    pub(super) fn ip(&self) -> Option<IpAddr> {
+        Some(
+            host_and_port(&self.target)?
+                .parse::<SocketAddr>()
+                .ok()?
+                .ip(),
+        )
+    }
+}
+
+/// An agent's servers, the configured one first, or the peers of a Raft member.
+fn server_urls(settings: &Settings) -> Vec<String> {
+    if facts::is_agent(settings) {
+        let known =
+            std::fs::read(settings.agent_dir().join("tls/servers.json")).unwrap_or_default();
+        return serde_json::from_slice(&known)
+            .unwrap_or_else(|_| settings.server.iter().cloned().collect());
+    }
+    let record = Record::read(&settings.server_dir()).filter(|_| !settings.etcd.is_set());
+    let peers = record.iter().flat_map(Record::others);
+    peers
+        .map(|peer| format!("https://{}", peer.address))
+        .collect()
 }
 
 async fn servers(settings: &Settings) -> Option<Vec<Probe>> {
-    if !facts::is_agent(settings) {
-        return None;
+    let probes = join_all(server_urls(settings).into_iter().map(Probe::run)).await;
+    let mut probes: Vec<Probe> = probes.into_iter().flatten().collect();
+    let first = probes.first()?.target.clone();
+
+    // An agent also remembers the addresses that servers had before.
+    if facts::is_agent(settings) && probes.iter().any(|probe| probe.error.is_none()) {
+        let nodes = facts::other_nodes(settings);
+        let is_in_use =
+            |ip| nodes.is_empty() || nodes.iter().any(|node| node.addresses.contains(&ip));
+        probes.retain(|probe| {
+            probe.error.is_none() || probe.target == first || probe.ip().is_some_and(is_in_use)
+        });
     }
-    let known = std::fs::read(settings.agent_dir().join("tls/servers.json")).unwrap_or_default();
-    let urls: Vec<String> = serde_json::from_slice(&known)
-        .unwrap_or_else(|_| settings.server.iter().cloned().collect());
-    let probe = |url: String| {
-        let uri: http::Uri = url.parse().ok()?;
-        let address = format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(443));
-        Some(connect(url, address))
-    };
-    let probes = join_all(urls.into_iter().filter_map(probe)).await;
-    (!probes.is_empty()).then_some(probes)
+    Some(probes)
 }
 
 /// One probe for each address family of each node.

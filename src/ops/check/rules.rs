@@ -99,10 +99,26 @@ fn failed(probe: &Probe) -> Option<String> {
 fn server(facts: &Facts) -> Outcome {
     let servers = facts.probes.servers.as_ref()?;
     let one_answers = servers.iter().any(|probe| probe.error.is_none());
-    let remedy =
-        |text| format!("{text}; check that the server is running, and run `sampan check` there");
+    let finding = |probe: &Probe| {
+        let text = failed(probe)?;
+        let repair = "run here: sampan install --server=https://NEW-ADDRESS:6443";
+        Some(
+            match probe
+                .ip()
+                .is_some_and(|ip| facts.addresses.is_of_another_lan(ip))
+            {
+                true => format!(
+                    "{text}; that address is outside this machine's networks, as after a change of the router. \
+                 If the server has a new address, {repair}"
+                ),
+                false => format!(
+                    "{text}; check that the server is running, and run `sampan check` there. If it has a new address, {repair}"
+                ),
+            },
+        )
+    };
     let severity = if one_answers { Warning } else { Error };
-    Some(all(severity, servers.iter().filter_map(failed).map(remedy)))
+    Some(all(severity, servers.iter().filter_map(finding)))
 }
 
 /// This is also where a service proxy shows whose rules the kernel refuses.
@@ -163,10 +179,15 @@ fn node_addresses(facts: &Facts) -> Outcome {
              both addresses: --node-ip=IPV4,IPV6"
         )
     };
-    Some(all(
-        Warning,
-        facts.network.as_ref()?.missing_family.map(remedy),
-    ))
+    let mut findings = facts.addresses.outdated_options();
+    findings.extend(
+        facts
+            .network
+            .as_ref()
+            .and_then(|network| network.missing_family)
+            .map(remedy),
+    );
+    (facts.network.is_some() || !findings.is_empty()).then(|| all(Warning, findings))
 }
 
 /// Closed ports only warn: a single node works without them.
@@ -316,6 +337,9 @@ mod tests {
             ..Facts::default()
         };
         facts.probes.servers = Some(vec![probe(None)]);
+        facts.addresses.own = vec!["192.168.1.2/24".parse().unwrap()];
+        facts.addresses.node_ips = vec![[192, 168, 1, 2].into()];
+        facts.addresses.announced = vec![("lb-pool", [192, 168, 1, 240].into())];
         facts.probes.nodes = path(None);
         facts.probes.resolvers = Some(Resolvers {
             all: vec!["192.0.2.53:53".parse().unwrap()],
@@ -413,6 +437,27 @@ mod tests {
                 |f| f.probes.servers = Some(vec![probe(Some("refused")), probe(None)]),
                 "warning: server",
                 "b: refused",
+            ),
+            (
+                |f| {
+                    let target = "https://192.168.0.1:6443".to_owned();
+                    f.probes.servers = Some(vec![Probe {
+                        target,
+                        ..probe(Some("timed out"))
+                    }]);
+                },
+                "problem: server",
+                "a change of the router",
+            ),
+            (
+                |f| f.addresses.node_ips[0] = [192, 168, 1, 3].into(),
+                "warning: node addresses",
+                "sampan install --node-ip=",
+            ),
+            (
+                |f| f.addresses.announced[0].1 = [192, 168, 0, 240].into(),
+                "warning: node addresses",
+                "sampan install --lb-pool=",
             ),
             (
                 |f| f.probes.nodes = path(Some(PathFault::NoAnswer { port: Some(8472) })),

@@ -223,7 +223,15 @@ impl Node {
             let request = Request::Announce(announcement);
             self.peers.call(member, request, UNRESPONSIVE).await.ok()
         };
-        let verdicts = join_all(self.peers.ids().into_iter().map(send)).await;
+        let members = self.peers.ids();
+        let verdicts = join_all(members.iter().copied().map(send)).await;
+
+        let is_alone = (members.iter().zip(&verdicts))
+            .all(|(id, verdict)| *id == self.id || verdict.is_none());
+        if is_alone && let Some(contact) = &self.options.contact {
+            self.peers.locate(self.id, contact, UNRESPONSIVE).await;
+        }
+
         let mut is_removed = false;
         for verdict in verdicts.into_iter().flatten() {
             match verdict.refusal {

@@ -120,16 +120,39 @@ impl Peers {
         if self.address(member).as_ref() == Some(&server.address) {
             return;
         }
+        if self.probe(member, &server.address, timeout).await.is_some() {
+            self.announced(member, server);
+        }
+    }
+
+    /// Finds out which member responds at `contact`, and adopts the address that it advertises. `contact` itself may
+    /// belong to a load balancer, and lead to another member the next time.
+    pub(super) async fn locate(&self, own: MemberId, contact: &str, timeout: Duration) {
+        for member in self.ids().into_iter().filter(|id| *id != own) {
+            if let Some(wire::Trailer { stamp: Some(stamp) }) =
+                self.probe(member, contact, timeout).await
+            {
+                let server = Server {
+                    address: stamp.address,
+                    ..Server::default()
+                };
+                return self.try_address(member, &server, timeout).await;
+            }
+        }
+    }
+
+    async fn probe(
+        &self,
+        member: MemberId,
+        address: &str,
+        timeout: Duration,
+    ) -> Option<wire::Trailer> {
         let request = wire::encode(&wire::Envelope {
             request: Some(Request::Report(())),
             stamp: None,
         });
-        let response = self
-            .transport
-            .call(member, &server.address, request, timeout);
-        if response.await.is_ok() {
-            self.announced(member, server);
-        }
+        let response = self.transport.call(member, address, request, timeout);
+        wire::decode(response.await.ok()?).ok()
     }
 
     pub(super) async fn call<R: prost::Message + Default>(

@@ -41,6 +41,7 @@ pub(super) const TABLE: &[Event] = &[
     slow("pulled-cable", pulled_cable),
     slow("no-registry", no_registry),
     quick("new-address", new_address),
+    slow("new-router", new_router),
     quick("restart", restart),
     slow("upgrade", upgrade),
     quick("backup", backup),
@@ -184,6 +185,23 @@ fn new_address(house: &mut House) {
     let machine = &mut house.machines[index];
     machine.host = (machine.host + 10) % 100;
     reboot(machine);
+}
+
+/// Every machine boots with another address, and the owner follows the manual.
+fn new_router(house: &mut House) {
+    power_off_all(house, Unsynced::Lost);
+    for machine in &mut house.machines {
+        machine.host = (machine.host + 10) % 100;
+    }
+    power_on_all(house);
+
+    for machine in [&house.machines[1], &house.machines[AGENT]] {
+        let findings = machine.shell("! sampan check");
+        assert!(findings.contains("sampan install --server="), "{findings}");
+    }
+    for machine in &house.machines[1..] {
+        machine.shell(&format!("sampan install --server={}", house.server_url()));
+    }
 }
 
 fn restart(house: &mut House) {

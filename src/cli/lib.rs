@@ -148,13 +148,16 @@ static COMMANDS: &[Subcommand] = &[
     },
 ];
 
-/// Runs the program under the name it was called by: as a CNI plugin, as the watchdog of frozen Pods, or as `sampan`.
+/// Runs the program under the name it was called by: as a CNI plugin, as one of its own helpers, or as `sampan`.
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
     let called_as = arguments
         .first()
         .and_then(|path| std::path::Path::new(path).file_name())
         .and_then(|name| name.to_str())
         .unwrap_or("sampan");
+    if called_as == sampan_daemon::shutdown_unit::PROGRAM_NAME {
+        return sampan_daemon::shutdown_unit::main();
+    }
     if sampan_network::shim::is_plugin_name(called_as) {
         return sampan_network::shim::main(called_as);
     }

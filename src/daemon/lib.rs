@@ -32,6 +32,7 @@ mod placeholder;
 mod preflight;
 mod process;
 mod server;
+pub mod shutdown_unit;
 mod started;
 pub mod witness;
 
@@ -182,6 +183,8 @@ where
     // Containers outlive sampan, but at machine shutdown nothing else would stop them gracefully.
     if process::is_machine_shutting_down() {
         uninstall::end_containers(&data_dir);
+    } else {
+        shutdown_unit::leave(&data_dir);
     }
     result
 }

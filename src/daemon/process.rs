@@ -71,9 +71,10 @@ pub(crate) fn lower_oom_score() {
 /// Whether systemd reports that the machine is shutting down. It waits a long time for processes that no service stops,
 /// such as containers; other init systems just kill them.
 pub(crate) fn is_machine_shutting_down() -> bool {
-    if std::env::var_os("NOTIFY_SOCKET").is_none() {
-        return false;
-    }
+    std::env::var_os("NOTIFY_SOCKET").is_some() && is_systemd_stopping()
+}
+
+pub(crate) fn is_systemd_stopping() -> bool {
     let mut systemctl = Command::new("systemctl");
     match systemctl.arg("is-system-running").output() {
         Ok(output) => output.stdout.trim_ascii() == b"stopping",

@@ -26,7 +26,7 @@ pub use error::{Error, Refusal};
 pub use install::{Outcome, PreviousInstallation, install};
 pub use manifest::{Manager, Manifest};
 pub use packages::{ensure_restic, ensure_runtime};
-pub use templates::SYSTEMD_UNIT;
+pub use templates::{SHUTDOWN_UNIT, SYSTEMD_UNIT};
 pub use upgrade::Upgrade;
 
 /// Receives one line of progress for the user.

@@ -7,6 +7,8 @@ use crate::arguments::{Arguments, role_name};
 use crate::files::{EXECUTABLE, PRIVATE};
 
 pub const SYSTEMD_UNIT: &str = "/etc/systemd/system/sampan.service";
+/// A transient unit, which ends the containers at shutdown if the service is stopped then.
+pub const SHUTDOWN_UNIT: &str = "sampan-containers";
 
 pub(crate) struct ServiceFile {
     pub(crate) path: &'static str,

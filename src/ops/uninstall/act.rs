@@ -262,10 +262,16 @@ fn remove_file(path: &Path) -> Result {
 
 /// systemd keeps a unit loaded after its file is removed.
 fn reload(path: &Path) -> Result {
-    if path == Path::new(SYSTEMD_UNIT)
-        && let Err(error) = Command::new("systemctl").arg("daemon-reload").output()
-    {
-        tracing::debug!(%error, "cannot run systemctl");
+    if path != Path::new(SYSTEMD_UNIT) {
+        return Result::Done;
+    }
+    for arguments in [
+        &["stop", sampan_installer::SHUTDOWN_UNIT][..],
+        &["daemon-reload"],
+    ] {
+        if let Err(error) = Command::new("systemctl").args(arguments).output() {
+            tracing::debug!(%error, "cannot run systemctl");
+        }
     }
     Result::Done
 }

@@ -1,0 +1,52 @@
+//! Ends the containers at a shutdown that finds Sampan stopped. systemd would otherwise wait 90 s for them.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+
+use sampan_installer::SHUTDOWN_UNIT;
+
+/// The name under which the unit runs this executable.
+pub const PROGRAM_NAME: &str = "sampan-end-containers";
+const DATA_DIR: &str = "SAMPAN_DATA_DIR";
+
+/// Leaves a transient unit that has no process, and that systemd stops after Sampan's own.
+pub(crate) fn leave(data_dir: &Path) {
+    let is_systemd_service =
+        ["NOTIFY_SOCKET", "INVOCATION_ID"].map(|name| std::env::var_os(name).is_some());
+    let ([true, true], Some(executable)) = (
+        is_systemd_service,
+        sampan_installer::Upgrade::executable_of(data_dir),
+    ) else {
+        return;
+    };
+    let mut variable = OsString::from(format!("--setenv={DATA_DIR}="));
+    variable.push(data_dir);
+    let program = format!("-@{}", executable.display());
+
+    // This fails if an earlier stop has left the unit already.
+    let result = Command::new("systemd-run")
+        .args(["--no-block", "--remain-after-exit", "--unit", SHUTDOWN_UNIT])
+        .args([
+            "--description=Containers of Sampan",
+            "--property=Before=sampan.service",
+        ])
+        .arg("--property=After=network.target remote-fs.target")
+        .arg(format!("--property=ExecStop={program} {PROGRAM_NAME}"))
+        .arg(variable)
+        .arg("true")
+        .output();
+    tracing::debug!(?result, "ran systemd-run");
+}
+
+/// The unit's stop command. Stopping the unit by hand leaves the containers alone.
+pub fn main() -> ExitCode {
+    let Some(data_dir) = std::env::var_os(DATA_DIR) else {
+        return ExitCode::FAILURE;
+    };
+    crate::logging::init(false);
+    if crate::process::is_systemd_stopping() {
+        sampan_ops::uninstall::end_containers(Path::new(&data_dir));
+    }
+    ExitCode::SUCCESS
+}

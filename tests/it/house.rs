@@ -22,9 +22,9 @@ use crate::support::{long, netns};
 use events::{Event, TABLE};
 use setup::House;
 
-/// With another table, choose a seed that still draws a blackout and an offline boot.
 const SHORT_SEED: u64 = 5;
-const SHORT_EVENTS: usize = 3;
+/// The short form runs these unless it is given a seed, so that a new row in the table does not change it.
+const SHORT_EVENTS: [&str; 3] = ["blackout", "offline-boot", "volume-move"];
 const LONG_EVENTS: usize = 100;
 
 /// Draws as from a deck of cards, so that a long run has every event.
@@ -34,7 +34,11 @@ fn draw(random: &mut StdRng) -> Vec<&'static Event> {
         deck.shuffle(random);
         deck.clone()
     });
-    let count = if long() { LONG_EVENTS } else { SHORT_EVENTS };
+    let count = if long() {
+        LONG_EVENTS
+    } else {
+        SHORT_EVENTS.len()
+    };
     rounds.flatten().take(count).collect()
 }
 
@@ -56,6 +60,7 @@ fn the_apps_and_their_data_survive_what_happens_in_a_house() {
     };
     let events = match std::env::var("SAMPAN_TEST_EVENTS") {
         Ok(list) => list.split(',').map(named).collect(),
+        Err(_) if !long() && seed == SHORT_SEED => SHORT_EVENTS.map(named).into(),
         Err(_) => draw(&mut StdRng::seed_from_u64(seed)),
     };
     println!(

@@ -413,6 +413,8 @@ impl Membership {
             // Locked from the load on, so that a certificate that is bound meanwhile reaches this transport.
             let mut components = self.components();
             let stored = spec.load(&self.node.dir, SystemTime::now())?;
+            // A component that was idle during a CA rotation still has a certificate of the old CA.
+            let stored = stored.filter(|_| !self.trust.is_outdated(&spec.name));
             let is_missing = stored.is_none();
             let credentials =
                 stored.map_or_else(|| self.fallback.clone(), Credentials::Certificate);

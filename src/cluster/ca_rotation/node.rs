@@ -132,7 +132,7 @@ impl NodeAuthorities {
         files::read_optional(&self.0.dir.join(format!("{name}.crt"))).ok()?
     }
 
-    fn is_outdated(&self, name: &str) -> bool {
+    pub(crate) fn is_outdated(&self, name: &str) -> bool {
         let required = self.0.required.borrow().clone();
         required.is_some_and(|issuers| {
             let is_old = |pem: String| !issuers.iter().any(|issuer| is_signed_by(&pem, issuer));

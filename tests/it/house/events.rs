@@ -277,4 +277,6 @@ fn ca_rotation(house: &mut House) {
     let old = house.machines[0].shell(&read_ca);
     sampan(house, "certificate rotate-ca --grace=5s");
     assert_ne!(house.machines[0].shell(&read_ca), old);
+    // An agent gets the certificate for backups only when it needs it.
+    sampan(house, "volume backup");
 }

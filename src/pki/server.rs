@@ -291,12 +291,12 @@ fn ensure_token_key(path: &Path) -> Result<PrivateKey, Error> {
     })
 }
 
-/// Our own CAs are backdated, and have the time of their creation at the end of their names.
+/// Our own CAs are backdated, and have the time of their creation in their names.
 fn created_at(authority: &CertificateInfo) -> SystemTime {
     let seconds = authority
         .common_name
         .rsplit_once('@')
-        .and_then(|(_, text)| text.parse::<u32>().ok());
+        .and_then(|(_, text)| text.split('-').next()?.parse::<u32>().ok());
     seconds.map_or(authority.not_before, |seconds| {
         SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.into())
     })

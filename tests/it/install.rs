@@ -292,7 +292,11 @@ fn installs_a_systemd_service() {
         "systemctl enable --quiet sampan",
         "systemctl restart --no-block sampan",
     ];
-    let end = ["systemctl disable --now sampan", "systemctl daemon-reload"];
+    let end = [
+        "systemctl disable --now sampan",
+        "systemctl stop sampan-containers",
+        "systemctl daemon-reload",
+    ];
     let facts = service_round(&machine, &start, &end);
     let data = format!("--data-dir={}", machine.data_dir);
     run(machine

@@ -24,6 +24,7 @@ pub(super) struct Facts {
     pub(super) data_dir: PathBuf,
     /// `None` if sampan has never run on the data directory.
     pub(super) is_running: Option<bool>,
+    pub(super) is_server: bool,
     pub(super) waiting: Option<String>,
     pub(super) failing_components: Vec<String>,
     pub(super) clock: Clock,
@@ -94,6 +95,7 @@ impl Facts {
         Self {
             data_dir: settings.data_dir.clone(),
             is_running,
+            is_server: !is_agent(settings),
             waiting: super::waiting(settings),
             failing_components: crate::data_dir::read_failing(&settings.data_dir),
             clock: Clock::read(settings),

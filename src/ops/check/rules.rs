@@ -101,7 +101,7 @@ fn server(facts: &Facts) -> Outcome {
     let one_answers = servers.iter().any(|probe| probe.error.is_none());
     let finding = |probe: &Probe| {
         let text = failed(probe)?;
-        let repair = "run here: sampan install --server=https://NEW-ADDRESS:6443";
+        let repair = "run on every other machine: sampan install --server=https://NEW-ADDRESS:6443";
         Some(
             match probe
                 .ip()
@@ -117,7 +117,12 @@ fn server(facts: &Facts) -> Outcome {
             },
         )
     };
-    let severity = if one_answers { Warning } else { Error };
+    // A server may have a quorum by itself.
+    let severity = if one_answers || facts.is_server {
+        Warning
+    } else {
+        Error
+    };
     Some(all(severity, servers.iter().filter_map(finding)))
 }
 
@@ -236,6 +241,21 @@ format!("no route to {pods}; nodes need addresses of the same family, and with -
         .network
         .as_ref()
         .and_then(|network| network.uplink.as_ref());
+    // Without a server the other nodes' addresses may be outdated, so a failed probe says nothing about a firewall.
+    let has_moved = |probe: &Probe| {
+        probe.error.is_some()
+            && probe
+                .ip()
+                .is_some_and(|ip| facts.addresses.is_of_another_lan(ip))
+    };
+    if facts
+        .probes
+        .servers
+        .as_ref()
+        .is_some_and(|all| all.iter().all(has_moved))
+    {
+        return None;
+    }
     let probes = facts.probes.nodes.iter().flatten();
     let faults = probes
         .filter(|probe| !unrouted.contains(&probe.node))

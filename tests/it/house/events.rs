@@ -196,7 +196,7 @@ fn new_router(house: &mut House) {
     power_on_all(house);
 
     for machine in [&house.machines[1], &house.machines[AGENT]] {
-        let findings = machine.shell("! sampan check");
+        let findings = machine.shell("sampan check || true");
         assert!(findings.contains("sampan install --server="), "{findings}");
     }
     for machine in &house.machines[1..] {

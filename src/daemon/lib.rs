@@ -151,6 +151,10 @@ where
         tracing::warn!("{notice}");
     }
     sampan_net::install_crypto_provider();
+    if sampan_installer::data_disk::check(&settings.data_dir).is_err() {
+        // Until a service is ready, systemd holds back the end of the boot.
+        notify::notify("READY=1");
+    }
     data_dir::wait_for_disk(&settings.data_dir);
     let settings = prepared(settings)?;
     if let Some(replaced) = upgrade::finish(&settings)? {

@@ -4,7 +4,7 @@
 //! machine thrashes for minutes. With it, the OOM killer acts among the Pods while the host still has its code in memory.
 //! The limit follows what the host uses, and takes nothing from the node's allocatable memory.
 
-use super::{Cgroups, Error, Resources};
+use super::{Cgroups, Error, Resources, Version};
 use crate::machine::Memory;
 
 const MIB: u64 = 1 << 20;
@@ -13,6 +13,8 @@ const MIN_HEADROOM: u64 = 96 * MIB;
 const MAX_HEADROOM: u64 = 256 * MIB;
 /// The limit is a multiple of this, so that it is rarely written.
 const STEP: u64 = 8 * MIB;
+/// Major page faults in a second; an SD card serves a few hundred.
+const THRASHING_FAULTS: u64 = 20;
 const ZFS_STATS: &str = "/proc/spl/kstat/zfs/arcstats";
 
 /// All values are in bytes.
@@ -25,10 +27,17 @@ struct Observed {
     limit: Option<u64>,
 }
 
+fn headroom(total: u64) -> u64 {
+    (total / 8).clamp(MIN_HEADROOM, MAX_HEADROOM).min(total / 4)
+}
+
+/// Whether the Pods have too little room left for their own code. The kernel would reread it from disk for minutes.
+fn is_thrashing(total: u64, room: u64, faults_per_second: impl FnOnce() -> u64) -> bool {
+    room < STEP || (room < headroom(total) / 4 && faults_per_second() >= THRASHING_FAULTS)
+}
+
 fn limit_for(seen: Observed) -> u64 {
-    let headroom = (seen.total / 8)
-        .clamp(MIN_HEADROOM, MAX_HEADROOM)
-        .min(seen.total / 4);
+    let headroom = headroom(seen.total);
     let spare = (seen.pods + seen.available).saturating_sub(headroom);
 
     // Lowering the limit must not kill what runs. This floor never raises it, or a slow leak would push it up.
@@ -67,9 +76,32 @@ impl Cgroups {
         };
 
         let limit = is_enabled.then(|| limit_for(seen));
-        if limit == seen.limit {
-            return Ok(());
+        let room = limit.map_or(u64::MAX, |limit| limit.saturating_sub(pods));
+        let must_kill = self.version() == Version::V2
+            && is_thrashing(seen.total, room, || self.major_fault_rate());
+        if must_kill {
+            tracing::warn!(
+                used = pods,
+                "the Pods have used up the node's memory; invoking the OOM killer"
+            );
+            // Under a limit that reclaim cannot meet, the kernel chooses a victim at once. Version 1 refuses such a limit.
+            self.limit_memory(Some(pods.saturating_sub(MIB)))?;
         }
+        if must_kill || limit != seen.limit {
+            self.limit_memory(limit)?;
+        }
+        Ok(())
+    }
+
+    /// Blocks for a second.
+    fn major_fault_rate(&self) -> u64 {
+        let faults = || self.usage(&self.top).major_page_faults.unwrap_or(0);
+        let before = faults();
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        faults().saturating_sub(before)
+    }
+
+    fn limit_memory(&self, limit: Option<u64>) -> Result<(), Error> {
         let resources = Resources {
             memory_limit: Some(limit.unwrap_or(0).cast_signed()),
             ..Resources::default()
@@ -105,6 +137,22 @@ mod tests {
                 limit: limit.map(|limit: u64| limit * MIB),
             };
             assert_eq!(limit_for(seen) / MIB, expected, "{scene}");
+        }
+    }
+
+    #[test]
+    fn only_pods_without_room_for_their_code_thrash() {
+        for (room, faults, expected) in [
+            (1, 0, true),
+            (16, 200, true),
+            (16, 2, false),
+            (64, 200, false),
+        ] {
+            assert_eq!(
+                is_thrashing(464 * MIB, room * MIB, || faults),
+                expected,
+                "{room} MiB, {faults} faults"
+            );
         }
     }
 

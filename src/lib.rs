@@ -42,8 +42,9 @@
 //! | 5 | `cluster` | joining nodes and servers, connections between servers, the tunnel, node identity, certificate life cycle, the backup file |
 //! | 5 | `issuer` | certificates for the hosts that `ingress` lists: the home CA, ACME, DNS providers |
 //! | 6 | `diagnose` `dashboard` | `sampan why`: pure rules over gathered facts; the page that shows them. API clients like any other, which share the route compiler of `ingress`, the policy model of `network` and the tolerations of `scheduler` |
-//! | 6 | `ops` | backup and restore of the cluster and of volumes, upgrade, check, inspect and uninstall; may use layers 0 to 5, of the actors `addons`, `kubelet`, `network` and `dns` |
-//! | 6 | `migrate` | `sampan migrate`: reads a k3s machine, decides what carries over, writes a data directory and stops k3s; may use `ops` and what that may |
+//! | 6 | `ops` | backup and restore of the cluster, upgrade, check, inspect and uninstall; may use layers 0 to 5, of the actors `kubelet`, `network` and `dns` |
+//! | 6 | `volumes` | the `local-path` provisioner and its trash, the restic repositories, and backup, restore and move of volumes; may use `addons`, `ops` and what that may |
+//! | 6 | `migrate` | `sampan migrate`: reads a k3s machine, decides what carries over, writes a data directory and stops k3s; may use `volumes` and what that may |
 //! | 7 | `daemon` `cli` | the component table; build server and agent from settings; one file per subcommand |
 //!
 //! ## Invariants

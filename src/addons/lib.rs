@@ -1,10 +1,9 @@
-//! What k3s ships as packaged components, without a Pod or an image: volumes, load balancer addresses, the manifests
+//! What k3s ships as packaged components, without a Pod or an image: load balancer addresses, the manifests
 //! directory and Helm charts.
 
 mod announce;
 pub mod api_vip;
 pub mod helm;
-pub mod local_storage;
 pub mod manifests;
 mod redact;
 pub mod servicelb;

@@ -14,7 +14,7 @@ use sampan_client::HttpsTransport;
 use sampan_cluster::backup::{Error, Manifest, read_manifest};
 use sampan_config::Settings;
 use sampan_ops::backup::{self, Capture, FLUSH_PATH, Flushed, Sources, Verified};
-use sampan_ops::repository::config::ClusterJob;
+use sampan_volumes::repository::config::ClusterJob;
 
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;

@@ -158,8 +158,8 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
     if sampan_network::shim::is_plugin_name(called_as) {
         return sampan_network::shim::main(called_as);
     }
-    if called_as == sampan_ops::volumes::freezer::WATCHDOG_NAME {
-        return sampan_ops::volumes::freezer::watchdog(&arguments[1..]);
+    if called_as == sampan_volumes::freezer::WATCHDOG_NAME {
+        return sampan_volumes::freezer::watchdog(&arguments[1..]);
     }
     let matches = match command().try_get_matches_from(&arguments) {
         Ok(matches) => matches,

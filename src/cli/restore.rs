@@ -8,12 +8,12 @@ use sampan_cluster::backup::Manifest;
 use sampan_config::Settings;
 use sampan_installer::arguments::ARGUMENTS_FILE;
 use sampan_ops::backup::{self, Restore, RestoredRevocations};
-use sampan_ops::repository::cluster::{self, Download, Recovery};
-use sampan_ops::repository::control::Control;
-use sampan_ops::repository::restic::Restic;
-use sampan_ops::repository::snapshot::CLUSTER;
 use sampan_ops::uninstall::DEFAULT_DATA_DIR;
 use sampan_pki::rotation::RestoredKeys;
+use sampan_volumes::repository::cluster::{self, Download, Recovery};
+use sampan_volumes::repository::control::Control;
+use sampan_volumes::repository::restic::Restic;
+use sampan_volumes::repository::snapshot::CLUSTER;
 
 use crate::backup::{
     FILE, NO_VOLUMES, describe, file_argument, passphrase, passphrase_argument, repository,

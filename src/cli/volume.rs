@@ -14,11 +14,11 @@ use sampan_client::{Client, ObjectKey};
 use sampan_config::Settings;
 use sampan_diagnose::kind::check_name;
 use sampan_duration::Syntax;
-use sampan_ops::repository::config::Config;
-use sampan_ops::repository::snapshot::CLUSTER;
-use sampan_ops::volumes::operator::{Console as _, Operator, RestoredVolume, Selection};
-use sampan_ops::volumes::task::Extent;
-use sampan_ops::volumes::{host, relative_path};
+use sampan_volumes::operator::{Console as _, Operator, RestoredVolume, Selection};
+use sampan_volumes::repository::config::Config;
+use sampan_volumes::repository::snapshot::CLUSTER;
+use sampan_volumes::task::Extent;
+use sampan_volumes::{host, relative_path};
 use serde_json::{Value, json};
 
 use crate::backup::size;
@@ -283,7 +283,7 @@ impl Invocation<'_> {
             let all = self.operator.volumes().await?.into_iter();
             let wanted = all.filter(|(volume, frequency)| {
                 volume.claim.namespace == namespace
-                    && *frequency != sampan_ops::volumes::schedule::Frequency::Never
+                    && *frequency != sampan_volumes::schedule::Frequency::Never
             });
             claims.extend(wanted.map(|(volume, _)| volume.claim));
             anyhow::ensure!(
@@ -302,7 +302,7 @@ impl Invocation<'_> {
                     .map(|error| format!("{error:#}")),
             );
         }
-        let line = |one: &sampan_ops::volumes::task::Captured| {
+        let line = |one: &sampan_volumes::task::Captured| {
             let snapshot = &one.snapshot;
             format!(
                 "{}: {} snapshot {}, {}, paused for {} ms",

@@ -31,7 +31,7 @@ pub use credentials::RestoredRevocations;
 pub(crate) use database::StoreCopy;
 pub use restore::{Restore, Restored, verify_checksums};
 pub use sources::Sources;
-pub(crate) use stage::Scratch;
+pub use stage::Scratch;
 pub use stage::{Verified, rehearse};
 
 pub const FLUSH_PATH: &str = "/sampan/v1/backup/flush";
@@ -57,7 +57,7 @@ pub fn router(settings: &Settings, store: Arc<dyn Store>) -> Router {
 }
 
 /// Brings the database file up to date with every acknowledged write. Without a quorum it gets what this server has.
-pub(crate) async fn flush(store: &dyn Store) -> Result<(), sampan_store::Error> {
+pub async fn flush(store: &dyn Store) -> Result<(), sampan_store::Error> {
     let caught_up = match store.barrier() {
         Some(barrier) => barrier.await,
         None => Ok(()),

@@ -13,6 +13,12 @@ use sampan_config::Settings;
 use sampan_installer::data_disk;
 use sampan_pki::CertificateInfo;
 
+/// Beside the directories of volumes, so that renames and reflinks work.
+pub const VOLUME_WORK_DIRECTORY: &str = ".sampan-backup";
+/// In the server directory, from `sampan restore --from` until the controller has marked all volumes.
+pub const RECOVERY_FILE: &str = "recover-volumes.json";
+/// The reclaimed volumes, beside the directories of the others.
+pub const VOLUME_TRASH_DIRECTORY: &str = ".sampan-trash";
 /// In the data directory: one line for each failing component, with the reason.
 pub const FAILING: &str = "failing-parts";
 /// Advice on changing a machine's role without losing data, such as its volumes.

@@ -8,10 +8,8 @@ pub mod data_dir;
 pub mod encryption;
 pub mod host_facts;
 pub mod inspect;
-pub mod repository;
 pub mod uninstall;
 pub mod upgrade;
-pub mod volumes;
 
 /// Whether the component of this name is disabled on this machine. The daemon's component table knows.
 pub type IsDisabled<'a> = &'a (dyn Fn(&str) -> bool + Sync);

@@ -61,6 +61,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &["api", "util", "client", "net", "pki", "ingress"],
     ),
     ("ops", OPERATIONS),
+    ("volumes", OPERATIONS),
     ("migrate", OPERATIONS),
     ("diagnose", DIAGNOSIS),
     ("dashboard", DIAGNOSIS),
@@ -107,6 +108,7 @@ const OPERATIONS: &[&str] = &[
     "network",
     "dns",
     "ops",
+    "volumes",
 ];
 
 /// What a pure crate must not reach, by any way.

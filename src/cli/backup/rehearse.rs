@@ -6,12 +6,12 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use clap::{Arg, ArgMatches, Command};
 use sampan_config::Settings;
-use sampan_ops::repository::control::Control;
-use sampan_ops::repository::restic::Restic;
-use sampan_ops::repository::snapshot::{self, CLUSTER};
-use sampan_ops::repository::{Repository, cluster, owner_password};
-use sampan_ops::volumes::operator::{Console as _, Operator};
-use sampan_ops::volumes::schedule::Frequency;
+use sampan_volumes::operator::{Console as _, Operator};
+use sampan_volumes::repository::control::Control;
+use sampan_volumes::repository::restic::Restic;
+use sampan_volumes::repository::snapshot::{self, CLUSTER};
+use sampan_volumes::repository::{Repository, cluster, owner_password};
+use sampan_volumes::schedule::Frequency;
 
 use super::repository::{PASSWORD_FILE, access_arguments, client, given, prompt_password};
 use super::{describe, scratch_parent};

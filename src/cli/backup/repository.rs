@@ -10,13 +10,15 @@ use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_duration::Syntax;
 use sampan_ops::backup::Capture;
-use sampan_ops::repository::config::{ClusterJob, Config};
-use sampan_ops::repository::control::Control;
-use sampan_ops::repository::maintenance::CheckScope;
-use sampan_ops::repository::restic::{self, Restic};
-use sampan_ops::repository::snapshot::CLUSTER;
-use sampan_ops::repository::{Repository, blocking, cluster, maintenance, owner_password, setup};
-use sampan_ops::volumes::operator::Operator;
+use sampan_volumes::operator::Operator;
+use sampan_volumes::repository::config::{ClusterJob, Config};
+use sampan_volumes::repository::control::Control;
+use sampan_volumes::repository::maintenance::CheckScope;
+use sampan_volumes::repository::restic::{self, Restic};
+use sampan_volumes::repository::snapshot::CLUSTER;
+use sampan_volumes::repository::{
+    Repository, blocking, cluster, maintenance, owner_password, setup,
+};
 
 use super::{first_line, path_argument, relative, size};
 use crate::connection::{self, SERVER_OPTIONS};

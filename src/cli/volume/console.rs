@@ -4,9 +4,9 @@ use std::io::{IsTerminal as _, Write as _};
 use std::sync::{Mutex, PoisonError};
 
 use jiff::Timestamp;
-use sampan_ops::repository::control::Progress;
-use sampan_ops::repository::snapshot::{Consistency, Snapshot};
-use sampan_ops::volumes::operator::Console;
+use sampan_volumes::operator::Console;
+use sampan_volumes::repository::control::Progress;
+use sampan_volumes::repository::snapshot::{Consistency, Snapshot};
 
 use crate::backup::{relative, size};
 use crate::print;

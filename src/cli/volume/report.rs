@@ -1,11 +1,11 @@
 //! How volumes and their backups are shown.
 
 use jiff::Timestamp;
-use sampan_ops::repository::config::{ClusterJob, Config, Status};
-use sampan_ops::repository::snapshot::{Consistency, Snapshot};
-use sampan_ops::volumes::operator::RestoredVolume;
-use sampan_ops::volumes::schedule::Frequency;
-use sampan_ops::volumes::{TrashedVolume, Volume};
+use sampan_volumes::operator::RestoredVolume;
+use sampan_volumes::repository::config::{ClusterJob, Config, Status};
+use sampan_volumes::repository::snapshot::{Consistency, Snapshot};
+use sampan_volumes::schedule::Frequency;
+use sampan_volumes::{TrashedVolume, Volume};
 use serde_json::{Value, json};
 
 use crate::backup::{relative, size};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use sampan_addons::local_storage::trash::Trash;
-use sampan_addons::local_storage::{self, controller, node};
-use sampan_ops::repository::control::Reserve;
+use sampan_volumes::local_storage::trash::Trash;
+use sampan_volumes::local_storage::{self, controller, node};
+use sampan_volumes::repository::control::Reserve;
 
 use super::addon::{self, EVENTS};
 use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role};

@@ -226,7 +226,7 @@ fn volumes_are_adopted_unless_that_would_change_or_delete_their_data() {
             .iter()
             .filter(|one| one.kind() == "PersistentVolume");
         let typed = all.map(|one| serde_json::from_value(one.tree()).unwrap());
-        Vec::from_iter(typed.map(|one| sampan_addons::local_storage::is_ours(&one)))
+        Vec::from_iter(typed.map(|one| sampan_volumes::local_storage::is_ours(&one)))
     };
     let (plan, report) = run(objects("local-storage"), &[], &[]);
     assert_eq!(

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use sampan_addons::local_storage::{NODE_ANNOTATION, directory};
 use sampan_api::meta::{self, items, text};
+use sampan_volumes::local_storage::{NODE_ANNOTATION, directory};
 use serde_json::{Value, json};
 
 use super::{Context, Object, packaged};

@@ -82,11 +82,13 @@ impl Restore {
     }
 
     /// Has the restored server bring back the volumes too.
-    pub fn recover_volumes(
-        &self,
-        recovery: &crate::repository::cluster::Recovery,
-    ) -> anyhow::Result<()> {
-        recovery.write(&self.scratch.path.join("backup").join(DATA).join("server"))
+    pub fn recover_volumes(&self, recovery: &impl serde::Serialize) -> anyhow::Result<()> {
+        let server_dir = self.scratch.path.join("backup").join(DATA).join("server");
+        Ok(write_atomic(
+            &server_dir.join(crate::data_dir::RECOVERY_FILE),
+            &serde_json::to_vec(recovery)?,
+            0o600,
+        )?)
     }
 
     /// The server must be stopped. Configuration files outside the data directory are restored if `with_config` is set, unless

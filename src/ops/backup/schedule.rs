@@ -52,7 +52,7 @@ pub async fn run(settings: Settings, store: Arc<dyn Store>) -> anyhow::Result<()
     }
 }
 
-pub(crate) fn local_zone() -> TimeZone {
+pub fn local_zone() -> TimeZone {
     // Not `TimeZone::system`, which would hold an index of all zones in memory.
     let zone = std::fs::read("/etc/localtime").ok();
     let zone = zone.and_then(|data| TimeZone::tzif("local", &data).ok());

@@ -28,7 +28,7 @@ const TRANSIENT: &[&str] = &[
     "member.json",
     "waiting",
     "manifest-errors",
-    crate::repository::cluster::RECOVERY_FILE,
+    crate::data_dir::RECOVERY_FILE,
 ];
 /// Symbolic links are followed, and may form a cycle.
 const MAX_DEPTH: usize = 16;

@@ -37,13 +37,13 @@ pub struct Verified {
 }
 
 /// A new private directory that is removed with this value, unless it is retained.
-pub(crate) struct Scratch {
-    pub(crate) path: PathBuf,
+pub struct Scratch {
+    pub path: PathBuf,
     pub(super) is_retained: bool,
 }
 
 impl Scratch {
-    pub(crate) fn create(parent: &Path, prefix: &str) -> anyhow::Result<Self> {
+    pub fn create(parent: &Path, prefix: &str) -> anyhow::Result<Self> {
         let time = super::timestamp(Timestamp::now());
         let path = parent.join(format!("{prefix}-{time}-{:04x}", rand::random::<u16>()));
         let created = fs::DirBuilder::new().mode(0o700).create(&path);

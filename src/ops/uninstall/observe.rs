@@ -93,7 +93,7 @@ fn volumes(data_dir: &Path) -> Vec<PathBuf> {
         .flatten()
         .flatten()
         .map(|entry| entry.path())
-        .filter(|path| !path.ends_with(crate::volumes::WORK_DIRECTORY))
+        .filter(|path| !path.ends_with(crate::data_dir::VOLUME_WORK_DIRECTORY))
         .collect();
     volumes.sort();
     volumes

@@ -1,0 +1,479 @@
+//! Schedules volume backups, records their results, and restores volumes after `sampan restore --from`. Without a
+//! repository it only watches one ConfigMap.
+
+mod jobs;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use sampan_addons::warnings::Warnings;
+use sampan_client::nodes::{annotation, is_ready};
+use sampan_client::{Client, Error, ListParams, Lister, Reconcile, Reconciler, Recorder};
+use sampan_config::Settings;
+use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
+use sampan_ops::data_dir::RECOVERY_FILE;
+use sampan_store::Store;
+use sampan_util::Shutdown;
+use serde_json::json;
+
+use super::metrics::Metrics;
+use super::schedule::{Calendar, Frequency};
+use super::task::{self, Action, Outcome, Task};
+use super::{RECOVER_ANNOTATION, STATUS_ANNOTATION, Volume, annotate, group_of, names, record};
+use crate::local_storage::is_ours;
+use crate::repository::cluster::Recovery;
+use crate::repository::config::{Config, Policy};
+use crate::repository::{NAME, NAMESPACE, setup};
+
+/// The cache shows our own write within this time.
+const SETTLE: Duration = Duration::from_secs(30);
+/// Timers do not follow a clock that is set.
+const MAX_SLEEP: Duration = Duration::from_hours(1);
+/// Between checks on open tasks, and between tries of a recovery.
+const RECHECK: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
+const MAX_RUN_TIME: SignedDuration = SignedDuration::from_hours(24);
+/// After this, the command that posted a finished task is taken to be gone.
+const ABANDONED: SignedDuration = SignedDuration::from_mins(10);
+
+pub async fn run(
+    client: Client,
+    settings: Arc<Settings>,
+    store: Arc<dyn Store>,
+    metrics: Arc<Metrics>,
+    stop: Shutdown,
+) -> anyhow::Result<()> {
+    let schedule = sampan_ops::backup::schedule::parse(&settings)?;
+    let mut controller = Controller {
+        calendar: Calendar {
+            schedule,
+            zone: sampan_ops::backup::schedule::local_zone(),
+        },
+        jobs: jobs::Jobs::new(Arc::clone(&settings), store),
+        warnings: None,
+        resting: HashMap::new(),
+        settings,
+        metrics,
+    };
+    Reconciler::new(client, stop)
+        .run("volume-backup-controller", &mut controller)
+        .await;
+    Ok(())
+}
+
+struct Controller {
+    settings: Arc<Settings>,
+    calendar: Calendar,
+    jobs: jobs::Jobs,
+    warnings: Option<Warnings>,
+    /// Until when a volume gets no new task, or a finished task is not handled again.
+    resting: HashMap<String, Instant>,
+    metrics: Arc<Metrics>,
+}
+
+/// A server that no longer leads exports nothing.
+impl Drop for Controller {
+    fn drop(&mut self) {
+        self.metrics.clear();
+    }
+}
+
+impl Reconcile for Controller {
+    async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
+        self.begin_recovery(&api.client)
+            .await
+            .map_err(|error| Error::Malformed(format!("{error:#}")))?;
+        let own = ListParams::fields(format!("metadata.name={NAME}"));
+        let configs = api
+            .follow_with::<ConfigMap>(Some(NAMESPACE), own, |_| true)
+            .await;
+        let config = configs
+            .get(Some(NAMESPACE), NAME)
+            .map(|found| Config((*found).clone()))
+            .unwrap_or_default();
+        let Some(policy) = config.policy() else {
+            self.metrics.clear();
+            self.jobs.reconcile(api, &config, &self.calendar, &[]);
+            return Ok(());
+        };
+        let claims = api.follow::<PersistentVolumeClaim>(|_| true).await;
+        let nodes = api
+            .follow::<Node>(|node| !task::tasks(node).is_empty())
+            .await;
+        let all = api.follow::<PersistentVolume>(is_ours).await.list(None);
+        let (mut volumes, mut frequencies) = (Vec::new(), HashMap::new());
+        for volume in all.iter().filter_map(|object| Volume::of(object)) {
+            let Some(claim) = claims
+                .get_key(&volume.claim)
+                .filter(|claim| claim.metadata.uid == volume.claim_reference().uid)
+            else {
+                continue;
+            };
+            let (frequency, problem) = Frequency::of(&claim);
+            let status = volume.status();
+            let is_wanted = frequency != Frequency::Never;
+            let reason = if volume.awaits_recovery() {
+                "VolumeRestoreFailed"
+            } else {
+                "VolumeBackupFailed"
+            };
+            let problems = [
+                ("InvalidBackupAnnotation", problem),
+                (
+                    reason,
+                    status
+                        .error
+                        .filter(|_| is_wanted || volume.awaits_recovery()),
+                ),
+                (
+                    "VolumeBackupLive",
+                    status
+                        .warning
+                        .filter(|_| is_wanted)
+                        .map(|why| format!("the last snapshot is live, not of one instant: {why}")),
+                ),
+            ];
+            for (reason, message) in problems {
+                message
+                    .into_iter()
+                    .for_each(|message| self.warnings(api).raise(&*claim, reason, message));
+            }
+            frequencies.insert(volume.name.clone(), frequency);
+            volumes.push(volume);
+        }
+        for message in jobs::failures(&config) {
+            self.warnings(api).raise(&config.0, "BackupFailed", message);
+        }
+        self.warnings(api).finish(api);
+        self.resting.retain(|_, until| *until > Instant::now());
+        let followed = self.follow_tasks(api, &nodes).await;
+        let recovered = self.recover(api, &nodes, &volumes, &frequencies).await;
+        self.jobs.reconcile(api, &config, &self.calendar, &volumes);
+        volumes.retain(|volume| frequencies[&volume.name] != Frequency::Never);
+        self.metrics.update(&config, &volumes);
+        let scheduled = self
+            .schedule(api, &nodes, &volumes, &frequencies, &policy)
+            .await;
+        if !self.resting.is_empty() {
+            api.again_after(SETTLE);
+        }
+        followed.and(recovered).and(scheduled)
+    }
+}
+
+impl Controller {
+    fn warnings(&mut self, api: &Reconciler) -> &mut Warnings {
+        self.warnings.get_or_insert_with(|| {
+            Warnings::new(Recorder::new(api.client.clone(), "volume-backup", ""))
+        })
+    }
+
+    /// Marks all volumes, and drops what was under way when the cluster's backup was taken.
+    async fn begin_recovery(&self, client: &Client) -> anyhow::Result<()> {
+        let path = self.settings.server_dir().join(RECOVERY_FILE);
+        let Ok(text) = std::fs::read(&path) else {
+            return Ok(());
+        };
+        let Recovery { access, at } = serde_json::from_slice(&text)?;
+        for node in client.list::<Node>(None, &ListParams::default()).await? {
+            for (id, _) in task::tasks(&node) {
+                task::remove(
+                    client,
+                    node.metadata.name.as_deref().unwrap_or_default(),
+                    &id,
+                )
+                .await?;
+            }
+        }
+        let at = at.map_or_else(|| "latest".to_owned(), |at| at.to_string());
+        for volume in Volume::list(client).await? {
+            annotate(
+                client,
+                &volume.name,
+                json!({RECOVER_ANNOTATION: at, HOLD_ANNOTATION: null}),
+            )
+            .await?;
+        }
+        let policy = Config::load(client).await?.policy().unwrap_or_default();
+        setup::activate(client, &access, policy).await?;
+        Ok(std::fs::remove_file(path)?)
+    }
+
+    fn is_busy(&self, volume: &Volume, nodes: &Lister<Node>) -> bool {
+        let has_task = nodes.get(None, &volume.node).is_some_and(|node| {
+            // A finished task whose command was killed stays for a while.
+            let is_open = |id: &str, task: &Task| {
+                task.is_background
+                    || task::report(&node, id).is_none_or(|report| report.outcome.is_none())
+            };
+            task::tasks(&node)
+                .iter()
+                .any(|(id, task)| task.action.volumes().contains(&volume.name) && is_open(id, task))
+        });
+        has_task || volume.hold().is_some() || self.resting.contains_key(&volume.name)
+    }
+
+    fn rest(&mut self, names: &[String], time: Duration) {
+        self.resting.extend(
+            names
+                .iter()
+                .map(|name| (name.clone(), Instant::now() + time)),
+        );
+    }
+
+    async fn follow_tasks(&mut self, api: &Reconciler, nodes: &Lister<Node>) -> Result<(), Error> {
+        for node in nodes.list(None) {
+            let name = node.metadata.name.as_deref().unwrap_or_default();
+            for (id, task) in task::tasks(&node) {
+                api.again_after(RECHECK);
+                let Some(outcome) = ending(&node, &id, &task, Timestamp::now())
+                    .filter(|_| !self.resting.contains_key(&id))
+                else {
+                    continue;
+                };
+                match &task.action {
+                    // Newer backups may have been recorded since its command was killed.
+                    Action::Backup { .. } if !task.is_background => {}
+                    Action::Backup { volumes, .. } => {
+                        record(&api.client, name, volumes, &outcome).await?
+                    }
+                    Action::Recover { volume, .. } => {
+                        self.record_recovery(api, name, volume, &outcome).await?
+                    }
+                    _ => {}
+                }
+                task::remove(&api.client, name, &id).await?;
+                self.rest(&[id], SETTLE);
+                self.rest(
+                    task.action.volumes(),
+                    if outcome.error.is_some() {
+                        RECHECK
+                    } else {
+                        SETTLE
+                    },
+                );
+            }
+        }
+        Ok(())
+    }
+
+    async fn record_recovery(
+        &mut self,
+        api: &Reconciler,
+        node: &str,
+        name: &str,
+        outcome: &Outcome,
+    ) -> Result<(), Error> {
+        if outcome.error.is_some() {
+            return record(&api.client, node, &[name.to_owned()], outcome).await;
+        }
+        let Some(volume) = Volume::get(&api.client, name)
+            .await?
+            .filter(|volume| volume.node == node)
+        else {
+            return Ok(());
+        };
+        let (recorder, claim) = (&self.warnings(api).recorder, volume.claim_reference());
+        match outcome
+            .captured
+            .first()
+            .map(|one| (&one.warning, &one.snapshot))
+        {
+            Some((Some(warning), _)) => recorder.record(claim, true, "VolumeEmpty", warning),
+            Some((None, snapshot)) => recorder.record(
+                claim,
+                false,
+                "VolumeRestored",
+                format!(
+                    "restored the {} snapshot of {:.0}",
+                    snapshot.consistency.name(),
+                    snapshot.time
+                ),
+            ),
+            None => recorder.record(
+                claim,
+                false,
+                "VolumeKept",
+                "the volume's directory exists, and was left as it is",
+            ),
+        }
+        // Without a status, the next backup is due at once.
+        annotate(
+            &api.client,
+            name,
+            json!({RECOVER_ANNOTATION: null, STATUS_ANNOTATION: null}),
+        )
+        .await
+    }
+
+    async fn recover(
+        &mut self,
+        api: &Reconciler,
+        nodes: &Lister<Node>,
+        volumes: &[Volume],
+        frequencies: &HashMap<String, Frequency>,
+    ) -> Result<(), Error> {
+        for volume in volumes.iter().filter(|volume| volume.awaits_recovery()) {
+            api.again_after(RECHECK);
+            // The task waits on the Node until its machine is back.
+            if !self.is_busy(volume, nodes) && nodes.get(None, &volume.node).is_some() {
+                let at = annotation(&volume.object.metadata, RECOVER_ANNOTATION)
+                    .and_then(|at| at.parse().ok());
+                let action = Action::Recover {
+                    volume: volume.name.clone(),
+                    at,
+                    may_be_empty: frequencies[&volume.name] == Frequency::Never,
+                };
+                task::submit(&api.client, &volume.node, action, true).await?;
+                self.rest(std::slice::from_ref(&volume.name), SETTLE);
+            }
+        }
+        Ok(())
+    }
+
+    async fn schedule(
+        &mut self,
+        api: &Reconciler,
+        nodes: &Lister<Node>,
+        volumes: &[Volume],
+        frequencies: &HashMap<String, Frequency>,
+        policy: &Policy,
+    ) -> Result<(), Error> {
+        let (now, mut pods) = (Timestamp::now(), None);
+        let volumes = Vec::from_iter(
+            volumes
+                .iter()
+                .filter(|volume| !volume.awaits_recovery())
+                .cloned(),
+        );
+        for volume in &volumes {
+            let created = volume
+                .object
+                .metadata
+                .creation_timestamp
+                .as_ref()
+                .map_or(now, |time| time.0);
+            let due = self
+                .calendar
+                .due(frequencies[&volume.name], &volume.status(), created, now);
+            if due > now {
+                wake_at(api, due);
+                continue;
+            }
+            if self.is_busy(volume, nodes) {
+                continue;
+            }
+            let pods = match &mut pods {
+                Some(pods) => pods,
+                None => pods.insert(api.client.list::<Pod>(None, &ListParams::default()).await?),
+            };
+            let group = names(&group_of(volume, &volumes, pods));
+            if nodes
+                .get(None, &volume.node)
+                .is_some_and(|node| is_ready(&node))
+            {
+                let action = Action::Backup {
+                    volumes: group.clone(),
+                    max_pause_millis: policy.max_pause_millis,
+                };
+                task::submit(&api.client, &volume.node, action, true).await?;
+            } else {
+                record(
+                    &api.client,
+                    &volume.node,
+                    &group,
+                    &Outcome::failed(not_ready(&volume.node)),
+                )
+                .await?;
+            }
+            self.rest(&group, SETTLE);
+        }
+        Ok(())
+    }
+}
+
+fn wake_at(api: &Reconciler, time: Timestamp) {
+    let wait = Duration::try_from(time.duration_since(Timestamp::now())).unwrap_or_default();
+    api.again_after(wait.min(MAX_SLEEP));
+}
+
+fn not_ready(node: &str) -> String {
+    format!(
+        "node {node} is not ready; if it is dead, `sampan volume move` brings the last snapshot to another one"
+    )
+}
+
+/// How a task has ended, once it is the controller's turn to act on that.
+fn ending(node: &Node, id: &str, task: &Task, now: Timestamp) -> Option<Outcome> {
+    let (report, age) = (task::report(node, id), now.duration_since(task.created));
+    let name = node.metadata.name.as_deref().unwrap_or_default();
+    if let Some(outcome) = report.as_ref().and_then(|report| report.outcome.clone()) {
+        return (task.is_background || now.duration_since(outcome.finished) > ABANDONED)
+            .then_some(outcome);
+    }
+    let error = match &task.action {
+        Action::Recover { .. } | Action::Retire { .. } => return None,
+        _ if !task.is_background && (is_ready(node) && report.is_some() || age < ABANDONED) => {
+            return None;
+        }
+        _ if !is_ready(node) => not_ready(name),
+        _ if report.is_none() && age > RESPONSE_TIMEOUT => {
+            format!("node {name} does not respond; upgrade it if it runs an older version")
+        }
+        _ if age > MAX_RUN_TIME => {
+            format!("on node {name}: the backup has not finished within 24 hours")
+        }
+        _ => return None,
+    };
+    Some(Outcome::failed(error))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_backup_that_never_ends_becomes_a_failure() {
+        for (ready, has_report, minutes, is_background, expected) in [
+            ("True", false, 1, true, ""),
+            ("True", false, 6, true, "does not respond"),
+            ("False", true, 1, true, "is not ready"),
+            ("True", true, 600, true, ""),
+            ("True", true, 1500, true, "24 hours"),
+            // Its command watches it.
+            ("True", true, 1500, false, ""),
+            ("False", true, 11, false, "is not ready"),
+        ] {
+            let annotations = if has_report {
+                json!({format!("{}id", task::REPORT_PREFIX): "{}"})
+            } else {
+                json!({})
+            };
+            let node = json!({"metadata": {"annotations": annotations}, "status": {"conditions": [{"type": "Ready", "status": ready}]}});
+            let action = Action::Backup {
+                volumes: Vec::new(),
+                max_pause_millis: 0,
+            };
+            let task = Task {
+                created: Timestamp::UNIX_EPOCH,
+                is_background,
+                action,
+            };
+            let ended = ending(
+                &serde_json::from_value(node).unwrap(),
+                "id",
+                &task,
+                Timestamp::constant(minutes * 60, 0),
+            );
+            let error = ended.and_then(|outcome| outcome.error).unwrap_or_default();
+            assert!(
+                error.contains(expected) && error.is_empty() == expected.is_empty(),
+                "{minutes}: {error}"
+            );
+        }
+    }
+}

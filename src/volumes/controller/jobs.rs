@@ -1,0 +1,263 @@
+//! The repository jobs that the leading server runs itself, one at a time.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use sampan_client::{Client, Reconciler};
+use sampan_config::Settings;
+use sampan_ops::backup::{Capture, Sources};
+use sampan_pki::JoinToken;
+use sampan_pki::join::authority_hash;
+use sampan_store::Store;
+use serde_json::json;
+
+use super::{SETTLE, wake_at};
+use crate::Volume;
+use crate::repository::config::{ClusterJob, Config, Policy, VOLUMES};
+use crate::repository::control::{Control, Job};
+use crate::repository::restic::{self, Restic};
+use crate::repository::{Repository, blocking, cluster, maintenance, owner_password, setup};
+use crate::schedule::{Calendar, Frequency};
+
+const DAY: SignedDuration = SignedDuration::from_hours(24);
+/// Prune and check lock the repository, so the first ones wait until the first backups are likely done.
+const FIRST_MAINTENANCE: SignedDuration = SignedDuration::from_hours(3);
+const LOCK_TIMEOUT: Duration = Duration::from_hours(1);
+
+pub(super) struct Jobs {
+    settings: Arc<Settings>,
+    store: Arc<dyn Store>,
+    running: Option<Job<()>>,
+    /// The ConfigMap's version when the last job began, and when that ended. While the cache shows that version, it lags.
+    last: Option<(Option<String>, Instant)>,
+}
+
+pub(super) fn failures(config: &Config) -> impl Iterator<Item = String> {
+    ClusterJob::ALL.into_iter().filter_map(|job| {
+        Some(format!(
+            "{} failed: {}",
+            job.description(),
+            config.status(job).error?
+        ))
+    })
+}
+
+impl Jobs {
+    pub(super) fn new(settings: Arc<Settings>, store: Arc<dyn Store>) -> Self {
+        Self {
+            settings,
+            store,
+            running: None,
+            last: None,
+        }
+    }
+
+    pub(super) fn reconcile(
+        &mut self,
+        api: &Reconciler,
+        config: &Config,
+        calendar: &Calendar,
+        volumes: &[Volume],
+    ) {
+        if let Some(job) = &mut self.running {
+            if job.take_result().is_none() {
+                return;
+            }
+            self.running = None;
+            self.last
+                .iter_mut()
+                .for_each(|(_, ended)| *ended = Instant::now());
+        }
+        let version = &config.0.metadata.resource_version;
+        if self
+            .last
+            .as_ref()
+            .is_some_and(|(before, ended)| before == version && ended.elapsed() < SETTLE)
+        {
+            api.again_after(SETTLE);
+            return;
+        }
+        let (now, digest) = (Timestamp::now(), digest(volumes));
+        let times = ClusterJob::ALL
+            .into_iter()
+            .filter_map(|job| Some((job, self.due(job, config, calendar, &digest, now)?)));
+        let Some((job, due)) = times.min_by_key(|(_, due)| *due.max(&now)) else {
+            return;
+        };
+        if due > now {
+            wake_at(api, due);
+            return;
+        }
+        let (client, settings, store) = (
+            api.client.clone(),
+            Arc::clone(&self.settings),
+            Arc::clone(&self.store),
+        );
+        let policy = config.policy().unwrap_or_default();
+        self.last = Some((version.clone(), Instant::now()));
+        self.running = Some(Job::spawn(api.waker(), |control| async move {
+            let result = execute(job, &client, settings, &*store, policy, control.clone()).await;
+            match &result {
+                // Stopped, or switched off meanwhile.
+                _ if control.is_cancelled()
+                    || (job != ClusterJob::Setup
+                        && Config::load(&client).await?.policy().is_none()) =>
+                {
+                    return Ok(());
+                }
+                Ok(()) if job == ClusterJob::Backup => {
+                    Config::write(&client, json!({VOLUMES: digest})).await?
+                }
+                Ok(()) => {}
+                Err(error) => tracing::error!("{} failed: {error:#}", job.description()),
+            }
+            Ok(Config::record(&client, job, &result).await?)
+        }));
+    }
+
+    fn due(
+        &self,
+        job: ClusterJob,
+        config: &Config,
+        calendar: &Calendar,
+        digest: &str,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        let (policy, status) = (config.policy(), config.status(job));
+        let frequency = match job {
+            ClusterJob::Setup => {
+                let wanted = options_digest(&self.settings)?;
+                // `sampan backup setup` takes precedence.
+                let is_set = policy
+                    .is_some_and(|policy| policy.options.is_none_or(|digest| digest == wanted));
+                return match (is_set, status.failures) {
+                    (true, _) => None,
+                    // Corrected options are tried at once.
+                    (false, failures) if failures == 0 || self.last.is_none() => Some(now),
+                    (false, _) => Some(calendar.due(Frequency::OnSchedule, &status, now, now)),
+                };
+            }
+            _ if policy.is_none() => return None,
+            // Snapshots of a volume that the cluster's backup does not know would not come back with it.
+            ClusterJob::Backup
+                if status.failures == 0
+                    && (status.last_attempt.is_none() || config.text(VOLUMES) != digest) =>
+            {
+                return Some(now);
+            }
+            ClusterJob::Backup => Frequency::OnSchedule,
+            _ if status.last_attempt.is_none() => {
+                return config
+                    .0
+                    .metadata
+                    .creation_timestamp
+                    .as_ref()?
+                    .0
+                    .checked_add(FIRST_MAINTENANCE)
+                    .ok();
+            }
+            // Not every ten minutes: these are heavy, and what fails them does not heal.
+            _ if status.failures > 0 => {
+                return status.last_attempt?.checked_add(FIRST_MAINTENANCE).ok();
+            }
+            ClusterJob::Prune => Frequency::Every(DAY),
+            ClusterJob::Check => Frequency::Every(DAY * 7),
+        };
+        Some(calendar.due(frequency, &status, now, now))
+    }
+}
+
+/// Of the volumes that have a snapshot, and their nodes.
+fn digest(volumes: &[Volume]) -> String {
+    let saved = volumes
+        .iter()
+        .filter(|volume| volume.status().last_success.is_some());
+    let mut lines = Vec::from_iter(saved.map(|volume| format!("{} {}", volume.name, volume.node)));
+    lines.sort();
+    authority_hash(&lines.join("\n"))
+}
+
+fn options_digest(settings: &Settings) -> Option<String> {
+    let s3 = Some(&settings.backups.s3).filter(|s3| s3.is_enabled)?;
+    let flags = format!(
+        "{} {} {:?}",
+        s3.is_insecure, s3.skips_verification, s3.ca_file
+    );
+    let parts = [
+        &s3.endpoint,
+        &s3.bucket,
+        &s3.folder,
+        &s3.region,
+        &s3.access_key,
+        &s3.secret_key,
+        &s3.session_token,
+        &flags,
+    ];
+    // Salted with the cluster's token, since more users may read the ConfigMap than the secret key.
+    Some(authority_hash(
+        &json!([parts, token(settings).ok()]).to_string(),
+    ))
+}
+
+fn token(settings: &Settings) -> anyhow::Result<String> {
+    let text = sampan_util::file::read_text(&settings.server_dir().join("token"))
+        .context("cannot read the server's token")?;
+    Ok(JoinToken::parse(&text)?.password)
+}
+
+async fn execute(
+    job: ClusterJob,
+    client: &Client,
+    settings: Arc<Settings>,
+    store: &dyn Store,
+    policy: Policy,
+    control: Control,
+) -> anyhow::Result<()> {
+    let repository = match job {
+        // As in k3s, the token is what a restore needs.
+        ClusterJob::Setup => Repository {
+            password: token(&settings)?,
+            ..Repository::of_s3_options(&settings.backups.s3)?
+        },
+        _ => Repository::load(client).await?,
+    };
+    let mut restic = Restic::new(repository, &settings, control);
+    restic.lock_timeout = LOCK_TIMEOUT;
+    let restic =
+        blocking(move || restic::ensure_installed(&restic.data_dir).map(|()| restic)).await?;
+    match job {
+        ClusterJob::Setup => {
+            let prepared = blocking(move || setup::prepare(restic, true, || ())).await?;
+            setup::activate(
+                client,
+                &prepared,
+                Policy {
+                    options: options_digest(&settings),
+                    ..policy
+                },
+            )
+            .await?;
+            tracing::info!(
+                repository = prepared.repository.address,
+                "the cluster and its volumes are now backed up; the repository's password is the server token"
+            );
+            Ok(())
+        }
+        ClusterJob::Backup => {
+            let password = owner_password(client).await?;
+            if let Err(error) = sampan_ops::backup::flush(store).await {
+                tracing::warn!(%error, "the backup may lack the latest writes");
+            }
+            blocking(move || {
+                cluster::upload(&restic, &Capture::take(&Sources::of(&settings))?, &password)
+            })
+            .await
+        }
+        ClusterJob::Prune => blocking(move || maintenance::prune(&restic, &policy)).await,
+        ClusterJob::Check => {
+            maintenance::check(client, restic, maintenance::CheckScope::NextPart).await
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! A node's reclaimed volumes, which are kept for a week.
+//!
+//! A volume's directory is renamed, so it stays on its disk. Its record is in the agent directory, where it is found without
+//! touching any of those disks.
+
+pub(super) mod expiry;
+#[cfg(test)]
+mod tests;
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use jiff::{SignedDuration, Timestamp};
+use sampan_ops::data_dir::VOLUME_TRASH_DIRECTORY as DIRECTORY;
+use sampan_pki::files::{create_private_dir, write_atomic};
+use serde::{Deserialize, Serialize};
+
+use super::claim::ClaimTemplate;
+use super::directory;
+
+/// On a StorageClass or a PersistentVolume: `false` deletes the data at once.
+pub(super) const ENABLED_ANNOTATION: &str = "sampan.io/trash";
+pub(super) const FORMAT: u32 = 1;
+const TTL: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// The extensions of a record: while the volume is whole, and once its deletion has begun.
+const KEPT: &str = "json";
+const CONDEMNED: &str = "deleting";
+/// Keeps a volume from being restored and condemned at once.
+static RENAMING: Mutex<()> = Mutex::new(());
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct TrashedVolume {
+    pub format: u32,
+    pub volume: String,
+    /// `NAMESPACE/NAME`.
+    pub claim: String,
+    pub node: String,
+    /// Where its directory was.
+    pub origin: PathBuf,
+    pub deleted: Timestamp,
+    pub storage_class: String,
+    pub capacity: String,
+    /// Unknown if the node was down when the claim was deleted.
+    pub template: Option<ClaimTemplate>,
+    /// Lets an interrupted restore be run again.
+    pub restored_to: Option<PathBuf>,
+}
+
+impl TrashedVolume {
+    pub fn path(&self) -> PathBuf {
+        self.origin
+            .with_file_name(DIRECTORY)
+            .join(self.origin.file_name().unwrap_or_default())
+    }
+
+    pub fn expires(&self) -> Timestamp {
+        self.deleted.checked_add(TTL).unwrap_or(Timestamp::MAX)
+    }
+
+    /// Whether the directory has yet to be renamed to `target`. Fails if it cannot be.
+    pub fn needs_rename(&self, target: &Path) -> io::Result<bool> {
+        let device = match self.path().symlink_metadata() {
+            Err(_) if self.restored_to.as_deref() == Some(target) && target.exists() => {
+                return Ok(false);
+            }
+            found => found?.dev(),
+        };
+        match target.with_file_name("").metadata()?.dev() == device {
+            true => Ok(true),
+            false => Err(io::Error::other(
+                "the claim's present volume is on another disk; use --to-claim with --from-trash",
+            )),
+        }
+    }
+}
+
+#[derive(Clone)]
+pub struct Trash {
+    records: PathBuf,
+}
+
+impl Trash {
+    pub fn new(agent_dir: &Path) -> Self {
+        Self {
+            records: agent_dir.join("volume-trash"),
+        }
+    }
+
+    /// Oldest first.
+    pub fn list(&self) -> Vec<TrashedVolume> {
+        self.read(KEPT)
+    }
+
+    pub fn get(&self, volume: &str) -> io::Result<TrashedVolume> {
+        let found = self.list().into_iter().find(|one| one.volume == volume);
+        found.ok_or_else(|| io::Error::other(format!("volume {volume} is no longer in the trash")))
+    }
+
+    /// Returns whether there was a directory to move.
+    pub(super) fn put(&self, entry: &TrashedVolume) -> io::Result<bool> {
+        sampan_util::fstab::check_volume(&entry.origin).map_err(io::Error::other)?;
+        directory::check_unmounted(&entry.origin)?;
+        match entry.origin.symlink_metadata() {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+            found => found.map(drop)?,
+        }
+
+        let _renaming = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);
+        create_private_dir(&entry.path().with_file_name("")).map_err(into_io)?;
+        if entry.path().exists() {
+            let aside = entry
+                .path()
+                .with_added_extension(entry.deleted.as_second().to_string());
+            rename(&entry.path(), &aside)?;
+            tracing::warn!(path = %aside.display(), "the trash held an older copy of the volume, which stays until you remove it");
+        }
+        self.write(entry)?;
+        rename(&entry.origin, &entry.path()).map(|()| true)
+    }
+
+    /// Renames a volume's directory to `target`, once `vacate` has made way. Its record stays until [`Trash::delete`].
+    pub fn restore(
+        &self,
+        volume: &str,
+        target: &Path,
+        vacate: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        let _renaming = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entry = self.get(volume)?;
+        if entry.needs_rename(target)? {
+            entry.restored_to = Some(target.to_owned());
+            self.write(&entry)?;
+            vacate()?;
+            rename(&entry.path(), target)?;
+        }
+        Ok(())
+    }
+
+    /// Puts a volume's directory back, if it is in the trash. A restore of the cluster can undo the deletion of its claim.
+    pub fn put_back(&self, volume: &str) -> io::Result<()> {
+        let _renaming = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);
+        match self.get(volume) {
+            Ok(entry) if entry.path().exists() && entry.origin.symlink_metadata().is_err() => {
+                rename(&entry.path(), &entry.origin)?;
+                tracing::info!(
+                    volume,
+                    "took a volume out of the trash, because its claim exists again"
+                );
+                fs::remove_file(self.record(&entry, KEPT))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Needs no free space, and a crash leaves nothing that looks like a whole volume.
+    pub fn delete(&self, entry: &TrashedVolume) -> io::Result<()> {
+        let condemned = self.record(entry, CONDEMNED);
+        let renaming = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);
+        unless_missing(rename(&self.record(entry, KEPT), &condemned))?;
+        drop(renaming);
+
+        match directory::delete(&entry.path()) {
+            // The owner has removed the whole trash. An unmounted disk would leave its mount point empty instead.
+            Err(error)
+                if error.kind() == ErrorKind::NotFound
+                    && fs::read_dir(entry.origin.with_file_name(""))?
+                        .next()
+                        .is_some() => {}
+            deleted => deleted?,
+        }
+        unless_missing(fs::remove_file(condemned))
+    }
+
+    fn record(&self, entry: &TrashedVolume, extension: &str) -> PathBuf {
+        self.records.join(format!("{}.{extension}", entry.volume))
+    }
+
+    fn write(&self, entry: &TrashedVolume) -> io::Result<()> {
+        write_atomic(
+            &self.record(entry, KEPT),
+            &serde_json::to_vec(entry)?,
+            0o600,
+        )
+        .map_err(into_io)
+    }
+
+    /// A damaged record, or one of a newer version, never leads to a deletion.
+    fn read(&self, extension: &str) -> Vec<TrashedVolume> {
+        let files = fs::read_dir(&self.records).into_iter().flatten().flatten();
+        let mut all = Vec::from_iter(files.filter_map(|file| {
+            let entry: TrashedVolume = serde_json::from_slice(&fs::read(file.path()).ok()?).ok()?;
+            let is_valid =
+                entry.format == FORMAT && directory::belongs_to(&entry.origin, &entry.volume);
+            (is_valid && file.path() == self.record(&entry, extension)).then_some(entry)
+        }));
+        all.sort_by_key(|one| one.deleted);
+        all
+    }
+}
+
+fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)?;
+    File::open(to.with_file_name(""))?.sync_all()
+}
+
+fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Keeps the kind, by which a full disk is recognized.
+fn into_io(error: sampan_pki::Error) -> io::Error {
+    match error {
+        sampan_pki::Error::Write { source, .. } => source,
+        error => io::Error::other(error),
+    }
+}

@@ -1,0 +1,537 @@
+//! Runs this node's tasks, one at a time. Until there is one, it only watches its own Node.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use futures_util::future::BoxFuture;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::jiff::Timestamp;
+use sampan_client::nodes::OwnNode;
+use sampan_client::{Client, Error, ListParams, ObjectKey, Reconcile, Reconciler};
+use sampan_config::Settings;
+use sampan_kubelet::pod;
+use sampan_util::Shutdown;
+use serde_json::{Map, Value, json};
+
+use super::capture::{self, Request};
+use super::fetch::Directory;
+use super::freezer::{self, PodCgroup};
+use super::task::{self, Action, Destination, Extent, Outcome, REPORT_PREFIX, Report, Task};
+use super::{Volume, uses_any};
+use crate::local_storage::claim::ClaimTemplate;
+use crate::local_storage::trash::Trash;
+use crate::local_storage::{self, directory};
+use crate::repository::control::{Control, Job, Progress};
+use crate::repository::restic::{self, Restic};
+use crate::repository::{Repository, blocking, snapshot, unless_forbidden};
+
+/// A report has to fit into an annotation.
+const MAX_TRASH_REPORT_BYTES: usize = 128 << 10;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// Long enough for a prune or a check to end.
+const BACKGROUND_LOCK_TIMEOUT: Duration = Duration::from_hours(1);
+/// Held by the task that runs. One that was cancelled takes a moment to end.
+static RUNNING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+pub struct Worker {
+    pub settings: Settings,
+    pub name: String,
+    /// Acts as the node.
+    pub node_client: Client,
+    /// The component's own identity, which may read the repository's credentials.
+    pub client: Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<Client>> + Send + Sync>,
+}
+
+pub async fn run(worker: Arc<Worker>, stop: Shutdown) {
+    if let Ok(_idle) = RUNNING.try_lock() {
+        freezer::thaw_leftovers(&worker.settings.agent_dir());
+    }
+    let api = Reconciler::new(worker.node_client.clone(), stop);
+    let node = OwnNode::new(&worker.name, api.clone());
+    let mut queue = Queue {
+        worker,
+        node,
+        reports: BTreeMap::new(),
+        running: None,
+        reported_at: Instant::now(),
+    };
+    api.run("volume-backup", &mut queue).await;
+}
+
+struct Queue {
+    worker: Arc<Worker>,
+    node: OwnNode,
+    /// By task. The cached Node may not have them yet.
+    reports: BTreeMap<String, Report>,
+    running: Option<(String, Job<Outcome>)>,
+    reported_at: Instant,
+}
+
+impl Reconcile for Queue {
+    async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
+        let Some(node) = self.node.get().await else {
+            return Ok(());
+        };
+        let tasks = task::tasks(&node);
+        self.reports
+            .retain(|id, _| tasks.iter().any(|(other, _)| other == id));
+        for (id, task) in &tasks {
+            let queued = || Report {
+                progress: Progress {
+                    phase: "waiting for the node's other tasks".into(),
+                    ..Progress::default()
+                },
+                outcome: None,
+            };
+            let report = self
+                .reports
+                .entry(id.clone())
+                .or_insert_with(|| task::report(&node, id).unwrap_or_else(queued));
+            if report.outcome.is_none() {
+                report.outcome = self.worker.respond_at_once(&task.action).await;
+            }
+        }
+        self.collect();
+        self.start_next(&tasks, api);
+
+        let mut changes = Map::new();
+        let annotations = node.metadata.annotations.iter().flatten();
+        for (key, _) in annotations.filter(|(key, _)| {
+            key.strip_prefix(REPORT_PREFIX)
+                .is_some_and(|id| !self.reports.contains_key(id))
+        }) {
+            changes.insert(key.clone(), Value::Null);
+        }
+        for (id, report) in self
+            .reports
+            .iter()
+            .filter(|(id, report)| task::report(&node, id).as_ref() != Some(report))
+        {
+            changes.insert(
+                format!("{REPORT_PREFIX}{id}"),
+                json!(report).to_string().into(),
+            );
+        }
+        match changes.is_empty() {
+            true => Ok(()),
+            false => task::patch(&api.client, &self.node.name, changes.into()).await,
+        }
+    }
+}
+
+impl Queue {
+    fn collect(&mut self) {
+        let Some((id, job)) = &mut self.running else {
+            return;
+        };
+        let Some(result) = job.take_result() else {
+            return;
+        };
+        let mut outcome = result.unwrap_or_else(|error| {
+            tracing::warn!("a volume task failed: {error:#}");
+            Outcome::failed(format!("on node {}: {error:#}", self.node.name))
+        });
+        outcome.finished = Timestamp::now();
+        if let Some(report) = self.reports.get_mut(id) {
+            *report = Report {
+                progress: Progress::default(),
+                outcome: Some(outcome),
+            };
+        }
+        self.running = None;
+    }
+
+    fn start_next(&mut self, tasks: &[(String, Task)], api: &Reconciler) {
+        let mut open = tasks.iter().filter(|(id, _)| {
+            self.reports
+                .get(id)
+                .is_some_and(|report| report.outcome.is_none())
+        });
+        let is_running = |id: &String| {
+            self.running
+                .as_ref()
+                .is_some_and(|(running, _)| running == id)
+        };
+        let next = open
+            .clone()
+            .find(|(id, task)| is_running(id) && !task.is_background)
+            .or_else(|| open.next());
+        let Some((id, task)) = next else {
+            self.running = None;
+            return;
+        };
+        let report_now = !is_running(id);
+        if report_now {
+            let (worker, task) = (Arc::clone(&self.worker), task.clone());
+            let job = Job::spawn(api.waker(), |control| async move {
+                worker.execute(task, control).await
+            });
+            job.control.begin("starting", 0);
+            self.running = Some((id.clone(), job));
+        }
+        // Each report is a write to the datastore, so progress is reported only to a command that shows it.
+        let is_due = !task.is_background && self.reported_at.elapsed() >= PROGRESS_INTERVAL;
+        if let (true, Some((_, job)), Some(report)) = (
+            report_now || is_due,
+            &self.running,
+            self.reports.get_mut(id),
+        ) {
+            (report.progress, self.reported_at) = (job.control.progress(), Instant::now());
+        }
+        if !task.is_background {
+            api.again_after(PROGRESS_INTERVAL);
+        }
+    }
+}
+
+impl Worker {
+    async fn execute(&self, task: Task, control: Control) -> anyhow::Result<Outcome> {
+        let _running = RUNNING.lock().await;
+        anyhow::ensure!(!control.is_cancelled(), "cancelled");
+        let client = (self.client)().await?;
+        let restic = async || {
+            let mut restic = Restic::new(
+                Repository::load(&client).await?,
+                &self.settings,
+                control.clone(),
+            );
+            if task.is_background {
+                restic.lock_timeout = BACKGROUND_LOCK_TIMEOUT;
+            }
+            blocking(move || restic::ensure_installed(&restic.data_dir).map(|()| restic)).await
+        };
+        let (mut outcome, node) = (Outcome::default(), self.name.clone());
+        match task.action.clone() {
+            Action::Ping | Action::ListTrash { .. } => {}
+            Action::Probe => {
+                let restic = restic().await?;
+                outcome.repository_id = Some(blocking(move || restic.probe()).await?);
+            }
+            Action::Backup {
+                volumes: names,
+                max_pause_millis,
+            } => {
+                let (restic, mut volumes) = (restic().await?, Vec::new());
+                let mut claims = BTreeMap::new();
+                for name in &names {
+                    let volume = self.own_volume(&client, name).await?;
+                    let claim = unless_forbidden(
+                        client
+                            .get(volume.claim.namespace(), &volume.claim.name)
+                            .await,
+                    )?;
+                    claims.extend(claim.map(|claim| (name.clone(), ClaimTemplate::of(&claim))));
+                    volumes.push(volume);
+                }
+                let (pods, lacks_freezer) = self.running_pods(&volumes).await?;
+                let (max_pause, agent_dir) = (
+                    Duration::from_millis(max_pause_millis),
+                    self.settings.agent_dir(),
+                );
+                let request = Request {
+                    volumes,
+                    claims,
+                    pods,
+                    lacks_freezer,
+                    max_pause,
+                    agent_dir,
+                };
+                outcome.captured = blocking(move || {
+                    request
+                        .volumes
+                        .iter()
+                        .for_each(|volume| capture::remove_leftovers(&volume.path));
+                    capture::capture(&request, &restic)
+                })
+                .await?;
+            }
+            Action::Fetch {
+                destination,
+                snapshot,
+            } => {
+                let (restic, path) = (restic().await?, self.path_of(&client, &destination).await?);
+                blocking(move || {
+                    Directory::new(&destination.volume, &path).fetch(
+                        &restic,
+                        &snapshot,
+                        &Extent::default(),
+                    )
+                })
+                .await?;
+            }
+            Action::FetchPart {
+                destination,
+                snapshot,
+                extent,
+            } => {
+                let (restic, path) = (restic().await?, self.path_of(&client, &destination).await?);
+                outcome.damage = blocking(move || {
+                    Directory::new(&destination.volume, &path).fetch(&restic, &snapshot, &extent)
+                })
+                .await?;
+            }
+            Action::Install {
+                destination,
+                snapshot_id,
+            } => {
+                outcome = self
+                    .install(&client, destination, move |directory| {
+                        directory.install(&snapshot_id, &node)
+                    })
+                    .await?;
+            }
+            Action::InstallPath {
+                destination,
+                snapshot_id,
+                path,
+            } => {
+                outcome = self
+                    .install(&client, destination, move |directory| {
+                        directory.install_path(&snapshot_id, &path)
+                    })
+                    .await?;
+            }
+            Action::InstallEmpty { destination } => {
+                outcome = self
+                    .install(&client, destination, move |directory| {
+                        directory.install_empty(&node).map(|()| None)
+                    })
+                    .await?;
+            }
+            Action::InstallTrashed {
+                destination,
+                trashed,
+                is_dry_run,
+            } => {
+                outcome = self
+                    .install_trashed(&client, destination, &trashed, is_dry_run)
+                    .await?;
+            }
+            Action::DeleteTrashed { trashed } => {
+                let trash = self.trash();
+                blocking(move || Ok(trash.delete(&trash.get(&trashed)?)?)).await?;
+            }
+            Action::Recover {
+                volume,
+                at,
+                may_be_empty,
+            } => {
+                let (restic, volume) = (restic().await?, self.own_volume(&client, &volume).await?);
+                let trash = self.trash();
+                outcome.captured = blocking(move || {
+                    // What is in the trash is newer than any snapshot.
+                    trash.put_back(&volume.name)?;
+                    recover(&restic, &volume, at, may_be_empty)
+                })
+                .await?;
+            }
+            Action::Retire { volume: name, path } => {
+                anyhow::ensure!(
+                    directory::belongs_to(&path, &name),
+                    "{} is not the volume's directory",
+                    path.display()
+                );
+                if let Some(volume) = Volume::get(&client, &name)
+                    .await?
+                    .filter(|volume| volume.node != node)
+                {
+                    outcome.replaced =
+                        blocking(move || Directory::new(&name, &path).retire(&volume.node)).await?;
+                }
+            }
+        }
+        if let Some(path) = &outcome.replaced {
+            tracing::info!(path = %path.display(), "moved a volume's replaced data aside; remove it when you no longer need it");
+        }
+        Ok(outcome)
+    }
+
+    fn trash(&self) -> Trash {
+        Trash::new(&self.settings.agent_dir())
+    }
+
+    /// Queries neither wait for a running backup nor interrupt it.
+    async fn respond_at_once(&self, action: &Action) -> Option<Outcome> {
+        let mut outcome = Outcome {
+            finished: Timestamp::now(),
+            ..Outcome::default()
+        };
+        let Action::ListTrash { claims } = action else {
+            return (*action == Action::Ping).then_some(outcome);
+        };
+        let (trash, mut bytes) = (self.trash(), 0);
+        let all = blocking(move || Ok(trash.list())).await.unwrap_or_default();
+        for mut entry in all
+            .into_iter()
+            .rev()
+            .filter(|one| claims.is_empty() || claims.contains(&one.claim))
+        {
+            entry.template.take_if(|template| {
+                claims.is_empty() || json!(template).to_string().len() > MAX_TRASH_REPORT_BYTES / 2
+            });
+            bytes += json!(entry).to_string().len();
+            if bytes > MAX_TRASH_REPORT_BYTES {
+                outcome.error = Some(format!(
+                    "only the newest volumes of node {} are listed",
+                    self.name
+                ));
+                break;
+            }
+            outcome.trash.push(entry);
+        }
+        Some(outcome)
+    }
+
+    async fn check_is_unused(
+        &self,
+        client: &Client,
+        destination: &Destination,
+    ) -> anyhow::Result<()> {
+        if let Some(volume) = Volume::get(client, &destination.volume).await? {
+            anyhow::ensure!(volume.hold().is_some(), "the volume is not held");
+            let (pods, is_unseen) = self.running_pods(&[volume]).await?;
+            anyhow::ensure!(pods.is_empty() && !is_unseen, "a Pod still uses the volume");
+        }
+        Ok(())
+    }
+
+    /// `fill` returns where the earlier content is.
+    async fn install(
+        &self,
+        client: &Client,
+        destination: Destination,
+        fill: impl FnOnce(Directory) -> anyhow::Result<Option<PathBuf>> + Send + 'static,
+    ) -> anyhow::Result<Outcome> {
+        self.check_is_unused(client, &destination).await?;
+        let path = self.path_of(client, &destination).await?;
+        blocking(move || {
+            Ok(Outcome {
+                replaced: fill(Directory::new(&destination.volume, &path))?,
+                path: Some(path),
+                ..Outcome::default()
+            })
+        })
+        .await
+    }
+
+    async fn install_trashed(
+        &self,
+        client: &Client,
+        destination: Destination,
+        trashed: &str,
+        is_dry_run: bool,
+    ) -> anyhow::Result<Outcome> {
+        if !is_dry_run {
+            self.check_is_unused(client, &destination).await?;
+        }
+        let is_new = Volume::get(client, &destination.volume).await?.is_none();
+        let mut path = self.path_of(client, &destination).await?;
+        let (trash, trashed) = (self.trash(), trashed.to_owned());
+        blocking(move || {
+            let entry = trash.get(&trashed)?;
+            if is_new {
+                // On the disk that has the data.
+                path = entry
+                    .origin
+                    .with_file_name(path.file_name().unwrap_or_default());
+            }
+            let replaced = Directory::new(&destination.volume, &path)
+                .install_trashed(&trash, &entry, is_dry_run)?;
+            Ok(Outcome {
+                replaced,
+                path: Some(path),
+                ..Outcome::default()
+            })
+        })
+        .await
+    }
+
+    async fn own_volume(&self, client: &Client, name: &str) -> anyhow::Result<Volume> {
+        let volume = Volume::get(client, name).await?;
+        let is_own =
+            |volume: &Volume| volume.node == self.name && directory::belongs_to(&volume.path, name);
+        volume
+            .filter(is_own)
+            .with_context(|| format!("{name} is not a local-path volume of this node"))
+    }
+
+    /// The volume's directory if it is on this node, or else the one that it would get.
+    async fn path_of(&self, client: &Client, destination: &Destination) -> anyhow::Result<PathBuf> {
+        let Destination {
+            volume: name,
+            namespace,
+            claim,
+        } = destination;
+        if Volume::get(client, name)
+            .await?
+            .is_some_and(|volume| volume.node == self.name)
+        {
+            return Ok(self.own_volume(client, name).await?.path);
+        }
+        let root = local_storage::node::root(
+            client,
+            self.settings.local_storage_path.as_deref(),
+            &self.settings.storage_dir(),
+        )
+        .await?;
+        let file_name = directory::name(name, &ObjectKey::new(namespace, claim));
+        let path = root.join(&file_name);
+        anyhow::ensure!(
+            !file_name.contains('/') && directory::belongs_to(&path, name),
+            "invalid volume name {name:?}"
+        );
+        Ok(path)
+    }
+
+    /// The cgroups of the Pods that use these volumes, and whether one runs without.
+    async fn running_pods(&self, volumes: &[Volume]) -> anyhow::Result<(Vec<PodCgroup>, bool)> {
+        let own = ListParams::fields(format!("spec.nodeName={}", self.name));
+        let pods: Vec<Pod> = self.node_client.list(None, &own).await?;
+        let (mut cgroups, mut lacks_cgroup) = (Vec::new(), false);
+        for pod in pods.iter().filter(|pod| uses_any(pod, volumes)) {
+            match PodCgroup::find(&self.settings.agent_dir(), pod::uid(pod)) {
+                Some(cgroup) => cgroups.push(cgroup),
+                None => lacks_cgroup |= pod::phase(pod) == "Running",
+            }
+        }
+        Ok((cgroups, lacks_cgroup))
+    }
+}
+
+/// Returns the snapshot that was restored, if any.
+fn recover(
+    restic: &Restic,
+    volume: &Volume,
+    at: Option<Timestamp>,
+    may_be_empty: bool,
+) -> anyhow::Result<Vec<task::Captured>> {
+    let directory = Directory::new(&volume.name, &volume.path);
+    if directory.exists() {
+        return Ok(Vec::new());
+    }
+    let all = restic.snapshots()?;
+    let Some(snapshot) = snapshot::latest(&all, at, |one| one.volume == volume.name).cloned()
+    else {
+        anyhow::ensure!(
+            may_be_empty,
+            "the repository holds no snapshot of volume {}; to start empty, run `mkdir -p -m 777 {}` on that node",
+            volume.name,
+            volume.path.display()
+        );
+        directory::create(&volume.path)?;
+        let warning = Some("the claim is not backed up, so its volume starts empty".to_owned());
+        return Ok(vec![task::Captured {
+            warning,
+            ..task::Captured::default()
+        }]);
+    };
+    directory.fetch(restic, &snapshot, &Extent::default())?;
+    directory.install(&snapshot.id, &volume.node)?;
+    Ok(vec![task::Captured {
+        snapshot,
+        ..task::Captured::default()
+    }])
+}

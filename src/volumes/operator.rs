@@ -1,0 +1,528 @@
+//! What `sampan volume` does, as the administrator. Each command waits for its tasks, and can be run again after an interruption.
+
+mod hold;
+mod relocate;
+mod restore;
+mod source;
+mod trash;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use k8s_openapi::jiff::Timestamp;
+use sampan_client::nodes::is_ready;
+use sampan_client::{Client, Error, ListParams, ObjectKey};
+use sampan_config::Settings;
+use serde::Serialize;
+
+use super::coverage::{self, UncoveredData};
+use super::schedule::Frequency;
+use super::task::{self, Action, Captured, Damage, Destination, Extent, Outcome};
+use super::{Volume, group_of, host, names, record};
+use crate::repository::config::Config;
+use crate::repository::control::{Control, Progress};
+use crate::repository::restic::Restic;
+use crate::repository::snapshot::{self, Snapshot};
+use crate::repository::{Repository, blocking, unless_gone};
+use source::Source;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Longer than it takes to find that a node is not ready.
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(3);
+/// For a server that restarts, or an election.
+const API_TIMEOUT: Duration = Duration::from_mins(2);
+
+/// The user's terminal.
+pub trait Console: Send + Sync {
+    fn progress(&self, progress: &Progress);
+    fn note(&self, text: &str);
+    /// May block. Fails unless the user agrees.
+    fn confirm(&self, question: &str) -> anyhow::Result<()>;
+    /// Such as `the frozen snapshot 1a2b3c4d of home/photos, taken 3 hours ago`.
+    fn describe(&self, snapshot: &Snapshot) -> String;
+}
+
+/// Which snapshot of a claim to use; by default the last.
+#[derive(Debug, Clone, Default)]
+pub struct Selection {
+    pub at: Option<Timestamp>,
+    /// A prefix.
+    pub id: Option<String>,
+    /// The name of a volume in the trash, to use instead.
+    pub trashed: Option<String>,
+    pub extent: Extent,
+}
+
+/// A volume that a command has filled.
+#[derive(Debug, Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RestoredVolume {
+    pub claim: String,
+    pub node: String,
+    pub path: String,
+    /// `None` for data from the trash, and for an empty volume.
+    pub snapshot: Option<Snapshot>,
+    /// In words.
+    pub source: String,
+    pub damage: Option<Damage>,
+    /// Where the earlier data is kept, as `NODE:PATH`.
+    pub replaced: Option<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("node {0} is not ready")]
+struct NotReady(String);
+
+pub struct Operator {
+    client: Client,
+    settings: Settings,
+    console: Arc<dyn Console>,
+    /// The node and ID of the task that is awaited.
+    awaited: Mutex<Option<(String, String)>>,
+    hold: Mutex<Option<hold::Hold>>,
+}
+
+impl Operator {
+    pub fn new(client: Client, settings: Settings, console: Arc<dyn Console>) -> Self {
+        Self {
+            client,
+            settings,
+            console,
+            awaited: Mutex::default(),
+            hold: Mutex::default(),
+        }
+    }
+
+    /// After a failure or an interruption: cancels the task, and lets the Pods start unless data was already replaced.
+    pub async fn abandon(&self) {
+        let awaited = self
+            .awaited
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+        if let Some((node, id)) = awaited {
+            drop(task::remove(&self.client, &node, &id).await);
+        }
+        self.abandon_hold().await;
+    }
+
+    pub async fn restic(&self) -> anyhow::Result<Restic> {
+        Ok(Restic::new(
+            Repository::load(&self.client).await?,
+            &self.settings,
+            Control::default(),
+        ))
+    }
+
+    /// Of all claims, oldest first.
+    pub async fn snapshots(&self) -> anyhow::Result<Vec<Snapshot>> {
+        let restic = self.restic().await?;
+        blocking(move || restic.snapshots()).await
+    }
+
+    /// The volumes that are bound, and how often each is backed up.
+    pub async fn volumes(&self) -> anyhow::Result<Vec<(Volume, Frequency)>> {
+        let claims: Vec<PersistentVolumeClaim> =
+            self.client.list(None, &ListParams::default()).await?;
+        let with_frequency = |volume: Volume| {
+            let claim = claims
+                .iter()
+                .find(|claim| claim.metadata.uid == volume.claim_reference().uid)?;
+            Some((volume, Frequency::of(claim).0))
+        };
+        Ok(Volume::list(&self.client)
+            .await?
+            .into_iter()
+            .filter_map(with_frequency)
+            .collect())
+    }
+
+    pub async fn uncovered(&self) -> anyhow::Result<BTreeSet<UncoveredData>> {
+        let all = ListParams::default();
+        let claims: Vec<PersistentVolumeClaim> = self.client.list(None, &all).await?;
+        let pods: Vec<Pod> = self.client.list(None, &all).await?;
+        Ok(coverage::uncovered(
+            &claims,
+            &Volume::list(&self.client).await?,
+            &pods,
+        ))
+    }
+
+    /// Backs up these claims, or all that have not opted out, each with the other claims of its Pods. One failure does not stop
+    /// the others.
+    pub async fn back_up(
+        &self,
+        claims: &[ObjectKey],
+    ) -> anyhow::Result<(Vec<Captured>, Vec<String>)> {
+        self.restic().await?;
+        let mut wanted = Vec::new();
+        for claim in claims {
+            wanted.push(self.volume_of(claim).await?);
+        }
+        let all = self.volumes().await?.into_iter();
+        let all = all.filter(|(volume, frequency)| {
+            *frequency != Frequency::Never || claims.contains(&volume.claim)
+        });
+        let all = Vec::from_iter(all.map(|(volume, _)| volume));
+        let (mut captured, mut errors, mut tried) = (Vec::new(), Vec::new(), Vec::new());
+        for volume in if claims.is_empty() { &all } else { &wanted } {
+            if !tried.contains(&volume.name) {
+                let group = group_of(volume, &all, &self.pods(&volume.claim.namespace).await?);
+                tried.extend(names(&group));
+                match self.capture(&group).await {
+                    Ok(more) => captured.extend(more),
+                    Err(error) => {
+                        errors.push(format!("cannot back up {}: {error:#}", volume.host()))
+                    }
+                }
+            }
+        }
+        Ok((captured, errors))
+    }
+
+    /// The volumes are on one node.
+    async fn capture(&self, volumes: &[Volume]) -> anyhow::Result<Vec<Captured>> {
+        let node = &volumes.first().context("no volume")?.node;
+        let max_pause_millis = Config::load(&self.client)
+            .await?
+            .policy()
+            .unwrap_or_default()
+            .max_pause_millis;
+        let outcome = self
+            .outcome_of(
+                node,
+                Action::Backup {
+                    volumes: names(volumes),
+                    max_pause_millis,
+                },
+            )
+            .await;
+        let outcome = outcome.unwrap_or_else(|error| Outcome::failed(format!("{error:#}")));
+        record(&self.client, node, &names(volumes), &outcome).await?;
+        outcome
+            .error
+            .map_or(Ok(outcome.captured), |error| Err(anyhow::anyhow!(error)))
+    }
+
+    async fn run(&self, node: &str, action: Action) -> anyhow::Result<Outcome> {
+        let mut outcome = self.outcome_of(node, action).await?;
+        outcome
+            .error
+            .take()
+            .map_or(Ok(outcome), |error| Err(anyhow::anyhow!(error)))
+    }
+
+    async fn outcome_of(&self, node: &str, action: Action) -> anyhow::Result<Outcome> {
+        self.ready_node(node).await?;
+        let is_known = action.is_known_to_all_versions();
+        let id = task::submit(&self.client, node, action, false).await?;
+        *self.awaited.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some((node.to_owned(), id.clone()));
+        let outcome = async {
+            if !is_known {
+                self.check_is_accepted(node, &id).await?;
+            }
+            self.wait_for_task(node, &id).await
+        }
+        .await;
+        retry(async || task::remove(&self.client, node, &id).await).await?;
+        outcome
+    }
+
+    /// A node reports on all tasks that it understands at once, so the response to a later one settles this.
+    async fn check_is_accepted(&self, node: &str, id: &str) -> anyhow::Result<()> {
+        let ping = task::submit(&self.client, node, Action::Ping, false).await?;
+        let pinged = self.wait_for_task(node, &ping).await;
+        retry(async || task::remove(&self.client, node, &ping).await).await?;
+        pinged?;
+        anyhow::ensure!(
+            task::report(&self.ready_node(node).await?, id).is_some(),
+            "node {node} runs an older version of Sampan, which cannot do this"
+        );
+        Ok(())
+    }
+
+    async fn node_names(&self) -> Result<Vec<String>, Error> {
+        let nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
+        Ok(nodes
+            .into_iter()
+            .filter_map(|node| node.metadata.name)
+            .collect())
+    }
+
+    /// What the owner should know of a repository that was just set up: who else uses it, and which nodes cannot.
+    pub async fn probe_repository(&self) -> anyhow::Result<Vec<String>> {
+        let restic = self.restic().await?;
+        let cluster = restic.repository.cluster.clone();
+        let (id, all) = blocking(move || Ok((restic.probe()?, restic.snapshots()?))).await?;
+        let nodes = self.node_names().await?;
+
+        let is_foreign = |one: &&Snapshot| {
+            one.is_foreign(&cluster) || (one.cluster.is_empty() && !nodes.contains(&one.node))
+        };
+        let mut warnings = Vec::from_iter(all.iter().rfind(is_foreign).map(|one| format!(
+            "the repository holds backups of another cluster, last written by node {} at {:.0}; to bring that cluster back, use `sampan restore --from REPOSITORY --at {}`",
+            one.node, one.time, one.time
+        )));
+        for node in nodes {
+            match self.run(&node, Action::Probe).await {
+                Ok(outcome) if outcome.repository_id.as_ref() == Some(&id) => {}
+                Ok(_) => warnings.push(format!("node {node} finds a different repository at that address; its volumes could not be restored from this one")),
+                Err(error) => warnings.push(format!("the test of the repository failed: {error:#}")),
+            }
+        }
+        Ok(warnings)
+    }
+
+    async fn wait_for_task(&self, name: &str, id: &str) -> anyhow::Result<Outcome> {
+        let began = Instant::now();
+        loop {
+            let node = self.ready_node(name).await?;
+            match task::report(&node, id) {
+                Some(task::Report {
+                    outcome: Some(outcome),
+                    ..
+                }) => return Ok(outcome),
+                Some(report) => self.console.progress(&report.progress),
+                None if began.elapsed() > RESPONSE_TIMEOUT => anyhow::bail!(
+                    "node {name} does not respond; upgrade it if it runs an older version"
+                ),
+                None if began.elapsed() > Duration::from_secs(2) => {
+                    self.phase(&format!("waiting for node {name}"))
+                }
+                None => {}
+            }
+            anyhow::ensure!(
+                task::tasks(&node).iter().any(|(other, _)| other == id),
+                "another command has taken over"
+            );
+            tokio::time::sleep((began.elapsed() / 50).clamp(POLL_INTERVAL / 4, POLL_INTERVAL * 5))
+                .await;
+        }
+    }
+
+    async fn ready_node(&self, name: &str) -> anyhow::Result<Node> {
+        let node = retry(async || unless_gone(self.client.get::<Node>(None, name).await)).await?;
+        Ok(node
+            .filter(is_ready)
+            .ok_or_else(|| NotReady(name.to_owned()))?)
+    }
+
+    /// A machine that has just died is still Ready.
+    async fn is_alive(&self, node: &str) -> anyhow::Result<bool> {
+        match self.run(node, Action::Ping).await {
+            Err(error) if error.is::<NotReady>() => Ok(false),
+            pinged => pinged.map(|_| true),
+        }
+    }
+
+    fn phase(&self, phase: &str) {
+        self.console.progress(&Progress {
+            phase: phase.to_owned(),
+            ..Progress::default()
+        });
+    }
+
+    async fn confirm(&self, question: String) -> anyhow::Result<()> {
+        let console = Arc::clone(&self.console);
+        blocking(move || console.confirm(&question)).await
+    }
+
+    async fn pods(&self, namespace: &str) -> Result<Vec<Pod>, Error> {
+        retry(async || {
+            self.client
+                .list(Some(namespace), &ListParams::default())
+                .await
+        })
+        .await
+    }
+
+    async fn claim(&self, key: &ObjectKey) -> Result<Option<PersistentVolumeClaim>, Error> {
+        unless_gone(self.client.get(key.namespace(), &key.name).await)
+    }
+
+    async fn volume_of(&self, key: &ObjectKey) -> anyhow::Result<Volume> {
+        let claim = self.claim(key).await?.with_context(|| {
+            format!(
+                "there is no claim {} in namespace {}",
+                key.name, key.namespace
+            )
+        })?;
+        let name = claim
+            .spec
+            .and_then(|spec| spec.volume_name)
+            .filter(|name| !name.is_empty());
+        let name = name.with_context(|| format!("claim {} has no volume yet", host(key)))?;
+        let volume = Volume::get(&self.client, &name)
+            .await?
+            .filter(|volume| volume.claim == *key);
+        volume.with_context(|| format!("claim {} has no local-path volume", host(key)))
+    }
+
+    /// Does all that can be done while the Pods run.
+    async fn fetch(
+        &self,
+        node: &str,
+        destination: &Destination,
+        source: &Source,
+    ) -> anyhow::Result<Option<Damage>> {
+        match source.fetch_action(destination.clone()) {
+            Some(action) => Ok(self.run(node, action).await?.damage),
+            None => Ok(None),
+        }
+    }
+
+    fn describe(&self, source: &Source) -> String {
+        match source {
+            Source::Snapshot(
+                snapshot,
+                Extent {
+                    path: Some(path), ..
+                },
+            ) => format!("{path} from {}", self.console.describe(snapshot)),
+            Source::Snapshot(snapshot, _) => self.console.describe(snapshot),
+            Source::Trash(entry) => format!(
+                "the data of {} from the trash, deleted at {:.0}",
+                entry.claim, entry.deleted
+            ),
+            Source::Empty(claim) => format!("an EMPTY volume, because {claim} has no snapshot"),
+        }
+    }
+
+    async fn install(
+        &self,
+        node: &str,
+        destination: &Destination,
+        source: &Source,
+    ) -> anyhow::Result<RestoredVolume> {
+        let action = source.install_action(destination.clone());
+        let Outcome { path, replaced, .. } = self.run(node, action).await?;
+        let path = path
+            .filter(|path| crate::local_storage::directory::belongs_to(path, &destination.volume));
+        Ok(RestoredVolume {
+            claim: format!("{}/{}", destination.namespace, destination.claim),
+            node: node.to_owned(),
+            path: path
+                .with_context(|| format!("node {node} reports an invalid directory"))?
+                .display()
+                .to_string(),
+            snapshot: source.snapshot().cloned(),
+            source: self.describe(source),
+            damage: None,
+            replaced: replaced.map(|path| format!("{node}:{}", path.display())),
+        })
+    }
+}
+
+impl Selection {
+    /// For the command that continues an interrupted one, which must not fall back on the last snapshot.
+    fn options(&self) -> String {
+        let at = self.at.map(|at| format!(" --at {at}"));
+        let id = self.id.as_ref().map(|id| format!(" --snapshot {id}"));
+        let trashed = self
+            .trashed
+            .as_ref()
+            .map(|name| format!(" --from-trash {name}"));
+        let path = self
+            .extent
+            .path
+            .as_ref()
+            .map(|path| format!(" --path='{}'", path.replace('\'', r"'\''")));
+        let partial = self.extent.allows_damage.then(|| " --partial".to_owned());
+        [at, id, trashed, path, partial]
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
+    fn find(
+        &self,
+        all: &[Snapshot],
+        claim: &ObjectKey,
+        volume: Option<&str>,
+    ) -> anyhow::Result<Snapshot> {
+        let host = host(claim);
+        let is_wanted = |one: &Snapshot| {
+            one.host == host
+                && volume.is_none_or(|volume| volume == one.volume)
+                && self.id.as_ref().is_none_or(|id| one.id.starts_with(id))
+        };
+        let missing = || {
+            let wanted = match (self.at, &self.id) {
+                (Some(at), _) => format!("snapshot taken by {at:.0}"),
+                (None, Some(id)) => format!("snapshot {id}"),
+                (None, None) => "snapshot".to_owned(),
+            };
+            let is_namesake = |one: &&Snapshot| {
+                one.host != host && one.host.split('/').nth(1) == Some(claim.name.as_str())
+            };
+            let namesake = all.iter().find(is_namesake);
+            let hint = namesake.map(|one| format!(" (but has some of {}: check -n)", one.host));
+            let hint = hint.unwrap_or_default();
+            format!(
+                "the repository holds no {wanted} of claim {host}{hint}; see `sampan volume snapshots`"
+            )
+        };
+        snapshot::latest(all, self.at, is_wanted)
+            .cloned()
+            .with_context(missing)
+    }
+}
+
+fn destination(volume: &Volume) -> Destination {
+    Destination {
+        volume: volume.name.clone(),
+        namespace: volume.claim.namespace.clone(),
+        claim: volume.claim.name.clone(),
+    }
+}
+
+/// For requests that may be repeated.
+async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
+    let began = Instant::now();
+    loop {
+        match request().await {
+            Err(error) if error.is_uncertain() && began.elapsed() < API_TIMEOUT => {
+                tokio::time::sleep(POLL_INTERVAL * 5).await
+            }
+            result => return result,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_selection_is_named_in_errors_and_in_the_command_to_repeat() {
+        let stored = [Snapshot {
+            host: "home/photos".to_owned(),
+            ..Snapshot::default()
+        }];
+        let selection = Selection {
+            at: "2026-07-01T12:00:00Z".parse().ok(),
+            ..Selection::default()
+        };
+        assert_eq!(selection.options(), " --at 2026-07-01T12:00:00Z");
+        let found = selection.find(&stored, &ObjectKey::new("default", "photos"), None);
+        let error = found.unwrap_err().to_string();
+        assert!(
+            error.contains("by 2026-07-01T12:00:00Z") && error.contains("home/photos"),
+            "{error}"
+        );
+        let id = Some("963f".to_owned());
+        assert_eq!(
+            Selection {
+                id,
+                ..Selection::default()
+            }
+            .options(),
+            " --snapshot 963f"
+        );
+    }
+}

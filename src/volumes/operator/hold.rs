@@ -1,0 +1,524 @@
+//! Keeps Pods off volumes while their data is replaced.
+//!
+//! No workload is scaled: kubelets do not mount a held volume, so the Pods that replace the deleted ones wait. A ConfigMap records
+//! what would be lost with the command: Pods without a controller, and PersistentVolumes between their deletion and creation.
+
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::{DeleteOptions, ListParams, ObjectKey, Patch};
+use sampan_kubelet::pod;
+use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{Operator, POLL_INTERVAL, retry};
+use crate::repository::{NAMESPACE, unless_gone};
+use crate::schedule::is_ephemeral;
+use crate::task::{self, Action};
+use crate::{Volume, annotate, claims_of, host, uses_any};
+
+const LABEL: &str = "sampan.io/volume-hold";
+const KEY: &str = "hold.json";
+const FORMAT: u32 = 1;
+const START_TIMEOUT: Duration = Duration::from_mins(3);
+/// A Pod that is pinned to another node comes back there every time.
+const MAX_MISPLACED: usize = 3;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Record {
+    format: u32,
+    namespace: String,
+    claims: Vec<String>,
+    had_pods: bool,
+    bare_pods: Vec<Pod>,
+    replacements: Vec<PersistentVolume>,
+    /// Some data has been replaced, so Pods must not start before the rest is.
+    is_committed: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Hold {
+    /// With the version that was written last: a command that takes over makes the next write fail.
+    metadata: ObjectMeta,
+    record: Record,
+}
+
+impl Hold {
+    pub(super) fn claims(&self) -> impl Iterator<Item = ObjectKey> {
+        self.record
+            .claims
+            .iter()
+            .map(|name| ObjectKey::new(&self.record.namespace, name))
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        self.metadata.name.is_some()
+    }
+}
+
+impl Operator {
+    /// What an interrupted command left for one of these claims, which are of one namespace; or else nothing.
+    pub(super) async fn resume(&self, claims: &[ObjectKey]) -> anyhow::Result<Hold> {
+        for config in self
+            .client
+            .list::<ConfigMap>(Some(NAMESPACE), &ListParams::labels(LABEL))
+            .await?
+        {
+            let record: Record = serde_json::from_str(
+                config
+                    .data
+                    .unwrap_or_default()
+                    .get(KEY)
+                    .map_or("{}", String::as_str),
+            )?;
+            let mut hold = Hold {
+                metadata: config.metadata,
+                record,
+            };
+            if hold.claims().any(|claim| claims.contains(&claim)) {
+                anyhow::ensure!(
+                    hold.record.format == FORMAT,
+                    "a newer version of Sampan has begun a command on this claim; finish it with that version"
+                );
+                self.console.note("continuing an interrupted command");
+                self.save(&mut hold).await?;
+                self.replace_volumes(&mut hold).await?;
+                return Ok(hold);
+            }
+        }
+        Ok(Hold::default())
+    }
+
+    async fn save(&self, hold: &mut Hold) -> anyhow::Result<()> {
+        hold.record.format = FORMAT;
+        // A write that changes nothing would keep the version.
+        let data = [
+            (KEY.to_owned(), json!(hold.record).to_string()),
+            ("write".to_owned(), task::random_id()),
+        ];
+        let mut config = ConfigMap {
+            metadata: hold.metadata.clone(),
+            data: Some(data.into()),
+            ..ConfigMap::default()
+        };
+        let written = if hold.exists() {
+            self.client.update(&config).await
+        } else {
+            let digest = sampan_pki::join::authority_hash(
+                &json!([hold.record.namespace, hold.record.claims.iter().min()]).to_string(),
+            );
+            (config.metadata.namespace, config.metadata.name) = (
+                Some(NAMESPACE.into()),
+                Some(format!("sampan-volume-hold-{digest:.16}")),
+            );
+            config.metadata.labels = Some([(LABEL.to_owned(), "true".to_owned())].into());
+            self.client.create(&config).await
+        };
+        let remembered = || self.hold.lock().unwrap_or_else(PoisonError::into_inner);
+        hold.metadata = match written {
+            Err(error)
+                if error.is_conflict() || error.is_already_exists() || error.is_not_found() =>
+            {
+                *remembered() = None;
+                anyhow::bail!("another command has taken over")
+            }
+            written => written?.metadata,
+        };
+        *remembered() = Some(hold.clone());
+        Ok(())
+    }
+
+    /// Fails if stopping the Pods of these volumes would let a claim go: one of theirs, or any other of those Pods.
+    pub(super) async fn check_can_hold(&self, volumes: &[Volume]) -> anyhow::Result<()> {
+        let Some(first) = volumes.first() else {
+            return Ok(());
+        };
+        let mut pods = self.pods(&first.claim.namespace).await?;
+        pods.retain(|pod| uses_any(pod, volumes));
+
+        let held = Vec::from_iter(volumes.iter().map(|volume| volume.claim.clone()));
+        let mut keys = held.clone();
+        keys.extend(
+            pods.iter()
+                .flat_map(claims_of)
+                .filter(|key| !held.contains(key)),
+        );
+        for key in keys {
+            match self.claim(&key).await? {
+                Some(claim) => check_survives(&claim, held.contains(&key))?,
+                None => anyhow::ensure!(
+                    !held.contains(&key),
+                    "claim {} was deleted meanwhile; run the command again",
+                    key.name
+                ),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns when the Pods have ended; at once for those of `dead` nodes.
+    pub(super) async fn stop_pods(
+        &self,
+        hold: &mut Hold,
+        volumes: &[Volume],
+        command: &str,
+        dead: &[String],
+    ) -> anyhow::Result<()> {
+        // Hours may have passed at the prompt and in the download.
+        self.check_can_hold(volumes).await?;
+        for volume in volumes {
+            hold.record.namespace.clone_from(&volume.claim.namespace);
+            if !hold.record.claims.contains(&volume.claim.name) {
+                hold.record.claims.push(volume.claim.name.clone());
+            }
+        }
+        self.save(hold).await?;
+        let reason = format!("`{command}` is under way; if it was interrupted, run it again");
+        for volume in volumes {
+            annotate(&self.client, &volume.name, json!({HOLD_ANNOTATION: reason})).await?;
+        }
+        // A Pod that is created from now on cannot mount the volumes.
+        let namespace = hold.record.namespace.clone();
+        let mut pods = self.pods(&namespace).await?;
+        pods.retain(|pod| uses_any(pod, volumes));
+        hold.record.had_pods |= !pods.is_empty();
+        for bare in pods
+            .iter()
+            .filter(|pod| !has_controller(pod) && !pod::is_being_deleted(pod))
+        {
+            hold.record
+                .bare_pods
+                .retain(|other| other.metadata.name != bare.metadata.name);
+            hold.record.bare_pods.push(template_of(bare));
+        }
+        self.save(hold).await?;
+        for pod in &pods {
+            self.delete_pod(pod, dead.iter().any(|node| node == node_of(pod)))
+                .await?;
+        }
+        while !pods.is_empty() {
+            self.phase("stopping Pods");
+            let left = self.pods(&namespace).await?;
+            pods.retain(|pod| {
+                left.iter()
+                    .any(|other| pod::uid(other) == pod::uid(pod) && uses_any(other, volumes))
+            });
+            pods.retain(|pod| {
+                !node_of(pod).is_empty() && !dead.iter().any(|node| node == node_of(pod))
+            });
+            for pod in &pods {
+                self.ready_node(node_of(pod)).await?;
+            }
+            tokio::time::sleep(POLL_INTERVAL * 2).await;
+        }
+        Ok(())
+    }
+
+    /// Cancels the downloads and installations that an interrupted command has posted for these volumes.
+    pub(super) async fn cancel_stale_tasks(
+        &self,
+        node: &str,
+        volumes: &[Volume],
+    ) -> anyhow::Result<()> {
+        for (id, task) in task::tasks(&self.ready_node(node).await?) {
+            let is_stale = !matches!(task.action, Action::Backup { .. } | Action::Retire { .. });
+            if is_stale
+                && volumes
+                    .iter()
+                    .any(|volume| task.action.volumes().contains(&volume.name))
+            {
+                task::remove(&self.client, node, &id).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_pod(&self, pod: &Pod, is_forced: bool) -> anyhow::Result<()> {
+        let options = DeleteOptions {
+            grace_period_seconds: is_forced.then_some(0),
+            ..DeleteOptions::uid(pod::uid(pod))
+        };
+        match retry(async || {
+            self.client
+                .delete::<Pod>(Some(pod::namespace(pod)), pod::name(pod), &options)
+                .await
+        })
+        .await
+        {
+            Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// From here on, a failure leaves the Pods stopped. A volume's node and path are immutable, so `replacements` are created anew.
+    pub(super) async fn commit(
+        &self,
+        hold: &mut Hold,
+        replacements: Vec<PersistentVolume>,
+    ) -> anyhow::Result<()> {
+        (hold.record.is_committed, hold.record.replacements) = (true, replacements);
+        self.save(hold).await?;
+        self.replace_volumes(hold).await
+    }
+
+    async fn replace_volumes(&self, hold: &mut Hold) -> anyhow::Result<()> {
+        for wanted in &hold.record.replacements {
+            let name = wanted.metadata.name.as_deref().unwrap_or_default();
+            let node = |volume: &PersistentVolume| Volume::of(volume).map(|volume| volume.node);
+            loop {
+                let step = async || match unless_gone(
+                    self.client.get::<PersistentVolume>(None, name).await,
+                )? {
+                    None => self.client.create(wanted).await.map(|_| false),
+                    Some(old) if old.metadata.deletion_timestamp.is_some() => {
+                        let patch = Patch::Merge(
+                            json!({"metadata": {"uid": old.metadata.uid, "finalizers": null}}),
+                        );
+                        unless_gone(
+                            self.client
+                                .patch::<PersistentVolume>(None, name, &patch)
+                                .await,
+                        )
+                        .map(|_| false)
+                    }
+                    Some(new) if node(&new) == node(wanted) => Ok(true),
+                    // This leaves the directory.
+                    Some(old) => self
+                        .client
+                        .delete::<PersistentVolume>(
+                            None,
+                            name,
+                            &DeleteOptions::uid(old.metadata.uid.unwrap_or_default()),
+                        )
+                        .await
+                        .map(|()| false),
+                };
+                if retry(step).await? {
+                    break;
+                }
+            }
+            if let Some(Volume { claim, node, .. }) = Volume::of(wanted) {
+                let patch = Patch::Merge(
+                    json!({"metadata": {"annotations": {"volume.kubernetes.io/selected-node": node}}}),
+                );
+                unless_gone(
+                    self.client
+                        .patch::<PersistentVolumeClaim>(claim.namespace(), &claim.name, &patch)
+                        .await,
+                )?;
+            }
+        }
+        if !std::mem::take(&mut hold.record.replacements).is_empty() {
+            self.save(hold).await?;
+        }
+        Ok(())
+    }
+
+    /// Lets the Pods start, and returns the volumes.
+    async fn release(&self, hold: &mut Hold) -> anyhow::Result<Vec<Volume>> {
+        self.save(hold).await?;
+        let mut volumes = Volume::list(&self.client).await?;
+        volumes.retain(|volume| hold.claims().any(|claim| claim == volume.claim));
+        for volume in &volumes {
+            annotate(&self.client, &volume.name, json!({HOLD_ANNOTATION: null})).await?;
+        }
+        for mut bare in hold.record.bare_pods.clone() {
+            let claims = claims_of(&bare);
+            let node = volumes
+                .iter()
+                .find(|volume| claims.contains(&volume.claim))
+                .map(|volume| volume.node.clone());
+            bare.spec.get_or_insert_default().node_name = node;
+            loop {
+                match unless_gone(
+                    self.client
+                        .get::<Pod>(Some(pod::namespace(&bare)), pod::name(&bare))
+                        .await,
+                )? {
+                    None => drop(self.client.create(&bare).await?),
+                    Some(old) if pod::is_being_deleted(&old) => {
+                        self.ready_node(node_of(&old)).await?;
+                        tokio::time::sleep(POLL_INTERVAL * 2).await;
+                    }
+                    Some(_) => break,
+                }
+            }
+        }
+        let name = hold.metadata.name.as_deref().unwrap_or_default();
+        unless_gone(
+            self.client
+                .delete::<ConfigMap>(Some(NAMESPACE), name, &DeleteOptions::default())
+                .await,
+        )?;
+        *self.hold.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        Ok(volumes)
+    }
+
+    /// Ends the hold, and waits until a Pod runs again.
+    pub(super) async fn start_pods(&self, mut hold: Hold) -> anyhow::Result<()> {
+        let volumes = self.release(&mut hold).await?;
+        if !hold.record.had_pods {
+            return Ok(());
+        }
+        let (began, mut deleted) = (Instant::now(), Vec::new());
+        loop {
+            self.phase("starting Pods");
+            let mut pods = self.pods(&hold.record.namespace).await?;
+            pods.retain(|pod| uses_any(pod, &volumes) && !pod::is_being_deleted(pod));
+            // Those that were scheduled while the volume was still on its old node.
+            let is_misplaced = |pod: &&Pod| {
+                !node_of(pod).is_empty()
+                    && has_controller(pod)
+                    && volumes.iter().all(|volume| volume.node != node_of(pod))
+            };
+            let misplaced = Vec::from_iter(pods.iter().filter(is_misplaced));
+            if misplaced.is_empty() && pods.iter().any(|pod| pod::phase(pod) == "Running") {
+                break;
+            }
+            if began.elapsed() > START_TIMEOUT || deleted.len() > MAX_MISPLACED {
+                let (name, namespace) = (&hold.record.claims[0], &hold.record.namespace);
+                self.console.note(&format!("warning: the data is in place, but no Pod runs on it yet; see `sampan why pvc/{name} -n {namespace}`"));
+                break;
+            }
+            for pod in &misplaced {
+                self.delete_pod(pod, true).await?;
+            }
+            deleted.extend(misplaced.first().map(|pod| pod::uid(pod).to_owned()));
+            tokio::time::sleep(POLL_INTERVAL * 2).await;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn abandon_hold(&self) {
+        let Some(mut hold) = self
+            .hold
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
+        else {
+            return;
+        };
+        match !hold.record.is_committed && self.release(&mut hold).await.is_ok() {
+            true => self
+                .console
+                .note("no data was replaced; the Pods start again"),
+            false => self
+                .console
+                .note("the Pods stay stopped: run the command again to finish it"),
+        }
+    }
+}
+
+/// Why a claim would not outlive its Pods.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum ClaimAtRisk {
+    #[error("claim {0} is ephemeral: stopping its Pod would delete it")]
+    Ephemeral(String),
+    #[error(
+        "nothing was changed: claim {name} is being deleted (Terminating), and only its Pods still protect its data. To rescue it, run `sampan volume backup {name} -n {namespace}`, delete the Pods, and run `sampan volume restore {name} -n {namespace}`"
+    )]
+    Terminating { namespace: String, name: String },
+}
+
+/// A Pod's other ephemeral claims are meant to go with it.
+fn check_survives(claim: &PersistentVolumeClaim, is_held: bool) -> Result<(), ClaimAtRisk> {
+    let key = ObjectKey::of(&claim.metadata);
+    let mut owners = claim.metadata.owner_references.iter().flatten();
+    if is_ephemeral(claim) && !is_held {
+        Ok(())
+    } else if owners.any(|owner| owner.kind == "Pod") {
+        Err(ClaimAtRisk::Ephemeral(host(&key)))
+    } else if claim.metadata.deletion_timestamp.is_some() {
+        Err(ClaimAtRisk::Terminating {
+            namespace: key.namespace,
+            name: key.name,
+        })
+    } else {
+        Ok(())
+    }
+}
+
+fn node_of(pod: &Pod) -> &str {
+    pod::spec(pod).node_name.as_deref().unwrap_or_default()
+}
+
+fn has_controller(pod: &Pod) -> bool {
+    pod.metadata
+        .owner_references
+        .iter()
+        .flatten()
+        .any(|owner| owner.controller == Some(true))
+}
+
+/// What creates the Pod again.
+fn template_of(pod: &Pod) -> Pod {
+    let mut spec = pod::spec(pod).clone();
+    spec.ephemeral_containers = None;
+    Pod {
+        metadata: authored(&pod.metadata),
+        spec: Some(spec),
+        status: None,
+    }
+}
+
+/// Without what the API server sets.
+pub(super) fn authored(metadata: &ObjectMeta) -> ObjectMeta {
+    let ObjectMeta {
+        name,
+        namespace,
+        labels,
+        annotations,
+        owner_references,
+        ..
+    } = metadata.clone();
+    ObjectMeta {
+        name,
+        namespace,
+        labels,
+        annotations,
+        owner_references,
+        ..ObjectMeta::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn no_pod_is_stopped_that_keeps_a_claim_alive() {
+        let owned = |controller: bool| json!({"ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "1", "controller": controller}]});
+        for (metadata, expected) in [
+            (json!({}), [true, true]),
+            (
+                json!({"deletionTimestamp": "2026-07-01T00:00:00Z"}),
+                [false, false],
+            ),
+            (owned(true), [false, true]),
+            (owned(false), [false, false]),
+        ] {
+            let claim = serde_json::from_value(json!({"metadata": metadata})).unwrap();
+            assert_eq!(
+                [true, false].map(|is_held| check_survives(&claim, is_held).is_ok()),
+                expected,
+                "{metadata}"
+            );
+        }
+    }
+
+    #[test]
+    fn format_1_is_read() {
+        let stored = json!({"format": 1, "namespace": "home", "claims": ["a"], "hadPods": true, "isCommitted": true,
+            "barePods": [{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}}],
+            "replacements": [{"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "pvc-1"}}]});
+        assert_eq!(
+            json!(serde_json::from_value::<Record>(stored.clone()).unwrap()),
+            stored
+        );
+    }
+}

@@ -1,0 +1,206 @@
+//! `sampan volume move`.
+
+use std::collections::BTreeSet;
+
+use anyhow::Context as _;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use sampan_client::ObjectKey;
+use sampan_kubelet::pod;
+use sampan_kubelet::volumes::hold::MOVED_TO_ANNOTATION;
+
+use super::hold::authored;
+use super::source::Source;
+use super::{Operator, RestoredVolume, Selection, destination};
+use crate::fetch::REPLACED;
+use crate::local_storage::{NODE_ANNOTATION, controller::node_affinity};
+use crate::repository::snapshot::Consistency;
+use crate::repository::unless_gone;
+use crate::task::{self, Action};
+use crate::{RECOVER_ANNOTATION, Volume, group_of, uses_any};
+
+impl Operator {
+    /// Moves a claim's volume together with the others of its Pods. `selection` applies if their node is dead.
+    pub async fn relocate(
+        &self,
+        claim: &ObjectKey,
+        to: &str,
+        selection: &Selection,
+    ) -> anyhow::Result<Vec<RestoredVolume>> {
+        self.restic().await?;
+        let target = unless_gone(self.client.get::<Node>(None, to).await)?
+            .with_context(|| format!("there is no node {to}"))?;
+        let mut hold = self.resume(std::slice::from_ref(claim)).await?;
+        let all = Vec::from_iter(self.volumes().await?.into_iter().map(|(volume, _)| volume));
+        let pods = self.pods(&claim.namespace).await?;
+        let mut volumes = group_of(&self.volume_of(claim).await?, &all, &pods);
+        let is_resumed = |volume: &&Volume| {
+            hold.claims().any(|claim| claim == volume.claim)
+                && volumes.iter().all(|other| other.name != volume.name)
+        };
+        volumes.extend(Vec::from_iter(all.iter().filter(is_resumed).cloned()));
+        volumes.retain(|volume| volume.node != to);
+        if volumes.is_empty() {
+            self.console
+                .note(&format!("claim {} is on node {to} already", claim.name));
+            if hold.exists() {
+                self.start_pods(hold).await?;
+            }
+            return Ok(Vec::new());
+        }
+        self.check_can_hold(&volumes).await?;
+        pods.iter()
+            .filter(|pod| uses_any(pod, &volumes))
+            .try_for_each(|pod| check_fits(pod, &target))?;
+        anyhow::ensure!(self.is_alive(to).await?, "node {to} is not ready");
+        let mut dead = Vec::new();
+        for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
+            if !self.is_alive(node).await? {
+                dead.push(node.clone());
+            }
+        }
+        // This also finds a repository that is down before any Pod is stopped.
+        let stored = self.snapshots().await?;
+        let (lost, present): (Vec<Volume>, Vec<Volume>) = volumes
+            .iter()
+            .cloned()
+            .partition(|volume| dead.contains(&volume.node) || volume.awaits_recovery());
+        let mut moving: Vec<(Volume, Source)> = Vec::new();
+        // By claim, because one that was just restored has snapshots only of its former volume.
+        let has_snapshot = |volume: &Volume| {
+            stored
+                .iter()
+                .any(|one| one.volume == volume.name || one.host == volume.host())
+        };
+        let has_data_to_move = !present.is_empty() || lost.iter().any(has_snapshot);
+        for volume in lost {
+            // A Pod needs all of its claims, so a cache that opted out would keep its database on the dead node.
+            if has_data_to_move && !has_snapshot(&volume) {
+                let empty = Source::Empty(volume.host());
+                moving.push((volume, empty));
+                continue;
+            }
+            let snapshot = selection
+                .find(&stored, &volume.claim, Some(&volume.name))
+                .with_context(|| format!("node {} is not ready", volume.node))?;
+            moving.push((volume, Source::whole(snapshot)));
+        }
+        if let Some((first, _)) = moving.first() {
+            let lines = String::from_iter(
+                moving
+                    .iter()
+                    .map(|(_, source)| format!("\n  {}", self.describe(source))),
+            );
+            let question = format!(
+                "Node {} cannot provide the data. What was written there after this is left behind:{lines}\nStart on node {to} with that?",
+                first.node
+            );
+            self.confirm(question).await?;
+        } else {
+            anyhow::ensure!(
+                selection.at.is_none(),
+                "nothing was moved: --at applies only to a dead node; use `sampan volume restore` after the move"
+            );
+        }
+        self.cancel_stale_tasks(to, &volumes).await?;
+        let command = format!(
+            "sampan volume move {} -n {} --to {to}{}",
+            claim.name,
+            claim.namespace,
+            selection.options()
+        );
+        self.stop_pods(&mut hold, &volumes, &command, &dead).await?;
+        for node in BTreeSet::from_iter(present.iter().map(|volume| &volume.node)) {
+            let group = Vec::from_iter(
+                present
+                    .iter()
+                    .filter(|volume| volume.node == *node)
+                    .cloned(),
+            );
+            let captured = self.capture(&group).await?;
+            for volume in group {
+                let snapshot = captured.iter().map(|one| &one.snapshot).find(|one| {
+                    one.volume == volume.name && one.consistency == Consistency::Stopped
+                });
+                let snapshot = snapshot.with_context(|| {
+                    format!("something still writes to claim {}", volume.host())
+                })?;
+                moving.push((volume, Source::whole(snapshot.clone())));
+            }
+        }
+        for (volume, source) in &moving {
+            self.fetch(to, &destination(volume), source).await?;
+        }
+        let (mut placed, mut replacements) = (Vec::new(), Vec::new());
+        for (volume, source) in &moving {
+            let mut one = self.install(to, &destination(volume), source).await?;
+            one.replaced = Some(format!(
+                "{}:{}",
+                volume.node,
+                volume.path.with_file_name(REPLACED).display()
+            ));
+            // Anew, for its hold and its latest status.
+            replacements.push(moved(
+                &self.volume_of(&volume.claim).await?.object,
+                &target,
+                &one.path,
+            )?);
+            placed.push(one);
+        }
+        self.commit(&mut hold, replacements).await?;
+        for (volume, _) in moving {
+            // It waits on the Node until the machine returns.
+            let retire = Action::Retire {
+                volume: volume.name,
+                path: volume.path,
+            };
+            unless_gone(task::submit(&self.client, &volume.node, retire, true).await)?;
+        }
+        self.start_pods(hold).await?;
+        Ok(placed)
+    }
+}
+
+/// Catches the usual reasons for which the Pod would not start there.
+fn check_fits(pod: &Pod, node: &Node) -> anyhow::Result<()> {
+    let name = node.metadata.name.as_deref().unwrap_or_default();
+    let is_cordoned = node
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.unschedulable == Some(true));
+    anyhow::ensure!(!is_cordoned, "nothing was moved: node {name} is cordoned");
+    for (key, value) in pod::spec(pod).node_selector.iter().flatten() {
+        let has_label = node
+            .metadata
+            .labels
+            .as_ref()
+            .is_some_and(|labels| labels.get(key) == Some(value));
+        anyhow::ensure!(
+            has_label,
+            "nothing was moved: Pod {} has the nodeSelector {key}={value}, which node {name} does not match; change it in the workload first",
+            pod::name(pod)
+        );
+    }
+    Ok(())
+}
+
+fn moved(old: &PersistentVolume, node: &Node, path: &str) -> anyhow::Result<PersistentVolume> {
+    let (mut metadata, mut spec) = (
+        authored(&old.metadata),
+        old.spec.clone().unwrap_or_default(),
+    );
+    let annotations = metadata.annotations.get_or_insert_default();
+    annotations.extend([NODE_ANNOTATION, MOVED_TO_ANNOTATION].map(|key| {
+        (
+            key.to_owned(),
+            node.metadata.name.clone().unwrap_or_default(),
+        )
+    }));
+    annotations.remove(RECOVER_ANNOTATION);
+    path.clone_into(&mut spec.local.get_or_insert_default().path);
+    spec.node_affinity = serde_json::from_value(node_affinity(node))?;
+    Ok(PersistentVolume {
+        metadata,
+        spec: Some(spec),
+        status: None,
+    })
+}

@@ -1,0 +1,437 @@
+//! `sampan volume restore`.
+
+use anyhow::Context as _;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use sampan_client::client::target_of;
+use sampan_client::nodes::{annotation, is_ready};
+use sampan_client::{ListParams, ObjectKey};
+use serde_json::json;
+
+use super::hold::Hold;
+use super::source::{Copies, Source};
+use super::{Operator, RestoredVolume, Selection, destination};
+use crate::local_storage::claim::ClaimTemplate;
+use crate::local_storage::controller::persistent_volume;
+use crate::local_storage::trash::TrashedVolume;
+use crate::repository::config::Config;
+use crate::repository::snapshot::Snapshot;
+use crate::repository::{blocking, receipt, unless_gone};
+use crate::schedule::Frequency;
+use crate::task::{Destination, random_id};
+use crate::{RECOVER_ANNOTATION, Volume, annotate, host};
+
+/// On a claim that a restore has created: the claim whose snapshot it got.
+const RESTORED_FROM: &str = "sampan.io/restored-from";
+
+impl Operator {
+    /// Replaces the data of claims of one namespace, whose Pods stop once, and creates those again that were deleted. Also
+    /// returns why some claims were left out.
+    pub async fn restore(
+        &self,
+        claims: &[ObjectKey],
+        selection: &Selection,
+        node: Option<&str>,
+    ) -> anyhow::Result<(Vec<RestoredVolume>, Vec<String>)> {
+        let copies = self.copies(claims, selection).await?;
+        let hold = self.resume(claims).await?;
+        let (mut deleted, mut present, mut errors) = (Vec::new(), Vec::new(), Vec::new());
+        for claim in claims {
+            match self.choose(&copies, claim, selection) {
+                Ok(source) if self.is_free(claim).await? => deleted.push((claim, source)),
+                Ok(source) => present.push((self.volume_of(claim).await?, source)),
+                Err(error) if claims.len() == 1 => return Err(error),
+                Err(error) => {
+                    self.console
+                        .note(&format!("warning: claim {} is left as it is", host(claim)));
+                    errors.push(format!("{error:#}"));
+                }
+            }
+        }
+        anyhow::ensure!(
+            node.is_none() || present.is_empty(),
+            "--node applies only to a new claim; use `sampan volume move`"
+        );
+        anyhow::ensure!(
+            selection.extent.path.is_none() || deleted.is_empty(),
+            "--path needs an existing claim, or --to-claim"
+        );
+
+        // A download can fill the disk until the trash gives way, so nothing that is needed may still be in there.
+        deleted.sort_by_key(|(_, source)| source.snapshot().is_some());
+        let downloads = deleted
+            .iter()
+            .any(|(_, source)| source.snapshot().is_some())
+            || present
+                .iter()
+                .any(|(_, source)| source.snapshot().is_some());
+        if downloads
+            && let Some((volume, _)) = present
+                .iter()
+                .find(|(_, source)| source.snapshot().is_none())
+        {
+            anyhow::bail!(
+                "nothing was changed: restore claim {} by itself first, because its data is in the trash",
+                volume.host()
+            );
+        }
+
+        let mut placed = Vec::new();
+        for (claim, source) in deleted {
+            // A Pod needs all of its claims on one node.
+            let beside = present
+                .first()
+                .map(|(volume, _)| volume.node.as_str())
+                .filter(|_| source.snapshot().is_some());
+            match self
+                .create_from(&copies, source, claim, node.or(beside))
+                .await
+            {
+                Ok(one) => placed.push(one),
+                Err(error) => errors.push(format!("{error:#}")),
+            }
+        }
+        if !present.is_empty() {
+            placed.extend(self.replace(hold, &present, selection).await?);
+        } else if hold.exists() && errors.is_empty() {
+            self.start_pods(hold).await?;
+        }
+        Ok((placed, errors))
+    }
+
+    /// Restores a copy of `source`, which need not exist any more, into a new claim.
+    pub async fn restore_to(
+        &self,
+        source: &ObjectKey,
+        new: &ObjectKey,
+        selection: &Selection,
+        node: Option<&str>,
+    ) -> anyhow::Result<RestoredVolume> {
+        anyhow::ensure!(
+            self.is_free(new).await?,
+            "claim {} exists; choose another name",
+            host(new)
+        );
+        let mut copies = self.copies(std::slice::from_ref(source), selection).await?;
+        // The trash has only the original, which goes to another claim only on request.
+        if selection.trashed.is_none() {
+            for entry in copies.trash.drain(..) {
+                self.console.note(&format!(
+                    "note: --from-trash {} would move the data in the trash to the new claim",
+                    entry.volume
+                ));
+            }
+        }
+        self.create_from(&copies, self.choose(&copies, source, selection)?, new, node)
+            .await
+    }
+
+    async fn copies(&self, claims: &[ObjectKey], selection: &Selection) -> anyhow::Result<Copies> {
+        let mut copies = Copies::default();
+        if !selection.needs_snapshot() {
+            copies.trash = self.trash(claims).await?;
+        }
+        let is_set_up = Config::load(&self.client).await?.policy().is_some();
+        if selection.trashed.is_some() || !(is_set_up || copies.trash.is_empty()) {
+            return Ok(copies);
+        }
+
+        let restic = self.restic().await?;
+        copies.cluster.clone_from(&restic.repository.cluster);
+        match (
+            blocking(move || restic.all_snapshots()).await,
+            copies.trash.last(),
+        ) {
+            (Err(error), Some(entry)) => {
+                // An existing claim may have snapshots that are newer than anything in the trash.
+                for claim in claims {
+                    anyhow::ensure!(
+                        self.is_free(claim).await?,
+                        "{error:#}; --from-trash {} needs no repository",
+                        entry.volume
+                    );
+                }
+                self.console
+                    .note(&format!("warning: only the trash is searched: {error:#}"));
+            }
+            (snapshots, _) => copies.snapshots = snapshots?,
+        }
+        Ok(copies)
+    }
+
+    fn choose(
+        &self,
+        copies: &Copies,
+        claim: &ObjectKey,
+        selection: &Selection,
+    ) -> anyhow::Result<Source> {
+        let chosen = copies.choose(claim, selection);
+        for line in copies.alternatives(claim, chosen.as_ref().ok()) {
+            self.console.note(&format!("note: {line}"));
+        }
+        chosen
+    }
+
+    async fn replace(
+        &self,
+        mut hold: Hold,
+        plan: &[(Volume, Source)],
+        selection: &Selection,
+    ) -> anyhow::Result<Vec<RestoredVolume>> {
+        let volumes = Vec::from_iter(plan.iter().map(|(volume, _)| volume.clone()));
+        for (Volume { node, claim, .. }, source) in plan {
+            anyhow::ensure!(
+                self.is_alive(node).await?,
+                "node {node} is not ready; if it is dead, use `sampan volume move {} -n {} --to NODE`",
+                claim.name,
+                claim.namespace
+            );
+            check_node(source, node)?;
+        }
+        self.check_can_hold(&volumes).await?;
+        let lines = String::from_iter(
+            plan.iter()
+                .map(|(_, source)| format!("\n  {}", self.describe(source))),
+        );
+        self.confirm(format!(
+            "This stops the Pods, moves the present data aside, and restores:{lines}\nContinue?"
+        ))
+        .await?;
+
+        let mut damages = Vec::new();
+        for (volume, source) in plan {
+            self.cancel_stale_tasks(&volume.node, std::slice::from_ref(volume))
+                .await?;
+            damages.push(
+                self.fetch(&volume.node, &destination(volume), source)
+                    .await?,
+            );
+        }
+
+        let names =
+            Vec::from_iter(volumes.iter().map(|volume| volume.claim.name.as_str())).join(" ");
+        let namespace = &volumes.first().context("no claim")?.claim.namespace;
+        let command = format!(
+            "sampan volume restore {names} -n {namespace}{}",
+            selection.options()
+        );
+        self.stop_pods(&mut hold, &volumes, &command, &[]).await?;
+        self.commit(&mut hold, Vec::new()).await?;
+        let mut placed = Vec::new();
+        for ((volume, source), damage) in plan.iter().zip(damages) {
+            let installed = self
+                .install(&volume.node, &destination(volume), source)
+                .await?;
+            placed.push(RestoredVolume {
+                damage,
+                ..installed
+            });
+            annotate(
+                &self.client,
+                &volume.name,
+                json!({RECOVER_ANNOTATION: null}),
+            )
+            .await?;
+        }
+        self.start_pods(hold).await?;
+
+        for (_, source) in plan {
+            self.forget_trashed(source).await;
+        }
+        // What lacks files must not become the last good snapshot before the owner has seen it.
+        if !selection.extent.allows_damage
+            && let Err(error) = self.snapshot_restored(&volumes).await
+        {
+            self.console.note(&format!(
+                "warning: the restored data has no new snapshot yet: {error:#}"
+            ));
+        }
+        Ok(placed)
+    }
+
+    /// Otherwise the loss of the node would bring back the state that the restore has just undone.
+    async fn snapshot_restored(&self, restored: &[Volume]) -> anyhow::Result<()> {
+        let mut volumes = self.volumes().await?;
+        volumes.retain(|(volume, frequency)| {
+            *frequency != Frequency::Never && restored.iter().any(|one| one.name == volume.name)
+        });
+        if volumes.is_empty() || Config::load(&self.client).await?.policy().is_none() {
+            return Ok(());
+        }
+        self.console
+            .note("the data is restored; taking a new snapshot of it");
+        let claims = Vec::from_iter(volumes.into_iter().map(|(volume, _)| volume.claim));
+        let (_, errors) = self.back_up(&claims).await?;
+        anyhow::ensure!(errors.is_empty(), errors.join("; "));
+        Ok(())
+    }
+
+    /// Removes the record of a volume that has left the trash.
+    async fn forget_trashed(&self, source: &Source) {
+        if let Source::Trash(entry) = source
+            && let Err(error) = self.delete_trashed(entry).await
+        {
+            self.console.note(&format!(
+                "warning: the trash still lists {}: {error:#}",
+                entry.volume
+            ));
+        }
+    }
+
+    /// Whether there is no such claim, or only one whose restore was interrupted.
+    async fn is_free(&self, key: &ObjectKey) -> anyhow::Result<bool> {
+        let Some(claim) = self.claim(key).await? else {
+            return Ok(true);
+        };
+        let name = claim
+            .spec
+            .and_then(|spec| spec.volume_name)
+            .filter(|_| annotation(&claim.metadata, RESTORED_FROM).is_some());
+        let Some(name) = name else { return Ok(false) };
+        Ok(unless_gone(self.client.get::<PersistentVolume>(None, &name).await)?.is_none())
+    }
+
+    /// A copy under another name gets no labels, or the original's release would take it for its own.
+    async fn template(&self, copies: &Copies, source: &Source, key: &ObjectKey) -> ClaimTemplate {
+        let snapshot = match source {
+            Source::Snapshot(snapshot, _) if snapshot.host == host(key) => Some(snapshot),
+            Source::Trash(entry) if entry.claim == host(key) => match &entry.template {
+                Some(template) => return template.clone(),
+                None => copies
+                    .snapshots
+                    .iter()
+                    .rfind(|one| one.volume == entry.volume && one.is_complete()),
+            },
+            _ => return ClaimTemplate::default(),
+        };
+        let read = async {
+            let snapshot = snapshot.context("the trash does not record them")?.clone();
+            let restic = self.restic().await?;
+            blocking(move || receipt::claim_of(&restic, &snapshot)).await
+        };
+        read.await.unwrap_or_else(|error| {
+            self.console.note(&format!(
+                "warning: the claim comes back without its labels and annotations: {error:#}"
+            ));
+            ClaimTemplate::default()
+        })
+    }
+
+    async fn create_from(
+        &self,
+        copies: &Copies,
+        source: Source,
+        key: &ObjectKey,
+        node: Option<&str>,
+    ) -> anyhow::Result<RestoredVolume> {
+        let (Source::Snapshot(
+            Snapshot {
+                host: origin,
+                node: last_node,
+                storage_class,
+                capacity,
+                ..
+            },
+            _,
+        )
+        | Source::Trash(TrashedVolume {
+            claim: origin,
+            node: last_node,
+            storage_class,
+            capacity,
+            ..
+        })) = &source
+        else {
+            anyhow::bail!("there is no copy of claim {}", host(key));
+        };
+        let mut nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
+        let is = |one: &Node, name: &str| one.metadata.name.as_deref() == Some(name);
+        nodes.retain(|one| is_ready(one) && node.is_none_or(|name| is(one, name)));
+        let chosen = nodes
+            .iter()
+            .find(|one| is(one, last_node))
+            .or(nodes.first());
+        let chosen = chosen
+            .with_context(|| format!("there is no ready node {}", node.unwrap_or("at all")))?;
+        let node = chosen.metadata.name.as_deref().unwrap_or_default();
+        check_node(&source, node)?;
+        self.console
+            .note(&format!("restoring {}", self.describe(&source)));
+        // The claim comes first and names its volume, so that no empty one is provisioned for it meanwhile.
+        let claim = match self.claim(key).await? {
+            Some(claim) => claim,
+            None => {
+                let mut template = self.template(copies, &source, key).await;
+                template
+                    .annotations
+                    .insert(RESTORED_FROM.to_owned(), origin.clone());
+                let modes = template
+                    .access_modes
+                    .unwrap_or_else(|| vec!["ReadWriteOnce".to_owned()]);
+                let claim: PersistentVolumeClaim = serde_json::from_value(json!({
+                    "metadata": {"namespace": key.namespace, "name": key.name, "labels": template.labels, "annotations": template.annotations},
+                    "spec": {
+                        "accessModes": modes, "storageClassName": storage_class,
+                        "resources": {"requests": {"storage": capacity}}, "volumeName": format!("pvc-{}", random_id()),
+                    },
+                }))?;
+                self.client.create(&claim).await?
+            }
+        };
+        let volume = claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.volume_name.clone())
+            .unwrap_or_default();
+        let destination = Destination {
+            volume,
+            namespace: key.namespace.clone(),
+            claim: key.name.clone(),
+        };
+        let pending = || {
+            format!(
+                "claim {} stays Pending until this command is run again",
+                host(key)
+            )
+        };
+        let damage = self
+            .fetch(node, &destination, &source)
+            .await
+            .with_context(pending)?;
+        // Whatever was fetched is all of the new volume.
+        let whole = source.snapshot().cloned().map(Source::whole);
+        let placed = self
+            .install(node, &destination, whole.as_ref().unwrap_or(&source))
+            .await
+            .with_context(pending)?;
+        let class = unless_gone(self.client.get(None, storage_class).await)?;
+        let class = class.map_or_else(|| serde_json::from_value(json!({"metadata": {"name": storage_class}, "provisioner": "", "reclaimPolicy": "Retain"})), Ok)?;
+        let volume = persistent_volume(
+            &destination.volume,
+            &claim,
+            &class,
+            chosen,
+            placed.path.as_ref(),
+        );
+        self.client
+            .create_raw(&target_of::<PersistentVolume>(None, None), volume)
+            .await?;
+        self.forget_trashed(&source).await;
+        Ok(RestoredVolume {
+            damage,
+            source: self.describe(&source),
+            ..placed
+        })
+    }
+}
+
+/// A volume leaves the trash by a rename.
+fn check_node(source: &Source, node: &str) -> anyhow::Result<()> {
+    match source {
+        Source::Trash(entry) if entry.node != node => anyhow::bail!(
+            "the deleted data of {} is in the trash of node {}, not {node}; restore it there with --to-claim or `sampan volume move`, or choose a snapshot with --snapshot",
+            entry.claim,
+            entry.node
+        ),
+        _ => Ok(()),
+    }
+}

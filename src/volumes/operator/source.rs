@@ -1,0 +1,252 @@
+//! Which copy of a claim's data a restore uses. Pure.
+
+use std::collections::BTreeMap;
+
+use anyhow::Context as _;
+use sampan_client::ObjectKey;
+
+use super::Selection;
+use crate::host;
+use crate::local_storage::trash::TrashedVolume;
+use crate::repository::snapshot::Snapshot;
+use crate::task::{Action, Destination, Extent};
+
+pub(super) enum Source {
+    Snapshot(Snapshot, Extent),
+    Trash(TrashedVolume),
+    /// For this claim, which has no copy.
+    Empty(String),
+}
+
+impl Source {
+    pub(super) fn whole(snapshot: Snapshot) -> Self {
+        Self::Snapshot(snapshot, Extent::default())
+    }
+
+    pub(super) fn snapshot(&self) -> Option<&Snapshot> {
+        match self {
+            Self::Snapshot(snapshot, _) => Some(snapshot),
+            _ => None,
+        }
+    }
+
+    pub(super) fn fetch_action(&self, destination: Destination) -> Option<Action> {
+        Some(match self {
+            Self::Snapshot(snapshot, extent) if *extent == Extent::default() => Action::Fetch {
+                destination,
+                snapshot: snapshot.clone(),
+            },
+            Self::Snapshot(snapshot, extent) => Action::FetchPart {
+                destination,
+                snapshot: snapshot.clone(),
+                extent: extent.clone(),
+            },
+            Self::Trash(entry) => Action::InstallTrashed {
+                destination,
+                trashed: entry.volume.clone(),
+                is_dry_run: true,
+            },
+            Self::Empty(_) => return None,
+        })
+    }
+
+    pub(super) fn install_action(&self, destination: Destination) -> Action {
+        match self {
+            Self::Snapshot(
+                snapshot,
+                Extent {
+                    path: Some(path), ..
+                },
+            ) => Action::InstallPath {
+                destination,
+                snapshot_id: snapshot.id.clone(),
+                path: path.clone(),
+            },
+            Self::Snapshot(snapshot, _) => Action::Install {
+                destination,
+                snapshot_id: snapshot.id.clone(),
+            },
+            Self::Trash(entry) => Action::InstallTrashed {
+                destination,
+                trashed: entry.volume.clone(),
+                is_dry_run: false,
+            },
+            Self::Empty(_) => Action::InstallEmpty { destination },
+        }
+    }
+}
+
+impl Selection {
+    pub(super) fn needs_snapshot(&self) -> bool {
+        self.at.is_some() || self.id.is_some() || self.extent != Extent::default()
+    }
+}
+
+/// What there is to restore from, oldest first.
+#[derive(Default)]
+pub(super) struct Copies {
+    /// Incomplete ones too.
+    pub(super) snapshots: Vec<Snapshot>,
+    pub(super) trash: Vec<TrashedVolume>,
+    pub(super) cluster: String,
+}
+
+impl Copies {
+    /// The newest whole copy, unless `selection` names another.
+    pub(super) fn choose(
+        &self,
+        claim: &ObjectKey,
+        selection: &Selection,
+    ) -> anyhow::Result<Source> {
+        let host = host(claim);
+        let mut trashed = self
+            .trash
+            .iter()
+            .filter(|one| one.claim == host && !selection.needs_snapshot());
+        if let Some(name) = &selection.trashed {
+            let found = trashed
+                .find(|one| one.volume == *name)
+                .cloned()
+                .map(Source::Trash);
+            return found.with_context(|| {
+                format!(
+                    "the trash holds no volume {name} of claim {host}; see `sampan volume trash`"
+                )
+            });
+        }
+
+        let mut candidates = self.snapshots.clone();
+        if selection.id.is_none() {
+            candidates.retain(Snapshot::is_complete);
+        }
+        let found = selection.find(&candidates, claim, None);
+        // Another cluster's snapshot of a namesake is the last resort.
+        candidates.retain(|one| !one.is_foreign(&self.cluster));
+        let own = selection.find(&candidates, claim, None).ok();
+        let is_newest =
+            |entry: &&TrashedVolume| own.as_ref().is_none_or(|own| own.time < entry.deleted);
+        if let Some(entry) = trashed.next_back().filter(is_newest) {
+            return Ok(Source::Trash(entry.clone()));
+        }
+
+        let snapshot = own.map_or(found, Ok)?;
+        anyhow::ensure!(
+            snapshot.is_complete() || selection.extent.allows_damage,
+            "snapshot {} is incomplete: its backup failed. Add --partial to restore what it has",
+            snapshot.short_id()
+        );
+        Ok(Source::Snapshot(snapshot, selection.extent.clone()))
+    }
+
+    /// The copies that the owner may have meant instead: the newest is an empty one if the claim was created again.
+    pub(super) fn alternatives(&self, claim: &ObjectKey, chosen: Option<&Source>) -> Vec<String> {
+        let (host, mut by_volume) = (host(claim), BTreeMap::new());
+        let mut snapshots = self.snapshots.iter().filter(|one| one.host == host);
+        for one in snapshots.clone().filter(|one| one.is_complete()) {
+            by_volume.insert(
+                &one.volume,
+                format!(
+                    "with {} KiB at {:.0}: --snapshot {}",
+                    one.bytes.div_ceil(1024),
+                    one.time,
+                    one.short_id()
+                ),
+            );
+        }
+        for one in self.trash.iter().filter(|one| one.claim == host) {
+            by_volume.insert(
+                &one.volume,
+                format!(
+                    "in the trash since {:.0}: --from-trash {}",
+                    one.deleted, one.volume
+                ),
+            );
+        }
+        if let Some(
+            Source::Snapshot(Snapshot { volume, .. }, _)
+            | Source::Trash(TrashedVolume { volume, .. }),
+        ) = chosen
+        {
+            by_volume.remove(volume);
+        }
+
+        let failed = snapshots
+            .next_back()
+            .filter(|last| !last.is_complete() && chosen.and_then(Source::snapshot) != Some(*last));
+        let failed = failed.map(|last| format!("the last snapshot of {host} is incomplete, and is skipped; for what it has: --snapshot {} --partial", last.short_id()));
+        by_volume
+            .values()
+            .map(|copy| format!("{host} also names another volume, {copy}"))
+            .chain(failed)
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::jiff::Timestamp;
+
+    use super::*;
+    use crate::repository::snapshot::Consistency::{Frozen, Incomplete};
+
+    #[test]
+    fn the_newest_whole_copy_of_this_cluster_is_chosen_and_others_are_named() {
+        let claim = ObjectKey::new("home", "photos");
+        let snapshots = [
+            ("aa", "ours", Frozen, 2),
+            ("bb", "theirs", Frozen, 4),
+            ("cc", "ours", Incomplete, 5),
+        ]
+        .map(|(id, cluster, consistency, second)| Snapshot {
+            id: id.into(),
+            host: host(&claim),
+            volume: cluster.into(),
+            cluster: cluster.into(),
+            consistency,
+            time: Timestamp::constant(second, 0),
+            ..Snapshot::default()
+        });
+        for (deleted, id, allows_damage, expected, named) in [
+            (1, None, false, "aa", "--from-trash old"),
+            (1, None, true, "aa", "--snapshot cc --partial"),
+            (3, None, false, "old", "--snapshot aa"),
+            (3, Some("bb"), false, "bb", "--snapshot aa"),
+            (3, Some("cc"), false, "refused", "--partial"),
+            (3, Some("cc"), true, "cc", "--snapshot bb"),
+        ] {
+            let trashed = TrashedVolume {
+                volume: "old".into(),
+                claim: host(&claim),
+                deleted: Timestamp::constant(deleted, 0),
+                ..TrashedVolume::default()
+            };
+            let copies = Copies {
+                snapshots: snapshots.to_vec(),
+                trash: vec![trashed],
+                cluster: "ours".into(),
+            };
+            let selection = Selection {
+                id: id.map(str::to_owned),
+                extent: Extent {
+                    path: None,
+                    allows_damage,
+                },
+                ..Selection::default()
+            };
+            let chosen = copies.choose(&claim, &selection).ok();
+            let name: &str = match &chosen {
+                Some(Source::Snapshot(snapshot, _)) => &snapshot.id,
+                Some(Source::Trash(entry)) => &entry.volume,
+                _ => "refused",
+            };
+            assert_eq!(name, expected);
+            assert!(
+                copies
+                    .alternatives(&claim, chosen.as_ref())
+                    .concat()
+                    .contains(named),
+                "{named}"
+            );
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! `sampan volume trash`.
+
+use std::time::{Duration, Instant};
+
+use sampan_client::ObjectKey;
+
+use super::{Operator, POLL_INTERVAL};
+use crate::local_storage::trash::TrashedVolume;
+use crate::task::{Action, Outcome};
+use crate::{Volume, host};
+
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Operator {
+    /// The deleted volumes of these claims, or else all; oldest first.
+    pub async fn trash(&self, claims: &[ObjectKey]) -> anyhow::Result<Vec<TrashedVolume>> {
+        self.wait_for_reclaim(claims).await?;
+        let mut all = Vec::new();
+        for node in self.node_names().await? {
+            let action = Action::ListTrash {
+                claims: claims.iter().map(host).collect(),
+            };
+            let outcome = self
+                .outcome_of(&node, action)
+                .await
+                .unwrap_or_else(|error| Outcome::failed(format!("{error:#}")));
+            if let Some(error) = outcome.error {
+                self.console
+                    .note(&format!("warning: the trash may hold more: {error}"));
+            }
+            // A node speaks only for itself.
+            all.extend(outcome.trash.into_iter().map(|entry| TrashedVolume {
+                node: node.clone(),
+                ..entry
+            }));
+        }
+        all.sort_by_key(|entry| entry.deleted);
+        Ok(all)
+    }
+
+    pub async fn empty_trash(&self, entries: &[TrashedVolume]) -> anyhow::Result<()> {
+        self.confirm("This deletes the data of these volumes for good. Continue?".to_owned())
+            .await?;
+        for entry in entries {
+            self.delete_trashed(entry).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn delete_trashed(&self, entry: &TrashedVolume) -> anyhow::Result<()> {
+        self.run(
+            &entry.node,
+            Action::DeleteTrashed {
+                trashed: entry.volume.clone(),
+            },
+        )
+        .await
+        .map(drop)
+    }
+
+    /// The volume of a claim that was just deleted is still on its way to the trash.
+    async fn wait_for_reclaim(&self, claims: &[ObjectKey]) -> anyhow::Result<()> {
+        let began = Instant::now();
+        for volume in Volume::list(&self.client).await? {
+            let is_bound = |uid: Option<String>| uid == volume.claim_reference().uid;
+            if !claims.contains(&volume.claim)
+                || self
+                    .claim(&volume.claim)
+                    .await?
+                    .is_some_and(|claim| is_bound(claim.metadata.uid))
+            {
+                continue;
+            }
+            let policy = volume
+                .object
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+            while Volume::get(&self.client, &volume.name).await?.is_some() {
+                if policy != Some("Delete")
+                    || began.elapsed() > RECLAIM_TIMEOUT
+                    || self.ready_node(&volume.node).await.is_err()
+                {
+                    self.console.note(&format!(
+                        "note: the released volume {} of {} still has its data in {}:{}",
+                        volume.name,
+                        volume.host(),
+                        volume.node,
+                        volume.path.display()
+                    ));
+                    break;
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,107 @@
+//! Retention and the regular check.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::jiff::Timestamp;
+use sampan_client::Client;
+use serde_json::json;
+
+use super::config::{CHECKED_PART, Config, DAMAGE, Policy};
+use super::restic::{Call, Error, Restic};
+use super::{blocking, owner_password, retention};
+
+const MAX_IDS_PER_CALL: usize = 1000;
+const CHECK_PARTS: u32 = 20;
+
+/// Applies the retention policy to each volume and to the cluster, and frees the space.
+pub fn prune(restic: &Restic, policy: &Policy) -> anyhow::Result<()> {
+    let all = restic.all_snapshots_strictly()?;
+    let now = Timestamp::now().to_zoned(sampan_ops::backup::schedule::local_zone());
+    let plan = retention::plan(&all, policy, &restic.repository.cluster, &now);
+
+    let forget = |ids: &BTreeSet<&str>| {
+        let ids = Vec::from_iter(ids.iter().copied());
+        ids.chunks(MAX_IDS_PER_CALL)
+            .try_for_each(|ids| run_long(restic, &[&["forget", "--quiet"], ids].concat()))
+    };
+    if !plan.snapshots.is_empty() {
+        forget(&plan.snapshots)?;
+        // restic may exit with 0 although it could not.
+        let left = restic.all_snapshots()?;
+        anyhow::ensure!(
+            left.iter()
+                .all(|one| !plan.snapshots.contains(one.id.as_str())),
+            "restic could not remove the expired snapshots; the repository may be append-only"
+        );
+        forget(&plan.receipts)?;
+    }
+    Ok(run_long(restic, &["prune", "--quiet"])?)
+}
+
+/// How much of the data a check reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum CheckScope {
+    All,
+    /// The part after the one that passed last, so that all data is read in turn.
+    NextPart,
+}
+
+fn next_part(last: &str) -> u32 {
+    last.parse().unwrap_or(0) % CHECK_PARTS + 1
+}
+
+/// Checks what a new machine would need: the owner's key, the repository's structure, and its data.
+pub async fn check(client: &Client, restic: Restic, scope: CheckScope) -> anyhow::Result<()> {
+    let config = Config::load(client).await?;
+    let (part, damage) = (next_part(config.text(CHECKED_PART)), config.text(DAMAGE));
+    anyhow::ensure!(
+        scope == CheckScope::All || damage.is_empty(),
+        "{damage}; after a repair, run `sampan backup check`"
+    );
+
+    let mut owner = restic.clone();
+    owner.repository.password = owner_password(client).await?;
+    owner.repository.key_id.clear();
+    let data = match scope {
+        CheckScope::All => "--read-data".to_owned(),
+        CheckScope::NextPart => format!("--read-data-subset={part}/{CHECK_PARTS}"),
+    };
+    let checked = blocking(move || {
+        owner.run(&["cat", "config", "--no-lock"])?;
+        // restic checks with a new, empty cache.
+        Ok(run_long(&restic, &["check", "--quiet", &data]))
+    })
+    .await?;
+
+    let progress = match (&checked, scope) {
+        (Ok(()), CheckScope::All) => json!({DAMAGE: null}),
+        (Ok(()), CheckScope::NextPart) => json!({CHECKED_PART: part.to_string()}),
+        // The next part may well be intact, which must not end the alarm.
+        (Err(error @ Error::Failed(_)), CheckScope::All) => json!({DAMAGE: error.to_string()}),
+        (Err(_), _) => return Ok(checked?),
+    };
+    Config::write(client, progress).await?;
+    Ok(checked?)
+}
+
+fn run_long(restic: &Restic, arguments: &[&str]) -> Result<(), Error> {
+    let call = Call {
+        arguments,
+        is_long: true,
+        ..Call::default()
+    };
+    restic.call(&call).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checks_read_every_part_in_turn() {
+        let parts = std::iter::successors(Some(next_part("")), |last| {
+            Some(next_part(&last.to_string()))
+        });
+        assert!(parts.take(21).eq((1..=20).chain([1])));
+    }
+}

@@ -1,0 +1,606 @@
+//! Runs restic 0.14 or newer at low priority, with credentials in its environment. restic never outlives this process.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Read, Write as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal};
+use sampan_config::Settings;
+use serde_json::Value;
+
+use super::Repository;
+use super::control::{Control, NoSpace, Reserve};
+
+const INHERITED: [&str; 12] = [
+    "PATH",
+    "HOME",
+    "TMPDIR",
+    "SSH_AUTH_SOCK",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "NO_PROXY",
+    "http_proxy",
+    "https_proxy",
+    "no_proxy",
+];
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long restic may transfer nothing: until it has the repository open, and afterwards.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_mins(30);
+const LOCK_RETRY: Duration = Duration::from_secs(3);
+const MAX_MESSAGE_LINES: usize = 4;
+const MAX_MESSAGE_CHARS: usize = 600;
+/// The exit code of a backup that lacks files.
+const INCOMPLETE: i32 = 3;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(
+        "restic is not installed on this machine; install it, for example with `apt install restic`"
+    )]
+    NotInstalled,
+    #[error("the password does not open the repository {0}")]
+    WrongPassword(String),
+    #[error(
+        "there is no repository at {0}; a directory must be mounted at that path on every node"
+    )]
+    NoDirectory(String),
+    #[error("cannot open the repository {address}: {reason}")]
+    Unreachable { address: String, reason: String },
+    #[error(
+        "the repository is locked; the lock of a process that died on another machine expires after 30 minutes: {0}"
+    )]
+    Locked(String),
+    #[error("restic could not read all files: {message}")]
+    Incomplete {
+        message: String,
+        /// All that it lacks was deleted while restic ran.
+        is_only_vanished: bool,
+    },
+    #[error(
+        "some files cannot be restored ({message}); `sampan volume restore --partial` restores the rest"
+    )]
+    Damaged {
+        message: String,
+        /// As the snapshot names them.
+        files: BTreeSet<String>,
+    },
+    #[error("restic failed: {0}")]
+    Failed(String),
+    #[error(transparent)]
+    NoSpace(#[from] NoSpace),
+    #[error("cancelled")]
+    Cancelled,
+    #[error("cannot run restic: {0}")]
+    Io(#[from] io::Error),
+}
+
+/// Installs restic if it is missing and this node was set up by `sampan install`.
+pub fn ensure_installed(data_dir: &Path) -> anyhow::Result<()> {
+    if sampan_ops::uninstall::installed_data_dir().as_deref() == Some(data_dir) {
+        sampan_installer::ensure_restic(&mut |line| tracing::info!("{line}"))?;
+    }
+    Ok(())
+}
+
+#[derive(Clone)]
+pub struct Restic {
+    pub repository: Repository,
+    pub control: Control,
+    pub reserve: Reserve,
+    /// How long to wait for another process's lock.
+    pub lock_timeout: Duration,
+    pub has_cache: bool,
+    pub(crate) data_dir: PathBuf,
+}
+
+/// One run of restic.
+#[derive(Default)]
+pub(crate) struct Call<'a> {
+    pub(crate) arguments: &'a [&'a str],
+    pub(crate) directory: Option<&'a Path>,
+    pub(crate) input: Option<&'a str>,
+    pub(crate) discards_output: bool,
+    /// restic is stopped before it fills the disk of this path.
+    pub(crate) writes_to: Option<&'a Path>,
+    /// It may work for long without a transfer.
+    pub(crate) is_long: bool,
+    /// A snapshot that cannot be loaded is an error, where restic only warns.
+    pub(crate) needs_all_snapshots: bool,
+}
+
+enum Line {
+    Output(String),
+    Error(String),
+    OutputEnded,
+}
+
+/// What restic has printed.
+#[derive(Default)]
+struct Transcript {
+    output: String,
+    errors: VecDeque<String>,
+    is_open: bool,
+    failed_opens: u32,
+    is_disk_full: bool,
+    has_unreadable_file: bool,
+    damaged_files: BTreeSet<String>,
+    has_skipped_snapshot: bool,
+}
+
+impl Restic {
+    pub fn new(repository: Repository, settings: &Settings, control: Control) -> Self {
+        Self {
+            repository,
+            control,
+            reserve: Reserve::of(settings),
+            has_cache: true,
+            lock_timeout: Duration::from_secs(60),
+            data_dir: std::path::absolute(&settings.data_dir)
+                .unwrap_or_else(|_| settings.data_dir.clone()),
+        }
+    }
+
+    pub(crate) fn run(&self, arguments: &[&str]) -> Result<String, Error> {
+        self.call(&Call {
+            arguments,
+            ..Call::default()
+        })
+    }
+
+    /// Returns the standard output. Removes stale locks, and waits for others.
+    pub(crate) fn call(&self, call: &Call<'_>) -> Result<String, Error> {
+        let (began, mut has_unlocked) = (Instant::now(), false);
+        loop {
+            match self.call_once(call) {
+                Err(Error::Locked(_)) if !has_unlocked || began.elapsed() < self.lock_timeout => {
+                    if std::mem::replace(&mut has_unlocked, true) {
+                        std::thread::sleep(
+                            LOCK_RETRY.max(began.elapsed() / 4).min(OPEN_TIMEOUT / 8),
+                        );
+                    }
+                    self.call_once(&Call {
+                        arguments: &["unlock"],
+                        ..Call::default()
+                    })?;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    fn call_once(&self, call: &Call<'_>) -> Result<String, Error> {
+        let repository = &self.repository;
+        let program =
+            sampan_installer::programs::find("restic", None).ok_or(Error::NotInstalled)?;
+        let mut command = Command::new(program);
+        command.env_clear().env("HOME", "/root");
+        command.envs(
+            INHERITED
+                .iter()
+                .filter_map(|name| Some((name, std::env::var_os(name)?))),
+        );
+        command.envs(&repository.variables).envs([
+            ("RESTIC_REPOSITORY", repository.location().as_str()),
+            ("RESTIC_PASSWORD", &repository.password),
+            ("RESTIC_KEY_HINT", &repository.key_id),
+            ("RESTIC_PROGRESS_FPS", "2"),
+        ]);
+        match self.has_cache && self.reserve.check(&self.data_dir, 0).is_ok() {
+            true => command
+                .arg("--cleanup-cache")
+                .arg("--cache-dir")
+                .arg(self.data_dir.join("backup-cache")),
+            false => command.arg("--no-cache"),
+        };
+        let ca = (!repository.ca.is_empty())
+            .then(|| memory_file(&repository.ca))
+            .transpose()?;
+        command.args(ca.iter().map(|(_, path)| format!("--cacert={path}")));
+        command.args(
+            repository
+                .skips_tls_verification
+                .then_some("--insecure-tls"),
+        );
+        command
+            .args(call.arguments)
+            .current_dir(call.directory.unwrap_or(Path::new("/")));
+        let input = match call.input.map(memory_file).transpose()? {
+            Some((_file, path)) => File::open(path)?.into(),
+            None => Stdio::null(),
+        };
+        command
+            .stdin(input)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        // SAFETY: `in_background` makes system calls only.
+        unsafe { command.pre_exec(in_background) };
+        let mut child = command.spawn()?;
+        // It would inherit our own exemption.
+        drop(std::fs::write(
+            format!("/proc/{}/oom_score_adj", child.id()),
+            "500",
+        ));
+
+        let (sender, lines) = mpsc::sync_channel(64);
+        let mut transcript = Transcript::default();
+        let output = child.stdout.take().map(|pipe| -> Box<dyn Read + Send> {
+            match call.discards_output {
+                true => Box::new(Discarded(pipe)),
+                false => Box::new(pipe),
+            }
+        });
+        let watched = forward(output, &sender, Line::Output, Some(Line::OutputEnded))
+            .and_then(|()| forward(child.stderr.take(), &sender, Line::Error, None))
+            .map_err(Error::Io)
+            .and_then(|()| self.watch(call, &child, &lines, &mut transcript));
+        drop(sender);
+        if watched.is_err() {
+            stop(&child, &lines);
+        }
+        let status = child.wait()?;
+        watched?;
+        // ssh may hold the pipe open for longer.
+        while let Ok(line) = lines.recv_timeout(Duration::from_secs(2)) {
+            transcript.add(line, &self.control);
+        }
+        match status.code() {
+            Some(0) if call.needs_all_snapshots && transcript.has_skipped_snapshot => {
+                Err(self.failure(&transcript))
+            }
+            Some(0) if transcript.damaged_files.is_empty() => Ok(transcript.output),
+            Some(INCOMPLETE) if call.arguments.first() == Some(&"backup") => {
+                Err(Error::Incomplete {
+                    message: self.message(&transcript),
+                    is_only_vanished: !transcript.has_unreadable_file,
+                })
+            }
+            Some(_) if transcript.has_restored_the_rest() => Err(Error::Damaged {
+                message: self.message(&transcript),
+                files: transcript.damaged_files,
+            }),
+            Some(_) => Err(self.failure(&transcript)),
+            None => Err(Error::Failed(format!("it ended with {status}"))),
+        }
+    }
+
+    /// Returns when restic has closed its output, or has to be stopped.
+    fn watch(
+        &self,
+        call: &Call<'_>,
+        child: &Child,
+        lines: &mpsc::Receiver<Line>,
+        transcript: &mut Transcript,
+    ) -> Result<(), Error> {
+        let (mut activity, mut active_at, mut polled_at) = ((0, 0), Instant::now(), Instant::now());
+        loop {
+            match lines.recv_timeout(POLL_INTERVAL) {
+                Ok(Line::OutputEnded) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
+                Ok(line) => transcript.add(line, &self.control),
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+            if polled_at.elapsed() < POLL_INTERVAL {
+                continue;
+            }
+            polled_at = Instant::now();
+            if self.control.is_cancelled() {
+                return Err(Error::Cancelled);
+            }
+            // Newer versions would retry these for 15 minutes.
+            if transcript.failed_opens > 2 || transcript.is_disk_full {
+                return Err(self.failure(transcript));
+            }
+            if let Some(path) = call.writes_to {
+                self.reserve.check(path, 0)?;
+            }
+            let (read, written) = transferred(child);
+            if call.arguments.first() == Some(&"restore") {
+                self.control.advance(written);
+            }
+            // In MiB, so that progress lines and the renewal of a lock do not count.
+            let now = (
+                (read + written) >> 20,
+                if transcript.is_open {
+                    self.control.progress().done
+                } else {
+                    0
+                },
+            );
+            if std::mem::replace(&mut activity, now) != now {
+                active_at = Instant::now();
+            }
+            let timeout = if call.is_long || transcript.is_open {
+                STALL_TIMEOUT
+            } else {
+                OPEN_TIMEOUT
+            };
+            if active_at.elapsed() > timeout {
+                let reason = format!(
+                    "no response for {} minutes {}",
+                    timeout.as_secs() / 60,
+                    self.message(transcript)
+                );
+                return Err(Error::Unreachable {
+                    address: self.repository.address.clone(),
+                    reason,
+                });
+            }
+        }
+    }
+
+    /// The repository's directory, if it is on the disk of the data directory or of `volume`.
+    pub fn shared_disk(&self, volume: &Path) -> Option<&Path> {
+        let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+        let is_shared = |path: &&Path| {
+            device(path).is_some()
+                && [device(&self.data_dir), device(volume)].contains(&device(path))
+        };
+        self.repository.directory().filter(is_shared)
+    }
+
+    fn message(&self, transcript: &Transcript) -> String {
+        let text = Vec::from_iter(transcript.errors.iter().map(String::as_str)).join("; ");
+        self.repository
+            .redact(&text)
+            .chars()
+            .take(MAX_MESSAGE_CHARS)
+            .collect()
+    }
+
+    fn failure(&self, transcript: &Transcript) -> Error {
+        let (message, address) = (self.message(transcript), self.repository.address.clone());
+        let says = |words: &str| transcript.errors.iter().any(|line| line.contains(words));
+        let lacks_config = self
+            .repository
+            .directory()
+            .is_some_and(|path| !path.join("config").exists());
+        if says("wrong password") {
+            Error::WrongPassword(address)
+        } else if says("already locked") {
+            Error::Locked(message)
+        } else if lacks_config && says("config file") {
+            Error::NoDirectory(address)
+        } else if transcript.failed_opens > 0 || says("unable to open") {
+            Error::Unreachable {
+                address,
+                reason: message,
+            }
+        } else {
+            Error::Failed(message)
+        }
+    }
+
+    /// Returns the repository's ID. This takes a lock, which proves that the repository can be written.
+    pub(crate) fn probe(&self) -> anyhow::Result<String> {
+        let config: Value = serde_json::from_str(&self.run(&["cat", "config", "--quiet"])?)?;
+        Ok(config["id"].as_str().unwrap_or_default().to_owned())
+    }
+
+    /// `--sparse` came with 0.15.
+    pub(crate) fn restores_sparse_files(&self) -> Result<bool, Error> {
+        Ok(self.run(&["help", "restore"])?.contains("--sparse"))
+    }
+}
+
+impl Transcript {
+    /// restic counts its errors only if it got to the end.
+    fn has_restored_the_rest(&self) -> bool {
+        !self.damaged_files.is_empty()
+            && !self.is_disk_full
+            && self
+                .errors
+                .iter()
+                .any(|line| line.starts_with("There were "))
+    }
+
+    fn add(&mut self, line: Line, control: &Control) {
+        match line {
+            Line::Output(line) if line.contains(r#""message_type":"status""#) => {
+                let status: Value = serde_json::from_str(&line).unwrap_or_default();
+                control.advance(status["bytes_done"].as_u64().unwrap_or(0));
+                self.is_open = true;
+            }
+            Line::Output(line) => self.output.extend([line.as_str(), "\n"]),
+            Line::Error(line) => self.add_error(&line),
+            Line::OutputEnded => {}
+        }
+    }
+
+    fn add_error(&mut self, line: &str) {
+        let json: Value = serde_json::from_str(line).unwrap_or_default();
+        let text = match json["item"].as_str() {
+            Some(item) => {
+                // 0.14 prints the error number, later versions a message.
+                let error = json["error"].to_string();
+                self.has_unreadable_file |=
+                    !error.contains("no such file") && json["error"]["Err"] != libc::ENOENT;
+                format!(
+                    "{item}: {}",
+                    json["error"]["message"].as_str().unwrap_or(&error)
+                )
+            }
+            None => json["message"].as_str().unwrap_or(line).to_owned(),
+        };
+        self.failed_opens += u32::from(text.contains("<config/") && text.contains("retrying"));
+        self.is_disk_full |= text.contains("no space left on device");
+        if let Some(rest) = text.strip_prefix("ignoring error for ") {
+            self.damaged_files
+                .insert(rest.split(": ").next().unwrap_or(rest).to_owned());
+        }
+        self.has_skipped_snapshot |= text.contains("load snapshot");
+        let is_noise = |line: &&str| {
+            line.is_empty()
+                || line.starts_with("Is there a repository")
+                || line.contains("`unlock` command")
+                || line.starts_with("storage ID")
+        };
+        // A stack trace would push the message out.
+        let is_trace = |line: &&str| {
+            line.starts_with(['\t', ' '])
+                || line.starts_with("github.com/")
+                || line.starts_with("main.")
+                || line.starts_with("runtime.")
+        };
+        for line in text
+            .lines()
+            .filter(|line| !is_noise(line) && !is_trace(line))
+        {
+            if self.errors.len() == MAX_MESSAGE_LINES {
+                self.errors.pop_front();
+            }
+            self.errors.push_back(
+                line.trim_start_matches("Fatal: ")
+                    .replace(char::is_control, ""),
+            );
+        }
+    }
+}
+
+/// Without a terminal, on which ssh would ask questions.
+fn in_background() -> io::Result<()> {
+    const IOPRIO_WHO_PROCESS: libc::c_int = 1;
+    const LOWEST_BEST_EFFORT: libc::c_int = (2 << 13) | 7;
+    rustix::process::setsid()?;
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    // SAFETY: neither call takes a pointer. A failure leaves the priority as it is.
+    unsafe {
+        libc::nice(10);
+        libc::syscall(
+            libc::SYS_ioprio_set,
+            IOPRIO_WHO_PROCESS,
+            0,
+            LOWEST_BEST_EFFORT,
+        );
+    }
+    Ok(())
+}
+
+/// Lets restic remove its lock, then kills it.
+fn stop(child: &Child, lines: &mpsc::Receiver<Line>) {
+    let (pid, deadline) = (
+        Pid::from_child(child),
+        Instant::now() + Duration::from_secs(3),
+    );
+    _ = rustix::process::kill_process(pid, Signal::INT);
+    let next = || lines.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+    while matches!(next(), Ok(Line::Output(_) | Line::Error(_))) && Instant::now() < deadline {}
+    _ = rustix::process::kill_process_group(pid, Signal::KILL);
+}
+
+/// Yields nothing, and ends when its source does.
+struct Discarded<R>(R);
+
+impl<R: Read> Read for Discarded<R> {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        io::copy(&mut self.0, &mut io::sink()).map(|_| 0)
+    }
+}
+
+fn forward(
+    pipe: Option<impl Read + Send + 'static>,
+    sender: &SyncSender<Line>,
+    wrap: fn(String) -> Line,
+    last: Option<Line>,
+) -> io::Result<()> {
+    let (pipe, sender) = (pipe.ok_or(io::ErrorKind::BrokenPipe)?, sender.clone());
+    let read = move || {
+        let lines = BufReader::new(pipe).split(b'\n').map_while(Result::ok);
+        let lines = lines.map(|line| wrap(String::from_utf8_lossy(&line).into_owned()));
+        _ = lines.chain(last).try_for_each(|line| sender.send(line));
+    };
+    std::thread::Builder::new().spawn(read).map(drop)
+}
+
+/// The bytes that a process has read and written.
+fn transferred(child: &Child) -> (u64, u64) {
+    let text = std::fs::read_to_string(format!("/proc/{}/io", child.id())).unwrap_or_default();
+    let count = |key: &str| {
+        text.lines()
+            .find_map(|line| line.strip_prefix(key)?.parse().ok())
+            .unwrap_or(0)
+    };
+    (count("rchar: "), count("wchar: "))
+}
+
+/// A file that is on no disk, and the path at which a child reads it.
+pub(crate) fn memory_file(content: &str) -> io::Result<(File, String)> {
+    let mut file = File::from(rustix::fs::memfd_create(
+        "restic",
+        rustix::fs::MemfdFlags::CLOEXEC,
+    )?);
+    file.write_all(content.as_bytes())?;
+    let own = std::fs::read_link("/proc/self")?;
+    let path = format!("/proc/{}/fd/{}", own.display(), file.as_raw_fd());
+    Ok((file, path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn transcript(errors: &str) -> Transcript {
+        let mut transcript = Transcript::default();
+        errors.lines().for_each(|line| transcript.add_error(line));
+        transcript
+    }
+
+    #[test]
+    fn failures_of_both_versions_are_recognized() {
+        let repository = Repository {
+            address: "rest:http://nas/".into(),
+            ..Repository::default()
+        };
+        let restic = Restic::new(repository, &Settings::default(), Control::default());
+        for (errors, expected) in [
+            (
+                "Fatal: wrong password or no key found",
+                "the password does not open",
+            ),
+            (
+                r#"{"message_type":"exit_error","code":12,"message":"Fatal: wrong password or no key found"}"#,
+                "the password does not open",
+            ),
+            (
+                "Fatal: unable to open config file: refused\nIs there a repository at the following location?\nrest:http://nas/",
+                "cannot open the repository",
+            ),
+            (
+                "Stat(<config/>) returned error, retrying after 1s: refused",
+                "cannot open the repository",
+            ),
+            (
+                "unable to create lock in backend: repository is already locked exclusively by PID 1\nlock was created at\nstorage ID 1\nthe `unlock` command can",
+                "the repository is locked",
+            ),
+            ("Fatal: other", "restic failed: other"),
+        ] {
+            let text = restic.failure(&transcript(errors)).to_string();
+            assert!(text.starts_with(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_deleted_file_is_not_an_unreadable_one() {
+        for (error, is_unreadable) in [
+            (r#"{"Op":"lstat","Path":"x","Err":2}"#, false),
+            (r#"{"message":"lstat x: no such file or directory"}"#, false),
+            (r#"{"Op":"read","Path":"x","Err":5}"#, true),
+        ] {
+            let line = format!(r#"{{"message_type":"error","error":{error},"item":"x"}}"#);
+            assert_eq!(
+                transcript(&line).has_unreadable_file,
+                is_unreadable,
+                "{error}"
+            );
+        }
+    }
+}

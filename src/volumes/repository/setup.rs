@@ -1,0 +1,160 @@
+//! Tests a repository, creates it if it is new, and makes it the cluster's.
+
+use std::collections::BTreeMap;
+
+use anyhow::Context as _;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use sampan_client::{Client, DeleteOptions};
+use serde_json::{Value, json};
+
+use super::config::{ClusterJob, Config, DAMAGE, POLICY, Policy};
+use super::restic::{Error, Restic, memory_file};
+use super::{NAME, NAMESPACE, PASSWORD_SECRET, Repository, unless_gone};
+
+/// A repository that can be read and written.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PreparedRepository {
+    /// With the nodes' key.
+    pub repository: Repository,
+    pub owner_password: String,
+}
+
+/// It does not reveal the owner's, and a repeated setup finds its key again.
+pub(crate) fn node_password(owner_password: &str) -> String {
+    sampan_pki::join::authority_hash(&format!("sampan node key {owner_password} ."))
+}
+
+/// `restic` has the owner's password. A missing repository is an error unless it `may_create` one. `created` is called as soon as data depends on that password.
+pub fn prepare(
+    mut restic: Restic,
+    may_create: bool,
+    created: impl FnOnce(),
+) -> anyhow::Result<PreparedRepository> {
+    match restic.run(&["cat", "config", "--no-lock"]) {
+        Ok(_) => {}
+        // Backends word a missing repository differently, and `init` never overwrites one.
+        Err(Error::NoDirectory(_) | Error::Unreachable { .. }) if may_create => {
+            restic
+                .repository
+                .directory()
+                .map(sampan_util::fstab::check)
+                .transpose()?;
+            let context = format!(
+                "cannot open or create the repository {}",
+                restic.repository.address
+            );
+            restic.run(&["init"]).context(context)?;
+            created();
+        }
+        Err(error) => return Err(error.into()),
+    }
+    let owner = restic.clone();
+    restic.repository.password = node_password(&owner.repository.password);
+    // This takes a lock, which proves that the repository can be written.
+    let list_keys = || restic.run(&["key", "list", "--json"]);
+    let keys = match list_keys() {
+        Err(Error::WrongPassword(_)) => {
+            let (_file, path) = memory_file(&restic.repository.password)?;
+            owner.run(&[
+                "key",
+                "add",
+                "--user=sampan-nodes",
+                "--new-password-file",
+                &path,
+            ])?;
+            list_keys()?
+        }
+        keys => keys?,
+    };
+    let keys: Vec<Value> = serde_json::from_str(&keys).unwrap_or_default();
+    let current = keys.iter().find(|key| key["current"] == true);
+    restic.repository.key_id = current
+        .and_then(|key| key["id"].as_str())
+        .unwrap_or_default()
+        .to_owned();
+    Ok(PreparedRepository {
+        repository: restic.repository,
+        owner_password: owner.repository.password,
+    })
+}
+
+/// Backups start once this returns.
+pub async fn activate(
+    client: &Client,
+    prepared: &PreparedRepository,
+    mut policy: Policy,
+) -> anyhow::Result<()> {
+    let password = BTreeMap::from([("password".to_owned(), prepared.owner_password.clone())]);
+    write_secret(client, PASSWORD_SECRET, password).await?;
+    write_secret(client, NAME, prepared.repository.to_data()).await?;
+    policy.repository = prepared.repository.address.clone();
+    let mut data = json!({POLICY: json!(policy).to_string(), ClusterJob::Setup.name(): null});
+    if Config::load(client)
+        .await?
+        .policy()
+        .is_none_or(|before| before.repository != policy.repository)
+    {
+        // What another repository holds says nothing about this one.
+        crate::forget_statuses(client).await?;
+        data[DAMAGE] = Value::Null;
+        for job in ClusterJob::ALL {
+            data[job.name()] = Value::Null;
+        }
+    }
+    Ok(Config::write(client, data).await?)
+}
+
+/// The repository stays as it is.
+pub async fn deactivate(client: &Client) -> anyhow::Result<()> {
+    let options = DeleteOptions::default();
+    unless_gone(
+        client
+            .delete::<ConfigMap>(Some(NAMESPACE), NAME, &options)
+            .await,
+    )?;
+    for name in [NAME, PASSWORD_SECRET] {
+        unless_gone(
+            client
+                .delete::<Secret>(Some(NAMESPACE), name, &options)
+                .await,
+        )?;
+    }
+    Ok(crate::forget_statuses(client).await?)
+}
+
+async fn write_secret(
+    client: &Client,
+    name: &str,
+    data: BTreeMap<String, String>,
+) -> anyhow::Result<()> {
+    let mut secret = Secret {
+        data: Some(
+            data.into_iter()
+                .map(|(key, value)| (key, ByteString(value.into_bytes())))
+                .collect(),
+        ),
+        ..Secret::default()
+    };
+    (secret.metadata.namespace, secret.metadata.name) = (Some(NAMESPACE.into()), Some(name.into()));
+    let present = unless_gone(client.get::<Secret>(Some(NAMESPACE), name).await)?;
+    secret.metadata.resource_version = present.and_then(|old| old.metadata.resource_version);
+    match secret.metadata.resource_version {
+        Some(_) => client.update(&secret).await?,
+        None => client.create(&secret).await?,
+    };
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    /// Repositories hold keys that were derived this way.
+    #[test]
+    fn the_nodes_password_never_changes() {
+        assert_eq!(
+            super::node_password("secret"),
+            "cf245f25df5454e112ac23016bc520bf4cfc57ea1bfb5cc7444b2d680fa8fe05"
+        );
+    }
+}

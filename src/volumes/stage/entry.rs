@@ -1,0 +1,188 @@
+//! Reads a tree that a Pod may change at any time. Everything is reached through the descriptor of its directory, so a
+//! directory that is swapped for a link leads nowhere.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File, Metadata};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags};
+
+/// Each level holds a file descriptor and a stack frame.
+pub(super) const MAX_DEPTH: usize = 512;
+const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+
+/// A file of any type, pinned but not opened: opening a device or a pipe has effects.
+pub(crate) struct Entry {
+    handle: File,
+    pub(crate) metadata: Metadata,
+}
+
+impl Entry {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
+        let handle = File::from(rustix::fs::open(path, HANDLE, Mode::empty())?);
+        Ok(Self {
+            metadata: handle.metadata()?,
+            handle,
+        })
+    }
+
+    pub(crate) fn path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.handle.as_raw_fd()).into()
+    }
+
+    /// `None` if it is gone.
+    pub(crate) fn child(&self, name: &OsStr) -> io::Result<Option<Self>> {
+        unless_gone(Self::open(&self.path().join(name)))
+    }
+
+    pub(crate) fn children(&self) -> io::Result<Vec<(OsString, Metadata)>> {
+        let mut children = Vec::new();
+        for entry in unless_gone(fs::read_dir(self.path()))?
+            .into_iter()
+            .flatten()
+        {
+            let Some(entry) = unless_gone(entry)? else {
+                break;
+            };
+            children.extend(
+                unless_gone(entry.metadata())?.map(|metadata| (entry.file_name(), metadata)),
+            );
+        }
+        Ok(children)
+    }
+
+    pub(super) fn link_target(&self) -> io::Result<OsString> {
+        use std::os::unix::ffi::OsStringExt as _;
+        Ok(OsString::from_vec(
+            rustix::fs::readlinkat(&self.handle, "", Vec::new())?.into_bytes(),
+        ))
+    }
+}
+
+pub(crate) fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Differs after every change that the kernel has timestamped.
+pub(super) fn stamp(metadata: &Metadata) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    let times = (
+        metadata.mtime(),
+        metadata.mtime_nsec(),
+        metadata.ctime(),
+        metadata.ctime_nsec(),
+    );
+    (metadata.ino(), metadata.len(), times).hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Of a file, or of a directory with all below it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Summary {
+    pub(super) inode: u64,
+    /// The sum of all stamps.
+    pub(super) digest: u64,
+    pub(crate) bytes: u64,
+    pub(crate) allocated_bytes: u64,
+    pub(crate) has_holes: bool,
+    pub(super) is_quiet: bool,
+    pub(super) has_hard_links: bool,
+}
+
+pub(super) struct Survey<'a> {
+    pub(super) is_quiet: &'a dyn Fn(&Metadata) -> bool,
+    pub(super) skips: &'a dyn Fn(&Path) -> bool,
+    /// The largest quiet subtrees and files that are worth a mount.
+    pub(super) quiet: Vec<(PathBuf, Summary)>,
+}
+
+impl Survey<'_> {
+    /// Anything smaller is copied faster than it is mounted.
+    const MIN_MOUNT_BYTES: u64 = 256 << 10;
+
+    pub(super) fn whole(entry: &Entry, skips: &dyn Fn(&Path) -> bool) -> io::Result<Summary> {
+        Survey {
+            is_quiet: &|_| false,
+            skips,
+            quiet: Vec::new(),
+        }
+        .walk(entry, Path::new(""), 0)
+    }
+
+    pub(super) fn walk(
+        &mut self,
+        entry: &Entry,
+        relative: &Path,
+        depth: usize,
+    ) -> io::Result<Summary> {
+        let mut sum = self.summarize(&entry.metadata);
+        if !entry.metadata.is_dir() {
+            return Ok(sum);
+        }
+        check_depth(depth)?;
+        let found_before = self.quiet.len();
+        for (name, metadata) in entry.children()? {
+            let path = relative.join(&name);
+            if (self.skips)(&path) {
+                continue;
+            }
+            let child = match metadata
+                .is_dir()
+                .then(|| entry.child(&name))
+                .transpose()?
+                .flatten()
+            {
+                Some(directory) => self.walk(&directory, &path, depth + 1)?,
+                None => self.summarize(&metadata),
+            };
+            sum.digest = sum.digest.wrapping_add(child.digest);
+            sum.bytes = sum.bytes.saturating_add(child.bytes);
+            sum.allocated_bytes += child.allocated_bytes;
+            sum.has_holes |= child.has_holes;
+            sum.is_quiet &= child.is_quiet;
+            sum.has_hard_links |= child.has_hard_links;
+            // All names of a file must be mounted, or all copied, or the link between them is lost.
+            if child.is_quiet
+                && (child.has_hard_links || child.allocated_bytes >= Self::MIN_MOUNT_BYTES)
+            {
+                self.quiet.push((path, child));
+            }
+        }
+        if sum.is_quiet {
+            self.quiet.truncate(found_before);
+        }
+        Ok(sum)
+    }
+
+    fn summarize(&self, metadata: &Metadata) -> Summary {
+        Summary {
+            inode: metadata.ino(),
+            digest: stamp(metadata),
+            bytes: if metadata.is_file() {
+                metadata.len()
+            } else {
+                0
+            },
+            allocated_bytes: metadata.blocks() * 512,
+            has_holes: metadata.is_file() && metadata.len() > metadata.blocks() * 512 + 4096,
+            is_quiet: (self.is_quiet)(metadata),
+            has_hard_links: metadata.is_file() && metadata.nlink() > 1,
+        }
+    }
+}
+
+pub(crate) fn check_depth(depth: usize) -> io::Result<()> {
+    match depth > MAX_DEPTH {
+        true => Err(io::Error::other(format!(
+            "directories are nested deeper than {MAX_DEPTH} levels"
+        ))),
+        false => Ok(()),
+    }
+}

@@ -1,0 +1,256 @@
+//! A node's tasks and reports. Both are annotations of its Node, the only object that it may write.
+
+use std::path::PathBuf;
+
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::jiff::Timestamp;
+use sampan_client::nodes::annotation;
+use sampan_client::{Client, Error, Patch};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::local_storage::trash::TrashedVolume;
+use crate::repository::control::Progress;
+use crate::repository::snapshot::Snapshot;
+use crate::repository::unless_gone;
+
+const TASK_PREFIX: &str = "volume-task.sampan.io/";
+pub(super) const REPORT_PREFIX: &str = "volume-report.sampan.io/";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Task {
+    pub created: Timestamp,
+    /// No command waits for it, so it gives way to the tasks of one that does.
+    pub is_background: bool,
+    pub action: Action,
+}
+
+/// A volume that may not exist yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Destination {
+    pub volume: String,
+    pub namespace: String,
+    pub claim: String,
+}
+
+/// How much of a snapshot is restored; by default all or nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Extent {
+    /// Relative to the volume.
+    pub path: Option<String>,
+    pub allows_damage: bool,
+}
+
+/// The files that a partial restore lacks, in whole or in part.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Damage {
+    pub count: usize,
+    /// The first of them.
+    pub files: Vec<String>,
+    /// A file on the node that lists all.
+    pub list: PathBuf,
+}
+
+/// Each can be run again after a crash.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
+pub enum Action {
+    /// Shows that the node takes tasks.
+    Ping,
+    /// Opens the repository, and reports its ID.
+    Probe,
+    /// Snapshots of one instant.
+    Backup {
+        volumes: Vec<String>,
+        max_pause_millis: u64,
+    },
+    /// Downloads a snapshot next to the volume's directory.
+    Fetch {
+        destination: Destination,
+        snapshot: Snapshot,
+    },
+    /// Puts what was fetched in place, and moves aside what was there.
+    Install {
+        destination: Destination,
+        snapshot_id: String,
+    },
+    /// Like `Fetch`, for less than all of a snapshot.
+    FetchPart {
+        destination: Destination,
+        snapshot: Snapshot,
+        extent: Extent,
+    },
+    /// Like `Install`, for one file or directory.
+    InstallPath {
+        destination: Destination,
+        snapshot_id: String,
+        path: String,
+    },
+    /// Creates the volume's directory.
+    InstallEmpty {
+        destination: Destination,
+    },
+    /// Like `Install`, with a volume of the trash.
+    InstallTrashed {
+        destination: Destination,
+        trashed: String,
+        is_dry_run: bool,
+    },
+    /// Reports the volumes of these claims in the trash, or else all.
+    ListTrash {
+        claims: Vec<String>,
+    },
+    DeleteTrashed {
+        trashed: String,
+    },
+    /// Restores the volume's last snapshot if its directory is missing.
+    Recover {
+        volume: String,
+        at: Option<Timestamp>,
+        may_be_empty: bool,
+    },
+    /// Moves aside the directory of a volume that is now on another node.
+    Retire {
+        volume: String,
+        path: PathBuf,
+    },
+}
+
+impl Action {
+    /// Nodes of version 0.2 ignore the others.
+    pub(super) fn is_known_to_all_versions(&self) -> bool {
+        matches!(
+            self,
+            Self::Ping
+                | Self::Backup { .. }
+                | Self::Fetch { .. }
+                | Self::Install { .. }
+                | Self::Recover { .. }
+                | Self::Retire { .. }
+        )
+    }
+
+    pub(super) fn volumes(&self) -> &[String] {
+        match self {
+            Self::Ping | Self::Probe | Self::ListTrash { .. } | Self::DeleteTrashed { .. } => &[],
+            Self::Backup { volumes, .. } => volumes,
+            Self::Fetch { destination, .. }
+            | Self::Install { destination, .. }
+            | Self::FetchPart { destination, .. }
+            | Self::InstallPath { destination, .. }
+            | Self::InstallEmpty { destination }
+            | Self::InstallTrashed { destination, .. } => std::slice::from_ref(&destination.volume),
+            Self::Recover { volume, .. } | Self::Retire { volume, .. } => {
+                std::slice::from_ref(volume)
+            }
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Report {
+    pub progress: Progress,
+    pub outcome: Option<Outcome>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Outcome {
+    pub finished: Timestamp,
+    pub error: Option<String>,
+    pub captured: Vec<Captured>,
+    /// The volume's directory.
+    pub path: Option<PathBuf>,
+    /// Where its earlier content is.
+    pub replaced: Option<PathBuf>,
+    pub damage: Option<Damage>,
+    pub trash: Vec<TrashedVolume>,
+    pub repository_id: Option<String>,
+}
+
+impl Outcome {
+    pub(super) fn failed(error: String) -> Self {
+        Self {
+            finished: Timestamp::now(),
+            error: Some(error),
+            ..Self::default()
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Captured {
+    #[serde(flatten)]
+    pub snapshot: Snapshot,
+    pub pause_millis: u64,
+    /// Why the snapshot is live.
+    pub warning: Option<String>,
+}
+
+/// A Node's tasks by ID, in the order in which they run. One of a newer version is left out, and so never answered.
+pub(super) fn tasks(node: &Node) -> Vec<(String, Task)> {
+    let all = node.metadata.annotations.iter().flatten();
+    let parse = |(key, text): (&String, &String)| {
+        Some((
+            key.strip_prefix(TASK_PREFIX)?.to_owned(),
+            serde_json::from_str::<Task>(text).ok()?,
+        ))
+    };
+    let mut tasks = Vec::from_iter(all.filter_map(parse));
+    // An old copy is retired before a volume can come back.
+    tasks.sort_by_key(|(_, task)| {
+        (
+            !matches!(task.action, Action::Retire { .. }),
+            task.is_background,
+            task.created,
+        )
+    });
+    tasks
+}
+
+pub(super) fn report(node: &Node, id: &str) -> Option<Report> {
+    serde_json::from_str(annotation(&node.metadata, &format!("{REPORT_PREFIX}{id}"))?).ok()
+}
+
+/// Returns the task's ID.
+pub(super) async fn submit(
+    client: &Client,
+    node: &str,
+    action: Action,
+    is_background: bool,
+) -> Result<String, Error> {
+    let (id, created) = (random_id(), Timestamp::now());
+    let task = json!(Task {
+        created,
+        is_background,
+        action
+    });
+    patch(
+        client,
+        node,
+        json!({format!("{TASK_PREFIX}{id}"): task.to_string()}),
+    )
+    .await?;
+    Ok(id)
+}
+
+/// This cancels a task that still runs.
+pub(super) async fn remove(client: &Client, node: &str, id: &str) -> Result<(), Error> {
+    let both = json!({format!("{TASK_PREFIX}{id}"): null, format!("{REPORT_PREFIX}{id}"): null});
+    unless_gone(patch(client, node, both).await).map(drop)
+}
+
+pub(super) async fn patch(client: &Client, node: &str, annotations: Value) -> Result<(), Error> {
+    let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
+    client.patch::<Node>(None, node, &patch).await.map(drop)
+}
+
+pub(super) fn random_id() -> String {
+    format!("{:016x}", rand::random::<u64>())
+}

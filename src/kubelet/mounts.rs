@@ -1,5 +1,7 @@
 //! Prepares a container's mounts on the host.
 
+pub mod image;
+
 use crate::dirs::PodDirs;
 use crate::env::Environment;
 use crate::expand::expand_strict;
@@ -22,6 +24,7 @@ pub struct MountInputs<'a> {
     pub environment: &'a Environment,
     pub pod_ips: &'a [String],
     pub cluster_domain: &'a str,
+    pub declared: &'a image::DeclaredVolumes,
 }
 
 /// Prepares sub paths, the hosts file and the message file, and lists all mounts. Blocking.
@@ -32,6 +35,7 @@ pub fn prepare(inputs: &MountInputs<'_>) -> Result<Vec<Mount>, String> {
     for (index, mount) in wanted.iter().enumerate() {
         mounts.push(volume_mount(inputs, index, mount)?);
     }
+    mounts.extend(image::keep_on_claims(inputs, &mounts)?);
     let wants_hosts = !inputs.pod_ips.is_empty() || pod::is_host_network(inputs.pod);
     if wants_hosts && !wanted.iter().any(|m| m.mount_path == HOSTS) {
         mounts.push(hosts_mount(inputs)?);

@@ -7,7 +7,7 @@ use crate::env::{EnvSources, Environment, environment};
 use crate::events::container_reference;
 use crate::hooks;
 use crate::images::LocalImage;
-use crate::mounts;
+use crate::mounts::{self, image::DeclaredVolumes};
 use crate::objects::PodObjects;
 use crate::pod::{self, ContainerKind};
 use crate::runtime::shims;
@@ -260,7 +260,7 @@ impl StartSequence {
             services: &services,
             downward_api: &around,
         })?;
-        let mounts = self.mounts(container, &environment).await?;
+        let mounts = self.mounts(container, &image.id, &environment).await?;
         let seccomp_dir = context.dirs.seccomp.to_string_lossy();
         let mut config = container::render(container::ContainerInputs {
             pod: &self.pod,
@@ -322,8 +322,19 @@ impl StartSequence {
     async fn mounts(
         &self,
         container: &Container,
+        image: &str,
         environment: &Environment,
     ) -> Result<Vec<Mount>, String> {
+        let mut volumes = pod::spec(&self.pod).volumes.iter().flatten();
+        let declared = if volumes.any(|volume| volume.persistent_volume_claim.is_some()) {
+            let images = sampan_cri::Images::new(self.context.channel.clone());
+            DeclaredVolumes::of(&images, image)
+                .await
+                .map_err(|error| text::message(&error))?
+        } else {
+            DeclaredVolumes::default()
+        };
+
         let (pod, container) = (Arc::clone(&self.pod), container.clone());
         let (dirs, volumes) = (self.dirs.clone(), self.volumes.clone());
         let (environment, pod_ips) = (environment.clone(), self.pod_ips().to_vec());
@@ -345,6 +356,7 @@ impl StartSequence {
                     environment: &environment,
                     pod_ips: &pod_ips,
                     cluster_domain: &cluster_domain,
+                    declared: &declared,
                 })
             })
             .await

@@ -29,7 +29,7 @@ pub fn add_program(root: &Path, program: &Path) {
     }
 }
 
-/// `add` gets the image's root directory.
+/// `add` gets the image's root directory. If it creates `pg/data`, that is a `VOLUME`.
 pub fn write_with(archive: &Path, names: &[&str], add: impl FnOnce(&Path)) {
     let scratch = Scratch::new("img");
     let root = scratch.path().join("root");
@@ -48,6 +48,7 @@ pub fn write_with(archive: &Path, names: &[&str], add: impl FnOnce(&Path)) {
         "os": "linux",
         "config": {
             "Env": ["PATH=/bin"],
+            "Volumes": root.join("pg/data").exists().then(|| serde_json::json!({"/pg/data": {}})),
             "Cmd": ["/bin/sh", "-c", "hostname >/www/index.html; exec httpd -f -h /www -p 8080"],
         },
         "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{digest}")]},

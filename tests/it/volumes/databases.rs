@@ -13,7 +13,7 @@ const IMAGE: &str = "sampan.test/db:1";
 /// Each turn writes its number to one claim and then to the other, so a snapshot of one instant has them at most one apart.
 const WORKLOAD: &str = r#"
     if [ ! -e /pg/ready ]; then
-        rm -rf /pg/data; initdb --no-sync --locale=C --wal-segsize=1 -A trust >/dev/null
+        rm -rf /pg/data/*; initdb --no-sync --locale=C --wal-segsize=1 -A trust >/dev/null
         pg_ctl -w -t 600 start; pgbench -i -q; psql -c 'create extension amcheck'; pg_ctl -w -t 600 stop
         sqlite3 /lite/db 'pragma journal_mode=wal; create table if not exists t(n integer primary key, data blob)'; touch /pg/ready
     fi
@@ -85,7 +85,7 @@ pub(super) fn write_image(archive: &Path) {
         run(Command::new("sh")
             .args([
                 "-ec",
-                "mkdir -p var/run/postgresql; chmod 1777 tmp var/run/postgresql",
+                "mkdir -p pg/data var/run/postgresql; chmod 1777 tmp var/run/postgresql",
             ])
             .current_dir(root));
     });

@@ -13,6 +13,7 @@ pub mod local_storage;
 pub mod metrics;
 pub mod node;
 pub mod operator;
+mod plan;
 pub mod repository;
 pub mod schedule;
 mod stage;

@@ -3,7 +3,6 @@
 mod hold;
 mod relocate;
 mod restore;
-mod source;
 mod trash;
 
 use std::collections::BTreeSet;
@@ -12,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
-use k8s_openapi::jiff::Timestamp;
 use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, ListParams, ObjectKey};
 use sampan_config::Settings;
@@ -22,12 +20,13 @@ use super::coverage::{self, UncoveredData};
 use super::schedule::Frequency;
 use super::task::{self, Action, Captured, Damage, Destination, Extent, Outcome};
 use super::{Volume, group_of, host, names, record};
+pub use crate::plan::selection::Selection;
+use crate::plan::source::Source;
 use crate::repository::config::Config;
 use crate::repository::control::{Control, Progress};
 use crate::repository::restic::Restic;
-use crate::repository::snapshot::{self, Snapshot};
+use crate::repository::snapshot::Snapshot;
 use crate::repository::{Repository, blocking, unless_gone};
-use source::Source;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Longer than it takes to find that a node is not ready.
@@ -43,17 +42,6 @@ pub trait Console: Send + Sync {
     fn confirm(&self, question: &str) -> anyhow::Result<()>;
     /// Such as `the frozen snapshot 1a2b3c4d of home/photos, taken 3 hours ago`.
     fn describe(&self, snapshot: &Snapshot) -> String;
-}
-
-/// Which snapshot of a claim to use; by default the last.
-#[derive(Debug, Clone, Default)]
-pub struct Selection {
-    pub at: Option<Timestamp>,
-    /// A prefix.
-    pub id: Option<String>,
-    /// The name of a volume in the trash, to use instead.
-    pub trashed: Option<String>,
-    pub extent: Extent,
 }
 
 /// A volume that a command has filled.
@@ -417,61 +405,6 @@ impl Operator {
     }
 }
 
-impl Selection {
-    /// For the command that continues an interrupted one, which must not fall back on the last snapshot.
-    fn options(&self) -> String {
-        let at = self.at.map(|at| format!(" --at {at}"));
-        let id = self.id.as_ref().map(|id| format!(" --snapshot {id}"));
-        let trashed = self
-            .trashed
-            .as_ref()
-            .map(|name| format!(" --from-trash {name}"));
-        let path = self
-            .extent
-            .path
-            .as_ref()
-            .map(|path| format!(" --path='{}'", path.replace('\'', r"'\''")));
-        let partial = self.extent.allows_damage.then(|| " --partial".to_owned());
-        [at, id, trashed, path, partial]
-            .into_iter()
-            .flatten()
-            .collect()
-    }
-
-    fn find(
-        &self,
-        all: &[Snapshot],
-        claim: &ObjectKey,
-        volume: Option<&str>,
-    ) -> anyhow::Result<Snapshot> {
-        let host = host(claim);
-        let is_wanted = |one: &Snapshot| {
-            one.host == host
-                && volume.is_none_or(|volume| volume == one.volume)
-                && self.id.as_ref().is_none_or(|id| one.id.starts_with(id))
-        };
-        let missing = || {
-            let wanted = match (self.at, &self.id) {
-                (Some(at), _) => format!("snapshot taken by {at:.0}"),
-                (None, Some(id)) => format!("snapshot {id}"),
-                (None, None) => "snapshot".to_owned(),
-            };
-            let is_namesake = |one: &&Snapshot| {
-                one.host != host && one.host.split('/').nth(1) == Some(claim.name.as_str())
-            };
-            let namesake = all.iter().find(is_namesake);
-            let hint = namesake.map(|one| format!(" (but has some of {}: check -n)", one.host));
-            let hint = hint.unwrap_or_default();
-            format!(
-                "the repository holds no {wanted} of claim {host}{hint}; see `sampan volume snapshots`"
-            )
-        };
-        snapshot::latest(all, self.at, is_wanted)
-            .cloned()
-            .with_context(missing)
-    }
-}
-
 fn destination(volume: &Volume) -> Destination {
     Destination {
         volume: volume.name.clone(),
@@ -490,39 +423,5 @@ async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Erro
             }
             result => return result,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn a_selection_is_named_in_errors_and_in_the_command_to_repeat() {
-        let stored = [Snapshot {
-            host: "home/photos".to_owned(),
-            ..Snapshot::default()
-        }];
-        let selection = Selection {
-            at: "2026-07-01T12:00:00Z".parse().ok(),
-            ..Selection::default()
-        };
-        assert_eq!(selection.options(), " --at 2026-07-01T12:00:00Z");
-        let found = selection.find(&stored, &ObjectKey::new("default", "photos"), None);
-        let error = found.unwrap_err().to_string();
-        assert!(
-            error.contains("by 2026-07-01T12:00:00Z") && error.contains("home/photos"),
-            "{error}"
-        );
-        let id = Some("963f".to_owned());
-        assert_eq!(
-            Selection {
-                id,
-                ..Selection::default()
-            }
-            .options(),
-            " --snapshot 963f"
-        );
     }
 }

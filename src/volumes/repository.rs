@@ -9,7 +9,6 @@ pub mod control;
 pub mod maintenance;
 pub(crate) mod receipt;
 pub mod restic;
-mod retention;
 pub mod setup;
 pub mod snapshot;
 

@@ -9,10 +9,11 @@ use sampan_kubelet::pod;
 use sampan_kubelet::volumes::hold::MOVED_TO_ANNOTATION;
 
 use super::hold::authored;
-use super::source::Source;
 use super::{Operator, RestoredVolume, Selection, destination};
 use crate::fetch::REPLACED;
 use crate::local_storage::{NODE_ANNOTATION, controller::node_affinity};
+use crate::plan::relocate::{self, MovePlan};
+use crate::plan::source::{Copies, Source};
 use crate::repository::snapshot::Consistency;
 use crate::repository::unless_gone;
 use crate::task::{self, Action};
@@ -26,7 +27,7 @@ impl Operator {
         to: &str,
         selection: &Selection,
     ) -> anyhow::Result<Vec<RestoredVolume>> {
-        self.restic().await?;
+        let cluster = self.restic().await?.repository.cluster;
         let target = unless_gone(self.client.get::<Node>(None, to).await)?
             .with_context(|| format!("there is no node {to}"))?;
         let mut hold = self.resume(std::slice::from_ref(claim)).await?;
@@ -59,31 +60,15 @@ impl Operator {
             }
         }
         // This also finds a repository that is down before any Pod is stopped.
-        let stored = self.snapshots().await?;
-        let (lost, present): (Vec<Volume>, Vec<Volume>) = volumes
-            .iter()
-            .cloned()
-            .partition(|volume| dead.contains(&volume.node) || volume.awaits_recovery());
-        let mut moving: Vec<(Volume, Source)> = Vec::new();
-        // By claim, because one that was just restored has snapshots only of its former volume.
-        let has_snapshot = |volume: &Volume| {
-            stored
-                .iter()
-                .any(|one| one.volume == volume.name || one.host == volume.host())
+        let copies = Copies {
+            snapshots: self.snapshots().await?,
+            trash: Vec::new(),
+            cluster,
         };
-        let has_data_to_move = !present.is_empty() || lost.iter().any(has_snapshot);
-        for volume in lost {
-            // A Pod needs all of its claims, so a cache that opted out would keep its database on the dead node.
-            if has_data_to_move && !has_snapshot(&volume) {
-                let empty = Source::Empty(volume.host());
-                moving.push((volume, empty));
-                continue;
-            }
-            let snapshot = selection
-                .find(&stored, &volume.claim, Some(&volume.name))
-                .with_context(|| format!("node {} is not ready", volume.node))?;
-            moving.push((volume, Source::whole(snapshot)));
-        }
+        let MovePlan {
+            present,
+            lost: mut moving,
+        } = relocate::plan(&volumes, &dead, &copies, selection)?;
         if let Some((first, _)) = moving.first() {
             let lines = String::from_iter(
                 moving
@@ -95,12 +80,8 @@ impl Operator {
                 first.node
             );
             self.confirm(question).await?;
-        } else {
-            anyhow::ensure!(
-                selection.at.is_none(),
-                "nothing was moved: --at applies only to a dead node; use `sampan volume restore` after the move"
-            );
         }
+
         self.cancel_stale_tasks(to, &volumes).await?;
         let command = format!(
             "sampan volume move {} -n {} --to {to}{}",

@@ -8,11 +8,12 @@ use sampan_client::{ListParams, ObjectKey};
 use serde_json::json;
 
 use super::hold::Hold;
-use super::source::{Copies, Source};
 use super::{Operator, RestoredVolume, Selection, destination};
 use crate::local_storage::claim::ClaimTemplate;
 use crate::local_storage::controller::persistent_volume;
 use crate::local_storage::trash::TrashedVolume;
+use crate::plan::restore::{self, check_node};
+use crate::plan::source::{Copies, Source};
 use crate::repository::config::Config;
 use crate::repository::snapshot::Snapshot;
 use crate::repository::{blocking, receipt, unless_gone};
@@ -34,66 +35,44 @@ impl Operator {
     ) -> anyhow::Result<(Vec<RestoredVolume>, Vec<String>)> {
         let copies = self.copies(claims, selection).await?;
         let hold = self.resume(claims).await?;
-        let (mut deleted, mut present, mut errors) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut observed, mut errors) = (Vec::new(), Vec::new());
         for claim in claims {
-            match self.choose(&copies, claim, selection) {
-                Ok(source) if self.is_free(claim).await? => deleted.push((claim, source)),
-                Ok(source) => present.push((self.volume_of(claim).await?, source)),
-                Err(error) if claims.len() == 1 => return Err(error),
-                Err(error) => {
-                    self.console
-                        .note(&format!("warning: claim {} is left as it is", host(claim)));
-                    errors.push(format!("{error:#}"));
-                }
+            self.name_alternatives(&copies, claim, selection);
+            if self.is_free(claim).await? {
+                observed.push((claim.clone(), None));
+                continue;
+            }
+            match self.volume_of(claim).await {
+                Ok(volume) => observed.push((claim.clone(), Some(volume))),
+                Err(error) => errors.push(format!("{error:#}")),
             }
         }
-        anyhow::ensure!(
-            node.is_none() || present.is_empty(),
-            "--node applies only to a new claim; use `sampan volume move`"
-        );
-        anyhow::ensure!(
-            selection.extent.path.is_none() || deleted.is_empty(),
-            "--path needs an existing claim, or --to-claim"
-        );
-
-        // A download can fill the disk until the trash gives way, so nothing that is needed may still be in there.
-        deleted.sort_by_key(|(_, source)| source.snapshot().is_some());
-        let downloads = deleted
-            .iter()
-            .any(|(_, source)| source.snapshot().is_some())
-            || present
-                .iter()
-                .any(|(_, source)| source.snapshot().is_some());
-        if downloads
-            && let Some((volume, _)) = present
-                .iter()
-                .find(|(_, source)| source.snapshot().is_none())
-        {
-            anyhow::bail!(
-                "nothing was changed: restore claim {} by itself first, because its data is in the trash",
-                volume.host()
-            );
+        let plan = restore::plan(observed, &copies, selection, node)?;
+        for (claim, error) in plan.skipped {
+            self.console
+                .note(&format!("warning: claim {} is left as it is", host(&claim)));
+            errors.push(error.to_string());
         }
 
         let mut placed = Vec::new();
-        for (claim, source) in deleted {
-            // A Pod needs all of its claims on one node.
-            let beside = present
-                .first()
-                .map(|(volume, _)| volume.node.as_str())
-                .filter(|_| source.snapshot().is_some());
+        for (claim, source, node) in plan.create {
             match self
-                .create_from(&copies, source, claim, node.or(beside))
+                .create_from(&copies, source, &claim, node.as_deref())
                 .await
             {
                 Ok(one) => placed.push(one),
                 Err(error) => errors.push(format!("{error:#}")),
             }
         }
-        if !present.is_empty() {
-            placed.extend(self.replace(hold, &present, selection).await?);
+        if !plan.replace.is_empty() {
+            placed.extend(self.replace(hold, &plan.replace, selection).await?);
         } else if hold.exists() && errors.is_empty() {
             self.start_pods(hold).await?;
+        }
+
+        // What lacks files must not become the last good snapshot before the owner has seen it.
+        if !selection.extent.allows_damage {
+            self.snapshot_restored(&placed).await;
         }
         Ok((placed, errors))
     }
@@ -121,7 +100,8 @@ impl Operator {
                 ));
             }
         }
-        self.create_from(&copies, self.choose(&copies, source, selection)?, new, node)
+        self.name_alternatives(&copies, source, selection);
+        self.create_from(&copies, copies.choose(source, selection)?, new, node)
             .await
     }
 
@@ -158,17 +138,15 @@ impl Operator {
         Ok(copies)
     }
 
-    fn choose(
+    pub(super) fn name_alternatives(
         &self,
         copies: &Copies,
         claim: &ObjectKey,
         selection: &Selection,
-    ) -> anyhow::Result<Source> {
-        let chosen = copies.choose(claim, selection);
-        for line in copies.alternatives(claim, chosen.as_ref().ok()) {
+    ) {
+        for line in copies.alternatives(claim, copies.choose(claim, selection).ok().as_ref()) {
             self.console.note(&format!("note: {line}"));
         }
-        chosen
     }
 
     async fn replace(
@@ -178,14 +156,13 @@ impl Operator {
         selection: &Selection,
     ) -> anyhow::Result<Vec<RestoredVolume>> {
         let volumes = Vec::from_iter(plan.iter().map(|(volume, _)| volume.clone()));
-        for (Volume { node, claim, .. }, source) in plan {
+        for Volume { node, claim, .. } in &volumes {
             anyhow::ensure!(
                 self.is_alive(node).await?,
                 "node {node} is not ready; if it is dead, use `sampan volume move {} -n {} --to NODE`",
                 claim.name,
                 claim.namespace
             );
-            check_node(source, node)?;
         }
         self.check_can_hold(&volumes).await?;
         let lines = String::from_iter(
@@ -237,22 +214,22 @@ impl Operator {
         for (_, source) in plan {
             self.forget_trashed(source).await;
         }
-        // What lacks files must not become the last good snapshot before the owner has seen it.
-        if !selection.extent.allows_damage
-            && let Err(error) = self.snapshot_restored(&volumes).await
-        {
-            self.console.note(&format!(
-                "warning: the restored data has no new snapshot yet: {error:#}"
-            ));
-        }
         Ok(placed)
     }
 
     /// Otherwise the loss of the node would bring back the state that the restore has just undone.
-    async fn snapshot_restored(&self, restored: &[Volume]) -> anyhow::Result<()> {
+    pub(super) async fn snapshot_restored(&self, restored: &[RestoredVolume]) {
+        if let Err(error) = self.back_up_restored(restored).await {
+            self.console.note(&format!(
+                "warning: the restored data has no new snapshot yet: {error:#}"
+            ));
+        }
+    }
+
+    async fn back_up_restored(&self, restored: &[RestoredVolume]) -> anyhow::Result<()> {
         let mut volumes = self.volumes().await?;
         volumes.retain(|(volume, frequency)| {
-            *frequency != Frequency::Never && restored.iter().any(|one| one.name == volume.name)
+            *frequency != Frequency::Never && restored.iter().any(|one| one.claim == volume.host())
         });
         if volumes.is_empty() || Config::load(&self.client).await?.policy().is_none() {
             return Ok(());
@@ -421,17 +398,5 @@ impl Operator {
             source: self.describe(&source),
             ..placed
         })
-    }
-}
-
-/// A volume leaves the trash by a rename.
-fn check_node(source: &Source, node: &str) -> anyhow::Result<()> {
-    match source {
-        Source::Trash(entry) if entry.node != node => anyhow::bail!(
-            "the deleted data of {} is in the trash of node {}, not {node}; restore it there with --to-claim or `sampan volume move`, or choose a snapshot with --snapshot",
-            entry.claim,
-            entry.node
-        ),
-        _ => Ok(()),
     }
 }

@@ -8,7 +8,8 @@ use serde_json::json;
 
 use super::config::{CHECKED_PART, Config, DAMAGE, Policy};
 use super::restic::{Call, Error, Restic};
-use super::{blocking, owner_password, retention};
+use super::{blocking, owner_password};
+use crate::plan::retention;
 
 const MAX_IDS_PER_CALL: usize = 1000;
 const CHECK_PARTS: u32 = 20;

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::jiff::civil::Date;
 use k8s_openapi::jiff::{SignedDuration, Zoned};
 
-use super::config::Policy;
-use super::snapshot::{CLUSTER, Consistency, Snapshot};
+use crate::repository::config::Policy;
+use crate::repository::snapshot::{CLUSTER, Consistency, Snapshot};
 
 const KEEP_LAST: usize = 3;
 const KEEP_WITHIN: SignedDuration = SignedDuration::from_hours(24);
@@ -23,13 +23,13 @@ type Period = fn(Date) -> (i16, i16);
 
 /// The IDs to forget.
 #[derive(Debug, Default)]
-pub(super) struct RetentionPlan<'a> {
-    pub(super) snapshots: BTreeSet<&'a str>,
-    pub(super) receipts: BTreeSet<&'a str>,
+pub(crate) struct RetentionPlan<'a> {
+    pub(crate) snapshots: BTreeSet<&'a str>,
+    pub(crate) receipts: BTreeSet<&'a str>,
 }
 
 /// Snapshots of other clusters, and those that a wrong clock dated in the future, neither expire nor displace any.
-pub(super) fn plan<'a>(
+pub(crate) fn plan<'a>(
     all: &'a [Snapshot],
     policy: &Policy,
     cluster: &str,

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::Context as _;
 use sampan_client::ObjectKey;
 
-use super::Selection;
+use super::PlanError;
+use super::selection::Selection;
 use crate::host;
 use crate::local_storage::trash::TrashedVolume;
 use crate::repository::snapshot::Snapshot;
 use crate::task::{Action, Destination, Extent};
 
-pub(super) enum Source {
+pub(crate) enum Source {
     Snapshot(Snapshot, Extent),
     Trash(TrashedVolume),
     /// For this claim, which has no copy.
@@ -19,18 +19,18 @@ pub(super) enum Source {
 }
 
 impl Source {
-    pub(super) fn whole(snapshot: Snapshot) -> Self {
+    pub(crate) fn whole(snapshot: Snapshot) -> Self {
         Self::Snapshot(snapshot, Extent::default())
     }
 
-    pub(super) fn snapshot(&self) -> Option<&Snapshot> {
+    pub(crate) fn snapshot(&self) -> Option<&Snapshot> {
         match self {
             Self::Snapshot(snapshot, _) => Some(snapshot),
             _ => None,
         }
     }
 
-    pub(super) fn fetch_action(&self, destination: Destination) -> Option<Action> {
+    pub(crate) fn fetch_action(&self, destination: Destination) -> Option<Action> {
         Some(match self {
             Self::Snapshot(snapshot, extent) if *extent == Extent::default() => Action::Fetch {
                 destination,
@@ -50,7 +50,7 @@ impl Source {
         })
     }
 
-    pub(super) fn install_action(&self, destination: Destination) -> Action {
+    pub(crate) fn install_action(&self, destination: Destination) -> Action {
         match self {
             Self::Snapshot(
                 snapshot,
@@ -76,28 +76,22 @@ impl Source {
     }
 }
 
-impl Selection {
-    pub(super) fn needs_snapshot(&self) -> bool {
-        self.at.is_some() || self.id.is_some() || self.extent != Extent::default()
-    }
-}
-
 /// What there is to restore from, oldest first.
 #[derive(Default)]
-pub(super) struct Copies {
+pub(crate) struct Copies {
     /// Incomplete ones too.
-    pub(super) snapshots: Vec<Snapshot>,
-    pub(super) trash: Vec<TrashedVolume>,
-    pub(super) cluster: String,
+    pub(crate) snapshots: Vec<Snapshot>,
+    pub(crate) trash: Vec<TrashedVolume>,
+    pub(crate) cluster: String,
 }
 
 impl Copies {
     /// The newest whole copy, unless `selection` names another.
-    pub(super) fn choose(
+    pub(crate) fn choose(
         &self,
         claim: &ObjectKey,
         selection: &Selection,
-    ) -> anyhow::Result<Source> {
+    ) -> Result<Source, PlanError> {
         let host = host(claim);
         let mut trashed = self
             .trash
@@ -108,10 +102,9 @@ impl Copies {
                 .find(|one| one.volume == *name)
                 .cloned()
                 .map(Source::Trash);
-            return found.with_context(|| {
-                format!(
-                    "the trash holds no volume {name} of claim {host}; see `sampan volume trash`"
-                )
+            return found.ok_or(PlanError::NotInTrash {
+                volume: name.clone(),
+                claim: host,
             });
         }
 
@@ -130,16 +123,14 @@ impl Copies {
         }
 
         let snapshot = own.map_or(found, Ok)?;
-        anyhow::ensure!(
-            snapshot.is_complete() || selection.extent.allows_damage,
-            "snapshot {} is incomplete: its backup failed. Add --partial to restore what it has",
-            snapshot.short_id()
-        );
+        if !snapshot.is_complete() && !selection.extent.allows_damage {
+            return Err(PlanError::Incomplete(snapshot.short_id().to_owned()));
+        }
         Ok(Source::Snapshot(snapshot, selection.extent.clone()))
     }
 
     /// The copies that the owner may have meant instead: the newest is an empty one if the claim was created again.
-    pub(super) fn alternatives(&self, claim: &ObjectKey, chosen: Option<&Source>) -> Vec<String> {
+    pub(crate) fn alternatives(&self, claim: &ObjectKey, chosen: Option<&Source>) -> Vec<String> {
         let (host, mut by_volume) = (host(claim), BTreeMap::new());
         let mut snapshots = self.snapshots.iter().filter(|one| one.host == host);
         for one in snapshots.clone().filter(|one| one.is_complete()) {

@@ -1,0 +1,76 @@
+//! What a restore does with each claim, and in which order.
+
+use sampan_client::ObjectKey;
+
+use super::PlanError;
+use super::selection::Selection;
+use super::source::{Copies, Source};
+use crate::Volume;
+
+#[derive(Default)]
+pub(crate) struct RestorePlan {
+    /// Deleted claims, which come first, each with the node that it has to be on.
+    pub(crate) create: Vec<(ObjectKey, Source, Option<String>)>,
+    pub(crate) replace: Vec<(Volume, Source)>,
+    /// Claims without a copy, which do not stop the others.
+    pub(crate) skipped: Vec<(ObjectKey, PlanError)>,
+}
+
+/// A claim without a volume is one that was deleted.
+pub(crate) fn plan(
+    claims: Vec<(ObjectKey, Option<Volume>)>,
+    copies: &Copies,
+    selection: &Selection,
+    node: Option<&str>,
+) -> Result<RestorePlan, PlanError> {
+    let (mut plan, is_alone) = (RestorePlan::default(), claims.len() == 1);
+    for (claim, volume) in claims {
+        match (copies.choose(&claim, selection), volume) {
+            (Err(error), _) if is_alone => return Err(error),
+            (Err(error), _) => plan.skipped.push((claim, error)),
+            (Ok(_), None) if selection.extent.path.is_some() => {
+                return Err(PlanError::PathOfDeletedClaim);
+            }
+            (Ok(_), Some(_)) if node.is_some() => return Err(PlanError::NodeOfExistingClaim),
+            (Ok(source), None) => plan.create.push((claim, source, node.map(str::to_owned))),
+            (Ok(source), Some(volume)) => {
+                check_node(&source, &volume.node)?;
+                plan.replace.push((volume, source));
+            }
+        }
+    }
+
+    // A download can fill the disk until the trash gives way, so nothing that is needed may still be in there.
+    let is_download = |source: &Source| source.snapshot().is_some();
+    plan.create
+        .sort_by_key(|(_, source, _)| is_download(source));
+    let downloads = plan.create.iter().any(|(_, source, _)| is_download(source))
+        || plan.replace.iter().any(|(_, source)| is_download(source));
+    if let Some((volume, _)) = plan
+        .replace
+        .iter()
+        .find(|(_, source)| downloads && !is_download(source))
+    {
+        return Err(PlanError::TrashAtRisk(volume.host()));
+    }
+
+    // A Pod needs all of its claims on one node.
+    if let Some((beside, _)) = plan.replace.first() {
+        for (_, source, node) in &mut plan.create {
+            *node = is_download(source).then(|| beside.node.clone());
+        }
+    }
+    Ok(plan)
+}
+
+/// A volume leaves the trash by a rename.
+pub(crate) fn check_node(source: &Source, node: &str) -> Result<(), PlanError> {
+    match source {
+        Source::Trash(entry) if entry.node != node => Err(PlanError::TrashElsewhere {
+            claim: entry.claim.clone(),
+            holder: entry.node.clone(),
+            node: node.to_owned(),
+        }),
+        _ => Ok(()),
+    }
+}

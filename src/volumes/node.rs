@@ -165,11 +165,12 @@ impl Queue {
         };
         let report_now = !is_running(id);
         if report_now {
+            let phase = format!("{} on node {}", task.action.first_phase(), self.node.name);
             let (worker, task) = (Arc::clone(&self.worker), task.clone());
             let job = Job::spawn(api.waker(), |control| async move {
                 worker.execute(task, control).await
             });
-            job.control.begin("starting", 0);
+            job.control.begin(phase, 0);
             self.running = Some((id.clone(), job));
         }
         // Each report is a write to the datastore, so progress is reported only to a command that shows it.

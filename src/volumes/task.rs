@@ -121,6 +121,18 @@ pub enum Action {
 }
 
 impl Action {
+    pub(super) fn first_phase(&self) -> &'static str {
+        match self {
+            Self::Ping | Self::Probe => "testing the repository",
+            Self::Backup { .. } => "starting the backup",
+            Self::Fetch { .. } | Self::FetchPart { .. } | Self::Recover { .. } => {
+                "starting the download"
+            }
+            Self::ListTrash { .. } | Self::DeleteTrashed { .. } => "updating the trash",
+            _ => "putting the data in place",
+        }
+    }
+
     /// Nodes of version 0.2 ignore the others.
     pub(super) fn is_known_to_all_versions(&self) -> bool {
         matches!(

@@ -64,9 +64,14 @@ pub(super) fn remove(found: &Footprint, purge: bool) -> Vec<Step> {
     let unknown = found.cgroups.iter().filter(|path| !known(path)).cloned();
     steps.extend(unknown.map(|path| Step::Undo(Change::Cgroup { path })));
     let volumes = found.volumes.iter().filter(|_| purge);
-    steps.extend(
-        volumes.map(|path| Step::Print(format!("--purge destroys the volume {}", path.display()))),
-    );
+    steps.extend(volumes.map(|path| {
+        let what = match path.file_name().and_then(|name| name.to_str()) {
+            Some(crate::data_dir::VOLUME_TRASH_DIRECTORY) => "the trash of deleted volumes in",
+            Some("replaced") => "the data that restores and moves set aside in",
+            _ => "the volume",
+        };
+        Step::Print(format!("--purge destroys {what} {}", path.display()))
+    }));
     steps.extend(data(found, purge));
     if let Some(list) = list {
         // The executable was installed first, so it is removed after the other files, followed by the manifest. An

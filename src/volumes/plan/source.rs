@@ -137,7 +137,7 @@ impl Copies {
             by_volume.insert(
                 &one.volume,
                 format!(
-                    "with {} KiB at {:.0}: --snapshot {}",
+                    "({} KiB, taken {:.0}); to use that instead, add --snapshot {}",
                     one.bytes.div_ceil(1024),
                     one.time,
                     one.short_id()
@@ -148,7 +148,7 @@ impl Copies {
             by_volume.insert(
                 &one.volume,
                 format!(
-                    "in the trash since {:.0}: --from-trash {}",
+                    "(in the trash since {:.0}); to use that instead, add --from-trash {}",
                     one.deleted, one.volume
                 ),
             );
@@ -167,7 +167,9 @@ impl Copies {
         let failed = failed.map(|last| format!("the last snapshot of {host} is incomplete, and is skipped; for what it has: --snapshot {} --partial", last.short_id()));
         by_volume
             .values()
-            .map(|copy| format!("{host} also names another volume, {copy}"))
+            .map(|copy| {
+                format!("claim {host} was created more than once, and has another copy {copy}")
+            })
             .chain(failed)
             .collect()
     }

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use sampan_client::Recorder;
 use tokio::sync::Notify;
 
-use super::{CONDEMNED, Trash, TrashedVolume};
+use super::{CONDEMNED, TTL, Trash, TrashedVolume};
 use crate::local_storage::node::IsDiskTight;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,10 +30,14 @@ pub(crate) async fn run(
 ) {
     let mut anchor = (Timestamp::now(), Instant::now());
     loop {
-        let now = without_jumps(Timestamp::now(), anchor.0, anchor.1.elapsed());
+        let clock = TrashClock {
+            now: Timestamp::now(),
+            started: anchor.0,
+            elapsed: anchor.1.elapsed(),
+        };
         let (trash, is_tight) = (trash.clone(), Arc::clone(&is_tight));
         let swept = tokio::task::spawn_blocking(move || {
-            let removed = sweep(&trash, now, &*is_tight);
+            let removed = sweep(&trash, clock, &*is_tight);
             (
                 removed,
                 trash.list().is_empty() && trash.read(CONDEMNED).is_empty(),
@@ -53,15 +57,27 @@ pub(crate) async fn run(
     }
 }
 
-/// A clock that jumps ahead must not empty the trash, so time passes no faster than on the monotonic clock.
-pub(super) fn without_jumps(now: Timestamp, anchor: Timestamp, elapsed: Duration) -> Timestamp {
-    now.min(anchor.checked_add(elapsed).unwrap_or(now))
+/// The wall clock, checked against the monotonic one.
+#[derive(Clone, Copy)]
+pub(super) struct TrashClock {
+    pub(super) now: Timestamp,
+    pub(super) started: Timestamp,
+    pub(super) elapsed: Duration,
+}
+
+impl TrashClock {
+    /// Time passes no faster than on the monotonic clock. A clock that was far ahead at the start looks like a long downtime, in
+    /// which nothing could be restored either, so what was overdue then gets its week anew.
+    fn has_expired(self, entry: &TrashedVolume) -> bool {
+        let left = Duration::try_from(entry.expires().duration_since(self.started));
+        entry.expires() <= self.now && self.elapsed >= left.unwrap_or(TTL.unsigned_abs())
+    }
 }
 
 /// Deletes the oldest first, and measures the disk again after each.
 pub(super) fn sweep(
     trash: &Trash,
-    now: Timestamp,
+    clock: TrashClock,
     is_tight: &dyn Fn(&Path) -> bool,
 ) -> Vec<(TrashedVolume, Removal)> {
     for entry in trash.read(CONDEMNED) {
@@ -71,7 +87,7 @@ pub(super) fn sweep(
     }
 
     let remove = |entry: TrashedVolume| {
-        let removal = match entry.expires() <= now {
+        let removal = match clock.has_expired(&entry) {
             true => Removal::Expired,
             false => is_tight(&entry.path()).then_some(Removal::Evicted)?,
         };

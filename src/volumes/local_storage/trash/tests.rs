@@ -3,7 +3,7 @@
 use sampan_ops::backup::Scratch;
 use serde_json::json;
 
-use super::expiry::{Removal, sweep, without_jumps};
+use super::expiry::{Removal, TrashClock, sweep};
 use super::*;
 use crate::local_storage::testing::scratch;
 
@@ -26,9 +26,16 @@ fn the_oldest_volumes_give_way_and_no_more_than_needed() {
         Trash::new(&scratch.path),
         [3, 1, 2].map(|day| trashed(&scratch, day)),
     );
-    let now = "2026-07-08T12:00:00Z".parse().unwrap();
-    let jumped = without_jumps(now, new.deleted, std::time::Duration::from_secs(60));
-    assert_eq!(sweep(&trash, jumped, &|_| false), []);
+    let time = "2026-07-08T12:00:00Z".parse().unwrap();
+    let clock = |started, hours| TrashClock {
+        now: time,
+        started,
+        elapsed: std::time::Duration::from_hours(hours),
+    };
+    for wrong in [clock(new.deleted, 1), clock(time, 100)] {
+        assert_eq!(sweep(&trash, wrong, &|_| false), []);
+    }
+    let now = clock(new.deleted, 132);
     assert_eq!(
         sweep(&trash, now, &|_| false),
         [(expired, Removal::Expired)]

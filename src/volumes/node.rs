@@ -24,9 +24,10 @@ use super::{Volume, uses_any};
 use crate::local_storage::claim::ClaimTemplate;
 use crate::local_storage::trash::Trash;
 use crate::local_storage::{self, directory};
+use crate::plan::restore;
 use crate::repository::control::{Control, Job, Progress};
 use crate::repository::restic::{self, Restic};
-use crate::repository::{Repository, blocking, snapshot, unless_forbidden};
+use crate::repository::{Repository, blocking, unless_forbidden};
 
 /// A report has to fit into an annotation.
 const MAX_TRASH_REPORT_BYTES: usize = 128 << 10;
@@ -513,17 +514,12 @@ fn recover(
     if directory.exists() {
         return Ok(Vec::new());
     }
-    let all = restic.snapshots()?;
-    let Some(snapshot) = snapshot::latest(&all, at, |one| one.volume == volume.name).cloned()
-    else {
-        anyhow::ensure!(
-            may_be_empty,
-            "the repository holds no snapshot of volume {}; to start empty, run `mkdir -p -m 777 {}` on that node",
-            volume.name,
-            volume.path.display()
-        );
+    let all = restic.all_snapshots()?;
+    let Some(snapshot) = restore::recovery(volume, &all, at, may_be_empty)?.cloned() else {
         directory::create(&volume.path)?;
-        let warning = Some("the claim is not backed up, so its volume starts empty".to_owned());
+        let warning = Some(
+            "the repository holds no snapshot of the claim, so its volume starts empty".to_owned(),
+        );
         return Ok(vec![task::Captured {
             warning,
             ..task::Captured::default()

@@ -43,4 +43,11 @@ pub(crate) enum PlanError {
         "nothing was moved: --at applies only to a dead node; use `sampan volume restore` after the move"
     )]
     TimeOfLiveMove,
+    #[error(
+        "the claim has only snapshots that are later, incomplete or of an earlier volume; run `sampan volume restore {arguments}`, or `mkdir -p -m 777 {directory}` on that node to start empty"
+    )]
+    NeedsChoice {
+        arguments: String,
+        directory: String,
+    },
 }

@@ -10,6 +10,7 @@ use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_duration::Syntax;
 use sampan_ops::backup::Capture;
+use sampan_volumes::Volume;
 use sampan_volumes::operator::Operator;
 use sampan_volumes::repository::config::{ClusterJob, Config};
 use sampan_volumes::repository::control::Control;
@@ -201,7 +202,12 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     };
     let (restic, mut is_created) = (Restic::new(repository, settings, Control::default()), false);
     // The current repository is more likely unmounted than gone.
-    let may_create = !is_current;
+    // Volumes that wait for their data would find nothing in a new one, and start empty.
+    let awaited = Volume::list(&client)
+        .await?
+        .iter()
+        .any(Volume::awaits_recovery);
+    let may_create = !is_current && !awaited;
     let prepared = setup::prepare(restic.clone(), may_create, || is_created = true);
     if is_created || prepared.is_ok() {
         let verb = if is_created { "created" } else { "opened" };
@@ -219,7 +225,8 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         Some(restic::Error::NoDirectory(_) | restic::Error::Unreachable { .. }) if is_current => {
             anyhow::anyhow!("{error:#}\nIf the repository is lost for good, run `sampan backup setup --off` and set it up anew.")
         }
-        _ => error,
+        Some(restic::Error::NoDirectory(_) | restic::Error::Unreachable { .. }) if awaited => error.context("no new repository is created while volumes wait to be restored; see `sampan volume list`"),
+_ => error,
     })?;
     setup::activate(&client, &prepared, policy).await?;
     print::say(

@@ -1,11 +1,13 @@
 //! What a restore does with each claim, and in which order.
 
+use jiff::Timestamp;
 use sampan_client::ObjectKey;
 
 use super::PlanError;
 use super::selection::Selection;
 use super::source::{Copies, Source};
 use crate::Volume;
+use crate::repository::snapshot::{self, Snapshot};
 
 #[derive(Default)]
 pub(crate) struct RestorePlan {
@@ -72,5 +74,33 @@ pub(crate) fn check_node(source: &Source, node: &str) -> Result<(), PlanError> {
             node: node.to_owned(),
         }),
         _ => Ok(()),
+    }
+}
+
+/// What a missing volume gets after the restore of its cluster. It starts empty, and so lets its Pod use the other claims, only
+/// if it opted out or the repository has nothing that the owner could choose instead.
+pub(crate) fn recovery<'a>(
+    volume: &Volume,
+    all: &'a [Snapshot],
+    at: Option<Timestamp>,
+    has_opted_out: bool,
+) -> Result<Option<&'a Snapshot>, PlanError> {
+    let own = snapshot::latest(all, at, |one| {
+        one.volume == volume.name && one.is_complete()
+    });
+    let other = all
+        .iter()
+        .rfind(|one| one.volume == volume.name || one.host == volume.host());
+    match other {
+        Some(other) if own.is_none() && !has_opted_out => Err(PlanError::NeedsChoice {
+            arguments: format!(
+                "{} -n {} --snapshot {}",
+                volume.claim.name,
+                volume.claim.namespace,
+                other.short_id()
+            ),
+            directory: volume.path.display().to_string(),
+        }),
+        _ => Ok(own),
     }
 }

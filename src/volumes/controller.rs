@@ -147,6 +147,10 @@ impl Reconcile for Controller {
         for message in jobs::failures(&config) {
             self.warnings(api).raise(&config.0, "BackupFailed", message);
         }
+        for message in config.expiry_warnings() {
+            self.warnings(api)
+                .raise(&config.0, "SnapshotsExpiring", message);
+        }
         self.warnings(api).finish(api);
         self.resting.retain(|_, until| *until > Instant::now());
         let followed = self.follow_tasks(api, &nodes).await;

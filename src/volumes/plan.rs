@@ -1,5 +1,6 @@
 //! The decisions that can lose data, as pure functions of what was observed. The operator and the controller carry them out.
 
+pub(crate) mod deleted;
 pub(crate) mod protection;
 pub(crate) mod relocate;
 pub(crate) mod restore;

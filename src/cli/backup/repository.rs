@@ -32,6 +32,7 @@ const REPOSITORY: &str = "REPOSITORY";
 pub(crate) const PASSWORD_FILE: &str = "password-file";
 const CACERT: &str = "cacert";
 const MAX_PAUSE: &str = "max-pause";
+const KEEP_DELETED: &str = "keep-deleted";
 const QUICK: &str = "quick";
 const OFF: &str = "off";
 const KEEP: [(&str, &str); 3] = [
@@ -69,6 +70,7 @@ pub(super) fn subcommands() -> [Command; 3] {
         .args(access_arguments("a generated one"))
         .arg(Arg::new(MAX_PAUSE).long(MAX_PAUSE).value_name("DURATION").value_parser(pause).help("Max time that a Pod is frozen for a snapshot [default: 5s]"))
         .args(keep)
+        .arg(Arg::new(KEEP_DELETED).long(KEEP_DELETED).value_name("DAYS").value_parser(value_parser!(u32).range(1..)).help("Days to retain the snapshots of a deleted volume [default: 180]"))
         .arg(Arg::new(OFF).long(OFF).action(ArgAction::SetTrue).conflicts_with(REPOSITORY).help("Stop backing up, and leave the repository as it is"));
     [
         setup,
@@ -191,6 +193,9 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     ]) {
         *count = matches.get_one(name).copied().unwrap_or(*count);
     }
+    if let Some(days) = matches.get_one(KEEP_DELETED) {
+        policy.keep_deleted_days = *days;
+    }
     restic::ensure_installed(&settings.data_dir)?;
     let password = match is_given {
         true => "Keep the password away from this cluster: nothing can be restored without it."
@@ -274,10 +279,7 @@ pub(super) async fn maintain(
         Control::default(),
     );
     let result = match job {
-        ClusterJob::Prune => maintenance::prune(
-            &restic,
-            &Config::load(&client).await?.policy().unwrap_or_default(),
-        ),
+        ClusterJob::Prune => maintenance::prune(&client, restic).await,
         _ if matches.get_flag(QUICK) => {
             maintenance::check(&client, restic, CheckScope::NextPart).await
         }

@@ -173,6 +173,12 @@ pub(crate) fn status_lines(config: &Config, volumes: &[(Volume, Frequency)]) -> 
         policy.repository,
         last_success(&config.status(ClusterJob::Backup))
     ));
+    lines.extend(
+        config
+            .expiry_warnings()
+            .iter()
+            .map(|line| format!("backup: {line}")),
+    );
     lines.extend(volumes.iter().map(|(volume, frequency)| {
         let status = volume.status();
         format!(

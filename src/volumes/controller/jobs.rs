@@ -255,7 +255,7 @@ async fn execute(
             })
             .await
         }
-        ClusterJob::Prune => blocking(move || maintenance::prune(&restic, &policy)).await,
+        ClusterJob::Prune => maintenance::prune(client, restic).await,
         ClusterJob::Check => {
             maintenance::check(client, restic, maintenance::CheckScope::NextPart).await
         }

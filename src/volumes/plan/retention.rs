@@ -33,6 +33,7 @@ pub(crate) fn plan<'a>(
     all: &'a [Snapshot],
     policy: &Policy,
     cluster: &str,
+    expired_volumes: &BTreeSet<&str>,
     now: &Zoned,
 ) -> RetentionPlan<'a> {
     let mut histories = BTreeMap::<_, Vec<&Snapshot>>::new();
@@ -56,6 +57,9 @@ pub(crate) fn plan<'a>(
             complete.partition(|one| one.consistency == Consistency::Live);
         kept.extend(kept_by_policy(&live, policy, now));
         kept.extend(kept_by_policy(&consistent, policy, now));
+        if expired_volumes.contains(history[0].volume.as_str()) {
+            kept.clear();
+        }
 
         for one in history.into_iter().filter(|one| !kept.contains(&one.id)) {
             plan.snapshots.insert(&one.id);

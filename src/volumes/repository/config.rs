@@ -8,12 +8,14 @@ use serde_json::json;
 
 use super::snapshot::Consistency;
 use super::{NAME, NAMESPACE, unless_gone};
+use crate::plan::deleted::DeletedVolumes;
 
 pub(crate) const POLICY: &str = "policy";
 /// A digest of the volumes that the cluster's last backup knew.
 pub(crate) const VOLUMES: &str = "volumes";
 /// The part of the data that the last partial check found intact.
 pub(crate) const CHECKED_PART: &str = "checked-part";
+pub(crate) const DELETED: &str = "deleted-volumes";
 /// Why the last check of all data failed.
 pub(crate) const DAMAGE: &str = "damage";
 
@@ -25,6 +27,7 @@ pub struct Policy {
     pub keep_daily: u32,
     pub keep_weekly: u32,
     pub keep_monthly: u32,
+    pub keep_deleted_days: u32,
     /// A digest of the `--etcd-s3` options, if those set the repository up.
     pub options: Option<String>,
 }
@@ -37,6 +40,7 @@ impl Default for Policy {
             keep_daily: 7,
             keep_weekly: 4,
             keep_monthly: 6,
+            keep_deleted_days: 180,
             options: None,
         }
     }
@@ -130,6 +134,15 @@ impl Config {
     /// `None` if no repository is set up.
     pub fn policy(&self) -> Option<Policy> {
         serde_json::from_str(self.text(POLICY)).ok()
+    }
+
+    pub(crate) fn deleted(&self) -> DeletedVolumes {
+        serde_json::from_str(self.text(DELETED)).unwrap_or_default()
+    }
+
+    /// One line for each deleted volume whose snapshots expire soon.
+    pub fn expiry_warnings(&self) -> Vec<String> {
+        self.deleted().warnings(&self.policy().unwrap_or_default())
     }
 
     pub fn status(&self, job: ClusterJob) -> Status {

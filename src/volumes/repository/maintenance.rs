@@ -2,23 +2,58 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::Context as _;
+use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::jiff::Timestamp;
-use sampan_client::Client;
+use sampan_client::{Client, ListParams};
 use serde_json::json;
 
-use super::config::{CHECKED_PART, Config, DAMAGE, Policy};
+use super::config::{CHECKED_PART, Config, DAMAGE, DELETED, Policy};
 use super::restic::{Call, Error, Restic};
-use super::{blocking, owner_password};
+use super::snapshot::Snapshot;
+use super::{NOT_SET_UP, blocking, owner_password};
 use crate::plan::retention;
 
 const MAX_IDS_PER_CALL: usize = 1000;
 const CHECK_PARTS: u32 = 20;
 
 /// Applies the retention policy to each volume and to the cluster, and frees the space.
-pub fn prune(restic: &Restic, policy: &Policy) -> anyhow::Result<()> {
-    let all = restic.all_snapshots_strictly()?;
+pub async fn prune(client: &Client, restic: Restic) -> anyhow::Result<()> {
+    let lister = restic.clone();
+    let all = blocking(move || lister.all_snapshots_strictly()).await?;
+    let volumes: Vec<PersistentVolume> = client.list(None, &ListParams::default()).await?;
+    let existing = volumes
+        .into_iter()
+        .filter_map(|one| one.metadata.name)
+        .collect();
+
+    let config = Config::load(client).await?;
+    let (policy, mut deleted) = (config.policy().context(NOT_SET_UP)?, config.deleted());
+    deleted.count(
+        &all,
+        &existing,
+        &restic.repository.cluster,
+        &policy,
+        Timestamp::now(),
+    );
+    Config::write(client, json!({DELETED: json!(deleted).to_string()})).await?;
+    blocking(move || expire(&restic, &all, &policy, &deleted.expired(&policy))).await
+}
+
+pub(super) fn expire(
+    restic: &Restic,
+    all: &[Snapshot],
+    policy: &Policy,
+    expired_volumes: &BTreeSet<&str>,
+) -> anyhow::Result<()> {
     let now = Timestamp::now().to_zoned(sampan_ops::backup::schedule::local_zone());
-    let plan = retention::plan(&all, policy, &restic.repository.cluster, &now);
+    let plan = retention::plan(
+        all,
+        policy,
+        &restic.repository.cluster,
+        expired_volumes,
+        &now,
+    );
 
     let forget = |ids: &BTreeSet<&str>| {
         let ids = Vec::from_iter(ids.iter().copied());

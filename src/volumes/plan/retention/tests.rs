@@ -30,7 +30,7 @@ fn the_last_of_each_period_is_kept() {
         .parse::<Timestamp>()
         .unwrap()
         .to_zoned(TimeZone::UTC);
-    let plan = plan(&all, &policy, "", &now);
+    let plan = plan(&all, &policy, "", &BTreeSet::new(), &now);
     assert_eq!(plan.snapshots, ["01-30", "02-10", "03-07", "03-09"].into());
     assert_eq!(plan.receipts, ["02-10"].into());
 }
@@ -64,7 +64,13 @@ fn no_history_loses_the_last_good_snapshot_of_a_volume_or_cluster() {
                     let clock =
                         now + SignedDuration::from_hours(20_000 * random.random_range(-1..=1_i64));
                     let before = all.clone();
-                    let plan = plan(&before, &policy, cluster, &clock.to_zoned(TimeZone::UTC));
+                    let plan = plan(
+                        &before,
+                        &policy,
+                        cluster,
+                        &BTreeSet::new(),
+                        &clock.to_zoned(TimeZone::UTC),
+                    );
                     for one in all.extract_if(.., |one| plan.snapshots.contains(one.id.as_str())) {
                         assert!(
                             ["", cluster].contains(&one.cluster.as_str()),

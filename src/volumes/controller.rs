@@ -20,7 +20,7 @@ use sampan_util::Shutdown;
 use serde_json::json;
 
 use super::metrics::Metrics;
-use super::schedule::{Calendar, Frequency};
+use super::schedule::{Calendar, Frequency, Uploads};
 use super::task::{self, Action, Outcome, Task};
 use super::{RECOVER_ANNOTATION, STATUS_ANNOTATION, Volume, annotate, group_of, names, record};
 use crate::local_storage::is_ours;
@@ -35,7 +35,8 @@ const MAX_SLEEP: Duration = Duration::from_hours(1);
 /// Between checks on open tasks, and between tries of a recovery.
 const RECHECK: Duration = Duration::from_secs(60);
 const RESPONSE_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
-const MAX_RUN_TIME: SignedDuration = SignedDuration::from_hours(24);
+/// A backup that takes longer gets a Warning, but goes on: a first upload can take days.
+const SLOW_BACKUP: SignedDuration = SignedDuration::from_hours(24);
 /// After this, the command that posted a finished task is taken to be gone.
 const ABANDONED: SignedDuration = SignedDuration::from_mins(10);
 
@@ -96,7 +97,8 @@ impl Reconcile for Controller {
             .unwrap_or_default();
         let Some(policy) = config.policy() else {
             self.metrics.clear();
-            self.jobs.reconcile(api, &config, &self.calendar, &[]);
+            self.jobs
+                .reconcile(api, &config, &self.calendar, &[], Uploads::Finished);
             return Ok(());
         };
         let claims = api.follow::<PersistentVolumeClaim>(|_| true).await;
@@ -104,6 +106,7 @@ impl Reconcile for Controller {
             .follow::<Node>(|node| !task::tasks(node).is_empty())
             .await;
         let all = api.follow::<PersistentVolume>(is_ours).await.list(None);
+        let mut uploads = Uploads::Finished;
         let (mut volumes, mut frequencies) = (Vec::new(), HashMap::new());
         for volume in all.iter().filter_map(|object| Volume::of(object)) {
             let Some(claim) = claims
@@ -120,7 +123,24 @@ impl Reconcile for Controller {
             } else {
                 "VolumeBackupFailed"
             };
+            let running = nodes
+                .get(None, &volume.node)
+                .and_then(|node| backup_age(&node, &volume));
+            uploads = uploads.max(match running {
+                Some(_) => Uploads::Running,
+                None if is_wanted && status.failures > 0 => Uploads::Interrupted,
+                None => Uploads::Finished,
+            });
             let problems = [
+                (
+                    "VolumeBackupSlow",
+                    running.filter(|age| *age > SLOW_BACKUP).map(|_| {
+                        format!(
+                            "the backup on node {} has not finished within 24 hours, and continues",
+                            volume.node
+                        )
+                    }),
+                ),
                 ("InvalidBackupAnnotation", problem),
                 (
                     reason,
@@ -155,7 +175,8 @@ impl Reconcile for Controller {
         self.resting.retain(|_, until| *until > Instant::now());
         let followed = self.follow_tasks(api, &nodes).await;
         let recovered = self.recover(api, &nodes, &volumes, &frequencies).await;
-        self.jobs.reconcile(api, &config, &self.calendar, &volumes);
+        self.jobs
+            .reconcile(api, &config, &self.calendar, &volumes, uploads);
         volumes.retain(|volume| frequencies[&volume.name] != Frequency::Never);
         self.metrics.update(&config, &volumes);
         let scheduled = self
@@ -399,6 +420,15 @@ impl Controller {
     }
 }
 
+/// How long the volume's open backup has taken so far.
+fn backup_age(node: &Node, volume: &Volume) -> Option<SignedDuration> {
+    let is_its_backup = |task: &Task| matches!(&task.action, Action::Backup { volumes, .. } if volumes.contains(&volume.name));
+    let (_, task) = task::tasks(node)
+        .into_iter()
+        .find(|(_, task)| is_its_backup(task))?;
+    Some(Timestamp::now().duration_since(task.created))
+}
+
 fn wake_at(api: &Reconciler, time: Timestamp) {
     let wait = Duration::try_from(time.duration_since(Timestamp::now())).unwrap_or_default();
     api.again_after(wait.min(MAX_SLEEP));
@@ -427,9 +457,6 @@ fn ending(node: &Node, id: &str, task: &Task, now: Timestamp) -> Option<Outcome>
         _ if report.is_none() && age > RESPONSE_TIMEOUT => {
             format!("node {name} does not respond; upgrade it if it runs an older version")
         }
-        _ if age > MAX_RUN_TIME => {
-            format!("on node {name}: the backup has not finished within 24 hours")
-        }
         _ => return None,
     };
     Some(Outcome::failed(error))
@@ -441,13 +468,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_that_never_ends_becomes_a_failure() {
+    fn a_backup_fails_with_its_node_and_not_by_its_duration() {
         for (ready, has_report, minutes, is_background, expected) in [
             ("True", false, 1, true, ""),
             ("True", false, 6, true, "does not respond"),
             ("False", true, 1, true, "is not ready"),
             ("True", true, 600, true, ""),
-            ("True", true, 1500, true, "24 hours"),
+            ("True", true, 1500, true, ""),
             // Its command watches it.
             ("True", true, 1500, false, ""),
             ("False", true, 11, false, "is not ready"),

@@ -7,7 +7,7 @@ use sampan_api::cron::Schedule;
 use sampan_client::nodes::annotation;
 use sampan_duration::Syntax;
 
-use crate::repository::config::Status;
+use crate::repository::config::{ClusterJob, Status};
 
 /// On a claim: `false` opts out.
 const ENABLED_ANNOTATION: &str = "sampan.io/backup";
@@ -63,6 +63,28 @@ pub(super) fn is_ephemeral(claim: &PersistentVolumeClaim) -> bool {
         .iter()
         .flatten()
         .any(|owner| owner.kind == "Pod" && owner.controller == Some(true))
+}
+
+/// The state of the volumes' backups, taken together.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Uploads {
+    Finished,
+    Interrupted,
+    Running,
+}
+
+impl Uploads {
+    /// A running upload holds a lock, and a prune would delete what an interrupted one has stored. The delay has a limit, because
+    /// backups may be failing for lack of the space that a prune frees.
+    pub(super) fn delay(self, job: ClusterJob) -> SignedDuration {
+        match (job, self) {
+            (ClusterJob::Prune, Self::Interrupted)
+            | (ClusterJob::Prune | ClusterJob::Check, Self::Running) => {
+                SignedDuration::from_hours(14 * 24)
+            }
+            _ => SignedDuration::ZERO,
+        }
+    }
 }
 
 pub(super) struct Calendar {

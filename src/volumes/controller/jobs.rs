@@ -19,7 +19,7 @@ use crate::repository::config::{ClusterJob, Config, Policy, VOLUMES};
 use crate::repository::control::{Control, Job};
 use crate::repository::restic::{self, Restic};
 use crate::repository::{Repository, blocking, cluster, maintenance, owner_password, setup};
-use crate::schedule::{Calendar, Frequency};
+use crate::schedule::{Calendar, Frequency, Uploads};
 
 const DAY: SignedDuration = SignedDuration::from_hours(24);
 /// Prune and check lock the repository, so the first ones wait until the first backups are likely done.
@@ -60,6 +60,7 @@ impl Jobs {
         config: &Config,
         calendar: &Calendar,
         volumes: &[Volume],
+        uploads: Uploads,
     ) {
         if let Some(job) = &mut self.running {
             if job.take_result().is_none() {
@@ -80,9 +81,14 @@ impl Jobs {
             return;
         }
         let (now, digest) = (Timestamp::now(), digest(volumes));
-        let times = ClusterJob::ALL
-            .into_iter()
-            .filter_map(|job| Some((job, self.due(job, config, calendar, &digest, now)?)));
+        let times = ClusterJob::ALL.into_iter().filter_map(|job| {
+            Some((
+                job,
+                self.due(job, config, calendar, &digest, now)?
+                    .checked_add(uploads.delay(job))
+                    .ok()?,
+            ))
+        });
         let Some((job, due)) = times.min_by_key(|(_, due)| *due.max(&now)) else {
             return;
         };

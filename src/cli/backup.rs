@@ -1,5 +1,6 @@
 //! `sampan backup`: takes, lists and verifies backups.
 
+mod offsite;
 mod rehearse;
 pub(crate) mod repository;
 
@@ -40,7 +41,7 @@ pub(crate) fn cli() -> Command {
         .mut_arg("write-kubeconfig", |argument| argument.short(None))
         .args([output_argument("a new file in the backup directory"), passphrase_argument()])
         .args_conflicts_with_subcommands(true)
-        .subcommands([list, verify, rehearse::cli()]).subcommands(repository::subcommands())
+        .subcommands([list, verify, rehearse::cli(), offsite::cli()]).subcommands(repository::subcommands())
 }
 
 fn path_argument(name: &'static str) -> Arg {
@@ -137,6 +138,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             let settings = connection::settings(matches)?;
             connection::block_on(async {
                 match name {
+                    "offsite" => offsite::run(matches, &settings).await,
                     "rehearse" => rehearse::run(matches, &settings).await,
                     "setup" => repository::setup(matches, &settings).await,
                     "check" => repository::maintain(ClusterJob::Check, matches, &settings).await,

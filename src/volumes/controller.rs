@@ -53,7 +53,9 @@ pub async fn run(
             schedule,
             zone: sampan_ops::backup::schedule::local_zone(),
         },
-        jobs: jobs::Jobs::new(Arc::clone(&settings), store),
+        jobs: [false, true].map(|is_offsite| {
+            jobs::Jobs::new(Arc::clone(&settings), Arc::clone(&store), is_offsite)
+        }),
         warnings: None,
         resting: HashMap::new(),
         settings,
@@ -68,7 +70,7 @@ pub async fn run(
 struct Controller {
     settings: Arc<Settings>,
     calendar: Calendar,
-    jobs: jobs::Jobs,
+    jobs: [jobs::Jobs; 2],
     warnings: Option<Warnings>,
     /// Until when a volume gets no new task, or a finished task is not handled again.
     resting: HashMap<String, Instant>,
@@ -97,8 +99,9 @@ impl Reconcile for Controller {
             .unwrap_or_default();
         let Some(policy) = config.policy() else {
             self.metrics.clear();
-            self.jobs
-                .reconcile(api, &config, &self.calendar, &[], Uploads::Finished);
+            for jobs in &mut self.jobs {
+                jobs.reconcile(api, &config, &self.calendar, &[], Uploads::Finished);
+            }
             return Ok(());
         };
         let claims = api.follow::<PersistentVolumeClaim>(|_| true).await;
@@ -175,8 +178,9 @@ impl Reconcile for Controller {
         self.resting.retain(|_, until| *until > Instant::now());
         let followed = self.follow_tasks(api, &nodes).await;
         let recovered = self.recover(api, &nodes, &volumes, &frequencies).await;
-        self.jobs
-            .reconcile(api, &config, &self.calendar, &volumes, uploads);
+        for jobs in &mut self.jobs {
+            jobs.reconcile(api, &config, &self.calendar, &volumes, uploads);
+        }
         volumes.retain(|volume| frequencies[&volume.name] != Frequency::Never);
         self.metrics.update(&config, &volumes);
         let scheduled = self

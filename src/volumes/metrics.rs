@@ -71,8 +71,12 @@ impl Metrics {
             )
         };
         let volumes = Vec::from_iter(volumes.iter().map(of_volume));
-        let jobs = [ClusterJob::Backup, ClusterJob::Prune, ClusterJob::Check]
-            .map(|job| (format!(r#"task="{}""#, job.name()), config.status(job)));
+        let jobs = ClusterJob::ALL.into_iter().filter(|job| {
+            *job != ClusterJob::Setup && (!job.is_offsite() || config.offsite().is_some())
+        });
+        let jobs: Vec<_> = jobs
+            .map(|job| (format!(r#"task="{}""#, job.name()), config.status(job)))
+            .collect();
         let mut text = String::new();
         for (gauges, all) in [(OF_VOLUMES, &volumes[..]), (OF_JOBS, &jobs[..])] {
             for (name, help, value) in gauges {

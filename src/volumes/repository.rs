@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod config;
 pub mod control;
 pub mod maintenance;
+pub mod offsite;
 pub(crate) mod receipt;
 pub mod restic;
 pub mod setup;

@@ -96,6 +96,16 @@ pub(crate) fn access_arguments(default_password: &str) -> [Arg; 2] {
 
 /// The repository at `address`, with the password if one is given.
 pub(crate) fn given(address: &str, matches: &ArgMatches) -> anyhow::Result<Repository> {
+    let mut repository = without_password(address, matches)?;
+    repository.password = first_line(matches, PASSWORD_FILE)?
+        .or_else(|| std::env::var("RESTIC_PASSWORD").ok())
+        .unwrap_or_default()
+        .trim()
+        .to_owned();
+    Ok(repository)
+}
+
+pub(super) fn without_password(address: &str, matches: &ArgMatches) -> anyhow::Result<Repository> {
     let is_relative = address.starts_with('.') || (!address.is_empty() && !address.contains(':'));
     let absolute = is_relative
         .then(|| std::path::absolute(address))
@@ -105,11 +115,6 @@ pub(crate) fn given(address: &str, matches: &ArgMatches) -> anyhow::Result<Repos
         .map_or(address.into(), |path| path.to_string_lossy());
     let mut repository =
         Repository::new(&address, |name| std::env::var(name).ok()).context("invalid repository")?;
-    repository.password = first_line(matches, PASSWORD_FILE)?
-        .or_else(|| std::env::var("RESTIC_PASSWORD").ok())
-        .unwrap_or_default()
-        .trim()
-        .to_owned();
     if let Some(path) = matches.get_one::<PathBuf>(CACERT) {
         repository.ca = sampan_util::file::read_text(path)
             .with_context(|| format!("option --{CACERT}: {}", path.display()))?;
@@ -213,7 +218,7 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         .iter()
         .any(Volume::awaits_recovery);
     let may_create = !is_current && !awaited;
-    let prepared = setup::prepare(restic.clone(), may_create, || is_created = true);
+    let prepared = setup::prepare(restic.clone(), may_create, None, || is_created = true);
     if is_created || prepared.is_ok() {
         let verb = if is_created { "created" } else { "opened" };
         print::say(format_args!(

@@ -179,6 +179,12 @@ pub(crate) fn status_lines(config: &Config, volumes: &[(Volume, Frequency)]) -> 
             .iter()
             .map(|line| format!("backup: {line}")),
     );
+    lines.extend(config.offsite().map(|address| {
+        format!(
+            "backup: off-site to {address}; last copy: {}",
+            last_success(&config.status(ClusterJob::Offsite))
+        )
+    }));
     lines.extend(volumes.iter().map(|(volume, frequency)| {
         let status = volume.status();
         format!(

@@ -58,6 +58,7 @@ pub(super) const CONTROLLER: Component = Component {
                 "create - configmaps,secrets",
                 "get,list,watch,patch - configmaps sampan-backup",
                 "get,update - secrets sampan-backup,sampan-backup-password",
+                "get - secrets sampan-backup-offsite",
             ],
         },
     ]),

@@ -113,6 +113,12 @@ pub(super) fn of_cluster(reader: &Reader<'_>, _: &Value) -> Outcome {
             "Pruning the backup repository",
             "sampan backup prune",
         ),
+        ("offsite", "The off-site copy", "sampan backup offsite"),
+        (
+            "offsite-check",
+            "The maintenance of the off-site repository",
+            "sampan backup offsite --check",
+        ),
     ];
     Ok(jobs.into_iter().find_map(|(key, what, next)| {
         let status: Value = serde_json::from_str(config["data"].text(key)).ok()?;

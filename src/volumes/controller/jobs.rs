@@ -18,17 +18,24 @@ use crate::Volume;
 use crate::repository::config::{ClusterJob, Config, Policy, VOLUMES};
 use crate::repository::control::{Control, Job};
 use crate::repository::restic::{self, Restic};
-use crate::repository::{Repository, blocking, cluster, maintenance, owner_password, setup};
+use crate::repository::{
+    Repository, blocking, cluster, maintenance, offsite, owner_password, setup,
+};
 use crate::schedule::{Calendar, Frequency, Uploads};
 
 const DAY: SignedDuration = SignedDuration::from_hours(24);
 /// Prune and check lock the repository, so the first ones wait until the first backups are likely done.
 const FIRST_MAINTENANCE: SignedDuration = SignedDuration::from_hours(3);
+const COPY_INTERVAL: SignedDuration = SignedDuration::from_mins(10);
 const LOCK_TIMEOUT: Duration = Duration::from_hours(1);
 
 pub(super) struct Jobs {
     settings: Arc<Settings>,
     store: Arc<dyn Store>,
+    /// The off-site jobs have a queue of their own, as a copy can take days.
+    is_offsite: bool,
+    /// The off-site repository that the running job uses.
+    address: Option<String>,
     running: Option<Job<()>>,
     /// The ConfigMap's version when the last job began, and when that ended. While the cache shows that version, it lags.
     last: Option<(Option<String>, Instant)>,
@@ -45,10 +52,12 @@ pub(super) fn failures(config: &Config) -> impl Iterator<Item = String> {
 }
 
 impl Jobs {
-    pub(super) fn new(settings: Arc<Settings>, store: Arc<dyn Store>) -> Self {
+    pub(super) fn new(settings: Arc<Settings>, store: Arc<dyn Store>, is_offsite: bool) -> Self {
         Self {
             settings,
             store,
+            is_offsite,
+            address: None,
             running: None,
             last: None,
         }
@@ -62,6 +71,9 @@ impl Jobs {
         volumes: &[Volume],
         uploads: Uploads,
     ) {
+        if self.is_offsite && self.address.as_deref() != config.offsite() {
+            (self.address, self.running) = (config.offsite().map(str::to_owned), None);
+        }
         if let Some(job) = &mut self.running {
             if job.take_result().is_none() {
                 return;
@@ -81,14 +93,17 @@ impl Jobs {
             return;
         }
         let (now, digest) = (Timestamp::now(), digest(volumes));
-        let times = ClusterJob::ALL.into_iter().filter_map(|job| {
-            Some((
-                job,
-                self.due(job, config, calendar, &digest, now)?
-                    .checked_add(uploads.delay(job))
-                    .ok()?,
-            ))
-        });
+        let times = ClusterJob::ALL
+            .into_iter()
+            .filter(|job| job.is_offsite() == self.is_offsite)
+            .filter_map(|job| {
+                Some((
+                    job,
+                    self.due(job, config, calendar, volumes, now)?
+                        .checked_add(uploads.delay(job))
+                        .ok()?,
+                ))
+            });
         let Some((job, due)) = times.min_by_key(|(_, due)| *due.max(&now)) else {
             return;
         };
@@ -128,7 +143,7 @@ impl Jobs {
         job: ClusterJob,
         config: &Config,
         calendar: &Calendar,
-        digest: &str,
+        volumes: &[Volume],
         now: Timestamp,
     ) -> Option<Timestamp> {
         let (policy, status) = (config.policy(), config.status(job));
@@ -149,11 +164,33 @@ impl Jobs {
             // Snapshots of a volume that the cluster's backup does not know would not come back with it.
             ClusterJob::Backup
                 if status.failures == 0
-                    && (status.last_attempt.is_none() || config.text(VOLUMES) != digest) =>
+                    && (status.last_attempt.is_none()
+                        || config.text(VOLUMES) != digest(volumes)) =>
             {
                 return Some(now);
             }
             ClusterJob::Backup => Frequency::OnSchedule,
+            _ if job.is_offsite() && config.offsite().is_none() => return None,
+            ClusterJob::Offsite if status.last_attempt.is_none() => return Some(now),
+            ClusterJob::Offsite => {
+                let statuses = volumes
+                    .iter()
+                    .map(Volume::status)
+                    .chain([config.status(ClusterJob::Backup)]);
+                let newest = statuses.filter_map(|status| status.last_attempt).max();
+                Frequency::Every(if newest > config.copied_until() {
+                    COPY_INTERVAL
+                } else {
+                    DAY
+                })
+            }
+            // A prune would delete what an unfinished copy has stored.
+            ClusterJob::OffsiteCheck
+                if config.copied_until().is_none()
+                    || config.status(ClusterJob::Offsite).failures > 0 =>
+            {
+                return None;
+            }
             _ if status.last_attempt.is_none() => {
                 return config
                     .0
@@ -169,7 +206,7 @@ impl Jobs {
                 return status.last_attempt?.checked_add(FIRST_MAINTENANCE).ok();
             }
             ClusterJob::Prune => Frequency::Every(DAY),
-            ClusterJob::Check => Frequency::Every(DAY * 7),
+            ClusterJob::Check | ClusterJob::OffsiteCheck => Frequency::Every(DAY * 7),
         };
         Some(calendar.due(frequency, &status, now, now))
     }
@@ -235,7 +272,7 @@ async fn execute(
         blocking(move || restic::ensure_installed(&restic.data_dir).map(|()| restic)).await?;
     match job {
         ClusterJob::Setup => {
-            let prepared = blocking(move || setup::prepare(restic, true, || ())).await?;
+            let prepared = blocking(move || setup::prepare(restic, true, None, || ())).await?;
             setup::activate(
                 client,
                 &prepared,
@@ -261,6 +298,8 @@ async fn execute(
             })
             .await
         }
+        ClusterJob::Offsite => offsite::copy(client, restic, policy).await,
+        ClusterJob::OffsiteCheck => offsite::maintain(client, restic).await,
         ClusterJob::Prune => maintenance::prune(client, restic).await,
         ClusterJob::Check => {
             maintenance::check(client, restic, maintenance::CheckScope::NextPart).await

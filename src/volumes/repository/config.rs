@@ -53,10 +53,23 @@ pub enum ClusterJob {
     Backup,
     Prune,
     Check,
+    Offsite,
+    OffsiteCheck,
 }
 
 impl ClusterJob {
-    pub const ALL: [Self; 4] = [Self::Setup, Self::Backup, Self::Prune, Self::Check];
+    pub const ALL: [Self; 6] = [
+        Self::Setup,
+        Self::Backup,
+        Self::Prune,
+        Self::Check,
+        Self::Offsite,
+        Self::OffsiteCheck,
+    ];
+
+    pub(crate) fn is_offsite(self) -> bool {
+        matches!(self, Self::Offsite | Self::OffsiteCheck)
+    }
 
     /// Its key in the ConfigMap, and its label in metrics.
     pub fn name(self) -> &'static str {
@@ -65,6 +78,8 @@ impl ClusterJob {
             Self::Backup => "cluster",
             Self::Prune => "prune",
             Self::Check => "check",
+            Self::Offsite => "offsite",
+            Self::OffsiteCheck => "offsite-check",
         }
     }
 
@@ -74,6 +89,8 @@ impl ClusterJob {
             Self::Backup => "the cluster's backup",
             Self::Prune => "pruning the repository",
             Self::Check => "the repository's check",
+            Self::Offsite => "the off-site copy",
+            Self::OffsiteCheck => "the off-site repository's maintenance",
         }
     }
 }

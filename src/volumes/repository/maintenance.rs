@@ -14,8 +14,8 @@ use super::snapshot::Snapshot;
 use super::{NOT_SET_UP, blocking, owner_password};
 use crate::plan::retention;
 
-const MAX_IDS_PER_CALL: usize = 1000;
-const CHECK_PARTS: u32 = 20;
+pub(super) const MAX_IDS_PER_CALL: usize = 1000;
+pub(super) const CHECK_PARTS: u32 = 20;
 
 /// Applies the retention policy to each volume and to the cluster, and frees the space.
 pub async fn prune(client: &Client, restic: Restic) -> anyhow::Result<()> {
@@ -82,7 +82,7 @@ pub enum CheckScope {
     NextPart,
 }
 
-fn next_part(last: &str) -> u32 {
+pub(super) fn next_part(last: &str) -> u32 {
     last.parse().unwrap_or(0) % CHECK_PARTS + 1
 }
 
@@ -120,7 +120,7 @@ pub async fn check(client: &Client, restic: Restic, scope: CheckScope) -> anyhow
     Ok(checked?)
 }
 
-fn run_long(restic: &Restic, arguments: &[&str]) -> Result<(), Error> {
+pub(super) fn run_long(restic: &Restic, arguments: &[&str]) -> Result<(), Error> {
     let call = Call {
         arguments,
         is_long: true,

@@ -109,6 +109,8 @@ pub(crate) struct Call<'a> {
     pub(crate) arguments: &'a [&'a str],
     pub(crate) directory: Option<&'a Path>,
     pub(crate) input: Option<&'a str>,
+    /// The repository to copy from.
+    pub(crate) source: Option<&'a Repository>,
     pub(crate) discards_output: bool,
     /// restic is stopped before it fills the disk of this path.
     pub(crate) writes_to: Option<&'a Path>,
@@ -127,6 +129,8 @@ enum Line {
 /// What restic has printed.
 #[derive(Default)]
 struct Transcript {
+    /// Its credentials are redacted too.
+    source: Option<Repository>,
     output: String,
     errors: VecDeque<String>,
     is_open: bool,
@@ -189,7 +193,22 @@ impl Restic {
                 .iter()
                 .filter_map(|name| Some((name, std::env::var_os(name)?))),
         );
-        command.envs(&repository.variables).envs([
+        command.envs(&repository.variables);
+        let mut authorities = repository.ca.clone();
+        if let Some(source) = call.source {
+            command.envs(&source.variables).envs([
+                ("RESTIC_FROM_REPOSITORY", source.location().as_str()),
+                ("RESTIC_FROM_PASSWORD", &source.password),
+                ("RESTIC_FROM_KEY_HINT", &source.key_id),
+            ]);
+            // They are in the locations. From here, restic would send one server's to the other.
+            command
+                .env_remove("RESTIC_REST_USERNAME")
+                .env_remove("RESTIC_REST_PASSWORD");
+            command.args(source.skips_tls_verification.then_some("--insecure-tls"));
+            authorities = joint_authorities([repository, source]);
+        }
+        command.envs([
             ("RESTIC_REPOSITORY", repository.location().as_str()),
             ("RESTIC_PASSWORD", &repository.password),
             ("RESTIC_KEY_HINT", &repository.key_id),
@@ -202,8 +221,8 @@ impl Restic {
                 .arg(self.data_dir.join("backup-cache")),
             false => command.arg("--no-cache"),
         };
-        let ca = (!repository.ca.is_empty())
-            .then(|| memory_file(&repository.ca))
+        let ca = (!authorities.is_empty())
+            .then(|| memory_file(&authorities))
             .transpose()?;
         command.args(ca.iter().map(|(_, path)| format!("--cacert={path}")));
         command.args(
@@ -232,7 +251,10 @@ impl Restic {
         ));
 
         let (sender, lines) = mpsc::sync_channel(64);
-        let mut transcript = Transcript::default();
+        let mut transcript = Transcript {
+            source: call.source.cloned(),
+            ..Transcript::default()
+        };
         let output = child.stdout.take().map(|pipe| -> Box<dyn Read + Send> {
             match call.discards_output {
                 true => Box::new(Discarded(pipe)),
@@ -349,6 +371,10 @@ impl Restic {
 
     fn message(&self, transcript: &Transcript) -> String {
         let text = Vec::from_iter(transcript.errors.iter().map(String::as_str)).join("; ");
+        let text = transcript
+            .source
+            .iter()
+            .fold(text, |text, source| source.redact(&text));
         self.repository
             .redact(&text)
             .chars()
@@ -463,6 +489,26 @@ impl Transcript {
             );
         }
     }
+}
+
+/// `--cacert` replaces the system's CAs for both repositories of a copy, although one of them may need those.
+fn joint_authorities(repositories: [&Repository; 2]) -> String {
+    const BUNDLES: [&str; 3] = [
+        "/etc/ssl/certs/ca-certificates.crt",
+        "/etc/pki/tls/certs/ca-bundle.crt",
+        "/etc/ssl/ca-bundle.pem",
+    ];
+    if repositories.iter().all(|one| one.ca.is_empty()) {
+        return String::new();
+    }
+    let trusted = repositories.map(|one| match one.ca.is_empty() && one.directory().is_none() {
+        true => BUNDLES
+            .iter()
+            .find_map(|path| std::fs::read_to_string(path).ok())
+            .unwrap_or_default(),
+        false => one.ca.clone(),
+    });
+    trusted.join("\n")
 }
 
 /// Without a terminal, on which ssh would ask questions.

@@ -9,7 +9,7 @@ use sampan_client::{Client, DeleteOptions};
 use serde_json::{Value, json};
 
 use super::config::{ClusterJob, Config, DAMAGE, POLICY, Policy};
-use super::restic::{Error, Restic, memory_file};
+use super::restic::{Call, Error, Restic, memory_file};
 use super::{NAME, NAMESPACE, PASSWORD_SECRET, Repository, unless_gone};
 
 /// A repository that can be read and written.
@@ -27,9 +27,11 @@ pub(crate) fn node_password(owner_password: &str) -> String {
 }
 
 /// `restic` has the owner's password. A missing repository is an error unless it `may_create` one. `created` is called as soon as data depends on that password.
+/// A new repository splits files as `source` does, so that copies from there deduplicate.
 pub fn prepare(
     mut restic: Restic,
     may_create: bool,
+    source: Option<&Repository>,
     created: impl FnOnce(),
 ) -> anyhow::Result<PreparedRepository> {
     match restic.run(&["cat", "config", "--no-lock"]) {
@@ -45,7 +47,18 @@ pub fn prepare(
                 "cannot open or create the repository {}",
                 restic.repository.address
             );
-            restic.run(&["init"]).context(context)?;
+            let arguments = &Vec::from_iter(
+                ["init"]
+                    .into_iter()
+                    .chain(source.map(|_| "--copy-chunker-params")),
+            );
+            restic
+                .call(&Call {
+                    arguments,
+                    source,
+                    ..Call::default()
+                })
+                .context(context)?;
             created();
         }
         Err(error) => return Err(error.into()),
@@ -114,7 +127,7 @@ pub async fn deactivate(client: &Client) -> anyhow::Result<()> {
             .delete::<ConfigMap>(Some(NAMESPACE), NAME, &options)
             .await,
     )?;
-    for name in [NAME, PASSWORD_SECRET] {
+    for name in [NAME, PASSWORD_SECRET, super::offsite::SECRET] {
         unless_gone(
             client
                 .delete::<Secret>(Some(NAMESPACE), name, &options)
@@ -124,7 +137,7 @@ pub async fn deactivate(client: &Client) -> anyhow::Result<()> {
     Ok(crate::forget_statuses(client).await?)
 }
 
-async fn write_secret(
+pub(super) async fn write_secret(
     client: &Client,
     name: &str,
     data: BTreeMap<String, String>,

@@ -1,0 +1,77 @@
+//! `sampan backup offsite`: the second repository.
+
+use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
+use sampan_config::Settings;
+use sampan_volumes::repository::config::{ClusterJob, Config};
+use sampan_volumes::repository::control::Control;
+use sampan_volumes::repository::restic::Restic;
+use sampan_volumes::repository::{Repository, offsite};
+
+use super::repository::{access_arguments, client, without_password};
+use crate::connection::SERVER_OPTIONS;
+use crate::options::local_command;
+use crate::print;
+
+const REPOSITORY: &str = "REPOSITORY";
+const APPEND_ONLY: &str = "append-only";
+const CHECK: &str = "check";
+const OFF: &str = "off";
+
+pub(super) fn cli() -> Command {
+    let switch = |name| Arg::new(name).long(name).action(ArgAction::SetTrue);
+    let [_, cacert] = access_arguments("");
+    local_command("offsite", SERVER_OPTIONS)
+        .about("Copy all snapshots to a second repository, whose credentials only servers hold")
+        .args([
+            Arg::new(REPOSITORY)
+                .help("An address and credentials as for `setup`; without one, copy now and wait"),
+            switch(APPEND_ONLY)
+                .requires(REPOSITORY)
+                .help("Never remove snapshots from it"),
+            cacert.requires(REPOSITORY),
+            switch(CHECK).help("Check it and apply the retention now, as is done every week"),
+            switch(OFF).help("Stop copying, and leave the repository as it is"),
+        ])
+        .group(ArgGroup::new("action").args([REPOSITORY, CHECK, OFF]))
+}
+
+pub(super) async fn run(matches: &ArgMatches, settings: &Settings) -> anyhow::Result<()> {
+    let client = client(settings)?;
+    let first = Restic::new(
+        Repository::load(&client).await?,
+        settings,
+        Control::default(),
+    );
+    if let Some(address) = matches.get_one::<String>(REPOSITORY) {
+        let repository = without_password(address, matches)?;
+        let second = Restic::new(repository.clone(), settings, Control::default());
+        offsite::activate(&client, first, repository, matches.get_flag(APPEND_ONLY)).await?;
+        print::say(format_args!(
+            "Snapshots are now copied to {address}, which every server must be able to reach; `sampan backup offsite` waits for the copy.\nIt has the password of the first repository. Keep its address and credentials away from this cluster too."
+        ));
+        if second.shared_disk(&settings.data_dir).is_some() {
+            print::warn(
+                "sampan: warning: the repository is on the same disk as the data directory, and is lost with it",
+            );
+        }
+    } else if matches.get_flag(OFF) {
+        offsite::deactivate(&client).await?;
+        print::say("Snapshots are no longer copied off-site.");
+    } else if matches.get_flag(CHECK) {
+        let result = offsite::maintain(&client, first).await;
+        if Config::load(&client).await?.offsite().is_some() {
+            Config::record(&client, ClusterJob::OffsiteCheck, &result).await?;
+        }
+        result?;
+        print::say("the off-site repository passed its check");
+    } else {
+        if let Some(address) = Config::load(&client).await?.offsite() {
+            print::warn(format_args!(
+                "the leading server copies to {address}, and continues if you interrupt this"
+            ));
+        }
+        offsite::request_copy(&client).await?;
+        print::say("the off-site repository is up to date");
+    }
+    Ok(())
+}

@@ -1,0 +1,275 @@
+//! The second repository, which the leading server fills with `restic copy`. Nodes get no credentials for it.
+//!
+//! It has a retention of its own, so what is deleted from the first repository stays in this one.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Secret;
+use sampan_client::{Client, DeleteOptions};
+use serde_json::json;
+
+use super::config::{ClusterJob, Config, Policy, Status, VOLUMES};
+use super::maintenance::{self, CHECK_PARTS, MAX_IDS_PER_CALL};
+use super::restic::{Call, Restic};
+use super::snapshot::{CLUSTER, Snapshot};
+use super::{
+    NAMESPACE, NOT_SET_UP, Repository, blocking, owner_password, read_secret, setup, unless_gone,
+};
+use crate::plan::retention;
+
+pub(super) const SECRET: &str = "sampan-backup-offsite";
+const ADDRESS: &str = "offsite-repository";
+const APPEND_ONLY: &str = "offsite-append-only";
+const CHECKED_PART: &str = "offsite-checked-part";
+/// When the last successful copy began.
+const COPIED_UNTIL: &str = "offsite-copied-until";
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum OffsiteError {
+    #[error("no off-site repository is set up; run `sampan backup offsite REPOSITORY`")]
+    NotSetUp,
+    #[error("that is the cluster's first repository; name another")]
+    SameRepository,
+    #[error(
+        "the off-site repository is now the cluster's only one, and nodes hold its credentials; once the volumes are restored, run `sampan backup setup` with a new first repository, and change those credentials"
+    )]
+    InUseByNodes,
+    #[error(
+        "restic has one set of credentials for two S3 repositories, so nodes would hold those of both; reach one of them by sftp:, rest: or a mount"
+    )]
+    BothS3,
+    #[error(
+        "the first repository skips TLS verification, which restic would apply to both; give its CA instead"
+    )]
+    Unverified,
+    #[error("restic left out {0} snapshots; see `sampan backup check`")]
+    Incomplete(usize),
+}
+
+impl Config {
+    /// The address of the off-site repository.
+    pub fn offsite(&self) -> Option<&str> {
+        Some(self.text(ADDRESS)).filter(|address| !address.is_empty())
+    }
+
+    pub(crate) fn copied_until(&self) -> Option<Timestamp> {
+        self.text(COPIED_UNTIL).parse().ok()
+    }
+}
+
+fn check_pair(first: &Repository, second: &Repository) -> Result<(), OffsiteError> {
+    if [first, second]
+        .iter()
+        .all(|one| one.address.starts_with("s3:"))
+    {
+        Err(OffsiteError::BothS3)
+    } else if first.skips_tls_verification && second.address.starts_with("rest:https:") {
+        Err(OffsiteError::Unverified)
+    } else {
+        Ok(())
+    }
+}
+
+/// Creates or opens the repository with the owner's password. Copies start once this returns.
+pub async fn activate(
+    client: &Client,
+    first: Restic,
+    mut repository: Repository,
+    is_append_only: bool,
+) -> anyhow::Result<()> {
+    check_pair(&first.repository, &repository)?;
+    let stored = repository.to_data();
+    let address = repository.address.clone();
+    // The current one is more likely unmounted than gone.
+    let is_new = Config::load(client)
+        .await?
+        .offsite()
+        .map(|old| old.trim_end_matches('/'))
+        != Some(address.trim_end_matches('/'));
+    repository.password = owner_password(client).await?;
+    blocking(move || {
+        let (id, second) = (
+            first.probe()?,
+            Restic {
+                repository,
+                ..first.clone()
+            },
+        );
+        // This adds the nodes' key, which they need after a restore from here.
+        setup::prepare(second.clone(), is_new, Some(&first.repository), || ())?;
+        anyhow::ensure!(second.probe()? != id, OffsiteError::SameRepository);
+        Ok(())
+    })
+    .await?;
+
+    setup::write_secret(client, SECRET, stored).await?;
+    publish(client, Some(&address), is_append_only).await
+}
+
+/// The repository stays as it is.
+pub async fn deactivate(client: &Client) -> anyhow::Result<()> {
+    Config::load(client)
+        .await?
+        .offsite()
+        .ok_or(OffsiteError::NotSetUp)?;
+    publish(client, None, false).await?;
+    unless_gone(
+        client
+            .delete::<Secret>(Some(NAMESPACE), SECRET, &DeleteOptions::default())
+            .await,
+    )?;
+    Ok(())
+}
+
+/// Also makes a backup of the cluster due, so that a restore knows of the change.
+async fn publish(
+    client: &Client,
+    address: Option<&str>,
+    is_append_only: bool,
+) -> anyhow::Result<()> {
+    let data = json!({
+        ADDRESS: address, APPEND_ONLY: is_append_only.then_some("true"), COPIED_UNTIL: null, VOLUMES: null,
+        ClusterJob::Offsite.name(): null, ClusterJob::OffsiteCheck.name(): null,
+    });
+    Ok(Config::write(client, data).await?)
+}
+
+/// Has the leading server copy all that exists now, and waits. Two copies at once would upload everything twice.
+pub async fn request_copy(client: &Client) -> anyhow::Result<()> {
+    let (began, mut has_requested) = (Timestamp::now(), false);
+    loop {
+        let config = Config::load(client).await?;
+        config.offsite().ok_or(OffsiteError::NotSetUp)?;
+        let status = config.status(ClusterJob::Offsite);
+        match &status.error {
+            _ if status.last_attempt.is_none() => {}
+            Some(error) if has_requested => anyhow::bail!("{error}"),
+            None if has_requested && config.copied_until() >= Some(began) => return Ok(()),
+            _ => {
+                let due = json!(Status {
+                    last_attempt: None,
+                    ..status
+                })
+                .to_string();
+                Config::write(client, json!({ClusterJob::Offsite.name(): due})).await?;
+            }
+        }
+        has_requested = true;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The password is always the owner's present one, as a restore needs the same for the cluster's backup inside.
+async fn open(client: &Client, first: &Restic) -> anyhow::Result<Restic> {
+    let repository = Repository {
+        password: owner_password(client).await?,
+        cluster: first.repository.cluster.clone(),
+        ..Repository::from_data(read_secret(client, SECRET).await?)
+    };
+    Ok(Restic {
+        repository,
+        ..first.clone()
+    })
+}
+
+/// Those of `wanted` that have no complete copy. A copy has an ID of its own.
+fn missing<'a>(wanted: &'a [Snapshot], copies: &[Snapshot]) -> Vec<&'a Snapshot> {
+    let copied = BTreeSet::from_iter(
+        copies
+            .iter()
+            .filter(|one| one.is_complete())
+            .map(|one| (&one.host, one.time)),
+    );
+    let mut missing = Vec::from_iter(
+        wanted
+            .iter()
+            .rev()
+            .filter(|one| !copied.contains(&(&one.host, one.time))),
+    );
+    // The small ones must not wait for days behind the photos.
+    missing.sort_by_key(|one| (one.host != CLUSTER, one.bytes.checked_ilog10()));
+    missing
+}
+
+/// restic indexes what it has uploaded every few minutes, so an interrupted copy continues from there.
+pub(crate) async fn copy(client: &Client, first: Restic, policy: Policy) -> anyhow::Result<()> {
+    let (began, second) = (Timestamp::now(), open(client, &first).await?);
+    blocking(move || {
+        let (all, copies) = (first.snapshots()?, second.all_snapshots()?);
+        anyhow::ensure!(
+            !all.iter()
+                .any(|one| copies.iter().any(|copy| copy.id == one.id)),
+            OffsiteError::InUseByNodes
+        );
+        check_pair(&first.repository, &second.repository)?;
+
+        let (cluster, now) = (
+            &first.repository.cluster,
+            began.to_zoned(sampan_ops::backup::schedule::local_zone()),
+        );
+        let expired = retention::plan(&all, &policy, cluster, &BTreeSet::new(), &now).snapshots;
+        let mut wanted = all.clone();
+        wanted.retain(|one| !one.is_foreign(cluster) && !expired.contains(one.id.as_str()));
+        let mut seen = BTreeSet::new();
+        let ids = missing(&wanted, &copies)
+            .into_iter()
+            .flat_map(|one| one.receipt.iter().chain([&one.id]));
+        let ids = Vec::from_iter(ids.map(String::as_str).filter(|id| seen.insert(*id)));
+        if ids.is_empty() {
+            return Ok(());
+        }
+
+        for ids in ids.chunks(MAX_IDS_PER_CALL) {
+            second.call(&Call {
+                // A lock on the first repository would block its maintenance for days.
+                arguments: &[&["copy", "--quiet", "--no-lock"], ids].concat(),
+                source: Some(&first.repository),
+                writes_to: second.shared_disk(&second.data_dir),
+                is_long: true,
+                ..Call::default()
+            })?;
+        }
+        // restic skips a snapshot that it cannot load, and exits with 0.
+        let left = missing(&wanted, &second.all_snapshots()?).len();
+        anyhow::ensure!(left == 0, OffsiteError::Incomplete(left));
+        Ok(())
+    })
+    .await?;
+    Ok(Config::write(client, json!({COPIED_UNTIL: began})).await?)
+}
+
+/// Checks the structure and the next part of the data, then applies the retention unless the repository is append-only.
+pub async fn maintain(client: &Client, first: Restic) -> anyhow::Result<()> {
+    let config = Config::load(client).await?;
+    config.offsite().ok_or(OffsiteError::NotSetUp)?;
+    let (second, policy) = (
+        open(client, &first).await?,
+        config.policy().context(NOT_SET_UP)?,
+    );
+    let part = maintenance::next_part(config.text(CHECKED_PART));
+    blocking(move || {
+        maintenance::run_long(
+            &second,
+            &[
+                "check",
+                "--quiet",
+                &format!("--read-data-subset={part}/{CHECK_PARTS}"),
+            ],
+        )?;
+        if !config.text(APPEND_ONLY).is_empty() {
+            return Ok(());
+        }
+        maintenance::expire(
+            &second,
+            &second.all_snapshots_strictly()?,
+            &policy,
+            &config.deleted().expired(&policy),
+        )
+    })
+    .await?;
+    Ok(Config::write(client, json!({CHECKED_PART: part.to_string()})).await?)
+}

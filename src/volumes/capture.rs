@@ -12,7 +12,7 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_pki::files::create_private_dir;
 
 use super::freezer::{Frozen, PodCgroup, Writers};
-use super::stage::entry::unless_gone;
+use super::stage::entry::{Activity, unless_gone};
 use super::stage::{self, Pass, SETTLE_TIME, Stage, changed_since, in_private_mounts};
 use super::task::{Captured, random_id};
 use super::{DATA, Volume, WORK_DIRECTORY};
@@ -25,6 +25,8 @@ use crate::repository::snapshot::{Consistency, Snapshot};
 const UNVERIFIED: &str = "unverified-snapshots";
 /// A Pod that keeps files open for writing is likely to return to those that it wrote within this time.
 const WORKING_SET_AGE: Duration = Duration::from_hours(1);
+/// Longer than a step of the clock that timestamps files.
+const CLOCK_TICK: Duration = Duration::from_millis(50);
 
 pub(super) struct Request {
     pub(super) volumes: Vec<Volume>,
@@ -43,6 +45,8 @@ enum CopyPolicy {
     InUse,
     Recent,
     All,
+    /// For lack of space, as is the next.
+    Open,
     Nothing,
 }
 
@@ -115,6 +119,12 @@ pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<
             }
             (Err(Error::Stage(stage::Error::Changed)), CopyPolicy::InUse) => CopyPolicy::Recent,
             (Err(Error::Stage(stage::Error::Changed)), CopyPolicy::Recent) => CopyPolicy::All,
+            (Err(Error::Stage(stage::Error::NoSpace(_))), CopyPolicy::InUse) => CopyPolicy::Open,
+            (Err(Error::Stage(stage::Error::Changed)), CopyPolicy::Open) => {
+                live_because =
+                    Some("there is not enough free space to copy the files that change".to_owned());
+                CopyPolicy::Nothing
+            }
             (Err(Error::Stage(stage::Error::NoSpace(error))), before)
                 if before != CopyPolicy::Nothing =>
             {
@@ -166,6 +176,9 @@ impl Capture<'_> {
                 .iter()
                 .filter_map(|(source, _)| Some(source.metadata().ok()?.dev())),
         );
+        // So that what was written just before this backup has settled.
+        std::thread::sleep(CLOCK_TICK);
+        let scanned = SystemTime::now();
         let mut writers = Writers::of(&request.pods, &devices);
         let age = if copying == CopyPolicy::InUse && writers.open.is_empty() {
             SETTLE_TIME
@@ -173,20 +186,32 @@ impl Capture<'_> {
             WORKING_SET_AGE
         };
         let quiet_since = SystemTime::now() - age;
-        let is_quiet = |file: &Metadata| match copying {
-            CopyPolicy::Nothing => true,
-            CopyPolicy::InUse if !is_running => true,
-            CopyPolicy::InUse | CopyPolicy::Recent => {
-                !changed_since(file, quiet_since)
-                    && !writers.open.contains(&file.ino())
-                    && !writers.mapped.contains(&file.ino())
+        let activity = |file: &Metadata| {
+            let is_open =
+                writers.open.contains(&file.ino()) || writers.mapped.contains(&file.ino());
+            // Some file systems keep only seconds.
+            let tick = if file.ctime_nsec() % 10_000_000 == 0 {
+                SETTLE_TIME
+            } else {
+                CLOCK_TICK
+            };
+            match copying {
+                CopyPolicy::Nothing => Activity::Quiet,
+                CopyPolicy::InUse if !is_running => Activity::Quiet,
+                CopyPolicy::All => Activity::InUse,
+                _ if is_open => Activity::InUse,
+                _ if !changed_since(file, quiet_since) => Activity::Quiet,
+                _ if changed_since(file, scanned - tick) => Activity::InUse,
+                CopyPolicy::Open => Activity::Quiet,
+                // All names of a file have to be treated alike.
+                CopyPolicy::InUse if file.is_dir() || file.nlink() == 1 => Activity::Recent,
+                CopyPolicy::InUse | CopyPolicy::Recent => Activity::InUse,
             }
-            CopyPolicy::All => false,
         };
         let mut stages = Vec::new();
         for (source, work) in &self.directories {
             create_private_dir(work).map_err(io::Error::other)?;
-            stages.push(Stage::plan(source, &work.join(DATA), &is_quiet)?);
+            stages.push(Stage::plan(source, &work.join(DATA), &activity)?);
         }
         control.begin(
             "copying files in use",

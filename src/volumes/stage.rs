@@ -20,7 +20,7 @@ use rustix::fs::{CWD, FileType, Mode};
 use rustix::mount::{MountFlags, MountPropagationFlags};
 
 use crate::repository::control::{Control, Reserve};
-use entry::{Entry, Summary, Survey, check_depth, stamp, unless_gone};
+use entry::{Activity, Entry, Summary, Survey, check_depth, stamp, unless_gone};
 use file::Copier;
 
 /// A write is timestamped when it begins, and by a coarse clock. A file that changed this recently may change again unseen.
@@ -120,16 +120,16 @@ impl Stage {
     pub(super) fn plan(
         source: &Path,
         target: &Path,
-        is_quiet: &dyn Fn(&Metadata) -> bool,
+        activity: &dyn Fn(&Metadata) -> Activity,
     ) -> io::Result<Self> {
         let mut survey = Survey {
-            is_quiet,
+            activity,
             skips: &|_| false,
             quiet: Vec::new(),
         };
         let size = survey.walk(&Entry::open(source)?, Path::new(""), 0)?;
         let mut quiet = survey.quiet;
-        quiet.extend(size.is_quiet.then(|| (PathBuf::new(), size)));
+        quiet.extend((size.activity == Activity::Quiet).then(|| (PathBuf::new(), size)));
         quiet.sort_by_key(|(_, one)| std::cmp::Reverse((one.has_hard_links, one.allocated_bytes)));
         quiet.truncate(MAX_MOUNTS);
         Ok(Self {

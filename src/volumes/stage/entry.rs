@@ -83,6 +83,15 @@ pub(super) fn stamp(metadata: &Metadata) -> u64 {
     hasher.finish()
 }
 
+/// How likely a file is to change during the upload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Activity {
+    Quiet,
+    /// It has changed lately, but is closed, and another change would show in its timestamp.
+    Recent,
+    InUse,
+}
+
 /// Of a file, or of a directory with all below it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Summary {
@@ -92,12 +101,14 @@ pub(crate) struct Summary {
     pub(crate) bytes: u64,
     pub(crate) allocated_bytes: u64,
     pub(crate) has_holes: bool,
-    pub(super) is_quiet: bool,
+    pub(super) activity: Activity,
+    /// How many entries have to be copied or mounted unless it is mounted as a whole.
+    entries: usize,
     pub(super) has_hard_links: bool,
 }
 
 pub(super) struct Survey<'a> {
-    pub(super) is_quiet: &'a dyn Fn(&Metadata) -> bool,
+    pub(super) activity: &'a dyn Fn(&Metadata) -> Activity,
     pub(super) skips: &'a dyn Fn(&Path) -> bool,
     /// The largest quiet subtrees and files that are worth a mount.
     pub(super) quiet: Vec<(PathBuf, Summary)>,
@@ -106,10 +117,13 @@ pub(super) struct Survey<'a> {
 impl Survey<'_> {
     /// Anything smaller is copied faster than it is mounted.
     const MIN_MOUNT_BYTES: u64 = 256 << 10;
+    const MIN_MOUNT_ENTRIES: usize = 16;
+    /// Staging more than this for the sake of some recent files costs more than an attempt that has to be repeated.
+    const MAX_STAGED_ENTRIES: usize = 500;
 
     pub(super) fn whole(entry: &Entry, skips: &dyn Fn(&Path) -> bool) -> io::Result<Summary> {
         Survey {
-            is_quiet: &|_| false,
+            activity: &|_| Activity::InUse,
             skips,
             quiet: Vec::new(),
         }
@@ -127,7 +141,7 @@ impl Survey<'_> {
             return Ok(sum);
         }
         check_depth(depth)?;
-        let found_before = self.quiet.len();
+        let (found_before, mut mounted_entries) = (self.quiet.len(), 0);
         for (name, metadata) in entry.children()? {
             let path = relative.join(&name);
             if (self.skips)(&path) {
@@ -146,17 +160,28 @@ impl Survey<'_> {
             sum.bytes = sum.bytes.saturating_add(child.bytes);
             sum.allocated_bytes += child.allocated_bytes;
             sum.has_holes |= child.has_holes;
-            sum.is_quiet &= child.is_quiet;
+            sum.activity = sum.activity.max(child.activity);
             sum.has_hard_links |= child.has_hard_links;
             // All names of a file must be mounted, or all copied, or the link between them is lost.
-            if child.is_quiet
-                && (child.has_hard_links || child.allocated_bytes >= Self::MIN_MOUNT_BYTES)
+            if child.activity == Activity::Quiet
+                && (child.has_hard_links
+                    || child.entries >= Self::MIN_MOUNT_ENTRIES
+                    || child.allocated_bytes >= Self::MIN_MOUNT_BYTES)
             {
                 self.quiet.push((path, child));
+                mounted_entries += child.entries - 1;
             }
+            sum.entries += child.entries;
         }
-        if sum.is_quiet {
+        if sum.activity == Activity::Recent
+            && sum.entries - mounted_entries > Self::MAX_STAGED_ENTRIES
+        {
+            sum.activity = Activity::Quiet;
+        }
+        if sum.activity == Activity::Quiet {
             self.quiet.truncate(found_before);
+        } else {
+            sum.entries -= mounted_entries;
         }
         Ok(sum)
     }
@@ -172,7 +197,8 @@ impl Survey<'_> {
             },
             allocated_bytes: metadata.blocks() * 512,
             has_holes: metadata.is_file() && metadata.len() > metadata.blocks() * 512 + 4096,
-            is_quiet: (self.is_quiet)(metadata),
+            activity: (self.activity)(metadata),
+            entries: 1,
             has_hard_links: metadata.is_file() && metadata.nlink() > 1,
         }
     }

@@ -22,7 +22,7 @@ impl Fixture {
         let scratch = Scratch::create(&std::env::temp_dir(), "sampan-stage").unwrap();
         let [source, target] = ["source", "target"].map(|name| scratch.path.join(name));
         fs::create_dir(&source).unwrap();
-        let stage = Stage::plan(&source, &target, &|_| false).unwrap();
+        let stage = Stage::plan(&source, &target, &|_| Activity::InUse).unwrap();
         Self {
             source,
             target,
@@ -207,9 +207,50 @@ fn only_the_largest_quiet_parts_are_mounted() {
         .unwrap();
     }
     let busy = source.join("db/busy").metadata().unwrap().ino();
-    let stage = Stage::plan(&source, &target, &|file| file.ino() != busy).unwrap();
+    let stage = Stage::plan(&source, &target, &|file| {
+        if file.ino() == busy {
+            Activity::InUse
+        } else {
+            Activity::Quiet
+        }
+    })
+    .unwrap();
     assert_eq!(
         Vec::from_iter(stage.planned.keys()),
         ["db/old", "photos"].map(Path::new)
     );
+}
+
+#[test]
+fn one_new_file_does_not_have_its_many_neighbours_copied() {
+    let Fixture {
+        source,
+        target,
+        _scratch,
+        ..
+    } = Fixture::new();
+    for (directory, count) in [("many", 600), ("few", 20)] {
+        fs::create_dir(source.join(directory)).unwrap();
+        for index in 0..count {
+            fs::write(
+                source.join(format!("{directory}/{index}")),
+                if index == 0 { "new" } else { "" },
+            )
+            .unwrap();
+        }
+    }
+    for (new, expected) in [
+        (Activity::Recent, &[Path::new("many")][..]),
+        (Activity::InUse, &[]),
+    ] {
+        let stage = Stage::plan(&source, &target, &|file| {
+            if file.len() == 3 {
+                new
+            } else {
+                Activity::Quiet
+            }
+        })
+        .unwrap();
+        assert_eq!(Vec::from_iter(stage.planned.keys()), expected);
+    }
 }

@@ -20,6 +20,7 @@ use crate::local_storage::claim::ClaimTemplate;
 use crate::repository::receipt;
 use crate::repository::restic::{self, Call, Restic};
 use crate::repository::snapshot::{Consistency, Snapshot};
+use crate::static_volume::excludes::Excludes;
 
 /// In the agent directory: a file for each run whose snapshots may claim a consistency that was not verified.
 const UNVERIFIED: &str = "unverified-snapshots";
@@ -32,6 +33,8 @@ pub(super) struct Request {
     pub(super) volumes: Vec<Volume>,
     /// By the names of their volumes.
     pub(super) claims: BTreeMap<String, ClaimTemplate>,
+    /// For each volume.
+    pub(super) excludes: Vec<Excludes>,
     pub(super) pods: Vec<PodCgroup>,
     /// A Pod runs whose cgroup was not found.
     pub(super) lacks_freezer: bool,
@@ -86,8 +89,17 @@ pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<
             .path
             .canonicalize()
             .with_context(|| format!("cannot read {}", volume.path.display()))?;
-        let work = source
-            .with_file_name(WORK_DIRECTORY)
+        // The parent of a mount point is no place for our files.
+        let parent = source.with_file_name("");
+        let is_whole_disk =
+            volume.is_static && parent.metadata()?.dev() != source.metadata()?.dev();
+        let parent = if is_whole_disk {
+            request.agent_dir.canonicalize()?
+        } else {
+            parent
+        };
+        let work = parent
+            .join(WORK_DIRECTORY)
             .join(format!("stage-{}", volume.name));
         anyhow::Ok((source, work))
     };
@@ -209,9 +221,9 @@ impl Capture<'_> {
             }
         };
         let mut stages = Vec::new();
-        for (source, work) in &self.directories {
+        for ((source, work), excludes) in self.directories.iter().zip(&request.excludes) {
             create_private_dir(work).map_err(io::Error::other)?;
-            stages.push(Stage::plan(source, &work.join(DATA), &activity)?);
+            stages.push(Stage::plan(source, &work.join(DATA), excludes, &activity)?);
         }
         control.begin(
             "copying files in use",
@@ -354,6 +366,13 @@ impl Capture<'_> {
             host: volume.host(),
             volume: volume.name.clone(),
             node: volume.node.clone(),
+            static_uid: volume
+                .object
+                .metadata
+                .uid
+                .clone()
+                .filter(|_| volume.is_static)
+                .unwrap_or_default(),
             storage_class: spec.storage_class_name.unwrap_or_default(),
             capacity: spec
                 .capacity
@@ -370,16 +389,19 @@ impl Capture<'_> {
             .control
             .begin(format!("uploading {}", snapshot.host), snapshot.bytes);
         let [host, tags] = snapshot.arguments();
+        let excludes = stage.excludes.arguments(&work.canonicalize()?.join(DATA));
+        let mut arguments = vec![
+            "backup",
+            "--json",
+            &host,
+            &tags,
+            "--tag",
+            receipt::REQUIRED_TAG,
+            DATA,
+        ];
+        arguments.extend(excludes.iter().map(String::as_str));
         let called = self.restic.call(&Call {
-            arguments: &[
-                "backup",
-                "--json",
-                &host,
-                &tags,
-                "--tag",
-                receipt::REQUIRED_TAG,
-                DATA,
-            ],
+            arguments: &arguments,
             directory: Some(work),
             writes_to: self.restic.shared_disk(work),
             ..Call::default()

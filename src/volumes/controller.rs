@@ -23,7 +23,6 @@ use super::metrics::Metrics;
 use super::schedule::{Calendar, Frequency, Uploads};
 use super::task::{self, Action, Outcome, Task};
 use super::{RECOVER_ANNOTATION, STATUS_ANNOTATION, Volume, annotate, group_of, names, record};
-use crate::local_storage::is_ours;
 use crate::repository::cluster::Recovery;
 use crate::repository::config::{Config, Policy};
 use crate::repository::{NAME, NAMESPACE, setup};
@@ -108,7 +107,10 @@ impl Reconcile for Controller {
         let nodes = api
             .follow::<Node>(|node| !task::tasks(node).is_empty())
             .await;
-        let all = api.follow::<PersistentVolume>(is_ours).await.list(None);
+        let all = api
+            .follow::<PersistentVolume>(|one| Volume::of(one).is_some())
+            .await
+            .list(None);
         let mut uploads = Uploads::Finished;
         let (mut volumes, mut frequencies) = (Vec::new(), HashMap::new());
         for volume in all.iter().filter_map(|object| Volume::of(object)) {

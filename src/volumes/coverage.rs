@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use sampan_client::ObjectKey;
 use sampan_kubelet::pod;
 
+use super::host;
 use super::schedule::Frequency;
-use super::{Volume, host};
+use crate::local_storage::is_ours;
+use crate::static_volume::{self, NotCovered};
 
 /// What Pods mount from here is the state of the system, not their data.
 const SYSTEM_PATHS: [&str; 7] = [
@@ -27,10 +29,10 @@ pub struct UncoveredData {
     pub description: String,
 }
 
-/// The bound claims that are not among `volumes` and have not opted out, and the host paths that Pods may write.
+/// The bound claims whose volumes are not backed up and that have not opted out, and the host paths that Pods may write.
 pub(super) fn uncovered(
     claims: &[PersistentVolumeClaim],
-    volumes: &[Volume],
+    volumes: &[PersistentVolume],
     pods: &[Pod],
 ) -> BTreeSet<UncoveredData> {
     let claims = claims.iter().filter_map(|claim| {
@@ -41,13 +43,16 @@ pub(super) fn uncovered(
             .as_ref()
             .filter(|name| !name.is_empty())?;
         let key = ObjectKey::of(&claim.metadata);
-        let is_left_out = Frequency::of(claim).0 != Frequency::Never
-            && volumes.iter().all(|volume| volume.name != *name);
-        is_left_out.then(|| UncoveredData {
-            description: format!(
-                "claim {} is not backed up: {name} is not a local-path volume",
-                host(&key)
-            ),
+        let reason = match volumes
+            .iter()
+            .find(|one| one.metadata.name.as_ref() == Some(name))
+        {
+            Some(volume) if is_ours(volume) => return None,
+            Some(volume) => static_volume::locate(volume).err()?,
+            None => NotCovered::NoDirectory,
+        };
+        (Frequency::of(claim).0 != Frequency::Never).then(|| UncoveredData {
+            description: format!("claim {} is not backed up: {name} {reason}", host(&key)),
             namespace: key.namespace,
         })
     });
@@ -100,7 +105,8 @@ mod tests {
             let spec = json!({"nodeName": "pi", "containers": [container], "volumes": [{"name": "v", "hostPath": {"path": path}}]});
             from_value(json!({"metadata": {"namespace": "home"}, "spec": spec})).unwrap()
         });
-        let found = uncovered(&claims, &[crate::tests::volume("a")], &pods);
+        let ours = json!({"metadata": {"name": "pvc-a", "annotations": {"pv.kubernetes.io/provisioned-by": "sampan.io/local-path"}}});
+        let found = uncovered(&claims, &[from_value(ours).unwrap()], &pods);
         assert_eq!(
             Vec::from_iter(found.into_iter().map(|one| one.description)),
             [

@@ -18,6 +18,8 @@ use crate::local_storage::trash::{Trash, TrashedVolume};
 use crate::repository::control::Reserve;
 use crate::repository::restic::{self, Call, Restic};
 use crate::repository::snapshot::Snapshot;
+use crate::static_volume::excludes::Excludes;
+use crate::static_volume::{self, Exchange};
 
 /// Beside the directories of volumes.
 pub(super) const REPLACED: &str = "replaced";
@@ -30,6 +32,8 @@ const MAX_REPORTED_FILES: usize = 30;
 pub(super) struct Directory {
     volume: String,
     path: PathBuf,
+    /// Set for a static volume, which is restored in place.
+    excludes: Option<Excludes>,
 }
 
 impl Directory {
@@ -39,7 +43,33 @@ impl Directory {
         Self {
             volume: volume.to_owned(),
             path,
+            excludes: None,
         }
+    }
+
+    pub(super) fn in_place(mut self, excludes: Excludes) -> anyhow::Result<Self> {
+        static_volume::prepare_restore(&self.path, &excludes)?;
+        self.excludes = Some(excludes);
+        Ok(self)
+    }
+
+    fn exchange(
+        &self,
+        snapshot_id: &str,
+        part: &Path,
+        excludes: &Excludes,
+    ) -> anyhow::Result<Option<PathBuf>> {
+        let aside = self
+            .path
+            .join(WORK_DIRECTORY)
+            .join(self.aside().file_name().unwrap_or_default());
+        Ok(Exchange {
+            root: &self.path,
+            fetched: self.fetched(snapshot_id)?,
+            aside,
+            excludes,
+        }
+        .run(part)?)
     }
 
     pub(super) fn exists(&self) -> bool {
@@ -47,9 +77,11 @@ impl Directory {
     }
 
     fn work(&self, purpose: &str) -> PathBuf {
-        self.path
-            .with_file_name(WORK_DIRECTORY)
-            .join(format!("{purpose}-{}", self.volume))
+        let work = match self.excludes {
+            Some(_) => self.path.join(WORK_DIRECTORY),
+            None => self.path.with_file_name(WORK_DIRECTORY),
+        };
+        work.join(format!("{purpose}-{}", self.volume))
     }
 
     pub(super) fn fetch(
@@ -112,6 +144,9 @@ impl Directory {
         path: &str,
     ) -> anyhow::Result<Option<PathBuf>> {
         let part = self.part_to_replace(path)?;
+        if let Some(excludes) = &self.excludes {
+            return self.exchange(snapshot_id, &part, excludes);
+        }
         let (source, target) = (
             self.fetched(snapshot_id)?.join(DATA).join(&part),
             self.path.join(&part),
@@ -172,6 +207,9 @@ impl Directory {
 
     /// Returns where the earlier content is.
     pub(super) fn install(&self, snapshot_id: &str, node: &str) -> anyhow::Result<Option<PathBuf>> {
+        if let Some(excludes) = &self.excludes {
+            return self.exchange(snapshot_id, Path::new(""), excludes);
+        }
         let fetched = self.fetched(snapshot_id)?;
         if !fetched.join(DATA).exists() {
             // A crash came between the rename and its report.

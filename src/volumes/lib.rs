@@ -17,6 +17,7 @@ mod plan;
 pub mod repository;
 pub mod schedule;
 mod stage;
+mod static_volume;
 pub mod task;
 
 use std::collections::BTreeSet;
@@ -45,25 +46,34 @@ const RECOVER_ANNOTATION: &str = "sampan.io/recover";
 /// The one entry at the top of a volume's snapshot. It carries the owner and mode of the volume's own directory.
 const DATA: &str = "data";
 
-/// A `local-path` PersistentVolume that has, or had, a claim.
+/// A PersistentVolume that has, or had, a claim: of `local-path`, or a static one that has opted in.
 #[derive(Debug, Clone)]
 pub struct Volume {
     pub name: String,
     pub claim: ObjectKey,
     pub node: String,
     pub path: PathBuf,
+    pub is_static: bool,
     pub object: PersistentVolume,
 }
 
 impl Volume {
     pub fn of(object: &PersistentVolume) -> Option<Self> {
-        let spec = object.spec.as_ref().filter(|_| is_ours(object))?;
+        let spec = object.spec.as_ref()?;
+        let (node, path) = match is_ours(object) {
+            true => (
+                annotation(&object.metadata, NODE_ANNOTATION)?,
+                spec.local.as_ref()?.path.as_str(),
+            ),
+            false => static_volume::locate(object).ok()?,
+        };
         let claim = spec.claim_ref.as_ref()?;
         Some(Self {
             name: object.metadata.name.clone()?,
             claim: ObjectKey::new(claim.namespace.clone()?, claim.name.clone()?),
-            node: annotation(&object.metadata, NODE_ANNOTATION)?.to_owned(),
-            path: spec.local.as_ref()?.path.clone().into(),
+            node: node.to_owned(),
+            path: path.into(),
+            is_static: !is_ours(object),
             object: object.clone(),
         })
     }
@@ -224,6 +234,7 @@ mod tests {
             claim: ObjectKey::new("home", claim),
             node: "pi".into(),
             path: PathBuf::new(),
+            is_static: false,
             object: PersistentVolume::default(),
         }
     }

@@ -28,7 +28,7 @@ use serde_json::json;
 
 use crate::repository::NAMESPACE as SYSTEM_NAMESPACE;
 
-const CLASS: &str = "local-path";
+pub(crate) const CLASS: &str = "local-path";
 const PROVISIONER: &str = "sampan.io/local-path";
 /// What StorageClasses written for k3s name.
 const K3S_PROVISIONER: &str = "rancher.io/local-path";

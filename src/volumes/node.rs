@@ -28,6 +28,8 @@ use crate::plan::restore;
 use crate::repository::control::{Control, Job, Progress};
 use crate::repository::restic::{self, Restic};
 use crate::repository::{Repository, blocking, unless_forbidden};
+use crate::static_volume;
+use crate::static_volume::excludes::Excludes;
 
 /// A report has to fit into an annotation.
 const MAX_TRASH_REPORT_BYTES: usize = 128 << 10;
@@ -217,7 +219,7 @@ impl Worker {
                 max_pause_millis,
             } => {
                 let (restic, mut volumes) = (restic().await?, Vec::new());
-                let mut claims = BTreeMap::new();
+                let (mut claims, mut excludes) = (BTreeMap::new(), Vec::new());
                 for name in &names {
                     let volume = self.own_volume(&client, name).await?;
                     let claim = unless_forbidden(
@@ -226,6 +228,10 @@ impl Worker {
                             .await,
                     )?;
                     claims.extend(claim.map(|claim| (name.clone(), ClaimTemplate::of(&claim))));
+                    excludes.push(
+                        self.excludes(&client, &volume, static_volume::check_is_present)
+                            .await?,
+                    );
                     volumes.push(volume);
                 }
                 let (pods, lacks_freezer) = self.running_pods(&volumes).await?;
@@ -236,6 +242,7 @@ impl Worker {
                 let request = Request {
                     volumes,
                     claims,
+                    excludes,
                     pods,
                     lacks_freezer,
                     max_pause,
@@ -254,26 +261,23 @@ impl Worker {
                 destination,
                 snapshot,
             } => {
-                let (restic, path) = (restic().await?, self.path_of(&client, &destination).await?);
-                blocking(move || {
-                    Directory::new(&destination.volume, &path).fetch(
-                        &restic,
-                        &snapshot,
-                        &Extent::default(),
-                    )
-                })
-                .await?;
+                let (restic, directory) = (
+                    restic().await?,
+                    self.directory(&client, &destination).await?,
+                );
+                blocking(move || directory.fetch(&restic, &snapshot, &Extent::default())).await?;
             }
             Action::FetchPart {
                 destination,
                 snapshot,
                 extent,
             } => {
-                let (restic, path) = (restic().await?, self.path_of(&client, &destination).await?);
-                outcome.damage = blocking(move || {
-                    Directory::new(&destination.volume, &path).fetch(&restic, &snapshot, &extent)
-                })
-                .await?;
+                let (restic, directory) = (
+                    restic().await?,
+                    self.directory(&client, &destination).await?,
+                );
+                outcome.damage =
+                    blocking(move || directory.fetch(&restic, &snapshot, &extent)).await?;
             }
             Action::Install {
                 destination,
@@ -409,9 +413,10 @@ impl Worker {
     ) -> anyhow::Result<Outcome> {
         self.check_is_unused(client, &destination).await?;
         let path = self.path_of(client, &destination).await?;
+        let directory = self.directory(client, &destination).await?;
         blocking(move || {
             Ok(Outcome {
-                replaced: fill(Directory::new(&destination.volume, &path))?,
+                replaced: fill(directory)?,
                 path: Some(path),
                 ..Outcome::default()
             })
@@ -429,7 +434,12 @@ impl Worker {
         if !is_dry_run {
             self.check_is_unused(client, &destination).await?;
         }
-        let is_new = Volume::get(client, &destination.volume).await?.is_none();
+        let present = Volume::get(client, &destination.volume).await?;
+        let is_new = present.is_none();
+        anyhow::ensure!(
+            present.is_none_or(|volume| !volume.is_static),
+            "a static volume cannot take data from the trash"
+        );
         let mut path = self.path_of(client, &destination).await?;
         let (trash, trashed) = (self.trash(), trashed.to_owned());
         blocking(move || {
@@ -451,10 +461,59 @@ impl Worker {
         .await
     }
 
+    /// What is left out of a static volume, which has to pass `prepare` first.
+    async fn excludes(
+        &self,
+        client: &Client,
+        volume: &Volume,
+        prepare: fn(&Volume) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Excludes> {
+        if !volume.is_static {
+            return Ok(Excludes::default());
+        }
+        let (repository, volume, settings) = (
+            Repository::load(client).await?,
+            volume.clone(),
+            self.settings.clone(),
+        );
+        blocking(move || {
+            prepare(&volume).with_context(|| format!("cannot use {}", volume.path.display()))?;
+            Excludes::of(&volume, &settings, repository.directory())
+        })
+        .await
+    }
+
+    async fn directory(
+        &self,
+        client: &Client,
+        destination: &Destination,
+    ) -> anyhow::Result<Directory> {
+        let (name, path) = (
+            destination.volume.clone(),
+            self.path_of(client, destination).await?,
+        );
+        let Some(volume) = Volume::get(client, &name)
+            .await?
+            .filter(|volume| volume.is_static && volume.node == self.name)
+        else {
+            return blocking(move || Ok(Directory::new(&name, &path))).await;
+        };
+        self.check_is_unused(client, destination).await?;
+        let excludes = self
+            .excludes(client, &volume, |volume| {
+                sampan_util::fstab::check_volume(&volume.path)?;
+                Ok(std::fs::create_dir_all(&volume.path)?)
+            })
+            .await?;
+        blocking(move || Directory::new(&name, &path).in_place(excludes)).await
+    }
+
     async fn own_volume(&self, client: &Client, name: &str) -> anyhow::Result<Volume> {
         let volume = Volume::get(client, name).await?;
-        let is_own =
-            |volume: &Volume| volume.node == self.name && directory::belongs_to(&volume.path, name);
+        let is_own = |volume: &Volume| {
+            volume.node == self.name
+                && (volume.is_static || directory::belongs_to(&volume.path, name))
+        };
         volume
             .filter(is_own)
             .with_context(|| format!("{name} is not a local-path volume of this node"))
@@ -510,6 +569,10 @@ fn recover(
     at: Option<Timestamp>,
     may_be_empty: bool,
 ) -> anyhow::Result<Vec<task::Captured>> {
+    if volume.is_static {
+        return static_volume::check_has_survived(volume, &restic.snapshots()?)
+            .map(|()| Vec::new());
+    }
     let directory = Directory::new(&volume.name, &volume.path);
     if directory.exists() {
         return Ok(Vec::new());

@@ -134,7 +134,7 @@ impl Operator {
         let pods: Vec<Pod> = self.client.list(None, &all).await?;
         Ok(coverage::uncovered(
             &claims,
-            &Volume::list(&self.client).await?,
+            &self.client.list(None, &all).await?,
             &pods,
         ))
     }
@@ -347,7 +347,7 @@ impl Operator {
         let volume = Volume::get(&self.client, &name)
             .await?
             .filter(|volume| volume.claim == *key);
-        volume.with_context(|| format!("claim {} has no local-path volume", host(key)))
+        volume.with_context(|| format!("claim {} has no local-path volume, nor a static one that is backed up; see `sampan volume list`", host(key)))
     }
 
     /// Does all that can be done while the Pods run.
@@ -393,7 +393,9 @@ impl Operator {
         Ok(RestoredVolume {
             claim: format!("{}/{}", destination.namespace, destination.claim),
             node: node.to_owned(),
-            path: path
+            path: known
+                .map(|volume| volume.path)
+                .or(path)
                 .with_context(|| format!("node {node} reports an invalid directory"))?
                 .display()
                 .to_string(),

@@ -45,6 +45,14 @@ pub(crate) enum PlanError {
     )]
     TimeOfLiveMove,
     #[error(
+        "nothing was moved: claim {0} has a static volume, which stays on its node; `sampan volume restore --to-claim NEW --node NODE` makes a copy"
+    )]
+    StaticMove(String),
+    #[error(
+        "claim {0} has a static volume, which cannot take data from the trash; use --snapshot, or --from-trash with --to-claim"
+    )]
+    StaticFromTrash(String),
+    #[error(
         "the claim has only snapshots that are later, incomplete or of an earlier volume; run `sampan volume restore {arguments}`, or `mkdir -p -m 777 {directory}` on that node to start empty"
     )]
     NeedsChoice {

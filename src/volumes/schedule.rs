@@ -9,8 +9,8 @@ use sampan_duration::Syntax;
 
 use crate::repository::config::{ClusterJob, Status};
 
-/// On a claim: `false` opts out.
-const ENABLED_ANNOTATION: &str = "sampan.io/backup";
+/// On a claim: `false` opts out. On a static PersistentVolume: `true` opts in.
+pub(super) const ENABLED_ANNOTATION: &str = "sampan.io/backup";
 const INTERVAL_ANNOTATION: &str = "sampan.io/backup-interval";
 const MIN_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 /// After a failure, and before a new volume's first backup.

@@ -20,6 +20,7 @@ use rustix::fs::{CWD, FileType, Mode};
 use rustix::mount::{MountFlags, MountPropagationFlags};
 
 use crate::repository::control::{Control, Reserve};
+use crate::static_volume::excludes::Excludes;
 use entry::{Activity, Entry, Summary, Survey, check_depth, stamp, unless_gone};
 use file::Copier;
 
@@ -101,6 +102,7 @@ struct Copy {
 pub(super) struct Stage {
     source: PathBuf,
     target: PathBuf,
+    pub(super) excludes: Excludes,
     pub(super) size: Summary,
     /// By relative path: what is to be mounted, and what is.
     planned: BTreeMap<PathBuf, Summary>,
@@ -120,11 +122,12 @@ impl Stage {
     pub(super) fn plan(
         source: &Path,
         target: &Path,
+        excludes: &Excludes,
         activity: &dyn Fn(&Metadata) -> Activity,
     ) -> io::Result<Self> {
         let mut survey = Survey {
             activity,
-            skips: &|_| false,
+            skips: &|path| excludes.covers(path),
             quiet: Vec::new(),
         };
         let size = survey.walk(&Entry::open(source)?, Path::new(""), 0)?;
@@ -135,6 +138,7 @@ impl Stage {
         Ok(Self {
             source: source.to_owned(),
             target: target.to_owned(),
+            excludes: excludes.clone(),
             size,
             bytes_to_copy: size.allocated_bytes
                 - quiet
@@ -171,8 +175,10 @@ impl Stage {
 
     /// Equal before and after a pass if nothing wrote to the copied files in between.
     pub(super) fn digest(&self) -> io::Result<u64> {
-        let is_mounted = |path: &Path| !self.has_copies() || self.mounted.contains_key(path);
-        Ok(Survey::whole(&Entry::open(&self.source)?, &is_mounted)?.digest)
+        let skips = |path: &Path| {
+            !self.has_copies() || self.mounted.contains_key(path) || self.excludes.covers(path)
+        };
+        Ok(Survey::whole(&Entry::open(&self.source)?, &skips)?.digest)
     }
 
     /// Whether all that is mounted is as it was when the stage was planned.
@@ -180,7 +186,9 @@ impl Stage {
         for (relative, planned) in &self.mounted {
             let entry = unless_gone(Entry::open(&self.staged(relative)))?;
             let now = entry
-                .map(|entry| Survey::whole(&entry, &|_| false))
+                .map(|entry| {
+                    Survey::whole(&entry, &|path| self.excludes.covers(&relative.join(path)))
+                })
                 .transpose()?;
             if now.is_none_or(|now| now.digest != planned.digest) {
                 return Ok(false);
@@ -283,7 +291,9 @@ impl Stage {
         check_depth(depth)?;
         let mut present = HashSet::new();
         for (name, _) in entry.children()? {
-            if let Some(child) = entry.child(&name)? {
+            if !self.excludes.covers(&relative.join(&name))
+                && let Some(child) = entry.child(&name)?
+            {
                 self.sync_entry(&child, &relative.join(&name), depth + 1, pass)?;
                 present.insert(name);
             }

@@ -174,6 +174,19 @@ impl Operator {
         ))
         .await?;
 
+        let names =
+            Vec::from_iter(volumes.iter().map(|volume| volume.claim.name.as_str())).join(" ");
+        let namespace = &volumes.first().context("no claim")?.claim.namespace;
+        let command = format!(
+            "sampan volume restore {names} -n {namespace}{}",
+            selection.options()
+        );
+
+        // A static volume's download goes into the volume, where no Pod may tamper with it.
+        let stops_first = volumes.iter().any(|volume| volume.is_static);
+        if stops_first {
+            self.stop_pods(&mut hold, &volumes, &command, &[]).await?;
+        }
         let mut damages = Vec::new();
         for (volume, source) in plan {
             self.cancel_stale_tasks(&volume.node, std::slice::from_ref(volume))
@@ -183,15 +196,10 @@ impl Operator {
                     .await?,
             );
         }
+        if !stops_first {
+            self.stop_pods(&mut hold, &volumes, &command, &[]).await?;
+        }
 
-        let names =
-            Vec::from_iter(volumes.iter().map(|volume| volume.claim.name.as_str())).join(" ");
-        let namespace = &volumes.first().context("no claim")?.claim.namespace;
-        let command = format!(
-            "sampan volume restore {names} -n {namespace}{}",
-            selection.options()
-        );
-        self.stop_pods(&mut hold, &volumes, &command, &[]).await?;
         self.commit(&mut hold, Vec::new()).await?;
         let mut placed = Vec::new();
         for ((volume, source), damage) in plan.iter().zip(damages) {
@@ -319,6 +327,14 @@ impl Operator {
         })) = &source
         else {
             anyhow::bail!("there is no copy of claim {}", host(key));
+        };
+        let is_static = source
+            .snapshot()
+            .is_some_and(|one| !one.static_uid.is_empty());
+        let storage_class = if is_static {
+            crate::local_storage::CLASS
+        } else {
+            storage_class
         };
         let mut nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
         let is = |one: &Node, name: &str| one.metadata.name.as_deref() == Some(name);

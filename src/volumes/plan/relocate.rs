@@ -18,6 +18,9 @@ pub(crate) fn plan(
     copies: &Copies,
     selection: &Selection,
 ) -> Result<MovePlan, PlanError> {
+    if let Some(volume) = volumes.iter().find(|volume| volume.is_static) {
+        return Err(PlanError::StaticMove(volume.host()));
+    }
     let (lost, present): (Vec<_>, Vec<_>) = volumes
         .iter()
         .cloned()

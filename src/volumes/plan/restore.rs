@@ -34,6 +34,9 @@ pub(crate) fn plan(
                 return Err(PlanError::PathOfDeletedClaim);
             }
             (Ok(_), Some(_)) if node.is_some() => return Err(PlanError::NodeOfExistingClaim),
+            (Ok(Source::Trash(_)), Some(volume)) if volume.is_static => {
+                return Err(PlanError::StaticFromTrash(volume.host()));
+            }
             (Ok(source), None) => plan.create.push((claim, source, node.map(str::to_owned))),
             (Ok(source), Some(volume)) => {
                 check_node(&source, &volume.node)?;

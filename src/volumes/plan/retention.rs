@@ -42,7 +42,7 @@ pub(crate) fn plan<'a>(
         .filter(|one| !one.is_foreign(cluster) && one.uploaded <= now.timestamp())
     {
         histories
-            .entry((&one.host, identity(one)))
+            .entry((&one.host, identity(one), &one.static_uid))
             .or_default()
             .push(one);
     }

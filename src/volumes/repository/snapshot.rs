@@ -56,6 +56,9 @@ pub struct Snapshot {
     /// Names the attempt; unlike the ID, it survives a change of tags.
     pub run: String,
     pub volume: String,
+    /// The UID of a static volume, whose name the owner may use again for other data.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub static_uid: String,
     pub node: String,
     pub storage_class: String,
     pub capacity: String,
@@ -103,15 +106,15 @@ impl Snapshot {
             ..
         } = self;
         let consistency = self.consistency.name();
-        let cluster = match self.cluster.as_str() {
-            "" => String::new(),
-            id => format!(",cluster={id}"),
-        };
+        let known = [("cluster", &self.cluster), ("static", &self.static_uid)]
+            .into_iter()
+            .filter(|(_, id)| !id.is_empty());
+        let identities = String::from_iter(known.map(|(key, id)| format!(",{key}={id}")));
         [
             format!("--host={}", self.host),
             format!(
                 "--tag={OURS},{consistency},format={FORMAT},taken={time},run={run},volume={volume},node={node},\
-                 class={storage_class},capacity={capacity},bytes={bytes},allocated={allocated_bytes},sparse={has_holes}{cluster}"
+                 class={storage_class},capacity={capacity},bytes={bytes},allocated={allocated_bytes},sparse={has_holes}{identities}"
             ),
         ]
     }
@@ -163,6 +166,7 @@ impl Snapshot {
                     .unwrap_or_default(),
                 run: text("run"),
                 volume: text("volume"),
+                static_uid: text("static"),
                 node: text("node"),
                 storage_class: text("class"),
                 capacity: text("capacity"),

@@ -22,7 +22,8 @@ impl Fixture {
         let scratch = Scratch::create(&std::env::temp_dir(), "sampan-stage").unwrap();
         let [source, target] = ["source", "target"].map(|name| scratch.path.join(name));
         fs::create_dir(&source).unwrap();
-        let stage = Stage::plan(&source, &target, &|_| Activity::InUse).unwrap();
+        let stage =
+            Stage::plan(&source, &target, &Excludes::default(), &|_| Activity::InUse).unwrap();
         Self {
             source,
             target,
@@ -207,7 +208,7 @@ fn only_the_largest_quiet_parts_are_mounted() {
         .unwrap();
     }
     let busy = source.join("db/busy").metadata().unwrap().ino();
-    let stage = Stage::plan(&source, &target, &|file| {
+    let stage = Stage::plan(&source, &target, &Excludes::default(), &|file| {
         if file.ino() == busy {
             Activity::InUse
         } else {
@@ -243,7 +244,7 @@ fn one_new_file_does_not_have_its_many_neighbours_copied() {
         (Activity::Recent, &[Path::new("many")][..]),
         (Activity::InUse, &[]),
     ] {
-        let stage = Stage::plan(&source, &target, &|file| {
+        let stage = Stage::plan(&source, &target, &Excludes::default(), &|file| {
             if file.len() == 3 {
                 new
             } else {

@@ -25,6 +25,7 @@ use crate::{connection, print};
 
 const FROM: &str = "from";
 const NO_START: &str = "no-start";
+const AS_SERVER: &str = "as-server";
 const FORCE: &str = "force";
 const SKIP_CONFIG: &str = "skip-config";
 
@@ -38,6 +39,7 @@ pub(crate) fn cli() -> Command {
             Arg::new(FROM).long(FROM).value_name("REPOSITORY").conflicts_with(FILE).help("Restore the cluster and its volumes from the repository of `sampan backup setup`"),
             at_argument().conflicts_with(FILE),
             passphrase_argument(),
+            Arg::new(AS_SERVER).long(AS_SERVER).value_name("NODE").help("Become this server of the cluster, with its volumes [default: the one that took the backup]"),
             switch(SKIP_CONFIG).help("Leave the files outside the data directory as they are"),
             switch(FORCE).help("Restore although other servers of the cluster respond, which makes this a second cluster"),
             switch(NO_START).help("Do not install or start the service"),
@@ -63,6 +65,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             None => passphrase(matches)?,
         },
         recovery: remote.as_ref().map(|remote| &remote.recovery),
+        server: matches.get_one(AS_SERVER),
         is_data_dir_named: is_named,
         with_config: !matches.get_flag(SKIP_CONFIG),
         force: matches.get_flag(FORCE),
@@ -132,6 +135,7 @@ pub(crate) fn at_reset(settings: &Settings, file: &Path) -> anyhow::Result<()> {
         file,
         passphrase: None,
         recovery: None,
+        server: None,
         is_data_dir_named: true,
         with_config: false,
         force: false,
@@ -144,6 +148,7 @@ struct Request<'a> {
     file: &'a Path,
     passphrase: Option<String>,
     recovery: Option<&'a Recovery>,
+    server: Option<&'a String>,
     is_data_dir_named: bool,
     with_config: bool,
     force: bool,
@@ -168,8 +173,10 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
         true => std::path::absolute(&settings.data_dir)?,
         false => unnamed_data_dir(settings, &manifest),
     };
-    let restore = Restore::prepare(file, passphrase, &data_dir).with_context(refused)?;
+    let mut restore = Restore::prepare(file, passphrase, &data_dir).with_context(refused)?;
     describe(&restore.verified);
+    let is_other_server =
+        choose_server(settings, &mut restore, request.server).with_context(refused)?;
     match request.recovery {
         Some(recovery) => restore.recover_volumes(recovery)?,
         None => print::say(NO_VOLUMES),
@@ -182,7 +189,8 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
         service.manager.stop()?;
     }
     // The configuration of a service with another data directory is not ours to replace.
-    let with_config = request.with_config && (service.is_some() || installed.is_none());
+    let with_config =
+        request.with_config && !is_other_server && (service.is_some() || installed.is_none());
     let restored = restore.apply(with_config)?;
     print::say(format_args!(
         "restored {} at revision {revision}",
@@ -238,6 +246,40 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
     }
     let started = crate::install::install(None, &[]);
     started.context("the backup is restored, but `sampan install` failed")
+}
+
+/// Returns whether the machine becomes another server than the backup's, whose configuration then does not fit.
+fn choose_server(
+    settings: &Settings,
+    restore: &mut Restore,
+    wanted: Option<&String>,
+) -> anyhow::Result<bool> {
+    let (own, taker) = (
+        sampan_ops::data_dir::stored_node_name(settings),
+        restore.verified.manifest.server.clone(),
+    );
+    let Some(wanted) = wanted else {
+        let servers = Vec::from_iter(restore.servers().unwrap_or_default());
+        if own.is_none() && servers.len() > 1 {
+            print::say(format_args!(
+                "this machine becomes server {taker}; on a new machine, --{AS_SERVER} chooses among {}",
+                servers.join(", ")
+            ));
+        }
+        return Ok(false);
+    };
+    if let Some(own) = own.filter(|own| own != wanted) {
+        anyhow::bail!(
+            "this machine is node {own} already; --{AS_SERVER} needs a new data directory"
+        );
+    }
+    if *wanted != taker {
+        restore.become_server(wanted)?;
+        print::say(format_args!(
+            "this machine becomes server {wanted}; give it the options of {taker}, except for that one's name and addresses"
+        ));
+    }
+    Ok(*wanted != taker)
 }
 
 fn report_revocations(revocations: &RestoredRevocations) {

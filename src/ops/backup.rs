@@ -32,7 +32,7 @@ pub(crate) use database::StoreCopy;
 pub use restore::{Restore, Restored, verify_checksums};
 pub use sources::Sources;
 pub use stage::Scratch;
-pub use stage::{Verified, rehearse};
+pub use stage::{Verified, objects, rehearse};
 
 pub const FLUSH_PATH: &str = "/sampan/v1/backup/flush";
 const SUFFIX: &str = ".tar.gz";

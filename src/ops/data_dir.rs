@@ -30,6 +30,8 @@ pub const CLUSTER_FILE: &str = "cluster.json";
 pub const RESTORED_MEMBER: &str = "restored-member";
 /// In the server directory, from any restore until the next start. Only that start may replace a cluster in etcd.
 pub const RESTORED_STORE: &str = "db/restored";
+/// Below the data directory: the name that `sampan restore --as-server` chose. It counts until the node has a certificate.
+pub(crate) const RESTORED_NODE_NAME: &str = "agent/tls/restored-node-name";
 
 /// Blocks until the installed service's data disk is mounted. systemd's `RequiresMountsFor` would give up for good on a
 /// disk that is late.
@@ -149,7 +151,9 @@ pub fn read_failing(data_dir: &Path) -> Vec<String> {
 pub fn stored_node_name(settings: &Settings) -> Option<String> {
     let folder = settings.agent_dir().join("tls");
     let read = |name| std::fs::read_to_string(folder.join(name)).ok();
-    let text = read("client-kubelet.crt").or_else(|| read("serving-kubelet.crt"))?;
+    let Some(text) = read("client-kubelet.crt").or_else(|| read("serving-kubelet.crt")) else {
+        return std::fs::read_to_string(settings.data_dir.join(RESTORED_NODE_NAME)).ok();
+    };
     let user = CertificateInfo::from_pem(&text).ok()?.common_name;
     let name = user.strip_prefix(well_known::NODE_USER_PREFIX);
     name.map(str::to_owned)

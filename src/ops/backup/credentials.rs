@@ -13,7 +13,7 @@ use sampan_store::sqlite::{Loader, Snapshot};
 
 use super::StoreCopy;
 
-const NODES: &str = "/registry/core/nodes/";
+pub(super) const NODES: &str = "/registry/core/nodes/";
 const SECRETS: &str = "/registry/core/secrets/kube-system/";
 const CONFIG_MAPS: &str = "/registry/core/configmaps/kube-system/";
 const TOKEN_FILES: [&str; 3] = ["token", "node-token", "agent-token"];

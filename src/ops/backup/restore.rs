@@ -1,5 +1,6 @@
 //! Replaces a server's state with a backup, and keeps the old state.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -12,7 +13,7 @@ use sampan_cluster::backup::{self, CONFIG, DATA, Manifest};
 use sampan_pki::files::{create_private_dir, write_atomic};
 use sampan_store::sqlite::Snapshot;
 
-use super::credentials::{self, RestoredRevocations};
+use super::credentials::{self, NODES, RestoredRevocations};
 use super::stage::{self, Scratch, Verified};
 
 /// Proves to the cluster that this machine owns its node's name.
@@ -79,6 +80,45 @@ impl Restore {
             data_dir,
             scratch,
         })
+    }
+
+    /// The servers that this machine can become.
+    pub fn servers(&self) -> anyhow::Result<BTreeSet<String>> {
+        let manifest = &self.verified.manifest;
+        let mut names = BTreeSet::from([manifest.server.clone()]);
+        if manifest.replicated || manifest.etcd {
+            let nodes =
+                stage::unpacked_objects(&self.scratch.path.join("backup"), manifest, &|key| {
+                    key.starts_with(NODES)
+                })?;
+            let servers = nodes.iter().filter(|(_, node)| {
+                node["metadata"]["labels"]["node-role.kubernetes.io/control-plane"].is_string()
+            });
+            names.extend(servers.map(|(key, _)| key[NODES.len()..].to_owned()));
+        }
+        Ok(names)
+    }
+
+    /// Makes this machine another server than the one that took the backup, whose identity and static Pods are left out.
+    pub fn become_server(&mut self, name: &str) -> anyhow::Result<()> {
+        let servers = self.servers()?;
+        anyhow::ensure!(
+            servers.contains(name),
+            "it knows no server {name}, only {}",
+            Vec::from_iter(servers).join(", ")
+        );
+        let staged = self.scratch.path.join("backup");
+        drop(fs::remove_file(
+            staged.join(DATA).join("server").join(NODE_NAME_KEY),
+        ));
+        self.verified
+            .files
+            .retain(|file| !file.starts_with(Path::new(DATA).join("agent")));
+
+        let record = Path::new(DATA).join(crate::data_dir::RESTORED_NODE_NAME);
+        write_atomic(&staged.join(&record), name.as_bytes(), 0o600)?;
+        self.verified.files.push(record);
+        Ok(())
     }
 
     /// Has the restored server bring back the volumes too.

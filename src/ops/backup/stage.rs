@@ -10,6 +10,7 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_cluster::backup::{self, DATA, Item, Manifest};
 use sampan_store::Revision;
 use sampan_store::sqlite::{Loader, Snapshot};
+use serde_json::Value;
 
 /// Without one of these a server would generate a new one, and lose its nodes or Secrets.
 const REQUIRED: &[&str] = &[
@@ -67,6 +68,46 @@ impl Drop for Scratch {
 pub fn rehearse(file: &Path, passphrase: Option<&str>, parent: &Path) -> anyhow::Result<Verified> {
     let scratch = Scratch::create(parent, "sampan-verify")?;
     unpack(file, passphrase, &scratch.path, 0)
+}
+
+/// The decrypted objects of a backup whose keys are wanted, each with its key in the store.
+pub fn objects(
+    file: &Path,
+    passphrase: Option<&str>,
+    parent: &Path,
+    is_wanted: &dyn Fn(&str) -> bool,
+) -> anyhow::Result<Vec<(String, Value)>> {
+    let scratch = Scratch::create(parent, "sampan-objects")?;
+    let verified = unpack(file, passphrase, &scratch.path, 0)?;
+    unpacked_objects(&scratch.path, &verified.manifest, is_wanted)
+}
+
+pub(super) fn unpacked_objects(
+    directory: &Path,
+    manifest: &Manifest,
+    is_wanted: &dyn Fn(&str) -> bool,
+) -> anyhow::Result<Vec<(String, Value)>> {
+    let server_dir = directory.join(DATA).join("server");
+    let configuration = manifest
+        .encryption_config
+        .as_ref()
+        .map(|name| directory.join(name));
+    let keys = crate::encryption::existing_keys(&server_dir, configuration.as_deref())?;
+    let mut objects = Vec::new();
+    Snapshot::open(&super::database(&server_dir))?.scan(|record| {
+        if is_wanted(&record.key) {
+            let context = || format!("cannot read {}", record.key);
+            let plain = keys
+                .open(&record.key, &record.value)
+                .with_context(context)?;
+            objects.push((
+                record.key.to_string(),
+                serde_json::from_slice(&plain).with_context(context)?,
+            ));
+        }
+        anyhow::Ok(())
+    })?;
+    Ok(objects)
 }
 
 /// `seen` is the highest revision that clients are known to have seen.

@@ -1,5 +1,7 @@
 //! `sampan restore`: brings a server back from a backup.
 
+mod namespace;
+
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -26,20 +28,25 @@ use crate::{connection, print};
 const FROM: &str = "from";
 const NO_START: &str = "no-start";
 const AS_SERVER: &str = "as-server";
+const NAMESPACE: &str = "namespace";
+const YES: &str = "yes";
 const FORCE: &str = "force";
 const SKIP_CONFIG: &str = "skip-config";
 
 pub(crate) fn cli() -> Command {
     let switch = |name| Arg::new(name).long(name).action(ArgAction::SetTrue);
-    local_command("restore", &["data-dir"])
-        .about("Restore this server from a backup")
+    local_command("restore", connection::SERVER_OPTIONS)
+        .about("Restore this server, or one namespace, from a backup")
 .long_about("Restore this server from a backup, and start it; replaced data is moved aside")
         .args([
-            file_argument().required(false).required_unless_present(FROM),
+            file_argument().required(false).required_unless_present_any([FROM, NAMESPACE]),
             Arg::new(FROM).long(FROM).value_name("REPOSITORY").conflicts_with(FILE).help("Restore the cluster and its volumes from the repository of `sampan backup setup`"),
             at_argument().conflicts_with(FILE),
             passphrase_argument(),
             Arg::new(AS_SERVER).long(AS_SERVER).value_name("NODE").help("Become this server of the cluster, with its volumes [default: the one that took the backup]"),
+            Arg::new(NAMESPACE).long(NAMESPACE).short('n').value_name("NAMESPACE").conflicts_with_all([FROM, AS_SERVER, SKIP_CONFIG, FORCE, NO_START, repository::PASSWORD_FILE])
+                .help("Only create the objects and claims that this namespace of the running cluster has lost, from FILE or the cluster's repository"),
+            switch(YES).short('y').requires(NAMESPACE).help("Do not ask for confirmation"),
             switch(SKIP_CONFIG).help("Leave the files outside the data directory as they are"),
             switch(FORCE).help("Restore although other servers of the cluster respond, which makes this a second cluster"),
             switch(NO_START).help("Do not install or start the service"),
@@ -48,6 +55,9 @@ pub(crate) fn cli() -> Command {
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let settings = connection::settings(matches)?;
+    if let Some(name) = matches.get_one::<String>(NAMESPACE) {
+        return connection::block_on(namespace::run(name, matches, &settings));
+    }
     let remote = matches
         .get_one::<String>(FROM)
         .map(|address| Remote::fetch(address, matches, &settings));

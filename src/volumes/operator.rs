@@ -1,6 +1,7 @@
 //! What `sampan volume` does, as the administrator. Each command waits for its tasks, and can be run again after an interruption.
 
 mod hold;
+mod namespace;
 mod relocate;
 mod restore;
 mod trash;
@@ -20,6 +21,7 @@ use super::coverage::{self, UncoveredData};
 use super::schedule::Frequency;
 use super::task::{self, Action, Captured, Damage, Destination, Extent, Outcome};
 use super::{Volume, group_of, host, names, record};
+pub use crate::plan::namespace::SavedNamespace;
 pub use crate::plan::selection::Selection;
 use crate::plan::source::Source;
 use crate::repository::config::Config;
@@ -388,6 +390,9 @@ impl Operator {
     ) -> anyhow::Result<RestoredVolume> {
         let action = source.install_action(destination.clone());
         let Outcome { path, replaced, .. } = self.run(node, action).await?;
+        let known = Volume::get(&self.client, &destination.volume)
+            .await?
+            .filter(|volume| volume.is_static);
         let path = path
             .filter(|path| crate::local_storage::directory::belongs_to(path, &destination.volume));
         Ok(RestoredVolume {

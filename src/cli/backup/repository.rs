@@ -139,7 +139,7 @@ pub(crate) fn prompt_password() -> anyhow::Result<String> {
     Ok(line.trim().to_owned())
 }
 
-pub(super) fn client(settings: &Settings) -> anyhow::Result<Client> {
+pub(crate) fn client(settings: &Settings) -> anyhow::Result<Client> {
     Ok(Client::new(Arc::new(connection::admin(
         settings, "backup",
     )?)))

@@ -263,7 +263,7 @@ impl Operator {
     }
 
     /// Whether there is no such claim, or only one whose restore was interrupted.
-    async fn is_free(&self, key: &ObjectKey) -> anyhow::Result<bool> {
+    pub(super) async fn is_free(&self, key: &ObjectKey) -> anyhow::Result<bool> {
         let Some(claim) = self.claim(key).await? else {
             return Ok(true);
         };
@@ -301,7 +301,7 @@ impl Operator {
         })
     }
 
-    async fn create_from(
+    pub(super) async fn create_from(
         &self,
         copies: &Copies,
         source: Source,

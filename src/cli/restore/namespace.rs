@@ -1,0 +1,84 @@
+//! `sampan restore --namespace`.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use clap::ArgMatches;
+use sampan_config::Settings;
+use sampan_volumes::operator::{Console as _, Operator, SavedNamespace};
+use sampan_volumes::repository::snapshot::{self, CLUSTER};
+use sampan_volumes::repository::{cluster, owner_password};
+
+use crate::backup::{FILE, passphrase, repository, scratch_parent};
+use crate::print;
+use crate::volume::AT;
+use crate::volume::console::Terminal;
+
+pub(super) async fn run(
+    name: &str,
+    matches: &ArgMatches,
+    settings: &Settings,
+) -> anyhow::Result<()> {
+    let (client, terminal) = (
+        repository::client(settings)?,
+        Arc::new(Terminal::new(matches.get_flag(super::YES))),
+    );
+    let operator = Operator::new(client.clone(), settings.clone(), terminal.clone());
+
+    let (saved, origin) = if let Some(file) = matches.get_one::<PathBuf>(FILE) {
+        let origin = file.display().to_string();
+        let saved = read(name, file, passphrase(matches)?.as_deref())
+            .with_context(|| format!("cannot read {origin}"))?;
+        (
+            saved.with_context(|| format!("{origin} holds nothing of namespace {name}"))?,
+            origin,
+        )
+    } else {
+        let restic = operator
+            .restic()
+            .await
+            .context("without a repository, name a file of `sampan backup list`")?;
+        let (password, mut all) = (owner_password(&client).await?, restic.snapshots()?);
+        all.retain(|one| one.host == CLUSTER && !one.is_foreign(&restic.repository.cluster));
+        // The deletion of a volume is itself followed by a backup.
+        loop {
+            let last = snapshot::latest(&all, matches.get_one(AT).copied(), |_| true);
+            let time = last
+                .with_context(|| {
+                    format!(
+                        "no backup holds anything of namespace {name}; see `sampan backup list`"
+                    )
+                })?
+                .time;
+            let download = cluster::download(&restic, &all, Some(time), &scratch_parent())?;
+            let origin = terminal.describe(&download.snapshot);
+            if let Some(saved) = read(name, &download.file, Some(&password))? {
+                break (saved, origin);
+            }
+            terminal.note(&format!("nothing of namespace {name} is in {origin}"));
+            all.retain(|one| one.id != download.snapshot.id);
+        }
+    };
+
+    let restored = operator.restore_namespace(&saved, &origin).await;
+    terminal.clear();
+    match restored? {
+        0 => print::say(format_args!(
+            "namespace {name} lacks nothing of {origin}. For what was deleted before, choose an earlier backup of `sampan backup list`, with --at or as a file"
+        )),
+        count => print::say(format_args!("restored {count} objects of namespace {name}")),
+    }
+    Ok(())
+}
+
+fn read(
+    name: &str,
+    file: &Path,
+    passphrase: Option<&str>,
+) -> anyhow::Result<Option<SavedNamespace>> {
+    let stored = sampan_ops::backup::objects(file, passphrase, &scratch_parent(), &|key| {
+        SavedNamespace::may_hold(name, key)
+    })?;
+    Ok(SavedNamespace::of(name, stored))
+}

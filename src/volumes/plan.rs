@@ -8,6 +8,8 @@ pub(crate) mod restore;
 pub(crate) mod retention;
 pub(crate) mod selection;
 pub(crate) mod source;
+#[cfg(test)]
+mod tests;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PlanError {

@@ -3,6 +3,9 @@
 mod accidents;
 mod databases;
 mod failures;
+mod home;
+mod namespace;
+mod offsite;
 mod s3;
 
 use std::path::{Path, PathBuf};

@@ -1,0 +1,153 @@
+//! The house burns down with its NAS.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use super::home::{Home, provision, wait_for_file};
+use super::{destroy, wait_for_text};
+use crate::support::cluster::wait_ready;
+use crate::support::machine::{Ended, fails};
+use crate::support::{attempt, long, run};
+
+/// The repositories are in the directories `first` and `second`.
+fn restore_from_the_second(home: &Home, first: &str, second: &str, options: &str) {
+    let mut server = home.start();
+    let files = provision(&server, "files", "a");
+    fs::write(files.join("note"), "first").unwrap();
+    run(&mut server.kubectl("create secret generic kept --from-literal=key=value"));
+    let unsaved = provision(&server, "unsaved", "a");
+    home.succeed(&server, &format!("backup setup {first}"));
+    home.succeed(&server, "volume backup files");
+    home.succeed(&server, &format!("backup offsite {second} {options}"));
+    home.succeed(&server, "backup");
+    home.succeed(&server, "backup offsite");
+    let may_read = |name| {
+        attempt(&mut server.kubectl(&format!(
+            "auth can-i get secret/{name} -n kube-system --as=sampan:agent:volume-backup"
+        )))
+        .is_ok()
+    };
+    assert_eq!(
+        ["sampan-backup", "sampan-backup-offsite"].map(may_read),
+        [true, false]
+    );
+    if long() {
+        home.succeed(&server, "backup offsite --check");
+        let said = fails(&mut home.command(&server, &format!("backup offsite {first}")));
+        assert!(said.contains("name another"), "{said}");
+    }
+
+    destroy(&mut server);
+    fs::remove_dir_all(home.path("first")).unwrap();
+    run(&mut home.command(&server, &format!("restore --from {second}")));
+    let server = home.start();
+    assert_eq!(wait_for_file(files.join("note")), "first");
+    assert_eq!(
+        run(&mut server.kubectl("get secret kept -o jsonpath={.data.key}")),
+        "dmFsdWU="
+    );
+    wait_for_text(
+        "a claim without a snapshot starts empty",
+        "VolumeEmpty",
+        || server.kubectl("get events"),
+    );
+    assert!(unsaved.is_dir());
+    wait_for_text(
+        "the lack of a second repository is loud",
+        "nodes hold its credentials",
+        || home.command(&server, "status"),
+    );
+}
+
+#[test]
+fn a_cluster_is_restored_from_the_second_repository_alone() {
+    let home = Home::new("offsite");
+    let [first, second] = ["first", "second"].map(|name| home.path(name).display().to_string());
+    restore_from_the_second(&home, &first, &second, "");
+}
+
+/// OpenSSH's SFTP server runs in place of `ssh`, which would read root's own configuration.
+fn sftp(home: &Home, name: &str) -> String {
+    const SERVER: &str = "/usr/lib/openssh/sftp-server";
+    assert!(
+        Path::new(SERVER).exists(),
+        "{SERVER} is missing: run tests/run --long"
+    );
+    fs::create_dir(home.path("bin")).unwrap();
+    fs::write(home.path("bin/ssh"), format!("#!/bin/sh\nexec {SERVER}\n")).unwrap();
+    fs::set_permissions(home.path("bin/ssh"), fs::Permissions::from_mode(0o755)).unwrap();
+    format!(
+        "sftp:me@{}:{}",
+        home.machines[1].address,
+        home.path(name).display()
+    )
+}
+
+fn rest(home: &Home, name: &str, options: &[&str]) -> (Ended, String) {
+    let address = format!("{}:8000", home.machines[1].address);
+    let mut command = home.machines[1].command("rclone");
+    command
+        .args([
+            "serve",
+            "restic",
+            "--quiet",
+            "--config=",
+            "--user=me",
+            "--pass=p@ss/word",
+            "--addr",
+            &address,
+        ])
+        .args(options)
+        .arg(home.path(name));
+    (
+        Ended(command.spawn().unwrap()),
+        format!("rest:http://{address}/"),
+    )
+}
+
+#[test]
+#[ignore = "runs with --long"]
+fn sftp_is_copied_to_an_append_only_rest_server() {
+    let home = Home::new("sftp");
+    let (_server, second) = rest(&home, "second", &["--append-only"]);
+    restore_from_the_second(&home, &sftp(&home, "first"), &second, "--append-only");
+}
+
+#[test]
+#[ignore = "runs with --long"]
+fn rest_is_copied_to_sftp() {
+    let home = Home::new("rest");
+    let (_server, first) = rest(&home, "first", &[]);
+    restore_from_the_second(&home, &first, &sftp(&home, "second"), "");
+}
+
+#[test]
+#[ignore = "runs with --long"]
+fn the_owner_chooses_which_server_comes_back() {
+    let (home, token) = (Home::new("choose"), "--token=the-token-of-this-test");
+    let mut a = home.start_on(0, &["--node-name=a", "--cluster-init", token]);
+    wait_ready(&a, "a");
+    let join = format!("--server=https://{}:6443", home.machines[0].address);
+    let mut b = home.start_on(1, &["--node-name=b", &join, token]);
+    wait_ready(&a, "b");
+    let note = provision(&a, "files", "b").join("note");
+    fs::write(&note, "first").unwrap();
+    let repository = home.path("first").display().to_string();
+    home.succeed(&a, &format!("backup setup {repository}"));
+    home.succeed(&a, "volume backup");
+    destroy(&mut b);
+    destroy(&mut a);
+
+    let restore = |name| {
+        home.command(
+            &b,
+            &format!("restore --from {repository} --as-server {name}"),
+        )
+    };
+    let said = fails(&mut restore("c"));
+    assert!(said.contains("no server c, only a, b"), "{said}");
+    run(&mut restore("b"));
+    let _restored = home.start_on(1, &[]);
+    assert_eq!(wait_for_file(note), "first");
+}

@@ -89,6 +89,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("backup list", &["sudo sampan backup list"]),
     ("backup verify", &["sudo sampan backup verify /mnt/usb/cluster.age --passphrase-file /root/pass"]),
     ("backup rehearse", &["sudo sampan backup rehearse --password-file /mnt/usb/password"]),
+    ("backup offsite", &["sudo sampan backup offsite sftp:backup@example.org:/srv/sampan"]),
     ("backup setup", &[
         "# A directory that every node has mounted",
         "sudo sampan backup setup /mnt/nas/sampan",
@@ -104,6 +105,8 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "sudo sampan restore /mnt/usb/cluster.age --passphrase-file /root/pass",
         "# From a repository, with the volumes, as of three hours ago",
         "sudo sampan restore --from /mnt/nas/sampan --at 3h",
+        "# One namespace, into the running cluster",
+        "sudo sampan restore --namespace home",
     ]),
     ("volume", &["sudo sampan volume list", "sudo sampan volume restore photos -n home --at 3h"]),
     ("volume list", &["sudo sampan volume list", "sudo sampan volume list -n home -o json"]),

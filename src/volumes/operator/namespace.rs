@@ -8,7 +8,7 @@ use sampan_api::meta::{self, items, text};
 use sampan_client::{Error, ObjectKey, Patch};
 use serde_json::{Value, json};
 
-use super::{Operator, RestoredVolume, Selection};
+use super::{Operator, RestoredVolume};
 use crate::plan::namespace::{Phase, SavedNamespace, SavedObject};
 use crate::plan::source::Copies;
 use crate::repository::config::Config;
@@ -195,13 +195,15 @@ impl Operator {
             copies.cluster.clone_from(&restic.repository.cluster);
             copies.snapshots = blocking(move || restic.all_snapshots()).await?;
         }
-        let newest = Selection::default();
 
         // The trash comes first, because a download can make it give way.
-        let mut sources = Vec::from_iter(
-            lost.iter()
-                .map(|(key, claim)| (key, claim, copies.choose(key, &newest).ok())),
-        );
+        let mut sources = Vec::from_iter(lost.iter().map(|(key, claim)| {
+            (
+                key,
+                claim,
+                copies.choose_volume(key, text(&claim.saved, &["spec", "volumeName"])),
+            )
+        }));
         sources.sort_by_key(|(.., source)| {
             source
                 .as_ref()
@@ -209,7 +211,10 @@ impl Operator {
         });
         let mut errors = Vec::new();
         for (key, claim, source) in sources {
-            self.name_alternatives(&copies, key, &newest);
+            for line in copies.alternatives(key, source.as_ref()) {
+                self.console
+                    .note(&format!("note: {line} to `sampan volume restore`"));
+            }
             let mut manifest = claim.manifest();
             let Some(source) = source else {
                 self.console.note(&format!(

@@ -138,12 +138,7 @@ impl Operator {
         Ok(copies)
     }
 
-    pub(super) fn name_alternatives(
-        &self,
-        copies: &Copies,
-        claim: &ObjectKey,
-        selection: &Selection,
-    ) {
+    fn name_alternatives(&self, copies: &Copies, claim: &ObjectKey, selection: &Selection) {
         for line in copies.alternatives(claim, copies.choose(claim, selection).ok().as_ref()) {
             self.console.note(&format!("note: {line}"));
         }

@@ -77,7 +77,7 @@ impl Source {
 }
 
 /// What there is to restore from, oldest first.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Copies {
     /// Incomplete ones too.
     pub(crate) snapshots: Vec<Snapshot>,
@@ -127,6 +127,16 @@ impl Copies {
             return Err(PlanError::Incomplete(snapshot.short_id().to_owned()));
         }
         Ok(Source::Snapshot(snapshot, selection.extent.clone()))
+    }
+
+    /// The newest copy of this very volume, or else of the claim. A later claim of the same name may have been an empty one.
+    pub(crate) fn choose_volume(&self, claim: &ObjectKey, volume: &str) -> Option<Source> {
+        let mut own = self.clone();
+        own.snapshots.retain(|one| one.volume == volume);
+        own.trash.retain(|one| one.volume == volume);
+        [&own, self]
+            .into_iter()
+            .find_map(|copies| copies.choose(claim, &Selection::default()).ok())
     }
 
     /// The copies that the owner may have meant instead: the newest is an empty one if the claim was created again.
@@ -233,6 +243,11 @@ mod tests {
                 _ => "refused",
             };
             assert_eq!(name, expected);
+            let of_volume = copies.choose_volume(&claim, "ours");
+            assert_eq!(
+                of_volume.as_ref().and_then(Source::snapshot),
+                Some(&snapshots[0])
+            );
             assert!(
                 copies
                     .alternatives(&claim, chosen.as_ref())

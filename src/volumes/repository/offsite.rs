@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::config::{ClusterJob, Config, Policy, Status, VOLUMES};
 use super::maintenance::{self, CHECK_PARTS, MAX_IDS_PER_CALL};
-use super::restic::{Call, Restic};
+use super::restic::{self, Call, Restic};
 use super::snapshot::{CLUSTER, Snapshot};
 use super::{
     NAMESPACE, NOT_SET_UP, Repository, blocking, owner_password, read_secret, setup, unless_gone,
@@ -26,6 +26,9 @@ const APPEND_ONLY: &str = "offsite-append-only";
 const CHECKED_PART: &str = "offsite-checked-part";
 /// When the last successful copy began.
 const COPIED_UNTIL: &str = "offsite-copied-until";
+/// Set while a copy that has taken long enough to be worth resuming is not finished.
+const UNFINISHED: &str = "offsite-unfinished";
+const WORTH_RESUMING: Duration = Duration::from_mins(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -195,10 +198,31 @@ fn missing<'a>(wanted: &'a [Snapshot], copies: &[Snapshot]) -> Vec<&'a Snapshot>
     missing
 }
 
-/// restic indexes what it has uploaded every few minutes, so an interrupted copy continues from there.
+/// restic would upload again whatever an interrupted copy has stored but not indexed.
+async fn index_leftovers(client: &Client, second: Restic) -> anyhow::Result<()> {
+    if Config::load(client).await?.text(UNFINISHED).is_empty() {
+        return Ok(());
+    }
+    blocking(
+        move || match maintenance::run_long(&second, &["rebuild-index", "--quiet"]) {
+            // An append-only repository takes the new index, and refuses only the removal of the old one.
+            Err(restic::Error::Failed(error)) => {
+                tracing::warn!(error, "the off-site repository's index was not replaced");
+                Ok(())
+            }
+            indexed => Ok(indexed?),
+        },
+    )
+    .await?;
+    Ok(Config::write(client, json!({UNFINISHED: null})).await?)
+}
+
+/// Copies the complete snapshots that the off-site repository lacks.
 pub(crate) async fn copy(client: &Client, first: Restic, policy: Policy) -> anyhow::Result<()> {
     let (began, second) = (Timestamp::now(), open(client, &first).await?);
-    blocking(move || {
+    index_leftovers(client, second.clone()).await?;
+
+    let copying = blocking(move || {
         let (all, copies) = (first.snapshots()?, second.all_snapshots()?);
         anyhow::ensure!(
             !all.iter()
@@ -237,9 +261,18 @@ pub(crate) async fn copy(client: &Client, first: Restic, policy: Policy) -> anyh
         let left = missing(&wanted, &second.all_snapshots()?).len();
         anyhow::ensure!(left == 0, OffsiteError::Incomplete(left));
         Ok(())
-    })
-    .await?;
-    Ok(Config::write(client, json!({COPIED_UNTIL: began})).await?)
+    });
+
+    let mut copying = std::pin::pin!(copying);
+    match tokio::time::timeout(WORTH_RESUMING, &mut copying).await {
+        Ok(copied) => copied?,
+        Err(_) => {
+            let marked = Config::write(client, json!({UNFINISHED: "true"})).await;
+            copying.await?;
+            marked?;
+        }
+    }
+    Ok(Config::write(client, json!({COPIED_UNTIL: began, UNFINISHED: null})).await?)
 }
 
 /// Checks the structure and the next part of the data, then applies the retention unless the repository is append-only.

@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::home::{Home, provision, wait_for_file};
 use super::{destroy, wait_for_text};
 use crate::support::cluster::wait_ready;
 use crate::support::machine::{Ended, fails};
+use crate::support::process::Sampan;
 use crate::support::{attempt, long, run};
 
 /// The repositories are in the directories `first` and `second`.
@@ -33,6 +34,7 @@ fn restore_from_the_second(home: &Home, first: &str, second: &str, options: &str
         [true, false]
     );
     if long() {
+        an_interrupted_copy_keeps_its_progress(home, &server, &files);
         home.succeed(&server, "backup offsite --check");
         let said = fails(&mut home.command(&server, &format!("backup offsite {first}")));
         assert!(said.contains("name another"), "{said}");
@@ -58,6 +60,42 @@ fn restore_from_the_second(home: &Home, first: &str, second: &str, options: &str
         "nodes hold its credentials",
         || home.command(&server, "status"),
     );
+}
+
+/// A copy that is killed leaves its data without an index or a snapshot.
+fn an_interrupted_copy_keeps_its_progress(home: &Home, server: &Sampan, volume: &Path) {
+    let list = |name| {
+        fs::read_dir(home.path("second").join::<PathBuf>(name))
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+    };
+    let records = || {
+        ["index", "snapshots"]
+            .map(PathBuf::from)
+            .into_iter()
+            .flat_map(list)
+    };
+    let before = Vec::from_iter(records());
+    fs::write(
+        volume.join("photo"),
+        Vec::from_iter(rand::random_iter::<u8>().take(4 << 20)),
+    )
+    .unwrap();
+    home.succeed(server, "volume backup files");
+    home.succeed(server, "backup offsite");
+    records()
+        .filter(|path| !before.contains(path))
+        .for_each(|path| fs::remove_file(path).unwrap());
+    run(&mut server.kubectl(
+        r#"patch -n kube-system configmap sampan-backup -p {"data":{"offsite-unfinished":"true"}}"#,
+    ));
+
+    home.succeed(server, "backup offsite");
+    let bytes: u64 = list("data".into())
+        .flat_map(list)
+        .map(|pack| pack.metadata().unwrap().len())
+        .sum();
+    assert!((4 << 20..6 << 20).contains(&bytes), "{bytes}");
 }
 
 #[test]

@@ -151,7 +151,13 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         Config::load(&client).await?.policy(),
         owner_password(&client).await,
     );
+    let config = Config::load(&client).await?;
     if matches.get_flag(OFF) {
+        if let Some(address) = config.offsite() {
+            print::say(format_args!(
+                "The off-site copies to {address}, which has the same password, stop too."
+            ));
+        }
         let policy = before.context("no backup repository is set up")?;
         print::say(format_args!(
             "Backups to {} stop. Its password is\n\n    {}\n",
@@ -183,6 +189,17 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         }
     } else {
         policy.options = None;
+    }
+    if let Some(offsite) = config.offsite().filter(|_| !is_current) {
+        anyhow::ensure!(
+            Path::new(offsite) != Path::new(&repository.address),
+            "that is the off-site repository, which nodes must not reach; run `sampan backup offsite --off` first"
+        );
+        anyhow::ensure!(
+            repository.password.is_empty()
+                || stored_password.as_ref().ok() == Some(&repository.password),
+            "the off-site repository needs the present password; keep that, or run `sampan backup offsite --off` first"
+        );
     }
     let (is_given, is_stored) = (!repository.password.is_empty(), stored_password.is_ok());
     if !is_given {

@@ -85,14 +85,19 @@ pub async fn activate(
     is_append_only: bool,
 ) -> anyhow::Result<()> {
     check_pair(&first.repository, &repository)?;
-    let stored = repository.to_data();
+    let config = Config::load(client).await?;
     let address = repository.address.clone();
     // The current one is more likely unmounted than gone.
-    let is_new = Config::load(client)
-        .await?
-        .offsite()
-        .map(|old| old.trim_end_matches('/'))
+    let is_new = config.offsite().map(|old| old.trim_end_matches('/'))
         != Some(address.trim_end_matches('/'));
+    // A change of credentials keeps the other settings.
+    let is_append_only = is_append_only || (!is_new && !config.text(APPEND_ONLY).is_empty());
+    if !is_new && repository.ca.is_empty() {
+        repository.ca =
+            Repository::from_data(read_secret(client, SECRET).await.unwrap_or_default()).ca;
+    }
+    let stored = repository.to_data();
+
     repository.password = owner_password(client).await?;
     blocking(move || {
         let (id, second) = (

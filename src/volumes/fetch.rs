@@ -90,6 +90,12 @@ impl Directory {
         snapshot: &Snapshot,
         extent: &Extent,
     ) -> anyhow::Result<Option<Damage>> {
+        if let (Some(excludes), Some(path)) = (&self.excludes, &extent.path) {
+            anyhow::ensure!(
+                !excludes.covers(Path::new(path)),
+                "{path} is excluded from this volume's backups; restore it with --to-claim"
+            );
+        }
         let incoming = self.work("incoming");
         let complete = incoming.join(checked(&snapshot.id)?);
         unless_gone(fs::remove_dir_all(&incoming))?;

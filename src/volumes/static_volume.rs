@@ -83,9 +83,15 @@ fn pinned_node(spec: &PersistentVolumeSpec) -> Option<&str> {
 /// Snapshots of the empty mount point of a missing disk would displace those of its files.
 pub(crate) fn check_is_present(volume: &Volume) -> anyhow::Result<()> {
     sampan_util::fstab::check_volume(&volume.path)?;
+    let excludes = Excludes::of_owner(volume)?;
     let had_files = volume.status().bytes > Some(volume.path.metadata()?.blocks() * 512);
     anyhow::ensure!(
-        !had_files || volume.path.read_dir()?.next().is_some(),
+        !had_files
+            || volume
+                .path
+                .read_dir()?
+                .flatten()
+                .any(|entry| !excludes.covers(entry.file_name().as_ref())),
         "{} is empty, so its disk may not be mounted; if it is meant to be, create any file in it",
         volume.path.display()
     );

@@ -37,7 +37,7 @@ const PRIVATE_DATA: [&str; 6] = [
 #[error(
     "annotation {ANNOTATION}: expected names or paths inside the volume, with * as the only wildcard, but found {0:?}"
 )]
-struct InvalidPattern(String);
+pub(super) struct InvalidPattern(String);
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Excludes {
@@ -54,8 +54,7 @@ impl Excludes {
         settings: &Settings,
         repository: Option<&Path>,
     ) -> anyhow::Result<Self> {
-        let mut excludes =
-            Self::parse(annotation(&volume.object.metadata, ANNOTATION).unwrap_or_default())?;
+        let mut excludes = Self::of_owner(volume)?;
         let mut private = Vec::from(PRIVATE_DATA.map(|name| settings.data_dir.join(name)));
         private.extend(PRIVATE.map(PathBuf::from));
         private.extend([settings.backup_dir(), settings.write_kubeconfig.clone()]);
@@ -89,6 +88,10 @@ impl Excludes {
         );
         excludes.add_private(&Entry::open(&root)?, Path::new(""), &private)?;
         Ok(excludes)
+    }
+
+    pub(super) fn of_owner(volume: &Volume) -> Result<Self, InvalidPattern> {
+        Self::parse(annotation(&volume.object.metadata, ANNOTATION).unwrap_or_default())
     }
 
     fn parse(text: &str) -> Result<Self, InvalidPattern> {

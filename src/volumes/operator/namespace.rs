@@ -29,7 +29,7 @@ impl Operator {
             return Ok(0);
         }
         let lines = String::from_iter(missing.iter().map(|one| format!("\n  {}", one.title())));
-        self.confirm(format!("From {origin}, this creates:{lines}\nClaims get the newest copy of their data. Continue?")).await?;
+        self.confirm(format!("From {origin}, this creates:{lines}\nEach claim gets the last data of the volume that it had then, even if it was restored or created again since. Continue?")).await?;
 
         let (mut placed, mut errors) = (Vec::new(), Vec::new());
         for objects in missing.chunk_by(|one, next| one.phase == next.phase) {
@@ -43,6 +43,10 @@ impl Operator {
                         errors.push(format!("cannot create {}: {error}", object.title()));
                     }
                 }
+            }
+            // At once, in case the command is interrupted. A failure is reported by the last pass, which knows all owners.
+            for object in objects {
+                drop(self.restore_ownership(object, &uids).await);
             }
             if phase <= Phase::Claim && !errors.is_empty() {
                 errors.push(

@@ -72,7 +72,9 @@ impl SavedNamespace {
             let belongs = match &one.target.namespace {
                 Some(namespace) => namespace == name,
                 None if one.phase == Phase::Namespace => one.name() == name,
-                None => text(&one.saved, RELEASE_NAMESPACE) == name,
+                None => {
+                    text(&one.saved, RELEASE_NAMESPACE) == name || one.is_static_volume_of(name)
+                }
             };
             belongs && !one.is_transient(&selecting)
         });
@@ -141,6 +143,13 @@ impl SavedObject {
 
     pub(crate) fn is_default_account(&self) -> bool {
         self.resource == "core/serviceaccounts" && self.name() == "default"
+    }
+
+    /// Its data outlives the object.
+    fn is_static_volume_of(&self, namespace: &str) -> bool {
+        self.resource == "core/persistentvolumes"
+            && self.saved["spec"]["claimRef"]["namespace"] == namespace
+            && self.saved["metadata"]["annotations"]["pv.kubernetes.io/provisioned-by"].is_null()
     }
 
     /// Whether a controller creates it again, or it must not run twice. `selecting` are the Services with a selector.

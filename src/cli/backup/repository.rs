@@ -10,13 +10,16 @@ use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_duration::Syntax;
 use sampan_ops::backup::Capture;
-use sampan_ops::repository::config::{ClusterJob, Config};
-use sampan_ops::repository::control::Control;
-use sampan_ops::repository::maintenance::CheckScope;
-use sampan_ops::repository::restic::{self, Restic};
-use sampan_ops::repository::snapshot::CLUSTER;
-use sampan_ops::repository::{Repository, blocking, cluster, maintenance, owner_password, setup};
-use sampan_ops::volumes::operator::Operator;
+use sampan_volumes::Volume;
+use sampan_volumes::operator::Operator;
+use sampan_volumes::repository::config::{ClusterJob, Config};
+use sampan_volumes::repository::control::Control;
+use sampan_volumes::repository::maintenance::CheckScope;
+use sampan_volumes::repository::restic::{self, Restic};
+use sampan_volumes::repository::snapshot::CLUSTER;
+use sampan_volumes::repository::{
+    Repository, blocking, cluster, maintenance, owner_password, setup,
+};
 
 use super::{first_line, path_argument, relative, size};
 use crate::connection::{self, SERVER_OPTIONS};
@@ -29,6 +32,7 @@ const REPOSITORY: &str = "REPOSITORY";
 pub(crate) const PASSWORD_FILE: &str = "password-file";
 const CACERT: &str = "cacert";
 const MAX_PAUSE: &str = "max-pause";
+const KEEP_DELETED: &str = "keep-deleted";
 const QUICK: &str = "quick";
 const OFF: &str = "off";
 const KEEP: [(&str, &str); 3] = [
@@ -66,6 +70,7 @@ pub(super) fn subcommands() -> [Command; 3] {
         .args(access_arguments("a generated one"))
         .arg(Arg::new(MAX_PAUSE).long(MAX_PAUSE).value_name("DURATION").value_parser(pause).help("Max time that a Pod is frozen for a snapshot [default: 5s]"))
         .args(keep)
+        .arg(Arg::new(KEEP_DELETED).long(KEEP_DELETED).value_name("DAYS").value_parser(value_parser!(u32).range(1..)).help("Days to retain the snapshots of a deleted volume [default: 180]"))
         .arg(Arg::new(OFF).long(OFF).action(ArgAction::SetTrue).conflicts_with(REPOSITORY).help("Stop backing up, and leave the repository as it is"));
     [
         setup,
@@ -91,6 +96,16 @@ pub(crate) fn access_arguments(default_password: &str) -> [Arg; 2] {
 
 /// The repository at `address`, with the password if one is given.
 pub(crate) fn given(address: &str, matches: &ArgMatches) -> anyhow::Result<Repository> {
+    let mut repository = without_password(address, matches)?;
+    repository.password = first_line(matches, PASSWORD_FILE)?
+        .or_else(|| std::env::var("RESTIC_PASSWORD").ok())
+        .unwrap_or_default()
+        .trim()
+        .to_owned();
+    Ok(repository)
+}
+
+pub(super) fn without_password(address: &str, matches: &ArgMatches) -> anyhow::Result<Repository> {
     let is_relative = address.starts_with('.') || (!address.is_empty() && !address.contains(':'));
     let absolute = is_relative
         .then(|| std::path::absolute(address))
@@ -100,11 +115,6 @@ pub(crate) fn given(address: &str, matches: &ArgMatches) -> anyhow::Result<Repos
         .map_or(address.into(), |path| path.to_string_lossy());
     let mut repository =
         Repository::new(&address, |name| std::env::var(name).ok()).context("invalid repository")?;
-    repository.password = first_line(matches, PASSWORD_FILE)?
-        .or_else(|| std::env::var("RESTIC_PASSWORD").ok())
-        .unwrap_or_default()
-        .trim()
-        .to_owned();
     if let Some(path) = matches.get_one::<PathBuf>(CACERT) {
         repository.ca = sampan_util::file::read_text(path)
             .with_context(|| format!("option --{CACERT}: {}", path.display()))?;
@@ -129,7 +139,7 @@ pub(crate) fn prompt_password() -> anyhow::Result<String> {
     Ok(line.trim().to_owned())
 }
 
-pub(super) fn client(settings: &Settings) -> anyhow::Result<Client> {
+pub(crate) fn client(settings: &Settings) -> anyhow::Result<Client> {
     Ok(Client::new(Arc::new(connection::admin(
         settings, "backup",
     )?)))
@@ -141,7 +151,13 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         Config::load(&client).await?.policy(),
         owner_password(&client).await,
     );
+    let config = Config::load(&client).await?;
     if matches.get_flag(OFF) {
+        if let Some(address) = config.offsite() {
+            print::say(format_args!(
+                "The off-site copies to {address}, which has the same password, stop too."
+            ));
+        }
         let policy = before.context("no backup repository is set up")?;
         print::say(format_args!(
             "Backups to {} stop. Its password is\n\n    {}\n",
@@ -174,6 +190,17 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     } else {
         policy.options = None;
     }
+    if let Some(offsite) = config.offsite().filter(|_| !is_current) {
+        anyhow::ensure!(
+            Path::new(offsite) != Path::new(&repository.address),
+            "that is the off-site repository, which nodes must not reach; run `sampan backup offsite --off` first"
+        );
+        anyhow::ensure!(
+            repository.password.is_empty()
+                || stored_password.as_ref().ok() == Some(&repository.password),
+            "the off-site repository needs the present password; keep that, or run `sampan backup offsite --off` first"
+        );
+    }
     let (is_given, is_stored) = (!repository.password.is_empty(), stored_password.is_ok());
     if !is_given {
         repository.password = stored_password.or_else(|_| sampan_pki::join::random_password())?;
@@ -188,6 +215,9 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     ]) {
         *count = matches.get_one(name).copied().unwrap_or(*count);
     }
+    if let Some(days) = matches.get_one(KEEP_DELETED) {
+        policy.keep_deleted_days = *days;
+    }
     restic::ensure_installed(&settings.data_dir)?;
     let password = match is_given {
         true => "Keep the password away from this cluster: nothing can be restored without it."
@@ -199,8 +229,13 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     };
     let (restic, mut is_created) = (Restic::new(repository, settings, Control::default()), false);
     // The current repository is more likely unmounted than gone.
-    let may_create = !is_current;
-    let prepared = setup::prepare(restic.clone(), may_create, || is_created = true);
+    // Volumes that wait for their data would find nothing in a new one, and start empty.
+    let awaited = Volume::list(&client)
+        .await?
+        .iter()
+        .any(Volume::awaits_recovery);
+    let may_create = !is_current && !awaited;
+    let prepared = setup::prepare(restic.clone(), may_create, None, || is_created = true);
     if is_created || prepared.is_ok() {
         let verb = if is_created { "created" } else { "opened" };
         print::say(format_args!(
@@ -217,7 +252,8 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         Some(restic::Error::NoDirectory(_) | restic::Error::Unreachable { .. }) if is_current => {
             anyhow::anyhow!("{error:#}\nIf the repository is lost for good, run `sampan backup setup --off` and set it up anew.")
         }
-        _ => error,
+        Some(restic::Error::NoDirectory(_) | restic::Error::Unreachable { .. }) if awaited => error.context("no new repository is created while volumes wait to be restored; see `sampan volume list`"),
+_ => error,
     })?;
     setup::activate(&client, &prepared, policy).await?;
     print::say(
@@ -265,10 +301,7 @@ pub(super) async fn maintain(
         Control::default(),
     );
     let result = match job {
-        ClusterJob::Prune => maintenance::prune(
-            &restic,
-            &Config::load(&client).await?.policy().unwrap_or_default(),
-        ),
+        ClusterJob::Prune => maintenance::prune(&client, restic).await,
         _ if matches.get_flag(QUICK) => {
             maintenance::check(&client, restic, CheckScope::NextPart).await
         }

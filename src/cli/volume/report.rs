@@ -1,11 +1,11 @@
 //! How volumes and their backups are shown.
 
 use jiff::Timestamp;
-use sampan_ops::repository::config::{ClusterJob, Config, Status};
-use sampan_ops::repository::snapshot::{Consistency, Snapshot};
-use sampan_ops::volumes::operator::RestoredVolume;
-use sampan_ops::volumes::schedule::Frequency;
-use sampan_ops::volumes::{TrashedVolume, Volume};
+use sampan_volumes::operator::RestoredVolume;
+use sampan_volumes::repository::config::{ClusterJob, Config, Status};
+use sampan_volumes::repository::snapshot::{Consistency, Snapshot};
+use sampan_volumes::schedule::Frequency;
+use sampan_volumes::{TrashedVolume, Volume};
 use serde_json::{Value, json};
 
 use crate::backup::{relative, size};
@@ -173,6 +173,18 @@ pub(crate) fn status_lines(config: &Config, volumes: &[(Volume, Frequency)]) -> 
         policy.repository,
         last_success(&config.status(ClusterJob::Backup))
     ));
+    lines.extend(
+        config
+            .expiry_warnings()
+            .iter()
+            .map(|line| format!("backup: {line}")),
+    );
+    lines.extend(config.offsite().map(|address| {
+        format!(
+            "backup: off-site to {address}; last copy: {}",
+            last_success(&config.status(ClusterJob::Offsite))
+        )
+    }));
     lines.extend(volumes.iter().map(|(volume, frequency)| {
         let status = volume.status();
         format!(

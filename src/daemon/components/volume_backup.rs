@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use sampan_ops::volumes::metrics::Metrics;
-use sampan_ops::volumes::{controller, node};
+use sampan_volumes::metrics::Metrics;
+use sampan_volumes::{controller, node};
 use tokio::sync::OnceCell;
 
 use super::addon::EVENTS;
@@ -58,6 +58,7 @@ pub(super) const CONTROLLER: Component = Component {
                 "create - configmaps,secrets",
                 "get,list,watch,patch - configmaps sampan-backup",
                 "get,update - secrets sampan-backup,sampan-backup-password",
+                "get - secrets sampan-backup-offsite",
             ],
         },
     ]),

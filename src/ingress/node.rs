@@ -20,6 +20,9 @@ use crate::secrets::Secrets;
 use crate::watches::{LoadResult, Snapshot, Watches};
 use crate::{PORTS_ANNOTATION, lock};
 
+/// Short, because the node's ports refuse new connections meanwhile.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The address from which to connect to an endpoint; `None` leaves the choice to the kernel.
@@ -48,6 +51,16 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
         stop,
     };
     api.run("ingress", &mut controller).await;
+
+    // The ports are closed by now, and each connection ends after its running requests.
+    let drained = async {
+        while controller.proxy.metrics.open_connections() > 0 {
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    };
+    if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
+        tracing::info!("the ingress stops although connections are still open");
+    }
 }
 
 struct NodeController {

@@ -7,7 +7,6 @@ mod election;
 mod frame;
 mod socket;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -15,12 +14,16 @@ use std::time::Duration;
 use sampan_util::Shutdown;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 
 use self::election::{Action, Election};
 use self::frame::{Mac, ReceivedFrame};
 use self::socket::LinkSocket;
 
+/// Other candidates probe at every tick, so one that was not heard for this long cannot take over.
+const SUCCESSOR_TTL: Duration = Duration::from_secs(2);
+/// After a hand-over, connections that were being opened still arrive here.
+const HANDOVER_LINGER: Duration = Duration::from_millis(200);
 const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
 /// What a node knows of an address for which it stands.
@@ -42,6 +45,8 @@ pub(crate) struct Candidate {
     pub(crate) node_ips: Vec<IpAddr>,
     /// Whether the node has no working server, so that its view of the endpoints goes stale.
     pub(crate) offline: watch::Receiver<bool>,
+    /// Turns true before the process stops, which waits until the candidate has handed over and dropped this.
+    pub(crate) leaving: watch::Receiver<bool>,
     /// Called with each new status.
     pub(crate) report: Box<dyn Fn(Status) + Send + Sync>,
 }
@@ -56,7 +61,12 @@ impl Candidate {
         let retrying = async {
             let mut logged = String::new();
             loop {
-                let Err(error) = self.stand().await;
+                let Err(error) = self.stand().await else {
+                    return;
+                };
+                if *self.leaving.borrow() {
+                    return;
+                }
                 if logged != error.to_string() {
                     logged = error.to_string();
                     tracing::warn!(address = %self.address, %error, "cannot announce the address; retrying");
@@ -75,7 +85,8 @@ impl Candidate {
         }
     }
 
-    async fn stand(&self) -> io::Result<Infallible> {
+    /// Returns once this node is leaving, and either does not hold the address or has no successor.
+    async fn stand(&self) -> io::Result<()> {
         let address = self.address;
         let (socket, mut station) = LinkSocket::open(address, &self.node_ips)?;
         let mut election = Election::new(station.mac);
@@ -83,6 +94,7 @@ impl Candidate {
         // A pause of this process must not count as several unanswered probes.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut buffer, mut holder, mut reported) = ([0; 128], None, None);
+        let mut successor_heard = None::<Instant>;
         loop {
             let received = tokio::select! {
                 _ = ticks.tick() => None,
@@ -92,6 +104,26 @@ impl Candidate {
                 },
             };
             let (was_holding, is_online) = (election.is_holding(), !*self.offline.borrow());
+            if matches!(received, Some(ReceivedFrame::OnlineProbe(..))) {
+                successor_heard = Some(Instant::now());
+            }
+            if *self.leaving.borrow() {
+                if !was_holding || successor_heard.is_none_or(|at| at.elapsed() > SUCCESSOR_TTL) {
+                    return Ok(());
+                }
+                // Clients still get replies, while the other candidates get none and therefore claim the address.
+                match received {
+                    Some(ReceivedFrame::Query(mac, ip)) => socket.send(&station.reply(mac, ip))?,
+                    Some(ReceivedFrame::Claim(_)) => {
+                        tracing::info!(%address, "handed the address over to another node");
+                        tokio::time::sleep(HANDOVER_LINGER).await;
+                        return Ok(());
+                    }
+                    Some(ReceivedFrame::OnlineProbe(..)) | None => {}
+                }
+                continue;
+            }
+
             station.mac = socket.mac()?;
             election.set_mac(station.mac);
             election.set_online(is_online);

@@ -59,6 +59,7 @@ pub async fn run(
         node_ips: vec![local],
         // A server without a quorum does not stand at all.
         offline: tokio::sync::watch::channel(false).1,
+        leaving: tokio::sync::watch::channel(false).1,
         report: Box::new(drop),
     };
     tokio::select! {

@@ -88,6 +88,22 @@ pub(crate) fn is_machine_shutting_down() -> bool {
 pub(crate) static HOST_SHUTDOWN: LazyLock<watch::Sender<bool>> =
     LazyLock::new(watch::Sender::default);
 
+/// Turns true when this process is told to stop. The holder of a pool address drops its receiver after the hand-over.
+pub(crate) static LEAVING: LazyLock<watch::Sender<bool>> = LazyLock::new(watch::Sender::default);
+
+/// What must happen while all components still run.
+async fn prepare_to_stop() {
+    const HANDOVER_TIMEOUT: Duration = Duration::from_secs(4);
+    LEAVING.send_replace(true);
+    if tokio::time::timeout(HANDOVER_TIMEOUT, LEAVING.closed())
+        .await
+        .is_err()
+    {
+        tracing::warn!("no other node took over the pool addresses in time");
+    }
+    stop_pods_with_machine().await;
+}
+
 /// Before anything else stops: `preStop` hooks may need DNS, Services and the API.
 async fn stop_pods_with_machine() {
     const REMINDER: Duration = Duration::from_secs(10);
@@ -139,7 +155,7 @@ pub(crate) fn shut_down_on_signals(shutdown: &Shutdown) -> anyhow::Result<()> {
         tracing::info!("shutting down");
         crate::notify::notify("STOPPING=1");
         tokio::select! {
-            () = stop_pods_with_machine() => shutdown.trigger(),
+            () = prepare_to_stop() => shutdown.trigger(),
             () = next() => std::process::exit(1),
         }
         next().await;

@@ -33,6 +33,8 @@ pub struct Settings {
     pub node_client: Client,
     /// Whether the node has no working server.
     pub offline: watch::Receiver<bool>,
+    /// Set before the process stops. It has no receivers once all pool addresses are handed over.
+    pub leaving: watch::Sender<bool>,
 }
 
 pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
@@ -41,6 +43,7 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
         node: OwnNode::new(&settings.node_name, api.with_client(settings.node_client)),
         node_ips: settings.node_ips,
         offline: settings.offline,
+        leaving: settings.leaving,
         follows_addresses: false,
         owners: HashMap::new(),
         announced: BTreeMap::new(),
@@ -53,6 +56,7 @@ struct Agent {
     node: OwnNode,
     node_ips: Vec<IpAddr>,
     offline: watch::Receiver<bool>,
+    leaving: watch::Sender<bool>,
     follows_addresses: bool,
     /// By a socket's inode. Finding one reads the open files of every process.
     owners: HashMap<String, Option<(u32, String)>>,
@@ -161,6 +165,7 @@ impl Agent {
                     address,
                     node_ips: self.node_ips.clone(),
                     offline: self.offline.clone(),
+                    leaving: self.leaving.subscribe(),
                     report: Box::new(move |status| {
                         sender.send_replace(status);
                         wake();

@@ -52,6 +52,7 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         node_name: host.identity.name.clone(),
         node_ips: host.identity.ips.clone(),
         node_client: host.client(None).await?,
+        leaving: crate::process::LEAVING.clone(),
         offline: super::failover::offline(host, &context.shutdown),
     };
     addon::start(context, move |client, stop| {

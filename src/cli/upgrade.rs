@@ -20,6 +20,7 @@ use sampan_duration::Syntax;
 use sampan_installer::signature::{Keys, version_in};
 use sampan_installer::{Error, Upgrade};
 use sampan_ops::backup;
+use sampan_ops::upgrade::order::{Subject, TRIAL_ANNOTATION};
 use sampan_ops::upgrade::{self, attempt::Attempts, gate::Gate};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -248,7 +249,10 @@ fn replace(
                 say("ready to upgrade; nothing was changed".to_owned());
                 return Ok(());
             }
-            trial(upgrade, &gate, timeout(matches)).await?;
+            mark_trial(&gate, Some(timeout(matches))).await;
+            let tried = trial(upgrade, &gate, timeout(matches)).await;
+            mark_trial(&gate, None).await;
+            tried?;
             say(format!("upgraded to {version}"));
             Ok(())
         };
@@ -258,6 +262,20 @@ fn replace(
         }
         result
     })
+}
+
+/// While its Node is marked, the machine's Pods are not evicted. `None` removes the mark.
+async fn mark_trial(gate: &Gate<'_>, timeout: Option<Duration>) {
+    let name = sampan_ops::check::node_name(gate.settings).filter(|_| !gate.settings.disable_agent);
+    let Some(node) = name.map(Subject::Node) else {
+        return;
+    };
+    let seconds = timeout.map(|timeout| timeout.as_secs().to_string());
+    if let Err(error) = node.annotate(gate.client, TRIAL_ANNOTATION, seconds).await {
+        say(format!(
+            "warning: cannot update the Node's annotation {TRIAL_ANNOTATION}: {error}"
+        ));
+    }
 }
 
 async fn pass(gate: &Gate<'_>, timeout: Duration) -> anyhow::Result<()> {

@@ -197,6 +197,7 @@ pub struct Settings {
     pub lost_nodes: Option<nodelifecycle::LostNodes>,
     /// Whether Pods have short default tolerations, which must not apply when most nodes stop reporting at once.
     pub has_short_tolerations: bool,
+    pub rollback_window: nodelifecycle::RollbackWindow,
 }
 
 impl Settings {
@@ -216,6 +217,7 @@ impl Settings {
             node_grace_period: DEFAULT_NODE_GRACE_PERIOD,
             lost_nodes: None,
             has_short_tolerations: false,
+            rollback_window: |_| None,
         }
     }
 }

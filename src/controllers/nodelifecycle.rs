@@ -31,6 +31,9 @@ const STARTUP_GRACE: Duration = Duration::from_secs(60);
 /// When each lost machine was last heard from, by node name.
 pub type LostNodes = watch::Receiver<BTreeMap<String, Instant>>;
 
+/// For how long a node may be unready because its upgrade can still roll back.
+pub type RollbackWindow = fn(&Node) -> Option<Duration>;
+
 /// Total and unhealthy nodes per zone. Updated incrementally, since counting in every reconcile would be quadratic.
 #[derive(Clone, Default)]
 struct ZoneHealth(Arc<Mutex<Zones>>);
@@ -137,6 +140,7 @@ pub struct NodeLifecycleController {
     grace: Duration,
     lost: Option<LostNodes>,
     has_short_tolerations: bool,
+    rollback_window: RollbackWindow,
 }
 
 /// Whether a node is seen for the first or for the last time.
@@ -154,7 +158,7 @@ pub struct Observed {
     pub(crate) grace: Duration,
     /// Its machine is known to be down.
     pub(crate) is_lost: bool,
-    /// It stopped reporting together with most other nodes, so evictions are delayed by this long.
+    /// It stopped reporting together with most other nodes, or is being upgraded, so evictions are delayed by this long.
     pub(crate) eviction_delay: Option<Duration>,
     /// Pods on an unreachable node that are still marked ready.
     pub(crate) ready_pods: Vec<Arc<Pod>>,
@@ -207,6 +211,7 @@ impl Controller for NodeLifecycleController {
         }
         Self {
             lost: settings.lost_nodes.clone(),
+            rollback_window: settings.rollback_window,
             has_short_tolerations: settings.has_short_tolerations,
             pods: watches.reads::<Pod>(),
             nodes,
@@ -231,11 +236,13 @@ impl Controller for NodeLifecycleController {
         let last_heard = last_heard.and_then(|lost| lost.borrow().get(&key.name).copied());
         let is_lost = last_heard.is_some_and(|at| !self.heartbeats.contradict(&key.name, at));
         let may_delay = self.has_short_tolerations && !is_lost;
+        let window = (self.rollback_window)(&node).filter(|_| !is_lost);
         Some(Observed {
             is_lost,
             eviction_delay: may_delay
                 .then(|| self.heartbeats.eviction_delay(&key.name))
-                .flatten(),
+                .flatten()
+                .max(window.and_then(|window| rest_of_window(&node, window, now))),
             presence,
             grace: self.grace_of(&node),
             last_beat,
@@ -275,6 +282,13 @@ impl NodeLifecycleController {
         pods.retain(|pod| pods::node_name(pod) == node && pods::is_ready(pod));
         pods
     }
+}
+
+/// What is left of a window that opens when the node stops being ready.
+fn rest_of_window(node: &Node, window: Duration, now: Timestamp) -> Option<Duration> {
+    let unready = ready(node).filter(|ready| ready.status != "True");
+    let since = unready.and_then(|ready| ready.last_transition_time.as_ref());
+    window.checked_sub(since.map_or(Duration::ZERO, |since| pods::until(since.0, now)))
 }
 
 fn now(clock: &Clock) -> Timestamp {

@@ -57,12 +57,12 @@ pub(super) fn plan(observed: &Observed, now: Timestamp) -> Plan {
                 .push(EventNote::normal(node, "NodeNotReady", message));
         }
         plan.actions.extend(mark_unknown(node, now));
-        if let Some(delay) = observed.eviction_delay {
-            // The other nodes may recover.
-            plan.requeue_within(delay.min(DELAY_RECHECK));
-        }
     } else {
         plan.requeue_within(observed.grace - silence);
+    }
+    if let Some(delay) = observed.eviction_delay {
+        // The other nodes may recover.
+        plan.requeue_within(delay.min(DELAY_RECHECK));
     }
     plan_taints(observed, is_silent, now, &mut plan);
     if is_silent {

@@ -127,6 +127,7 @@ fn settings(host: &ServerHost) -> sampan_controllers::Settings {
     });
     settings.node_grace_period =
         LeaseTiming::of(&host.settings, &host.plane.datastore).grace_period;
+    settings.rollback_window = |node| sampan_ops::upgrade::order::rollback_window(&node.metadata);
     settings.has_short_tolerations = host.settings.node_failover == NodeFailover::Fast;
     settings
 }

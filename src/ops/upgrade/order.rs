@@ -4,6 +4,8 @@
 //! a server where root has put it. Both sides may run different versions; a change that the other would misread needs a new
 //! [`FORMAT`].
 
+use std::time::Duration;
+
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -14,6 +16,8 @@ use serde_json::json;
 
 pub const ORDER_ANNOTATION: &str = "sampan.io/upgrade";
 pub const STATUS_ANNOTATION: &str = "sampan.io/upgrade-status";
+/// On a Node while its upgrade may still roll back, with or without an order: the health gate's timeout in seconds.
+pub const TRIAL_ANNOTATION: &str = "sampan.io/upgrade-trial-seconds";
 pub const LEASE_NAMESPACE: &str = "kube-system";
 pub(super) const FORMAT: u32 = 1;
 
@@ -43,6 +47,24 @@ impl Order {
         let order: Self = serde_json::from_str(annotation(metadata, ORDER_ANNOTATION)?).ok()?;
         (order.format == FORMAT && order.id.len() <= 64).then_some(order)
     }
+}
+
+/// For how long a node that is being upgraded may be unready before its rollback is complete.
+pub fn rollback_window(node: &ObjectMeta) -> Option<Duration> {
+    /// The new executable and then the old one each get two minutes to start.
+    const RESTARTS_SECONDS: u64 = 300;
+    const MAX_GATE_SECONDS: u64 = 20 * 60;
+
+    // Released versions do not mark their trial, but report that they work on an order.
+    let ordered = || {
+        let is_running = Status::of(node)?.progress?.state == State::Running;
+        Some(Order::of(node).filter(|_| is_running)?.timeout_seconds)
+    };
+    let marked = annotation(node, TRIAL_ANNOTATION).and_then(|text| text.parse().ok());
+    let gate: u64 = marked.or_else(ordered)?;
+    Some(Duration::from_secs(
+        gate.min(MAX_GATE_SECONDS) + RESTARTS_SECONDS,
+    ))
 }
 
 /// Present on every machine that takes orders.
@@ -122,7 +144,7 @@ impl Subject {
         self.annotate(client, ORDER_ANNOTATION, value).await
     }
 
-    pub(super) async fn annotate(
+    pub async fn annotate(
         &self,
         client: &Client,
         key: &str,
@@ -163,6 +185,29 @@ mod tests {
         let next = |text: &str| text.replace(r#""format":1"#, r#""format":2"#);
         for metadata in [annotated(&next(ORDER), &next(STATUS)), annotated("{", "")] {
             assert_eq!((Order::of(&metadata), Status::of(&metadata)), (None, None));
+        }
+    }
+
+    #[test]
+    fn a_trial_or_a_running_order_has_a_rollback_window() {
+        let window = |annotations: serde_json::Value| {
+            let node = serde_json::from_value(json!({"annotations": annotations})).ok()?;
+            Some(rollback_window(&node)?.as_secs())
+        };
+        assert_eq!(window(json!({})), None);
+        assert_eq!(window(json!({TRIAL_ANNOTATION: "120"})), Some(420));
+        assert_eq!(window(json!({TRIAL_ANNOTATION: "99999"})), Some(1500));
+        for (state, expected) in [(State::Running, Some(360)), (State::Failed, None)] {
+            let status = json!(Status::own(Some(Progress {
+                state,
+                ..Progress::default()
+            })))
+            .to_string();
+            let order = json!(Order::new("release", 60)).to_string();
+            assert_eq!(
+                window(json!({ORDER_ANNOTATION: order, STATUS_ANNOTATION: status})),
+                expected
+            );
         }
     }
 }

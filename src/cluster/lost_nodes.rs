@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
+use sampan_net::liveness::probe;
 use sampan_store::raft::MemberStatus;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -20,6 +22,11 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Nodes that fall silent together have all passed this threshold when the first of them is lost.
 const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 
+/// An agent behind a firewall has reconnected its tunnel by then.
+const ABSENT_AFTER: Duration = Duration::from_secs(8);
+/// By then the Lease of a machine that is off has expired.
+const ROLL_CALL_DURATION: Duration = Duration::from_secs(60);
+
 /// By node name: when the machine was last heard.
 pub type LostNodes = BTreeMap<String, Instant>;
 
@@ -33,14 +40,27 @@ pub struct Detector {
 }
 
 impl Detector {
-    pub async fn run(mut self, lost: watch::Sender<LostNodes>) -> Infallible {
+    /// `kubelets` has the addresses of the nodes that are recorded as ready.
+    pub async fn run(
+        mut self,
+        kubelets: BTreeMap<String, SocketAddr>,
+        lost: watch::Sender<LostNodes>,
+    ) -> Infallible {
+        let mut roll_call = RollCall {
+            started: Instant::now(),
+            kubelets,
+            heard: BTreeMap::new(),
+        };
         let mut verdicts = Verdicts::default();
         loop {
-            if self.peers.is_none() && lost.borrow().is_empty() {
+            if self.peers.is_none() && lost.borrow().is_empty() && roll_call.kubelets.is_empty() {
                 // A single server needs no timer while no node is suspect.
                 drop(self.own_silences.wait_for(has_suspect).await);
             }
-            let heard = self.gather().await;
+            let mut heard = self.gather().await;
+            if let Some(all) = &mut heard {
+                roll_call.complete(all).await;
+            }
             let found = heard.as_ref().map(|all| verdicts.lost(all, Instant::now()));
             let found = found.unwrap_or_default();
             lost.send_if_modified(|known| {
@@ -79,6 +99,43 @@ impl Detector {
         }
         all.extend(self.own_node.clone().map(|own| (own, Silence::default())));
         Some(all)
+    }
+}
+
+/// Probes the machines that no server has heard since it started, as after a power cut. They have no tunnel to fall silent.
+struct RollCall {
+    started: Instant,
+    kubelets: BTreeMap<String, SocketAddr>,
+    heard: BTreeMap<String, Instant>,
+}
+
+impl RollCall {
+    async fn complete(&mut self, all: &mut Silences) {
+        let is_over = self.started.elapsed() > ROLL_CALL_DURATION;
+        self.kubelets
+            .retain(|node, _| !is_over && !all.contains_key(node));
+
+        let probes = Vec::from_iter(
+            self.kubelets
+                .values()
+                .map(|address| timeout(PEER_TIMEOUT, probe(*address))),
+        );
+        let asked = Instant::now();
+        let responses = join_all(probes).await;
+        for (node, response) in self.kubelets.keys().zip(responses) {
+            let heard = self.heard.entry(node.clone()).or_insert(asked);
+            if matches!(response, Ok(Some(_))) {
+                *heard = Instant::now();
+            }
+            let duration = heard.elapsed();
+            all.insert(
+                node.clone(),
+                Silence {
+                    duration,
+                    is_lost: duration >= ABSENT_AFTER,
+                },
+            );
+        }
     }
 }
 

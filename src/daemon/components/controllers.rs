@@ -52,10 +52,15 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
             };
             plane.fenced_client(user, fence.clone())
         };
+        let (host, nodes) = (Arc::clone(&context.host), reader.clone());
         async move {
             let detect = async {
                 match detector {
-                    Some(detector) => detector.run(lost).await,
+                    Some(detector) => {
+                        let kubelets =
+                            super::failover::expected_kubelets(&nodes, &host.settings).await;
+                        detector.run(kubelets, lost).await
+                    }
                     None => std::future::pending().await,
                 }
             };

@@ -1,5 +1,11 @@
 //! Failure detection: the tunnel silences that servers report to each other, and whether a node has a working server.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use k8s_openapi::api::core::v1::Node;
+use sampan_client::node_trust::BOUND_ANNOTATION;
+use sampan_client::{Client, ListParams, nodes};
 use sampan_cluster::lost_nodes::Detector;
 use sampan_config::Settings;
 use sampan_config::settings::NodeFailover;
@@ -8,7 +14,7 @@ use sampan_store::Role as ServerRole;
 use sampan_util::{Shutdown, task};
 use tokio::sync::watch;
 
-use super::{Component, Context, Disable, Identity, Instance, Role};
+use super::{Component, Context, Disable, Disabled, Identity, Instance, Role};
 use crate::agent::NodeHost;
 use crate::server::ServerHost;
 
@@ -44,6 +50,32 @@ pub(super) fn detector(host: &ServerHost) -> Option<Detector> {
         own_silences: host.plane.tunnels.silences(),
         peers: member.map(|member| (member.store, member.network)),
     })
+}
+
+/// The ready nodes that should open a tunnel. If they cannot be listed, their Leases decide.
+pub(super) async fn expected_kubelets(
+    client: &Client,
+    settings: &Settings,
+) -> BTreeMap<String, SocketAddr> {
+    if Disabled::in_effect(settings).contains(super::tunnel::COMPONENT.name) {
+        return BTreeMap::new();
+    }
+    let kubelet = |node: Node| {
+        nodes::annotation(&node.metadata, BOUND_ANNOTATION)?;
+        let address = SocketAddr::new(
+            *nodes::addresses(&node).first()?,
+            sampan_kubelet::Settings::DEFAULT_PORT,
+        );
+        Some((node.metadata.name?, address))
+    };
+    let all = client
+        .list::<Node>(None, &ListParams::default())
+        .await
+        .unwrap_or_default();
+    all.into_iter()
+        .filter(nodes::is_ready)
+        .filter_map(kubelet)
+        .collect()
 }
 
 /// Whether this node has no working server; kept current until `stop`.

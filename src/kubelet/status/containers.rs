@@ -259,7 +259,7 @@ impl ContainerStatusBuilder<'_, '_> {
     fn waiting_reason(&self) -> Option<ContainerState> {
         let observed = self.observed;
         let name = self.container.name.as_str();
-        if in_crash_backoff(observed, name).is_some() {
+        if in_crash_backoff(observed, name).is_some() && !self.failed_to_pull() {
             let delay = go_duration(observed.crashes.delay(&crash_key(self.container)));
             let message = format!(
                 "back-off {delay} restarting failed container={name} pod={}",

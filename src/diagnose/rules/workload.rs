@@ -308,7 +308,54 @@ impl<'r, 'a> Workload<'r, 'a> {
             }
         } else if self.desired() == 0 {
             reader.doubt(format!("{title} is scaled to 0"));
+        } else if let Some(node) = self.only_node() {
+            let restart = kubectl("rollout restart", self.kind, self.object);
+            reader.note(format!("all {} replicas run on node {node}, and would fail together; to spread them: {restart}", self.live()));
         }
+    }
+
+    /// The node that has all replicas of a Deployment, although another one could take some.
+    fn only_node(&self) -> Option<&'r str> {
+        let live: Vec<&'r Value> = self
+            .pods
+            .iter()
+            .copied()
+            .filter(|pod| is_live(pod))
+            .collect();
+        let &[first, _, ..] = live.as_slice() else {
+            return None;
+        };
+        let node = first.text("spec.nodeName");
+        let is_tied = self.object.has("spec.template.spec.nodeName")
+            || first.has("spec.affinity.podAffinity")
+            || first.has("spec.affinity.nodeAffinity")
+            || first
+                .list("spec.volumes")
+                .iter()
+                .any(|volume| volume.has("persistentVolumeClaim") || volume.has("hostPath"));
+        if self.kind != Kind::Deployment
+            || is_tied
+            || live.iter().any(|pod| pod.text("spec.nodeName") != node)
+        {
+            return None;
+        }
+
+        let is_eligible = |other: &Value| {
+            let mut selector = first
+                .at("spec.nodeSelector")
+                .as_object()
+                .into_iter()
+                .flatten();
+            other.name() != node
+                && other.is_ready()
+                && selector.all(|(key, value)| other.at("metadata.labels")[key] == *value)
+                && scheduling::taints(first, std::slice::from_ref(other)).is_empty()
+        };
+        self.reader
+            .list_detail(Kind::Node, "")
+            .iter()
+            .any(is_eligible)
+            .then_some(node)
     }
 
     /// Zero replicas are a choice; a DaemonSet without a node rarely is.

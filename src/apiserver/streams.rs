@@ -147,6 +147,25 @@ impl Relay {
         Ok(format!("https://{}", location::join_host_port(&host, port)))
     }
 
+    /// Sends a request to a node's kubelet. A response other than a success is returned too.
+    pub async fn kubelet_request(
+        &self,
+        node: &str,
+        method: http::Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<http::Response<sampan_net::Body>, Status> {
+        let mut request = Request::new(sampan_net::full(body));
+        *request.method_mut() = method;
+        *request.uri_mut() = upgrade::url(&format!("{}{path}", self.kubelet_url(node)?))?;
+        let response = self
+            .client(node, Backend::Kubelet)?
+            .send(request)
+            .await
+            .map_err(Status::internal)?;
+        Ok(response.map(|body| body.map_err(Into::into).boxed_unsync()))
+    }
+
     /// GETs a path from a node's kubelet.
     pub(crate) async fn kubelet_get(&self, node: &str, path: &str) -> Result<Bytes, Status> {
         let url = format!("{}{path}", self.kubelet_url(node)?);

@@ -196,6 +196,21 @@ impl HttpsTransport {
             .await
     }
 
+    /// Like [`Self::get_path`], for a response of any size. The caller limits the time.
+    pub async fn stream_path(&self, path: &str) -> Result<sampan_net::Body, Error> {
+        let call = Call {
+            method: Method::GET,
+            path: path.to_owned(),
+            content_type: "application/json",
+            body: Bytes::new(),
+        };
+        let (response, _) = self.open(call).await?;
+        match response.status() {
+            StatusCode::OK => Ok(response.into_body().map_err(Into::into).boxed_unsync()),
+            status => Err(Error::Api(status_of(status, &collect(response).await?))),
+        }
+    }
+
     /// A request to a path outside the API's resources; failures arrive as the server's Status.
     pub async fn raw(
         &self,

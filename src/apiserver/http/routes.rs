@@ -120,6 +120,9 @@ impl Routes {
             context,
         });
         request.extensions_mut().insert(Arc::clone(&call));
+        request
+            .extensions_mut()
+            .insert(Arc::clone(&call.context.user));
         dispatch(&front.routes.authorized, request, &call.context.info.path).await
     }
 }

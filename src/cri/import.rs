@@ -11,10 +11,13 @@ pub mod oci;
 pub mod reference;
 mod repair;
 mod store;
+mod transfer;
 mod unpack;
 
 pub use bundle::{BlobData, Bundle, Image, Manifest};
+pub use repair::blob_path;
 pub use store::Importer;
+pub use transfer::{Transfer, is_foreign};
 
 use std::path::PathBuf;
 

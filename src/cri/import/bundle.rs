@@ -2,6 +2,7 @@
 
 use super::oci::{self, Descriptor};
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
@@ -21,7 +22,8 @@ pub enum BlobData {
 }
 
 /// One image for this machine's platform.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Image {
     pub name: String,
     /// What the name points at: the manifest, or the index above it.
@@ -31,7 +33,8 @@ pub struct Image {
     pub manifest: Manifest,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Manifest {
     pub descriptor: Descriptor,
     pub config: Descriptor,
@@ -45,6 +48,31 @@ pub struct Bundle {
     pub images: Vec<Image>,
     /// By digest.
     pub blobs: BTreeMap<String, BlobData>,
+}
+
+impl Manifest {
+    pub fn blobs(&self) -> impl Iterator<Item = &Descriptor> {
+        [&self.descriptor, &self.config]
+            .into_iter()
+            .chain(&self.layers)
+    }
+
+    /// In bytes, before unpacking.
+    pub fn size(&self) -> u64 {
+        self.blobs()
+            .map(|blob| blob.size)
+            .fold(0, u64::saturating_add)
+    }
+}
+
+impl Image {
+    pub fn blobs(&self) -> Vec<&Descriptor> {
+        self.indexes
+            .iter()
+            .map(|(index, _)| index)
+            .chain(self.manifest.blobs())
+            .collect()
+    }
 }
 
 impl BlobData {
@@ -83,7 +111,8 @@ impl BlobData {
         self.read_at(0, limit as usize)
     }
 
-    pub(crate) fn digest(&self) -> io::Result<String> {
+    /// Blocks on the disk.
+    pub fn digest(&self) -> io::Result<String> {
         const STEP: usize = 1 << 20;
         let mut context = ring::digest::Context::new(&ring::digest::SHA256);
         let mut offset = 0;

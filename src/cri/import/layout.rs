@@ -15,9 +15,18 @@ const DEPTH: usize = 4;
 
 /// Reads the archive at `path`. Blocks on the disk.
 pub fn read(path: &Path, scratch: &Path) -> Result<Bundle, Error> {
-    let archive = Archive::open(path, scratch)?;
+    read_for(
+        &Archive::open(path, scratch)?,
+        path,
+        oci::host_architecture(),
+    )
+}
+
+/// The images of an open archive for any architecture. `path` is for errors.
+pub fn read_for(archive: &Archive, path: &Path, architecture: &str) -> Result<Bundle, Error> {
     let mut reader = Reader {
         path: path.to_owned(),
+        architecture,
         archive,
         bundle: Bundle::default(),
     };
@@ -39,16 +48,17 @@ pub fn read(path: &Path, scratch: &Path) -> Result<Bundle, Error> {
     Ok(reader.bundle)
 }
 
-struct Reader {
+struct Reader<'a> {
     path: PathBuf,
-    archive: Archive,
+    architecture: &'a str,
+    archive: &'a Archive,
     bundle: Bundle,
 }
 
 /// A manifest and the indexes that lead to it, outermost first.
 type ResolvedManifest = (Manifest, Vec<(Descriptor, Vec<Descriptor>)>);
 
-impl Reader {
+impl Reader<'_> {
     fn add_layout(&mut self, index: &Index) -> Result<(), Error> {
         for target in &index.manifests {
             let Some(name) = name_of(target) else {
@@ -72,7 +82,11 @@ impl Reader {
         target: &Descriptor,
         depth: usize,
     ) -> Result<Option<ResolvedManifest>, Error> {
-        if target.platform.as_ref().is_some_and(|p| !p.is_host()) {
+        if target
+            .platform
+            .as_ref()
+            .is_some_and(|p| p.os != "linux" || p.architecture != self.architecture)
+        {
             return Ok(None);
         }
         let Some(data) = self.blob(&target.digest) else {
@@ -102,7 +116,7 @@ impl Reader {
             return Err(self.malformed(format!("blob {} is missing", document.config.digest)));
         };
         let config: ConfigDocument = self.document(&config_data, &document.config.digest)?;
-        if !config.architecture.is_empty() && config.architecture != oci::host_architecture() {
+        if !config.architecture.is_empty() && config.architecture != self.architecture {
             return Ok(None);
         }
         if config.rootfs.diff_ids.len() != document.layers.len() {
@@ -152,7 +166,7 @@ impl Reader {
     fn docker_manifest(&mut self, image: &DockerImage) -> Result<Option<Manifest>, Error> {
         let data = self.member(&image.config)?;
         let document: ConfigDocument = self.document(&data, &image.config)?;
-        if !document.architecture.is_empty() && document.architecture != oci::host_architecture() {
+        if !document.architecture.is_empty() && document.architecture != self.architecture {
             return Ok(None);
         }
         let config = self.add_member(oci::DOCKER_CONFIG, data)?;

@@ -110,6 +110,12 @@ pub fn digest(bytes: &[u8]) -> String {
     format_digest(&ring::digest::digest(&ring::digest::SHA256, bytes))
 }
 
+/// Whether the text is a SHA-256 digest, and therefore safe in a path.
+pub fn is_digest(text: &str) -> bool {
+    text.strip_prefix("sha256:")
+        .is_some_and(|hex| hex.len() == 64 && hex.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
 pub(crate) fn format_digest(digest: &ring::digest::Digest) -> String {
     use std::fmt::Write as _;
     let mut text = String::with_capacity(71);

@@ -25,6 +25,23 @@ pub fn normalize(name: &str) -> String {
     }
 }
 
+/// The name under which containerd stores an image: normalized, and without a tag if it has a digest.
+pub fn canonical(name: &str) -> String {
+    let name = normalize(name);
+    match name.split_once('@') {
+        Some((_, digest)) => format!("{}@{digest}", repository(&name)),
+        None => name,
+    }
+}
+
+/// A normalized name without its tag and digest.
+pub fn repository(name: &str) -> &str {
+    let name = name.split_once('@').map_or(name, |(name, _)| name);
+    name.rsplit_once(':')
+        .filter(|(_, tag)| !tag.contains('/'))
+        .map_or(name, |(name, _)| name)
+}
+
 fn is_registry(first: &str) -> bool {
     first.contains('.') || first.contains(':') || first == "localhost"
 }

@@ -179,7 +179,7 @@ fn suspects<'a>(snapshots: &'a [Info], durable: &BTreeSet<String>) -> Vec<&'a st
 }
 
 /// `None` if the blob is no manifest, or if any blob of its image is missing.
-fn complete_manifest(root: &Path, digest: &str) -> Option<Manifest> {
+pub(super) fn complete_manifest(root: &Path, digest: &str) -> Option<Manifest> {
     let ManifestDocument { config, layers, .. } = read_blob(root, digest)?;
     let diff_ids = read_blob::<ConfigDocument>(root, &config.digest)?
         .rootfs
@@ -194,7 +194,8 @@ fn complete_manifest(root: &Path, digest: &str) -> Option<Manifest> {
     })
 }
 
-fn blob_path(root: &Path, digest: &str) -> PathBuf {
+/// The file of a blob below containerd's root directory. The digest must be well-formed.
+pub fn blob_path(root: &Path, digest: &str) -> PathBuf {
     root.join(BLOBS).join(digest.replace(':', "/"))
 }
 
@@ -203,7 +204,7 @@ fn is_lost(root: &Path, digest: &str) -> bool {
     matches!(blob_path(root, digest).try_exists(), Ok(false))
 }
 
-fn read_blob<T: DeserializeOwned>(root: &Path, digest: &str) -> Option<T> {
+pub(super) fn read_blob<T: DeserializeOwned>(root: &Path, digest: &str) -> Option<T> {
     serde_json::from_slice(&fs::read(blob_path(root, digest)).ok()?).ok()
 }
 

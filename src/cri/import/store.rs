@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tonic::Code;
 
 const CHUNK: usize = 1 << 20;
-const MANAGED: (&str, &str) = ("io.cri-containerd.image", "managed");
+pub(super) const MANAGED: (&str, &str) = ("io.cri-containerd.image", "managed");
 const PINNED: (&str, &str) = ("io.cri-containerd.pinned", "pinned");
 /// The expiry of a lease that its owner fails to delete.
 const LEASE_TTL: Duration = Duration::from_secs(3600);
@@ -49,7 +49,7 @@ impl Importer {
             containerd: self.containerd.with_lease(&lease),
             ..self.clone()
         };
-        let result = leased.import_leased(bundle).await;
+        let result = leased.import_leased(bundle, &[MANAGED, PINNED]).await;
         // The runtime's garbage collector cleans up after a partial import.
         self.release(lease).await;
         result
@@ -100,7 +100,11 @@ impl Importer {
         Ok(reply.into_inner().lease.unwrap_or_default().id)
     }
 
-    async fn import_leased(&self, bundle: &Bundle) -> Result<Vec<String>, Error> {
+    pub(super) async fn import_leased(
+        &self,
+        bundle: &Bundle,
+        marks: &[(&str, &str)],
+    ) -> Result<Vec<String>, Error> {
         let mut names = Vec::with_capacity(bundle.images.len());
         for image in &bundle.images {
             self.write_image(bundle, image).await?;
@@ -112,7 +116,7 @@ impl Importer {
             }
             // CRI knows an image by the digest of its configuration and by its names.
             for name in [&image.manifest.config.digest, &image.name] {
-                self.name(name, &image.target).await?;
+                self.name(name, &image.target, marks).await?;
             }
             names.push(image.name.clone());
         }
@@ -248,10 +252,15 @@ impl Importer {
     }
 
     /// Points a name at the image; a name that exists is moved.
-    async fn name(&self, name: &str, target: &Descriptor) -> Result<(), Error> {
+    async fn name(
+        &self,
+        name: &str,
+        target: &Descriptor,
+        marks: &[(&str, &str)],
+    ) -> Result<(), Error> {
         let image = images::Image {
             name: name.to_owned(),
-            labels: labels([MANAGED, PINNED]),
+            labels: labels(marks.to_vec()),
             target: Some(descriptor(target)),
             ..images::Image::default()
         };

@@ -36,6 +36,7 @@ pub(crate) struct ServerHost {
     pub(crate) node_name: Option<String>,
     /// The node's name, or the one that it would have.
     pub(crate) name: String,
+    pub(crate) placement_hints: sampan_scheduler::PlacementHints,
     parts: ComponentSupervisor,
 }
 
@@ -92,6 +93,7 @@ pub(crate) async fn run(
     parts::record_failures(&parts, reporter.clone(), own_name);
     let disabled = Disabled::of(&settings)?;
     let host = Arc::new(ServerHost {
+        placement_hints: Default::default(),
         settings: settings.clone(),
         plane: Arc::clone(&plane),
         node_name: own_name.map(str::to_owned),

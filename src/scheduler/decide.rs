@@ -16,6 +16,8 @@ use crate::snapshot::Snapshot;
 
 /// Clusters up to this size are searched completely.
 const SEARCH_ALL: usize = 100;
+/// Outweighs all plugins together.
+const HINT_SCORE: i64 = 1 << 48;
 
 /// Everything a decision depends on.
 #[derive(Clone, Copy)]
@@ -264,6 +266,15 @@ pub fn choose(request: &Request<'_>, feasible: &[usize], more: &[i64]) -> usize 
     let mut totals = scores(request, feasible);
     for (total, more) in totals.iter_mut().zip(more) {
         *total += more;
+    }
+    for (total, at) in totals.iter_mut().zip(feasible) {
+        if request
+            .pod
+            .hinted_nodes
+            .contains(&request.snapshot.nodes()[*at].name)
+        {
+            *total = total.saturating_add(HINT_SCORE);
+        }
     }
     let best = totals.iter().copied().max().unwrap_or(0);
     let ties: Vec<usize> = feasible

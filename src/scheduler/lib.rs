@@ -11,6 +11,7 @@ pub mod devices;
 pub mod diagnosis;
 mod effects;
 pub mod extender;
+mod hints;
 mod inputs;
 mod metrics;
 pub mod node_info;
@@ -28,6 +29,7 @@ pub mod snapshot;
 pub mod topology;
 pub mod volumes;
 
+pub use hints::PlacementHints;
 pub use metrics::Metrics;
 pub use profile::Configuration;
 pub use scheduler::run;

@@ -200,6 +200,8 @@ pub struct PodInfo {
     /// The profile's required `addedAffinity`.
     pub enforced_nodes: Option<Arc<[NodeTerm]>>,
     pub preferred_nodes: Vec<(i64, NodeTerm)>,
+    /// From [`crate::PlacementHints`].
+    pub hinted_nodes: Vec<Arc<str>>,
     pub spread: Vec<SpreadConstraint>,
     /// Normalised names of the images that its containers and volumes use.
     pub images: Vec<String>,
@@ -262,6 +264,7 @@ impl PodInfo {
             required_nodes: RequiredNodes::default(),
             enforced_nodes: None,
             preferred_nodes: Vec::new(),
+            hinted_nodes: Vec::new(),
             spread: Vec::new(),
             images: Vec::new(),
             containers: 0,

@@ -69,6 +69,7 @@ pub async fn run(
     client: Client,
     informers: Informers,
     configuration: Configuration,
+    hints: crate::PlacementHints,
     metrics: Arc<Metrics>,
     shutdown: Shutdown,
 ) {
@@ -87,6 +88,7 @@ pub async fn run(
         extenders,
         pods: informers.lister(),
         profiles: configuration.profiles,
+        hints,
         messages: messages.clone(),
         metrics,
         start: 0,
@@ -182,6 +184,7 @@ struct Scheduler {
     pods: Lister<Pod>,
     /// Pods that name none of these are ignored.
     profiles: Vec<Profile>,
+    hints: crate::PlacementHints,
     messages: Arc<Messages>,
     metrics: Arc<Metrics>,
     /// Where the next search for a node starts.

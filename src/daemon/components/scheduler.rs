@@ -32,10 +32,11 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
     let instance = Instance::new(move |stop| {
         let (client, configuration) = (client.clone(), configuration.clone());
         let metrics = Arc::clone(&metrics);
+        let hints = context.host.placement_hints.clone();
         context.publish_lease(client.clone(), stop.clone());
         async move {
             let informers = Informers::new(client.clone(), stop.clone());
-            sampan_scheduler::run(client, informers, configuration, metrics, stop).await;
+            sampan_scheduler::run(client, informers, configuration, hints, metrics, stop).await;
             Ok(())
         }
     });

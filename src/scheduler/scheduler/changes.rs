@@ -132,6 +132,9 @@ impl Scheduler {
     /// Parses the pod and applies its profile.
     pub(super) fn read(&self, pod: &Pod) -> PodInfo {
         let mut info = PodInfo::new(pod);
+        if let Some(owner) = &info.owner {
+            info.hinted_nodes = self.hints.nodes_for(&owner.uid);
+        }
         if let Some(profile) = self.profile(&info) {
             profile.adapt(&mut info);
         }

@@ -30,6 +30,7 @@ impl World {
             client.clone(),
             informers,
             Configuration::default(),
+            crate::PlacementHints::default(),
             Arc::clone(&metrics),
             shutdown.clone(),
         ));

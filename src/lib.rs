@@ -40,6 +40,7 @@
 //! | 3 | `apiserver` | HTTP front, filters, the generic registry, admission, watch cache, discovery, subresources |
 //! | 4 | `controllers` `scheduler` `kubelet` `proxy` `network` `dns` `ingress` `addons` | the actors: never each other, never `store` or `apiserver` |
 //! | 5 | `cluster` | joining nodes and servers, connections between servers, the tunnel, node identity, certificate life cycle, the backup file |
+//! | 5 | `failover` | early replacement of a failed node's Pods, and the servers' side of image sharing and imports; uses the filters of `scheduler`, the messages of `kubelet` and the relay of `apiserver` |
 //! | 5 | `issuer` | certificates for the hosts that `ingress` lists: the home CA, ACME, DNS providers |
 //! | 6 | `diagnose` `dashboard` | `sampan why`: pure rules over gathered facts; the page that shows them. API clients like any other, which share the route compiler of `ingress`, the policy model of `network` and the tolerations of `scheduler` |
 //! | 6 | `ops` | backup and restore of the cluster and of volumes, upgrade, check, inspect and uninstall; may use layers 0 to 5, of the actors `addons`, `kubelet`, `network` and `dns` |

@@ -42,6 +42,7 @@ use sampan_config::Settings;
 
 pub use disable::{Disabled, UnknownComponent, disable_help};
 pub(crate) use endpoint::Gate;
+pub(crate) use images::image_broker_user;
 use launch::{Context, Instance};
 pub(crate) use launch::{Host, run_node, run_server, together};
 pub(crate) use rbac::policies;
@@ -61,6 +62,7 @@ static COMPONENTS: &[Component] = &[
     scheduler::COMPONENT,
     runtime::COMPONENT,
     images::COMPONENT,
+    images::BROKER,
     kubelet::COMPONENT,
     tunnel::COMPONENT,
     network::COMPONENT,

@@ -44,6 +44,8 @@ use sampan_cluster::info::ClusterInfo;
 use sampan_cluster::token::Passwords;
 use sampan_cluster::tunnel::Tunnels;
 use sampan_config::Settings;
+use sampan_controllers::noderole::IsServer;
+use sampan_failover::broker::ImageBroker;
 use sampan_net::health::{Check, CheckScope, Health};
 use sampan_net::{Dialer, ServerIdentity};
 use sampan_ops::host_facts;
@@ -91,6 +93,7 @@ pub(crate) struct ControlPlane {
     auditor: Option<Arc<Auditor>>,
     pub(crate) datastore: Datastore,
     pub(crate) tunnels: Tunnels,
+    pub(crate) images: ImageBroker,
     pub(crate) revocations: Arc<Revocations>,
     /// Ends the connections of other servers, and the tunnels.
     closed: Shutdown,
@@ -147,6 +150,7 @@ impl ControlPlane {
         let revocations = Revocations::follow(&*core);
         let of_tunnels = Arc::clone(&revocations);
         tunnels.check_revocations(Box::new(move |peer| of_tunnels.admit_certificate(peer)));
+        let is_server = is_server(&datastore, own_node.clone());
         let relay = Arc::new(relay(&core, &pki, own_node, &tunnels)?);
         let given = FrontInputs {
             pki: &pki,
@@ -156,6 +160,7 @@ impl ControlPlane {
             closed: &closed,
             legacy: &legacy,
             relay: &relay,
+            is_server,
             tunnels: &tunnels,
             revocations: &revocations,
             rotation: &rotation,
@@ -207,6 +212,7 @@ impl ControlPlane {
             &relay,
             &aggregation,
         );
+        let images = front.images.clone();
         let serving = front.serve(
             listener,
             &given,
@@ -228,6 +234,7 @@ impl ControlPlane {
             tunnels,
             revocations,
             closed,
+            images,
             common: watch::Sender::new(common_objects(settings, &advertise)),
             serving: serving.into(),
         };
@@ -406,6 +413,19 @@ impl ControlPlane {
     }
 }
 
+/// By membership and not by label, since a node could claim one.
+fn is_server(datastore: &Datastore, own_node: Option<String>) -> IsServer {
+    let member = datastore.member().cloned();
+    Arc::new(move |node| match &member {
+        Some(member) => member
+            .store
+            .members()
+            .iter()
+            .any(|one| one.server.name == node && !one.server.is_witness),
+        None => own_node.as_deref() == Some(node),
+    })
+}
+
 fn setup_user() -> UserInfo {
     UserInfo::authenticated(SETUP_USER, &[well_known::MASTERS])
 }
@@ -419,6 +439,7 @@ struct FrontInputs<'a> {
     closed: &'a Shutdown,
     legacy: &'a Arc<LegacyTokens>,
     relay: &'a Arc<Relay>,
+    is_server: IsServer,
     tunnels: &'a Tunnels,
     revocations: &'a Arc<Revocations>,
     rotation: &'a Arc<Rotation>,
@@ -428,6 +449,7 @@ struct FrontInputs<'a> {
 struct Front {
     server: ApiServer,
     tasks: BackgroundTasks,
+    images: ImageBroker,
     health: Health,
     metrics: Arc<Metrics>,
     webhooks: Arc<Webhooks>,
@@ -499,9 +521,17 @@ impl Front {
         if let Some(auditor) = auditor {
             metrics.add_extra(Arc::new(move |out: &mut String| auditor.measure(out)));
         }
+        let images = ImageBroker {
+            client: Client::new(server.transport(components::image_broker_user())),
+            kubelets: sampan_failover::Kubelets {
+                relay: Arc::clone(given.relay),
+                is_server: Arc::clone(&given.is_server),
+            },
+        };
         Ok(Self {
             server,
             tasks,
+            images,
             health,
             metrics,
             webhooks,
@@ -557,6 +587,7 @@ impl Front {
                 given.datastore.store(),
             ))
             .merge(given.tunnels.router())
+            .merge(self.images.router())
             .merge(crate::exposure::router(
                 Client::new(self.server.transport(setup_user())),
                 Arc::clone(&self.authorizer),

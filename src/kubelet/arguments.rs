@@ -166,6 +166,16 @@ pub const ARGUMENTS: &[KubeletArgument] = &[
         },
     },
     KubeletArgument {
+        name: "image-fallback",
+        value: "BOOL",
+        default: Some("true"),
+        meaning: "Not upstream's: a cached image starts when its registry cannot be reached",
+        apply: |s, v| {
+            s.image_fallback = boolean(v)?;
+            Ok(())
+        },
+    },
+    KubeletArgument {
         name: "image-gc-high-threshold",
         value: "PERCENT",
         default: Some("85"),
@@ -182,6 +192,16 @@ pub const ARGUMENTS: &[KubeletArgument] = &[
         meaning: "Disk usage at which image garbage collection stops",
         apply: |s, v| {
             s.image_gc.low_percent = percent(v)?;
+            Ok(())
+        },
+    },
+    KubeletArgument {
+        name: "image-sharing",
+        value: "BOOL",
+        default: Some("true"),
+        meaning: "Not upstream's: the node exchanges layers with other nodes, and keeps images on standby",
+        apply: |s, v| {
+            s.image_sharing = boolean(v)?;
             Ok(())
         },
     },
@@ -242,10 +262,7 @@ pub const ARGUMENTS: &[KubeletArgument] = &[
         default: Some("true"),
         meaning: "Not upstream's: an agent or HA server keeps its Pods and their Secrets on disk, to start them without the API",
         apply: |s, v| {
-            s.offline_cache = v
-                .to_ascii_lowercase()
-                .parse()
-                .map_err(|_| "must be true or false")?;
+            s.offline_cache = boolean(v)?;
             Ok(())
         },
     },
@@ -288,6 +305,16 @@ pub const ARGUMENTS: &[KubeletArgument] = &[
         apply: |s, v| {
             let all: Result<Vec<Taint>, String> = words(v).map(|w| taint(&w)).collect();
             s.taints.extend(all?);
+            Ok(())
+        },
+    },
+    KubeletArgument {
+        name: "registry-timeout",
+        value: "DURATION",
+        default: Some("8s"),
+        meaning: "Not upstream's: how long a registry may stay silent before a cached image starts",
+        apply: |s, v| {
+            s.registry_timeout = duration(v)?;
             Ok(())
         },
     },
@@ -446,6 +473,12 @@ fn at_least(text: &str, least: usize) -> Result<usize, String> {
         Ok(number) if number >= least => Ok(number),
         _ => Err(format!("must be a number of at least {least}")),
     }
+}
+
+fn boolean(text: &str) -> Result<bool, &'static str> {
+    text.to_ascii_lowercase()
+        .parse()
+        .map_err(|_| "must be true or false")
 }
 
 fn percent(text: &str) -> Result<u8, String> {

@@ -44,6 +44,7 @@ pub(crate) fn context() -> Arc<Context> {
         watcher: sampan_util::inotify::FileWatcher::new().unwrap(),
         watchdog: Default::default(),
         host_shutdown: None,
+        sharing: None,
         imported: tokio::sync::watch::channel(None).1,
     };
     let kubelet = Kubelet::new(Settings::new("n", dir.clone()), parts);

@@ -1,8 +1,11 @@
 //! Pulls container images. Upstream counterpart: `images/image_manager`.
 
 mod credentials;
+mod fallback;
 mod name;
+pub mod protocol;
 pub mod pull_records;
+pub mod sharing;
 pub mod volumes;
 
 use crate::backoff::go_duration;
@@ -10,20 +13,22 @@ use crate::config::security::ImageUser;
 use crate::events::container_reference;
 use crate::pod;
 use crate::runtime::images::Imported;
-use crate::runtime::registries::Registries;
 use crate::settings::Settings;
 use crate::text;
 use credentials::Login;
+use fallback::{Fallback, NO_RESPONSE, SilentRegistries, is_outage};
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod, Secret};
+use protocol::Resolution;
 use pull_records::PullRecords;
 use sampan_client::recorder::reference_to;
 use sampan_client::{Client, Recorder};
-use sampan_cri::Images;
 use sampan_cri::runtime::v1::{
     AuthConfig, ImageSpec, ImageStatusRequest, PodSandboxConfig, PullImageRequest,
 };
+use sampan_cri::{Channel, Images, Runtime};
 use sampan_reasons::kubelet::PULL_FAILED;
+use sharing::{Sharing, TransferLocks};
 use std::sync::Arc;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -42,31 +47,52 @@ pub struct LocalImage {
     pub user: ImageUser,
 }
 
+struct ImageRequest<'a> {
+    pod: &'a Pod,
+    /// `None` for an image volume.
+    container: Option<&'a Container>,
+    /// What events refer to.
+    about: ObjectReference,
+    /// The name as the Pod spells it.
+    asked: &'a str,
+    policy: &'a str,
+    sandbox: &'a PodSandboxConfig,
+}
+
 #[derive(Clone)]
 pub struct Puller {
     images: Images,
     client: Client,
     recorder: Recorder,
     slots: Arc<Semaphore>,
-    registries: Arc<Registries>,
+    settings: Arc<Settings>,
+    runtime: Runtime,
+    sharing: Option<Sharing>,
+    transfers: Arc<TransferLocks>,
+    silent: Arc<SilentRegistries>,
     imported: watch::Receiver<Imported>,
     records: PullRecords,
 }
 
 impl Puller {
     pub fn new(
-        images: Images,
+        channel: Channel,
         client: Client,
         recorder: Recorder,
-        settings: &Settings,
+        settings: &Arc<Settings>,
+        sharing: Option<Sharing>,
         imported: watch::Receiver<Imported>,
     ) -> Self {
         Self {
-            images,
+            images: Images::new(channel.clone()),
+            runtime: Runtime::new(channel),
             client,
             recorder,
             slots: Arc::new(Semaphore::new(settings.parallel_pulls)),
-            registries: Arc::clone(&settings.registries),
+            settings: Arc::clone(settings),
+            sharing,
+            transfers: Arc::default(),
+            silent: Arc::default(),
             imported,
             records: PullRecords::new(&settings.agent_dir),
         }
@@ -86,7 +112,15 @@ impl Puller {
         let asked = container.image.as_deref().unwrap_or_default();
         let about = container_reference(pod, &container.name);
         let policy = container.image_pull_policy.as_deref().unwrap_or_default();
-        self.get(pod, about, (asked, policy), sandbox).await
+        self.get(&ImageRequest {
+            pod,
+            container: Some(container),
+            about,
+            asked,
+            policy,
+            sandbox,
+        })
+        .await
     }
 
     /// Like [`Self::ensure`], for an image volume.
@@ -97,8 +131,15 @@ impl Puller {
         policy: &str,
     ) -> Result<LocalImage, ImageFailure> {
         let sandbox = PodSandboxConfig::default();
-        self.get(pod, reference_to(pod), (asked, policy), &sandbox)
-            .await
+        self.get(&ImageRequest {
+            pod,
+            container: None,
+            about: reference_to(pod),
+            asked,
+            policy,
+            sandbox: &sandbox,
+        })
+        .await
     }
 
     /// Pulls a missing sandbox image that needs the node's credentials; the runtime would pull it without them.
@@ -111,13 +152,11 @@ impl Puller {
         Ok(())
     }
 
-    async fn get(
-        &self,
-        pod: &Pod,
-        about: ObjectReference,
-        (asked, policy): (&str, &str),
-        sandbox: &PodSandboxConfig,
-    ) -> Result<LocalImage, ImageFailure> {
+    async fn get(&self, request: &ImageRequest<'_>) -> Result<LocalImage, ImageFailure> {
+        let ImageRequest {
+            pod, asked, policy, ..
+        } = *request;
+        let about = request.about.clone();
         let image = name::with_default_tag(asked).map_err(|error| {
             let message = format!("Failed to apply default image tag {asked:?}: {error}");
             self.recorder
@@ -127,6 +166,13 @@ impl Puller {
                 message,
             }
         })?;
+
+        let resolution = self.resolve(pod, &image).await;
+        if let Some(found) = Box::pin(self.get_import(request, &image, resolution.as_ref())).await?
+        {
+            return Ok(found);
+        }
+
         if policy != "Always" {
             if let Some(found) = self.find(&about, &image).await?
                 && self.may_use(pod, &image, &found.id).await
@@ -148,7 +194,102 @@ impl Puller {
                 });
             }
         }
-        self.pull(pod, &about, asked, &image, sandbox).await
+        Box::pin(self.pull_or_fall_back(request, &image, resolution.as_ref())).await
+    }
+
+    /// An import takes the place of the registry, whatever the pull policy.
+    async fn get_import(
+        &self,
+        request: &ImageRequest<'_>,
+        image: &str,
+        resolution: Option<&Resolution>,
+    ) -> Result<Option<LocalImage>, ImageFailure> {
+        let found = self.ensure_import(request.pod, image, resolution).await;
+        let found = found.map_err(|error| {
+            self.pull_failure(request, format!("cannot copy the imported image: {error}"))
+        })?;
+        if found.is_some() {
+            self.note(
+                request,
+                false,
+                "Pulled",
+                format!("Container image {image:?} was imported into the cluster"),
+            );
+        } else if let Some(known) =
+            resolution.filter(|known| !known.imported_architectures.is_empty())
+        {
+            let (imported, own) = (
+                known.imported_architectures.join(", "),
+                self.settings.architecture,
+            );
+            self.note(
+                request,
+                true,
+                "ImageNotImported",
+                format!("Image {image:?} was imported for {imported}, but this node is {own}"),
+            );
+        }
+        Ok(found)
+    }
+
+    async fn pull_or_fall_back(
+        &self,
+        request: &ImageRequest<'_>,
+        image: &str,
+        resolution: Option<&Resolution>,
+    ) -> Result<LocalImage, ImageFailure> {
+        let fallback = self.fallback(request, image, resolution).await;
+        let has_fallback = matches!(fallback, Fallback::Local(_) | Fallback::OnServers(_));
+        self.note(
+            request,
+            false,
+            "Pulling",
+            format!("Pulling image {:?}", request.asked),
+        );
+        let asked_at = Instant::now();
+        let _blobs = match resolution {
+            Some(_) => self.prefetch(request.pod, image).await,
+            None => None,
+        };
+        let error = match self.pull(request, image, asked_at, has_fallback).await {
+            Ok(found) => return Ok(found),
+            Err(error) if is_outage(&error) => error,
+            Err(error) => return Err(self.pull_failure(request, error)),
+        };
+
+        let found = match fallback {
+            Fallback::Local(found) => Ok(found),
+            Fallback::OnServers(offers) => self
+                .install(request.pod, &offers)
+                .await
+                .map_err(|cause| format!("{error}; cannot copy it from a server: {cause}")),
+            Fallback::Missing(id) => Err(format!(
+                "{error}; only {id}, which the workload last ran, may start without the registry"
+            )),
+            Fallback::None => Err(error.clone()),
+        };
+        let found = found.map_err(|error| self.pull_failure(request, error))?;
+        let message = format!(
+            "The registry of {image:?} cannot be reached, so the cached image {} is used: {error}",
+            found.id
+        );
+        self.note(request, true, "UsingCachedImage", message);
+        Ok(found)
+    }
+
+    fn note(&self, request: &ImageRequest<'_>, is_warning: bool, reason: &str, message: String) {
+        self.recorder
+            .record(request.about.clone(), is_warning, reason, message);
+    }
+
+    fn pull_failure(&self, request: &ImageRequest<'_>, error: String) -> ImageFailure {
+        self.note(
+            request,
+            true,
+            "Failed",
+            PULL_FAILED.format([&request.asked, &error]),
+        );
+        explain(request.asked, error)
     }
 
     /// Whether the Pod could have pulled the cached image itself.
@@ -201,49 +342,54 @@ impl Puller {
         self.inspect(image).await
     }
 
-    async fn inspect(&self, image: &str) -> Result<Option<LocalImage>, sampan_cri::Error> {
+    async fn status(
+        &self,
+        image: &str,
+    ) -> Result<Option<sampan_cri::runtime::v1::Image>, sampan_cri::Error> {
         let request = ImageStatusRequest {
             image: Some(spec(image)),
             verbose: false,
         };
-        let reply = self.images.image_status(request).await?;
-        Ok(reply.image.map(|found| LocalImage {
+        Ok(self.images.image_status(request).await?.image)
+    }
+
+    async fn inspect(&self, image: &str) -> Result<Option<LocalImage>, sampan_cri::Error> {
+        Ok(self.status(image).await?.map(|found| LocalImage {
             user: image_user(found.uid.map(|u| u.value), found.username),
             id: found.id,
         }))
     }
 
+    /// Fails with the runtime's message. With a fallback, it does not wait long for a silent registry.
     async fn pull(
         &self,
-        pod: &Pod,
-        about: &ObjectReference,
-        asked: &str,
+        request: &ImageRequest<'_>,
         image: &str,
-        sandbox: &PodSandboxConfig,
-    ) -> Result<LocalImage, ImageFailure> {
-        let note = |warning: bool, reason: &str, message: String| {
-            self.recorder
-                .record(about.clone(), warning, reason, message);
+        asked_at: Instant,
+        has_fallback: bool,
+    ) -> Result<LocalImage, String> {
+        let check_silence = || match has_fallback && self.silent.contains(image) {
+            true => Err(NO_RESPONSE),
+            false => Ok(()),
         };
-        note(false, "Pulling", format!("Pulling image {asked:?}"));
-        let asked_at = Instant::now();
+        check_silence()?;
         let _slot = self.slots.acquire().await;
-        let started_at = Instant::now();
-        let logins = self.logins(pod, image).await;
+        check_silence()?;
+
+        let (asked, started_at) = (request.asked, Instant::now());
+        let logins = self.logins(request.pod, image).await;
         let before = self.inspect(image).await.unwrap_or_default();
-        let pulled = self.pull_with(image, &logins, sandbox).await;
-        let failed = |error: &sampan_cri::Error| {
-            let error = text::grpc(error);
-            note(true, "Failed", PULL_FAILED.format([&asked, &error]));
-            explain(asked, error)
+        let pulled = tokio::select! {
+            biased;
+            pulled = self.pull_with(image, &logins, request.sandbox) => pulled,
+            () = self.registry_silence(image), if has_fallback => return Err(NO_RESPONSE.to_owned()),
         };
-        let (reference, login) = pulled.map_err(|error| failed(&error))?;
-        let request = ImageStatusRequest {
-            image: Some(spec(&reference)),
-            verbose: false,
-        };
-        let reply = self.images.image_status(request).await;
-        let found = reply.map_err(|error| failed(&error))?.image;
+        let (reference, login) = pulled.map_err(|error| text::grpc(&error))?;
+
+        let found = self
+            .status(&reference)
+            .await
+            .map_err(|error| text::grpc(&error))?;
         let id = found.as_ref().map_or(&reference, |found| &found.id);
         self.record_pull(id, before, login).await;
         let size = found.as_ref().map_or(0, |i| i.size);
@@ -256,7 +402,7 @@ impl Puller {
             took(started_at),
             took(asked_at)
         );
-        note(false, "Pulled", message);
+        self.note(request, false, "Pulled", message);
         let user = found.map(|i| image_user(i.uid.map(|u| u.value), i.username));
         Ok(LocalImage {
             id: reference,
@@ -284,6 +430,8 @@ impl Puller {
                 .await
             {
                 Ok(reply) => return Ok((reply.image_ref, Some(login))),
+                // An outage must not hide an earlier refusal.
+                Err(error) if last.is_some() && is_outage(&error.to_string()) => {}
                 Err(error) => last = Some(error),
             }
         }
@@ -318,6 +466,7 @@ impl Puller {
 
     fn node_logins(&self, image: &str) -> Vec<Login> {
         let all = self
+            .settings
             .registries
             .credentials(name::registry(image))
             .into_iter();

@@ -82,6 +82,7 @@ pub struct KubeletDeps {
     pub watcher: FileWatcher,
     /// The images imported from archives.
     pub imported: watch::Receiver<Imported>,
+    pub sharing: Option<crate::images::sharing::Sharing>,
     /// Observes the sync loop, for `/healthz`.
     pub watchdog: Watchdog,
     /// Turns true when the machine shuts down; dropped once the Pods have stopped.
@@ -96,6 +97,7 @@ pub struct Kubelet {
     parts: KubeletDeps,
     machine: MachineInfo,
     recorder: Recorder,
+    puller: Puller,
     views: Arc<PodViews>,
     pressure: watch::Sender<Pressure>,
 }
@@ -104,14 +106,27 @@ impl Kubelet {
     /// Must be called within a tokio runtime.
     pub fn new(settings: Settings, parts: KubeletDeps) -> Self {
         let recorder = Recorder::new(parts.client.clone(), "kubelet", &settings.node_name);
+        let settings = Arc::new(settings);
         Self {
+            puller: Puller::new(
+                parts.channel.clone(),
+                parts.client.clone(),
+                recorder.clone(),
+                &settings,
+                parts.sharing.clone(),
+                parts.imported.clone(),
+            ),
             pressure: watch::Sender::new(eviction::initial_pressure(&settings)),
-            settings: Arc::new(settings),
+            settings,
             parts,
             machine: MachineInfo::read(),
             recorder,
             views: Arc::default(),
         }
+    }
+
+    pub fn puller(&self) -> Puller {
+        self.puller.clone()
     }
 
     /// For the server on 10250.
@@ -279,13 +294,7 @@ impl Kubelet {
     ) -> Result<Arc<Context>, Error> {
         let client = self.parts.client.clone();
         let runtime = Runtime::new(self.parts.channel.clone());
-        let puller = Puller::new(
-            Images::new(self.parts.channel.clone()),
-            client.clone(),
-            self.recorder.clone(),
-            &self.settings,
-            self.parts.imported.clone(),
-        );
+        let puller = self.puller();
         let root = plugins::public_root(
             &dirs,
             self.settings.root_dir.as_deref(),

@@ -7,6 +7,7 @@
 
 pub mod access;
 mod channels;
+mod images;
 pub mod logs;
 pub mod metrics;
 mod node_logs;
@@ -38,6 +39,8 @@ pub struct ServerState {
     pub lookup: Arc<dyn Lookup>,
     pub runtime: Runtime,
     pub images: Images,
+    /// `None` leaves out the routes of image sharing.
+    pub puller: Option<crate::images::Puller>,
     pub watcher: FileWatcher,
     pub access: KubeletAuth,
     pub cgroups: Option<Cgroups>,

@@ -57,6 +57,11 @@ pub struct Settings {
     /// Resources reserved for the host and Kubernetes components.
     pub reserved: Amounts,
     pub parallel_pulls: usize,
+    /// Whether a cached image starts when its registry cannot be reached.
+    pub image_fallback: bool,
+    /// How long a pull that has such a fallback waits for the registry's first response.
+    pub registry_timeout: Duration,
+    pub image_sharing: bool,
     /// For the credentials of image pulls.
     pub registries: Arc<Registries>,
     /// How often the node's status is checked for changes.
@@ -118,6 +123,9 @@ impl Settings {
             unsafe_sysctls: Vec::new(),
             reserved: Amounts::new(),
             parallel_pulls: 3,
+            image_fallback: true,
+            registry_timeout: Duration::from_secs(8),
+            image_sharing: true,
             registries: Arc::default(),
             status_update_interval: Duration::from_secs(10),
             image_gc: ImageGc {

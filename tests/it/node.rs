@@ -166,6 +166,7 @@ fn run_scenarios(batch: &Batch) {
             "--kubelet-arg=container-log-max-size=64Ki",
             "--kubelet-arg=container-log-max-files=3",
             "--kubelet-arg=allowed-unsafe-sysctls=net.core.*",
+            "--kubelet-arg=registry-timeout=3m",
             "--kubelet-arg=image-gc-high-threshold=2",
             "--kubelet-arg=image-gc-low-threshold=1",
             "--kubelet-arg=minimum-image-ttl-duration=20s",

@@ -15,6 +15,7 @@ use sampan_cluster::renew::RenewalTask;
 use sampan_cluster::tunnel::{Agent, LocalTargets};
 use sampan_cluster::{identity, servers};
 use sampan_config::Settings;
+use sampan_kubelet::images::protocol::Broker;
 use sampan_net::ServerIdentity;
 use sampan_pki::authority::LeafSpec;
 use sampan_pki::server::ServerPki;
@@ -192,6 +193,21 @@ impl Membership {
                 }
             }
         }
+    }
+
+    pub(crate) fn image_broker(self: &Arc<Self>, node: &str) -> Broker {
+        let (membership, node) = (Arc::clone(self), node.to_owned());
+        Arc::new(move |query| {
+            let (membership, node) = (Arc::clone(&membership), node.clone());
+            Box::pin(async move {
+                match &membership.server {
+                    ServerLocation::Remote(joined) => {
+                        joined.kubelet.stream_path(&query.to_path()).await
+                    }
+                    ServerLocation::InProcess(plane) => plane.images.respond(&node, query).await,
+                }
+            })
+        })
     }
 
     /// The role of the server in this process; `None` on an agent.

@@ -118,18 +118,7 @@ fn settings(host: &ServerHost) -> sampan_controllers::Settings {
     );
     settings.node_mask_v4 = NODE_PREFIX_V4;
     settings.node_mask_v6 = NODE_PREFIX_V6;
-    let (own, member) = (
-        host.node_name.clone(),
-        host.plane.datastore.member().cloned(),
-    );
-    settings.is_server = Arc::new(move |node| match &member {
-        Some(member) => member
-            .store
-            .members()
-            .iter()
-            .any(|one| one.server.name == node && !one.server.is_witness),
-        None => own.as_deref() == Some(node),
-    });
+    settings.is_server = Arc::clone(&host.plane.images.kubelets.is_server);
     settings.node_grace_period =
         LeaseTiming::of(&host.settings, &host.plane.datastore).grace_period;
     settings.rollback_window = |node| sampan_ops::upgrade::order::rollback_window(&node.metadata);

@@ -63,7 +63,7 @@ pub(super) async fn expected_kubelets(
     let kubelet = |node: Node| {
         nodes::annotation(&node.metadata, BOUND_ANNOTATION)?;
         let address = SocketAddr::new(
-            *nodes::addresses(&node).first()?,
+            *nodes::addresses(&node).last()?,
             sampan_kubelet::Settings::DEFAULT_PORT,
         );
         Some((node.metadata.name?, address))

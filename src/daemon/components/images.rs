@@ -1,9 +1,9 @@
-//! Imports the archives in `<data-dir>/agent/images`, at startup and when they appear.
+//! Imports the archives in `<data-dir>/agent/images`, at startup and when they appear. Also the identity of the image broker.
 
 use anyhow::Context as _;
 use sampan_kubelet::runtime::images::ImageDirectory;
 
-use super::{Component, Context, Disable, Identity, Instance, Role, runtime};
+use super::{Component, Context, Disable, Grant, Identity, Instance, Role, runtime};
 use crate::agent::NodeHost;
 
 pub(super) const COMPONENT: Component = Component {
@@ -14,6 +14,29 @@ pub(super) const COMPONENT: Component = Component {
     bootstrap: None,
     health: None,
 };
+
+/// It is a route of the API server, so there is nothing to start.
+pub(super) const BROKER: Component = Component {
+    name: "image-broker",
+    role: Role::EveryServer(|_| Box::pin(async { Ok(None) })),
+    identity: Identity::Own(&[Grant {
+        namespace: None,
+        rules: &[
+            "get,list - nodes",
+            "get - pods,secrets",
+            "get apps replicasets",
+            "get batch jobs",
+            "get images.sampan.io importedimages,workloadimages",
+        ],
+    }]),
+    disable: Disable::Never,
+    bootstrap: None,
+    health: None,
+};
+
+pub(crate) fn image_broker_user() -> sampan_api::UserInfo {
+    sampan_api::UserInfo::authenticated(BROKER.user().unwrap_or_default(), &[])
+}
 
 async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let node = context.host.clone();

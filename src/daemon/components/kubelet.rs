@@ -9,7 +9,7 @@ use sampan_client::{Client, Informers};
 use sampan_cri::{Channel, Images, Runtime};
 use sampan_host::Change;
 use sampan_kubelet::cgroup::{Cgroups, Driver};
-use sampan_kubelet::lookup::Lookup;
+use sampan_kubelet::images::sharing::Sharing;
 use sampan_kubelet::machine::MachineInfo;
 use sampan_kubelet::node::{LeaseInterval, lease};
 use sampan_kubelet::runtime::supervisor::RuntimeLiveness;
@@ -54,15 +54,20 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         settings.registries = Arc::clone(&runtime.registries);
         settings.runtime_name.clone_from(&runtime.name);
         let driver = runtime.cgroup_driver;
+        let sharing = settings.is_runtime_managed.then(|| Sharing {
+            importer: runtime.importer(),
+            broker: node.membership.image_broker(&node.identity.name),
+        });
         drop(runtime);
         network::release_leaked_addresses(node, Runtime::new(channel.clone())).await;
-        (channel, up, driver)
+        (channel, up, driver, sharing)
     };
-    let Some((channel, runtime_up, driver)) = context.wait_for(runtime).await else {
+    let Some((channel, runtime_up, driver, sharing)) = context.wait_for(runtime).await else {
         return Ok(None);
     };
     let prepared = Arc::new(PreparedKubelet {
         cgroups: cgroups(node, driver)?,
+        sharing,
         context,
         settings,
         client,
@@ -156,6 +161,7 @@ struct PreparedKubelet {
     settings: Settings,
     client: Client,
     channel: Channel,
+    sharing: Option<Sharing>,
     runtime_up: watch::Receiver<RuntimeLiveness>,
     cgroups: Option<Cgroups>,
 }
@@ -179,12 +185,13 @@ impl PreparedKubelet {
                 nudge: Arc::clone(&node.readiness_changed),
                 watcher: node.watcher.clone(),
                 imported: node.imported.subscribe(),
+                sharing: self.sharing.clone(),
                 watchdog: self.context.watchdog.clone(),
                 host_shutdown: Some(crate::process::HOST_SHUTDOWN.subscribe()),
                 token_key: node.kubelet_keys.token_key.clone(),
             },
         );
-        let state = self.server_state(kubelet.lookup())?;
+        let state = self.server_state(&kubelet)?;
         let identity = Arc::clone(&node.membership.serving);
         let serve = server::serve(listener, identity, state, stop.clone());
         let serve = async { serve.await.context("kubelet server") };
@@ -193,14 +200,15 @@ impl PreparedKubelet {
         together(&stop, serve, run).await
     }
 
-    fn server_state(&self, lookup: Arc<dyn Lookup>) -> anyhow::Result<ServerState> {
+    fn server_state(&self, kubelet: &Kubelet) -> anyhow::Result<ServerState> {
         let (node, name) = (&self.context.host, &self.settings.node_name);
         let checker = node.kubelet_keys.client_ca.clone();
         let (parts, ingress) = (node.parts.clone(), Arc::clone(&node.ingress_metrics));
         let policy = node.network_policy.clone();
         Ok(ServerState {
             node_name: name.clone(),
-            lookup,
+            lookup: kubelet.lookup(),
+            puller: Some(kubelet.puller()),
             runtime: Runtime::new(self.channel.clone()),
             images: Images::new(self.channel.clone()),
             watcher: node.watcher.clone(),

@@ -30,6 +30,7 @@ const TABLE: &[(&str, &[&str])] = &[
         KUBELET,
         &[
             "get /sampan/v1/release/*",
+            "get /sampan/v1/images",
             "create tokenreviews,subjectaccessreviews,localsubjectaccessreviews",
             "get,list,watch,create certificatesigningrequests",
             "create certificatesigningrequests/selfnodeclient",

@@ -3,6 +3,7 @@
 //! Upstream counterpart: `pullmanager`, with its default policy `NeverVerifyPreloadedImages`.
 
 use super::credentials::Login;
+use super::protocol::Access;
 use sampan_cri::import::oci;
 use sampan_pki::files;
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,9 @@ pub struct PullRecord {
     credentials: BTreeSet<String>,
     /// Uids of pull secrets, which stay valid when their content is rotated.
     secrets: BTreeSet<String>,
+    /// The names under which it came from `sampan image import`, and is therefore never pulled.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub imported_as: BTreeSet<String>,
 }
 
 fn hash(login: &Login) -> String {
@@ -45,6 +49,18 @@ impl PullRecord {
                     .is_some_and(|uid| self.secrets.contains(uid))
         };
         self.is_public || logins.iter().any(is_known)
+    }
+
+    pub(super) fn access(self) -> Access {
+        Access((!self.is_public).then_some(self.secrets))
+    }
+
+    /// Takes over what a server has recorded for its copy.
+    pub(super) fn grant(&mut self, access: Access) {
+        match access.0 {
+            Some(secrets) => self.secrets.extend(secrets),
+            None => self.is_public = true,
+        }
     }
 
     fn add(&mut self, login: Option<&Login>) {
@@ -95,10 +111,30 @@ impl PullRecords {
     }
 
     pub fn add(&self, image_id: &str, login: Option<&Login>) -> Result<(), sampan_pki::Error> {
+        self.update(image_id, |record| record.add(login))
+    }
+
+    /// Unlike the other methods, this does not block.
+    pub(super) async fn change(
+        &self,
+        image_id: &str,
+        change: impl FnOnce(&mut PullRecord) + Send + 'static,
+    ) -> std::io::Result<()> {
+        let (records, id) = (self.clone(), image_id.to_owned());
+        tokio::task::spawn_blocking(move || records.update(&id, change))
+            .await?
+            .map_err(std::io::Error::other)
+    }
+
+    fn update(
+        &self,
+        image_id: &str,
+        change: impl FnOnce(&mut PullRecord),
+    ) -> Result<(), sampan_pki::Error> {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let before = self.get(image_id);
         let mut record = before.clone().unwrap_or_default();
-        record.add(login);
+        change(&mut record);
         if before.as_ref() == Some(&record) {
             return Ok(());
         }

@@ -4,7 +4,10 @@
 //! spelling of a path reaches one route with the permission of another.
 
 use super::query::Query;
-use super::{HandlerResult, HttpError, ServerContext, exposition, json, logs, metrics, node_logs};
+use super::{
+    HandlerResult, HttpError, ServerContext, exposition, images, json, logs, metrics, node_logs,
+};
+use crate::images::protocol::{BLOBS_PATH, INVENTORY_PATH, OFFER_PATH, STANDBY_PATH};
 use axum::extract::{Path, Request, State};
 use axum::middleware::{self, Next};
 use axum::response::Response;
@@ -26,7 +29,7 @@ pub struct RequestTarget {
     pub container: String,
 }
 
-type Shared = State<Arc<ServerContext>>;
+pub(super) type Shared = State<Arc<ServerContext>>;
 
 // What may follow a route's prefix. Every route also takes a trailing slash.
 const NOTHING: &[&str] = &[""];
@@ -75,6 +78,10 @@ fn routes() -> Vec<Route<Arc<ServerContext>>> {
             NOTHING,
             get(|| async { exposition(String::new()) }),
         ),
+        (INVENTORY_PATH, NOTHING, get(images::inventory)),
+        (OFFER_PATH, NOTHING, post(images::offer)),
+        (BLOBS_PATH, &["/{digest}"], get(images::blob)),
+        (STANDBY_PATH, NOTHING, post(images::standby)),
         ("/logs", ANYTHING, get(node_log)),
         ("/debug", ANYTHING, disabled("debug")),
         ("/checkpoint", ANYTHING, disabled("checkpoint")),
@@ -124,7 +131,7 @@ async fn method_not_allowed() -> HttpError {
     HttpError::new(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed")
 }
 
-fn not_found() -> HttpError {
+pub(super) fn not_found() -> HttpError {
     HttpError::new(StatusCode::NOT_FOUND, "404: Page Not Found")
 }
 

@@ -473,6 +473,7 @@ impl Served {
         let state = ServerState {
             node_name: "node".to_owned(),
             lookup: Arc::new(lookup),
+            puller: None,
             runtime: handle.runtime(),
             images: handle.images(),
             watcher: node.watcher.clone(),

@@ -258,6 +258,7 @@ const ELSEWHERE: &[&str] = &[
     "/openapi/v2/x",
     "/.well-known/openid-configuration",
     "/readyz/nothing",
+    "/sampan/v1/images",
     "/sampan/v1/release/install.sh",
     "/sampan/v1/release/rollout/SHA256SUMS",
     "/sampan/v1/release/sampan-linux-amd64",

@@ -1,0 +1,258 @@
+//! Answers the image queries of nodes, and relays blobs between them. Every server runs it.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{RawQuery, State};
+use axum::response::{IntoResponse as _, Response};
+use axum::{Extension, Router};
+use futures_util::future::join_all;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use sampan_api::{Reason, Status, UserInfo};
+use sampan_client::{Client, Error, ListParams, nodes};
+use sampan_cri::import::reference::canonical;
+use sampan_cri::import::{Image, oci};
+use sampan_kubelet::images::protocol::{
+    BLOBS_PATH, BROKER_PATH, CachedImage, ImageQuery, OFFER_PATH, Offer, QuerySubject, Resolution,
+    is_digest_of,
+};
+use sampan_kubelet::pod;
+use sampan_net::{Body, full};
+use serde_json::json;
+
+use crate::kubelets::{self, Kubelets};
+use crate::resources::{ImportedContent, WorkloadImage, find};
+use crate::workload;
+
+/// Bounds the cost of a pull in a large cluster.
+const MAX_PEERS: usize = 8;
+/// Shorter than a kubelet waits for the list of offers.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+pub struct ImageBroker {
+    pub client: Client,
+    pub kubelets: Kubelets,
+}
+
+/// A query that the node may make.
+struct Admitted {
+    pod: Pod,
+    image: String,
+    import: Option<ImportedContent>,
+}
+
+impl ImageBroker {
+    /// To be served behind authentication and authorization.
+    pub fn router(self) -> Router {
+        Router::new()
+            .route(BROKER_PATH, axum::routing::get(serve))
+            .with_state(self)
+    }
+
+    /// `node` is the authenticated caller.
+    pub async fn respond(&self, node: &str, query: ImageQuery) -> Result<Body, Error> {
+        let (client, image) = (&self.client, query.image);
+        let pod: Pod = find(client, Some(&query.namespace), &query.pod)
+            .await?
+            .ok_or_else(forbidden)?;
+        let mut record = workload::record(client, &pod).await?;
+        if !may_fetch(node, &pod, &record, &image) {
+            return Err(forbidden());
+        }
+
+        let mut imports = workload::import_of(client, &image).await?.architectures;
+        let imported_architectures = Vec::from_iter(imports.keys().cloned());
+        let import = match imports.is_empty() {
+            true => None,
+            false => imports.remove(kubelets::architecture(&client.get(None, node).await?)),
+        };
+
+        let response = match query.subject {
+            QuerySubject::Resolution => {
+                let last_run = record
+                    .last_runs
+                    .remove(&workload::run_key(&pod, &image))
+                    .map(|run| run.id);
+                json!(Resolution {
+                    imported: import.map(|content| content.manifest),
+                    imported_architectures,
+                    last_run
+                })
+            }
+            QuerySubject::Offers => {
+                json!(self.offers(node, &Admitted { pod, image, import }).await?)
+            }
+            QuerySubject::Blob { node, digest } => {
+                return self
+                    .blob(&node, &digest, &Admitted { pod, image, import })
+                    .await;
+            }
+        };
+        Ok(full(response.to_string()))
+    }
+
+    async fn offers(&self, caller: &str, query: &Admitted) -> Result<Vec<Offer>, Error> {
+        let all: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
+        let architecture = all
+            .iter()
+            .find(|node| kubelets::name(node) == caller)
+            .map(kubelets::architecture);
+        let is_importer = |node: &Node| {
+            query
+                .import
+                .as_ref()
+                .is_some_and(|content| content.node == kubelets::name(node))
+        };
+        let is_peer = |node: &Node| {
+            kubelets::name(node) != caller && Some(kubelets::architecture(node)) == architecture
+        };
+        let mut peers = Vec::from_iter(
+            all.iter()
+                .filter(|node| nodes::is_ready(node) && (is_importer(node) || is_peer(node))),
+        );
+        peers.sort_by_cached_key(|node| {
+            let reports_it = kubelets::reported_images(node)
+                .iter()
+                .any(|image| image.names.contains(&query.image));
+            Reverse((
+                is_importer(node),
+                (self.kubelets.is_server)(kubelets::name(node)),
+                reports_it,
+            ))
+        });
+
+        let calls = Vec::from_iter(
+            peers
+                .iter()
+                .take(MAX_PEERS)
+                .map(|node| self.offer(kubelets::name(node), query)),
+        );
+        let mut offers = Vec::from_iter(join_all(calls).await.into_iter().flatten());
+        offers.sort_by_key(|offer| Reverse(offer.named_at));
+        Ok(offers)
+    }
+
+    /// What the Pod may get from this peer.
+    async fn offer(&self, peer: &str, query: &Admitted) -> Option<Offer> {
+        let (node, name) = (peer.to_owned(), query.image.clone());
+        if let Some(ImportedContent { manifest, .. }) = query.import.clone() {
+            let image = Image {
+                name,
+                target: manifest.descriptor.clone(),
+                indexes: Vec::new(),
+                manifest,
+            };
+            return Some(Offer {
+                image,
+                cached: CachedImage::default(),
+                named_at: 0,
+                node,
+                is_from_server: true,
+            });
+        }
+
+        let offer = self
+            .kubelets
+            .call::<Option<Offer>>(peer, OFFER_PATH, Some(json!(name)), OFFER_TIMEOUT)
+            .await
+            .ok()??;
+        let secrets = workload::pull_secret_uids(&self.client, &query.pod).await;
+        (offer.image.name == name && offer.cached.access.allows(&secrets)).then(|| Offer {
+            node,
+            is_from_server: (self.kubelets.is_server)(peer),
+            ..offer
+        })
+    }
+
+    /// Knowing a digest is not enough: the peer that has the blob must list it as a part of the image.
+    async fn blob(&self, peer: &str, digest: &str, query: &Admitted) -> Result<Body, Error> {
+        let offer = self.offer(peer, query).await.ok_or_else(forbidden)?;
+        if !oci::is_digest(digest) || !offer.image.blobs().iter().any(|blob| blob.digest == digest)
+        {
+            return Err(forbidden());
+        }
+        self.kubelets
+            .open(peer, &format!("{BLOBS_PATH}/{digest}"), None)
+            .await
+    }
+}
+
+/// Mirror Pods grant nothing, because a node creates those itself.
+fn may_fetch(node: &str, pod: &Pod, record: &WorkloadImage, image: &str) -> bool {
+    let ephemeral = pod::spec(pod)
+        .ephemeral_containers
+        .iter()
+        .flatten()
+        .filter_map(|one| one.image.as_deref().map(canonical));
+    let mut names = workload::images(pod)
+        .into_iter()
+        .map(|one| one.name)
+        .chain(ephemeral);
+    !node.is_empty()
+        && !pod::is_mirror(pod)
+        && (workload::node_of(pod) == node || record.standby_nodes.contains(node))
+        && names.any(|name| name == image || is_digest_of(image, &name))
+}
+
+fn forbidden() -> Error {
+    Status::new(Reason::Forbidden, "the image is not offered to this node").into()
+}
+
+async fn serve(
+    State(broker): State<ImageBroker>,
+    Extension(user): Extension<Arc<UserInfo>>,
+    RawQuery(query): RawQuery,
+) -> Response {
+    let result = match (
+        query.as_deref().and_then(ImageQuery::parse),
+        user.node_name(),
+    ) {
+        (Some(query), Some(node)) => broker.respond(node, query).await,
+        (Some(_), None) => Err(forbidden()),
+        (None, _) => {
+            Err(Status::bad_request("the parameter `query` is missing or malformed").into())
+        }
+    };
+    // The API server's filters turn a Status among the extensions into the response.
+    match result {
+        Ok(body) => Response::new(axum::body::Body::new(body)),
+        Err(Error::Api(status)) => Extension(status).into_response(),
+        Err(error) => Extension(Status::internal(error)).into_response(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_gets_only_the_images_of_pods_that_are_meant_for_it() -> serde_json::Result<()> {
+        let spec = json!({"nodeName": "own", "containers": [{"name": "c", "image": "r.test/app"}]});
+        let mut pod: Pod = serde_json::from_value(json!({"spec": spec}))?;
+        let record = WorkloadImage {
+            standby_nodes: ["standby".to_owned()].into(),
+            ..WorkloadImage::default()
+        };
+        for (node, image, expected) in [
+            ("own", "r.test/app:latest", true),
+            ("standby", "r.test/app@sha256:1", true),
+            ("other", "r.test/app:latest", false),
+            ("own", "r.test/app:2", false),
+            ("own", "r.test/secret@sha256:1", false),
+            ("own", "sha256:1", false),
+        ] {
+            assert_eq!(
+                may_fetch(node, &pod, &record, image),
+                expected,
+                "{node} {image}"
+            );
+        }
+
+        pod.metadata.annotations =
+            Some([("kubernetes.io/config.mirror".to_owned(), "1".to_owned())].into());
+        assert!(!may_fetch("own", &pod, &record, "r.test/app:latest"));
+        Ok(())
+    }
+}

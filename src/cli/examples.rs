@@ -45,6 +45,19 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "# A page that does not load",
         "sudo sampan why https://shop.example.com/cart",
     ]),
+    ("image", &[
+        "docker save app | sudo sampan image import -",
+        "sudo sampan image list",
+    ]),
+    ("image import", &[
+        "sudo sampan image import app.tar",
+    ]),
+    ("image list", &[
+        "sudo sampan image list",
+    ]),
+    ("image remove", &[
+        "sudo sampan image remove app:latest",
+    ]),
     ("dashboard", &[
         "sudo sampan dashboard",
         "# For a phone on a trusted network",

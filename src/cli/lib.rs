@@ -9,6 +9,7 @@ mod completion;
 mod connection;
 mod dashboard;
 mod examples;
+mod image;
 mod inspect;
 mod install;
 mod member;
@@ -101,6 +102,10 @@ static COMMANDS: &[Subcommand] = &[
     Subcommand {
         cli: volume::cli,
         run: volume::run,
+    },
+    Subcommand {
+        cli: image::cli,
+        run: image::run,
     },
     Subcommand {
         cli: upgrade::cli,

@@ -3,6 +3,7 @@
 //! See `docs/decisions/0200-node-failover.md` and `0205-image-sharing.md`.
 
 pub mod broker;
+pub mod import;
 mod kubelets;
 pub mod resources;
 mod workload;

@@ -1,0 +1,132 @@
+//! `sampan image`: imports images for the whole cluster, and lists where images are.
+
+use std::fs::File;
+use std::io::{IsTerminal as _, stdin};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use clap::{Arg, ArgMatches, Command, ValueHint, value_parser};
+use sampan_client::Client;
+use sampan_failover::import::{self, ImageListing, ImportStore};
+
+use crate::connection::{self, SERVER_OPTIONS};
+use crate::options::local_command;
+use crate::print;
+
+const IMPORT: &str = "import";
+const LIST: &str = "list";
+const REMOVE: &str = "remove";
+const FILE: &str = "FILE";
+const NAME: &str = "NAME";
+const SHORT_ID_LENGTH: usize = 12;
+
+pub(crate) fn cli() -> Command {
+    let file = Arg::new(FILE)
+        .required(true)
+        .value_hint(ValueHint::FilePath)
+        .value_parser(value_parser!(PathBuf))
+        .help("A `docker save` or OCI archive, plain, gzip or zstd; - reads standard input");
+    Command::new("image")
+        .about("Import images for all nodes, and list where images are")
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .subcommands([
+            local_command(IMPORT, SERVER_OPTIONS)
+                .about("Make an archive's images available to all nodes, without a registry")
+                .arg(file),
+            local_command(LIST, SERVER_OPTIONS)
+                .about("List the imported images, and those on each node"),
+            local_command(REMOVE, SERVER_OPTIONS)
+                .about("Remove an import; nodes keep their copies until they need the space")
+                .arg(
+                    Arg::new(NAME)
+                        .required(true)
+                        .help("The image's name and tag"),
+                ),
+        ])
+}
+
+pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    let (action, matches) = matches.subcommand().context("no action was given")?;
+    let settings = connection::settings(matches)?;
+    let transport = connection::admin(&settings, "image")?;
+    let client = Client::new(Arc::new(transport.clone()));
+    connection::block_on(async {
+        if action == LIST {
+            return import::list(&client, &transport).await.map(print_listing);
+        }
+
+        let node = sampan_ops::check::node_name(&settings).filter(|_| !settings.disable_agent);
+        let node =
+            node.context("this server runs no node, which imports need: use another server")?;
+        let store = ImportStore::open(client, node, &settings.agent_dir())?;
+        let result = match action {
+            IMPORT => {
+                import_file(
+                    &store,
+                    matches
+                        .get_one::<PathBuf>(FILE)
+                        .context("no file was given")?,
+                )
+                .await
+            }
+            _ => {
+                let name = matches
+                    .get_one::<String>(NAME)
+                    .context("no name was given")?;
+                store
+                    .remove(name)
+                    .await
+                    .map(|()| print::say(format_args!("removed {name}")))
+            }
+        };
+        result.and(store.prune().await)
+    })
+}
+
+async fn import_file(store: &ImportStore, path: &Path) -> anyhow::Result<()> {
+    let path = if path == Path::new("-") {
+        anyhow::ensure!(
+            !stdin().is_terminal(),
+            "expected an archive on standard input, as from `docker save`"
+        );
+        store.spool(stdin())?
+    } else if path.is_file() {
+        path.to_owned()
+    } else {
+        store.spool(File::open(path).with_context(|| format!("cannot open {}", path.display()))?)?
+    };
+    for (name, architecture) in store.import(&path).await? {
+        print::say(format_args!("imported {name} for {architecture}"));
+    }
+    Ok(())
+}
+
+fn print_listing(listing: ImageListing) {
+    let mut rows = vec![["IMAGE", "ID", "ARCH", "SIZE", "IMPORTED-ON", "NODES"].map(str::to_owned)];
+    for ((name, id), locations) in listing.images {
+        let row = [
+            name,
+            id.trim_start_matches("sha256:")
+                .chars()
+                .take(SHORT_ID_LENGTH)
+                .collect(),
+            locations.architecture,
+            format!("{:.1}MB", locations.size as f64 / 1e6),
+            locations.imported_on.unwrap_or_default(),
+            locations.nodes.join(","),
+        ];
+        // Nodes have written these texts.
+        rows.push(row.map(|cell| match cell.is_empty() {
+            true => "-".to_owned(),
+            false => cell.escape_debug().to_string(),
+        }));
+    }
+    print::table(&rows).into_iter().for_each(print::say);
+    for node in listing.silent_nodes {
+        print::warn(format_args!(
+            "sampan: warning: node {node} did not list its images"
+        ));
+    }
+}

@@ -1,0 +1,267 @@
+//! `sampan image`: stores an archive's blobs on this server, and records its names for the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Read, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use futures_util::future::join_all;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::{Client, DeleteOptions, HttpsTransport, ListParams};
+use sampan_cri::import::archive::Archive;
+use sampan_cri::import::oci::Descriptor;
+use sampan_cri::import::reference::canonical;
+use sampan_cri::import::{self, Bundle, layout};
+use sampan_kubelet::images::protocol::{CachedImage, IMPORTS_DIRECTORY, INVENTORY_PATH};
+
+use crate::kubelets;
+use crate::resources::{ImportedContent, ImportedImage, modify};
+
+const COPY_BYTES: usize = 1 << 20;
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The blobs of this server's imports, locked against other commands.
+pub struct ImportStore {
+    client: Client,
+    node: String,
+    directory: PathBuf,
+    lock: File,
+}
+
+impl ImportStore {
+    pub fn open(client: Client, node: String, agent_dir: &Path) -> anyhow::Result<Self> {
+        let directory = agent_dir.join(IMPORTS_DIRECTORY);
+        sampan_pki::files::create_private_dir(&directory)?;
+        let lock = File::open(&directory)?;
+        lock.lock()
+            .with_context(|| format!("cannot lock {}", directory.display()))?;
+        Ok(Self {
+            client,
+            node,
+            directory,
+            lock,
+        })
+    }
+
+    /// Saves a pipe, since an archive is not read in order. The file lasts until [`Self::prune`].
+    pub fn spool(&self, mut input: impl Read) -> anyhow::Result<PathBuf> {
+        let path = self.directory.join("input");
+        let size =
+            io::copy(&mut input, &mut File::create(&path)?).context("cannot save the input")?;
+        ensure!(size > 0, "the input is empty");
+        Ok(path)
+    }
+
+    /// Imports the archive's images for each architecture that a node has. Returns their names and architectures.
+    pub async fn import(&self, path: &Path) -> anyhow::Result<Vec<(String, String)>> {
+        let nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
+        ensure!(
+            nodes.iter().any(|node| kubelets::name(node) == self.node),
+            "this server's node {} is not registered",
+            self.node
+        );
+        let mut architectures = BTreeSet::from_iter(nodes.iter().map(kubelets::architecture));
+        architectures.remove("");
+
+        let archive = Archive::open(path, &self.directory)?;
+        let mut images = Vec::new();
+        for architecture in &architectures {
+            let bundle = match layout::read_for(&archive, path, architecture) {
+                Err(import::Error::NoImage { .. }) => continue,
+                bundle => bundle?,
+            };
+            for image in &bundle.images {
+                ensure!(
+                    image.manifest.layers.len() == image.manifest.diff_ids.len(),
+                    "the layers of {} do not match its configuration",
+                    image.name
+                );
+                for blob in image.manifest.blobs() {
+                    self.store(&bundle, blob)
+                        .with_context(|| format!("cannot import {}", image.name))?;
+                }
+                let mut layers = image.manifest.layers.iter().zip(&image.manifest.diff_ids);
+                ensure!(
+                    !layers.any(|(layer, id)| is_plain_tar(&bundle, layer) && layer.digest != *id),
+                    "a layer of {} is damaged",
+                    image.name
+                );
+                images.push((
+                    canonical(&image.name),
+                    (*architecture).to_owned(),
+                    image.manifest.clone(),
+                ));
+            }
+        }
+        ensure!(
+            !images.is_empty(),
+            "the archive has no tagged image for this cluster's architectures: {}",
+            Vec::from_iter(architectures).join(", ")
+        );
+        self.lock.sync_all()?;
+
+        let mut imported = Vec::new();
+        for (name, architecture, manifest) in images {
+            imported.push((name.clone(), architecture.clone()));
+            let metadata = ObjectMeta {
+                name: Some(ImportedImage::name_of(&name)),
+                ..ObjectMeta::default()
+            };
+            modify(&self.client, metadata, |record: &mut ImportedImage| {
+                record.image = name;
+                record.architectures.insert(
+                    architecture,
+                    ImportedContent {
+                        node: self.node.clone(),
+                        manifest,
+                    },
+                );
+            })
+            .await?;
+        }
+        Ok(imported)
+    }
+
+    /// Also replaces a blob that is there, so that a second import repairs a damaged one.
+    fn store(&self, bundle: &Bundle, blob: &Descriptor) -> anyhow::Result<()> {
+        let digest = &blob.digest;
+        let data = bundle
+            .blobs
+            .get(digest)
+            .with_context(|| format!("the archive lacks the blob {digest}"))?;
+        ensure!(
+            data.size() == blob.size && data.digest()? == *digest,
+            "the blob {digest} is damaged"
+        );
+
+        let partial = self.directory.join("partial");
+        let mut file = File::create(&partial)?;
+        for offset in (0..blob.size).step_by(COPY_BYTES) {
+            file.write_all(&data.read_at(offset, COPY_BYTES)?)?;
+        }
+        file.sync_all()?;
+        Ok(fs::rename(partial, self.directory.join(digest))?)
+    }
+
+    pub async fn remove(&self, image: &str) -> anyhow::Result<()> {
+        let name = ImportedImage::name_of(&canonical(image));
+        match self
+            .client
+            .delete::<ImportedImage>(None, &name, &DeleteOptions::default())
+            .await
+        {
+            Err(error) if error.is_not_found() => {
+                anyhow::bail!("{image} was not imported; see `sampan image list`")
+            }
+            deleted => Ok(deleted?),
+        }
+    }
+
+    /// Deletes the files that no import refers to.
+    pub async fn prune(&self) -> anyhow::Result<()> {
+        let imports = imports(&self.client).await?;
+        let blobs = imports
+            .iter()
+            .flat_map(|import| import.architectures.values())
+            .flat_map(|content| content.manifest.blobs());
+        let needed = BTreeSet::from_iter(blobs.map(|blob| self.directory.join(&blob.digest)));
+        for entry in fs::read_dir(&self.directory)? {
+            let path = entry?.path();
+            if !needed.contains(&path) {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The digest of such a layer is in the image's configuration, which is the only checksum that `docker save` may write.
+fn is_plain_tar(bundle: &Bundle, layer: &Descriptor) -> bool {
+    const MAGIC_OFFSET: u64 = 257;
+    bundle.blobs.get(&layer.digest).is_some_and(|data| {
+        data.read_at(MAGIC_OFFSET, 5)
+            .is_ok_and(|magic| magic == "ustar")
+    })
+}
+
+async fn imports(client: &Client) -> Result<Vec<ImportedImage>, sampan_client::Error> {
+    match client.list(None, &ListParams::default()).await {
+        Err(error) if error.is_not_found() => Ok(Vec::new()),
+        listed => listed,
+    }
+}
+
+/// Where one version of an image is.
+#[derive(Default)]
+pub struct ImageLocations {
+    pub architecture: String,
+    pub size: u64,
+    pub imported_on: Option<String>,
+    pub nodes: Vec<String>,
+}
+
+#[derive(Default)]
+pub struct ImageListing {
+    /// By name and ID.
+    pub images: BTreeMap<(String, String), ImageLocations>,
+    pub silent_nodes: Vec<String>,
+}
+
+pub async fn list(client: &Client, transport: &HttpsTransport) -> anyhow::Result<ImageListing> {
+    let mut listing = ImageListing::default();
+    for import in imports(client).await? {
+        for (architecture, ImportedContent { node, manifest }) in import.architectures {
+            let locations = ImageLocations {
+                architecture,
+                size: manifest.size(),
+                imported_on: Some(node),
+                nodes: Vec::new(),
+            };
+            listing
+                .images
+                .insert((import.image.clone(), manifest.config.digest), locations);
+        }
+    }
+
+    let nodes: Vec<Node> = client.list(None, &ListParams::default()).await?;
+    let inventory = async |node: &Node| -> Option<Vec<CachedImage>> {
+        let path = format!(
+            "/api/v1/nodes/{}/proxy{INVENTORY_PATH}",
+            kubelets::name(node)
+        );
+        serde_json::from_slice(
+            &tokio::time::timeout(LIST_TIMEOUT, transport.get_path(&path))
+                .await
+                .ok()?
+                .ok()?,
+        )
+        .ok()
+    };
+    for (node, images) in nodes
+        .iter()
+        .zip(join_all(nodes.iter().map(inventory)).await)
+    {
+        if images.is_none() {
+            listing.silent_nodes.push(kubelets::name(node).to_owned());
+        }
+        for CachedImage {
+            mut names, size, ..
+        } in images.unwrap_or_default()
+        {
+            let id = names.pop().unwrap_or_default();
+            if names.iter().any(|name| !name.contains('@')) {
+                names.retain(|name| !name.contains('@'));
+            }
+            for name in names {
+                let locations = listing.images.entry((name, id.clone())).or_default();
+                (locations.size, locations.architecture) =
+                    (size, kubelets::architecture(node).to_owned());
+                locations.nodes.push(kubelets::name(node).to_owned());
+            }
+        }
+    }
+    Ok(listing)
+}

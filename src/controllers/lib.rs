@@ -195,8 +195,10 @@ pub struct Settings {
     pub node_grace_period: Duration,
     /// Nodes whose machine is known to be down; they skip the grace period.
     pub lost_nodes: Option<nodelifecycle::LostNodes>,
-    /// Whether Pods have short default tolerations, which must not apply when most nodes stop reporting at once.
-    pub has_short_tolerations: bool,
+    /// Whether Pods are replaced early, which must not happen when most nodes stop reporting at once.
+    pub replaces_pods_early: bool,
+    /// The default tolerations that the administrator has set, in seconds.
+    pub configured_tolerations: Vec<u32>,
     pub rollback_window: nodelifecycle::RollbackWindow,
 }
 
@@ -216,7 +218,8 @@ impl Settings {
             node_mask_v6: 64,
             node_grace_period: DEFAULT_NODE_GRACE_PERIOD,
             lost_nodes: None,
-            has_short_tolerations: false,
+            replaces_pods_early: false,
+            configured_tolerations: Vec::new(),
             rollback_window: |_| None,
         }
     }

@@ -139,7 +139,7 @@ pub struct NodeLifecycleController {
     clock: Clock,
     grace: Duration,
     lost: Option<LostNodes>,
-    has_short_tolerations: bool,
+    replaces_pods_early: bool,
     rollback_window: RollbackWindow,
 }
 
@@ -212,7 +212,7 @@ impl Controller for NodeLifecycleController {
         Self {
             lost: settings.lost_nodes.clone(),
             rollback_window: settings.rollback_window,
-            has_short_tolerations: settings.has_short_tolerations,
+            replaces_pods_early: settings.replaces_pods_early,
             pods: watches.reads::<Pod>(),
             nodes,
             heartbeats,
@@ -235,7 +235,7 @@ impl Controller for NodeLifecycleController {
         let last_heard = self.lost.as_ref();
         let last_heard = last_heard.and_then(|lost| lost.borrow().get(&key.name).copied());
         let is_lost = last_heard.is_some_and(|at| !self.heartbeats.contradict(&key.name, at));
-        let may_delay = self.has_short_tolerations && !is_lost;
+        let may_delay = self.replaces_pods_early && !is_lost;
         let window = (self.rollback_window)(&node).filter(|_| !is_lost);
         Some(Observed {
             is_lost,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use jiff::Timestamp;
+use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_client::{Change, Lister, ObjectKey};
@@ -14,7 +15,13 @@ use tokio::time::Instant;
 use crate::runtime::{Action, Controller, EventNote, Plan, Watches, WriteMode};
 use crate::{Settings, owner, pods};
 
+/// Up to version 0.2, admission gave stateless Pods this toleration in place of the default.
+const LEGACY_SECONDS: u32 = 20;
+const DEFAULT_SECONDS: i64 = 300;
+
 pub struct TaintEvictionController {
+    /// `None` if the administrator has made [`LEGACY_SECONDS`] the default.
+    replica_sets: Option<Lister<ReplicaSet>>,
     pods: Lister<Pod>,
     nodes: Lister<Node>,
     clock: Clock,
@@ -52,6 +59,8 @@ impl Controller for TaintEvictionController {
         Self {
             pods,
             nodes,
+            replica_sets: (!settings.configured_tolerations.contains(&LEGACY_SECONDS))
+                .then(|| watches.reads::<ReplicaSet>()),
             clock: settings.clock.clone(),
             borne: Mutex::default(),
         }
@@ -62,10 +71,23 @@ impl Controller for TaintEvictionController {
         let node = pod
             .as_ref()
             .and_then(|pod| self.nodes.get(None, pods::node_name(pod)));
-        let taints = node.as_deref().map(evicting_taints).unwrap_or_default();
+        let mut taints = node.as_deref().map(evicting_taints).unwrap_or_default();
         let mut borne = self.borne.lock().unwrap_or_else(PoisonError::into_inner);
         let before = borne.remove(key);
-        let pod = pod?;
+        let mut pod = pod?;
+        let controller =
+            owner::controller_of(&pod.metadata).filter(|one| owner::refers_to::<ReplicaSet>(one));
+        if controller.is_some() && is_pinned_and_unstarted(&pod) {
+            taints.retain(|taint| !is_health_key(&taint.key));
+        }
+        if let Some(set) = controller.and_then(|one| {
+            self.replica_sets
+                .as_ref()?
+                .get(Some(&key.namespace), &one.name)
+        }) {
+            extend_legacy_tolerations(Arc::make_mut(&mut pod), &set);
+        }
+
         let now = Timestamp::try_from(self.clock.now()).unwrap_or(Timestamp::UNIX_EPOCH);
         let before = before.filter(|before| before.uid == pod.metadata.uid);
         let before = before.map(|before| before.taints).unwrap_or_default();
@@ -108,6 +130,50 @@ impl Controller for TaintEvictionController {
     }
 }
 
+fn is_health_key(key: &str) -> bool {
+    matches!(
+        key,
+        "node.kubernetes.io/not-ready" | "node.kubernetes.io/unreachable"
+    )
+}
+
+/// Neither a scheduler nor a kubelet has seen such a Pod. Its replacement would get the same node, where evicted Pods pile up.
+fn is_pinned_and_unstarted(pod: &Pod) -> bool {
+    pod.status
+        .iter()
+        .flat_map(|status| &status.conditions)
+        .all(Vec::is_empty)
+}
+
+/// A short toleration that is not in the template counts as the default. The fail-over controller decides who leaves earlier.
+fn extend_legacy_tolerations(pod: &mut Pod, set: &ReplicaSet) {
+    let written = set
+        .spec
+        .as_ref()
+        .and_then(|spec| {
+            spec.template
+                .as_ref()?
+                .spec
+                .as_ref()?
+                .tolerations
+                .as_deref()
+        })
+        .unwrap_or_default();
+    for toleration in pod
+        .spec
+        .iter_mut()
+        .flat_map(|spec| &mut spec.tolerations)
+        .flatten()
+    {
+        if toleration.toleration_seconds == Some(LEGACY_SECONDS.into())
+            && toleration.key.as_deref().is_some_and(is_health_key)
+            && !written.contains(toleration)
+        {
+            toleration.toleration_seconds = Some(DEFAULT_SECONDS);
+        }
+    }
+}
+
 fn evicting_taints(node: &Node) -> Vec<Taint> {
     let taints = node
         .spec
@@ -125,12 +191,7 @@ fn since_when(
     before: &[(Taint, Instant)],
     now: Instant,
 ) -> Vec<(Taint, Instant)> {
-    let is_of_health = |taint: &Taint| {
-        matches!(
-            &*taint.key,
-            "node.kubernetes.io/not-ready" | "node.kubernetes.io/unreachable"
-        )
-    };
+    let is_of_health = |taint: &Taint| is_health_key(&taint.key);
     let patience = |taint: &Taint| deadline(pod, &[(taint.clone(), Timestamp::UNIX_EPOCH)]);
     let with_start = |taint: Taint| {
         let is_same = |old: &Taint| {
@@ -330,5 +391,21 @@ mod tests {
         let forever = json!([{"operator": "Exists"}]);
         let never = plan(forever, 10_000);
         assert!(never.is_nothing() && never.requeue_after.is_none());
+    }
+
+    #[test]
+    fn a_stored_short_toleration_counts_only_if_the_owner_wrote_it() {
+        let short = json!({"tolerations": [{"key": "node.kubernetes.io/unreachable", "tolerationSeconds": 20}]});
+        for (template, expected) in [(json!({}), 300), (short.clone(), 20)] {
+            let mut pod: Pod = object(json!({"spec": short}));
+            extend_legacy_tolerations(
+                &mut pod,
+                &object(json!({"spec": {"template": {"spec": template}}})),
+            );
+            assert_eq!(
+                json!(pod)["spec"]["tolerations"][0]["tolerationSeconds"],
+                expected
+            );
+        }
     }
 }

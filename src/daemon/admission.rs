@@ -5,7 +5,6 @@ use std::path::Path;
 use anyhow::Context;
 use sampan_apiserver::admission::{Configuration, DefaultTolerationSeconds};
 use sampan_config::Settings;
-use sampan_config::settings::NodeFailover;
 use sampan_util::file;
 
 /// Read at startup, and by `--check`.
@@ -15,7 +14,6 @@ pub(crate) fn configuration(settings: &Settings) -> anyhow::Result<Configuration
     configuration.tolerations = DefaultTolerationSeconds {
         not_ready: arguments.not_ready_toleration_seconds,
         unreachable: arguments.unreachable_toleration_seconds,
-        is_fast: settings.node_failover == NodeFailover::Fast,
     };
     Ok(configuration)
 }

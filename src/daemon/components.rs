@@ -57,6 +57,7 @@ static COMPONENTS: &[Component] = &[
     certificates::COMPONENT,
     backup::COMPONENT,
     failover::COMPONENT,
+    failover::CONTROLLER,
     node_trust::COMPONENT,
     controllers::COMPONENT,
     scheduler::COMPONENT,

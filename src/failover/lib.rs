@@ -3,9 +3,18 @@
 //! See `docs/decisions/0200-node-failover.md` and `0205-image-sharing.md`.
 
 pub mod broker;
+pub mod controller;
+mod eviction;
 pub mod import;
 mod kubelets;
+mod last_run;
+mod plan;
 pub mod resources;
+mod standby;
 mod workload;
 
 pub use kubelets::Kubelets;
+
+/// The taints of a failed node.
+pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+pub const NOT_READY: &str = "node.kubernetes.io/not-ready";

@@ -9,58 +9,23 @@ use super::{is, writes};
 use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
 
 const SECONDS: u32 = 300;
-const SECONDS_IF_REPLACEABLE: u32 = 20;
-/// Volumes that hold nothing a replacement would miss or could damage.
-const STATELESS_VOLUMES: [&str; 6] = [
-    "configMap",
-    "downwardAPI",
-    "emptyDir",
-    "image",
-    "projected",
-    "secret",
-];
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DefaultTolerationSeconds {
     /// If set, applies to every Pod.
     pub not_ready: Option<u32>,
     pub unreachable: Option<u32>,
-    /// Whether replaceable Pods are evicted sooner.
-    pub is_fast: bool,
 }
 
 impl DefaultTolerationSeconds {
     fn apply(&self, pod: &mut Value) {
-        let default = match self.is_fast && is_replaceable(pod) {
-            true => SECONDS_IF_REPLACEABLE,
-            false => SECONDS,
-        };
         for (key, seconds) in [
             ("node.kubernetes.io/not-ready", self.not_ready),
             ("node.kubernetes.io/unreachable", self.unreachable),
         ] {
-            tolerate(pod, key, seconds.unwrap_or(default));
+            tolerate(pod, key, seconds.unwrap_or(SECONDS));
         }
     }
-}
-
-/// Whether a copy may start elsewhere while this Pod may still be running.
-fn is_replaceable(pod: &Value) -> bool {
-    let is_replica_set = |owner: &Value| {
-        owner["controller"] == true
-            && owner["apiVersion"] == "apps/v1"
-            && owner["kind"] == "ReplicaSet"
-    };
-    let is_stateless = |volume: &Value| {
-        STATELESS_VOLUMES
-            .iter()
-            .any(|kind| volume[kind].is_object())
-    };
-    items(pod, &["metadata", "ownerReferences"])
-        .iter()
-        .any(is_replica_set)
-        && items(pod, &["spec", "volumes"]).iter().all(is_stateless)
-        && items(pod, &["spec", "resourceClaims"]).is_empty()
 }
 
 impl Admission for DefaultTolerationSeconds {
@@ -101,12 +66,6 @@ fn tolerate(pod: &mut Value, key: &str, seconds: u32) {
 mod tests {
     use super::*;
 
-    const FAST: DefaultTolerationSeconds = DefaultTolerationSeconds {
-        not_ready: None,
-        unreachable: None,
-        is_fast: true,
-    };
-
     fn seconds(plugin: DefaultTolerationSeconds, owner: &str, spec: Value) -> Value {
         let owner = json!({"apiVersion": "apps/v1", "kind": owner, "controller": true});
         let mut pod = json!({"metadata": {"ownerReferences": [owner]}, "spec": spec});
@@ -116,24 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_replica_sets_pod_without_state_leaves_sooner() {
-        let with = |kind: &str| json!({"volumes": [{"projected": {}}, {kind: {}}]});
-        assert_eq!(
-            seconds(FAST, "ReplicaSet", with("emptyDir")),
-            json!([20, 20])
-        );
-        for kind in [
-            "persistentVolumeClaim",
-            "ephemeral",
-            "hostPath",
-            "nfs",
-            "csi",
-        ] {
-            assert_eq!(seconds(FAST, "ReplicaSet", with(kind)), json!([300, 300]));
-        }
-        let device = json!({"resourceClaims": [{"name": "gpu"}]});
-        assert_eq!(seconds(FAST, "ReplicaSet", device), json!([300, 300]));
-        assert_eq!(seconds(FAST, "StatefulSet", json!({})), json!([300, 300]));
+    fn the_default_is_five_minutes() {
         let upstream = DefaultTolerationSeconds::default();
         assert_eq!(
             seconds(upstream, "ReplicaSet", json!({})),
@@ -147,7 +89,6 @@ mod tests {
         let plugin = DefaultTolerationSeconds {
             not_ready: Some(40),
             unreachable: Some(90),
-            ..FAST
         };
         assert_eq!(
             seconds(plugin, "ReplicaSet", json!({"tolerations": [own]})),

@@ -13,7 +13,7 @@ use crate::pods;
 const IN_FLIGHT: Duration = Duration::from_secs(3);
 /// Leases are renewed every 10 or 20 s, so nodes that were cut off at once differ by this much, and live ones are not older.
 const LEASE_SPREAD: Duration = Duration::from_secs(24);
-/// With a toleration of 20 s, pods are then evicted at the same time as upstream's.
+/// Pods that are replaced early then leave at the same time as upstream's.
 const MASS_SILENCE_DELAY: Duration = Duration::from_secs(330);
 
 #[derive(Clone, Default)]

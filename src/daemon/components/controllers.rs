@@ -121,7 +121,15 @@ fn settings(host: &ServerHost) -> sampan_controllers::Settings {
     settings.is_server = Arc::clone(&host.plane.images.kubelets.is_server);
     settings.node_grace_period =
         LeaseTiming::of(&host.settings, &host.plane.datastore).grace_period;
+    let admission = &host.settings.apiserver.admission;
+    settings.configured_tolerations = [
+        admission.not_ready_toleration_seconds,
+        admission.unreachable_toleration_seconds,
+    ]
+    .into_iter()
+    .flatten()
+    .collect();
     settings.rollback_window = |node| sampan_ops::upgrade::order::rollback_window(&node.metadata);
-    settings.has_short_tolerations = host.settings.node_failover == NodeFailover::Fast;
+    settings.replaces_pods_early = host.settings.node_failover == NodeFailover::Fast;
     settings
 }

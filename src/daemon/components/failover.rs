@@ -1,4 +1,5 @@
 //! Failure detection: the tunnel silences that servers report to each other, and whether a node has a working server.
+//! Also the controller that replaces Pods early.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,11 +11,12 @@ use sampan_cluster::lost_nodes::Detector;
 use sampan_config::Settings;
 use sampan_config::settings::NodeFailover;
 use sampan_controllers::DEFAULT_NODE_GRACE_PERIOD;
+use sampan_failover::{NOT_READY, UNREACHABLE, controller};
 use sampan_store::Role as ServerRole;
 use sampan_util::{Shutdown, task};
 use tokio::sync::watch;
 
-use super::{Component, Context, Disable, Disabled, Identity, Instance, Role};
+use super::{Component, Context, Disable, Disabled, Grant, Identity, Instance, Role, addon};
 use crate::agent::NodeHost;
 use crate::server::ServerHost;
 
@@ -26,6 +28,62 @@ pub(super) const COMPONENT: Component = Component {
     bootstrap: None,
     health: None,
 };
+
+pub(super) const CONTROLLER: Component = Component {
+    name: "failover-controller",
+    role: Role::Leader(|context| Box::pin(start_controller(context))),
+    identity: Identity::Own(&[Grant {
+        namespace: None,
+        rules: &[
+            addon::EVENTS,
+            "list,watch - nodes,namespaces",
+            "list,watch,delete - pods",
+            "patch - pods/status",
+            "get - secrets",
+            "get apps replicasets,deployments",
+            "get batch jobs",
+            "create apiextensions.k8s.io customresourcedefinitions",
+            "get images.sampan.io importedimages",
+            "get,create,update images.sampan.io workloadimages",
+        ],
+    }]),
+    disable: Disable::Never,
+    bootstrap: None,
+    health: None,
+};
+
+async fn start_controller(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>> {
+    let (host, given) = (&context.host, &context.host.settings);
+    if given.disable_controller_manager {
+        return Ok(None);
+    }
+    let is_early = given.node_failover == NodeFailover::Fast && !given.disable_scheduler;
+    let defaults = [
+        (
+            UNREACHABLE,
+            given.apiserver.admission.unreachable_toleration_seconds,
+        ),
+        (
+            NOT_READY,
+            given.apiserver.admission.not_ready_toleration_seconds,
+        ),
+    ];
+    let settings = controller::Settings {
+        kubelets: host.plane.images.kubelets.clone(),
+        scheduler: super::scheduler::configuration(given)?,
+        hints: host.placement_hints.clone(),
+        // A default toleration that the administrator has set applies to every Pod.
+        taints: defaults
+            .into_iter()
+            .filter(|(_, seconds)| is_early && seconds.is_none())
+            .map(|(taint, _)| taint)
+            .collect(),
+    };
+    addon::start(context, move |client, stop| {
+        controller::run(client, settings.clone(), stop)
+    })
+    .await
+}
 
 async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>> {
     let plane = &context.host.plane;

@@ -1,0 +1,188 @@
+//! The leader's three loops, and what they observe.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use sampan_client::node_trust::BOUND_ANNOTATION;
+use sampan_client::{Client, Error, Informers, ListParams, Lister, Recorder, nodes};
+use sampan_kubelet::images::protocol::{INVENTORY_PATH, ImageVersion, is_digest_of};
+use sampan_kubelet::pod;
+use sampan_scheduler::pod_info::PodInfo;
+use sampan_scheduler::snapshot::Snapshot;
+use sampan_scheduler::{Configuration, PlacementHints};
+use sampan_util::Shutdown;
+
+use crate::kubelets::{self, Kubelets};
+use crate::plan::{self, MovablePod, NodeImages, RequiredImage};
+use crate::resources::find;
+use crate::{eviction, last_run, standby, workload};
+
+const INVENTORY_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Clone)]
+pub struct Settings {
+    pub kubelets: Kubelets,
+    pub scheduler: Configuration,
+    pub hints: PlacementHints,
+    /// The taints that Pods leave early. Without any, no image is kept on standby either.
+    pub taints: Vec<&'static str>,
+}
+
+pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
+    let informers = Informers::new(client.clone(), stop.clone());
+    let cluster = Cluster {
+        pods: informers.lister(),
+        nodes: informers.lister(),
+        recorder: Recorder::new(client.clone(), "failover-controller", ""),
+        client,
+        settings,
+    };
+    let loops = async {
+        informers.synced().await;
+        tokio::join!(
+            last_run::run(&cluster),
+            eviction::run(&cluster),
+            standby::run(&cluster)
+        )
+    };
+    tokio::select! {
+        biased;
+        () = stop.wait() => {}
+        _ = loops => {}
+    }
+}
+
+pub(crate) struct Cluster {
+    pub(crate) client: Client,
+    pub(crate) recorder: Recorder,
+    pub(crate) pods: Lister<Pod>,
+    pub(crate) nodes: Lister<Node>,
+    pub(crate) settings: Settings,
+}
+
+impl Cluster {
+    /// The movable Pods of the nodes in `taints`, by descending priority.
+    pub(crate) async fn movable_pods(
+        &self,
+        taints: &BTreeMap<String, &'static str>,
+    ) -> Result<Vec<MovablePod>, Error> {
+        let mut found = Vec::new();
+        for pod in self.pods.list(None) {
+            if let Some(taint) = taints.get(workload::node_of(&pod))
+                && plan::is_stateless_replica(&pod)
+                && self.owners_allow(&pod, taint).await?
+            {
+                found.push(self.requirements(pod).await?);
+            }
+        }
+        found.sort_by_key(|movable| Reverse(pod::spec(&movable.pod).priority));
+        Ok(found)
+    }
+
+    async fn owners_allow(&self, pod: &Pod, taint: &str) -> Result<bool, Error> {
+        let namespace = pod.metadata.namespace.as_deref();
+        let name = workload::controller_of(&pod.metadata).map_or("", |owner| &owner.name);
+        let Some(set) = find::<ReplicaSet>(&self.client, namespace, name).await? else {
+            return Ok(false);
+        };
+        let deployment = match workload::controller_of(&set.metadata) {
+            Some(owner) if owner.kind == "Deployment" => {
+                find::<Deployment>(&self.client, namespace, &owner.name).await?
+            }
+            _ => None,
+        };
+        Ok(plan::owners_allow(pod, &set, deployment.as_ref(), taint))
+    }
+
+    /// The images with which a kubelet would start the replacement if no registry responds.
+    async fn requirements(&self, pod: Arc<Pod>) -> Result<MovablePod, Error> {
+        let mut images = Vec::new();
+        for image in workload::images(&pod) {
+            let is_from_registry = image
+                .run
+                .as_ref()
+                .is_some_and(|run| is_digest_of(&run.id, &image.name));
+            let last_run = match image.is_always_pulled {
+                true => workload::record(&self.client, &pod)
+                    .await?
+                    .last_runs
+                    .remove(&image.name)
+                    .or(image.run),
+                false => None,
+            };
+            let version = ImageVersion::new(&image.name, last_run.as_ref().map(|run| &*run.id));
+            images.push(RequiredImage {
+                version,
+                is_from_registry,
+                import: workload::import_of(&self.client, &image.name).await?,
+            });
+        }
+        Ok(MovablePod {
+            secrets: workload::pull_secret_uids(&self.client, &pod).await,
+            images,
+            pod,
+        })
+    }
+
+    /// Stateless Pods need no volumes or devices in it.
+    pub(crate) async fn snapshot(&self) -> Result<Snapshot, Error> {
+        let mut snapshot = Snapshot::default();
+        for Namespace { metadata, .. } in self.client.list(None, &ListParams::default()).await? {
+            snapshot.set_namespace(
+                &metadata.name.unwrap_or_default(),
+                metadata.labels.unwrap_or_default(),
+            );
+        }
+        for node in self.nodes.list(None) {
+            snapshot.set_node(&node);
+        }
+        for pod in self.pods.list(None) {
+            if !pod::is_terminal_phase(pod::phase(&pod)) {
+                snapshot.set_pod(Arc::new(PodInfo::new(&pod)));
+            }
+        }
+        Ok(snapshot)
+    }
+
+    /// Those of the ready nodes, by name.
+    pub(crate) async fn inventories(&self) -> BTreeMap<String, NodeImages> {
+        let ready = self
+            .nodes
+            .list(None)
+            .into_iter()
+            .filter(|node| nodes::is_ready(node));
+        let calls = Vec::from_iter(ready.map(|node| self.inventory(node)));
+        join_all(calls).await.into_iter().collect()
+    }
+
+    async fn inventory(&self, node: Arc<Node>) -> (String, NodeImages) {
+        let name = kubelets::name(&node);
+        let listed = match runs_sampan(&node) {
+            true => self
+                .settings
+                .kubelets
+                .call(name, INVENTORY_PATH, None, INVENTORY_TIMEOUT)
+                .await
+                .ok(),
+            false => None,
+        };
+        // Older versions lack the route.
+        let images = listed.unwrap_or_else(|| kubelets::reported_images(&node));
+        (
+            name.to_owned(),
+            NodeImages {
+                architecture: kubelets::architecture(&node).to_owned(),
+                images,
+            },
+        )
+    }
+}
+
+pub(crate) fn runs_sampan(node: &Node) -> bool {
+    nodes::annotation(&node.metadata, BOUND_ANNOTATION).is_some()
+}

@@ -1,0 +1,214 @@
+//! Keeps the images of each movable Pod on a node that could replace it. One image is fetched at a time in the whole cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use sampan_client::{Change, Error, nodes};
+use sampan_kubelet::images::protocol::{ImageVersion, STANDBY_PATH, StandbyRequest};
+use sampan_kubelet::pod;
+use sampan_scheduler::node_info::NodeInfo;
+use sampan_util::Backoff;
+use serde_json::json;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::controller::{Cluster, runs_sampan};
+use crate::plan::{self, MovablePod, NodeImages, Placement, RequiredImage};
+use crate::resources::{WorkloadImage, modify};
+use crate::{kubelets, workload};
+
+/// Lets a rollout pull first, and bounds the cost of constant changes.
+const SETTLE: Duration = Duration::from_secs(10);
+/// Nothing reports that a node has removed an image.
+const RECHECK: Duration = Duration::from_secs(120);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(3600));
+
+/// By node and image: the number of attempts, and the earliest time for the next. A success counts too, so that an image
+/// that turns out to be unusable is not fetched over and over.
+type Attempts = BTreeMap<(String, ImageVersion), (u32, Instant)>;
+
+pub(crate) async fn run(cluster: &Cluster) {
+    let Some(taint) = cluster.settings.taints.first() else {
+        return;
+    };
+    let changed = Arc::new(Notify::new());
+    let (of_pods, of_nodes) = (Arc::clone(&changed), Arc::clone(&changed));
+    cluster.pods.on_change(move |change| {
+        if plan::is_stateless_replica(change.object()) {
+            of_pods.notify_one();
+        }
+    });
+    cluster.nodes.on_change(move |change| {
+        if changes_eligibility(change) {
+            of_nodes.notify_one();
+        }
+    });
+
+    let mut attempts = Attempts::new();
+    loop {
+        if live_nodes(cluster).len() < 2 {
+            changed.notified().await;
+            continue;
+        }
+        sleep(SETTLE).await;
+        match round(cluster, taint, &mut attempts).await {
+            Ok(true) => continue,
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%error, "cannot check the standby images; retrying"),
+        }
+        _ = timeout(RECHECK, changed.notified()).await;
+    }
+}
+
+fn changes_eligibility(change: &Change<Node>) -> bool {
+    let Change::Applied {
+        old: Some(old),
+        new,
+    } = change
+    else {
+        return true;
+    };
+    runs_sampan(old) != runs_sampan(new)
+        || NodeInfo::new(old).schedules_differently(&NodeInfo::new(new))
+}
+
+fn live_nodes(cluster: &Cluster) -> Vec<String> {
+    cluster
+        .nodes
+        .list(None)
+        .iter()
+        .filter(|node| nodes::is_ready(node) && runs_sampan(node))
+        .map(|node| kubelets::name(node).to_owned())
+        .collect()
+}
+
+/// Plays through the failure of each node. Returns whether it has tried to fetch anything.
+async fn round(
+    cluster: &Cluster,
+    taint: &'static str,
+    attempts: &mut Attempts,
+) -> Result<bool, Error> {
+    let live = BTreeMap::from_iter(live_nodes(cluster).into_iter().map(|node| (node, taint)));
+    let mut pods = cluster.movable_pods(&live).await?;
+    pods.retain(|movable| pod::phase(&movable.pod) == "Running");
+    if pods.is_empty() {
+        return Ok(false);
+    }
+    let (ready, snapshot) = (cluster.inventories().await, cluster.snapshot().await?);
+
+    let mut gaps = Vec::new();
+    for node in live.keys() {
+        let mut snapshot = snapshot.clone();
+        for movable in pods
+            .iter()
+            .filter(|movable| workload::node_of(&movable.pod) == node)
+        {
+            if let Placement::NeedsImages(mut nodes) =
+                plan::place(movable, &mut snapshot, &ready, &cluster.settings.scheduler)
+            {
+                // A server's copy can be passed on without the registry.
+                nodes.retain(|node| live.contains_key(node));
+                nodes.sort_by_cached_key(|node| {
+                    (
+                        movable.missing_on(&ready[node]).len(),
+                        !(cluster.settings.kubelets.is_server)(node),
+                        ready[node].images.len(),
+                    )
+                });
+                gaps.push((movable, nodes));
+            }
+        }
+    }
+    Ok(fill(cluster, gaps, &ready, attempts).await)
+}
+
+/// Each gap is a Pod, and the nodes that could stand by for it, the best first.
+async fn fill(
+    cluster: &Cluster,
+    gaps: Vec<(&MovablePod, Vec<String>)>,
+    ready: &BTreeMap<String, NodeImages>,
+    attempts: &mut Attempts,
+) -> bool {
+    let (before, mut tried) = (std::mem::take(attempts), BTreeSet::new());
+    for (movable, nodes) in gaps {
+        for node in nodes {
+            for image in movable.missing_on(&ready[&node]) {
+                let key = (node.clone(), image.version_on(&ready[&node]));
+                let earlier = before.get(&key).copied().unwrap_or((0, Instant::now()));
+                let (count, next) = attempts.entry(key).or_insert(earlier);
+                if *next > Instant::now() || !tried.insert(&image.version) {
+                    continue;
+                }
+
+                if let Err(error) = fetch(cluster, &movable.pod, image, &node, ready).await {
+                    let message = format!(
+                        "Node {node} cannot keep {} for a fail-over: {error:#}",
+                        image.version.name
+                    );
+                    cluster
+                        .recorder
+                        .warning(&*movable.pod, "StandbyImageFailed", message);
+                }
+                (*count, *next) = (*count + 1, Instant::now() + RETRY.delay(*count));
+            }
+        }
+    }
+    !tried.is_empty()
+}
+
+async fn fetch(
+    cluster: &Cluster,
+    pod: &Pod,
+    image: &RequiredImage,
+    node: &str,
+    ready: &BTreeMap<String, NodeImages>,
+) -> anyhow::Result<()> {
+    let (client, kubelets) = (&cluster.client, &cluster.settings.kubelets);
+    let size = match image.import.architectures.get(&ready[node].architecture) {
+        Some(content) => content.manifest.size(),
+        None => ready
+            .values()
+            .flat_map(|node| &node.images)
+            .filter(|cached| image.version.matches(cached))
+            .map(|cached| cached.size)
+            .max()
+            .context("no node reports its size")?,
+    };
+    let mut request = StandbyRequest {
+        pod: Pod::default(),
+        version: image.version_on(&ready[node]),
+        size,
+        is_from_registry: image.is_from_registry,
+        secrets: Vec::new(),
+    };
+    request.pod.metadata.name.clone_from(&pod.metadata.name);
+    request
+        .pod
+        .metadata
+        .namespace
+        .clone_from(&pod.metadata.namespace);
+    if (kubelets.is_server)(node) {
+        request.secrets = workload::pull_secrets(client, pod).await;
+    }
+
+    // The node has access only while it fetches.
+    let metadata = workload::record_metadata(client, pod)
+        .await?
+        .context("the Pod has no controller")?;
+    modify(client, metadata.clone(), |record: &mut WorkloadImage| {
+        record.standby_nodes = [node.to_owned()].into()
+    })
+    .await?;
+    let failure = kubelets
+        .call::<Option<String>>(node, STANDBY_PATH, Some(json!(request)), FETCH_TIMEOUT)
+        .await;
+    modify(client, metadata, |record: &mut WorkloadImage| {
+        record.standby_nodes.clear()
+    })
+    .await?;
+    failure?.map_or(Ok(()), |reason| Err(anyhow::Error::msg(reason)))
+}

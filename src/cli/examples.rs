@@ -45,19 +45,6 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "# A page that does not load",
         "sudo sampan why https://shop.example.com/cart",
     ]),
-    ("image", &[
-        "docker save app | sudo sampan image import -",
-        "sudo sampan image list",
-    ]),
-    ("image import", &[
-        "sudo sampan image import app.tar",
-    ]),
-    ("image list", &[
-        "sudo sampan image list",
-    ]),
-    ("image remove", &[
-        "sudo sampan image remove app:latest",
-    ]),
     ("dashboard", &[
         "sudo sampan dashboard",
         "# For a phone on a trusted network",
@@ -138,6 +125,19 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "sudo sampan volume move photos -n home --to pi2",
         "# All volumes of a node, which may be dead",
         "sudo sampan volume move --all-from pi3 --to pi2",
+    ]),
+    ("image", &[
+        "docker save app | sudo sampan image import -",
+        "sudo sampan image list",
+    ]),
+    ("image import", &[
+        "sudo sampan image import app.tar",
+    ]),
+    ("image list", &[
+        "sudo sampan image list",
+    ]),
+    ("image remove", &[
+        "sudo sampan image remove app:latest",
     ]),
     ("upgrade", &[
         "# Every machine, from a release directory",

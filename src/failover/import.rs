@@ -15,7 +15,9 @@ use sampan_cri::import::archive::Archive;
 use sampan_cri::import::oci::Descriptor;
 use sampan_cri::import::reference::canonical;
 use sampan_cri::import::{self, Bundle, layout};
-use sampan_kubelet::images::protocol::{CachedImage, IMPORTS_DIRECTORY, INVENTORY_PATH};
+use sampan_kubelet::images::protocol::{
+    CachedImage, IMPORTS_DIRECTORY, INVENTORY_PATH, is_digest_of,
+};
 
 use crate::kubelets;
 use crate::resources::{ImportedContent, ImportedImage, modify};
@@ -252,9 +254,8 @@ pub async fn list(client: &Client, transport: &HttpsTransport) -> anyhow::Result
         } in images.unwrap_or_default()
         {
             let id = names.pop().unwrap_or_default();
-            if names.iter().any(|name| !name.contains('@')) {
-                names.retain(|name| !name.contains('@'));
-            }
+            let tags = Vec::from_iter(names.iter().filter(|name| !name.contains('@')).cloned());
+            names.retain(|name| !tags.iter().any(|tag| is_digest_of(name, tag)));
             for name in names {
                 let locations = listing.images.entry((name, id.clone())).or_default();
                 (locations.size, locations.architecture) =

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _, stream};
 
 use super::oci::{self, ConfigDocument, Descriptor, Index};
@@ -143,7 +144,16 @@ impl Transfer {
     }
 
     /// containerd commits the blob only if the chunks have its size and digest.
-    pub async fn write(
+    pub fn write<'a>(
+        &'a self,
+        blob: &'a Descriptor,
+        chunks: impl Stream<Item = Bytes> + Send + 'static,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        // Unboxed, the compiler cannot prove the callers' futures to be `Send`.
+        Box::pin(self.write_chunks(blob, chunks))
+    }
+
+    async fn write_chunks(
         &self,
         blob: &Descriptor,
         chunks: impl Stream<Item = Bytes> + Send + 'static,

@@ -54,8 +54,8 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         settings.registries = Arc::clone(&runtime.registries);
         settings.runtime_name.clone_from(&runtime.name);
         let driver = runtime.cgroup_driver;
-        let sharing = settings.is_runtime_managed.then(|| Sharing {
-            importer: runtime.importer(),
+        let sharing = Some(Sharing {
+            importer: settings.is_runtime_managed.then(|| runtime.importer()),
             broker: node.membership.image_broker(&node.identity.name),
         });
         drop(runtime);

@@ -163,10 +163,9 @@ impl Puller {
     pub(super) async fn registry_silence(&self, image: &str) {
         let started = SystemTime::now();
         tokio::time::sleep(self.settings.registry_timeout).await;
-        if let Some(sharing) = &self.sharing
+        if let Some(importer) = self.importer()
             && matches!(
-                sharing
-                    .importer
+                importer
                     .has_downloaded(name::registry(image), started)
                     .await,
                 Ok(false)

@@ -34,10 +34,10 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 const UNPACKED_FACTOR: u64 = 4;
 const BUSY_RECHECK: Duration = Duration::from_secs(2);
 
-/// Only a node with the managed containerd shares images.
 #[derive(Clone)]
 pub struct Sharing {
-    pub importer: Importer,
+    /// `None` with an external runtime, which only learns what a workload last ran.
+    pub importer: Option<Importer>,
     pub broker: Broker,
 }
 
@@ -76,6 +76,14 @@ impl TransferLocks {
 }
 
 impl Puller {
+    pub(super) fn importer(&self) -> Option<&Importer> {
+        self.sharing.as_ref()?.importer.as_ref()
+    }
+
+    fn shares(&self) -> bool {
+        self.settings.image_sharing && self.importer().is_some()
+    }
+
     /// `None` if no server responds.
     pub(super) async fn resolve(&self, pod: &Pod, image: &str) -> Option<Resolution> {
         match self
@@ -103,7 +111,7 @@ impl Puller {
 
     /// The newest first.
     async fn offers(&self, pod: &Pod, image: &str) -> Vec<Offer> {
-        if !self.settings.image_sharing {
+        if !self.shares() {
             return Vec::new();
         }
         self.query(ImageQuery::new(pod, image, QuerySubject::Offers))
@@ -223,7 +231,11 @@ impl Puller {
         offers: Vec<&'a Offer>,
     ) -> Result<(Transfer, &'a Offer), SharingError> {
         let sharing = self.sharing.as_ref().ok_or(SharingError::Disabled)?;
-        let transfer = sharing.importer.begin_transfer().await?;
+        let transfer = self
+            .importer()
+            .ok_or(SharingError::Disabled)?
+            .begin_transfer()
+            .await?;
         let mut failure = None;
         for offer in offers {
             let (image, node) = (&offer.image.name, &offer.node);
@@ -283,7 +295,7 @@ impl Puller {
         request: StandbyRequest,
     ) -> Result<(), SharingError> {
         let (pod, image) = (&request.pod, &request.version.name);
-        if !self.settings.image_sharing || self.sharing.is_none() {
+        if !self.shares() {
             return Err(SharingError::Disabled);
         }
         while self.slots.available_permits() < self.settings.parallel_pulls {
@@ -354,14 +366,8 @@ impl Puller {
     }
 
     pub(crate) async fn offer(&self, name: &str) -> Option<Offer> {
-        let sharing = self
-            .sharing
-            .as_ref()
-            .filter(|_| self.settings.image_sharing)?;
-        let (image, named_at) = sharing
-            .importer
-            .describe(&self.content_root(), name)
-            .await?;
+        let importer = self.importer().filter(|_| self.shares())?;
+        let (image, named_at) = importer.describe(&self.content_root(), name).await?;
         let cached = self.summarize(self.status(&image.manifest.config.digest).await.ok()??);
         Some(Offer {
             image,

@@ -9,6 +9,7 @@
 
 mod checks;
 mod events;
+mod failover;
 mod laptop;
 mod setup;
 

@@ -28,6 +28,7 @@ mod fuzz;
 mod ha;
 mod house;
 mod identity;
+mod images;
 mod inspect;
 mod install;
 mod join;

@@ -131,6 +131,9 @@ impl Lan {
         let mut all = vec![
             format!("--node-name={}", node_name(index)),
             ANY_DISK.to_owned(),
+            // Standby images stay below the lower one.
+            "--kubelet-arg=image-gc-high-threshold=100".to_owned(),
+            "--kubelet-arg=image-gc-low-threshold=99".to_owned(),
         ];
         all.extend(options.iter().map(|option| (*option).to_owned()));
         Sampan::start(role, &folder, Some(&self.machines[index]), &all)

@@ -6,6 +6,7 @@ use std::time::Duration;
 use rand::Rng as _;
 
 use super::checks::{self, poll};
+use super::failover;
 use super::setup::{AGENT, House};
 use crate::support::power::{PoweredMachine, Unsynced};
 
@@ -40,6 +41,9 @@ pub(super) const TABLE: &[Event] = &[
     slow("database-boots-alone", database_boots_alone),
     slow("pulled-cable", pulled_cable),
     slow("no-registry", no_registry),
+    slow("cuts-without-registry", failover::cuts_without_registry),
+    slow("long-reboots", failover::long_reboots),
+    slow("pool-restart", failover::pool_restart),
     quick("new-address", new_address),
     quick("restart", restart),
     slow("upgrade", upgrade),

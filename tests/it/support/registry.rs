@@ -55,7 +55,7 @@ impl Registry {
         }
     }
 
-    /// How often a manifest of the repository was asked for.
+    /// How often a manifest of the repository was asked for, or with `REPOSITORY/blobs` a blob.
     pub fn asked(&self, repository: &str) -> u32 {
         let asked = self.manifests_asked.lock().unwrap();
         asked.get(repository).copied().unwrap_or_default()
@@ -152,6 +152,12 @@ impl Content {
             *self.asked.lock().unwrap().entry(repository).or_default() += 1;
             return self.bytes(&self.manifest, MANIFEST, &self.manifest_digest, is_head);
         }
+        *self
+            .asked
+            .lock()
+            .unwrap()
+            .entry(format!("{repository}/blobs"))
+            .or_default() += 1;
         match self.blobs.get(&reference) {
             Some(bytes) => self.bytes(bytes, "application/octet-stream", &reference, is_head),
             None => plain(StatusCode::NOT_FOUND, ""),

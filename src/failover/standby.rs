@@ -60,7 +60,10 @@ pub(crate) async fn run(cluster: &Cluster) {
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot check the standby images; retrying"),
         }
-        _ = timeout(RECHECK, changed.notified()).await;
+        let retries = attempts
+            .values()
+            .filter_map(|(_, at)| at.checked_duration_since(Instant::now()));
+        _ = timeout(retries.fold(RECHECK, Duration::min), changed.notified()).await;
     }
 }
 

@@ -31,7 +31,7 @@ struct Scene {
 impl Scene {
     fn start() -> Self {
         let lan = Lan::new("images", 3).with_image();
-        let server = lan.server(0, &[]);
+        let server = lan.server(0, &["--kubelet-arg=registry-timeout=3m"]);
         let agent = lan.agent(1, &server);
         for node in [&server, &agent] {
             let directory = node.data_dir.join("agent/containerd/certs.d/r.test");

@@ -25,8 +25,9 @@ use crate::eviction::thresholds::Signal;
 use crate::machine::Disk;
 use crate::settings::Settings;
 
-/// Without a server, each container starts this much later.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// For an image that is here and was not imported. Without a server, its container starts this much later.
+const SHORT_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const CHUNK_BYTES: usize = 512 << 10;
 /// A peer that needs longer for a chunk is given up.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -86,10 +87,16 @@ impl Puller {
 
     /// `None` if no server responds.
     pub(super) async fn resolve(&self, pod: &Pod, image: &str) -> Option<Resolution> {
-        match self
-            .query(ImageQuery::new(pod, image, QuerySubject::Resolution))
-            .await
-        {
+        let mut response =
+            std::pin::pin!(self.query(ImageQuery::new(pod, image, QuerySubject::Resolution)));
+        let response = match timeout(SHORT_QUERY_TIMEOUT, &mut response).await {
+            Ok(response) => response,
+            Err(_) => match self.inspect(image).await {
+                Ok(Some(local)) if !self.is_import(&local, image) => return None,
+                _ => response.await,
+            },
+        };
+        match response {
             Ok(resolution) => Some(resolution),
             // A static Pod, or a server of an older version.
             Err(SharingError::Server(sampan_client::Error::Api(status)))
@@ -99,6 +106,12 @@ impl Puller {
             }
             Err(_) => None,
         }
+    }
+
+    fn is_import(&self, local: &LocalImage, image: &str) -> bool {
+        self.records
+            .get(&local.id)
+            .is_some_and(|record| record.imported_as.contains(&reference::canonical(image)))
     }
 
     async fn query<T: DeserializeOwned>(&self, query: ImageQuery) -> Result<T, SharingError> {
@@ -134,16 +147,11 @@ impl Puller {
         resolution: Option<&Resolution>,
     ) -> Result<Option<LocalImage>, SharingError> {
         let Some(resolution) = resolution else {
-            let is_import = |local: &LocalImage| {
-                self.records
-                    .get(&local.id)
-                    .is_some_and(|record| record.imported_as.contains(&reference::canonical(image)))
-            };
             return Ok(self
                 .inspect(image)
                 .await
                 .unwrap_or_default()
-                .filter(is_import));
+                .filter(|local| self.is_import(local, image)));
         };
         let Some(manifest) = &resolution.imported else {
             return Ok(None);

@@ -18,7 +18,7 @@ use sampan_kubelet::images::protocol::{
     is_digest_of,
 };
 use sampan_kubelet::pod;
-use sampan_net::{Body, full};
+use sampan_net::{Body, WriteDeadline, full};
 use serde_json::json;
 
 use crate::kubelets::{self, Kubelets};
@@ -27,6 +27,8 @@ use crate::workload;
 
 /// Bounds the cost of a pull in a large cluster.
 const MAX_PEERS: usize = 8;
+/// A large layer takes longer than the minute that the API server gives other responses.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Shorter than a kubelet waits for the list of offers.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -217,7 +219,10 @@ async fn serve(
     };
     // The API server's filters turn a Status among the extensions into the response.
     match result {
-        Ok(body) => Response::new(axum::body::Body::new(body)),
+        Ok(body) => {
+            let deadline = WriteDeadline(tokio::time::Instant::now() + RESPONSE_TIMEOUT);
+            (Extension(deadline), axum::body::Body::new(body)).into_response()
+        }
         Err(Error::Api(status)) => Extension(status).into_response(),
         Err(error) => Extension(Status::internal(error)).into_response(),
     }

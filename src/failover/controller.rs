@@ -172,10 +172,12 @@ impl Cluster {
             false => None,
         };
         // Older versions lack the route.
+        let is_from_status = listed.is_none();
         let images = listed.unwrap_or_else(|| kubelets::reported_images(&node));
         (
             name.to_owned(),
             NodeImages {
+                is_from_status,
                 architecture: kubelets::architecture(&node).to_owned(),
                 images,
             },

@@ -13,7 +13,7 @@ use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::snapshot::Snapshot;
 
 use crate::resources::ImportedImage;
-use crate::workload::{controller_of, node_of};
+use crate::workload::{controller_of, images, node_of};
 
 /// What admission gives a Pod, and what it gave a stateless one up to version 0.2.
 const DEFAULT_TOLERATION_SECONDS: [i64; 2] = [300, 20];
@@ -87,6 +87,8 @@ pub(crate) struct RequiredImage {
 pub(crate) struct NodeImages {
     pub(crate) architecture: String,
     pub(crate) images: Vec<CachedImage>,
+    /// The list is from the Node's status, which shows neither who may use an image nor that the node starts cached ones.
+    pub(crate) is_from_status: bool,
 }
 
 impl RequiredImage {
@@ -102,6 +104,12 @@ impl RequiredImage {
 
 impl MovablePod {
     pub(crate) fn missing_on(&self, node: &NodeImages) -> Vec<&RequiredImage> {
+        if node.is_from_status
+            && (!self.secrets.is_empty()
+                || images(&self.pod).iter().any(|image| image.is_always_pulled))
+        {
+            return self.images.iter().collect();
+        }
         let is_there = |version: ImageVersion| {
             node.images
                 .iter()
@@ -270,6 +278,7 @@ mod tests {
             "live".to_owned(),
             NodeImages {
                 architecture: "arm64".into(),
+                is_from_status: false,
                 images,
             },
         )]

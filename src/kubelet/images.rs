@@ -215,8 +215,8 @@ impl Puller {
                 "Pulled",
                 format!("Container image {image:?} was imported into the cluster"),
             );
-        } else if let Some(known) =
-            resolution.filter(|known| !known.imported_architectures.is_empty())
+        } else if let Some(known) = resolution
+            .filter(|known| known.imported.is_none() && !known.imported_architectures.is_empty())
         {
             let (imported, own) = (
                 known.imported_architectures.join(", "),
@@ -248,8 +248,8 @@ impl Puller {
         );
         let asked_at = Instant::now();
         let _blobs = match resolution {
-            Some(_) => self.prefetch(request.pod, image).await,
-            None => None,
+            Some(_) if !self.silent.contains(image) => self.prefetch(request.pod, image).await,
+            _ => None,
         };
         let error = match self.pull(request, image, asked_at, has_fallback).await {
             Ok(found) => return Ok(found),

@@ -85,7 +85,7 @@ impl Puller {
         self.settings.image_sharing && self.importer().is_some()
     }
 
-    /// `None` if no server responds.
+    /// `None` if no server responds or knows, as for a static Pod or with servers of an older version.
     pub(super) async fn resolve(&self, pod: &Pod, image: &str) -> Option<Resolution> {
         let mut response =
             std::pin::pin!(self.query(ImageQuery::new(pod, image, QuerySubject::Resolution)));
@@ -96,16 +96,7 @@ impl Puller {
                 _ => response.await,
             },
         };
-        match response {
-            Ok(resolution) => Some(resolution),
-            // A static Pod, or a server of an older version.
-            Err(SharingError::Server(sampan_client::Error::Api(status)))
-                if matches!(status.code, 403 | 404) =>
-            {
-                Some(Resolution::default())
-            }
-            Err(_) => None,
-        }
+        response.ok()
     }
 
     fn is_import(&self, local: &LocalImage, image: &str) -> bool {
@@ -153,7 +144,11 @@ impl Puller {
                 .unwrap_or_default()
                 .filter(|local| self.is_import(local, image)));
         };
-        let Some(manifest) = &resolution.imported else {
+        let Some(manifest) = resolution
+            .imported
+            .as_ref()
+            .filter(|_| self.importer().is_some())
+        else {
             return Ok(None);
         };
 

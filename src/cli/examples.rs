@@ -129,6 +129,19 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "# All volumes of a node, which may be dead",
         "sudo sampan volume move --all-from pi3 --to pi2",
     ]),
+    ("image", &[
+        "docker save app | sudo sampan image import -",
+        "sudo sampan image list",
+    ]),
+    ("image import", &[
+        "sudo sampan image import app.tar",
+    ]),
+    ("image list", &[
+        "sudo sampan image list",
+    ]),
+    ("image remove", &[
+        "sudo sampan image remove app:latest",
+    ]),
     ("upgrade", &[
         "# Every machine, from a release directory",
         "sudo sampan upgrade --cluster ./release",

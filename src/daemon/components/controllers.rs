@@ -52,10 +52,15 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
             };
             plane.fenced_client(user, fence.clone())
         };
+        let (host, nodes) = (Arc::clone(&context.host), reader.clone());
         async move {
             let detect = async {
                 match detector {
-                    Some(detector) => detector.run(lost).await,
+                    Some(detector) => {
+                        let kubelets =
+                            super::failover::expected_kubelets(&nodes, &host.settings).await;
+                        detector.run(kubelets, lost).await
+                    }
                     None => std::future::pending().await,
                 }
             };
@@ -113,20 +118,18 @@ fn settings(host: &ServerHost) -> sampan_controllers::Settings {
     );
     settings.node_mask_v4 = NODE_PREFIX_V4;
     settings.node_mask_v6 = NODE_PREFIX_V6;
-    let (own, member) = (
-        host.node_name.clone(),
-        host.plane.datastore.member().cloned(),
-    );
-    settings.is_server = Arc::new(move |node| match &member {
-        Some(member) => member
-            .store
-            .members()
-            .iter()
-            .any(|one| one.server.name == node && !one.server.is_witness),
-        None => own.as_deref() == Some(node),
-    });
+    settings.is_server = Arc::clone(&host.plane.images.kubelets.is_server);
     settings.node_grace_period =
         LeaseTiming::of(&host.settings, &host.plane.datastore).grace_period;
-    settings.has_short_tolerations = host.settings.node_failover == NodeFailover::Fast;
+    let admission = &host.settings.apiserver.admission;
+    settings.configured_tolerations = [
+        admission.not_ready_toleration_seconds,
+        admission.unreachable_toleration_seconds,
+    ]
+    .into_iter()
+    .flatten()
+    .collect();
+    settings.rollback_window = |node| sampan_ops::upgrade::order::rollback_window(&node.metadata);
+    settings.replaces_pods_early = host.settings.node_failover == NodeFailover::Fast;
     settings
 }

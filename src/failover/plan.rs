@@ -165,11 +165,20 @@ pub(crate) fn place(
         profile,
         ..Request::new(&replacement, snapshot)
     };
+
+    // Once the Pod's node has failed, the stored blobs of an import are as good as a standby copy.
+    let has_failed = !ready.contains_key(node_of(&movable.pod));
+    let has_images = |name: &str, node: &NodeImages| {
+        movable.missing_on(node).iter().all(|image| {
+            let import = image.import.architectures.get(&node.architecture);
+            has_failed && import.is_some_and(|content| content.node == name)
+        })
+    };
     let (mut complete, mut lacking) = (Vec::new(), Vec::new());
     for index in decide::search(&request).feasible {
         let name = &*snapshot.nodes()[index].name;
         match ready.get(name).filter(|_| name != node_of(&movable.pod)) {
-            Some(node) if movable.missing_on(node).is_empty() => complete.push(index),
+            Some(node) if has_images(name, node) => complete.push(index),
             Some(_) => lacking.push(name.to_owned()),
             None => {}
         }
@@ -263,7 +272,7 @@ mod tests {
     #[test]
     fn a_replacement_needs_a_node_with_its_labels_its_image_and_capacity() {
         let mut snapshot = Snapshot::default();
-        let node = json!({"metadata": {"name": "live"}, "status": {"allocatable": {"cpu": "1", "pods": "9"}}});
+        let node = json!({"metadata": {"name": "live"}, "status": {"allocatable": {"cpu": "2", "pods": "9"}}});
         snapshot.set_node(&from_value(node).unwrap());
         let cached = |name: &str, access| CachedImage {
             names: vec![name.to_owned()],
@@ -284,6 +293,10 @@ mod tests {
         )]
         .into();
 
+        let blob = json!({"mediaType": "", "digest": "sha256:1", "size": 1});
+        let manifest = json!({"descriptor": blob, "config": blob, "layers": [], "diffIds": []});
+        let import = json!({"image": "r.test/own:1", "architectures": {"arm64": {"node": "live", "manifest": manifest}}});
+
         let lacking = || Placement::NeedsImages(vec!["live".into()]);
         for (uid, image, spec, expected) in [
             (
@@ -300,12 +313,16 @@ mod tests {
             ),
             ("newer", "app:2", json!({}), lacking()),
             ("stranger", "private:1", json!({}), lacking()),
+            ("imported", "own:1", json!({}), Placement::On("live".into())),
             ("first", "app:1", json!({}), Placement::On("live".into())),
             ("second", "app:1", json!({}), Placement::Nowhere),
         ] {
             let image = RequiredImage {
                 version: ImageVersion::new(&format!("r.test/{image}"), None),
-                import: ImportedImage::default(),
+                import: match uid {
+                    "imported" => from_value(import.clone()).unwrap(),
+                    _ => ImportedImage::default(),
+                },
                 is_from_registry: true,
             };
             let movable = MovablePod {

@@ -38,7 +38,7 @@ pub(crate) async fn run(cluster: &Cluster) {
     let changed = Arc::new(Notify::new());
     let (of_pods, of_nodes) = (Arc::clone(&changed), Arc::clone(&changed));
     cluster.pods.on_change(move |change| {
-        if plan::is_stateless_replica(change.object()) {
+        if plan::is_stateless_replica(change.object()) && changes_needs(change) {
             of_pods.notify_one();
         }
     });
@@ -65,6 +65,17 @@ pub(crate) async fn run(cluster: &Cluster) {
             .filter_map(|(_, at)| at.checked_duration_since(Instant::now()));
         _ = timeout(retries.fold(RECHECK, Duration::min), changed.notified()).await;
     }
+}
+
+/// A Pod whose readiness flaps needs no new standby.
+fn changes_needs(change: &Change<Pod>) -> bool {
+    let mut needs = change.states().map(|pod| {
+        let ids = workload::images(pod)
+            .into_iter()
+            .map(|image| image.run.map(|run| run.id));
+        (pod::phase(pod), Vec::from_iter(ids))
+    });
+    needs.next() != needs.next()
 }
 
 fn changes_eligibility(change: &Change<Node>) -> bool {

@@ -46,7 +46,7 @@ pub struct Sharing {
 pub enum SharingError {
     #[error("image sharing is off on this node")]
     Disabled,
-    #[error("the disk has too little free space")]
+    #[error("the disk would pass image-gc-low-threshold or an eviction threshold")]
     NoSpace,
     #[error("no server or ready node can supply the image")]
     NoSource,
@@ -369,7 +369,9 @@ impl Puller {
     }
 
     pub(crate) async fn offer(&self, name: &str) -> Option<Offer> {
-        let importer = self.importer().filter(|_| self.shares())?;
+        // What this node's own login has pulled may be private, and other nodes may lack that login.
+        let is_open = self.shares() && self.node_logins(name).is_empty();
+        let importer = self.importer().filter(|_| is_open)?;
         let (image, named_at) = importer.describe(&self.content_root(), name).await?;
         let cached = self.summarize(self.status(&image.manifest.config.digest).await.ok()??);
         Some(Offer {

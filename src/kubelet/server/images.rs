@@ -41,6 +41,11 @@ pub(super) async fn blob(State(context): Shared, Path(digest): Path<String>) -> 
 
 /// Responds with null, or with the reason for a failure.
 pub(super) async fn standby(State(context): Shared, body: Bytes) -> HandlerResult {
-    let result = Box::pin(puller(&context)?.keep_on_standby(parse(&body)?)).await;
-    Ok(json(&result.err().map(|error| error.to_string()).into()))
+    let (puller, request) = (puller(&context)?.clone(), parse(&body)?);
+    // A caller that hangs up must not leave a private image without its pull record.
+    let failure = match tokio::spawn(async move { puller.keep_on_standby(request).await }).await {
+        Ok(result) => result.err().map(|error| error.to_string()),
+        Err(panic) => Some(panic.to_string()),
+    };
+    Ok(json(&failure.into()))
 }

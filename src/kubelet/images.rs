@@ -205,6 +205,19 @@ impl Puller {
         resolution: Option<&Resolution>,
     ) -> Result<Option<LocalImage>, ImageFailure> {
         let found = self.ensure_import(request.pod, image, resolution).await;
+        if let (Err(error), Some(container), true) =
+            (&found, request.container, self.settings.image_fallback)
+            && let Some(previous) = self.previous_image(request.pod, container).await
+            && self.may_use(request.pod, image, &previous.id).await
+        {
+            let message = format!(
+                "The import of {image:?} cannot be copied, so the cached image {} is used: {error}",
+                previous.id
+            );
+            self.note(request, true, "UsingCachedImage", message);
+            return Ok(Some(previous));
+        }
+
         let found = found.map_err(|error| {
             self.pull_failure(request, format!("cannot copy the imported image: {error}"))
         })?;
@@ -373,7 +386,11 @@ impl Puller {
             false => Ok(()),
         };
         check_silence()?;
-        let _slot = self.slots.acquire().await;
+        // Pulls without a fallback may hold all slots for as long as containerd waits for a silent registry.
+        let _slot = tokio::select! {
+            slot = self.slots.acquire() => slot.ok(),
+            () = tokio::time::sleep(self.settings.registry_timeout), if has_fallback => None,
+        };
         check_silence()?;
 
         let (asked, started_at) = (request.asked, Instant::now());

@@ -121,7 +121,11 @@ impl Puller {
     }
 
     /// The image of this container's last run. The Pod's status has it if a power cut took the runtime's record.
-    async fn previous_image(&self, pod: &Pod, container: &Container) -> Option<LocalImage> {
+    pub(super) async fn previous_image(
+        &self,
+        pod: &Pod,
+        container: &Container,
+    ) -> Option<LocalImage> {
         let filter = Some(ContainerFilter {
             label_selector: labels::container_labels(pod, container),
             ..ContainerFilter::default()

@@ -11,6 +11,8 @@ const KUBECTL: &str = "kubectl --kubeconfig=/etc/sampan/sampan.yaml";
 const NEWS: &str = "news.gateway.test";
 const LIGHTS: &str = "lights.home.test";
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+/// Only the requests that are under way at a hand-over may fail.
+const MAX_IN_FLIGHT: usize = 5;
 
 /// Moves the one movable app to a machine, and waits until another one has its image too.
 fn move_news_to(house: &House, index: usize) {
@@ -126,5 +128,6 @@ pub(super) fn pool_restart(house: &mut House) {
             failures.len(),
             responses.len()
         );
+        assert!(failures.len() <= MAX_IN_FLIGHT * (handovers() - before));
     }
 }

@@ -145,9 +145,23 @@ impl Ledger {
             self.resolve(now);
         }
         self.announce(&list.problems, targets, now);
+        self.trim_outbox();
+    }
 
+    /// Drops the oldest notices, those of past problems first: an open problem is announced only once.
+    fn trim_outbox(&mut self) {
         let excess = self.outbox.len().saturating_sub(MAX_OUTBOX);
-        self.outbox.drain(..excess);
+        if excess == 0 {
+            return;
+        }
+        tracing::warn!(
+            dropped = excess,
+            "too many notifications wait for delivery; see `sampan notify list`"
+        );
+
+        let is_past = |notice: &mut Notice| !self.problems.contains_key(&notice.problem.key);
+        let dropped = self.outbox.extract_if(.., is_past).take(excess).count();
+        self.outbox.drain(..excess - dropped);
     }
 
     fn forget_other_targets(&mut self, targets: &Names) {

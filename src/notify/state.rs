@@ -64,7 +64,10 @@ pub(crate) fn decode(object: &[u8]) -> Option<Ledger> {
 pub async fn load(client: &Client) -> Result<Ledger, Error> {
     match client.get_raw(&target(Some(NAME))).await {
         Err(error) if error.is_not_found() => Ok(Ledger::default()),
-        found => Ok(decode(&found?).unwrap_or_default()),
+        found => Ok(decode(&found?).unwrap_or_else(|| {
+            tracing::warn!("the stored state of notifications is invalid; open problems will be announced again");
+            Ledger::default()
+        })),
     }
 }
 

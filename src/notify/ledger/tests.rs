@@ -192,6 +192,17 @@ fn messages_wait_out_an_outage_in_order_and_within_a_limit() {
 }
 
 #[test]
+fn a_full_outbox_keeps_the_problem_that_is_still_open() {
+    let keys = Vec::from_iter((0..150).map(|number| number.to_string()));
+    let keys = Vec::from_iter(keys.iter().map(String::as_str).chain(["disk"]));
+    let mut run = Run::new();
+    run.is_online = false;
+    run.see(&["disk"], 100).see(&keys, 70).see(&["disk"], 40);
+    assert_eq!(run.ledger.outbox.len(), MAX_OUTBOX);
+    assert_eq!(run.ledger.outbox[0].problem.key, "disk");
+}
+
+#[test]
 fn a_new_target_learns_of_open_problems_and_a_removed_one_is_forgotten() {
     let mut run = Run::new();
     run.targets = ["old".to_owned()].into();

@@ -25,6 +25,8 @@ pub(super) struct Disks {
     pub(super) filling: Vec<FillingDisk>,
     /// Mount points, with the type of their file system.
     pub(super) hanging: Vec<(PathBuf, String)>,
+    /// The capacity and the used percentage of each disk in `filling`.
+    pub(super) reported: Vec<(u64, u64)>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -121,9 +123,7 @@ impl Disks {
 
         let mut disks = Self::default();
         let reserve = eviction_reserve(settings, space_of(&data)[0].1);
-        disks.add(&settings.data_dir, &data, reserve, scan);
-        // Subvolumes and bind mounts of one disk have its size.
-        let mut sizes = vec![data.f_blocks];
+        disks.add(&settings.data_dir, space_of(&data), reserve, scan);
         for (mount, result) in mounts.iter().zip(results) {
             match result {
                 Ok(Err(error)) if error.kind() == ErrorKind::TimedOut => {
@@ -133,11 +133,10 @@ impl Disks {
                 // A FUSE file system may make up its size.
                 Ok(Ok(disk)) if !mount.fs_type.starts_with("fuse") => {
                     let is_writable = !disk.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY);
-                    if is_writable && !sizes.contains(&disk.f_blocks) {
-                        sizes.push(disk.f_blocks);
+                    if is_writable {
                         disks.add(
                             &mount.mount_point,
-                            &disk,
+                            space_of(&disk),
                             0,
                             scan.filter(|_| !is_remote(mount)),
                         );
@@ -149,8 +148,14 @@ impl Disks {
         Some(disks)
     }
 
-    fn add(&mut self, path: &Path, disk: &StatVfs, reserve: u64, scan: Option<DiskScanner>) {
-        if let Some(mut filling) = FillingDisk::of(path, space_of(disk), reserve) {
+    fn add(&mut self, path: &Path, space: Space, reserve: u64, scan: Option<DiskScanner>) {
+        let Some(mut filling) = FillingDisk::of(path, space, reserve) else {
+            return;
+        };
+        // Subvolumes and bind mounts of one disk have its size and its usage.
+        let identity = (space[0].1, filling.used_percent);
+        if !self.reported.contains(&identity) {
+            self.reported.push(identity);
             filling.largest = scan.and_then(|scan| scan(path));
             self.filling.push(filling);
         }
@@ -197,5 +202,14 @@ mod tests {
         let points: Vec<PathBuf> = found.into_iter().map(|one| one.mount_point).collect();
         let expected = ["/", "/mnt/my disk", "/mnt/nas", "/mnt/cloud"];
         assert_eq!(points, expected.map(PathBuf::from));
+    }
+
+    #[test]
+    fn a_second_disk_of_the_same_model_is_reported_and_a_bind_mount_is_not() {
+        let mut disks = Disks::default();
+        for (path, free) in [("/first", 500), ("/second", 20), ("/bind", 20)] {
+            disks.add(Path::new(path), [(free, 1000), (9, 10)], 0, None);
+        }
+        assert!(matches!(&disks.filling[..], [one] if one.path == Path::new("/second")));
     }
 }

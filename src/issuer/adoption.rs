@@ -66,13 +66,15 @@ pub(crate) fn is_cert_managers(secret: &Secret) -> bool {
 }
 
 /// The Secrets of cert-manager's Certificates. `None` if its CRDs are not installed.
-pub(crate) async fn claimed_secrets(client: &Client) -> Option<BTreeSet<ObjectKey>> {
+pub(crate) async fn claimed_secrets(
+    client: &Client,
+) -> Result<Option<BTreeSet<ObjectKey>>, sampan_client::Error> {
     let mut target = target_of::<Secret>(None, None);
     target.resource.group = GROUP.into();
     target.resource.resource = "certificates".into();
     let items = match client.list_raw(&target, &ListParams::default()).await {
-        Err(error) if error.is_not_found() => return None,
-        listed => listed.map(|list| list.items).unwrap_or_default(),
+        Err(error) if error.is_not_found() => return Ok(None),
+        listed => listed?.items,
     };
     let secret = |item: &bytes::Bytes| {
         let object: Value = serde_json::from_slice(item).ok()?;
@@ -80,7 +82,7 @@ pub(crate) async fn claimed_secrets(client: &Client) -> Option<BTreeSet<ObjectKe
         let name = object["spec"]["secretName"].as_str()?;
         Some(ObjectKey::new(namespace, name))
     };
-    Some(items.iter().filter_map(secret).collect())
+    Ok(Some(items.iter().filter_map(secret).collect()))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -176,7 +178,7 @@ pub async fn survey(client: &Client) -> Result<Survey, Error> {
     };
     let requests: Requests = serde_json::from_str(entry(&map, REQUESTS)).unwrap_or_default();
     let dns = secrets::get(client, &ObjectKey::new(NAMESPACE, DNS_SECRET)).await?;
-    let claimed = claimed_secrets(client).await;
+    let claimed = claimed_secrets(client).await?;
     let facts = PlanInputs {
         requests: &requests,
         secrets: &BTreeMap::new(),

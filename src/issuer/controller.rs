@@ -116,6 +116,11 @@ impl Reconcile for Controller {
         };
         let mut seen = self.observe(&map, api).await?;
         let cert_manager = adoption::claimed_secrets(&api.client).await;
+        // A broken installation of cert-manager must not stop our own renewals.
+        let cert_manager = cert_manager.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to list cert-manager's Certificates");
+            Some(std::collections::BTreeSet::new())
+        });
         let plan = plan::plan(&PlanInputs {
             requests: &seen.requests,
             secrets: &seen.secrets,

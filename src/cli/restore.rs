@@ -219,6 +219,11 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
         ),
     }
     report_revocations(&restored.revocations);
+    for (secret, notice) in RESTORED_ACCESS {
+        if restored.system_secrets.contains(secret) {
+            print::say(notice);
+        }
+    }
     if let Some(path) = &restored.replaced {
         print::say(format_args!(
             "what was replaced is kept in {}",
@@ -291,6 +296,18 @@ fn choose_server(
     }
     Ok(*wanted != taker)
 }
+
+/// Secrets that decide who sees the cluster, and what their restore lets back in.
+const RESTORED_ACCESS: [(&str, &str); 2] = [
+    (
+        sampan_dashboard::published::NAME,
+        "dashboard devices that were revoked after the backup can log in again: check `sampan dashboard devices`",
+    ),
+    (
+        sampan_notify::target::SECRET,
+        "notification targets that were removed after the backup get messages again: check `sampan notify list`",
+    ),
+];
 
 fn report_revocations(revocations: &RestoredRevocations) {
     const READMITTED: &str = "nodes revoked and join tokens deleted or changed after the backup may be valid again: \

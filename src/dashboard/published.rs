@@ -14,7 +14,7 @@ pub use lan::{check_host, check_range};
 
 pub const NAMESPACE: &str = "kube-system";
 /// Of the Ingress, the Service, the ServersTransport, and the Secret with the state.
-const NAME: &str = "sampan-dashboard";
+pub const NAME: &str = "sampan-dashboard";
 /// The ingress's client certificate, and the CA by which it verifies the servers.
 const INGRESS_SECRET: &str = "sampan-dashboard-ingress";
 

@@ -107,6 +107,16 @@ pub(super) fn carry_over(data_dir: &Path, restored: &Path) -> anyhow::Result<Res
     }))
 }
 
+/// The names of the Secrets in `kube-system` of an unpacked server directory.
+pub(super) fn system_secrets(server_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    Snapshot::open(&super::database(server_dir))?.scan(|record| {
+        names.extend(record.key.strip_prefix(SECRETS).map(str::to_owned));
+        anyhow::Ok(())
+    })?;
+    Ok(names)
+}
+
 /// Whether a store is known to be older than the backup, as on an old disk image. Its tokens may be retired ones.
 fn is_behind(current: &Snapshot, backup: &Snapshot) -> bool {
     let mut newest = 0;

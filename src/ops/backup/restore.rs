@@ -43,6 +43,8 @@ pub struct Restored {
     pub skipped_config: Option<PathBuf>,
     pub keys: sampan_pki::rotation::RestoredKeys,
     pub revocations: RestoredRevocations,
+    /// The names of the restored Secrets in `kube-system`, some of which grant access.
+    pub system_secrets: BTreeSet<String>,
 }
 
 impl Restore {
@@ -155,6 +157,7 @@ impl Restore {
             true => credentials::carry_over(&self.data_dir, &new)?,
             false => RestoredRevocations::OfBackup,
         };
+        let system_secrets = credentials::system_secrets(&new)?;
         let with_config =
             with_config && !is_peer && self.verified.manifest.data_dir == self.data_dir;
         rustix::fs::syncfs(File::open(&staged)?)?;
@@ -166,6 +169,7 @@ impl Restore {
         let mut restored = Restored {
             keys,
             revocations,
+            system_secrets,
             ..Restored::default()
         };
         for name in &self.verified.files {

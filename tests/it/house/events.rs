@@ -261,7 +261,8 @@ fn restore(house: &mut House) {
 
     let servers = &house.machines[SERVERS];
     servers.iter().for_each(PoweredMachine::stop_service);
-    servers[0].shell(&format!("sampan restore {file}"));
+    let output = servers[0].shell(&format!("sampan restore {file}"));
+    assert!(output.contains("sampan notify list"), "{output}");
     for server in &servers[1..] {
         server.shell(&format!(
             "sampan member rejoin; sampan install server --server={}",

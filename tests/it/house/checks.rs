@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::laptop::GUARDED;
-use super::setup::House;
+use super::setup::{AGENT, House};
 use crate::support::eventually;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(700);
@@ -33,6 +33,7 @@ pub(super) fn all(house: &House) {
     api_matches_machines(house);
     cluster_is_healthy(house);
     apps_answer(house);
+    why_agrees(house);
     policy_holds(house);
     database_is_intact(house);
     route_is_guarded(house);
@@ -82,6 +83,21 @@ fn cluster_is_healthy(house: &House) {
             machine.try_shell("sampan status")
         });
     }
+}
+
+/// The apps answer, so `sampan why` must find nothing wrong with them.
+fn why_agrees(house: &House) {
+    poll("`sampan why` calls the apps healthy", || {
+        house.machines[0].try_shell("for app in news lights db; do sampan why service/$app; done")
+    });
+}
+
+/// While the agent is off, the app that is pinned to it is down, and `sampan why` must name the machine.
+pub(super) fn why_blames_the_agent(house: &House) {
+    poll("`sampan why` names the dead machine", || {
+        let report = house.machines[0].try_shell("! sampan why service/lights")?;
+        containing(&house.machines[AGENT].name, report)
+    });
 }
 
 pub(super) fn answers(house: &House, url: &str, app: &str) {

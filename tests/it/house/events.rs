@@ -41,6 +41,7 @@ pub(super) const TABLE: &[Event] = &[
     slow("database-boots-alone", database_boots_alone),
     slow("pulled-cable", pulled_cable),
     slow("dead-machine", dead_machine),
+    slow("dead-agent", dead_agent),
     slow("lost-quorum", lost_quorum),
     slow("no-registry", no_registry),
     slow("cuts-without-registry", failover::cuts_without_registry),
@@ -188,6 +189,12 @@ fn dead_machine(house: &mut House) {
     let index = pick(house, MACHINES);
     let key = format!("node/{}/down", house.machines[index].name);
     outage_until_message(house, &[index], &key);
+}
+
+fn dead_agent(house: &mut House) {
+    house.machines[AGENT].power_off(Unsynced::Lost);
+    checks::why_blames_the_agent(house);
+    power_on_all(house);
 }
 
 fn lost_quorum(house: &mut House) {

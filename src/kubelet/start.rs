@@ -12,7 +12,7 @@ use crate::objects::PodObjects;
 use crate::pod::{self, ContainerKind};
 use crate::runtime::shims;
 use crate::state::{PodRuntime, RunState, Sandbox};
-use crate::volumes::MountedVolumes;
+use crate::volumes::{MountedVolumes, deadline};
 use crate::worker::disk::PodFileLock;
 use crate::{env_file, hosts, resolv, strays, text};
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus, ResourceRequirements};
@@ -247,6 +247,7 @@ impl StartSequence {
             services.extend(context.services.get(Some("default"), "kubernetes"));
         }
         let around = context.downward_api_for(self.pod_ips());
+        self.probe_volumes(container).await?;
         let (unresolved, volumes) = (container.clone(), self.volumes.clone());
         let resolved = self
             .disk
@@ -294,6 +295,17 @@ impl StartSequence {
             );
         }
         Ok(config)
+    }
+
+    /// A volume may have stopped responding since it was mounted. The runtime would then hang as it creates the container.
+    async fn probe_volumes(&self, container: &Container) -> Result<(), String> {
+        let mounts = container.volume_mounts.iter().flatten();
+        for volume in mounts.filter_map(|mount| self.volumes.get(&mount.name)) {
+            deadline::probe(&volume.path)
+                .await
+                .map_err(|error| error.to_string())?;
+        }
+        Ok(())
     }
 
     /// Creates the symlink for log collectors in the background.

@@ -5,6 +5,7 @@
 //! and after an agent restart.
 
 pub mod atomic;
+pub(crate) mod deadline;
 pub mod helper;
 pub mod mount;
 pub mod owner;
@@ -113,7 +114,7 @@ impl Error {
     }
 }
 
-/// Mounts the helper and CSI volumes, and moves those that fail to `failed`.
+/// Mounts the helper and CSI volumes, and moves the volumes that fail or hang to `failed`.
 pub async fn mount_external(
     context: &Context,
     pod: &Pod,
@@ -141,11 +142,21 @@ pub async fn mount_external(
             }
             _ => Ok(work),
         };
-        match left {
+        match async { responsive(left?).await }.await {
             Ok(work) => resolved.work.push((name, work)),
             Err(problem) => resolved.failed.push((name, problem)),
         }
     }
+}
+
+/// Fails for a path of the host that hangs, so that the Pod's other volumes are still updated.
+async fn responsive(work: VolumeSetup) -> Result<VolumeSetup, String> {
+    if let VolumeSetup::HostPath { path, .. } | VolumeSetup::Existing { path, .. } = &work {
+        deadline::probe(path)
+            .await
+            .map_err(|error| error.to_string())?;
+    }
+    Ok(work)
 }
 
 /// Sets up one volume. Blocking.

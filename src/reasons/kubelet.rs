@@ -57,6 +57,7 @@ impl Eviction {
 pub const MOUNT_FAILED: Template<2> =
     Template::new("MountVolume.SetUp failed for volume \"{}\" : {}");
 pub const PATH_MISSING: Template<1> = Template::new("path \"{}\" does not exist");
+pub const VOLUME_HANGS: Template<1> = Template::new("the file system of {} does not respond");
 /// The path, and the type of file that it should be.
 pub const HOST_PATH_TYPE: Template<2> = Template::new("hostPath type check failed: {} is not a {}");
 pub const TOKEN_FAILED: Template<1> = Template::new("failed to fetch token: {}");

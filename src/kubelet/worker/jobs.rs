@@ -108,6 +108,20 @@ impl JobContext {
         self.context.recorder.warning(&*self.pod, reason, message);
     }
 
+    /// The work cannot be interrupted, and may be healthy: `fsGroup` takes long on many files.
+    async fn warn_while_slow<T>(&self, work: impl Future<Output = T>) -> T {
+        const INTERVAL: Duration = Duration::from_secs(120);
+        let mut work = std::pin::pin!(work);
+        loop {
+            if let Ok(done) = tokio::time::timeout(INTERVAL, &mut work).await {
+                return done;
+            }
+            let message = "Setting up the volumes takes over two minutes: a file system hangs, or fsGroup is \
+                applied to many files (see fsGroupChangePolicy)";
+            self.warn("FailedMount", message.to_owned());
+        }
+    }
+
     /// Sets up all volumes, or brings their content up to date.
     pub async fn mount(
         self,
@@ -145,7 +159,7 @@ impl JobContext {
             }
             (mounted, failed)
         });
-        let (mounted, more) = applied.await.unwrap_or_default();
+        let (mounted, more) = self.warn_while_slow(applied).await.unwrap_or_default();
         let failed: Vec<(String, String)> = resolved.failed.into_iter().chain(more).collect();
         for (name, problem) in &failed {
             let message = MOUNT_FAILED.format([name, problem]);

@@ -17,7 +17,8 @@ use crate::runtime::{self, info, pause};
 use crate::settings::Settings;
 use crate::shim_groups::ShimGroups;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::node::v1::RuntimeClass;
 use sampan_client::{Client, Lister, Recorder};
 use sampan_cri::import::Importer;
 use sampan_cri::{Channel, Images, Runtime};
@@ -71,6 +72,18 @@ impl Context {
         }
         let snapshotter = info::snapshotter(&Images::new(self.channel.clone())).await?;
         Ok(pause::ensure(&Importer::new(self.channel.clone(), &snapshotter)).await?)
+    }
+
+    /// The handler of the Pod's RuntimeClass; empty for the default one.
+    pub async fn runtime_handler(&self, pod: &Pod) -> Result<String, String> {
+        let class = crate::pod::spec(pod).runtime_class_name.as_deref();
+        let Some(name) = class.filter(|c| !c.is_empty()) else {
+            return Ok(String::new());
+        };
+        let class: RuntimeClass = self.client.get(None, name).await.map_err(|error| {
+            format!("failed to get sandbox runtime: RuntimeClass {name:?}: {error}")
+        })?;
+        Ok(class.handler)
     }
 
     /// Extra cgroup v2 settings for each container.

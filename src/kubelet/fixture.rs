@@ -65,6 +65,7 @@ pub(crate) fn pod_of(spec: Value) -> Pod {
 
 pub(crate) fn instance(id: &str, state: RunState) -> ContainerRun {
     ContainerRun {
+        has_recursive_mounts: false,
         id: id.into(),
         sandbox_id: "s0".into(),
         name: id.into(),

@@ -1,5 +1,7 @@
 //! What the kubelet counts and times as it works, under upstream's names. [`crate::server::metrics`] serves it.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use sampan_util::metrics::family::{Family, Histogram};
 use sampan_util::metrics::series::Counter;
 
@@ -16,6 +18,14 @@ pub(crate) static EVICTIONS: Counter = Counter::new(
     "Pods evicted for node pressure, by signal.",
 );
 
+static USER_NAMESPACES: AtomicU64 = AtomicU64::new(0);
+static USER_NAMESPACE_ERRORS: AtomicU64 = AtomicU64::new(0);
+
+pub(crate) fn count_user_namespace(has_started: bool) {
+    USER_NAMESPACES.fetch_add(1, Ordering::Relaxed);
+    USER_NAMESPACE_ERRORS.fetch_add(u64::from(!has_started), Ordering::Relaxed);
+}
+
 pub(crate) fn render(out: &mut String) {
     let help = "Time from first seeing a Pod until it runs.";
     Family::new(out, "kubelet_pod_start_duration_seconds", "histogram", help)
@@ -24,6 +34,15 @@ pub(crate) fn render(out: &mut String) {
     let name = "kubelet_pleg_relist_duration_seconds";
     let help = "Time to list the runtime's sandboxes and containers.";
     Family::new(out, name, "histogram", help).histogram("", &RELISTS);
+
+    let name = "kubelet_started_user_namespaced_pods_total";
+    let help = "Attempts to start a Pod in a user namespace.";
+    Family::new(out, name, "counter", help).series("", USER_NAMESPACES.load(Ordering::Relaxed));
+
+    let name = "kubelet_started_user_namespaced_pods_errors_total";
+    let help = "Failed attempts to start a Pod in a user namespace.";
+    Family::new(out, name, "counter", help)
+        .series("", USER_NAMESPACE_ERRORS.load(Ordering::Relaxed));
 
     EVICTIONS.render(out);
     sampan_cri::metrics::render(out);

@@ -65,6 +65,13 @@ pub fn devices(container: &Container, volumes: &MountedVolumes) -> Result<Vec<De
         .collect()
 }
 
+pub fn wants_recursive_read_only(mount: &VolumeMount) -> bool {
+    matches!(
+        mount.recursive_read_only.as_deref(),
+        Some("Enabled" | "IfPossible")
+    )
+}
+
 fn volume_mount(
     inputs: &MountInputs<'_>,
     index: usize,
@@ -109,6 +116,7 @@ fn volume_mount(
         host_path: source.to_string_lossy().into_owned(),
         readonly: mount.read_only == Some(true) || volume.read_only,
         propagation: propagation as i32,
+        recursive_read_only: wants_recursive_read_only(mount),
         ..Mount::default()
     })
 }

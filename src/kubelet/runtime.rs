@@ -6,6 +6,7 @@
 
 pub mod binaries;
 pub mod config;
+pub mod features;
 pub mod images;
 pub(crate) mod info;
 mod layers;

@@ -10,8 +10,10 @@ use crate::images::LocalImage;
 use crate::mounts::{self, image::DeclaredVolumes};
 use crate::objects::PodObjects;
 use crate::pod::{self, ContainerKind};
+use crate::runtime::features::{self, Feature, FeatureError};
 use crate::runtime::shims;
 use crate::state::{PodRuntime, RunState, Sandbox};
+use crate::user_namespaces::{self, IdRange};
 use crate::volumes::{MountedVolumes, deadline};
 use crate::worker::disk::PodFileLock;
 use crate::{env_file, hosts, resolv, strays, text};
@@ -102,6 +104,9 @@ impl StartSequence {
     }
 
     fn failed(&self, container: &Container, failure: ContainerStartError) -> ContainerStartError {
+        if user_namespaces::is_requested(&self.pod) {
+            crate::metrics::count_user_namespace(false);
+        }
         self.note(
             container,
             true,
@@ -132,10 +137,11 @@ impl StartSequence {
             }
         })?;
         let restart_count = self.restart_count(container);
-        let config = self
+        let mut config = self
             .configure(container, image, restart_count)
             .await
             .map_err(|message| self.failed(container, config_failure(message)))?;
+        user_namespaces::join(&mut config, sandbox);
         if restart_count > 0 {
             self.resize_pod_cgroup().await;
         }
@@ -278,6 +284,7 @@ impl StartSequence {
             node_memory: context.node_memory,
             cgroup_files: context.container_files(),
         })?;
+        self.limit_recursive_mounts(container, &mut config).await?;
         config.devices = mounts::devices(container, &self.volumes)?;
         context
             .devices
@@ -295,6 +302,32 @@ impl StartSequence {
             );
         }
         Ok(config)
+    }
+
+    /// On a runtime without recursive read-only mounts, `IfPossible` falls back to a plain one and `Enabled` fails.
+    async fn limit_recursive_mounts(
+        &self,
+        container: &Container,
+        config: &mut ContainerConfig,
+    ) -> Result<(), String> {
+        if !config.mounts.iter().any(|mount| mount.recursive_read_only) {
+            return Ok(());
+        }
+        let mut wanted = container.volume_mounts.iter().flatten();
+        let is_required =
+            wanted.any(|mount| mount.recursive_read_only.as_deref() == Some("Enabled"));
+
+        let handler = self.context.runtime_handler(&self.pod).await?;
+        match features::require(&self.context.runtime, &handler, Feature::RecursiveReadOnly).await {
+            Err(FeatureError::Unsupported { .. }) if !is_required => {
+                config
+                    .mounts
+                    .iter_mut()
+                    .for_each(|mount| mount.recursive_read_only = false);
+                Ok(())
+            }
+            result => result.map_err(|error| error.to_string()),
+        }
     }
 
     /// A volume may have stopped responding since it was mounted. The runtime would then hang as it creates the container.
@@ -509,7 +542,7 @@ pub fn sandbox_config(
     };
     let class = crate::qos::class(pod);
     let cgroups = context.cgroups.as_ref();
-    Ok(config::sandbox::render(sandbox::SandboxInputs {
+    let mut config = config::sandbox::render(sandbox::SandboxInputs {
         pod,
         attempt,
         resolv,
@@ -521,5 +554,15 @@ pub fn sandbox_config(
         cgroup_parent: cgroups
             .map(|c| c.pod_path(class, pod::uid(pod)))
             .unwrap_or_default(),
-    }))
+    });
+
+    // Pod Security lets such a Pod run as root with `/proc` unmasked, so it must never start without its namespace.
+    if user_namespaces::is_requested(pod) {
+        let range = IdRange::read(&dirs.root).map_err(|error| error.to_string())?;
+        let range = range.ok_or(
+            "the Pod's sandbox has no user namespace: delete the Pod to have it created again",
+        )?;
+        range.apply_to_sandbox(&mut config);
+    }
+    Ok(config)
 }

@@ -38,6 +38,8 @@ pub struct ContainerRun {
     pub image: String,
     pub image_ref: String,
     pub user: Option<RunUser>,
+    /// Whether the mounts that request `recursiveReadOnly` got it.
+    pub has_recursive_mounts: bool,
 }
 
 impl ContainerRun {

@@ -7,6 +7,10 @@ pub const RUNTIME_DOWN: Template<1> = Template::new("container runtime is down: 
 /// In the node's `Ready` condition.
 pub const NETWORK_NOT_READY: &str = "container runtime network not ready";
 
+/// The runtime with its version, what the Pod requests, and the versions that this needs.
+pub const RUNTIME_LACKS: Template<3> =
+    Template::new("the container runtime ({}) does not support {}; that needs at least {}");
+
 /// The image and the runtime's error.
 pub const PULL_FAILED: Template<2> = Template::new("Failed to pull image \"{}\": {}");
 

@@ -77,7 +77,6 @@ pub fn container_context(
 ) -> Result<LinuxContainerSecurityContext, String> {
     let shared = pod::spec(pod).security_context.clone().unwrap_or_default();
     let own = container.security_context.clone().unwrap_or_default();
-    verify_possible(pod, container)?;
     verify_non_root(pod, container, &shared, &own, user)?;
     let value = |value: i64| Int64Value { value };
     let run_as_user = own.run_as_user.or(shared.run_as_user);
@@ -164,26 +163,6 @@ fn apparmor_profile(asked: &AppArmorProfile) -> SecurityProfile {
     }
 }
 
-/// Rejects containers that request an unsupported protection. Pod Security allows a `hostUsers:
-/// false` pod to run as root with `/proc` unmasked; without a user namespace that would be root on
-/// the node.
-fn verify_possible(pod: &Pod, container: &Container) -> Result<(), String> {
-    if pod::spec(pod).host_users == Some(false) {
-        return Err(
-            "hostUsers: false is not supported: this node does not create user namespaces"
-                .to_owned(),
-        );
-    }
-    let mut mounts = container.volume_mounts.iter().flatten();
-    match mounts.find(|mount| mount.recursive_read_only.as_deref() == Some("Enabled")) {
-        Some(mount) => Err(format!(
-            "volume {:?}: recursiveReadOnly: Enabled is not supported on this node",
-            mount.name
-        )),
-        None => Ok(()),
-    }
-}
-
 fn verify_non_root(
     pod: &Pod,
     container: &Container,
@@ -250,21 +229,6 @@ mod tests {
         assert!(context.no_new_privs);
         assert_eq!(context.seccomp.unwrap().localhost_ref, "/sec/p.json");
         assert!(!context.masked_paths.is_empty());
-    }
-
-    #[test]
-    fn no_container_starts_without_a_protection_that_it_asks_for() {
-        let starts = |users: bool, mode: &str| {
-            let mount = json!({"name": "v", "mountPath": "/v", "recursiveReadOnly": mode});
-            let pod = pod_of(json!({"hostUsers": users,
-                "containers": [{"name": "a", "volumeMounts": [mount]}]}));
-            let container = &pod::spec(&pod).containers[0];
-            let profiles = Profiles { seccomp_dir: "" };
-            container_context(&pod, container, &ImageUser::default(), None, &profiles).is_ok()
-        };
-        assert!(starts(true, "IfPossible"));
-        assert!(!starts(false, "IfPossible"));
-        assert!(!starts(true, "Enabled"));
     }
 
     #[test]

@@ -107,13 +107,19 @@ impl ContainerStatusBuilder<'_, '_> {
 
     fn volume_mounts(&self) -> Option<Vec<VolumeMountStatus>> {
         let mounts = self.container.volume_mounts.as_ref()?;
+        let run = self.observed.runtime.latest(&self.container.name);
+        let is_recursive = run.is_some_and(|run| run.has_recursive_mounts);
         let rows = mounts.iter().map(|mount| {
             let read_only = mount.read_only.unwrap_or(false);
+            let mode = match is_recursive && crate::mounts::wants_recursive_read_only(mount) {
+                true => "Enabled",
+                false => "Disabled",
+            };
             VolumeMountStatus {
                 name: mount.name.clone(),
                 mount_path: mount.mount_path.clone(),
                 read_only: read_only.then_some(true),
-                recursive_read_only: read_only.then(|| "Disabled".to_owned()),
+                recursive_read_only: read_only.then(|| mode.to_owned()),
                 volume_status: None,
             }
         });

@@ -10,10 +10,12 @@ use crate::events::container_reference;
 use crate::objects::PodObjects;
 use crate::pod;
 use crate::qos;
+use crate::runtime::features::{self, Feature};
 use crate::shim_groups::{ANNOTATION, Reservation};
 use crate::start::{sandbox_config, stop_container};
 use crate::state::PodRuntime;
 use crate::text;
+use crate::user_namespaces::{self, IdRange};
 use crate::volumes::token::Tokens;
 use crate::volumes::{self, MountedVolumes, resolve};
 use crate::worker::disk::PodFileLock;
@@ -188,7 +190,11 @@ impl JobContext {
             pause(failures).await;
             return JobResult::SandboxCreated(Err(()));
         }
-        match self.try_create_sandbox(attempt, replaces).await {
+        let created = self.try_create_sandbox(attempt, replaces).await;
+        if user_namespaces::is_requested(&self.pod) {
+            crate::metrics::count_user_namespace(created.is_ok());
+        }
+        match created {
             Ok(id) => JobResult::SandboxCreated(Ok(id)),
             Err(problem) => {
                 let message = format!("Failed to create pod sandbox: {problem}");
@@ -229,7 +235,8 @@ impl JobContext {
                 .await;
             pulled.map_err(|error| format!("sandbox image: {}", text::grpc(&error)))?;
         }
-        let runtime_handler = self.runtime_handler().await?;
+        let runtime_handler = self.context.runtime_handler(&self.pod).await?;
+        self.prepare_user_namespace(&runtime_handler).await?;
         let reservation = self.reserve_shim(&runtime_handler).await?;
         let group = reservation.as_ref().map(Reservation::name);
         let request = RunPodSandboxRequest {
@@ -289,16 +296,19 @@ impl JobContext {
         made.await.unwrap_or(Ok(()))
     }
 
-    async fn runtime_handler(&self) -> Result<String, String> {
-        use k8s_openapi::api::node::v1::RuntimeClass;
-        let class = pod::spec(&self.pod).runtime_class_name.as_deref();
-        let Some(name) = class.filter(|c| !c.is_empty()) else {
-            return Ok(String::new());
-        };
-        let class: RuntimeClass = self.context.client.get(None, name).await.map_err(|error| {
-            format!("failed to get sandbox runtime: RuntimeClass {name:?}: {error}")
-        })?;
-        Ok(class.handler)
+    async fn prepare_user_namespace(&self, handler: &str) -> Result<(), String> {
+        if !user_namespaces::is_requested(&self.pod) {
+            return Ok(());
+        }
+        let supported = features::require(&self.context.runtime, handler, Feature::UserNamespaces);
+        supported.await.map_err(|error| error.to_string())?;
+
+        let dirs = self.dirs.clone();
+        let range = self.disk.run(move || IdRange::allocate(&dirs)).await;
+        range
+            .ok_or("the pod is being stopped")?
+            .map(drop)
+            .map_err(|error| error.to_string())
     }
 
     /// Runs the `preStop` hook, if there is one and time remains, then stops the container. Retries
@@ -541,6 +551,7 @@ impl JobContext {
         }
         let released = self.disk.release(move || -> Result<(), String> {
             volumes::release(&dirs).map_err(|e| e.to_string())?;
+            IdRange::release(&dirs);
             match cgroups {
                 Some(cgroups) => cgroups.remove_pod(&uid).map_err(|e| e.to_string()),
                 None => Ok(()),

@@ -120,9 +120,10 @@ pub async fn mount_external(
     pod: &Pod,
     dirs: &PodDirs,
     resolved: &mut ResolvedVolumes,
+    tokens: &mut token::Tokens,
 ) {
-    /// A node may not watch claims, so it checks this often whether one waits to be expanded.
-    const CLAIM_POLL: jiff::SignedDuration = jiff::SignedDuration::from_secs(60);
+    /// A node may not watch claims, so it checks this often whether one waits to be expanded. Volumes are republished then too.
+    const CSI_POLL: jiff::SignedDuration = jiff::SignedDuration::from_secs(60);
     let programs = context.dirs.root.join("bin");
     for (name, work) in std::mem::take(&mut resolved.work) {
         let left = match &work {
@@ -133,12 +134,9 @@ pub async fn mount_external(
                 mounted.map(|()| work).map_err(|error| error.to_string())
             }
             VolumeSetup::Csi(volume) => {
-                let poll = volume
-                    .claim
-                    .as_ref()
-                    .map(|_| jiff::Timestamp::now() + CLAIM_POLL);
+                let poll = Some(jiff::Timestamp::now() + CSI_POLL);
                 resolved.renew_at = resolved.renew_at.into_iter().chain(poll).min();
-                context.csi.set_up(pod, dirs, volume).await
+                context.csi.set_up(pod, dirs, volume, tokens).await
             }
             _ => Ok(work),
         };

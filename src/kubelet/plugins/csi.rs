@@ -7,17 +7,20 @@
 mod api;
 mod record;
 pub mod registration;
+mod tokens;
 pub mod volume;
 
 use super::PluginClient;
 use crate::dirs::{Dirs, PodDirs};
 use crate::pod;
+use crate::volumes::token::Tokens;
 use crate::volumes::{VolumeSetup, mount, resolve};
 use api::{VolumeAtPath, capability};
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Secret, SecretReference};
-use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
+use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
 use record::VolumeRecord;
 use sampan_client::{Client, Patch, Recorder};
+use sampan_reasons::kubelet::{MOUNT_FAILED, TOKEN_FAILED};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -129,6 +132,7 @@ impl CsiManager {
         pod: &Pod,
         dirs: &PodDirs,
         volume: &CsiVolume,
+        tokens: &mut Tokens,
     ) -> Result<VolumeSetup, String> {
         let _lock = self.lock(&volume.source.volume_handle).await;
         let file = VolumeRecord::path(dirs, volume);
@@ -138,8 +142,18 @@ impl CsiManager {
         };
         let known = self.records().get(&file).cloned();
         let record = match known.filter(|record| record.is_published && is_mounted(record)) {
-            Some(record) => record,
-            None => self.publish(pod, &file, volume).await?,
+            Some(record) => {
+                // The content that was published before stays usable.
+                if let Err(problem) = self.republish(pod, &record, volume, tokens).await {
+                    self.recorder.warning(
+                        pod,
+                        "FailedMount",
+                        MOUNT_FAILED.format([&volume.name, &problem]),
+                    );
+                }
+                record
+            }
+            None => self.publish(pod, &file, volume, tokens).await?,
         };
         if let Err(problem) = self.expand(pod, &record, volume).await {
             let message = format!(
@@ -165,6 +179,7 @@ impl CsiManager {
         pod: &Pod,
         file: &Path,
         volume: &CsiVolume,
+        tokens: &mut Tokens,
     ) -> Result<VolumeRecord, String> {
         let source = &volume.source;
         let spec = match self.client.get::<CSIDriver>(None, &source.driver).await {
@@ -196,29 +211,24 @@ impl CsiManager {
                 .map_err(|error| format!("cannot create {}: {error}", directory.display()))?;
         }
         let volume_capability = Some(volume.capability(&capabilities, resolve::fs_group(pod).gid));
-        let staging_target_path = self.public(record.staging.as_deref());
         if is_staged {
             let request = api::NodeStageVolumeRequest {
                 volume_id: source.volume_handle.clone(),
                 publish_context: publish_context.clone(),
-                staging_target_path: staging_target_path.clone(),
+                staging_target_path: self.public(record.staging.as_deref()),
                 volume_capability: volume_capability.clone(),
                 secrets: self.secrets(source.node_stage_secret_ref.as_ref()).await?,
                 volume_context: source.volume_attributes.clone().unwrap_or_default(),
             };
             driver.call::<()>("NodeStageVolume", request).await?;
         }
+        let request = self
+            .publish_request(pod, &record, volume, &spec, tokens)
+            .await?;
         let request = api::NodePublishVolumeRequest {
-            volume_id: source.volume_handle.clone(),
             publish_context,
-            staging_target_path,
-            target_path: self.public(Some(&record.target)),
             volume_capability,
-            readonly: volume.read_only,
-            secrets: self
-                .secrets(source.node_publish_secret_ref.as_ref())
-                .await?,
-            volume_context: volume.publish_attributes(&spec, pod),
+            ..request
         };
         driver.call::<()>("NodePublishVolume", request).await?;
         // A Pod must not write into the empty directory below a mount that only the driver's container sees.
@@ -235,6 +245,62 @@ impl CsiManager {
         record.is_published = true;
         self.save(file, &record)?;
         Ok(record)
+    }
+
+    /// Lets a driver with `requiresRepublish` refresh the content of a mounted volume, such as a rotated secret.
+    async fn republish(
+        &self,
+        pod: &Pod,
+        record: &VolumeRecord,
+        volume: &CsiVolume,
+        tokens: &mut Tokens,
+    ) -> Result<(), String> {
+        // If the CSIDriver cannot be read, the next poll tries again.
+        let spec = self
+            .client
+            .get::<CSIDriver>(None, &record.driver_name)
+            .await
+            .unwrap_or_default()
+            .spec;
+        if spec.requires_republish != Some(true) {
+            return Ok(());
+        }
+
+        let driver = self.driver(&record.driver_name).await?;
+        let capabilities = capabilities(&driver).await?;
+        let request = api::NodePublishVolumeRequest {
+            publish_context: self.attachment(record).await?,
+            volume_capability: Some(volume.capability(&capabilities, resolve::fs_group(pod).gid)),
+            ..self
+                .publish_request(pod, record, volume, &spec, tokens)
+                .await?
+        };
+        driver.call("NodePublishVolume", request).await
+    }
+
+    /// Lacks the attachment's metadata and the capability, which staging needs too.
+    async fn publish_request(
+        &self,
+        pod: &Pod,
+        record: &VolumeRecord,
+        volume: &CsiVolume,
+        spec: &CSIDriverSpec,
+        tokens: &mut Tokens,
+    ) -> Result<api::NodePublishVolumeRequest, String> {
+        let mut request = api::NodePublishVolumeRequest {
+            volume_id: record.volume_handle.clone(),
+            staging_target_path: self.public(record.staging.as_deref()),
+            target_path: self.public(Some(&record.target)),
+            readonly: volume.read_only,
+            secrets: self
+                .secrets(volume.source.node_publish_secret_ref.as_ref())
+                .await?,
+            volume_context: volume.publish_attributes(spec, pod),
+            ..api::NodePublishVolumeRequest::default()
+        };
+        let added = tokens::add(&mut request, spec, pod, &self.client, tokens).await;
+        added.map_err(|error| TOKEN_FAILED.format([&error]))?;
+        Ok(request)
     }
 
     /// The attachment's metadata. The Node must list the volume as in use first, or the controller

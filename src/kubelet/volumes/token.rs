@@ -24,6 +24,7 @@ const OUTDATED_RETRY: SignedDuration = SignedDuration::from_secs(5);
 pub struct Token {
     pub text: String,
     pub renew_at: Timestamp,
+    pub expires_at: Timestamp,
     issued_at: Timestamp,
     key_id: Arc<String>,
 }
@@ -155,6 +156,7 @@ async fn request(
         key_id: Arc::new(TokenVerifier::peek_key_id(&text).unwrap_or_default()),
         text,
         issued_at: now,
+        expires_at: expires,
         renew_at: renewal(now, expires),
     })
 }
@@ -169,6 +171,7 @@ mod tests {
         let tokens = ["old", "new"].map(|id| Token {
             text: String::new(),
             renew_at: Timestamp::MAX,
+            expires_at: Timestamp::MAX,
             issued_at: Timestamp::MIN,
             key_id: Arc::new(id.to_owned()),
         });

@@ -145,7 +145,14 @@ impl JobContext {
             &mut tokens,
         )
         .await;
-        volumes::mount_external(&self.context, &self.pod, &self.dirs, &mut resolved).await;
+        volumes::mount_external(
+            &self.context,
+            &self.pod,
+            &self.dirs,
+            &mut resolved,
+            &mut tokens,
+        )
+        .await;
         let group = resolve::fs_group(&self.pod);
         let dirs = self.dirs.clone();
         let work = resolved.work;

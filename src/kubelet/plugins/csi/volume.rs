@@ -96,20 +96,15 @@ impl CsiVolume {
             "Ephemeral"
         };
         let modes = driver.and_then(|driver| driver.volume_lifecycle_modes.as_ref());
-        if !modes.map_or(mode == "Persistent", |modes| {
+        let is_supported = modes.map_or(mode == "Persistent", |modes| {
             modes.iter().any(|one| one == mode)
-        }) {
-            return Some(format!(
+        });
+        (!is_supported).then(|| {
+            format!(
                 "volume mode {mode:?} not supported by driver {}",
                 self.source.driver
-            ));
-        }
-        let wants_tokens = driver?
-            .token_requests
-            .as_ref()
-            .is_some_and(|all| !all.is_empty());
-        wants_tokens
-            .then(|| "tokenRequests of a CSIDriver are not supported on this node".to_owned())
+            )
+        })
     }
 
     pub fn capability(&self, capabilities: &[i32], fs_group: Option<u32>) -> VolumeCapability {

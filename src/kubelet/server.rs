@@ -12,6 +12,7 @@ pub mod logs;
 pub mod metrics;
 mod node_logs;
 mod oom_events;
+mod port_forward;
 mod query;
 mod route;
 pub mod stats;

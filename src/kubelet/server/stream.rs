@@ -6,7 +6,7 @@
 
 use super::query::Query;
 use super::route::RequestTarget;
-use super::{HandlerResult, HttpError, ServerContext, channels, text};
+use super::{HandlerResult, HttpError, ServerContext, channels, port_forward, text};
 use crate::lookup::ContainerRef;
 use http::header::{self, HeaderMap, HeaderName};
 use http::{Request, Response, StatusCode, Uri};
@@ -147,11 +147,11 @@ impl ServerContext {
         let lookup = &self.state.lookup;
         let sandbox = lookup.sandbox(&target.namespace, &target.pod, target.uid.as_deref())?;
         let forward = PortForwardRequest {
-            pod_sandbox_id: sandbox.sandbox_id,
+            pod_sandbox_id: sandbox.sandbox_id.clone(),
             port: parse_ports(query)?,
         };
         let url = self.state.runtime.port_forward(forward).await?.url;
-        self.relay(request, &url).await
+        self.relay(request, &url, Some(sandbox.sandbox_id)).await
     }
 
     /// Runs a command without streams and responds with its output.
@@ -195,11 +195,17 @@ impl ServerContext {
             let address = parse_address(url)?;
             return channels::serve(&self.backend, request, address, streams, protocol).await;
         }
-        self.relay(request, url).await
+        self.relay(request, url, None).await
     }
 
     /// Forwards the client's upgrade request to the runtime and relays between the two connections.
-    async fn relay(&self, mut request: Request<axum::body::Body>, url: &str) -> HandlerResult {
+    /// `sandbox_id` is given for port-forward only.
+    async fn relay(
+        &self,
+        mut request: Request<axum::body::Body>,
+        url: &str,
+        sandbox_id: Option<String>,
+    ) -> HandlerResult {
         if !request.headers().contains_key(header::UPGRADE) {
             return Err(HttpError::new(
                 StatusCode::BAD_REQUEST,
@@ -224,7 +230,11 @@ impl ServerContext {
             let runtime = hyper::upgrade::on(&mut answer);
             match futures_util::future::try_join(client, runtime).await {
                 Ok((client, runtime)) if is_spdy => {
-                    relay::relay_spdy(TokioIo::new(client), TokioIo::new(runtime)).await;
+                    let (client, runtime) = (TokioIo::new(client), TokioIo::new(runtime));
+                    match sandbox_id {
+                        Some(id) => port_forward::relay(client, runtime, &id).await,
+                        None => relay::relay_spdy(client, runtime).await,
+                    }
                 }
                 Ok((client, runtime)) => {
                     relay::relay(TokioIo::new(client), TokioIo::new(runtime)).await;

@@ -11,6 +11,7 @@ use crate::log_links::LogLinks;
 use crate::objects::ObjectCache;
 use crate::plugins::csi::CsiManager;
 use crate::plugins::devices::DeviceManager;
+use crate::plugins::dra::DraManager;
 use crate::relist::Relister;
 use crate::resolv::{ClusterDnsConfig, HostResolvConf};
 use crate::runtime::{self, info, pause};
@@ -41,6 +42,7 @@ pub struct Context {
     pub handlers: Handlers,
     pub csi: Arc<CsiManager>,
     pub devices: Arc<DeviceManager>,
+    pub dra: DraManager,
     pub objects: Arc<ObjectCache>,
     pub services: Lister<Service>,
     pub cgroups: Option<Cgroups>,

@@ -14,8 +14,9 @@ use crate::machine::{Disk, MachineInfo};
 use crate::manager::{Manager, ManagerInbox, ManagerMessage, PodViews};
 use crate::node::{NodeLoop, status};
 use crate::objects::ObjectCache;
-use crate::plugins::csi::{self, CsiManager};
+use crate::plugins::csi::CsiManager;
 use crate::plugins::devices::DeviceManager;
+use crate::plugins::dra::DraManager;
 use crate::plugins::{self, DEVICE_PLUGINS, PLUGINS, REGISTRY};
 use crate::relist::RelistLoop;
 use crate::resolv::{ClusterDnsConfig, HostResolvConf};
@@ -149,12 +150,12 @@ impl Kubelet {
             "device-plugins",
             Arc::clone(&context.devices).run(shutdown.clone()),
         );
-        let drivers = csi::registration::run(
-            Arc::clone(&context.csi),
+        let drivers = plugins::registration::run(
+            Arc::clone(&context),
             self.parts.watcher.clone(),
             shutdown.clone(),
         );
-        task::spawn("csi-drivers", drivers);
+        task::spawn("plugin-registration", drivers);
         self.run_pods(context, shutdown).await;
         // The node loop ends on the same shutdown signal.
         let _ended = node.await;
@@ -311,6 +312,7 @@ impl Kubelet {
                 Arc::clone(nudge),
             ),
             devices: DeviceManager::new(&dirs, Arc::clone(nudge)),
+            dra: DraManager::new(name, client.clone(), self.recorder.clone(), runtime.clone()),
             shim_groups: crate::shim_groups::ShimGroups::new(&self.settings),
             began_at: Timestamp::now(),
             settings: Arc::clone(&self.settings),

@@ -20,7 +20,7 @@
 //! - pod status: `status/`; node status: `node/status.rs`
 //! - when Pods are evicted and in which order: `eviction/`
 //! - a volume type: a variant of [`volumes::VolumeSetup`] and a branch in `volumes/resolve.rs`
-//! - CSI drivers and device plugins: `plugins/`
+//! - CSI drivers, DRA drivers and device plugins: `plugins/`
 //! - container configuration: `config/` and `start.rs`
 //!
 //! [`runtime`] supervises containerd, [`cgroup`] and [`machine`] deal with the kernel, and
@@ -31,7 +31,6 @@ pub mod arguments;
 mod arguments_file;
 pub mod backoff;
 pub mod cgroup;
-pub mod claims;
 pub mod config;
 pub mod context;
 pub mod dirs;

@@ -1,14 +1,19 @@
-//! What CSI drivers and device plugins share: their directories, and gRPC over unix sockets.
+//! What CSI drivers, DRA drivers and device plugins share: their directories, and gRPC over unix sockets.
 
 pub mod csi;
 pub mod devices;
+pub mod dra;
+pub mod registration;
 mod unary_server;
 
 use crate::dirs::Dirs;
 use sampan_host::{Change, Journal};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use std::{fs, io};
+use tokio::sync::OwnedMutexGuard;
 use tonic::client::Grpc;
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
@@ -112,6 +117,23 @@ impl PluginClient {
                 status.message()
             )
         })
+    }
+}
+
+/// Serializes the calls about one volume or claim.
+#[derive(Default)]
+struct KeyedLocks(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
+
+impl KeyedLocks {
+    async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks.get(key).and_then(Weak::upgrade).unwrap_or_default();
+            locks.insert(key.to_owned(), Arc::downgrade(&lock));
+            lock
+        };
+        lock.lock_owned().await
     }
 }
 

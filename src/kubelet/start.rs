@@ -286,6 +286,8 @@ impl StartSequence {
         })?;
         self.limit_recursive_mounts(container, &mut config).await?;
         config.devices = mounts::devices(container, &self.volumes)?;
+        let claimed = context.dra.devices(&self.pod, &self.dirs, container).await;
+        config.cdi_devices = claimed.map_err(|error| error.to_string())?;
         context
             .devices
             .allocate(&self.pod, &self.dirs, container, &mut config)

@@ -10,7 +10,7 @@ pub mod registration;
 mod tokens;
 pub mod volume;
 
-use super::PluginClient;
+use super::{KeyedLocks, PluginClient};
 use crate::dirs::{Dirs, PodDirs};
 use crate::pod;
 use crate::volumes::token::Tokens;
@@ -22,12 +22,12 @@ use record::VolumeRecord;
 use sampan_client::{Client, Patch, Recorder};
 use sampan_reasons::kubelet::{MOUNT_FAILED, TOKEN_FAILED};
 use serde_json::json;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
-use tokio::sync::{Notify, OwnedMutexGuard, watch};
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use volume::{CsiVolume, RESIZE_PENDING, sha256};
 
@@ -51,7 +51,7 @@ pub struct CsiManager {
     nudge: Arc<Notify>,
     drivers: watch::Sender<BTreeMap<String, PluginClient>>,
     records: Mutex<BTreeMap<PathBuf, VolumeRecord>>,
-    locks: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    locks: KeyedLocks,
 }
 
 impl CsiManager {
@@ -72,7 +72,7 @@ impl CsiManager {
             recorder,
             nudge,
             drivers: watch::Sender::default(),
-            locks: Mutex::default(),
+            locks: KeyedLocks::default(),
         })
     }
 
@@ -87,20 +87,6 @@ impl CsiManager {
             .filter(|record| record.is_attached)
             .map(VolumeRecord::unique_name)
             .collect()
-    }
-
-    async fn lock(&self, handle: &str) -> OwnedMutexGuard<()> {
-        let lock = {
-            let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
-            locks.retain(|_, lock| lock.strong_count() > 0);
-            let lock = locks
-                .get(handle)
-                .and_then(Weak::upgrade)
-                .unwrap_or_default();
-            locks.insert(handle.to_owned(), Arc::downgrade(&lock));
-            lock
-        };
-        lock.lock_owned().await
     }
 
     async fn driver(&self, name: &str) -> Result<PluginClient, String> {
@@ -134,7 +120,7 @@ impl CsiManager {
         volume: &CsiVolume,
         tokens: &mut Tokens,
     ) -> Result<VolumeSetup, String> {
-        let _lock = self.lock(&volume.source.volume_handle).await;
+        let _lock = self.locks.lock(&volume.source.volume_handle).await;
         let file = VolumeRecord::path(dirs, volume);
         // The record survives a reboot, the mount does not.
         let is_mounted = |record: &VolumeRecord| {
@@ -441,7 +427,7 @@ impl CsiManager {
                 .map_err(|error| error.to_string())?;
         }
         for (file, record) in own {
-            let _lock = self.lock(&record.volume_handle).await;
+            let _lock = self.locks.lock(&record.volume_handle).await;
             let driver = self.driver(&record.driver_name).await?;
             let at = |path: &Path| VolumeAtPath {
                 volume_id: record.volume_handle.clone(),

@@ -2,7 +2,6 @@
 //! waits out its back-off before it returns, so that it is not retried at once.
 
 use crate::cgroup::{self, Cgroups};
-use crate::claims;
 use crate::config;
 use crate::context::Context;
 use crate::dirs::PodDirs;
@@ -188,11 +187,8 @@ impl JobContext {
         replaces: Option<String>,
         failures: u32,
     ) -> JobResult {
-        if let Some(claim) = claims::first_in_use(&self.pod) {
-            // It would run without what it needs.
-            let message = format!(
-                "Failed to prepare dynamic resources: no DRA driver is registered on this node, ResourceClaim {claim:?} needs one"
-            );
+        if let Err(error) = self.context.dra.prepare(&self.pod, &self.dirs).await {
+            let message = format!("Failed to prepare dynamic resources: {error}");
             self.warn("FailedPrepareDynamicResources", message);
             pause(failures).await;
             return JobResult::SandboxCreated(Err(()));
@@ -548,6 +544,12 @@ impl JobContext {
             return JobResult::Released(false);
         }
         self.context.devices.release(&uid, &dirs).await;
+        if let Err(error) = self.context.dra.unprepare(&dirs).await {
+            let message = format!("Failed to unprepare dynamic resources: {error}");
+            self.warn("FailedUnprepareDynamicResources", message);
+            pause(failures).await;
+            return JobResult::Released(false);
+        }
         if let Err(problem) = self.context.csi.tear_down(&dirs).await {
             self.warn(
                 "FailedUnMount",

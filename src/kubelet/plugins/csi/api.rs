@@ -1,8 +1,7 @@
-//! The messages of plugin registration and of CSI's node service, with the fields that we use.
+//! The messages of CSI's node service, with the fields that we use.
 
 use std::collections::BTreeMap;
 
-pub const REGISTRATION: &str = "pluginregistration.Registration";
 pub const NODE: &str = "csi.v1.Node";
 
 /// `NodeServiceCapability.RPC.Type`.
@@ -20,26 +19,6 @@ pub mod access {
     pub const MULTI_NODE_MULTI_WRITER: i32 = 5;
     pub const SINGLE_NODE_SINGLE_WRITER: i32 = 6;
     pub const SINGLE_NODE_MULTI_WRITER: i32 = 7;
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct PluginInfo {
-    #[prost(string, tag = "1")]
-    pub kind: String,
-    #[prost(string, tag = "2")]
-    pub name: String,
-    #[prost(string, tag = "3")]
-    pub endpoint: String,
-    #[prost(string, repeated, tag = "4")]
-    pub supported_versions: Vec<String>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct RegistrationStatus {
-    #[prost(bool, tag = "1")]
-    pub plugin_registered: bool,
-    #[prost(string, tag = "2")]
-    pub error: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

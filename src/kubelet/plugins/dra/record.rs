@@ -1,0 +1,116 @@
+//! The on-disk record of a Pod's claims. It is written before a driver is called, so that the claims are unprepared after
+//! any restart, even when the Pod and its claims are gone.
+
+use super::api::{Claim, Device};
+use super::{Error, cdi};
+use k8s_openapi::api::core::v1::Container;
+use sampan_pki::files;
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+use std::{fs, io};
+
+const FILE: &str = "resource-claims.json";
+const FORMAT: u32 = 1;
+
+/// The share of one driver in one claim.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ClaimRecord {
+    /// Its name in the Pod's `spec.resourceClaims`.
+    pub pod_claim: String,
+    pub claim: Claim,
+    pub driver: String,
+    /// `None` until the driver has prepared it.
+    pub devices: Option<Vec<Device>>,
+    pub cdi_specs: cdi::Specs,
+}
+
+#[derive(Serialize, Deserialize)]
+struct RecordFile {
+    format: u32,
+    claims: Vec<ClaimRecord>,
+}
+
+impl ClaimRecord {
+    /// The devices that a container refers to.
+    pub fn devices_of<'a>(&'a self, container: &'a Container) -> impl Iterator<Item = &'a Device> {
+        self.devices.iter().flatten().filter(move |device| {
+            let references = container
+                .resources
+                .iter()
+                .flat_map(|resources| resources.claims.iter().flatten());
+            references
+                .filter(|one| one.name == self.pod_claim)
+                .any(|one| serves(device, one.request.as_deref().unwrap_or_default()))
+        })
+    }
+}
+
+/// An empty name on either side stands for all requests. A subrequest (`gpu/small`) counts as its request.
+fn serves(device: &Device, request: &str) -> bool {
+    let mut names = device.request_names.iter();
+    request.is_empty()
+        || device.request_names.is_empty()
+        || names.any(|name| name.split('/').next() == Some(request))
+}
+
+/// Empty if the Pod of this directory has no record.
+pub fn load(pod_dir: &Path) -> Result<Vec<ClaimRecord>, Error> {
+    let path = pod_dir.join(FILE);
+    match fs::read(&path).and_then(|bytes| parse(&bytes)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        loaded => loaded.map_err(|source| Error::File { path, source }),
+    }
+}
+
+fn parse(bytes: &[u8]) -> io::Result<Vec<ClaimRecord>> {
+    match serde_json::from_slice(bytes)? {
+        RecordFile {
+            format: FORMAT,
+            claims,
+        } => Ok(claims),
+        _ => Err(io::Error::other("its format is unknown")),
+    }
+}
+
+pub fn save(pod_dir: &Path, claims: &[ClaimRecord]) -> Result<(), Error> {
+    let file = RecordFile {
+        format: FORMAT,
+        claims: claims.to_vec(),
+    };
+    let json = serde_json::to_vec(&file).unwrap_or_default();
+    Ok(files::write_atomic(
+        &pod_dir.join(FILE),
+        &json,
+        files::PRIVATE,
+    )?)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_container_gets_the_devices_that_it_names_from_a_record_of_format_1() {
+        const STORED: &str = r#"{"format":1,"claims":[{"podClaim":"gpus","claim":{"namespace":"n","uid":"u","name":"c"},
+            "driver":"gpu.test","cdiSpecs":{"a.json":"{}"},"devices":[
+            {"requestNames":["video/small"],"poolName":"p","deviceName":"0","cdiDeviceIds":["gpu.test/gpu=0"],"shareId":null},
+            {"requestNames":["compute"],"poolName":"p","deviceName":"1","cdiDeviceIds":[],"shareId":null}]}]}"#;
+        let records = parse(STORED.as_bytes()).unwrap();
+        for (reference, expected) in [
+            (json!({"name": "gpus"}), "01"),
+            (json!({"name": "gpus", "request": "video"}), "0"),
+            (json!({"name": "other"}), ""),
+        ] {
+            let container =
+                serde_json::from_value(json!({"resources": {"claims": [reference]}})).unwrap();
+            let names = records[0]
+                .devices_of(&container)
+                .map(|device| &*device.device_name);
+            assert_eq!(String::from_iter(names), expected);
+        }
+        assert!(parse(br#"{"format":2,"claims":[]}"#).is_err());
+    }
+}

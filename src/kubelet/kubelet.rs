@@ -17,7 +17,8 @@ use crate::objects::ObjectCache;
 use crate::plugins::csi::CsiManager;
 use crate::plugins::devices::DeviceManager;
 use crate::plugins::dra::DraManager;
-use crate::plugins::{self, DEVICE_PLUGINS, PLUGINS, REGISTRY};
+use crate::plugins::pod_resources::PodResourcesServer;
+use crate::plugins::{self, DEVICE_PLUGINS, PLUGINS, POD_RESOURCES, REGISTRY};
 use crate::relist::RelistLoop;
 use crate::resolv::{ClusterDnsConfig, HostResolvConf};
 use crate::runtime::images::Imported;
@@ -156,6 +157,11 @@ impl Kubelet {
             shutdown.clone(),
         );
         task::spawn("plugin-registration", drivers);
+        let resources = PodResourcesServer {
+            context: Arc::clone(&context),
+            views: Arc::clone(&self.views),
+        };
+        task::spawn("pod-resources", resources.run(shutdown.clone()));
         self.run_pods(context, shutdown).await;
         // The node loop ends on the same shutdown signal.
         let _ended = node.await;
@@ -221,7 +227,9 @@ impl Kubelet {
     /// Creates the plugin directories, root-only: access to their sockets allows mounting anything
     /// into a container.
     fn prepare_plugins(&self, dirs: &Dirs) -> Result<(), Error> {
-        for path in [PLUGINS, REGISTRY, DEVICE_PLUGINS].map(|name| dirs.root.join(name)) {
+        for path in
+            [PLUGINS, REGISTRY, DEVICE_PLUGINS, POD_RESOURCES].map(|name| dirs.root.join(name))
+        {
             let created = std::fs::DirBuilder::new()
                 .recursive(true)
                 .mode(0o750)

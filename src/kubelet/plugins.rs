@@ -3,6 +3,7 @@
 pub mod csi;
 pub mod devices;
 pub mod dra;
+pub mod pod_resources;
 pub mod registration;
 mod unary_server;
 
@@ -22,6 +23,7 @@ use tonic_prost::ProstCodec;
 pub const PLUGINS: &str = "plugins";
 pub const REGISTRY: &str = "plugins_registry";
 pub const DEVICE_PLUGINS: &str = "device-plugins";
+pub const POD_RESOURCES: &str = "pod-resources";
 
 /// The kubelet's root directory as plugins know it. Charts hard-code `/var/lib/kubelet`, so
 /// `wanted` becomes a link to the agent's directory, unless another kubelet's files are there.

@@ -54,6 +54,22 @@ pub struct DeviceManager {
     nudge: Arc<Notify>,
 }
 
+/// The service `Registration`, which has one method.
+#[derive(Clone)]
+struct Registrar {
+    manager: Arc<DeviceManager>,
+    shutdown: Shutdown,
+}
+
+impl unary_server::Handler for Registrar {
+    async fn handle(&self, _: &str, request: &[u8]) -> Result<Vec<u8>, tonic::Status> {
+        let registered = self.manager.register(request, &self.shutdown);
+        registered
+            .map(|()| Vec::new())
+            .map_err(tonic::Status::invalid_argument)
+    }
+}
+
 impl DeviceManager {
     pub fn new(dirs: &Dirs, nudge: Arc<Notify>) -> Arc<Self> {
         let stored = std::fs::read(dirs.root.join(RESOURCES_FILE)).unwrap_or_default();
@@ -88,6 +104,24 @@ impl DeviceManager {
             .collect()
     }
 
+    /// The IDs of the healthy devices, by resource.
+    pub(super) fn allocatable(&self) -> BTreeMap<String, Vec<String>> {
+        let ids = |resource: &Resource| resource.healthy.iter().cloned().collect();
+        self.resources()
+            .iter()
+            .map(|(name, resource)| (name.clone(), ids(resource)))
+            .collect()
+    }
+
+    /// The IDs of a container's devices, by resource.
+    pub(super) async fn assigned(
+        &self,
+        uid: &str,
+        container: &str,
+    ) -> BTreeMap<String, Vec<String>> {
+        self.assignments.lock().await.of(uid, container)
+    }
+
     /// Accepts registrations until shutdown.
     pub async fn run(self: Arc<Self>, shutdown: Shutdown) {
         let directory = self.root.join(DEVICE_PLUGINS);
@@ -101,22 +135,11 @@ impl DeviceManager {
                 return tracing::warn!(%error, "device plugins cannot register: failed to create their socket");
             }
         };
-        loop {
-            let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
-                () = shutdown.wait() => return,
-            };
-            let Ok((stream, _)) = accepted else {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-                continue;
-            };
-            let (this, shutdown) = (Arc::clone(&self), shutdown.clone());
-            task::spawn("device-plugin-registration", async move {
-                let serve =
-                    unary_server::serve(stream, |request| this.register(request, &shutdown));
-                let _closed = tokio::time::timeout(TIMEOUT, serve).await;
-            });
-        }
+        let registrar = Registrar {
+            manager: self,
+            shutdown: shutdown.clone(),
+        };
+        unary_server::serve(listener, registrar, shutdown).await;
     }
 
     fn register(self: &Arc<Self>, request: &[u8], shutdown: &Shutdown) -> Result<(), String> {

@@ -82,6 +82,17 @@ impl Assignments {
         }
     }
 
+    pub fn of(&self, uid: &str, container: &str) -> BTreeMap<String, Vec<String>> {
+        let own = self
+            .0
+            .get(uid)
+            .into_iter()
+            .flatten()
+            .filter(|one| one.container == container);
+        own.map(|one| (one.resource.clone(), one.ids.clone()))
+            .collect()
+    }
+
     pub fn assign(&mut self, uid: &str, container: &str, resource: &str, ids: Vec<String>) {
         let all = self.0.entry(uid.to_owned()).or_default();
         all.retain(|one| one.container != container || one.resource != resource);

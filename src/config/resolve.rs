@@ -638,7 +638,7 @@ mod tests {
 
         for (option, argument) in [
             ("kubelet", "containerd=/run/k3s/containerd/containerd.sock"),
-            ("kubelet", "cloud-provider=external"),
+            ("kube-controller-manager", "cloud-provider=external"),
             ("kubelet", "feature-gates=NodeSwap=true"),
             ("kubelet", "node-ip=0.0.0.0"),
             ("kubelet", "read-only-port=10255"),

@@ -2,6 +2,7 @@
 
 use crate::arguments_file;
 use crate::eviction::Signal;
+use crate::node::cloud::OPT_IN;
 use crate::qos::Amounts;
 use crate::settings::Settings;
 use k8s_openapi::api::core::v1::Taint;
@@ -47,6 +48,16 @@ pub const ARGUMENTS: &[KubeletArgument] = &[
         meaning: "Unsafe sysctls that Pods may set, comma-separated; `net.*` matches a prefix",
         apply: |s, v| {
             s.unsafe_sysctls.extend(words(v));
+            Ok(())
+        },
+    },
+    KubeletArgument {
+        name: "cloud-provider",
+        value: "NAME",
+        default: None,
+        meaning: "With `use-cloud-provider`, `external` taints a new Node until a cloud controller manager has initialized it, and leaves its addresses to that",
+        apply: |s, v| {
+            s.cloud.is_external = v == "external";
             Ok(())
         },
     },
@@ -311,6 +322,16 @@ pub const ARGUMENTS: &[KubeletArgument] = &[
         },
     },
     KubeletArgument {
+        name: "provider-id",
+        value: "ID",
+        default: None,
+        meaning: "With `use-cloud-provider`, the Node's `spec.providerID`",
+        apply: |s, v| {
+            s.cloud.provider_id = (!v.is_empty()).then(|| v.to_owned());
+            Ok(())
+        },
+    },
+    KubeletArgument {
         name: "register-with-taints",
         value: "KEY=VALUE:EFFECT,…",
         default: None,
@@ -404,6 +425,16 @@ pub const ARGUMENTS: &[KubeletArgument] = &[
         meaning: "`cpu`, `memory` and `ephemeral-storage` reserved for the host",
         apply: |s, v| reserve(&mut s.reserved, v),
     },
+    KubeletArgument {
+        name: OPT_IN,
+        value: "BOOL",
+        default: Some("false"),
+        meaning: "Not upstream's: lets `cloud-provider` and `provider-id` take effect",
+        apply: |s, v| {
+            s.cloud.is_enabled = boolean(v)?;
+            Ok(())
+        },
+    },
 ];
 
 /// Every name in the table, sorted.
@@ -461,11 +492,28 @@ fn config_file(arguments: &[(String, String)]) -> Result<arguments_file::ConfigF
     })
 }
 
-/// One line for each field of the configuration file that has no effect.
+/// One line for each argument, and each field of the configuration file, that has no effect.
 pub fn warnings(arguments: &[(String, String)]) -> Vec<String> {
     let ignored = config_file(arguments).unwrap_or_default().ignored;
     let note = |field| format!("ignoring KubeletConfiguration field {field}: it is not supported");
-    ignored.into_iter().map(note).collect()
+    let mut warnings: Vec<String> = ignored.into_iter().map(note).collect();
+
+    let opt_in = arguments.iter().rfind(|(name, _)| name == OPT_IN);
+    let uses_cloud = opt_in.is_some_and(|(_, value)| boolean(value.trim()) == Ok(true));
+    for (name, value) in arguments {
+        let why = match (name.as_str(), value.trim()) {
+            (_, "") => continue,
+            ("cloud-provider", value) if value != "external" => {
+                "the only provider is `external`".to_owned()
+            }
+            ("cloud-provider" | "provider-id", _) if !uses_cloud => format!(
+                "if a cloud controller manager runs in this cluster, add --kubelet-arg={OPT_IN}=true"
+            ),
+            _ => continue,
+        };
+        warnings.push(format!("ignoring kubelet argument {name}: {why}"));
+    }
+    warnings
 }
 
 fn words(text: &str) -> impl Iterator<Item = String> + '_ {

@@ -5,6 +5,7 @@
 //! faster, so that the node becomes Ready promptly. Upstream counterpart: `kubelet_node_status` and
 //! the node lease controller.
 
+pub mod cloud;
 pub mod lease;
 mod register;
 pub mod status;
@@ -257,6 +258,12 @@ impl NodeLoop {
             return Ok(());
         }
         let mut patch = status::patch(&status);
+        // Our copy may be older than the provider's last write.
+        if self.settings.cloud.owns_addresses(&before)
+            && let Some(fields) = patch.as_object_mut()
+        {
+            fields.remove("addresses");
+        }
         if let Some(allocatable) = patch["allocatable"].as_object_mut() {
             allocatable.extend(status::withdrawn(&before, &status));
         }

@@ -1,6 +1,7 @@
 //! The kubelet's configuration.
 
 use crate::eviction::EvictionPolicy;
+use crate::node::cloud::CloudProvider;
 use crate::qos::Amounts;
 use crate::runtime::registries::Registries;
 use k8s_openapi::api::core::v1::Taint;
@@ -31,6 +32,9 @@ pub struct Settings {
     pub hostname: String,
     /// The primary address first.
     pub node_ips: Vec<IpAddr>,
+    /// If not, the addresses were detected.
+    pub is_node_ip_given: bool,
+    pub cloud: CloudProvider,
     /// Reported in the node's status only.
     pub external_ips: Vec<IpAddr>,
     pub internal_dns_names: Vec<String>,
@@ -108,6 +112,8 @@ impl Settings {
             hostname: node_name.clone(),
             node_name,
             node_ips: Vec::new(),
+            is_node_ip_given: false,
+            cloud: CloudProvider::default(),
             external_ips: Vec::new(),
             internal_dns_names: Vec::new(),
             external_dns_names: Vec::new(),

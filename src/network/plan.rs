@@ -53,7 +53,7 @@ impl NodeFacts {
         };
         let status = node.status.as_ref();
         let addresses = status.and_then(|s| s.addresses.as_ref());
-        let of_type = |kind: &str| {
+        let of_type = |kind: &str| -> Vec<IpAddr> {
             let matching = addresses.into_iter().flatten().filter(|a| a.type_ == kind);
             matching.filter_map(|a| a.address.parse().ok()).collect()
         };
@@ -61,7 +61,10 @@ impl NodeFacts {
         Self {
             name: node.metadata.name.clone().unwrap_or_default(),
             pod_cidrs: texts.iter().filter_map(|t| t.parse().ok()).collect(),
-            addresses: of_type("InternalIP"),
+            // A cloud provider gives a machine without a private network only an external address.
+            addresses: Some(of_type("InternalIP"))
+                .filter(|all| !all.is_empty())
+                .unwrap_or_else(|| of_type("ExternalIP")),
             external_addresses: of_type("ExternalIP"),
             report: report.and_then(|text| serde_json::from_str(text).ok()),
             ingress_ports: ingress_ports(node),

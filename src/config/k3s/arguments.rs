@@ -44,9 +44,6 @@ const FEATURE_GATES: Rule = any(
 const TUNING: Verdict = Ignored("this interval, rate or size is not configurable");
 const API_RATE: Rule = any("kube-api-*", TUNING);
 const REMOVED: Verdict = Ignored("Kubernetes has removed it");
-const NO_CLOUD: Verdict = Ignored(
-    "nodes initialize themselves: they get no provider ID and no taint for a cloud controller manager",
-);
 const NO_FLEX_VOLUMES: Verdict = Ignored("there are no FlexVolume plugins");
 const NO_PINNING: Verdict = Ignored("Pods are not pinned to CPUs or NUMA nodes");
 const NO_CADVISOR: Verdict =
@@ -98,7 +95,7 @@ pub static API_SERVER: &[Rule] = &[
 pub static CONTROLLER_MANAGER: &[Rule] = &[
     any("address", REMOVED),
     when("allocate-node-cidrs", ON, Ignored("every Node gets a Pod CIDR, which a CNI plugin with its own IPAM does not use")),
-    any("cloud-provider", NO_CLOUD),
+    any("cloud-provider", Ignored("no cloud controller is built in; see --kubelet-arg=use-cloud-provider")),
     any("cluster-cidr", Refused("use --cluster-cidr")),
     any("concurrent-*", TUNING),
     FEATURE_GATES,
@@ -158,7 +155,6 @@ pub static KUBELET: &[Rule] = &[
     when("authorization-mode", &[("Webhook", ALREADY)], FIXED),
     any("cgroup-driver", Ignored("the container runtime's cgroup driver is used")),
     when("cgroups-per-qos", ON, FIXED),
-    any("cloud-provider", NO_CLOUD),
     any("config-dir", Refused("put the settings into one file and pass it with --kubelet-arg=config=FILE")),
     any("container-runtime", REMOVED),
     any("container-runtime-endpoint", Alias("container-runtime-endpoint")),
@@ -185,7 +181,6 @@ pub static KUBELET: &[Rule] = &[
     any("pod-infra-container-image", Alias("pause-image")),
     any("pods-per-core", Ignored("only max-pods limits the number of Pods")),
     any("protect-kernel-defaults", Ignored("the kubelet neither changes nor checks the kernel's memory and panic settings")),
-    any("provider-id", NO_CLOUD),
     when("read-only-port", &[("0", ALREADY)], Ignored("there is no unauthenticated port; use port 10250")),
     any("registry-burst", TUNING),
     any("registry-qps", TUNING),

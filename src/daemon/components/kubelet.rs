@@ -94,6 +94,7 @@ pub(super) fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
     let given = &node.settings;
     let mut settings = Settings::new(&node.identity.name, given.agent_dir());
     settings.node_ips = node.identity.ips.clone();
+    settings.is_node_ip_given = !given.node_ips.is_empty();
     settings.external_ips = given.node_external_ips.clone();
     settings.internal_dns_names = given.node_internal_dns.clone();
     settings.external_dns_names = given.node_external_dns.clone();

@@ -1,5 +1,6 @@
 //! Ensures that the Node exists and has its labels.
 
+use super::cloud::{self, PROVIDED_IP};
 use super::status::{self, Health, NodeStatusInputs};
 use crate::machine::{Disk, MachineInfo};
 use crate::settings::Settings;
@@ -55,7 +56,7 @@ pub async fn register(
     settings: &Settings,
     status: NodeStatus,
 ) -> Result<Node, Error> {
-    let node = Node {
+    let mut node = Node {
         metadata: ObjectMeta {
             name: Some(settings.node_name.clone()),
             labels: Some(labels(settings)),
@@ -67,6 +68,7 @@ pub async fn register(
         }),
         status: Some(status),
     };
+    cloud::prepare(&mut node, settings);
     match client.create(&node).await {
         Err(error) if error.is_already_exists() => {}
         other => return other,
@@ -77,9 +79,27 @@ pub async fn register(
         .into_iter()
         .filter(|(name, value)| have.get(name) != Some(value))
         .collect();
-    if missing.is_empty() {
+    let mut patch = json!({});
+    if !missing.is_empty() {
+        patch["metadata"]["labels"] = json!(missing);
+    }
+
+    let ips = cloud::provided_ips(settings);
+    if settings.cloud.is_enabled
+        && sampan_client::nodes::annotation(&existing.metadata, PROVIDED_IP) != ips.as_deref()
+    {
+        patch["metadata"]["annotations"] = json!({PROVIDED_IP: ips});
+    }
+    // A provider ID can be set once.
+    let has_id = existing.spec.iter().any(|spec| spec.provider_id.is_some());
+    if let Some(id) = settings.cloud.id().filter(|_| !has_id) {
+        patch["spec"]["providerID"] = json!(id);
+    }
+
+    if patch == json!({}) {
         return Ok(existing);
     }
-    let patch = Patch::Merge(json!({"metadata": {"labels": missing}}));
-    client.patch(None, &settings.node_name, &patch).await
+    client
+        .patch(None, &settings.node_name, &Patch::Merge(patch))
+        .await
 }

@@ -164,7 +164,10 @@ pub fn render(facts: &NodeStatusInputs<'_>, before: &NodeStatus, now: Timestamp)
         (before.capacity.clone(), before.allocatable.clone())
     };
     NodeStatus {
-        addresses: Some(addresses(settings)),
+        addresses: match settings.cloud.owns_addresses(before) {
+            true => before.addresses.clone(),
+            false => Some(addresses(settings)),
+        },
         capacity,
         allocatable,
         conditions: Some(conditions(facts, before, now)),

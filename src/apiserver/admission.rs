@@ -69,7 +69,7 @@ pub fn chain(parts: &PluginDependencies<'_>) -> Chain {
     } = parts;
     let (core, authorizer, rbac) = (*core, *authorizer, *rbac);
     let measures = Arc::new(webhook::WebhookMetrics::default());
-    let plugins: Vec<Arc<dyn Admission>> = vec![
+    let mut plugins: Vec<Arc<dyn Admission>> = vec![
         Arc::new(namespace_lifecycle::NamespaceLifecycle(core.clone())),
         Arc::new(limit_ranger::LimitRanger(core.clone())),
         Arc::new(service_account::ServiceAccount(core.clone())),
@@ -124,6 +124,7 @@ pub fn chain(parts: &PluginDependencies<'_>) -> Chain {
             authorizer.clone(),
         )),
     ];
+    plugins.retain(|plugin| !configuration.disabled.contains(&plugin.name()));
     Chain(plugins)
 }
 

@@ -15,6 +15,9 @@ pub(crate) fn configuration(settings: &Settings) -> anyhow::Result<Configuration
         not_ready: arguments.not_ready_toleration_seconds,
         unreachable: arguments.unreachable_toleration_seconds,
     };
+    configuration
+        .disabled
+        .clone_from(&arguments.disabled_plugins);
     Ok(configuration)
 }
 

@@ -18,6 +18,8 @@ pub struct Configuration {
     pub(super) limited: Vec<Limited>,
     /// From the server's options, not from the file.
     pub tolerations: super::DefaultTolerationSeconds,
+    /// The names of the plugins that the server's options turn off.
+    pub disabled: Vec<&'static str>,
 }
 
 #[derive(Default, Deserialize)]

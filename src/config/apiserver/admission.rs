@@ -8,6 +8,7 @@ use super::{ApiServerArgument, file, number};
 pub struct Admission {
     /// An `AdmissionConfiguration`.
     pub configuration_file: Option<PathBuf>,
+    pub disabled_plugins: Vec<&'static str>,
     pub not_ready_toleration_seconds: Option<u32>,
     pub unreachable_toleration_seconds: Option<u32>,
 }
@@ -43,4 +44,55 @@ pub(super) const ARGUMENTS: &[ApiServerArgument] = &[
             Ok(())
         },
     },
+    ApiServerArgument {
+        name: "disable-admission-plugins",
+        value: "NAMES",
+        default: None,
+        meaning: "Upstream's admission plugins to turn off, comma-separated; `NodeRestriction` is refused",
+        apply: |a, v| {
+            for name in v.split(',').map(str::trim).filter(|name| !name.is_empty()) {
+                a.admission.disabled_plugins.push(optional_plugin(name)?);
+            }
+            Ok(())
+        },
+    },
 ];
+
+/// Upstream's plugins. Those of the last three lines are not implemented, and so are off in any case.
+#[rustfmt::skip]
+const OPTIONAL_PLUGINS: &[&str] = &[
+    "CertificateApproval", "CertificateSigning", "CertificateSubjectRestriction", "DefaultIngressClass", "DefaultStorageClass",
+    "DefaultTolerationSeconds", "LimitRanger", "MutatingAdmissionPolicy", "MutatingAdmissionWebhook", "NamespaceLifecycle",
+    "PersistentVolumeClaimResize", "PodResizeValidator", "PodSecurity", "PodTopologyLabels", "Priority", "ResourceQuota",
+    "RuntimeClass", "ServiceAccount", "StorageObjectInUseProtection", "TaintNodesByCondition", "ValidatingAdmissionPolicy",
+    "ValidatingAdmissionWebhook",
+    "AlwaysAdmit", "AlwaysDeny", "AlwaysPullImages", "ClusterTrustBundleAttest", "DenyServiceExternalIPs", "EventRateLimit",
+    "ExtendedResourceToleration", "ImagePolicyWebhook", "LimitPodHardAntiAffinityTopology", "NamespaceAutoProvision",
+    "NamespaceExists", "NodeDeclaredFeatureValidator", "OwnerReferencesPermissionEnforcement", "PodNodeSelector", "PodTolerationRestriction",
+];
+
+fn optional_plugin(name: &str) -> Result<&'static str, String> {
+    match OPTIONAL_PLUGINS
+        .iter()
+        .find(|known| known.eq_ignore_ascii_case(name))
+    {
+        Some(known) => Ok(known),
+        None if name.eq_ignore_ascii_case("NodeRestriction") => {
+            Err("NodeRestriction confines each node to its own objects, and stays on".to_owned())
+        }
+        None => Err(format!("expected some of {}", OPTIONAL_PLUGINS.join(", "))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_plugins_that_confine_nodes_and_roles_cannot_be_disabled() {
+        assert_eq!(optional_plugin("podsecurity"), Ok("PodSecurity"));
+        for name in ["NodeRestriction", "NodeOwnership", "RoleEscalation"] {
+            assert!(optional_plugin(name).is_err(), "{name}");
+        }
+    }
+}

@@ -69,7 +69,7 @@ pub static API_SERVER: &[Rule] = &[
     any("audit-webhook-batch-initial-backoff", Refused("use audit-webhook-initial-backoff")),
     when("bind-address", &[("0.0.0.0", Ignored("the API server listens on --bind-address, by default on all addresses"))], Refused("use --bind-address")),
     any("default-watch-cache-size", TUNING),
-    when("enable-admission-plugins", ENABLED_PLUGINS, Refused("NodeRestriction and upstream's default plugins are always enabled, and there are no others; remove the argument")),
+    when("enable-admission-plugins", ENABLED_PLUGINS, Refused("NodeRestriction and upstream's default plugins are enabled, and there are no others; remove the argument")),
     any("enable-aggregator-routing", Ignored("aggregated APIs are reached through the tunnel")),
     any("etcd-compaction-interval", TUNING),
     any("etcd-healthcheck-timeout", TUNING),

@@ -32,6 +32,7 @@ pub mod text;
 pub mod time;
 pub mod user;
 pub(crate) mod validate;
+mod version;
 
 pub use field::{ErrorList, FieldError, Path};
 pub use meta::Meta;

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 pub const MAJOR: &str = "1";
-pub const MINOR: &str = "36";
+pub const MINOR: u32 = sampan_api::kubernetes_version!(minor);
 /// The served Kubernetes version, with Sampan's version as build metadata.
-pub const GIT_VERSION: &str = concat!("v1.36.2+sampan", env!("CARGO_PKG_VERSION"));
+pub const GIT_VERSION: &str = sampan_api::kubernetes_version!(full);
 
 pub fn document() -> Value {
     let platform = format!(
@@ -18,11 +18,11 @@ pub fn document() -> Value {
     );
     json!({
         "major": MAJOR,
-        "minor": MINOR,
+        "minor": MINOR.to_string(),
         "emulationMajor": MAJOR,
-        "emulationMinor": MINOR,
+        "emulationMinor": MINOR.to_string(),
         "minCompatibilityMajor": "1",
-        "minCompatibilityMinor": "35",
+        "minCompatibilityMinor": (MINOR - 1).to_string(),
         "gitVersion": GIT_VERSION,
         "gitCommit": "unknown",
         "gitTreeState": "clean",

@@ -6,7 +6,9 @@ use clap::{ArgMatches, Command};
 /// those of other releases.
 pub(crate) const VERSION: &str = concat!(
     env!("CARGO_PKG_VERSION"),
-    " (Kubernetes v1.36)",
+    " (Kubernetes v",
+    sampan_api::kubernetes_version!(),
+    ")",
     env!("COMMIT_SUFFIX")
 );
 

@@ -25,8 +25,8 @@ const MAX_REDIRECTS: usize = 10;
 /// Extra time for an exec probe beyond its timeout. The runtime kills the command at the timeout
 /// but responds only when its output is closed, and a shell's children can hold that open forever.
 const EXEC_SLACK: Duration = Duration::from_secs(30);
-const PROBE_AGENT: &str = "kube-probe/1.36";
-const HOOK_AGENT: &str = "kube-lifecycle/1.36";
+pub(crate) const PROBE_AGENT: &str = concat!("kube-probe/", sampan_api::kubernetes_version!());
+const HOOK_AGENT: &str = concat!("kube-lifecycle/", sampan_api::kubernetes_version!());
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProbeOutcome {

@@ -153,7 +153,7 @@ impl Settings {
             memory_guard: true,
             root_dir: None,
             port: Self::DEFAULT_PORT,
-            version: concat!("v1.36.2+sampan", env!("CARGO_PKG_VERSION")).to_owned(),
+            version: sampan_api::kubernetes_version!(full).to_owned(),
             architecture: architecture(),
         }
     }

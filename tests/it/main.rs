@@ -6,6 +6,7 @@ mod access;
 mod addons;
 mod admission;
 mod aggregation;
+mod api_tables;
 mod audit;
 mod backup;
 mod bind_address;

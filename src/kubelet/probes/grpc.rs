@@ -27,7 +27,7 @@ pub(super) async fn check(host: &str, port: i32, service: String) -> ProbeOutcom
         format!("{host}:{port}")
     };
     let endpoint = match Endpoint::from_shared(format!("http://{address}")) {
-        Ok(endpoint) => endpoint.user_agent("kube-probe/1.36"),
+        Ok(endpoint) => endpoint.user_agent(crate::handlers::PROBE_AGENT),
         Err(error) => return ProbeOutcome::Error(error.to_string()),
     };
     let Ok(endpoint) = endpoint else {

@@ -22,6 +22,7 @@ Environment:
   SAMPAN_RELEASE_KEY        minisign public key with which upgrades must be signed (default: the release's)
   SAMPAN_SKIP_START=1       install without starting
   SAMPAN_SKIP_KUBECTL=1     do not add kubectl
+  SAMPAN_SKIP_RUNTIME=1     use the distribution's containerd and runc, although the release has its own
   SAMPAN_KUBECTL_URL        mirror of the Kubernetes download site (default: https://dl.k8s.io/release)
   Other SAMPAN_* variables, HTTP_PROXY, HTTPS_PROXY and NO_PROXY are passed to the service.
 END
@@ -186,6 +187,18 @@ download_kubectl() {
         has_checksum "$work/kubectl-linux-$arch" "$(head -c 64 "$work/checksum")"
 }
 
+# An installed node changes its runtime only through `sampan upgrade`.
+download_runtime() {
+    asset=runtime-linux-$arch.tar.gz
+    if [ -z "$(release_checksum "$asset")" ] || [ "${SAMPAN_SKIP_RUNTIME:-0}" = 1 ] || [ -n "${SAMPAN_RUNTIME_ARCHIVE:-}" ]; then return; fi
+    if [ -e /etc/sampan/installed ]; then
+        say "this node keeps its container runtime; \`sampan upgrade --runtime\` changes it"
+        return
+    fi
+    from_release "$asset" || fail "cannot download $asset (SAMPAN_SKIP_RUNTIME=1 uses the distribution's packages); nothing was done"
+    export SAMPAN_RUNTIME_ARCHIVE="$work/$asset"
+}
+
 # sudo drops the environment, and a command line is public, so the variables travel in a private file.
 hand_over() {
     env | sed -nE 's/^((SAMPAN|K3S|INSTALL_K3S)_[A-Z0-9_]*|(HTTPS?|NO)_PROXY|(https?|no)_proxy)=.*/\1/p' | while read -r name; do
@@ -203,8 +216,8 @@ main() {
         shift
         if [ "$word" = --quick ]; then quick=1; else set -- "$@" "$word"; fi
         case $word in -h | --help) usage && return ;; esac
-        # A witness has no API to use it on.
-        case $word in --witness | --witness=true) SAMPAN_SKIP_KUBECTL=1 ;; esac
+        # A witness has no API to use kubectl on, and runs no containers.
+        case $word in --witness | --witness=true) SAMPAN_SKIP_KUBECTL=1 SAMPAN_SKIP_RUNTIME=1 ;; esac
     done
     [ "$(uname -s)" = Linux ] || fail "Sampan runs on Linux only"
     [ "$(id -u)" = 0 ] || has sudo || fail "run this as root, or install sudo"
@@ -231,6 +244,7 @@ main() {
     if [ -n "$binary" ]; then :; elif [ -n "$release_url" ]; then download_sampan; else build_sampan; fi
     [ "$quick" = 0 ] || [ "$profile" = debug ] || say "warning: --quick has no effect, because nothing is built" >&2
     make_runnable
+    download_runtime
 
     if [ "${SAMPAN_SKIP_KUBECTL:-0}" != 1 ] && ! has kubectl && ! grep -qs '^file .*/kubectl$' /etc/sampan/installed; then
         if (download_kubectl); then

@@ -24,6 +24,8 @@ Environment:
       Directory for the executable [default: as before, else /usr/local/bin]
   SAMPAN_RELEASE_KEY
       minisign public key that must sign upgrades, unless one is installed
+  SAMPAN_RUNTIME_ARCHIVE
+      On a new node, install containerd and runc from this .tar.gz instead of packages
   SAMPAN_SKIP_START=1
       Install without starting
   Other SAMPAN_* variables, HTTP_PROXY, HTTPS_PROXY and NO_PROXY are passed to the service.";

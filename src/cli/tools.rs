@@ -80,9 +80,15 @@ impl Tool {
 
     /// Replaces this process with the tool, so it returns only an error.
     pub(crate) fn run(&self, matches: &ArgMatches) -> anyhow::Result<()> {
-        // The installer puts kubectl next to sampan, which need not be on PATH.
+        // The installer puts kubectl next to sampan, and a release's ctr below the agent's directory.
         let own = std::env::current_exe().unwrap_or_default();
         let program = programs::find(self.name, own.parent())
+            .or_else(|| {
+                programs::find(
+                    self.name,
+                    Some(&node_settings().ok()?.agent_dir().join("bin")),
+                )
+            })
             .with_context(|| format!("{} is not installed: {}", self.name, self.how_to_get))?;
         let mut command = std::process::Command::new(&program);
         command.args(

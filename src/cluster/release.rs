@@ -4,7 +4,7 @@
 //! them to join tokens. This server's architecture is served from the running executable, others from
 //! `<data-dir>/server/release/`. After `sampan upgrade --cluster`, all of that directory is also served below [`ROLLOUT`].
 
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +17,9 @@ use axum::routing::get;
 use http::StatusCode;
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
 use http::uri::Authority;
-use ring::digest;
 use sampan_config::Settings;
+pub use sampan_installer::checksum;
+use sampan_installer::runtime::PrivateRuntime;
 use sampan_installer::signature::Keys;
 use sampan_net::{WriteDeadline, reverse_proxy, routes};
 use sampan_pki::JoinToken;
@@ -84,6 +85,7 @@ fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> ReleaseError + use<> {
 }
 
 struct Site {
+    runtime: PrivateRuntime,
     server_dir: PathBuf,
     authority_pem: tokio::sync::watch::Receiver<String>,
     own_checksum: OnceCell<String>,
@@ -92,6 +94,7 @@ struct Site {
 /// `authority_pem` is the CA of the API server's certificate.
 pub fn router(settings: &Settings, authority_pem: tokio::sync::watch::Receiver<String>) -> Router {
     let site = Site {
+        runtime: PrivateRuntime::of(&settings.data_dir),
         server_dir: settings.server_dir(),
         authority_pem,
         own_checksum: OnceCell::new(),
@@ -140,7 +143,11 @@ async fn installer(
             .map_err(unreadable(path))
     });
     let mut sums = vec![format!("{}  {}", own.await?, own_file())];
-    let others = site.released_files().await?;
+    let mut others = site.released_files().await?;
+    let runtime = runtime_name(own_architecture());
+    if others.iter().all(|(_, name)| *name != runtime) {
+        others.extend(site.runtime.archive().map(|(sum, _)| (sum, runtime)));
+    }
     sums.extend(others.iter().map(|(sum, name)| format!("{sum}  {name}")));
     let keys = Keys::installed()?.as_ref().map(Keys::render);
     let script = stamp(&[
@@ -174,6 +181,10 @@ async fn download(
             .any(|(_, listed)| *listed == name)
     {
         site.release_dir().join(name)
+    } else if name == runtime_name(own_architecture())
+        && let Some((_, archive)) = site.runtime.archive()
+    {
+        archive
     } else {
         return Err(ReleaseError::NotFound);
     };
@@ -236,15 +247,21 @@ pub fn executable_names(architecture: &str) -> [String; 2] {
     [".gz", ""].map(|suffix| format!("sampan-linux-{architecture}{suffix}"))
 }
 
-/// Whether this is the name of our executable or of kubectl. Only these fixed names are ever opened.
+/// The name of the archive with containerd and runc.
+pub fn runtime_name(architecture: &str) -> String {
+    format!("runtime-linux-{architecture}.tar.gz")
+}
+
+/// Whether this is the name of our executable, of kubectl or of the runtime. Only these fixed names are ever opened.
 pub fn is_program(name: &str) -> bool {
     ARCHITECTURES.iter().any(|arch| {
         name == format!("kubectl-linux-{arch}")
+            || name == runtime_name(arch)
             || executable_names(arch).iter().any(|it| it == name)
     })
 }
 
-/// The lines of a `SHA256SUMS` that name a kubectl, or our executable for another architecture.
+/// The lines of a `SHA256SUMS` that name a kubectl, a runtime, or our executable for another architecture.
 fn servable(sums: &str, own: &str) -> Vec<(String, String)> {
     let mut files = checksums(sums);
     files.retain(|(_, name)| is_program(name) && !executable_names(own).contains(name));
@@ -284,19 +301,6 @@ fn bearer_token(request: &Request) -> Option<JoinToken> {
     JoinToken::parse(token)
         .ok()
         .filter(|_| scheme.eq_ignore_ascii_case("bearer"))
-}
-
-/// SHA-256, in hex.
-pub fn checksum(path: &Path) -> io::Result<String> {
-    let mut file = std::fs::File::open(path)?;
-    let mut hash = digest::Context::new(&digest::SHA256);
-    let mut chunk = vec![0; CHUNK_BYTES];
-    loop {
-        match file.read(&mut chunk)? {
-            0 => return Ok(sampan_pki::certificate::hex(hash.finish().as_ref())),
-            length => hash.update(&chunk[..length]),
-        }
-    }
 }
 
 fn stamp(variables: &[(&str, String)]) -> String {

@@ -161,6 +161,11 @@ where
     if let Some(replaced) = upgrade::finish(&settings)? {
         tracing::warn!(replaced = %replaced.display(), "an interrupted upgrade had changed the datastore's format; restored the backup from before it");
     }
+    if sampan_installer::runtime::PrivateRuntime::of(&settings.data_dir).recover()? {
+        tracing::warn!(
+            "an upgrade of the container runtime was interrupted; the previous runtime is back"
+        );
+    }
     let node = preflight(&settings)?;
     for note in components::Disabled::notes(&settings) {
         tracing::info!("{note}");

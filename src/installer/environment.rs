@@ -10,6 +10,7 @@ pub(crate) const URL: &str = "SAMPAN_URL";
 pub(crate) const BIN_DIR: &str = "SAMPAN_BIN_DIR";
 pub(crate) const SKIP_START: &str = "SAMPAN_SKIP_START";
 pub(crate) const KUBECTL_BINARY: &str = "SAMPAN_KUBECTL_BINARY";
+pub(crate) const RUNTIME_ARCHIVE: &str = "SAMPAN_RUNTIME_ARCHIVE";
 pub(crate) const RELEASE_KEY: &str = "SAMPAN_RELEASE_KEY";
 
 /// Variables that control the installation and are not passed to the service.
@@ -19,9 +20,11 @@ pub(crate) const INSTALLER_VARIABLES: &[&str] = &[
     SKIP_START,
     KUBECTL_BINARY,
     RELEASE_KEY,
+    RUNTIME_ARCHIVE,
     "SAMPAN_BINARY",
     "SAMPAN_KUBECTL_URL",
     "SAMPAN_SKIP_KUBECTL",
+    "SAMPAN_SKIP_RUNTIME",
 ];
 
 pub type Variables = BTreeMap<String, String>;

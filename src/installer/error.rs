@@ -38,6 +38,10 @@ pub enum Refusal {
     UpgradeRunning,
     #[error("the file is not a sampan executable that runs on this machine: {0}")]
     NotSampan(String),
+    #[error("the container runtime of this release does not run on this machine: {0}")]
+    InvalidRuntime(String),
+    #[error("{0} is your own: move it away to use the container runtime of a release")]
+    OwnRuntime(PathBuf),
     #[error("{0} must hold one or more minisign public keys, and nothing else")]
     InvalidKey(&'static str),
     #[error("{0}")]

@@ -36,6 +36,26 @@ pub(crate) fn copy_executable(from: &Path, to: &Path) -> Result<(), Error> {
     write(to, EXECUTABLE, source)
 }
 
+/// SHA-256, in hex.
+pub fn checksum(path: &Path) -> io::Result<String> {
+    let mut file = File::open(path)?;
+    let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
+    let mut chunk = vec![0; 64 << 10];
+    loop {
+        match file.read(&mut chunk)? {
+            0 => {
+                return Ok(hash
+                    .finish()
+                    .as_ref()
+                    .iter()
+                    .map(|byte| format!("{byte:02x}"))
+                    .collect());
+            }
+            length => hash.update(&chunk[..length]),
+        }
+    }
+}
+
 /// Whether both paths lead to the same place, through symbolic links too.
 pub(crate) fn is_same(one: &Path, other: &Path) -> bool {
     let resolve = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());

@@ -10,6 +10,7 @@ use crate::environment::{self, ENVIRONMENT_FILE, Variables};
 use crate::files::{self, PRIVATE};
 use crate::plan::{Destination, ServiceConfig};
 use crate::programs::capture;
+use crate::runtime::PrivateRuntime;
 use crate::signature::{KEY_FILE, Keys};
 use crate::wait::Node;
 use crate::{Error, Manager, Manifest, Refusal, Report, data_disk, packages, proxy, templates};
@@ -74,6 +75,9 @@ pub fn install(
 
     let mut manifest = previous.manifest.clone().unwrap_or_default();
     if settings.container_runtime_endpoint.is_none() && !settings.disable_agent {
+        if let Some(archive) = path_in(environment::RUNTIME_ARCHIVE) {
+            install_runtime(archive, &data_dir, report)?;
+        }
         let added = packages::ensure_runtime(&data_dir.join("agent/bin"), report)?;
         manifest.packages.extend(added);
     }
@@ -134,6 +138,25 @@ pub fn install(
         _ => {}
     }
     result.map(|()| Outcome::Ready)
+}
+
+/// Only on a new node: one with containers changes its runtime behind the health gate of `sampan upgrade`.
+fn install_runtime(archive: &Path, data_dir: &Path, report: Report) -> Result<(), Error> {
+    let runtime = PrivateRuntime::of(data_dir);
+    runtime.recover()?;
+    if runtime.is_chosen() {
+        report(
+            "this node keeps its container runtime; `sampan upgrade --runtime` changes it".into(),
+        );
+        return Ok(());
+    }
+    let candidate = runtime.unpack(archive)?;
+    report(format!(
+        "installing containerd {} and runc below {}",
+        candidate.version,
+        data_dir.display()
+    ));
+    runtime.commit(runtime.begin_trial(&candidate)?)
 }
 
 /// Runs `sampan ROLE --check`, so that a running service is not stopped for options that cannot start.

@@ -16,6 +16,7 @@ mod packages;
 pub mod plan;
 pub mod programs;
 mod proxy;
+pub mod runtime;
 mod service;
 pub mod signature;
 mod templates;
@@ -23,6 +24,7 @@ mod upgrade;
 mod wait;
 
 pub use error::{Error, Refusal};
+pub use files::checksum;
 pub use install::{Outcome, PreviousInstallation, install};
 pub use manifest::{Manager, Manifest};
 pub use packages::{ensure_restic, ensure_runtime};

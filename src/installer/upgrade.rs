@@ -202,7 +202,7 @@ impl Drop for Upgrade {
     }
 }
 
-fn rename(from: &Path, to: &Path) -> Result<(), Error> {
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), Error> {
     let sync = || File::open(to.parent().unwrap_or(to))?.sync_all();
     let renamed = fs::rename(from, to).and_then(|()| sync());
     renamed.map_err(Error::io("replace", to))

@@ -1,0 +1,269 @@
+//! The containerd and runc that a release carries, installed privately below the agent's directory.
+//!
+//! Each archive is unpacked into `runtime/SHA256`. The links in `bin`, which a node searches first, lead through
+//! `runtime/current`, so one rename switches all programs. While that link leads nowhere, the node uses the host's runtime.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::programs::capture;
+use crate::upgrade::rename;
+use crate::{Error, Refusal, files};
+
+/// Each program, with the argument that prints its version.
+const REQUIRED: [(&str, &str); 3] = [
+    ("containerd", "--version"),
+    ("containerd-shim-runc-v2", "-v"),
+    ("runc", "--version"),
+];
+const OPTIONAL: &str = "ctr";
+const MAX_UNPACKED_BYTES: u64 = 1 << 30;
+/// Kept beside its programs, for a server to give to joining nodes.
+const ARCHIVE: &str = "archive.tar.gz";
+const CURRENT: &str = "current";
+/// What was current before: during a trial, and after it.
+const ROLLBACK: &str = "rollback";
+const PREVIOUS: &str = "previous";
+/// The target of a link that stands for the host's runtime. It never exists.
+const HOST: &str = "host";
+const STAGING: &str = "staging";
+const STORE: &str = "containerd/root/io.containerd.metadata.v1.bolt/meta.db";
+const STORE_COPY: &str = "containerd/meta.db.before-upgrade";
+
+pub struct PrivateRuntime {
+    agent_dir: PathBuf,
+}
+
+/// A runtime that is unpacked and runs on this machine. Dropping it leaves everything as it was.
+pub struct Candidate {
+    directory: PathBuf,
+    checksum: String,
+    /// As containerd prints it.
+    pub version: String,
+}
+
+impl Drop for Candidate {
+    fn drop(&mut self) {
+        drop(fs::remove_dir_all(&self.directory));
+    }
+}
+
+/// Unless it is committed, the next [`PrivateRuntime::recover`] after its end rolls it back.
+pub struct Trial {
+    _lock: File,
+}
+
+impl PrivateRuntime {
+    pub fn of(data_dir: &Path) -> Self {
+        Self {
+            agent_dir: data_dir.join("agent"),
+        }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.agent_dir.join("runtime").join(name)
+    }
+
+    /// The checksum and the path of the archive in use; `None` if the node uses the host's runtime.
+    pub fn archive(&self) -> Option<(String, PathBuf)> {
+        let checksum = self.path(CURRENT).read_link().ok()?.to_str()?.to_owned();
+        let path = self.path(&checksum).join(ARCHIVE);
+        path.is_file().then_some((checksum, path))
+    }
+
+    /// Whether a containerd has run here, or the owner has put one into `bin`.
+    pub(crate) fn is_chosen(&self) -> bool {
+        [STORE, "bin/containerd"]
+            .iter()
+            .any(|name| self.agent_dir.join(name).exists())
+    }
+
+    /// Where containerd's metadata from before the last trial is.
+    pub fn store_copy(&self) -> PathBuf {
+        self.agent_dir.join(STORE_COPY)
+    }
+
+    pub fn unpack(&self, archive: &Path) -> Result<Candidate, Error> {
+        for (name, _) in REQUIRED {
+            let link = self.agent_dir.join("bin").join(name);
+            if link.symlink_metadata().is_ok() && link.read_link().ok() != Some(link_target(name)) {
+                return Err(Refusal::OwnRuntime(link).into());
+            }
+        }
+
+        // The agent would keep the mode of a directory that exists.
+        let created = fs::create_dir_all(self.agent_dir.with_file_name("")).and_then(|()| {
+            fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&self.agent_dir)
+        });
+        created.map_err(Error::io("create", &self.agent_dir))?;
+
+        let mut candidate = Candidate {
+            directory: self.path(STAGING),
+            checksum: files::checksum(archive).map_err(Error::io("read", archive))?,
+            version: String::new(),
+        };
+        drop(fs::remove_dir_all(&candidate.directory));
+        let open = || File::open(archive).map_err(Error::io("read", archive));
+        extract(open()?, &candidate.directory)?;
+        files::write(candidate.directory.join(ARCHIVE), files::PUBLIC, open()?)?;
+
+        for (name, argument) in REQUIRED {
+            let printed = capture(Command::new(candidate.directory.join(name)).arg(argument));
+            let printed =
+                printed.map_err(|why| Refusal::InvalidRuntime(format!("{name}: {why}")))?;
+            if name == "containerd" {
+                candidate.version = printed.split(' ').nth(2).unwrap_or(&printed).to_owned();
+            }
+        }
+        Ok(candidate)
+    }
+
+    /// Switches to the candidate. That takes effect when the service starts.
+    pub fn begin_trial(&self, candidate: &Candidate) -> Result<Trial, Error> {
+        self.recover()?;
+        let trial = self.lock().ok_or(Refusal::UpgradeRunning)?;
+        self.copy_store()?;
+        let directory = self.path(&candidate.checksum);
+        drop(fs::remove_dir_all(&directory));
+        rename(&candidate.directory, &directory)?;
+
+        let bin = self.agent_dir.join("bin");
+        fs::create_dir_all(&bin).map_err(Error::io("create", &bin))?;
+        for name in program_names().filter(|name| bin.join(name).symlink_metadata().is_err()) {
+            set_link(&bin.join(name), &link_target(name))?;
+        }
+
+        let before = self
+            .path(CURRENT)
+            .read_link()
+            .unwrap_or_else(|_| HOST.into());
+        set_link(&self.path(ROLLBACK), &before)?;
+        set_link(&self.path(CURRENT), candidate.checksum.as_ref())?;
+        Ok(trial)
+    }
+
+    /// Keeps the new runtime and the one before it.
+    pub fn commit(&self, _trial: Trial) -> Result<(), Error> {
+        rename(&self.path(ROLLBACK), &self.path(PREVIOUS))?;
+        let kept = [CURRENT, PREVIOUS].map(|name| self.path(name).read_link().unwrap_or_default());
+        for entry in fs::read_dir(self.path("")).into_iter().flatten().flatten() {
+            if !entry.path().is_symlink() && !kept.contains(&entry.file_name().into()) {
+                drop(fs::remove_dir_all(entry.path()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Rolls back a trial that has failed or was interrupted, and returns whether there was one.
+    pub fn recover(&self) -> Result<bool, Error> {
+        match self.lock().filter(|_| self.path(ROLLBACK).is_symlink()) {
+            Some(_lock) => rename(&self.path(ROLLBACK), &self.path(CURRENT)).map(|()| true),
+            None => Ok(false),
+        }
+    }
+
+    fn lock(&self) -> Option<Trial> {
+        let directory = File::open(self.path("")).ok()?;
+        directory
+            .try_lock()
+            .ok()
+            .map(|()| Trial { _lock: directory })
+    }
+
+    /// A newer containerd migrates its metadata. A rollback goes on with the migrated file, because the copy does not
+    /// know the containers that started since, and they would run twice. The copy is for an older one that refuses it.
+    fn copy_store(&self) -> Result<(), Error> {
+        const ATTEMPTS: usize = 20;
+        let store = self.agent_dir.join(STORE);
+        if !store.exists() {
+            return Ok(());
+        }
+        // containerd is running, so only two equal reads show a whole transaction.
+        let read = || fs::read(&store).map_err(Error::io("read", &store));
+        for _ in 0..ATTEMPTS {
+            let content = read()?;
+            if content == read()? {
+                return files::write(self.store_copy(), files::PRIVATE, &content[..]);
+            }
+        }
+        Err(Error::io("copy", &store)(
+            io::ErrorKind::ResourceBusy.into(),
+        ))
+    }
+}
+
+fn program_names() -> impl Iterator<Item = &'static str> {
+    REQUIRED.into_iter().map(|(name, _)| name).chain([OPTIONAL])
+}
+
+/// Relative, so that the data directory can be moved.
+fn link_target(program: &str) -> PathBuf {
+    Path::new("../runtime").join(CURRENT).join(program)
+}
+
+fn set_link(link: &Path, target: &Path) -> Result<(), Error> {
+    let temporary = link.with_extension("new");
+    drop(fs::remove_file(&temporary));
+    symlink(target, &temporary).map_err(Error::io("create", &temporary))?;
+    rename(&temporary, link)
+}
+
+/// Takes the programs by their file names, wherever they are. No path of the archive is used.
+fn extract(archive: File, directory: &Path) -> Result<(), Error> {
+    let invalid = |error: io::Error| {
+        Refusal::InvalidRuntime(format!("expected a .tar.gz of up to 1 GiB: {error}"))
+    };
+    let mut archive = tar::Archive::new(io::Read::take(
+        flate2::read::GzDecoder::new(archive),
+        MAX_UNPACKED_BYTES,
+    ));
+    for entry in archive.entries().map_err(invalid)? {
+        let entry = entry.map_err(invalid)?;
+        let path = entry.path().map_err(invalid)?;
+        let name = program_names().find(|name| path.ends_with(name));
+        if let Some(name) = name.filter(|_| entry.header().entry_type().is_file()) {
+            files::write(directory.join(name), files::EXECUTABLE, entry)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    /// Layout 1, as a power cut during the first trial leaves it.
+    #[test]
+    fn a_trial_without_its_process_goes_back_to_the_hosts_runtime() {
+        let data_dir = std::env::temp_dir().join(format!("sampan-runtime-{}", std::process::id()));
+        let (runtime, directory) = (
+            PrivateRuntime::of(&data_dir),
+            data_dir.join("agent/runtime"),
+        );
+        files::write(
+            directory.join("0a1b/archive.tar.gz"),
+            files::PUBLIC,
+            io::empty(),
+        )
+        .unwrap();
+        symlink("0a1b", directory.join("current")).unwrap();
+        symlink("host", directory.join("rollback")).unwrap();
+
+        let upgrade = File::open(&directory).unwrap();
+        upgrade.lock().unwrap();
+        assert!(!runtime.recover().unwrap());
+        assert_eq!(runtime.archive().unwrap().0, "0a1b");
+
+        upgrade.unlock().unwrap();
+        assert!(runtime.recover().unwrap());
+        assert_eq!(runtime.archive(), None);
+        fs::remove_dir_all(data_dir).unwrap();
+    }
+}

@@ -4,6 +4,7 @@ mod cluster;
 mod machines;
 mod policy;
 mod quorum;
+mod runtime;
 mod source;
 mod staged;
 
@@ -17,6 +18,7 @@ use sampan_client::Client;
 use sampan_cluster::release::{self, checksum};
 use sampan_config::Settings;
 use sampan_duration::Syntax;
+use sampan_installer::runtime::Candidate;
 use sampan_installer::signature::{Keys, version_in};
 use sampan_installer::{Error, Upgrade};
 use sampan_ops::backup;
@@ -35,6 +37,7 @@ const CHECK: &str = "check";
 const SHA256: &str = "sha256";
 const TIMEOUT: &str = "timeout";
 const CLUSTER: &str = "cluster";
+const RUNTIME: &str = "runtime";
 const ALLOW_UNSIGNED: &str = "allow-unsigned";
 const ALLOW_DOWNGRADE: &str = "allow-downgrade";
 /// Hidden: this is the first server of a cluster upgrade.
@@ -67,6 +70,9 @@ pub(crate) fn cli() -> Command {
             switch(CLUSTER)
                 .requires(SOURCE)
                 .help("On a server: upgrade all servers, then all agents, one at a time; stop at the first failure"),
+            switch(RUNTIME)
+                .conflicts_with(CLUSTER)
+                .help("Switch this machine from the host's containerd and runc to those of the release, also for later upgrades"),
             switch(CHECK)
                 .help("Verify the new executable, the quorum and this node's health, but do not upgrade"),
             Arg::new(SHA256)
@@ -150,6 +156,10 @@ fn upgrade_machine(matches: &ArgMatches) -> anyhow::Result<()> {
             Source::servers(&settings, true, &Choice::Served { installed })?
         }
         (None, None) => {
+            anyhow::ensure!(
+                !matches.get_flag(RUNTIME),
+                "--runtime needs a release directory as FILE or URL"
+            );
             let running = std::env::current_exe()?;
             if policy.sha256.is_none() && is_same(&running, upgrade.executable())? {
                 say("nothing to do: name the new executable as a FILE or URL".to_owned());
@@ -171,9 +181,18 @@ fn upgrade_machine(matches: &ArgMatches) -> anyhow::Result<()> {
     let is_installed = is_same(&download, upgrade.executable())?;
     if is_installed {
         say("this executable is installed already".to_owned());
-    } else {
-        replace(&mut upgrade, matches, &settings, &client_config, &policy)?;
     }
+
+    let changes = Changes {
+        version: (!is_installed)
+            .then(|| validate(&upgrade, &policy))
+            .transpose()?,
+        runtime: runtime::candidate(&staged, &policy, &settings, matches.get_flag(RUNTIME))?,
+    };
+    if changes.version.is_some() || changes.runtime.is_some() {
+        replace(&mut upgrade, matches, &settings, &client_config, &changes)?;
+    }
+
     if !serves || matches.get_flag(CHECK) {
         return Ok(());
     }
@@ -205,20 +224,31 @@ async fn retry<T>(mut attempt: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow
     }
 }
 
-/// Installs the verified download.
-fn replace(
-    upgrade: &mut Upgrade,
-    matches: &ArgMatches,
-    settings: &Settings,
-    client_config: &ClientConfig,
-    policy: &Policy,
-) -> anyhow::Result<()> {
+/// What a source has that this machine does not run yet.
+struct Changes {
+    /// Of the new executable.
+    version: Option<String>,
+    runtime: Option<Candidate>,
+}
+
+/// Returns the version of the verified download, if this machine can run it.
+fn validate(upgrade: &Upgrade, policy: &Policy) -> anyhow::Result<String> {
     let version = upgrade.validate()?;
     if let Some(new) = version_in(&version) {
         policy.check_version(new).context("nothing was done")?;
     }
     say(format!("the new executable is {version}"));
+    Ok(version)
+}
 
+/// Installs each change behind the health gate.
+fn replace(
+    upgrade: &mut Upgrade,
+    matches: &ArgMatches,
+    settings: &Settings,
+    client_config: &ClientConfig,
+    changes: &Changes,
+) -> anyhow::Result<()> {
     let transport = client_config.transport("sampan-upgrade")?;
     let client = Client::new(Arc::new(transport.clone()));
     let is_disabled = sampan_daemon::components::Disabled::lookup(settings);
@@ -249,11 +279,20 @@ fn replace(
                 say("ready to upgrade; nothing was changed".to_owned());
                 return Ok(());
             }
-            mark_trial(&gate, Some(timeout(matches))).await;
-            let tried = trial(upgrade, &gate, timeout(matches)).await;
-            mark_trial(&gate, None).await;
-            tried?;
-            say(format!("upgraded to {version}"));
+
+            let timeout = timeout(matches);
+            if let Some(version) = &changes.version {
+                while_marked(&gate, timeout, trial(upgrade, &gate, timeout)).await?;
+                say(format!("upgraded to {version}"));
+            }
+            if let Some(candidate) = &changes.runtime {
+                while_marked(
+                    &gate,
+                    timeout,
+                    runtime::trial(candidate, upgrade, &gate, timeout),
+                )
+                .await?;
+            }
             Ok(())
         };
         let result = result.await;
@@ -262,6 +301,13 @@ fn replace(
         }
         result
     })
+}
+
+async fn while_marked<T>(gate: &Gate<'_>, timeout: Duration, trial: impl Future<Output = T>) -> T {
+    mark_trial(gate, Some(timeout)).await;
+    let result = trial.await;
+    mark_trial(gate, None).await;
+    result
 }
 
 /// While its Node is marked, the machine's Pods are not evicted. `None` removes the mark.

@@ -103,7 +103,7 @@ impl NodeLoop {
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = self.nudge.notified() => {}
-                Ok(()) = up.changed() => {}
+                Ok(()) = up.changed() => progress.runtime_version.clear(),
                 () = shutdown.wait() => return,
             }
         }

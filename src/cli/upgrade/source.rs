@@ -11,6 +11,7 @@ use sampan_config::Settings;
 use sampan_installer::programs::{self, capture};
 
 /// A directory with an executable, and perhaps with checksums and their signature.
+#[derive(Clone)]
 pub(super) struct Source {
     pub(super) directory: String,
     pub(super) protocol: Protocol,

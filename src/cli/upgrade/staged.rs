@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use sampan_cluster::release::{
     self, ROLLOUT, SIGNATURE, SUMS, checksum, executable_names, is_program, own_architecture,
+    runtime_name,
 };
 use sampan_config::Settings;
 use sampan_installer::signature::KEY_FILE;
@@ -27,6 +28,9 @@ pub(super) struct Staged {
     pub(super) is_release: bool,
     /// The result of the signature check, for the user.
     pub(super) verdict: Option<String>,
+    /// Where it came from, and what else is there.
+    source: Source,
+    index: Index,
 }
 
 impl Staged {
@@ -76,6 +80,8 @@ impl Staged {
             name: String::new(),
             is_release: false,
             verdict: None,
+            source: source.clone(),
+            index: Index::default(),
         };
         let is_release = |nested: &Source| {
             let index = staged.get_index(nested, policy);
@@ -141,7 +147,34 @@ impl Staged {
             )),
             _ => None,
         };
+        (staged.source, staged.index) = (source.clone(), index);
         Ok(staged)
+    }
+
+    /// The checksum of the container runtime for this machine, if the source lists one.
+    pub(super) fn runtime_checksum(&self) -> Option<String> {
+        self.index.checksum(&runtime_name(own_architecture()))
+    }
+
+    /// Downloads and verifies that runtime, and returns its path.
+    pub(super) fn get_runtime(&self, policy: &Policy) -> anyhow::Result<PathBuf> {
+        // An executable that is installed already has passed without a signature.
+        let is_signed = policy.signed_checksums(&self.index)?.is_some();
+        anyhow::ensure!(
+            is_signed || policy.sha256.is_none() || !self.source.directory.starts_with("http://"),
+            "--sha256 does not cover the container runtime: use https://, a local directory, or a key in {KEY_FILE}"
+        );
+
+        let name = runtime_name(own_architecture());
+        let path = self.directory.join(&name);
+        if !path.exists() {
+            self.source.get(&name, &path, MAX_PROGRAM_BYTES)?;
+        }
+        let actual = checksum(&path)?;
+        if self.runtime_checksum().as_ref() != Some(&actual) {
+            return Err(Rejection::Checksum { name, actual }.into());
+        }
+        Ok(path)
     }
 
     fn get_index(&self, source: &Source, policy: &Policy) -> anyhow::Result<Index> {

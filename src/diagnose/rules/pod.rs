@@ -2,7 +2,7 @@
 
 use sampan_reasons::kubelet::{
     Eviction, HOST_PATH_TYPE, KEY_MISSING, MOUNT_FAILED, OBJECT_MISSING, PATH_MISSING, Probe,
-    TOKEN_FAILED,
+    RUNTIME_LACKS, TOKEN_FAILED,
 };
 use serde_json::Value;
 
@@ -58,6 +58,7 @@ pub(super) const ALIVE: &[Rule] = &[
     (Layer::Node, node_alive),
     (Layer::None, terminating),
     (Layer::Node, disk_full),
+    (Layer::Node, outdated_runtime),
     (Layer::Config, missing_volume_source),
     (Layer::Storage, mount),
     (Layer::Node, sandbox),
@@ -340,6 +341,28 @@ fn unmountable(pod: &Value, event: &Value) -> Finding {
         None => describe(pod),
     };
     Finding::new(layer, cause, next).event(Some(event))
+}
+
+fn outdated_runtime(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    let statuses = pod
+        .list("status.initContainerStatuses")
+        .iter()
+        .chain(pod.list("status.containerStatuses"));
+    // Also for a Pod that has run before, as when the runtime was rolled back.
+    let lacks_sandbox = pod
+        .condition("PodReadyToStartContainers")
+        .is_some_and(|one| one["status"] == "False");
+    let event = lacks_sandbox.then(|| reader.event(pod, &["FailedCreatePodSandBox"]));
+    let of_sandbox = event.flatten().map(|event| event.text("message"));
+    let mut messages = statuses
+        .map(|status| status.text("state.waiting.message"))
+        .chain(of_sandbox);
+    Ok(messages.find_map(|message| RUNTIME_LACKS.find(message)).map(|[runtime, feature, needed]| {
+        let (name, node) = (pod.name(), pod.text("spec.nodeName"));
+        let cause = format!("Pod {name} requests {feature}, which needs at least {needed}; node {node} has {runtime}");
+        let next = format!("sudo sampan upgrade --runtime RELEASE   # on node {node}, with a release that carries containerd");
+        Finding::new(Layer::Node, cause, next)
+    }))
 }
 
 fn sandbox(reader: &Reader<'_>, pod: &Value) -> Outcome {

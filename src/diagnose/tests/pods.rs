@@ -97,3 +97,17 @@ async fn a_cause_that_events_could_overturn_says_so_if_they_are_forbidden() {
         assert!(cause.contains(&wanted), "{cause}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_runtime_that_is_too_old_is_named_also_for_a_pod_that_has_run() {
+    let message = sampan_reasons::kubelet::RUNTIME_LACKS.format([
+        &"containerd 1.6",
+        &"hostUsers: false",
+        &"containerd 2.0",
+    ]);
+    World::healthy()
+        .with(Kind::Pod, "web", json!({"status": {"conditions": [{"type": "PodReadyToStartContainers", "status": "False"}]}}))
+        .container(json!({"state": {"terminated": {"exitCode": 255, "reason": "Unknown"}}}))
+        .event("Pod-web", 5, "FailedCreatePodSandBox", &message)
+        .expect("pod/web", Layer::Node, "at least containerd 2.0; node pi has containerd 1.6").await;
+}

@@ -5,6 +5,8 @@
 
 mod controllers;
 mod external_volumes;
+mod host;
+mod isolation;
 mod layers;
 mod lifecycle;
 mod network;
@@ -75,6 +77,8 @@ scenarios! {
         users => security::users,
         capabilities => security::capabilities,
         refusals => security::refusals,
+        user_namespaces => isolation::user_namespaces,
+        recursive_read_only => isolation::recursive_read_only,
         sysctls => security::sysctls,
         limits => resources::limits,
         resize => resources::resize,

@@ -1,5 +1,6 @@
 //! A CSI driver and a device plugin of our own on one node, across a kill of that node.
 
+mod dra;
 mod grpc;
 
 use std::path::{Path, PathBuf};
@@ -58,6 +59,10 @@ fn csi_driver(runtime: &Runtime, root: &Path, data: PathBuf) -> Calls {
                     &source.map_or(data.join(id), PathBuf::from),
                     text(request, 4),
                 );
+                // The first of the secrets.
+                if text(get(request, 7), 1) == "csi.storage.k8s.io/serviceAccount.tokens" {
+                    std::fs::write(data.join(id).join("tokens"), get(get(request, 7), 2)).unwrap();
+                }
                 String::new()
             }
             "UnpublishVolume" | "UnstageVolume" => {
@@ -167,6 +172,16 @@ fn until_is(node: &Node, what: &str, path: &str, wanted: &str) {
     });
 }
 
+/// The `ContainerResources` of a Pod's first container.
+fn pod_resources(runtime: &Runtime, root: &Path, pod: &str) -> Vec<u8> {
+    let (socket, request) = (
+        root.join("pod-resources/kubelet.sock"),
+        [field(1, pod), field(2, "default")].concat(),
+    );
+    let response = runtime.block_on(grpc::call(&socket, "/v1.PodResourcesLister/Get", &request));
+    get(get(&response.unwrap(), 1), 3).to_vec()
+}
+
 fn in_pod(node: &Node, pod: &str, line: &str) -> String {
     eventually(line, || {
         attempt(
@@ -263,6 +278,12 @@ fn csi_volumes_and_devices_survive_a_kill_of_the_node() {
         in_pod(&node, "second", "echo $STICK $(cat /v/data)"),
         "c kept\n"
     );
+    let devices = pod_resources(&runtime, &root, "second");
+    let devices = get(&devices, 2);
+    assert_eq!(
+        [text(devices, 1), text(devices, 2)],
+        ["usb.test/stick", "c"]
+    );
     run(&mut node
         .server
         .kubectl("delete pod first second --timeout=120s"));
@@ -282,4 +303,32 @@ fn csi_volumes_and_devices_survive_a_kill_of_the_node() {
         std::fs::read_to_string(data.join("vol/data")).unwrap(),
         "kept\n"
     );
+}
+
+#[test]
+fn a_csi_driver_gets_the_pods_token_each_time_it_republishes() {
+    let (node, runtime) = (Node::start("republish", &[]), Runtime::new().unwrap());
+    let root = node.server.data_dir.join("agent");
+    csi_driver(&runtime, &root, node.scratch.path().join("disks"));
+    device_plugin(&runtime, &root);
+    node.server.apply(
+        "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: disk.test}, spec: {volumeLifecycleModes: [Ephemeral], \
+         requiresRepublish: true, serviceAccountTokenInSecrets: true, tokenRequests: [{audience: vault}]}}",
+    );
+    node.server.apply(&pod("app", "csi: {driver: disk.test}"));
+    for _ in 0..2 {
+        let tokens = in_pod(
+            &node,
+            "app",
+            "timeout 100 sh -c 'until test -s /v/tokens; do sleep 1; done'; cat /v/tokens && rm /v/tokens",
+        );
+        let tokens: serde_json::Value = serde_json::from_str(&tokens).unwrap();
+        assert!(
+            tokens["vault"]["token"]
+                .as_str()
+                .unwrap()
+                .starts_with("eyJ")
+        );
+        assert!(tokens["vault"]["expirationTimestamp"].is_string());
+    }
 }

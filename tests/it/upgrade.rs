@@ -1,6 +1,7 @@
 //! Drills of `sampan upgrade`. Shell scripts that wrap the real executable stand in for other versions.
 
 mod cluster;
+mod runtime;
 
 use std::process::Stdio;
 

@@ -80,7 +80,7 @@ pub(super) fn serve(
 }
 
 /// A unary call that must succeed once the socket listens.
-pub(super) async fn call(socket: &Path, method: &str, request: &[u8]) -> Result<(), String> {
+pub(super) async fn call(socket: &Path, method: &str, request: &[u8]) -> Result<Bytes, String> {
     let stream = UnixStream::connect(socket)
         .await
         .map_err(|error| error.to_string())?;
@@ -92,15 +92,7 @@ pub(super) async fn call(socket: &Path, method: &str, request: &[u8]) -> Result<
     let request =
         http::Request::post(format!("http://localhost{method}")).body(Full::new(framed(request)));
     let response = sender.send_request(request.unwrap()).await.unwrap();
-    assert_eq!(
-        response
-            .into_body()
-            .collect()
-            .await
-            .unwrap()
-            .trailers()
-            .unwrap()["grpc-status"],
-        "0"
-    );
-    Ok(())
+    let body = response.into_body().collect().await.unwrap();
+    assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
+    Ok(body.to_bytes().slice(5..))
 }

@@ -230,6 +230,12 @@ impl<'lan> PoweredMachine<'lan> {
         self.scratch.path().join("log/sampan.log")
     }
 
+    /// A path of the machine, as the test reaches it during this boot.
+    pub fn path(&self, path: &str) -> PathBuf {
+        let holder = self.holder.as_ref().expect("the machine is off");
+        format!("/proc/{}/root{path}", holder.id()).into()
+    }
+
     fn namespace(&self, kind: &str) -> String {
         let holder = self.holder.as_ref().expect("the machine is off");
         format!("/proc/{}/ns/{kind}", holder.id())

@@ -200,6 +200,7 @@ impl Options {
             exposure: Exposure {
                 entry_points: entry_point_names(rule)?,
                 class: String::new(),
+                overrides_class: !rule.entry_points()?.is_empty(),
                 is_tls_only: router("router.tls").is_on()? || !allows_http,
                 tls_option: router("router.tls.options")
                     .text()?

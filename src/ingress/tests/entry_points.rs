@@ -217,3 +217,19 @@ async fn a_port_that_the_settings_move_keeps_the_charts_source_ranges() {
     let response = get(&proxy, Listener::tcp(8081, false), "extra.test", "/").await;
     check("moved", &response, " 403 ");
 }
+
+#[tokio::test]
+async fn the_annotation_makes_a_route_of_a_public_class_private() {
+    let route = ingress("a", &[("entry-points", "web")], &["a.test Prefix / web"]);
+    let (proxy, problems) = Cluster::with(&["web"])
+        .await
+        .serve(&[entry_points(PUBLIC), with_class("external", route)]);
+    check_problems(&problems, &[]);
+    for (port, expected) in [(80, "<web>"), (8080, " 404 ")] {
+        check(
+            "a.test",
+            &get(&proxy, Listener::tcp(port, false), "a.test", "/").await,
+            expected,
+        );
+    }
+}

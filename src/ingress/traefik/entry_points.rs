@@ -17,6 +17,8 @@ pub(crate) struct Exposure {
     /// Empty for the default ones.
     pub(crate) entry_points: Vec<String>,
     pub(crate) class: String,
+    /// The names are from our own annotation, where `web` and `websecure` are ports 80 and 443 in every class.
+    pub(crate) overrides_class: bool,
     pub(crate) is_tls_only: bool,
     pub(crate) tls_option: Option<tls::Reference>,
     /// The route's object declares TLS for its hosts.
@@ -38,7 +40,14 @@ pub(crate) fn select(
         }
         names => names,
     };
-    all.select(names, &exposure.class)
+    all.select(
+        names,
+        if exposure.overrides_class {
+            ""
+        } else {
+            &exposure.class
+        },
+    )
 }
 
 /// If the route is served only with TLS, returns the listeners for plain HTTP beside it.

@@ -26,6 +26,11 @@ const GATEWAYS: &str = "list,watch gateway.networking.k8s.io gatewayclasses,gate
 // The policies of other implementations of the Gateway API, which close the routes that they guard.
 const ENVOY: &str = "list,watch gateway.envoyproxy.io securitypolicies,envoyextensionpolicies,envoypatchpolicies,clienttrafficpolicies,backendtrafficpolicies";
 const ISTIO: &str = "list,watch security.istio.io authorizationpolicies,requestauthentications";
+const ISTIO_FILTERS: &str = "list,watch networking.istio.io envoyfilters";
+const ISTIO_PLUGINS: &str = "list,watch extensions.istio.io wasmplugins";
+const GLOO: &str = "list,watch gateway.solo.io routeoptions,virtualhostoptions";
+const AIRLOCK: &str = "list,watch microgateway.airlock.com accesscontrolpolicies";
+const KUADRANT_OIDC: &str = "list,watch extensions.kuadrant.io oidcpolicies";
 const KUADRANT: &str = "list,watch kuadrant.io authpolicies,ratelimitpolicies";
 const KGATEWAY: &str = "list,watch gateway.kgateway.dev trafficpolicies";
 const AGENTGATEWAY: &str = "list,watch agentgateway.dev agentgatewaypolicies";
@@ -51,6 +56,11 @@ pub(super) const COMPONENT: Component = Component {
             GATEWAYS,
             ENVOY,
             ISTIO,
+            ISTIO_FILTERS,
+            ISTIO_PLUGINS,
+            GLOO,
+            AIRLOCK,
+            KUADRANT_OIDC,
             KUADRANT,
             KGATEWAY,
             AGENTGATEWAY,
@@ -103,6 +113,11 @@ pub(super) const CONTROLLER: Component = Component {
                 GATEWAYS,
                 ENVOY,
                 ISTIO,
+                ISTIO_FILTERS,
+                ISTIO_PLUGINS,
+                GLOO,
+                AIRLOCK,
+                KUADRANT_OIDC,
                 KUADRANT,
                 KGATEWAY,
                 AGENTGATEWAY,

@@ -42,6 +42,12 @@ pub(crate) const KINDS: &[((&str, &str, &str), Guards)] = &[
     ((ENVOY, "BackendTrafficPolicy", "backendtrafficpolicies"), Guards::Never),
     ((ISTIO, "AuthorizationPolicy", "authorizationpolicies"), Guards::Always),
     ((ISTIO, "RequestAuthentication", "requestauthentications"), Guards::Always),
+    (("networking.istio.io/v1alpha3", "EnvoyFilter", "envoyfilters"), Guards::ByField),
+    (("extensions.istio.io/v1alpha1", "WasmPlugin", "wasmplugins"), Guards::Always),
+    (("gateway.solo.io/v1", "RouteOption", "routeoptions"), Guards::ByField),
+    (("gateway.solo.io/v1", "VirtualHostOption", "virtualhostoptions"), Guards::ByField),
+    (("microgateway.airlock.com/v1alpha1", "AccessControlPolicy", "accesscontrolpolicies"), Guards::Always),
+    (("extensions.kuadrant.io/v1alpha1", "OIDCPolicy", "oidcpolicies"), Guards::Always),
     (("kuadrant.io/v1", "AuthPolicy", "authpolicies"), Guards::Always),
     (("kuadrant.io/v1", "RateLimitPolicy", "ratelimitpolicies"), Guards::Never),
     (("gateway.kgateway.dev/v1alpha1", "TrafficPolicy", "trafficpolicies"), Guards::ByField),
@@ -89,6 +95,7 @@ impl Guards {
 fn selects_pods_of(spec: &Value, gateway: &ObjectKey) -> bool {
     let mut labels = spec["selector"]["matchLabels"]
         .as_object()
+        .or(spec["workloadSelector"]["labels"].as_object())
         .into_iter()
         .flatten();
     TARGET_FIELDS.iter().all(|name| spec[name].is_null())
@@ -144,7 +151,8 @@ pub(super) fn check(
     for (foreign, ((version, name, plural), guards)) in kinds().zip(KINDS) {
         for policy in compiler.list(foreign).iter() {
             let own = ObjectKey::of(&policy.metadata);
-            let is_by_pods = (*version, kind) == (ISTIO, Kind::Gateway)
+            let is_by_pods = version.contains(".istio.io/")
+                && kind == Kind::Gateway
                 && own.namespace == key.namespace
                 && selects_pods_of(&policy.spec, &key);
             let wish = Value::from(annotation(&policy.metadata, OVERRIDE_ANNOTATION));
@@ -156,7 +164,7 @@ pub(super) fn check(
             if guards.applies_to(&policy.spec) {
                 let group = foreign.group_and_version().0;
                 verdict = verdict.and(Err(Problem::Refused(format!(
-                    "{name} {own} restricts access and is not supported: replace it with a Middleware, and then delete it or run kubectl -n {} annotate {plural}.{group} {} {OVERRIDE_ANNOTATION}=true",
+                    "{name} {own} restricts access and is not supported: replace it with a Middleware or an allow-list, and then delete it or run kubectl -n {} annotate {plural}.{group} {} {OVERRIDE_ANNOTATION}=true",
                     own.namespace, own.name
                 ))));
             } else {

@@ -8,6 +8,7 @@ pub(crate) mod cluster;
 mod container;
 mod cronjob;
 mod dns;
+mod entry_points;
 mod environment;
 mod exposure;
 mod gateway;

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Secret;
 use sampan_client::ObjectKey;
 
 use crate::class::Classes;
-use crate::entry_points::EntryPoints;
+use crate::entry_points::{EntryPoints, HttpPort};
 use crate::fields::is_name;
 use crate::filters::{self, Chain};
 use crate::metrics::Metrics;
@@ -86,6 +86,16 @@ pub(crate) fn compile(
 pub fn check(objects: &dyn Objects) -> (Vec<Source>, Vec<Finding>) {
     let compiled = compile(objects, &RetainedState::default(), &Metrics::default());
     (compiled.served, compiled.findings)
+}
+
+/// The ports of all entry points, and those of each route that is not only on ports 80 and 443.
+pub fn http_ports(objects: &dyn Objects) -> (Vec<HttpPort>, BTreeMap<Source, Vec<HttpPort>>) {
+    let found = compile(objects, &RetainedState::default(), &Metrics::default()).entry_points;
+    let ports = found
+        .all
+        .iter()
+        .flat_map(|one| [false, true].map(|is_tls| one.http_port(is_tls)));
+    (ports.flatten().collect(), found.placements)
 }
 
 pub(crate) struct Compiler<'a> {

@@ -49,6 +49,16 @@ pub(crate) struct EntryPoint {
     pub(crate) closed: Option<Problem>,
 }
 
+/// Where an entry point serves HTTP or HTTPS, for `sampan why`.
+#[derive(Debug, Clone)]
+pub struct HttpPort {
+    pub entry_point: String,
+    pub is_tls: bool,
+    pub node_port: u16,
+    pub service: String,
+    pub service_port: u16,
+}
+
 /// A Service beside the one for ports 80 and 443.
 pub(crate) struct EntryService {
     pub(crate) source: Source,
@@ -63,6 +73,8 @@ pub(crate) struct EntryPoints {
     pub(crate) classes: BTreeMap<String, String>,
     /// The Service of each object that is not served at the shared addresses.
     pub(crate) users: BTreeMap<Source, String>,
+    /// The ports of each Ingress and IngressRoute that uses another entry point than those of ports 80 and 443.
+    pub(crate) placements: BTreeMap<Source, Vec<HttpPort>>,
     /// The settings have a mistake, which must cost no Service its address.
     pub(crate) is_incomplete: bool,
 }
@@ -78,6 +90,7 @@ impl Default for EntryPoints {
             services: BTreeMap::new(),
             classes: BTreeMap::new(),
             users: BTreeMap::new(),
+            placements: BTreeMap::new(),
             is_incomplete: false,
         }
     }
@@ -97,6 +110,16 @@ impl EntryPoint {
             middlewares: Vec::new(),
             closed: None,
         }
+    }
+
+    pub(crate) fn http_port(&self, is_tls: bool) -> Option<HttpPort> {
+        Some(HttpPort {
+            entry_point: self.name.clone(),
+            is_tls,
+            node_port: self.listener(Mode::Http, is_tls)?.port,
+            service: self.service.clone(),
+            service_port: self.service_port,
+        })
     }
 
     pub(crate) fn is_standard(&self) -> bool {

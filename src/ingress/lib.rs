@@ -48,7 +48,8 @@ mod virtual_hosts;
 mod watches;
 mod wire;
 
-pub use compile::check;
+pub use compile::{check, http_ports};
+pub use entry_points::HttpPort;
 pub use objects::{CustomObject, Kind, Objects};
 pub use problem::{Finding, Problem, Source};
 pub use settings::{NAME as SETTINGS_NAME, NAMESPACE as SETTINGS_NAMESPACE};

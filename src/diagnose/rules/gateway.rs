@@ -194,9 +194,8 @@ fn is_built_in(route: &Value) -> bool {
 /// A Gateway has no paths of its own, so its listeners get a connection, and a handshake if they name a host.
 fn listeners_unreachable(reader: &Reader<'_>, gateway: &Value) -> Outcome {
     let listeners = gateway.list("spec.listeners").iter();
-    let mut all: Vec<_> = listeners
-        .filter_map(|one| routes::of_listener(gateway, one))
-        .collect();
+    let all = listeners.filter_map(|one| routes::of_listener(gateway, one));
+    let mut all = super::entry_points::relocate(reader, Kind::Gateway, gateway, all.collect())?;
     for route in &mut all {
         route.is_tls &= route.is_http && !route.host.is_empty();
         route.is_http = false;

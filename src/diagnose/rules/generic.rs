@@ -118,6 +118,9 @@ pub(super) fn explain(reader: &Reader<'_>, kind: Kind, object: &Value) -> Outcom
     if let Some(found) = finalizers(kind, object)? {
         return Ok(Some(found.event(warning)));
     }
+    if let Some(found) = super::entry_points::broken_stream_backend(reader, kind, object)? {
+        return Ok(Some(found));
+    }
     let owned = OWNED
         .into_iter()
         .filter(|_| !object.namespace().is_empty())

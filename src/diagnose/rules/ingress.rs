@@ -1,6 +1,6 @@
 //! An Ingress or IngressRoute: what it refers to, who serves it, and the Services behind it.
 
-mod compiled;
+pub(super) mod compiled;
 
 use sampan_ingress::Problem;
 use serde_json::Value;

@@ -184,7 +184,10 @@ impl Trial<'_, '_> {
                 return self.beyond_this_node(address, &exchange);
             };
             has_state |= response.sets_cookie || location.contains('?');
-            let Some(next) = url.join(location) else {
+            let next = url
+                .join(location)
+                .filter(|next| !self.route.is_forwarded || next.port == url.port);
+            let Some(next) = next else {
                 return Err(reader.mark_unchecked(format!("the redirect of {url}")));
             };
             let is_same_listener =

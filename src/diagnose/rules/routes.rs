@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 
+use super::entry_points::relocate;
 use super::{gateway, policy, service};
 use crate::json::{Json, plain};
 use crate::kind::Kind;
@@ -25,6 +26,8 @@ pub(super) struct Route {
     pub(super) port: u16,
     pub(super) is_tls: bool,
     pub(super) is_http: bool,
+    /// A router or a tunnel offers this port under another number, which its redirects name.
+    pub(super) is_forwarded: bool,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) backends: Vec<Backend>,
 }
@@ -160,8 +163,13 @@ pub(super) fn of(
     object: &Value,
 ) -> Result<Vec<Route>, MissingFact> {
     let all = match kind {
-        Kind::Ingress => of_ingress(object),
-        Kind::IngressRoute => of_ingress_route(object, &ingress_nodes(reader)),
+        Kind::Ingress => relocate(reader, kind, object, of_ingress(object))?,
+        Kind::IngressRoute => relocate(
+            reader,
+            kind,
+            object,
+            of_ingress_route(object, &ingress_nodes(reader)),
+        )?,
         _ => of_gateway_route(reader, kind, object)?,
     };
     let best = reader.url.and_then(|url| {
@@ -379,7 +387,8 @@ fn of_gateway_route(
                 .all(|(own, other)| !parent.has(own) || parent[*own] == listener[*other])
         };
         let named = gateway.list("spec.listeners").iter().filter(agrees);
-        listeners.extend(named.filter_map(|listener| of_listener(gateway, listener)));
+        let named = named.filter_map(|listener| of_listener(gateway, listener));
+        listeners.extend(relocate(reader, Kind::Gateway, gateway, named.collect())?);
     }
     listeners.retain(|listener| listener.is_http == (kind != Kind::TLSRoute));
     let hosts: Vec<String> = object.list("spec.hostnames").iter().map(plain).collect();

@@ -402,3 +402,33 @@ async fn an_issued_certificate_does_not_hide_a_secret_in_another_namespace() {
             .await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_route_is_tried_on_the_port_of_its_entry_point() {
+    let settings = json!({"metadata": {"namespace": "kube-system"}, "data": {"entryPoints": "public: {http: 8080, classes: [external]}"}});
+    let world = routed(|probe| match probe.url.port {
+        8080 => response(200, ""),
+        _ => response(404, "404 Not Found"),
+    })
+    .with(Kind::ConfigMap, "sampan-ingress", settings)
+    .with(
+        Kind::Ingress,
+        "web",
+        json!({"spec": {"ingressClassName": "external"}}),
+    )
+    .with(
+        Kind::Node,
+        "pi",
+        json!({"metadata": {"annotations": {"sampan.io/ingress-ports": "8080"}}}),
+    );
+    for subject in ["ingress/web", "http://shop.test:8080/app"] {
+        world.expect(subject, Layer::None, "is healthy").await;
+    }
+    world
+        .expect(
+            "http://shop.test/app",
+            Layer::Ingress,
+            "only /app on port 8080",
+        )
+        .await;
+}

@@ -79,6 +79,16 @@ pub(crate) fn add(
             .users
             .insert(compiler.source.clone(), first.service.clone());
     }
+    if placed.iter().any(|(one, _)| !one.is_standard()) {
+        let ports = placed
+            .iter()
+            .filter_map(|(one, listener)| one.http_port(listener.is_tls));
+        compiler
+            .out
+            .entry_points
+            .placements
+            .insert(compiler.source.clone(), ports.collect());
+    }
 
     let secure = placed.iter().find(|(_, listener)| listener.is_tls);
     for (entry_point, listener) in &placed {

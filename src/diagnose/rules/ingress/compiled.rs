@@ -7,7 +7,9 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use sampan_client::ObjectKey;
-use sampan_ingress::{CustomObject, Finding, Objects, Problem, SETTINGS_NAME, SETTINGS_NAMESPACE};
+use sampan_ingress::{
+    CustomObject, Finding, HttpPort, Objects, Problem, SETTINGS_NAME, SETTINGS_NAMESPACE,
+};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -38,14 +40,7 @@ pub(super) fn check(
     kind: Kind,
     object: &Value,
 ) -> Result<Verdict, MissingFact> {
-    let objects = FactObjects {
-        classes: reader.list(Kind::IngressClass, "")?,
-        reader,
-        kind,
-        object,
-        lacks_service: Cell::new(false),
-        lacks_list: Cell::new(false),
-    };
+    let objects = FactObjects::new(reader, kind, object)?;
     let (served, mut findings) = sampan_ingress::check(&objects);
     let (kind_name, key) = (
         kind.to_string(),
@@ -67,11 +62,51 @@ pub(super) fn check(
     })
 }
 
+/// The ports of the entry points that an Ingress, IngressRoute or Gateway has chosen; empty if it has the usual ones.
+pub(crate) fn http_ports(
+    reader: &Reader<'_>,
+    kind: Kind,
+    object: &Value,
+) -> Result<Vec<HttpPort>, MissingFact> {
+    let chosen = object.annotation("ingress.sampan.io/entry-points");
+    if kind == Kind::Gateway && chosen.is_none() {
+        return Ok(Vec::new());
+    }
+    let (mut all, placements) =
+        sampan_ingress::http_ports(&FactObjects::new(reader, kind, object)?);
+    if kind == Kind::Gateway {
+        let names = Vec::from_iter(chosen.unwrap_or_default().split(',').map(str::trim));
+        all.retain(|port| {
+            names
+                .iter()
+                .any(|name| name.eq_ignore_ascii_case(&port.entry_point))
+        });
+        return Ok(all);
+    }
+
+    let key = ObjectKey::new(object.namespace(), object.name());
+    let own = placements
+        .into_iter()
+        .find(|(source, _)| source.kind == kind.to_string() && source.key == key);
+    Ok(own.map(|(_, ports)| ports).unwrap_or_default())
+}
+
 fn decode<T: DeserializeOwned>(object: &Value) -> Option<Arc<T>> {
     T::deserialize(object).ok().map(Arc::new)
 }
 
-impl FactObjects<'_, '_> {
+impl<'a, 'b> FactObjects<'a, 'b> {
+    fn new(reader: &'a Reader<'b>, kind: Kind, object: &'a Value) -> Result<Self, MissingFact> {
+        Ok(Self {
+            classes: reader.list(Kind::IngressClass, "")?,
+            reader,
+            kind,
+            object,
+            lacks_service: Cell::new(false),
+            lacks_list: Cell::new(false),
+        })
+    }
+
     /// The object itself, and those that can take a route from it.
     fn rivals<T: DeserializeOwned>(&self, kind: Kind, listed: &[Value]) -> Vec<Arc<T>> {
         let own = routes::hosts(self.kind, self.object);

@@ -223,6 +223,15 @@ pub async fn survey(client: &Client) -> Result<Survey, Error> {
 }
 
 impl Candidate {
+    /// Whether it is garbage-collected with its Certificate, unless it is adopted.
+    pub fn has_owner(&self) -> bool {
+        self.secret
+            .metadata
+            .owner_references
+            .as_ref()
+            .is_some_and(|all| !all.is_empty())
+    }
+
     /// The certificate stays until it is due. Fails if the Secret has changed since the survey.
     pub async fn adopt(&self, client: &Client) -> Result<(), Error> {
         let key = format!("{ADOPTED_PREFIX}{}.{}", self.key.namespace, self.key.name);

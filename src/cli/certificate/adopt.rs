@@ -82,6 +82,9 @@ pub(super) fn run(settings: &Settings, matches: &ArgMatches) -> anyhow::Result<(
             };
             rows.push(row(candidate, status));
             reasons.extend(reason.map(|why| format!("{}: {why}", candidate.key)));
+            if !status.ends_with("adopted") && candidate.has_owner() {
+                reasons.push(format!("{}: warning: deleting its Certificate or cert-manager's CRDs deletes it too; remove its ownerReferences first", candidate.key));
+            }
             failures += usize::from(fails);
         }
 

@@ -16,6 +16,8 @@ use sampan_util::clock::wall_clock_reaches;
 use super::{Capture, Sources};
 
 const KIND: &str = "scheduled";
+/// Below the data directory, the error of the last backup until one succeeds. The component itself is restarted at once.
+const FAILURE_FILE: &str = "backup-failure";
 /// A backup that was missed or has failed is made up for after this time, so that it does not slow down the start.
 const CATCH_UP: SignedDuration = SignedDuration::from_mins(10);
 
@@ -46,10 +48,33 @@ pub async fn run(settings: Settings, store: Arc<dyn Store>) -> anyhow::Result<()
             tracing::warn!(%error, "the backup may lack the latest writes");
         }
         let settings = Arc::clone(&settings);
-        let taken = tokio::task::spawn_blocking(move || take(&settings)).await?;
+        let taken =
+            tokio::task::spawn_blocking(move || recorded(&settings, take(&settings))).await?;
         taken.context("the scheduled backup failed")?;
         last = Some(Timestamp::now());
     }
+}
+
+fn recorded(settings: &Settings, result: anyhow::Result<()>) -> anyhow::Result<()> {
+    let path = settings.data_dir.join(FAILURE_FILE);
+    // A data disk that takes no writes has a check of its own.
+    drop(match &result {
+        Ok(()) => std::fs::remove_file(path),
+        Err(error) => std::fs::write(path, error.root_cause().to_string()),
+    });
+    result
+}
+
+/// Why the last scheduled backup failed, if it did.
+pub(crate) fn failure(settings: &Settings) -> Option<String> {
+    let error = std::fs::read_to_string(settings.data_dir.join(FAILURE_FILE)).ok();
+    let error = error
+        .filter(|_| !settings.backups.disabled)?
+        .replace('\n', " ");
+    Some(format!(
+        "the last one to {} failed: {error}. It is tried again every ten minutes; `sampan backup` tries now",
+        settings.backup_dir().display()
+    ))
 }
 
 pub fn local_zone() -> TimeZone {
@@ -118,5 +143,20 @@ mod tests {
             let due = next_due(&schedule, &TimeZone::UTC, last.map(at), at(now));
             assert_eq!(due, at(expected), "{last:?} {now}");
         }
+    }
+
+    #[test]
+    fn a_failure_is_reported_until_a_backup_succeeds() {
+        let data_dir = std::env::temp_dir().join(format!("sampan-failure-{}", std::process::id()));
+        std::fs::create_dir_all(&data_dir).unwrap();
+        let settings = Settings {
+            data_dir,
+            ..Settings::default()
+        };
+        recorded(&settings, Err(anyhow::anyhow!("Read-only file system"))).unwrap_err();
+        assert!(failure(&settings).unwrap().contains("Read-only"));
+        recorded(&settings, Ok(())).unwrap();
+        assert_eq!(failure(&settings), None);
+        std::fs::remove_dir(settings.data_dir).unwrap();
     }
 }

@@ -31,6 +31,7 @@ pub(super) struct Facts {
     pub(super) is_server: bool,
     pub(super) waiting: Option<String>,
     pub(super) failing_components: Vec<String>,
+    pub(super) backup_failure: Option<String>,
     pub(super) clock: Clock,
     pub(super) addresses: Addresses,
     /// `None` on a server without a node.
@@ -115,6 +116,7 @@ impl Facts {
             is_server: !is_agent(settings),
             waiting: super::waiting(settings),
             failing_components: crate::data_dir::read_failing(&settings.data_dir),
+            backup_failure: crate::backup::schedule::failure(settings),
             clock: Clock::read(settings),
             addresses: Addresses::read(settings),
             node: has_node.then(|| Node::read(settings, needs_plugin)),

@@ -25,6 +25,9 @@ static CHECKS: &[(&str, Rule)] = &[
     }),
     ("server", server),
     ("components", components),
+    ("scheduled backup", |facts| {
+        Some(all(Warning, [facts.backup_failure.as_ref()?]))
+    }),
     ("container runtime", |facts| {
         Some(all(Error, &facts.node.as_ref()?.runtime_error))
     }),

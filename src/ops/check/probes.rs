@@ -23,7 +23,7 @@ const MAX_NODES: usize = 32;
 
 /// How long a running node relies on a good and on a bad result.
 const NODES_TTL: [Duration; 2] = [Duration::from_secs(300), Duration::ZERO];
-const RESOLVERS_TTL: [Duration; 2] = [Duration::from_secs(3600), Duration::from_secs(300)];
+const RESOLVERS_TTL: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(60)];
 
 /// `None` stands for a probe that was not made; the default sends nothing.
 #[derive(Debug, Clone, Default)]

@@ -80,6 +80,8 @@ pub(crate) struct Certificate {
     pub(crate) not_after: i64,
     /// By this machine's CAs, for the host of the probe.
     pub(crate) is_trusted: bool,
+    /// Another has issued it, and the server sent nothing beside it.
+    pub(crate) lacks_chain: bool,
 }
 
 impl Certificate {
@@ -98,6 +100,7 @@ impl Certificate {
             common_name: info.common_name,
             issuer: info.issuer,
             is_trusted: false,
+            lacks_chain: false,
         })
     }
 }
@@ -157,12 +160,15 @@ impl Prober {
             return Ok(get(connect(probe, limit).await?, probe, limit).await);
         }
         let stream = handshake(tls_config(Trust::Anything), probe, limit).await?;
-        let leaf = stream
-            .get_ref()
-            .1
-            .peer_certificates()
-            .and_then(<[_]>::first);
-        *certificate = leaf.and_then(Certificate::parse);
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        *certificate = chain.first().and_then(Certificate::parse).map(|leaf| {
+            let own_name = format!("CN={}", leaf.common_name);
+            let is_self_signed = leaf.issuer.split(", ").any(|part| part == own_name);
+            Certificate {
+                lacks_chain: chain.len() == 1 && !is_self_signed,
+                ..leaf
+            }
+        });
         let reply = get(stream, probe, limit).await;
         if let Some(certificate) = certificate {
             let verifying = self.verifying.get_or_init(|| tls_config(Trust::Machine));

@@ -138,6 +138,18 @@ pub(super) fn not_issued(reader: &Reader<'_>, kind: Kind, route: &Value) -> Outc
     Ok(None)
 }
 
+/// These issue only through an intermediate, which the server has to send.
+const PUBLIC_CAS: [&str; 7] = [
+    "Let's Encrypt",
+    "ZeroSSL",
+    "Sectigo",
+    "DigiCert",
+    "GlobalSign",
+    "GoDaddy",
+    "Google Trust",
+];
+const FULL_CHAIN: &str = "put the whole chain (fullchain.pem) into tls.crt of its Secret";
+
 /// Judges the certificate of a handshake as a browser would. A private CA may be trusted there and not here.
 pub(super) fn served(
     reader: &Reader<'_>,
@@ -152,6 +164,7 @@ pub(super) fn served(
         not_before,
         not_after,
         is_trusted,
+        lacks_chain,
     } = certificate;
     let (now, time) = (reader.facts.now, |seconds: &i64| {
         date(Some(*seconds)).unwrap_or(jiff::Timestamp::MAX)
@@ -179,6 +192,10 @@ pub(super) fn served(
         )
     } else if let Some((_, explanation)) = foreign::recognize(Origin::CertificateIssuer, issuer) {
         format!("a certificate from {explanation}")
+    } else if *lacks_chain && PUBLIC_CAS.iter().any(|name| issuer.contains(name)) {
+        format!(
+            "a certificate without that of its issuer, which curl and apps refuse: {FULL_CHAIN}"
+        )
     } else {
         // Short-lived certificates are always close to their end.
         if not_after - now < EXPIRY_WARNING_SECONDS.min(not_after.saturating_sub(*not_before) / 10)
@@ -189,6 +206,9 @@ pub(super) fn served(
             ));
         }
         if !is_trusted && !issuer.contains(HOME_CA_NAME) {
+            if *lacks_chain && reader.url.is_some() {
+                reader.doubt(format!("the certificate for {host} comes without that of its issuer {issuer}; unless that is a root that your devices trust, {FULL_CHAIN}"));
+            }
             reader.mark_unchecked(format!("whether browsers trust the certificate for {host} (this machine does not: its issuer {issuer} is private or self-signed, or the chain is incomplete)"));
         }
         if !is_trusted && issuer.contains(HOME_CA_NAME) && reader.url.is_some() {

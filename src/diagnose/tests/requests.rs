@@ -63,7 +63,16 @@ type Row = (fn(&Probe) -> Exchange, Layer, &'static str);
 
 #[tokio::test(start_paused = true)]
 async fn an_ingress_is_healthy_only_if_a_browser_could_use_it() {
-    let rows: [Row; 17] = [
+    let rows: [Row; 18] = [
+        (
+            |probe| {
+                secure(probe, |one| {
+                    (one.issuer, one.lacks_chain) = ("O=Let's Encrypt, CN=R11".into(), true)
+                })
+            },
+            Layer::Config,
+            "fullchain.pem",
+        ),
         (|_| response(401, ""), Layer::None, "is healthy"),
         (
             |_| redirect("https://login.test/"),

@@ -37,6 +37,7 @@ pub(super) const RULES: &[Rule] = &[
 
 /// Unless these pass, the status of the node's Pods is stale.
 pub(super) const ALIVE: &[Rule] = &[
+    (Layer::Node, renamed),
     (Layer::Node, not_ready),
     (Layer::Node, stale_lease),
     (Layer::Node, |reader, node| {
@@ -108,6 +109,24 @@ fn failure_event<'a>(reader: &Reader<'a>, node: &Value, component: &str) -> Opti
         }
     });
     last.filter(|event| event["reason"] == components::FAILED_REASON)
+}
+
+/// A machine that starts under another name leaves its old Node behind, and its volumes stay tied to that.
+fn renamed(reader: &Reader<'_>, node: &Value) -> Outcome {
+    fn machine(node: &Value) -> Option<[&str; 2]> {
+        let address = node.list("status.addresses").first()?.text("address");
+        Some([node.at("status.nodeInfo.machineID").as_str()?, address])
+    }
+    let Some(own) = machine(node).filter(|_| !node.is_ready()) else {
+        return Ok(None);
+    };
+    let mut others = reader.list_detail(Kind::Node, "").iter();
+    Ok(others.find(|other| other.is_ready() && machine(other) == Some(own)).map(|other| {
+        let (old, new) = (node.name(), other.name());
+        let cause = format!("The machine of node {old} now runs as node {new}, with the same address and machine ID. Its local volumes are tied to the old name");
+        let next = format!("sudo sampan install --node-name={old}   # on node {new}; or, if it had no volumes: kubectl delete node {old}");
+        Finding::new(Layer::Node, cause, next).keyed(down_key(old)).condition(node.condition("Ready"))
+    }))
 }
 
 fn not_ready(reader: &Reader<'_>, node: &Value) -> Outcome {

@@ -245,3 +245,20 @@ async fn an_overview_prints_each_cause_once() {
     assert_eq!(text.matches("  cause:").count(), 1, "{text}");
     assert!(text.contains("affects:  service/web -n shop"), "{text}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_machine_that_has_another_name_is_not_called_switched_off() {
+    let node = |ready: &str, address: &str| {
+        json!({"status": {"conditions": [{"type": "Ready", "status": ready}],
+        "nodeInfo": {"machineID": "cloned"}, "addresses": [{"type": "InternalIP", "address": address}]}})
+    };
+    for (address, words) in [
+        ("192.0.2.1", "now runs as node new"),
+        ("192.0.2.2", "has stopped reporting"),
+    ] {
+        let world = World::healthy()
+            .with(Kind::Node, "pi", node("Unknown", "192.0.2.1"))
+            .with(Kind::Node, "new", node("True", address));
+        world.expect("pod/web", Layer::Node, words).await;
+    }
+}

@@ -45,6 +45,7 @@ pub(super) fn forecasts(
     if namespace.is_empty() {
         outlook.servers();
         outlook.node_checks();
+        outlook.failing_targets();
         // The cluster's own rule reports only the first.
         let failed = backup::config(reader).map(backup::failed_jobs);
         for finding in failed.into_iter().flatten().skip(1) {
@@ -121,6 +122,28 @@ impl<'a> Outlook<'_, 'a> {
                     }
                 };
                 self.add(Some(Subject::of(Kind::Node, one)), finding);
+            }
+        }
+    }
+
+    /// Not for the notifier itself: every outage of the internet would become a message about its own delivery.
+    fn failing_targets(&mut self) {
+        if self.reader.facts.is_passive {
+            return;
+        }
+        for state in self.objects(Kind::NotificationState) {
+            for (name, error) in state
+                .at("status.failures")
+                .as_object()
+                .into_iter()
+                .flatten()
+            {
+                let cause = format!(
+                    "Notifications do not reach the target {name}: {}",
+                    crate::json::plain(error)
+                );
+                let finding = Finding::new(Layer::Config, cause, "sudo sampan notify test");
+                self.add(None, finding.keyed(format!("notify/{name}")).warning());
             }
         }
     }

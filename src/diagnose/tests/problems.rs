@@ -525,3 +525,17 @@ async fn a_server_needs_only_the_exported_rules_and_reuses_its_list_until_someth
         assert_eq!(before != expiry, is_evaluated);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_failing_target_is_listed_but_not_sent_as_a_message() {
+    let world = World::healthy().with(
+        Kind::NotificationState,
+        "cluster",
+        json!({"status": {"failures": {"mail": "refused"}}}),
+    );
+    assert_eq!(
+        world.overview(false).await.list.problems[0].key,
+        "notify/mail"
+    );
+    assert!(world.overview(true).await.list.problems.is_empty());
+}

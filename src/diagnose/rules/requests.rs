@@ -461,6 +461,13 @@ impl Trial<'_, '_> {
 
     fn error_status(&self, url: &Url, exchange: &Exchange, response: &Response) -> Outcome {
         let (status, title) = (response.status, self.title());
+        let is_dashboard =
+            (self.object.namespace(), self.object.name()) == ("kube-system", "sampan-dashboard");
+        if is_dashboard && status == 403 && self.reader.facts.local.is_some() {
+            self.reader
+                .note("the dashboard refuses requests from nodes, as it should".to_owned());
+            return Ok(None);
+        }
         let is_typed = self.reader.url.is_some();
         // A proxy's own error page is only its status line, though an application's may be too.
         let status_line = http::StatusCode::from_u16(status).map(|status| status.to_string());

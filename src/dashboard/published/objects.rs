@@ -61,7 +61,11 @@ pub async fn enable(
         client.create(&fresh.stored_in(Secret::default())).await?;
     } else {
         let replace = |state: &mut Publication| {
-            state.devices = std::mem::replace(state, fresh.clone()).devices;
+            let before = std::mem::replace(state, fresh.clone());
+            // A browser sends its cookie only to the host that set it.
+            if before.host == host {
+                state.devices = before.devices;
+            }
             Ok(())
         };
         state::update(client, replace).await?;

@@ -70,6 +70,8 @@ pub struct PluginClient {
     channel: sampan_cri::Channel,
     service: &'static str,
     timeout: Duration,
+    /// Keeps the path of [`short_path`] valid.
+    _directory: Option<Arc<fs::File>>,
 }
 
 pub trait Message: prost::Message + Default + 'static {}
@@ -77,8 +79,10 @@ impl<T: prost::Message + Default + 'static> Message for T {}
 
 impl PluginClient {
     pub fn new(socket: &Path, service: &'static str, timeout: Duration) -> Self {
+        let (directory, short) = short_path(socket).unzip();
         Self {
-            channel: sampan_cri::connect_lazy(socket),
+            _directory: directory.map(Arc::new),
+            channel: sampan_cri::connect_lazy(short.as_deref().unwrap_or(socket)),
             service,
             timeout,
         }
@@ -120,6 +124,19 @@ impl PluginClient {
             )
         })
     }
+}
+
+/// A path through the socket's open directory, if its own is too long to connect to. Drivers choose names that just fit
+/// below `/var/lib/kubelet`, and the real directory has a longer path.
+fn short_path(socket: &Path) -> Option<(fs::File, PathBuf)> {
+    use std::os::fd::AsRawFd as _;
+    const MAX_SOCKET_PATH: usize = 107;
+    let parent = socket
+        .parent()
+        .filter(|_| socket.as_os_str().len() > MAX_SOCKET_PATH)?;
+    let directory = fs::File::open(parent).ok()?;
+    let path = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string());
+    Some((directory, path.join(socket.file_name()?)))
 }
 
 /// Serializes the calls about one volume or claim.

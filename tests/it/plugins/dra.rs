@@ -26,8 +26,13 @@ fn pod(name: &str) -> String {
     )
 }
 
+/// Its name just fits below `/var/lib/kubelet`.
 fn socket(agent: &PoweredMachine) -> std::path::PathBuf {
-    agent.path(&format!("{}/agent/plugins_registry/gpu", agent.data_dir))
+    agent.path(&format!(
+        "{}/agent/plugins_registry/{}",
+        agent.data_dir,
+        "g".repeat(73)
+    ))
 }
 
 fn driver(agent: &PoweredMachine, calls: &Calls) -> Runtime {
@@ -37,8 +42,8 @@ fn driver(agent: &PoweredMachine, calls: &Calls) -> Runtime {
         agent.path(SPEC_FILE),
     );
     agent.shell("mkdir -p /run/cdi");
-    drop(std::fs::remove_file(socket(agent)));
-    grpc::serve(&runtime, &socket(agent), move |method, request| {
+    let short = agent.path("/var/lib/socket");
+    grpc::serve(&runtime, &short, move |method, request| {
         if method.ends_with("/GetInfo") {
             return [
                 field(1, "DRAPlugin"),
@@ -62,6 +67,7 @@ fn driver(agent: &PoweredMachine, calls: &Calls) -> Runtime {
             [field(1, get(get(request, 1), 2)), field(2, result)].concat(),
         )
     });
+    std::fs::rename(short, socket(agent)).unwrap();
     runtime
 }
 

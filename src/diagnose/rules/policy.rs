@@ -20,6 +20,11 @@ fn labels(object: &Value) -> &LabelMap {
     object.at("metadata.labels").as_object().unwrap_or(&NONE)
 }
 
+/// Calico enforces policies itself. To it, the built-in DNS and ingress are addresses of the nodes, and have no labels.
+pub(super) fn is_under_calico(pod: &Value) -> bool {
+    pod.annotation("cni.projectcalico.org/podIP").is_some()
+}
+
 fn isolation(
     reader: &Reader<'_>,
     pod: &Value,
@@ -156,6 +161,10 @@ pub(super) fn dns_denied(reader: &Reader<'_>, pod: &Value) -> Outcome {
         return Ok(None);
     }
     let isolation = isolation(reader, pod, Direction::Egress)?;
+    if isolation.is_isolated() && is_under_calico(pod) {
+        return Err(reader.mark_unchecked(format!(
+            "whether Calico lets Pod {} reach DNS (the built-in one needs an ipBlock of the nodes with port 10053)", pod.name())));
+    }
     let addresses = || {
         let service = reader.get(Kind::Service, "kube-system", "kube-dns")?;
         let all = dns::addresses(reader)?
@@ -332,6 +341,10 @@ pub(super) fn ingress_blocked(reader: &Reader<'_>, object: &Value, port: &Value)
             isolation(reader, pod, Direction::Ingress)?,
             destination(pod, port),
         );
+        if isolation.has_rule_for(port) && isolation.is_isolated() && is_under_calico(pod) {
+            return Err(reader.mark_unchecked(format!(
+            "whether Calico lets the ingress reach Service {} (that needs an ipBlock of the nodes)", object.name())));
+        }
         if !allows_ingress(reader, &isolation, port)? {
             let cause = format!(
                 "NetworkPolicy {} blocks the ingress from Service {}: no rule allows app.kubernetes.io/name=sampan-ingress in kube-system to reach port {}",

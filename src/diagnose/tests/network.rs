@@ -325,3 +325,24 @@ async fn a_route_to_the_target_port_is_named() {
         .expect("ingressroute/web", Layer::Ingress, "must name its port 80")
         .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn calicos_rule_for_dns_is_no_false_alarm() {
+    let rule = json!({"to": [{"ipBlock": {"cidr": "192.0.2.0/24"}}], "ports": [{"protocol": "UDP", "port": 10053}]});
+    let world = World::healthy().with(
+        Kind::NetworkPolicy,
+        "out",
+        json!({"spec": {"podSelector": {}, "policyTypes": ["Egress"], "egress": [rule]}}),
+    );
+    world
+        .expect("pod/web", Layer::Policy, "from cluster DNS")
+        .await;
+    let world = world.with(
+        Kind::Pod,
+        "web",
+        json!({"metadata": {"annotations": {"cni.projectcalico.org/podIP": "10.42.0.5/32"}}}),
+    );
+    world
+        .expect("pod/web", Layer::None, "whether Calico lets")
+        .await;
+}

@@ -82,13 +82,10 @@ impl Tool {
     pub(crate) fn run(&self, matches: &ArgMatches) -> anyhow::Result<()> {
         // The installer puts kubectl next to sampan, and a release's ctr below the agent's directory.
         let own = std::env::current_exe().unwrap_or_default();
-        let program = programs::find(self.name, own.parent())
-            .or_else(|| {
-                programs::find(
-                    self.name,
-                    Some(&node_settings().ok()?.agent_dir().join("bin")),
-                )
-            })
+        let settings = node_settings()?;
+        let program = Some(settings.agent_dir().join("bin").join(self.name))
+            .filter(|private| private.is_file())
+            .or_else(|| programs::find(self.name, own.parent()))
             .with_context(|| format!("{} is not installed: {}", self.name, self.how_to_get))?;
         let mut command = std::process::Command::new(&program);
         command.args(
@@ -97,7 +94,7 @@ impl Tool {
                 .into_iter()
                 .flatten(),
         );
-        for (name, value) in (self.defaults)(&node_settings()?) {
+        for (name, value) in (self.defaults)(&settings) {
             if std::env::var_os(name).is_none_or(|set| set.is_empty()) {
                 command.env(name, value);
             }

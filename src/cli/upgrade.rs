@@ -150,6 +150,9 @@ fn upgrade_machine(matches: &ArgMatches) -> anyhow::Result<()> {
             client_config.is_agent(),
             &Choice::Rollout(id.clone()),
         )?,
+        (None, Some(source)) if matches.get_flag(RUNTIME) && source.ends_with(".tar.gz") => {
+            anyhow::bail!("--runtime takes the release directory, not the archive in it")
+        }
         (None, Some(source)) => vec![Source::parse(source, policy.sha256.is_some())],
         (None, None) if client_config.is_agent() => {
             let installed = upgrade.executable().to_owned();

@@ -38,7 +38,7 @@ pub enum Refusal {
     UpgradeRunning,
     #[error("the file is not a sampan executable that runs on this machine: {0}")]
     NotSampan(String),
-    #[error("the container runtime of this release does not run on this machine: {0}")]
+    #[error("the container runtime of this release cannot be used on this machine: {0}")]
     InvalidRuntime(String),
     #[error("{0} is your own: move it away to use the container runtime of a release")]
     OwnRuntime(PathBuf),

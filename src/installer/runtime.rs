@@ -114,6 +114,9 @@ impl PrivateRuntime {
         files::write(candidate.directory.join(ARCHIVE), files::PUBLIC, open()?)?;
 
         for (name, argument) in REQUIRED {
+            if !candidate.directory.join(name).exists() {
+                return Err(Refusal::InvalidRuntime(format!("its archive has no {name}")).into());
+            }
             let printed = capture(Command::new(candidate.directory.join(name)).arg(argument));
             let printed =
                 printed.map_err(|why| Refusal::InvalidRuntime(format!("{name}: {why}")))?;
@@ -158,6 +161,11 @@ impl PrivateRuntime {
             }
         }
         Ok(())
+    }
+
+    /// Whether the node runs a runtime that has not passed its trial, and that its next start rolls back.
+    pub fn is_interrupted(&self) -> bool {
+        self.path(ROLLBACK).is_symlink() && self.lock().is_some()
     }
 
     /// Rolls back a trial that has failed or was interrupted, and returns whether there was one.
@@ -258,7 +266,7 @@ mod tests {
 
         let upgrade = File::open(&directory).unwrap();
         upgrade.lock().unwrap();
-        assert!(!runtime.recover().unwrap());
+        assert!(!runtime.is_interrupted() && !runtime.recover().unwrap());
         assert_eq!(runtime.archive().unwrap().0, "0a1b");
 
         upgrade.unlock().unwrap();

@@ -30,7 +30,7 @@ pub(super) fn candidate(
     let Some(offered) = staged.runtime_checksum() else {
         anyhow::ensure!(
             !is_requested,
-            "--runtime: the source lists no container runtime for this machine; name a release directory that has one"
+            "--runtime: the source lists no container runtime for this machine; name a release directory that has one. A server lists it after `sampan upgrade RELEASE`"
         );
         return Ok(None);
     };
@@ -41,7 +41,10 @@ pub(super) fn candidate(
         "an upgrade of the container runtime was interrupted, and is now rolled back; run this again"
     );
     match runtime.archive() {
-        Some((current, _)) if current == offered => Ok(None),
+        Some((current, _)) if current == offered => {
+            say("this container runtime is installed already".to_owned());
+            Ok(None)
+        }
         None if !is_requested => {
             say("this node keeps the host's container runtime; --runtime switches to that of the release".to_owned());
             Ok(None)

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use ipnet::IpNet;
 use sampan_config::Settings;
+use sampan_installer::runtime::PrivateRuntime;
 use sampan_kubelet::cgroup::Hierarchy;
 use sampan_kubelet::runtime::binaries;
 use sampan_netlink::route::Connection;
@@ -55,6 +56,7 @@ pub(super) struct Clock {
 #[derive(Debug, Default)]
 pub(super) struct Node {
     pub(super) runtime_error: Option<String>,
+    pub(super) is_runtime_upgrade_interrupted: bool,
     /// `None` if no cgroups are mounted.
     pub(super) missing_controllers: Option<Vec<&'static str>>,
     /// Controllers that the kernel has enabled, but that are not in a mounted version 1 hierarchy.
@@ -184,6 +186,7 @@ impl Node {
             .rfind(|mount| mount.mount_point == Path::new("/"));
         Self {
             runtime_error: runtime_error(settings),
+            is_runtime_upgrade_interrupted: PrivateRuntime::of(&settings.data_dir).is_interrupted(),
             missing_controllers: missing,
             unmounted_controllers: unmounted,
             command_line_location: boot::command_line_location(Path::exists),

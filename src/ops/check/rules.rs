@@ -28,9 +28,7 @@ static CHECKS: &[(&str, Rule)] = &[
     ("scheduled backup", |facts| {
         Some(all(Warning, [facts.backup_failure.as_ref()?]))
     }),
-    ("container runtime", |facts| {
-        Some(all(Error, &facts.node.as_ref()?.runtime_error))
-    }),
+    ("container runtime", container_runtime),
     ("CNI plugin", cni_plugin),
     ("cgroups", cgroups),
     ("SELinux", selinux),
@@ -85,6 +83,14 @@ pub(super) fn not_running(data_dir: &Path) -> String {
 fn process(facts: &Facts) -> Outcome {
     let is_stopped = !facts.is_running?;
     Some(all(Error, is_stopped.then(|| not_running(&facts.data_dir))))
+}
+
+fn container_runtime(facts: &Facts) -> Outcome {
+    const INTERRUPTED: &str =
+        "its upgrade was interrupted: restart sampan to roll it back, and then upgrade again";
+    let node = facts.node.as_ref()?;
+    let interrupted = node.is_runtime_upgrade_interrupted.then_some(INTERRUPTED);
+    Some([all(Error, &node.runtime_error), all(Warning, interrupted)].concat())
 }
 
 pub(super) fn late_clock(clock: &Clock) -> Option<String> {

@@ -264,8 +264,20 @@ impl DraManager {
     }
 
     /// For a Pod of which nothing runs any more. Claims that another Pod uses stay prepared.
-    pub async fn unprepare(&self, dirs: &PodDirs) -> Result<(), Error> {
-        let mut records = record::load(&dirs.root)?;
+    pub async fn unprepare(&self, pod: &Pod, dirs: &PodDirs) -> Result<(), Error> {
+        let mut records = match record::load(&dirs.root) {
+            Ok(records) => records,
+            Err(error) => {
+                let message = format!(
+                    "Only claims that the API still reserves for the Pod are unprepared: {error}"
+                );
+                self.recorder
+                    .warning(pod, "FailedUnprepareDynamicResources", message);
+                let records = self.resolve(pod).await.unwrap_or_default();
+                record::save(&dirs.root, &records)?;
+                records
+            }
+        };
         while let Some(record) = records.pop() {
             // Held until the record is gone: of two Pods that end at once, each would leave the claim to the other.
             let _lock = self.locks.lock(&record.claim.uid).await;
@@ -300,16 +312,18 @@ impl DraManager {
     }
 }
 
+/// True if that cannot be told: a device must not be taken from a running Pod.
 fn is_used_by_another(dirs: &PodDirs, record: &ClaimRecord) -> bool {
-    let pods = fs::read_dir(dirs.root.with_file_name(""))
-        .into_iter()
+    let Ok(pods) = fs::read_dir(dirs.root.with_file_name("")) else {
+        return true;
+    };
+    let is_same =
+        |other: &ClaimRecord| other.claim == record.claim && other.driver == record.driver;
+    let mut others = pods
         .flatten()
-        .flatten();
-    let others = pods
         .map(|entry| entry.path())
-        .filter(|path| *path != dirs.root);
-    let mut records = others.flat_map(|path| record::load(&path).unwrap_or_default());
-    records.any(|other| other.claim == record.claim && other.driver == record.driver)
+        .filter(|path| *path != dirs.root && path.is_dir());
+    others.any(|path| record::load(&path).map_or(true, |all| all.iter().any(is_same)))
 }
 
 /// Deletes ResourceSlices after a delay, so that no Pod is scheduled for devices that cannot be prepared.

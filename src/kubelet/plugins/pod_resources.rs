@@ -39,19 +39,22 @@ impl PodResourcesServer {
         }
     }
 
-    async fn list(&self, is_wanted: impl Fn(&Pod) -> bool) -> Result<api::PodsResponse, Status> {
+    async fn list(&self, is_wanted: impl Fn(&Pod) -> bool) -> api::PodsResponse {
         let mut pods = Vec::new();
         for view in self.views.all() {
             if !view.has_finished() && is_wanted(&view.pod) {
-                pods.push(self.describe(&view.pod).await?);
+                pods.push(self.describe(&view.pod).await);
             }
         }
-        Ok(api::PodsResponse { pods })
+        api::PodsResponse { pods }
     }
 
-    async fn describe(&self, pod: &Pod) -> Result<api::PodResources, Status> {
+    async fn describe(&self, pod: &Pod) -> api::PodResources {
         let claims = record::load(&self.context.dirs.of(pod).root)
-            .map_err(|error| Status::internal(error.to_string()))?;
+            .inspect_err(
+                |error| tracing::warn!(%error, "the Pod resources API omits a Pod's claims"),
+            )
+            .unwrap_or_default();
         let mut long_running = Vec::from_iter(
             pod::init_containers(pod)
                 .iter()
@@ -75,25 +78,25 @@ impl PodResourcesServer {
                     .collect(),
             });
         }
-        Ok(api::PodResources {
+        api::PodResources {
             name: pod::name(pod).to_owned(),
             namespace: pod::namespace(pod).to_owned(),
             containers,
-        })
+        }
     }
 }
 
 impl unary_server::Handler for PodResourcesServer {
     async fn handle(&self, method: &str, request: &[u8]) -> Result<Vec<u8>, Status> {
         match method.strip_prefix("/v1.PodResourcesLister/") {
-            Some("List") => Ok(self.list(|_| true).await?.encode_to_vec()),
+            Some("List") => Ok(self.list(|_| true).await.encode_to_vec()),
             Some("Get") => {
                 let request = api::GetRequest::decode(request)
                     .map_err(|error| Status::invalid_argument(error.to_string()))?;
                 let (name, namespace) = (request.pod_name, request.pod_namespace);
                 let mut found = self
                     .list(|one| pod::name(one) == name && pod::namespace(one) == namespace)
-                    .await?;
+                    .await;
                 found.pods.truncate(1);
                 match found.pods.is_empty() {
                     true => Err(Status::not_found(format!(

@@ -544,17 +544,17 @@ impl JobContext {
             return JobResult::Released(false);
         }
         self.context.devices.release(&uid, &dirs).await;
-        if let Err(error) = self.context.dra.unprepare(&dirs).await {
-            let message = format!("Failed to unprepare dynamic resources: {error}");
-            self.warn("FailedUnprepareDynamicResources", message);
-            pause(failures).await;
-            return JobResult::Released(false);
-        }
         if let Err(problem) = self.context.csi.tear_down(&dirs).await {
             self.warn(
                 "FailedUnMount",
                 format!("UnmountVolume.TearDown failed: {problem}"),
             );
+            pause(failures).await;
+            return JobResult::Released(false);
+        }
+        if let Err(error) = self.context.dra.unprepare(&self.pod, &dirs).await {
+            let message = format!("Failed to unprepare dynamic resources: {error}");
+            self.warn("FailedUnprepareDynamicResources", message);
             pause(failures).await;
             return JobResult::Released(false);
         }

@@ -139,6 +139,15 @@ fn a_shared_claim_stays_prepared_over_an_offline_boot_until_its_last_pod_ends() 
 
     server.start_service();
     let _runtime = driver(&agent, &calls);
+    let uid = until(
+        &server,
+        "sampan kubectl get pod first -o jsonpath={.metadata.uid}",
+    );
+    agent.shell(&format!(
+        "truncate --size=9 {}/agent/pods/{}/resource-claims.json",
+        agent.data_dir,
+        uid.trim()
+    ));
     for (pod, unprepared) in [("first", 0), ("second", 1)] {
         until(
             &server,

@@ -499,6 +499,7 @@ async fn the_policies_of_other_implementations_close_what_they_guard() {
         ("AuthorizationPolicy", "selector: {matchLabels: {istio.io/gateway-name: home}}".into(), closed, closed, "503"),
         ("AuthorizationPolicy", "selector: {matchLabels: {app: web}}".into(), open, open, ""),
         ("EnvoyFilter", format!("{to_gateway}, configPatches: [{{name: envoy.filters.http.ext_authz}}]"), closed, closed, "503"),
+        ("EnvoyFilter", format!("{to_gateway}, configPatches: [{{name: envoy.filters.http.lua}}]"), closed, closed, "503"),
         ("EnvoyFilter", "workloadSelector: {labels: {app: web}}, configPatches: [{name: envoy.filters.http.rbac}]".into(), open, open, ""),
         ("WasmPlugin", format!("{to_gateway}, phase: AUTHN"), closed, closed, "503"),
         ("RouteOption", format!("{to_route}, options: {{extauth: {{}}}}"), closed, open, "503"),

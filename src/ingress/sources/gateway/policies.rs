@@ -20,6 +20,8 @@ const TARGET_FIELDS: [&str; 3] = ["targetRef", "targetRefs", "targetSelectors"];
 const GUARDING: &[&str] = &[
     "auth", "apikey", "clientvalidation", "extproc", "jwt", "oidc", "rbac", "acl", "allowlist", "denylist",
 ];
+/// Envoy filters that run the user's own code, which may do either.
+const SCRIPTED: [&str; 5] = [".lua", ".wasm", ".ext_proc", ".golang", ".dynamic_modules"];
 
 /// Which policies of a kind guard their targets.
 #[derive(Clone, Copy)]
@@ -71,7 +73,10 @@ fn has_guarding_field(value: &Value) -> bool {
             .any(|(name, value)| is_guarding(name) || has_guarding_field(value)),
         Value::Array(items) => items.iter().any(has_guarding_field),
         // A patch names the filter that it adds.
-        Value::String(text) => text.starts_with("envoy.filters.") && is_guarding(text),
+        Value::String(text) => {
+            text.starts_with("envoy.filters.")
+                && (is_guarding(text) || SCRIPTED.iter().any(|name| text.ends_with(name)))
+        }
         _ => false,
     }
 }

@@ -72,7 +72,7 @@ pub(crate) fn failure(settings: &Settings) -> Option<String> {
         .filter(|_| !settings.backups.disabled)?
         .replace('\n', " ");
     Some(format!(
-        "the last one to {} failed: {error}. It is tried again every ten minutes; `sampan backup` tries now",
+        "the last one to {} failed: {error}. It is tried again every ten minutes, and this warning stays until that succeeds",
         settings.backup_dir().display()
     ))
 }

@@ -128,6 +128,16 @@ impl Staged {
             drop(fs::remove_file(directory.join(SIGNATURE)));
             fs::write(directory.join(SUMS), format!("{actual}  {}\n", staged.name))?;
         }
+        // Other machines take the runtime from this copy, and do not learn where it came from.
+        if is_whole
+            && staged.is_release
+            && index
+                .files()
+                .iter()
+                .any(|(_, name)| name.starts_with("runtime-"))
+        {
+            require_covered_runtime(source, policy, signed.is_some())?;
+        }
         let has_others = is_whole && staged.is_release && staged.get_others(source, &index);
         // `--sha256` covers one file.
         let is_proven = signed.is_some() || policy.sha256.is_some() && !has_others;
@@ -160,10 +170,7 @@ impl Staged {
     pub(super) fn get_runtime(&self, policy: &Policy) -> anyhow::Result<PathBuf> {
         // An executable that is installed already has passed without a signature.
         let is_signed = policy.signed_checksums(&self.index)?.is_some();
-        anyhow::ensure!(
-            is_signed || policy.sha256.is_none() || !self.source.directory.starts_with("http://"),
-            "--sha256 does not cover the container runtime: use https://, a local directory, or a key in {KEY_FILE}"
-        );
+        require_covered_runtime(&self.source, policy, is_signed)?;
 
         let name = runtime_name(own_architecture());
         let path = self.directory.join(&name);
@@ -289,6 +296,19 @@ impl Drop for Staged {
     fn drop(&mut self) {
         drop(fs::remove_dir_all(&self.directory));
     }
+}
+
+/// A user who passes `--sha256` with plain HTTP does not trust the checksums of the source.
+fn require_covered_runtime(
+    source: &Source,
+    policy: &Policy,
+    is_signed: bool,
+) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        is_signed || policy.sha256.is_none() || !source.directory.starts_with("http://"),
+        "--sha256 does not cover the container runtime: use https://, a local directory, or a key in {KEY_FILE}"
+    );
+    Ok(())
 }
 
 /// The names under which the source may have this machine's executable.

@@ -92,16 +92,13 @@ impl Rule {
 }
 
 fn covers_resource(own: &str, wanted: &ResourceAttributes<'_>) -> bool {
-    if own == "*" {
-        return true;
-    }
-    match own.split_once('/') {
-        None => own == wanted.resource && wanted.subresource.is_empty(),
-        Some((resource, subresource)) => {
-            subresource == wanted.subresource
-                && !subresource.is_empty()
-                && (resource == "*" || resource == wanted.resource)
-        }
+    match wanted.subresource {
+        _ if own == "*" => true,
+        // An access review may name both in one field, as prometheus-operator's `prometheuses/status` does.
+        "" => own == wanted.resource,
+        _ => own.split_once('/').is_some_and(|(resource, subresource)| {
+            subresource == wanted.subresource && (resource == "*" || resource == wanted.resource)
+        }),
     }
 }
 
@@ -503,5 +500,18 @@ mod tests {
         ] {
             assert_eq!(rule.covers_path(path), expected, "{path}");
         }
+    }
+
+    #[test]
+    fn a_review_may_name_the_subresource_as_part_of_the_resource() {
+        let wanted = ResourceAttributes {
+            resource: "prometheuses/status",
+            ..ResourceAttributes::default()
+        };
+        let rules = ["prometheuses/status", "prometheuses", "prometheuses/scale"];
+        assert_eq!(
+            rules.map(|own| covers_resource(own, &wanted)),
+            [true, false, false]
+        );
     }
 }

@@ -99,6 +99,7 @@ const TABLE: &[(&str, &[&str])] = &[
             "list,watch securitypolicies,envoyextensionpolicies,envoypatchpolicies,clienttrafficpolicies,backendtrafficpolicies",
             "list,watch authorizationpolicies,requestauthentications,authpolicies,ratelimitpolicies,trafficpolicies",
             "list,watch agentgatewaypolicies,snippetspolicies,clientsettingspolicies",
+            "list,watch envoyfilters,wasmplugins,routeoptions,virtualhostoptions,accesscontrolpolicies,oidcpolicies",
             "list,watch configmaps named sampan-ingress",
             "list,watch configmaps named sampan-certificates",
             "list,watch helmchartconfigs named traefik",

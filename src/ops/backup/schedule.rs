@@ -67,10 +67,8 @@ fn recorded(settings: &Settings, result: anyhow::Result<()>) -> anyhow::Result<(
 
 /// Why the last scheduled backup failed, if it did.
 pub(crate) fn failure(settings: &Settings) -> Option<String> {
-    let error = std::fs::read_to_string(settings.data_dir.join(FAILURE_FILE)).ok();
-    let error = error
-        .filter(|_| !settings.backups.disabled)?
-        .replace('\n', " ");
+    let error = std::fs::read_to_string(settings.data_dir.join(FAILURE_FILE)).ok()?;
+    let error = error.replace('\n', " ");
     Some(format!(
         "the last one to {} failed: {error}. It is tried again every ten minutes, and this warning stays until that succeeds",
         settings.backup_dir().display()

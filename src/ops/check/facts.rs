@@ -32,7 +32,8 @@ pub(super) struct Facts {
     pub(super) is_server: bool,
     pub(super) waiting: Option<String>,
     pub(super) failing_components: Vec<String>,
-    pub(super) backup_failure: Option<String>,
+    /// `None` where no backups are scheduled.
+    pub(super) backup_failures: Option<Vec<String>>,
     pub(super) clock: Clock,
     pub(super) addresses: Addresses,
     /// `None` on a server without a node.
@@ -118,7 +119,8 @@ impl Facts {
             is_server: !is_agent(settings),
             waiting: super::waiting(settings),
             failing_components: crate::data_dir::read_failing(&settings.data_dir),
-            backup_failure: crate::backup::schedule::failure(settings),
+            backup_failures: (!is_agent(settings) && !settings.backups.disabled)
+                .then(|| Vec::from_iter(crate::backup::schedule::failure(settings))),
             clock: Clock::read(settings),
             addresses: Addresses::read(settings),
             node: has_node.then(|| Node::read(settings, needs_plugin)),

@@ -26,7 +26,7 @@ static CHECKS: &[(&str, Rule)] = &[
     ("server", server),
     ("components", components),
     ("scheduled backup", |facts| {
-        Some(all(Warning, [facts.backup_failure.as_ref()?]))
+        Some(all(Warning, facts.backup_failures.as_ref()?))
     }),
     ("container runtime", container_runtime),
     ("CNI plugin", cni_plugin),
@@ -433,6 +433,7 @@ mod tests {
             }),
             ..Facts::default()
         };
+        facts.backup_failures = Some(Vec::new());
         facts.probes.servers = Some(vec![probe(None)]);
         facts.addresses.own = vec!["192.168.1.2/24".parse().unwrap()];
         facts.addresses.node_ips = vec![[192, 168, 1, 2].into()];

@@ -1,11 +1,13 @@
 //! A rolling update under load: nobody who asks the Service goes without an answer.
 
 use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use crate::support::cluster::{Cluster, IMAGE, NEXT_IMAGE};
 use crate::support::load::{Load, Tally, namespace_of_process};
-use crate::support::{eventually, long};
+use crate::support::{Scratch, eventually, long, run};
 
 const REPLICAS: usize = 10;
 /// Together with the Pod's above the 500 a second that are promised.
@@ -16,15 +18,16 @@ const CLIENTS: u32 = 24;
 /// Serves on after SIGTERM for as long as a client has patience, as servers must that don't know who still holds
 /// their address: a connection that did not get through at once is tried again at the same Pod.
 /// Without a share of the processor Pods are starved by whatever else the machine does.
-fn deployment() -> String {
-    let line = "hostname >/www/index.html; httpd -f -h /www -p 8080 & server=$!; \
+fn deployment(server: &Path) -> String {
+    let line = "/server & server=$!; \
                 trap 'sleep 6; kill $server; exit 0' TERM; wait $server";
     format!(
         r#"{{apiVersion: apps/v1, kind: Deployment, metadata: {{name: web}}, spec: {{
             replicas: {REPLICAS}, selector: {{matchLabels: {{app: web}}}}, template: {{
-            metadata: {{labels: {{app: web}}}}, spec: {{terminationGracePeriodSeconds: 20, containers: [{{
+            metadata: {{labels: {{app: web}}}}, spec: {{terminationGracePeriodSeconds: 20,
+            volumes: [{{name: server, hostPath: {{path: {server:?}}}}}], containers: [{{
             name: web, image: '{IMAGE}', command: [sh, -c, "{line}"], ports: [{{containerPort: 8080}}],
-            resources: {{requests: {{cpu: 50m}}}},
+            resources: {{requests: {{cpu: 50m}}}}, volumeMounts: [{{name: server, mountPath: /server}}],
             readinessProbe: {{httpGet: {{port: 8080, path: /}}, periodSeconds: 1, timeoutSeconds: 5}}}}]}}}}}}}}"#
     )
 }
@@ -44,8 +47,13 @@ fn client_pod() -> String {
 
 #[test]
 fn a_rolling_update_fails_no_request() {
+    let scratch = Scratch::new("rollweb");
+    let server = scratch.path().join("server");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/rolling_server.c");
+    run(Command::new("cc").args([source, "-o"]).arg(&server));
+
     let cluster = Cluster::start("roll");
-    cluster.server.apply(&deployment());
+    cluster.server.apply(&deployment(&server));
     cluster.server.apply(&client_pod());
     cluster.kubectl("expose deployment web --port=80 --target-port=8080");
     cluster.kubectl("rollout status deployment/web --timeout=180s");

@@ -321,6 +321,7 @@ async fn open_member(
             RaftProfile::Fast => Timing::FAST,
             RaftProfile::Slow => Timing::SLOW,
         },
+        trial_marker: Some(settings.data_dir.join(sampan_ops::upgrade::RECORD_FILE)),
         read_barrier: !crate::faults::is_set("read-barrier"),
         ..RaftOptions::new(files(settings), own.clone())
     };

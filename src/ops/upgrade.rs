@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::backup::{self, Restore};
 
 /// Below the data directory, from the start of a trial until [`finish`].
-const RECORD_FILE: &str = "upgrade.json";
+pub const RECORD_FILE: &str = "upgrade.json";
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -1,17 +1,19 @@
 //! The store on embedded Raft (openraft): every member holds the whole state and accepts reads and writes.
 //!
 //! A write is forwarded to the leader as a transaction and acknowledged when this member has applied it (`propose`). A
-//! read is served locally after a read barrier (`barrier`). A member has two files: `raft.db`, the synced log (`log`),
-//! and `state.db`, the applied state (`machine`). openraft's types stay inside this module; `wire` defines what is
+//! read is served locally after a read barrier (`barrier`). The synced log is in `raft.db` and `raft.journal` (`log`),
+//! the applied state in `state.db` (`machine`). openraft's types stay inside this module; `wire` defines what is
 //! stored and sent. Every message is checked for signs of a bad disk (`integrity`, `recovery`). The reasons are in
 //! docs/decisions/0160-embedded-raft.md and 0195-bad-disks.md.
 
 mod barrier;
 mod directory;
 mod election;
+mod format_gate;
 mod handle;
 mod history;
 mod integrity;
+mod journal;
 mod linger;
 mod log;
 mod log_file;
@@ -32,6 +34,7 @@ mod wire;
 mod worker;
 
 use std::ops::Range;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -109,6 +112,8 @@ pub struct RaftOptions {
     /// The log is purged after this many entries, down to a fifth of it.
     pub snapshot_entries: u64,
     pub disk_io: DiskIo,
+    /// A file that exists while an upgrade to this executable may still be rolled back.
+    pub trial_marker: Option<PathBuf>,
     /// Disabled only by tests that prove that their checker detects stale reads.
     pub read_barrier: bool,
 }
@@ -122,8 +127,9 @@ impl RaftOptions {
             contact: None,
             replaces: None,
             timing: Timing::FAST,
-            snapshot_entries: 5_000,
+            snapshot_entries: 2_500,
             disk_io: DiskIo::Threads,
+            trial_marker: None,
             read_barrier: true,
         }
     }

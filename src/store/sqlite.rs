@@ -21,17 +21,19 @@ pub(crate) mod sum;
 #[cfg(test)]
 mod tests;
 mod vfs;
+mod vfs_file;
 pub(crate) mod wal;
 mod writer;
 
 pub(crate) use ballast::{Ballast, SpaceLevel};
 pub(crate) use database::{Database, Durability};
 pub(crate) use export::{Digest, Export};
-pub(crate) use file::{has_data, is_replica, remove, sync_directory};
+pub(crate) use file::{copy_damaged, has_data, is_replica, remove, sync_directory};
 pub use handle::SqliteStore;
 pub(crate) use replica::{LiveSums, Replica};
 pub(crate) use scrub::Scrubber;
 pub use snapshot::{Loader, Snapshot};
+pub(crate) use vfs_file::SyncedFile;
 
 use std::path::PathBuf;
 use std::time::Duration;

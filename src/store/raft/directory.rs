@@ -67,6 +67,7 @@ pub fn bootstrap(options: &SqliteOptions, server: &Server) -> Result<(), Error> 
         member,
         vote: Some(Vote::new(1, member).into()),
         purged: Some(first.into()),
+        ..LogHeader::default()
     };
     convert(options, None, &position, header)
 }
@@ -115,6 +116,7 @@ pub(super) fn open(options: &SqliteOptions, disk_io: &DiskIo) -> Result<(Machine
     };
     let committed = knowledge.marks.of(machine.member).log;
     let loss = dropped
+        .or(file.loss.take())
         .or_else(|| synced.loss(found))
         .or_else(|| (found.last < committed).then(|| "raft.db lacks committed entries".to_owned()));
     knowledge.rollback = knowledge.rollback.or(loss);
@@ -211,6 +213,9 @@ fn apply_whole_log(options: &SqliteOptions) -> Result<Machine, Error> {
     }
     let entries = LogFile::open(options).and_then(|(log, tail)| {
         check_pair(options, &machine, log.header(), tail)?;
+        if let Some(what) = &log.loss {
+            tracing::error!(what, "the newest writes are lost");
+        }
         log.read(&(applied.index + 1..u64::MAX), usize::MAX)
     });
     match entries {

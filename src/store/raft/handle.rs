@@ -130,7 +130,10 @@ impl RaftStore {
     pub async fn forget_history(&self) -> Result<(), Error> {
         let applied = *self.node.progress.applied.borrow();
         self.compact(applied.revision).await?;
-        self.node.purge_log(applied.index.unwrap_or_default()).await
+        self.node
+            .purge_log(applied.index.unwrap_or_default())
+            .await?;
+        self.node.log.remove_journal().await
     }
 
     /// Stops the member and closes its files.
@@ -141,9 +144,10 @@ impl RaftStore {
         node.raft.run();
         let _ = tokio::time::timeout(STOP_TIMEOUT / 5, node.raft.shutdown()).await;
         let close = async {
+            // First, because a downgrade depends on it.
+            node.log.close().await;
             // A failure has been logged, and the log has what the state lacks.
             let _ = self.flush().await;
-            node.log.close().await;
             node.machine.close().await;
         };
         if tokio::time::timeout(STOP_TIMEOUT, close).await.is_err() {
@@ -240,7 +244,7 @@ impl Store for RaftStore {
             compacted: applied.compacted,
             keys: applied.keys,
             size_bytes: size("state.db") + size("raft.db"),
-            wal_bytes: size("state.db-wal") + size("raft.db-wal"),
+            wal_bytes: size("state.db-wal") + size("raft.db-wal") + size("raft.journal"),
             problem: self.node.ended.borrow().clone(),
         }
     }

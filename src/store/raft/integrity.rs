@@ -135,6 +135,8 @@ impl Node {
         let position = super::wire::Mark::new(self.id, &self.position());
         let marks = self.log.marks().encode();
         let address = lock(&self.server).address.clone();
+        let has_passed_gate = lock(&self.format_gate).has_passed(self.id);
+        let uses_journal = self.log.may_use_journal();
         let findings = self.findings();
         Stamp {
             position,
@@ -147,6 +149,8 @@ impl Node {
             is_unfit,
             address,
             refusal: None,
+            has_passed_gate,
+            uses_journal,
         }
     }
 
@@ -156,6 +160,7 @@ impl Node {
             true => self.findings().faulty.insert(peer),
             false => self.findings().faulty.remove(&peer),
         };
+        lock(&self.format_gate).observe(peer, stamp);
         self.compare_states(peer, stamp);
         for mark in &stamp.marks {
             if mark.member == self.id {

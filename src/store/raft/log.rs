@@ -11,6 +11,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, RaftLogReader};
 use tokio::time::Instant;
 
+use super::journal::JournalIndex;
 use super::log_file::{LogFile, Tail};
 use super::marks::{Mark, Marks};
 use super::progress_file::IntegrityState;
@@ -56,6 +57,7 @@ struct Memory {
     callbacks: Vec<IOFlushed<Types>>,
     appended_bytes: u64,
     space: SpaceLevel,
+    may_use_journal: bool,
 }
 
 fn size(entry: &Entry) -> usize {
@@ -88,16 +90,19 @@ impl Shared {
 
     /// Writes and syncs all appends so far.
     fn flush(&self, file: &mut LogFile) -> Result<(), Error> {
-        let (mut entries, mut callbacks) = {
+        let (mut entries, mut callbacks, may_use_journal) = {
             let memory = &mut *lock(&self.memory);
             (
                 std::mem::take(&mut memory.unsynced),
                 std::mem::take(&mut memory.callbacks),
+                memory.may_use_journal,
             )
         };
         let result = match entries.is_empty() {
             true => Ok(()),
-            false => self.health.record("raft.db", file.append(&entries)),
+            false => self
+                .health
+                .record("raft.db", file.append(&entries, may_use_journal)),
         };
         let space = file.space();
         // Before the acknowledgement, so that a killed process leaves the file current.
@@ -143,6 +148,7 @@ impl Log {
             callbacks: Vec::new(),
             appended_bytes: 0,
             space: file.space(),
+            may_use_journal: file.header().journal_salt.is_some(),
         };
         Ok(Self {
             worker: Worker::spawn("raft-log", file, disk_io)?,
@@ -240,6 +246,26 @@ impl Log {
         lock(&self.shared.memory).space
     }
 
+    pub(super) fn may_use_journal(&self) -> bool {
+        lock(&self.shared.memory).may_use_journal
+    }
+
+    /// Switches to log format 2 with the next append.
+    pub(super) fn allow_journal(&self) {
+        lock(&self.shared.memory).may_use_journal = true;
+    }
+
+    /// The next append starts a new file.
+    pub(super) async fn remove_journal(&self) -> Result<(), Error> {
+        self.worker.run(LogFile::close_journal).await
+    }
+
+    pub(super) async fn journal_index(&self) -> Result<JournalIndex, Error> {
+        self.worker
+            .run(|file| Ok(file.journal_index().clone()))
+            .await
+    }
+
     /// Bytes appended since this process started.
     pub(super) fn appended_bytes(&self) -> u64 {
         lock(&self.shared.memory).appended_bytes
@@ -262,7 +288,13 @@ impl Log {
 
     pub(super) async fn close(&self) {
         let shared = Arc::clone(&self.shared);
-        self.worker.post(move |file| shared.record_progress(file));
+        lock(&shared.memory).may_use_journal = false;
+        self.worker.post(move |file| {
+            if let Err(error) = file.close_journal() {
+                tracing::warn!(%error, "the log may still be in format 2; before a downgrade, start and stop this version again");
+            }
+            shared.record_progress(file);
+        });
         self.worker.close().await;
     }
 

@@ -1,4 +1,5 @@
-//! `raft.db`: the vote and the log entries, each with a checksum. Every write is synced.
+//! `raft.db`: the vote and the log entries, each with a checksum. Every write is synced. In format 2 the newest entries
+//! are in the [`journal`].
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -8,6 +9,7 @@ use openraft::EntryPayload;
 use prost::Message as _;
 use rusqlite::Connection;
 
+use super::journal::{self, Journal, JournalIndex};
 use super::progress_file::{self, IntegrityState, ProgressFile, SyncedPosition};
 use super::wire::{self, LogHeader};
 use super::{Entry, LogId};
@@ -16,6 +18,7 @@ use crate::{Error, SqliteOptions};
 
 /// In `PRAGMA user_version`.
 const FORMAT: i64 = 1;
+const JOURNAL_FORMAT: i64 = 2;
 
 pub(super) fn path(options: &SqliteOptions) -> PathBuf {
     options.directory.join("raft.db")
@@ -39,10 +42,24 @@ impl Tail {
             self.membership = self.membership.max(self.last);
         }
     }
+
+    /// A visitor for scans that fails on a gap.
+    fn push_next(&mut self, entry: &Entry) -> Result<bool, Error> {
+        if let Some(next) = self.last.map(|last| last.index + 1)
+            && next != entry.log_id.index
+        {
+            return Err(wire::malformed(format!("entry {next} is missing")));
+        }
+        self.push(entry);
+        Ok(true)
+    }
 }
 
 pub(super) struct LogFile {
     database: Database,
+    journal: Journal,
+    /// What the journal showed to be lost when it was opened.
+    pub(super) loss: Option<String>,
     header: LogHeader,
     last: Option<LogId>,
     progress: ProgressFile,
@@ -68,6 +85,7 @@ impl LogFile {
 
     pub(super) fn remove(options: &SqliteOptions) -> Result<(), Error> {
         crate::sqlite::remove(&progress_file::path(options))?;
+        crate::sqlite::remove(&journal::path(options))?;
         crate::sqlite::remove(&path(options))
     }
 
@@ -79,9 +97,17 @@ impl LogFile {
             return Err(located(wire::malformed("the file is missing")));
         }
         let database = Database::open(options, &path).map_err(located)?;
-        let (header, tail) = verify(database.connection()).map_err(located)?;
+        let (header, mut tail) = verify(database.connection()).map_err(located)?;
+        let (journal, loss) = Journal::open(options, &header)?;
+        let continued = journal
+            .index()
+            .scan(&(0..u64::MAX), |entry, _| tail.push_next(&entry));
+        continued.map_err(located)?;
+
         let file = Self {
             database,
+            journal,
+            loss,
             header,
             last: tail.last,
             progress: ProgressFile::open(options, header.member),
@@ -113,28 +139,86 @@ impl LogFile {
         self.ballast.space()
     }
 
-    pub(super) fn append(&mut self, entries: &[Entry]) -> Result<(), Error> {
-        self.write(self.header, |connection| {
-            let mut insert =
-                connection.prepare_cached("INSERT OR REPLACE INTO entries VALUES (?1, ?2)")?;
-            for entry in entries {
-                let data = sum::seal(&wire::Entry::from(entry).encode_to_vec());
-                insert.execute((entry.log_id.index.cast_signed(), data))?;
-            }
-            Ok(())
-        })?;
+    pub(super) fn journal_index(&self) -> &JournalIndex {
+        self.journal.index()
+    }
+
+    /// `may_use_journal` also switches the format, in either direction.
+    pub(super) fn append(&mut self, entries: &[Entry], may_use_journal: bool) -> Result<(), Error> {
+        // Close to a full disk, each write has to show whether it still fits.
+        let uses_journal = may_use_journal && self.ballast.space() == SpaceLevel::Enough;
+        let is_next =
+            self.last.map(|last| last.index + 1) == entries.first().map(|first| first.log_id.index);
+        if !(uses_journal && is_next && self.journal.append(self.header, entries)) {
+            self.checkpoint(self.header, &(0..0), entries, uses_journal)?;
+        }
         self.last = entries.last().map(|entry| entry.log_id).or(self.last);
         Ok(())
     }
 
     /// Stores the header and deletes the entries in `indexes`.
     pub(super) fn update(&mut self, header: LogHeader, indexes: &Range<u64>) -> Result<(), Error> {
-        self.write(header, |connection| {
-            let delete = "DELETE FROM entries WHERE id >= ?1 AND id < ?2";
-            connection.execute(delete, bounds(indexes))?;
-            write_header(connection, &header)
-        })?;
+        // An election must not wait for a checkpoint.
+        if indexes.is_empty() {
+            return self.write(header, |connection| write_header(connection, &header));
+        }
+        self.checkpoint(header, indexes, &[], header.journal_salt.is_some())?;
         self.last = self.last.filter(|last| !indexes.contains(&last.index));
+        Ok(())
+    }
+
+    /// Converts the log to format 1, which every version reads.
+    pub(super) fn close_journal(&mut self) -> Result<(), Error> {
+        if self.header.journal_salt.is_some() {
+            self.checkpoint(self.header, &(0..0), &[], false)?;
+        }
+        self.journal.remove()
+    }
+
+    /// In one transaction: stores the header, the journal's entries and `appended`, deletes `deleted`, and empties the
+    /// journal.
+    fn checkpoint(
+        &mut self,
+        mut header: LogHeader,
+        deleted: &Range<u64>,
+        appended: &[Entry],
+        uses_journal: bool,
+    ) -> Result<(), Error> {
+        self.journal.seal();
+        let mut moved = Vec::new();
+        for retained in [0..deleted.start, deleted.end..u64::MAX] {
+            self.journal.index().scan(&retained, |entry, _| {
+                moved.push(entry);
+                Ok(true)
+            })?;
+        }
+
+        let before = self.header;
+        header.journal_salt = (uses_journal && self.journal.is_available()).then(rand::random);
+        header.journal_generation += u64::from(header.journal_salt != before.journal_salt);
+        let format = |header: LogHeader| header.journal_salt.map_or(FORMAT, |_| JOURNAL_FORMAT);
+        self.write(header, |connection| {
+            if !deleted.is_empty() {
+                connection.execute(
+                    "DELETE FROM entries WHERE id >= ?1 AND id < ?2",
+                    bounds(deleted),
+                )?;
+            }
+            let mut insert =
+                connection.prepare_cached("INSERT OR REPLACE INTO entries VALUES (?1, ?2)")?;
+            for entry in moved.iter().chain(appended) {
+                let data = sum::seal(&wire::Entry::from(entry).encode_to_vec());
+                insert.execute((entry.log_id.index.cast_signed(), data))?;
+            }
+            if format(header) != format(before) {
+                connection.pragma_update(None, "user_version", format(header))?;
+            }
+            match header == before {
+                true => Ok(()),
+                false => write_header(connection, &header),
+            }
+        })?;
+        self.journal.restart(header.journal_salt);
         Ok(())
     }
 
@@ -165,11 +249,15 @@ impl LogFile {
     /// Reads entries up to and including the one that reaches `max_bytes`.
     pub(super) fn read(&self, indexes: &Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, Error> {
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        scan(self.database.connection(), indexes, |entry, size| {
-            entries.push(entry);
-            bytes += size;
+        let mut collect = |entry, size| {
+            if bytes < max_bytes {
+                entries.push(entry);
+                bytes += size;
+            }
             Ok(bytes < max_bytes)
-        })?;
+        };
+        scan(self.database.connection(), indexes, &mut collect)?;
+        self.journal.index().scan(indexes, collect)?;
         Ok(entries)
     }
 }
@@ -210,8 +298,8 @@ fn scan(
 
 fn verify(connection: &Connection) -> Result<(LogHeader, Tail), Error> {
     let found: i64 = connection.query_row("PRAGMA user_version", [], |row| row.get(0))?;
-    if found > FORMAT {
-        let known = FORMAT;
+    if found > JOURNAL_FORMAT {
+        let known = JOURNAL_FORMAT;
         return Err(Error::Format { found, known });
     }
     let data: Vec<u8> = connection.query_row("SELECT data FROM header", [], |row| row.get(0))?;
@@ -221,14 +309,7 @@ fn verify(connection: &Connection) -> Result<(LogHeader, Tail), Error> {
         membership: None,
     };
     scan(connection, &(0..u64::MAX), |entry, _| {
-        let before = tail.last;
-        tail.push(&entry);
-        match before {
-            Some(before) if before.index + 1 != entry.log_id.index => Err(wire::malformed(
-                format!("entry {} is missing", before.index + 1),
-            )),
-            _ => Ok(true),
-        }
+        tail.push_next(&entry)
     })?;
     Ok((header, tail))
 }

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::barrier::Readers;
 use super::election::{Elections, VOTE_TIMEOUT};
+use super::format_gate::FormatGate;
 use super::integrity::Integrity;
 use super::log::Log;
 use super::machine::{Machine, Progress, StateMachine};
@@ -40,6 +41,7 @@ pub(super) struct Node {
     pub(super) elections: Elections,
     pub(super) acknowledged: Acknowledged,
     pub(super) integrity: Integrity,
+    pub(super) format_gate: Mutex<FormatGate>,
     /// The desired membership entry of this member.
     pub(super) server: Mutex<Server>,
     /// The leader as far as this member knows.
@@ -115,6 +117,7 @@ impl Node {
             elections: Elections::default(),
             acknowledged: Acknowledged::default(),
             integrity: Integrity::default(),
+            format_gate: Mutex::default(),
             leader: watch::Sender::new(None),
             role: watch::Sender::new(Role::NoQuorum),
             ended: watch::Sender::new(None),
@@ -281,6 +284,7 @@ impl Node {
         let mut mark = (0, None);
         loop {
             tokio::time::sleep(2 * TICK).await;
+            self.switch_log_format_if_due();
             let log_fails = self.log.problem().is_some();
             if log_fails || self.log.space() != SpaceLevel::Enough {
                 self.log.flush_soon();

@@ -1,4 +1,4 @@
-//! Periodically verifies a member's two files, so that a corrupt copy is replaced while the other members are intact.
+//! Periodically verifies a member's files, so that a corrupt copy is replaced while the other members are intact.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ impl Node {
     pub(super) async fn scrub_forever(&self) {
         let files = &self.options.files;
         let mut scrubbers = vec![Scrubber::of_state(files), log_file::scrubber(files)];
-        // Both files were just verified at startup.
+        // The files were just verified at startup.
         let mut pause = MIN_INTERVAL / 2;
         loop {
             tokio::time::sleep(pause).await;
@@ -29,16 +29,27 @@ impl Node {
                     scrubbers.iter_mut().map(Scrubber::run).collect();
                 Ok((scrubbers, sizes))
             };
-            let Ok((returned, sizes)) = worker.run(scrub).await else {
+            let Ok((returned, mut sizes)) = worker.run(scrub).await else {
                 return;
             };
             scrubbers = returned;
+            sizes.push(self.scrub_journal(&worker).await);
             for error in sizes.iter().filter_map(|size| size.as_ref().err()) {
                 tracing::warn!(%error, "the scrub failed");
                 self.found_damage(error);
             }
             let bytes: u64 = sizes.into_iter().flatten().sum();
             pause = MIN_INTERVAL.max(Duration::from_secs(bytes / BYTES_PER_SECOND));
+        }
+    }
+
+    async fn scrub_journal(&self, worker: &Worker<()>) -> Result<u64, Error> {
+        let index = self.log.journal_index().await?;
+        let salt = index.salt;
+        match worker.run(move |()| index.scrub()).await {
+            // A checkpoint has released the frames for overwriting.
+            Err(_) if self.log.journal_index().await?.salt != salt => Ok(0),
+            result => result,
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Storage and membership rules. Whole clusters are simulated in tests/it/ha.
 #![allow(clippy::unwrap_used)]
 
+mod journal;
+
 use std::path::PathBuf;
 
 use openraft::StorageError;
@@ -34,13 +36,18 @@ impl Drop for Scratch {
     }
 }
 
-struct EmptyMember;
+struct EmptyMember {
+    uses_journal: bool,
+}
 
 impl StoreBuilder<Types, Log, StateMachine, Scratch> for EmptyMember {
     async fn build(&self) -> Result<(Scratch, Log, StateMachine), StorageError<Types>> {
         let scratch = Scratch::new();
         prepare_join(&scratch.options(), "cluster").unwrap();
         let (machine, log) = directory::open(&scratch.options(), &DiskIo::Threads).unwrap();
+        if self.uses_journal {
+            log.allow_journal();
+        }
         let machine = Worker::spawn("state", machine, &DiskIo::Threads).unwrap();
         Ok((scratch, log, StateMachine(machine)))
     }
@@ -48,7 +55,9 @@ impl StoreBuilder<Types, Log, StateMachine, Scratch> for EmptyMember {
 
 #[tokio::test]
 async fn openrafts_storage_suite_passes() {
-    Suite::test_all(EmptyMember).await.unwrap();
+    for uses_journal in [false, true] {
+        Suite::test_all(EmptyMember { uses_journal }).await.unwrap();
+    }
 }
 
 #[test]

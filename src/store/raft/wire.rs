@@ -428,6 +428,26 @@ pub(crate) struct LogHeader {
     pub(super) vote: Option<Vote>,
     #[prost(message, optional, tag = "3")]
     pub(super) purged: Option<LogId>,
+    /// Set in log format 2: the journal's frames with this salt continue the log. It is random, so that a stored object
+    /// cannot pose as a frame.
+    #[prost(fixed64, optional, tag = "4")]
+    pub(super) journal_salt: Option<u64>,
+    /// Counts the changes of the salt.
+    #[prost(uint64, tag = "5")]
+    pub(super) journal_generation: u64,
+}
+
+/// One synced write to `raft.journal`.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Frame {
+    /// As `raft.db` held it at the time.
+    #[prost(message, required, tag = "1")]
+    pub(super) header: LogHeader,
+    /// Its position in the file, which exposes a misdirected write.
+    #[prost(uint64, tag = "2")]
+    pub(super) offset: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub(super) entries: Vec<Entry>,
 }
 
 /// See [`super::marks::Mark`].

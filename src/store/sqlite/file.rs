@@ -171,7 +171,7 @@ pub(super) fn lock(directory: &Path) -> Result<File, Error> {
 }
 
 /// Creates the file with mode 0600 where it does not exist yet.
-fn private_file(path: &Path) -> Result<File, Error> {
+pub(super) fn private_file(path: &Path) -> Result<File, Error> {
     OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -420,6 +420,15 @@ pub(super) fn damaged_name(path: &Path) -> PathBuf {
     let names = (stamp..).map(|stamp| beside(path, &format!(".damaged-{stamp}")));
     let mut free = names.filter(|name| !name.exists());
     free.next().unwrap_or_default()
+}
+
+/// Copies a file aside that is about to be overwritten, and describes the outcome.
+pub(crate) fn copy_damaged(path: &Path) -> String {
+    let copy = damaged_name(path);
+    match fs::copy(path, &copy) {
+        Ok(_) => format!("its content is in {}", copy.display()),
+        Err(error) => format!("it could not be copied: {error}"),
+    }
 }
 
 /// Moves the WAL first: it must never be applied to another database of the same name.

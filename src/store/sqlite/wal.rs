@@ -21,11 +21,7 @@ type Checksum = [u32; 2];
 pub(crate) fn preserve_if_damaged(database: &Path) -> Option<String> {
     let wal = PathBuf::from(format!("{}-wal", database.display()));
     let frame = first_bad_frame(BufReader::new(File::open(&wal).ok()?)).ok()??;
-    let copy = file::damaged_name(&wal);
-    let saved = match std::fs::copy(&wal, &copy) {
-        Ok(_) => format!("its content is in {}", copy.display()),
-        Err(error) => format!("it could not be copied: {error}"),
-    };
+    let saved = file::copy_damaged(&wal);
     Some(format!(
         "{} is damaged at frame {frame}, which hides the transactions after it; {saved}",
         wal.display()

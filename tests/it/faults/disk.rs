@@ -25,12 +25,12 @@ pub enum Disk {
 }
 
 /// The contents of the database and of its log; `None` where there is no such file yet.
-pub type Image = [Option<Vec<u8>>; 2];
+pub type Image<const FILES: usize = 2> = [Option<Vec<u8>>; FILES];
 
 /// Follows the operations; at any moment it can tell what would be left.
-pub struct Platter<'a> {
+pub struct Platter<'a, const FILES: usize = 2> {
     disk: Disk,
-    files: [File<'a>; 2],
+    files: [File<'a>; FILES],
 }
 
 struct File<'a> {
@@ -39,7 +39,7 @@ struct File<'a> {
     waiting: Vec<&'a Op>,
 }
 
-impl<'a> Platter<'a> {
+impl Platter<'_> {
     pub fn new(disk: Disk) -> Self {
         let files = [Kind::Database, Kind::Log].map(|kind| File {
             kind,
@@ -48,14 +48,20 @@ impl<'a> Platter<'a> {
         });
         Self { disk, files }
     }
+}
 
-    /// An honest disk with these two files on it.
-    pub fn holding(kinds: [Kind; 2], image: Image) -> Self {
-        let mut platter = Self::new(Disk::Honest);
-        for (file, (kind, durable)) in platter.files.iter_mut().zip(kinds.into_iter().zip(image)) {
-            (file.kind, file.durable) = (kind, durable);
+impl<'a, const FILES: usize> Platter<'a, FILES> {
+    /// An honest disk with these files on it.
+    pub fn holding(kinds: [Kind; FILES], mut image: Image<FILES>) -> Self {
+        let files = std::array::from_fn(|at| File {
+            kind: kinds[at],
+            durable: image[at].take(),
+            waiting: Vec::new(),
+        });
+        Self {
+            disk: Disk::Honest,
+            files,
         }
-        platter
     }
 
     pub fn step(&mut self, op: &'a Op, random: &mut SmallRng) {
@@ -83,7 +89,7 @@ impl<'a> Platter<'a> {
     }
 
     /// What is left if power is lost now.
-    pub fn cut(&self, unsynced: Unsynced, random: &mut SmallRng) -> Image {
+    pub fn cut(&self, unsynced: Unsynced, random: &mut SmallRng) -> Image<FILES> {
         self.files.each_ref().map(|file| {
             let mut content = file.durable.clone();
             for op in &file.waiting {

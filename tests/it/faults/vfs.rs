@@ -18,6 +18,7 @@ pub enum Kind {
     Log,
     RaftDatabase,
     RaftLog,
+    RaftJournal,
     Other,
 }
 
@@ -235,6 +236,7 @@ unsafe extern "C" fn open(
                 name if name.ends_with("/state.db-wal") => Kind::Log,
                 name if name.ends_with("/raft.db") => Kind::RaftDatabase,
                 name if name.ends_with("/raft.db-wal") => Kind::RaftLog,
+                name if name.ends_with("/raft.journal") => Kind::RaftJournal,
                 _ => Kind::Other,
             },
         };

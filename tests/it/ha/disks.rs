@@ -84,20 +84,27 @@ fn a_server_that_went_back_in_time_joins_again_by_itself() {
     let lost = std::fs::read_to_string(aside.join("lost-records.jsonl")).unwrap();
     assert!(lost.contains(r#""v":"written-alone""#), "{lost}");
 
-    // One byte of the WAL of the second server that has a write is damaged, and the first boots last.
+    // One byte of the log of the second server that has a write is damaged, and the first boots last.
+    let path = servers.file(1, "db/raft.journal");
+    eventually("the restarted server uses its journal", || {
+        put(&servers, 1, "in-the-journal");
+        put(&servers, 1, "other");
+        let journal = std::fs::read(&path).unwrap_or_default();
+        let is_used = String::from_utf8_lossy(&journal).contains("in-the-journal");
+        is_used.then_some(()).ok_or("not yet".to_owned())
+    });
     servers.process_mut(2).terminate();
     for value in ["first-of-many", "second", "third", "acknowledged"] {
         put(&servers, 1, value);
     }
     (0..2).for_each(|server| servers.process_mut(server).kill());
-    let path = servers.file(1, "db/raft.db-wal");
-    let mut wal = std::fs::read(&path).unwrap();
-    let at = wal
+    let mut journal = std::fs::read(&path).unwrap();
+    let at = journal
         .windows(12)
         .position(|one| one == b"acknowledged")
         .unwrap();
-    wal[at] ^= 1;
-    std::fs::write(&path, wal).unwrap();
+    journal[at] ^= 1;
+    std::fs::write(&path, journal).unwrap();
     servers.start(1, &[]);
     servers.start(2, &[]);
     eventually("it says why it does not serve", || {

@@ -49,6 +49,11 @@ pub(crate) struct Stamp {
     /// In a response: why the request was not executed.
     #[prost(string, optional, tag = "10")]
     pub(crate) refusal: Option<String>,
+    /// The sender knows log format 2, and no upgrade of it is on trial.
+    #[prost(bool, tag = "11")]
+    pub(crate) has_passed_gate: bool,
+    #[prost(bool, tag = "12")]
+    pub(crate) uses_journal: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]

@@ -1,6 +1,7 @@
 //! Disks that go back in time, flip bits, hang or are slow, one scenario at a time.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sampan_store::{Error, RangeQuery, Role, Store};
@@ -88,26 +89,33 @@ fn a_peer_remembers_across_a_power_cut_that_an_image_is_old() {
 fn a_member_notices_by_itself_that_its_log_has_lost_its_end() {
     let damages: [fn(&std::path::Path); 3] = [
         // A power cut can leave the progress file far behind.
-        |directory| {
-            flip(&directory.join("raft.db-wal"), b"w-03w-03");
-            std::fs::remove_file(directory.join("raft.progress")).unwrap();
+        |log| {
+            flip(log, b"w-03w-03");
+            std::fs::remove_file(log.with_file_name("raft.progress")).unwrap();
         },
-        |directory| flip(&directory.join("raft.db-wal"), b"w-07w-07"),
-        |directory| {
-            let wal = std::fs::read(directory.join("raft.db-wal")).unwrap();
-            let at = wal.windows(8).position(|one| one == b"w-03w-03").unwrap();
-            std::fs::write(directory.join("raft.db-wal"), &wal[..at]).unwrap();
+        |log| flip(log, b"w-07w-07"),
+        |log| {
+            let content = std::fs::read(log).unwrap();
+            let at = content.windows(8).position(|one| one == b"w-03w-03");
+            std::fs::write(log, &content[..at.unwrap()]).unwrap();
         },
     ];
-    for damage in damages {
+    let formats = [("raft.db-wal", true), ("raft.journal", false)];
+    for ((file, is_on_trial), damage) in formats
+        .into_iter()
+        .flat_map(|format| damages.map(|damage| (format, damage)))
+    {
         scenario(async |world| {
+            world.is_on_trial.store(is_on_trial, Ordering::Relaxed);
             world.form(FAST_DISK).await;
+            // Until the members have agreed on the format.
+            sleep(Duration::from_secs(3)).await;
             cut(world, [2]);
             for number in 0..8 {
                 create(world, 1, &format!("w-{number:02}")).await;
             }
             cut(world, [0, 1]);
-            damage(&world.files(1).directory);
+            damage(&world.files(1).directory.join(file));
             assert_waits_for_the_intact_server(world).await;
         });
     }

@@ -28,12 +28,12 @@ pub const RECORDED: &str = "/once/";
 /// The latency of a disk that does not respond.
 pub const HUNG: Duration = Duration::from_secs(86_400);
 const PROGRESS: &str = "raft.progress";
-const FILES: [([Kind; 2], [&str; 2]); 2] = [
-    ([Kind::Database, Kind::Log], ["state.db", "state.db-wal"]),
-    (
-        [Kind::RaftDatabase, Kind::RaftLog],
-        ["raft.db", "raft.db-wal"],
-    ),
+const FILES: [(Kind, &str); 5] = [
+    (Kind::Database, "state.db"),
+    (Kind::Log, "state.db-wal"),
+    (Kind::RaftDatabase, "raft.db"),
+    (Kind::RaftLog, "raft.db-wal"),
+    (Kind::RaftJournal, "raft.journal"),
 ];
 
 /// One machine from power-on to power cut.
@@ -44,7 +44,7 @@ pub struct Boot {
     pub latency: watch::Sender<Duration>,
     directory: PathBuf,
     /// The files at power-on.
-    images: [Image; 2],
+    images: Image<5>,
     progress: Option<Vec<u8>>,
 }
 
@@ -56,6 +56,8 @@ pub struct World {
     /// One in so many messages is lost.
     pub loss: AtomicU32,
     pub snapshots: Arc<AtomicU32>,
+    /// Members start as during an upgrade, and so stay on log format 1.
+    pub is_on_trial: AtomicBool,
     /// The machines whose disks were made to lose data.
     pub corrupted: Mutex<BTreeSet<usize>>,
     /// The machines that have their second address.
@@ -91,6 +93,7 @@ impl World {
             blocked: Mutex::default(),
             loss: AtomicU32::new(0),
             snapshots: Arc::default(),
+            is_on_trial: AtomicBool::new(false),
             corrupted: Mutex::default(),
             moved: Mutex::default(),
             running: Mutex::default(),
@@ -186,7 +189,7 @@ impl World {
     /// A copy of a machine's files, as a hypervisor takes it.
     pub fn image(&self, machine: usize) -> PathBuf {
         let (from, to) = (self.files(machine).directory, self.new_directory(machine));
-        for name in FILES.iter().flat_map(|(_, names)| names).chain([&PROGRESS]) {
+        for name in FILES.iter().map(|(_, name)| name).chain([&PROGRESS]) {
             let content = std::fs::read(from.join(name)).unwrap_or_default();
             std::fs::write(to.join(name), content).unwrap();
         }
@@ -201,11 +204,8 @@ impl World {
 
     /// Flips a bit somewhere in the files of a machine that is off.
     pub fn flip_any_bit(&self, machine: usize) {
-        let (_, names) = FILES[self.pick(0..2) as usize];
-        let path = self
-            .files(machine)
-            .directory
-            .join(names[self.pick(0..2) as usize]);
+        let (_, name) = FILES[self.pick(0..FILES.len() as u64) as usize];
+        let path = self.files(machine).directory.join(name);
         let mut content = std::fs::read(&path).unwrap();
         // Most bytes are unused.
         let used: Vec<usize> = (0..content.len()).filter(|at| content[*at] != 0).collect();
@@ -325,8 +325,7 @@ impl World {
         if let Ok(lock) = std::fs::File::open(directory.join("lock")) {
             lock.lock().and_then(|()| lock.unlock()).unwrap();
         }
-        let images =
-            FILES.map(|(_, names)| names.map(|name| std::fs::read(directory.join(name)).ok()));
+        let images = FILES.map(|(_, name)| std::fs::read(directory.join(name)).ok());
         let progress = std::fs::read(directory.join(PROGRESS)).ok();
         let latency = watch::Sender::new(latency);
         let mut ids = self.ids.lock().unwrap().clone();
@@ -341,6 +340,10 @@ impl World {
             replaces,
             timing: Timing::millis(150, election..election + 1),
             snapshot_entries: 20,
+            trial_marker: self
+                .is_on_trial
+                .load(Ordering::Relaxed)
+                .then(|| directory.clone()),
             disk_io: DiskIo::Simulated(latency.subscribe()),
             ..RaftOptions::new(files, self.server(machine))
         };
@@ -395,12 +398,10 @@ impl World {
         std::fs::write(next.join(PROGRESS), progress.unwrap_or_default()).unwrap();
         let ops = std::mem::take(&mut *boot.disk.ops.lock().unwrap());
         let random = &mut *self.random.lock().unwrap();
-        for ((kinds, names), image) in FILES.into_iter().zip(&boot.images) {
-            let mut platter = Platter::holding(kinds, image.clone());
-            ops.iter().for_each(|op| platter.step(op, random));
-            for (name, content) in names.into_iter().zip(platter.cut(unsynced, random)) {
-                std::fs::write(next.join(name), content.unwrap_or_default()).unwrap();
-            }
+        let mut platter = Platter::holding(FILES.map(|(kind, _)| kind), boot.images.clone());
+        ops.iter().for_each(|op| platter.step(op, random));
+        for ((_, name), content) in FILES.into_iter().zip(platter.cut(unsynced, random)) {
+            std::fs::write(next.join(name), content.unwrap_or_default()).unwrap();
         }
         self.directories.lock().unwrap().insert(machine, next);
         tokio::spawn(async move {

@@ -51,6 +51,8 @@ pub(super) struct Machine {
     pub(super) incoming: Option<Spool>,
     /// The last entry in the file, and how it was written.
     written: (Option<LogId>, Durability),
+    /// The revision at the last call of [`Machine::write_periodically`].
+    period_start: Revision,
 }
 
 impl Machine {
@@ -67,6 +69,7 @@ impl Machine {
             sink: Arc::new(NoSink),
             progress: Arc::default(),
             incoming: None,
+            period_start: 0,
         };
         machine.restart_history(terms);
         machine.publish();
@@ -164,10 +167,26 @@ impl Machine {
         Ok(())
     }
 
+    /// The log holds everything, so the file need not follow renewals: they are obsolete before long. It does follow what a
+    /// backup of a crashed server must not lack.
+    pub(super) fn write_periodically(&mut self) {
+        let expired = std::mem::replace(&mut self.period_start, self.replica.revision());
+        self.replica.drop_expired(expired);
+        if self.replica.has_durable_unwritten()
+            || *self.position.last_membership.log_id() > self.written.0
+        {
+            let _ = self.write(Durability::Deferred);
+        }
+    }
+
     fn write_if_due(&mut self) {
         // After a failure the node's timer retries, not every entry.
-        if self.replica.unwritten_bytes() >= WRITE_BYTES && self.progress.health.problem().is_none()
+        if self.replica.unwritten_bytes() < WRITE_BYTES || self.progress.health.problem().is_some()
         {
+            return;
+        }
+        self.replica.drop_expired(0);
+        if self.replica.unwritten_bytes() >= WRITE_BYTES / 8 * 7 {
             let _ = self.write(Durability::Deferred);
         }
     }

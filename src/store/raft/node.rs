@@ -289,12 +289,13 @@ impl Node {
             if log_fails || self.log.space() != SpaceLevel::Enough {
                 self.log.flush_soon();
             }
-            if written.elapsed() >= self.options.files.volatile_delay
-                || self.progress.health.problem().is_some()
-            {
+            if self.progress.health.problem().is_some() {
+                self.machine
+                    .post(|machine| drop(machine.write(Durability::Deferred)));
+            } else if written.elapsed() >= self.options.files.volatile_delay {
                 written = Instant::now();
                 self.machine.post(|machine| {
-                    drop(machine.write(Durability::Deferred));
+                    machine.write_periodically();
                     machine.replica.release_memory();
                 });
                 self.log.release_memory();

@@ -13,7 +13,7 @@ use super::machine::StateMachine;
 use super::membership::{promotions, removal_refusal};
 use super::worker::Worker;
 use super::*;
-use crate::{Error, SqliteStore};
+use crate::{Change, Class, Error, Expect, Mutation, RangeQuery, SqliteStore, Transaction};
 
 struct Scratch(PathBuf);
 
@@ -101,6 +101,59 @@ fn a_member_with_a_missing_or_foreign_file_does_not_open() {
             "{file}: {error:?}"
         );
     }
+}
+
+#[test]
+fn renewals_alone_do_not_write_the_state_and_their_history_lasts_one_period() {
+    let scratch = Scratch::new();
+    bootstrap(&scratch.options(), &Server::default()).unwrap();
+    let mut machine = machine::Machine::open(&scratch.options()).unwrap();
+    let wal_bytes = || scratch.0.join("state.db-wal").metadata().unwrap().len();
+    let mut period = |class, value: &'static str| {
+        let change = Change::Put(value.into());
+        let transaction = Transaction::from(Mutation {
+            key: "/lease".into(),
+            expect: Expect::Any,
+            change,
+            class,
+            attachment: None,
+        });
+        let last = machine.position.last_log_id.unwrap();
+        let entry = Entry {
+            log_id: LogId::new(last.leader_id, last.index + 1),
+            payload: openraft::EntryPayload::Normal(wire::Proposal::new(
+                0,
+                0,
+                [transaction].iter(),
+            )),
+        };
+        machine.apply(vec![entry]).unwrap();
+        machine.write_periodically();
+        machine.replica.revision()
+    };
+
+    period(Class::Durable, "created");
+    let before = wal_bytes();
+    let [expired, retained] = ["first", "second"].map(|value| period(Class::Volatile, value));
+    assert_eq!(wal_bytes(), before);
+    period(Class::Durable, "taken over");
+    assert!(wal_bytes() > before);
+
+    drop(machine);
+    let machine = machine::Machine::open(&scratch.options()).unwrap();
+    let at = |revision| {
+        machine.replica.range(&RangeQuery {
+            prefix: "/".into(),
+            revision: Some(revision),
+            after: None,
+            limit: None,
+        })
+    };
+    assert_eq!(at(retained).unwrap().records[0].value, "second");
+    assert_eq!(
+        at(expired).err(),
+        Some(Error::Compacted { oldest: retained })
+    );
 }
 
 /// The fixtures are of format 1 and never change.

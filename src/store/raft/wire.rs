@@ -206,11 +206,15 @@ struct Mutation {
     /// Absent: a deletion.
     #[prost(bytes = "bytes", optional, tag = "3")]
     value: Option<Bytes>,
+    /// Only decides how soon a member writes its state.
+    #[prost(bool, tag = "4")]
+    is_volatile: bool,
 }
 
 impl From<&crate::Mutation> for Mutation {
     fn from(mutation: &crate::Mutation) -> Self {
         Self {
+            is_volatile: mutation.class == Class::Volatile,
             key: mutation.key.to_string(),
             expect: match mutation.expect {
                 Expect::Any => None,
@@ -237,7 +241,11 @@ impl From<Mutation> for crate::Mutation {
                 Some(revision) => Expect::At(revision),
             },
             change: mutation.value.map_or(Change::Delete, Change::Put),
-            class: Class::Durable,
+            class: if mutation.is_volatile {
+                Class::Volatile
+            } else {
+                Class::Durable
+            },
             attachment: None,
         }
     }

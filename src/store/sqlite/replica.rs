@@ -4,7 +4,7 @@
 //! records the exact revision and the file's opaque *position* in the log. Unlike in format 2, there is no ceiling
 //! above the revision and no fallback to an older copy: every member must assign the same revisions.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use super::export::{Digest, Export};
 use super::file::{self, MEMBER_FORMAT, Meta, RESTORE_SKIP};
 use super::ledger::{Ledger, Undo};
 use super::{SqliteOptions, rows, sum};
-use crate::{Error, Event, Key, Range, RangeQuery, Record, Revision, Sink, Transaction};
+use crate::{Class, Error, Event, Key, Range, RangeQuery, Record, Revision, Sink, Transaction};
 
 /// The checksums of the live rows by revision, and their XOR.
 #[derive(Clone, Default)]
@@ -45,6 +45,7 @@ pub(crate) struct Replica {
     compact_to: Revision,
     unwritten: Vec<rows::LogRow>,
     unwritten_bytes: usize,
+    has_durable_unwritten: bool,
     _lock: File,
 }
 
@@ -81,6 +82,7 @@ impl Replica {
             options: options.clone(),
             unwritten: Vec::new(),
             unwritten_bytes: 0,
+            has_durable_unwritten: false,
             _lock: lock,
         };
         Ok((replica, position))
@@ -183,6 +185,29 @@ impl Replica {
         self.unwritten_bytes
     }
 
+    pub(crate) fn has_durable_unwritten(&self) -> bool {
+        self.has_durable_unwritten
+    }
+
+    /// Gives up the states before `expired` and those beyond the retained history, so that rows which only they need are
+    /// never written. The next write deletes such rows from the file.
+    pub(crate) fn drop_expired(&mut self, expired: Revision) {
+        let oldest = self
+            .revision()
+            .saturating_sub(self.options.history)
+            .max(expired);
+        let garbage = self.ledger.removable(oldest, usize::MAX);
+        self.compact_to = garbage
+            .iter()
+            .map(|one| one.since)
+            .fold(self.compact_to, Revision::max);
+
+        let obsolete: HashSet<Revision> = garbage.iter().map(|one| one.row).collect();
+        self.unwritten
+            .retain(|row| !obsolete.contains(&row.revision));
+        self.unwritten_bytes = self.unwritten.iter().map(rows::LogRow::size).sum();
+    }
+
     /// Passes the whole state to a sink.
     pub(crate) fn feed(&self, sink: &dyn Sink) -> Result<Revision, Error> {
         self.scan_live(|key, value, created, revision| sink.record(key, value, created, revision))?;
@@ -216,11 +241,14 @@ impl Replica {
         let result = self
             .ledger
             .transact(transaction, &mut Undo::default(), events);
+        self.has_durable_unwritten |= result.is_ok()
+            && transaction
+                .mutations()
+                .any(|one| one.class == Class::Durable);
         for event in &events[first..] {
             self.ledger.written(event);
-            self.unwritten_bytes +=
-                event.key.len() + event.value.as_ref().map_or(0, |value| value.len());
             let row = rows::LogRow::of(event);
+            self.unwritten_bytes += row.size();
             if let Some(previous) = event.previous {
                 self.sums.remove(previous);
             }
@@ -284,7 +312,7 @@ impl Replica {
         self.meta = meta;
         self.ledger.removed(garbage.len());
         self.unwritten = Vec::new();
-        self.unwritten_bytes = 0;
+        (self.unwritten_bytes, self.has_durable_unwritten) = (0, false);
         Ok(())
     }
 
@@ -346,7 +374,7 @@ impl Replica {
         let before = std::mem::replace(&mut self.ledger, ledger);
         (self.meta, self.sums) = (meta, sums);
         self.unwritten = Vec::new();
-        self.unwritten_bytes = 0;
+        (self.unwritten_bytes, self.has_durable_unwritten) = (0, false);
         self.database.checkpoint_if_due();
 
         let event = |key: Key, value, created, revision| Event {

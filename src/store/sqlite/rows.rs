@@ -25,6 +25,10 @@ impl LogRow {
         }
     }
 
+    pub(super) fn size(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+
     pub(super) fn sum(&self) -> u64 {
         sum::of_row(
             self.revision,

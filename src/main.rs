@@ -1,8 +1,9 @@
 //! Entry point: parse, call the command line, return its exit code.
 
-/// Without transparent huge pages (feature `no_thp`): they more than double what an idle node holds.
+use sampan_util::allocator::Allocator;
+
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> std::process::ExitCode {
     sampan_cli::main(std::env::args_os().collect())

@@ -1,5 +1,6 @@
 //! Clock, back-off, supervised tasks, shutdown and metrics: utilities for every layer, independent of Kubernetes.
 
+pub mod allocator;
 pub mod backoff;
 pub mod chain;
 pub mod checked;

@@ -32,7 +32,7 @@ use arguments::Arguments;
 
 /// What the generator spends is missing for the server, on a small machine.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: sampan_util::allocator::Allocator = sampan_util::allocator::Allocator;
 
 type Run = fn(&Arguments) -> anyhow::Result<()>;
 

@@ -188,6 +188,10 @@ fn components_tell_their_health_on_loopback() {
         code == "200" && body.contains("workqueue_depth{name=\"node-ipam"),
         "{code} {body}"
     );
+    let live = body
+        .lines()
+        .find_map(|line| line.strip_prefix("sampan_heap_live_bytes "));
+    assert!(live.unwrap().parse::<f64>().unwrap() > 100_000.0);
     assert!(body.contains("process_resident_memory_bytes "));
     answers += 1;
     let log = std::fs::read_to_string(&server.log).unwrap();

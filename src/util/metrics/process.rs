@@ -1,4 +1,4 @@
-//! The metrics that every Prometheus client library exports for its process.
+//! The metrics that every Prometheus client library exports for its process, and those of the heap.
 
 use super::family::Family;
 
@@ -15,10 +15,11 @@ pub fn render(out: &mut String) {
     };
     // In kB, unlike the field of `stat`, which counts pages: those have 16 KiB on a Raspberry Pi 5.
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let resident = status.lines().find_map(|line| {
-        let kilobytes = line.strip_prefix("VmRSS:")?.trim_end_matches("kB");
-        kilobytes.trim().parse::<f64>().ok()
-    });
+    let bytes = |key: &str| -> f64 {
+        let value = status.lines().find_map(|line| line.strip_prefix(key));
+        let kilobytes = value.and_then(|value| value.trim_end_matches("kB").trim().parse().ok());
+        kilobytes.unwrap_or(0.0) * 1024.0
+    };
     let open = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     for (name, kind, help, value) in [
         (
@@ -31,7 +32,19 @@ pub fn render(out: &mut String) {
             "process_resident_memory_bytes",
             "gauge",
             "Resident memory in bytes.",
-            resident.unwrap_or_default() * 1024.0,
+            bytes("VmRSS:"),
+        ),
+        (
+            "sampan_heap_live_bytes",
+            "gauge",
+            "Bytes that are allocated and not freed.",
+            crate::allocator::live_bytes() as f64,
+        ),
+        (
+            "sampan_heap_committed_bytes",
+            "gauge",
+            "Private memory in bytes, resident or swapped: the heap with its gaps, stacks and relocated data.",
+            bytes("RssAnon:") + bytes("VmSwap:"),
         ),
         (
             "process_virtual_memory_bytes",

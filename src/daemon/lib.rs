@@ -48,6 +48,7 @@ pub use crate::datastore::prepare_rejoin;
 
 /// Runs the control plane (and an agent) until a signal ends it.
 pub fn run_server(settings: Settings) -> anyhow::Result<()> {
+    sampan_store::sqlite::use_our_allocator();
     if settings.cluster_reset {
         logging::init(settings.debug);
         let _lock = data_dir::lock(&settings.data_dir)?;

@@ -4,6 +4,7 @@
 //! second connection. The key index (key → revision) is held in memory, so that a
 //! compare-and-set needs no query.
 
+mod allocator;
 mod ballast;
 mod copy;
 mod database;
@@ -25,6 +26,7 @@ mod vfs_file;
 pub(crate) mod wal;
 mod writer;
 
+pub use allocator::use_our_allocator;
 pub(crate) use ballast::{Ballast, SpaceLevel};
 pub(crate) use database::{Database, Durability};
 pub(crate) use export::{Digest, Export};

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use sampan_api::selector::LabelSet;
 use sampan_api::text::member;
 use sampan_util::Shutdown;
+use sampan_util::memory::Shrink as _;
 use serde::Deserialize;
 use serde::de::Error as _;
 use tokio::sync::watch;
@@ -128,6 +129,7 @@ impl<K> Decoded<K> {
         let (mut slots, slot) = (lock(&self.slots), number % Self::SLOTS);
         if slots.get(&slot).is_some_and(|(of, _)| *of == number) {
             slots.remove(&slot);
+            slots.shrink_if_sparse();
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use sampan_util::Backoff;
+use sampan_util::memory::Shrink as _;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -271,6 +272,11 @@ impl<T: Clone + Eq + Hash> State<T> {
             self.figures.handed_out += 1;
         }
         self.dirty.remove(&key);
+        self.ready.shrink_if_sparse();
+        self.since.shrink_if_sparse();
+        self.dirty.shrink_if_sparse();
+        self.due.shrink_if_sparse();
+        self.failures.shrink_if_sparse();
         self.processing.insert(key.clone());
         Some(key)
     }

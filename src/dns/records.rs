@@ -8,6 +8,7 @@ use hickory_proto::rr::Name;
 use k8s_openapi::api::core::v1::{self, Namespace};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use sampan_client::{Change, Informers, ObjectKey};
+use sampan_util::memory::Shrink as _;
 
 use crate::config::Config;
 use crate::name::address_label;
@@ -167,6 +168,7 @@ impl Records {
     }
 
     pub fn remove_service(&mut self, key: &ObjectKey) {
+        self.services.shrink_if_sparse();
         let Some(Service {
             kind: ServiceKind::Cluster(addresses),
             ..
@@ -177,6 +179,7 @@ impl Records {
         for address in addresses {
             if self.by_cluster_ip.get(&address) == Some(key) {
                 self.by_cluster_ip.remove(&address);
+                self.by_cluster_ip.shrink_if_sparse();
             }
         }
     }
@@ -219,6 +222,8 @@ impl Records {
         let gone = slices.remove(&key.name).unwrap_or_default();
         if slices.is_empty() {
             self.slices.remove(&service);
+            self.slices.shrink_if_sparse();
+            self.service_of.shrink_if_sparse();
         }
         for endpoint in gone.endpoints {
             self.forget_endpoint(endpoint.address, &service);
@@ -237,6 +242,7 @@ impl Records {
         }
         if services.is_empty() {
             self.by_endpoint_ip.remove(&address);
+            self.by_endpoint_ip.shrink_if_sparse();
         }
     }
 }

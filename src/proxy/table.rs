@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use sampan_netlink::nft::{ElementData, Ruleset, RulesetDiff, Table};
+use sampan_util::memory::Shrink as _;
 
 use crate::model::ServiceName;
 
@@ -75,11 +76,13 @@ impl TableAssembly {
 
     fn replace(&mut self, name: ServiceName, new: Ruleset) {
         if let Some(old) = self.fragments.remove(&name) {
+            self.fragments.shrink_if_sparse();
             for key in keys(&old) {
                 if let Some(claims) = self.claims.get_mut(&key) {
                     claims.remove(&name);
                     if claims.is_empty() {
                         self.claims.remove(&key);
+                        self.claims.shrink_if_sparse();
                     }
                 }
             }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use crate::plugins::{Event, PluginSet};
 use crate::pod_info::PodInfo;
 use crate::snapshot::Snapshot;
+use sampan_util::memory::Shrink as _;
 
 /// An unschedulable pod is retried after this long even without an event, because extenders send none.
 const MAX_UNSCHEDULABLE_TIME: Duration = Duration::from_secs(300);
@@ -178,6 +179,9 @@ impl Queue {
 
     pub fn remove(&mut self, uid: &str) -> Option<QueuedPod> {
         self.forget_place(uid);
+        self.pods.shrink_if_sparse();
+        self.active.shrink_if_sparse();
+        self.refused.shrink_if_sparse();
         self.pods.remove(uid)
     }
 

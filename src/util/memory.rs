@@ -4,6 +4,8 @@
 //! forever.
 
 use std::cell::Cell;
+use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
+use std::hash::Hash;
 use std::time::{Duration, Instant};
 
 /// Min interval between collections: memory returned more often is mostly requested again at once.
@@ -22,5 +24,44 @@ pub fn release_to_kernel() {
         LAST.set(now);
         // SAFETY: it takes no pointer, and any thread may call it at any time.
         unsafe { libmimalloc_sys::mi_collect(true) };
+    }
+}
+
+/// For long-lived collections, which would otherwise keep the capacity of their largest burst.
+pub trait Shrink {
+    /// Frees the spare capacity if three quarters are unused. Cheap enough to call after every removal.
+    fn shrink_if_sparse(&mut self);
+}
+
+macro_rules! shrink {
+    ($([$($parameter:tt)*] $collection:ty),*) => {$(
+        impl<$($parameter)*> Shrink for $collection {
+            fn shrink_if_sparse(&mut self) {
+                if self.capacity() > 4 * self.len().max(8) {
+                    self.shrink_to(2 * self.len());
+                }
+            }
+        }
+    )*};
+}
+
+shrink!([K: Eq + Hash, V] HashMap<K, V>, [T: Eq + Hash] HashSet<T>, [T] Vec<T>, [T] VecDeque<T>, [T] BinaryHeap<T>);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_map_gives_back_the_capacity_of_a_burst() {
+        let mut map: HashMap<u32, ()> = (0..10_000).map(|key| (key, ())).collect();
+        for key in 10..10_000 {
+            map.remove(&key);
+            map.shrink_if_sparse();
+        }
+        assert!(
+            map.len() == 10 && map.capacity() <= 40,
+            "{}",
+            map.capacity()
+        );
     }
 }

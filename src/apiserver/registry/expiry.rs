@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use sampan_api::{ResourceDef, meta};
 use sampan_store::{Change, Class, Expect, Key, Mutation, Revision};
+use sampan_util::memory::Shrink as _;
 use sampan_util::shutdown::Shutdown;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -44,6 +45,7 @@ impl Queue {
     fn remove(&mut self, key: &str) {
         if let Some(appointment) = self.by_key.remove(key) {
             self.by_time.remove(&appointment);
+            self.by_key.shrink_if_sparse();
         }
     }
 
@@ -59,6 +61,7 @@ impl Queue {
         }
         let ((_, revision), key) = entry.remove_entry();
         self.by_key.remove(&key);
+        self.by_key.shrink_if_sparse();
         Some((key, revision))
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sampan_api::meta::OwnerReference;
 use sampan_api::{GroupVersionResource, Meta, ResourceDef};
 use sampan_client::ObjectKey;
+use sampan_util::memory::Shrink as _;
 
 pub(crate) type Uid = Arc<str>;
 
@@ -218,12 +219,15 @@ impl Graph {
 
     fn unlink(&mut self, uid: &str) -> Option<Node> {
         let node = self.nodes.remove(uid)?;
+        self.nodes.shrink_if_sparse();
         for owner in &node.owners {
             if let Some(dependents) = self.dependents.get_mut(&owner.uid) {
                 dependents.remove(uid);
                 if dependents.is_empty() {
                     self.dependents.remove(&owner.uid);
                     self.gone.remove(&owner.uid);
+                    self.dependents.shrink_if_sparse();
+                    self.gone.shrink_if_sparse();
                 }
             }
         }

@@ -67,7 +67,7 @@ fn count_files(dir: &Path) -> usize {
 }
 
 fn write_files(target: &Path, payload: &Payload) -> Result<PathBuf, Error> {
-    let stamp = jiff::Zoned::now().strftime("..%Y_%m_%d_%H_%M_%S");
+    let stamp = jiff::Timestamp::now().strftime("..%Y_%m_%d_%H_%M_%S");
     let dir = target.join(format!("{stamp}.{}", rand::random::<u32>()));
     fs::create_dir(&dir).map_err(Error::file("cannot create", &dir))?;
     set_mode(&dir, 0o755)?;

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use sampan_client::{Lister, ObjectKey};
+use sampan_util::memory::Shrink as _;
 use tokio::sync::Notify;
 
 use crate::model::{self, ServiceName};
@@ -175,6 +176,7 @@ fn reindex(
             keys.remove(&ObjectKey::of(&old.metadata));
             if keys.is_empty() {
                 index.remove(&name);
+                index.shrink_if_sparse();
             }
         }
         touched.push(name);

@@ -23,6 +23,8 @@ use crate::sqlite::SpaceLevel;
 
 /// How much of the synced log stays in memory for replication and apply.
 const CACHE_BYTES: usize = 1 << 20;
+/// The cache is periodically cut to this size, which is enough while the cluster is idle.
+const IDLE_CACHE_BYTES: usize = 32 << 10;
 /// The maximum size of an append request, unless a single entry is larger.
 const REQUEST_BYTES: usize = 2 << 20;
 /// The minimum interval between writes of new marks. A mark that comes sooner waits for the next append or tick.
@@ -73,8 +75,8 @@ impl Memory {
         self.newest_bytes = self.newest.values().map(size).sum();
     }
 
-    fn evict_up_to(&mut self, synced: u64) {
-        while self.newest_bytes > CACHE_BYTES
+    fn evict_up_to(&mut self, synced: u64, max_bytes: usize) {
+        while self.newest_bytes > max_bytes
             && let Some(oldest) = self.newest.first_entry().filter(|one| *one.key() <= synced)
         {
             self.newest_bytes -= size(&oldest.remove());
@@ -116,7 +118,7 @@ impl Shared {
             return result;
         }
         if let Some(last) = entries.last() {
-            memory.evict_up_to(last.log_id.index);
+            memory.evict_up_to(last.log_id.index, CACHE_BYTES);
         }
         drop(memory);
         for callback in callbacks {
@@ -283,6 +285,10 @@ impl Log {
     }
 
     pub(super) fn release_memory(&self) {
+        let mut memory = lock(&self.shared.memory);
+        if let Some(synced) = memory.synced {
+            memory.evict_up_to(synced.index, IDLE_CACHE_BYTES);
+        }
         self.worker.post(|file| file.release_memory());
     }
 

@@ -4,6 +4,7 @@
 use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
+use sampan_util::memory::Shrink as _;
 
 use super::rows::LogRow;
 use crate::{Change, Error, Event, Expect, Guard, Key, Mutation, Revision, Transaction};
@@ -192,6 +193,7 @@ impl Ledger {
             self.live.insert(mutation.key.clone(), live);
         } else {
             self.live.remove(&mutation.key);
+            self.live.shrink_if_sparse();
         }
         undo.replaced.push((mutation.key.clone(), current));
         Ok(Event {
@@ -260,6 +262,7 @@ impl Ledger {
         let mut written: Vec<PendingChange> =
             self.pending.drain().map(|(_, pending)| pending).collect();
         self.pending_bytes = 0;
+        self.pending.shrink_if_sparse();
         written.sort_unstable_by_key(|pending| pending.revision);
         for pending in written {
             self.superseded(pending.base, pending.revision, pending.value.is_none());
@@ -292,6 +295,7 @@ impl Ledger {
 
     pub(super) fn removed(&mut self, count: usize) {
         self.garbage.drain(..count);
+        self.garbage.shrink_if_sparse();
     }
 }
 

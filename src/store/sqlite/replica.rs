@@ -9,6 +9,7 @@ use std::fs::File;
 use std::path::Path;
 
 use rusqlite::Connection;
+use sampan_util::memory::Shrink as _;
 
 use super::database::{Database, Durability};
 use super::export::{Digest, Export};
@@ -32,6 +33,7 @@ impl LiveSums {
 
     fn remove(&mut self, revision: Revision) {
         self.all ^= self.rows.remove(&revision).unwrap_or_default();
+        self.rows.shrink_if_sparse();
     }
 }
 

@@ -10,6 +10,7 @@ use sampan_util::lru::Lru;
 use sampan_util::{Clock, task};
 use serde_json::json;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
 
 use crate::client::{Client, Patch, Resource};
 
@@ -22,7 +23,10 @@ const SIMILAR_INTERVAL: Duration = Duration::from_secs(600);
 const BURST: f64 = 25.0;
 const REFILL_INTERVAL: Duration = Duration::from_secs(300);
 /// Entries in each of the correlator's caches.
-const CACHE_SIZE: usize = 4096;
+const CACHE_SIZE: usize = 1024;
+/// The API server deletes an Event this long after its last repeat.
+const EVENT_TTL: Duration = Duration::from_secs(3600);
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(120);
 
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
@@ -151,6 +155,7 @@ struct RecordedEvent {
     namespace: String,
     name: String,
     count: i32,
+    last: SystemTime,
 }
 
 struct SimilarEvents {
@@ -161,6 +166,13 @@ struct SimilarEvents {
 struct Budget {
     tokens: f64,
     at: SystemTime,
+}
+
+impl Budget {
+    fn tokens_at(&self, now: SystemTime) -> f64 {
+        let refill = since(self.at, now).as_secs_f64() / REFILL_INTERVAL.as_secs_f64();
+        (self.tokens + refill).min(BURST)
+    }
 }
 
 fn since(earlier: SystemTime, now: SystemTime) -> Duration {
@@ -188,6 +200,19 @@ impl Correlator {
         Some((key, note))
     }
 
+    /// Drops the entries that no later event would be treated differently for.
+    fn expire(&mut self, now: SystemTime) {
+        self.written
+            .retain(|event| since(event.last, now) < EVENT_TTL);
+        self.similar
+            .retain(|similar| since(similar.last, now) <= SIMILAR_INTERVAL);
+        self.budgets.retain(|budget| budget.tokens_at(now) < BURST);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.written.is_empty() && self.similar.is_empty() && self.budgets.is_empty()
+    }
+
     fn is_similar_flood(&mut self, subject: &str, note: &PendingEvent) -> bool {
         let key = (subject.to_owned(), note.warning, note.reason.clone());
         let similar = self.similar.get_or_insert_with(key, || SimilarEvents {
@@ -213,8 +238,7 @@ impl Correlator {
                 tokens: BURST,
                 at: now,
             });
-        let refill = since(budget.at, now).as_secs_f64() / REFILL_INTERVAL.as_secs_f64();
-        budget.tokens = (budget.tokens + refill).min(BURST);
+        budget.tokens = budget.tokens_at(now);
         budget.at = now;
         if budget.tokens < 1.0 {
             return false;
@@ -243,7 +267,17 @@ struct Writer {
 
 impl Writer {
     async fn run(mut self, mut notes: mpsc::Receiver<PendingEvent>) {
-        while let Some(note) = notes.recv().await {
+        let mut next_expiry = Instant::now();
+        loop {
+            let note = tokio::select! {
+                note = notes.recv() => note,
+                () = sleep_until(next_expiry), if !self.correlator.is_empty() => {
+                    self.correlator.expire(Clock::system().now());
+                    next_expiry = Instant::now() + EXPIRY_INTERVAL;
+                    continue;
+                }
+            };
+            let Some(note) = note else { return };
             if let Some((key, note)) = self.correlator.admit(note) {
                 self.write(key, note).await;
             }
@@ -264,6 +298,7 @@ impl Writer {
                     namespace: event.metadata.namespace.unwrap_or_default(),
                     name: event.metadata.name.unwrap_or_default(),
                     count: 1,
+                    last: note.at,
                 };
                 self.correlator.written.insert(key, written);
             }
@@ -280,6 +315,7 @@ impl Writer {
         note: &PendingEvent,
     ) -> Option<RecordedEvent> {
         written.count += 1;
+        written.last = note.at;
         let patch = Patch::Merge(json!({
             "count": written.count,
             "lastTimestamp": time_of(note.at),
@@ -379,5 +415,18 @@ mod tests {
         };
         while correlator.admit(normal()).is_some() {}
         assert!(correlator.admit(note("a", 0)).is_some());
+    }
+
+    #[test]
+    fn entries_expire_but_not_while_they_limit_a_flood() {
+        let mut correlator = Correlator::default();
+        correlator.admit(note("a", 0));
+        correlator.expire(note("", 601).at);
+        assert!(correlator.is_empty());
+
+        while correlator.admit(note("a", 0)).is_some() {}
+        correlator.expire(note("", 601).at);
+        let admitted = (0..9).filter_map(|_| correlator.admit(note("a", 601)));
+        assert_eq!(admitted.count(), 2);
     }
 }

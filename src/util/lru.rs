@@ -48,6 +48,18 @@ impl<K: Eq + Hash, V> Lru<K, V> {
         self.0.remove(key)
     }
 
+    /// Also frees the capacity of the removed entries.
+    pub fn retain(&mut self, is_needed: impl Fn(&V) -> bool) {
+        let empty = Self::new(self.0.capacity());
+        let all = std::mem::replace(self, empty).0;
+        self.0
+            .extend(all.into_iter().filter(|(_, value)| is_needed(value)));
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub fn clear(&mut self) {
         self.0.clear();
     }

@@ -144,11 +144,12 @@ pub(crate) async fn run(server: ApiServer, shutdown: Shutdown) {
             },
             failed = again.due() => failed,
         };
-        if !server.core().wait_until_leader(&shutdown).await {
+        if !server
+            .core()
+            .batch_until_leader(&mut receiver, &mut todo, &shutdown)
+            .await
+        {
             return;
-        }
-        while let Ok(next) = receiver.try_recv() {
-            todo.insert(next);
         }
         for (index, name) in todo {
             if let Err(status) = reconcile(&server, &MANAGED_CONDITIONS[index], name.clone()).await

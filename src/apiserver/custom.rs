@@ -145,12 +145,13 @@ pub(crate) async fn run(server: ApiServer, changes: Arc<CrdChanges>, shutdown: S
             },
             failed = again.due() => failed,
         };
-        if !keeper.server.core().wait_until_leader(&shutdown).await {
+        if !keeper
+            .server
+            .core()
+            .batch_until_leader(&mut receiver, &mut names, &shutdown)
+            .await
+        {
             return;
-        }
-        // Batch the changes that arrived meanwhile.
-        while let Ok(name) = receiver.try_recv() {
-            names.insert(name);
         }
         for name in names {
             for failed in keeper.reconcile(&name).await {

@@ -241,7 +241,24 @@ fn service_of(object: &Value) -> Key {
     Key::Service(part("namespace"), part("name"))
 }
 
-/// Checks all objects at startup and then each changed one, until shutdown.
+fn enqueue_all(core: &Core, queue: &Queue<Key>) {
+    let all = |group, plural| {
+        let def = core.resource_def(group, plural);
+        def.map(|def| core.cache.snapshot(&core.cache.bucket(&def)).map)
+            .unwrap_or_default()
+    };
+    for service in all("", "services").iter_from("") {
+        queue.add(Key::Service(
+            service.namespace().to_owned(),
+            service.name().to_owned(),
+        ));
+    }
+    for address in all(records::GROUP, records::PLURAL).iter_from("") {
+        queue.add(Key::Address(address.name().to_owned()));
+    }
+}
+
+/// Checks all objects when this server starts to lead and then each changed one, until shutdown.
 pub(crate) async fn run(server: ApiServer, shutdown: Shutdown) {
     let queue = Queue::<Key>::new();
     let core = server.core().clone();
@@ -276,16 +293,23 @@ pub(crate) async fn run(server: ApiServer, shutdown: Shutdown) {
     core.subscribe(records::GROUP, records::PLURAL, Arc::new(note));
     let client = records::client(&server);
     let recorder = Recorder::new(client.clone(), COMPONENT, "");
+    let mut role = core.store.role();
     loop {
         let key = tokio::select! {
+            Ok(()) = role.changed() => {
+                enqueue_all(&core, &queue);
+                continue;
+            }
             key = queue.next() => key,
             () = shutdown.wait() => None,
         };
         let Some(key) = key else { return };
-        if !server.core().wait_until_leader(&shutdown).await {
-            return;
-        }
-        match reconcile(&core, &client, &recorder, &key).await {
+        // A follower must empty its queue too, or that would hold every Service that has ever existed.
+        let result = match core.is_leader() {
+            true => reconcile(&core, &client, &recorder, &key).await,
+            false => Ok(None),
+        };
+        match result {
             Ok(None) => queue.forget(&key),
             Ok(Some(after)) => queue.add_after(key.clone(), after),
             Err(error) => {

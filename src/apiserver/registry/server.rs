@@ -1,5 +1,6 @@
 //! The API server below HTTP: state, hooks, and the dispatch of requests to verbs.
 
+use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use sampan_client::{Body, Request, Transport};
 use sampan_store::{RangeQuery, Role, Store, StoreFuture};
 use sampan_util::{Shutdown, task};
 use serde_json::Value;
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::Instant;
 
 use super::audit;
@@ -118,6 +120,22 @@ impl Core {
             biased;
             () = shutdown.wait() => false,
             leader = role.wait_for(|role| matches!(role, Role::Leader(_))) => leader.is_ok(),
+        }
+    }
+
+    /// As [`Core::wait_until_leader`], and moves all changes so far into `batch`. A follower's channel would grow for ever.
+    pub async fn batch_until_leader<T: Ord>(
+        &self,
+        changes: &mut UnboundedReceiver<T>,
+        batch: &mut BTreeSet<T>,
+        shutdown: &Shutdown,
+    ) -> bool {
+        loop {
+            tokio::select! {
+                biased;
+                Some(change) = changes.recv() => batch.insert(change),
+                leads = self.wait_until_leader(shutdown) => return leads,
+            };
         }
     }
 

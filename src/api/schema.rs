@@ -16,7 +16,7 @@ mod types;
 
 pub use absent::{EmptyFields, NO_EMPTIES, show_absent};
 pub use decode::{DecodeError, DecodeReport, Origin, Strictness, json_type};
-pub use strict::strict_errors;
+pub use strict::parse_strictly;
 pub use types::{by_name, kind_of, of_kind, values_of};
 
 /// The maximum number of fields of a built-in struct; a test enforces it.

@@ -311,7 +311,7 @@ fn json_text(data: &[u8]) {
     let _ = sampan_api::text::indent(data);
     let mut out = Vec::new();
     sampan_api::text::TypeMetaStripper::new("Pod", "v1").append(&mut out, data);
-    let _ = schema::strict_errors(data, Some(pod()));
+    let _ = schema::parse_strictly(data, Some(pod()));
 }
 
 fn dns(data: &[u8]) {

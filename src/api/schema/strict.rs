@@ -1,63 +1,71 @@
-//! Finds the unknown and duplicate fields of a document, in document order.
-//!
-//! A decoded tree has lost both, so this parses the bytes again, guided by the schema, and allocates only for what it
-//! reports.
+//! Parses JSON and finds its unknown and duplicate fields, in document order. A finished tree has lost both.
 
-use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::fmt;
 
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_json::{Map, Value};
 
 use super::{Or, Schema, Shape};
 
 /// At most this many are reported.
 const LIMIT: usize = 100;
 
-/// `unknown field "…"` and `duplicate field "…"` for JSON that is known to parse. Without a schema
-/// only duplicates are found.
-pub fn strict_errors(document: &[u8], schema: Option<&Schema>) -> Vec<String> {
-    let mut state = State::default();
+/// The tree, with an `unknown field "…"` or `duplicate field "…"` for each such field. Unknown fields stay in the tree, and
+/// the last duplicate counts. Without a schema only duplicates are found.
+pub fn parse_strictly(
+    document: &[u8],
+    schema: Option<&Schema>,
+) -> Result<(Value, Vec<String>), serde_json::Error> {
+    let mut errors = Vec::new();
     let mut deserializer = serde_json::Deserializer::from_slice(document);
     let seed = Seed {
         schema,
-        state: &mut state,
+        location: &Location::Root,
+        errors: &mut errors,
     };
-    // The caller that builds the tree reports malformed JSON.
-    match seed.deserialize(&mut deserializer) {
-        Ok(()) | Err(_) => state.errors,
-    }
+    let tree = seed.deserialize(&mut deserializer)?;
+    deserializer.end()?;
+    Ok((tree, errors))
 }
 
-#[derive(Default)]
-struct State {
-    path: String,
-    errors: Vec<String>,
+/// Lives on the stack, so that a path is only built for an error.
+enum Location<'a> {
+    Root,
+    Field(&'a Self, &'a str),
+    Index(&'a Self, usize),
 }
 
-impl State {
-    fn report(&mut self, what: &str, key: &str) {
-        if self.errors.len() >= LIMIT {
-            return;
+impl Location<'_> {
+    fn path(&self) -> String {
+        match self {
+            Self::Root => String::new(),
+            Self::Index(parent, index) => format!("{}[{index}]", parent.path()),
+            Self::Field(Self::Root, key) => format!("{key:.512}"),
+            Self::Field(parent, key) => format!("{:.512}.{key:.512}", parent.path()),
         }
-        let dot = if self.path.is_empty() { "" } else { "." };
-        self.errors
-            .push(format!("{what} field \"{:.512}{dot}{key}\"", self.path));
     }
 }
-
-/// Without `#[serde(borrow)]`, a `Cow` always deserializes as owned.
-#[derive(serde::Deserialize)]
-struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
 
 struct Seed<'s, 't> {
     schema: Option<&'s Schema>,
-    state: &'t mut State,
+    location: &'t Location<'t>,
+    errors: &'t mut Vec<String>,
+}
+
+impl Seed<'_, '_> {
+    fn report(&mut self, what: &str, key: &str) {
+        if self.errors.len() < LIMIT {
+            let path = self.location.path();
+            let dot = if path.is_empty() { "" } else { "." };
+            self.errors
+                .push(format!("{what} field \"{path:.512}{dot}{key}\""));
+        }
+    }
 }
 
 impl<'de> DeserializeSeed<'de> for Seed<'_, '_> {
-    type Value = ();
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+    type Value = Value;
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
         deserializer.deserialize_any(self)
     }
 }
@@ -97,88 +105,84 @@ fn element(schema: Option<&Schema>) -> Option<&Schema> {
 }
 
 impl<'de> Visitor<'de> for Seed<'_, '_> {
-    type Value = ();
+    type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a JSON value")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let mut seen: BTreeSet<Cow<'de, str>> = BTreeSet::new();
-        let length = self.state.path.len();
-        while let Some(Key(key)) = map.next_key()? {
-            if seen.contains(&key) {
-                self.state.report("duplicate", &key);
+    fn visit_map<A: MapAccess<'de>>(mut self, mut members: A) -> Result<Value, A::Error> {
+        let mut object = Map::new();
+        while let Some(key) = members.next_key::<String>()? {
+            let member = member(self.schema, &key);
+            if object.contains_key(&key) {
+                self.report("duplicate", &key);
+            } else if matches!(member, Member::Unknown) {
+                self.report("unknown", &key);
             }
-            let schema = match member(self.schema, &key) {
-                Member::Known(schema) => Some(schema),
-                Member::Free => None,
-                Member::Unknown => {
-                    if !seen.contains(&key) {
-                        self.state.report("unknown", &key);
-                    }
-                    map.next_value::<IgnoredAny>()?;
-                    seen.insert(key);
-                    continue;
-                }
+
+            let (location, errors) = (&Location::Field(self.location, &key), &mut *self.errors);
+            let value = match member {
+                Member::Known(schema) => members.next_value_seed(Seed {
+                    schema: Some(schema),
+                    location,
+                    errors,
+                }),
+                Member::Free => members.next_value_seed(Seed {
+                    schema: None,
+                    location,
+                    errors,
+                }),
+                Member::Unknown => members.next_value(),
             };
-            if length > 0 {
-                self.state.path.push('.');
-            }
-            self.state.path.push_str(&key);
-            map.next_value_seed(Seed {
-                schema,
-                state: &mut *self.state,
-            })?;
-            self.state.path.truncate(length);
-            seen.insert(key);
+            object.insert(key, value?);
         }
-        Ok(())
+        Ok(object.into())
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<(), A::Error> {
-        let length = self.state.path.len();
-        let schema = element(self.schema);
-        let mut index = 0;
-        loop {
-            self.state.path.push_str(&format!("[{index}]"));
-            let seed = Seed {
-                schema,
-                state: &mut *self.state,
-            };
-            let more = sequence.next_element_seed(seed)?.is_some();
-            self.state.path.truncate(length);
-            if !more {
-                return Ok(());
-            }
-            index += 1;
+    fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<Value, A::Error> {
+        let mut items = Vec::new();
+        while let Some(item) = sequence.next_element_seed(Seed {
+            schema: element(self.schema),
+            location: &Location::Index(self.location, items.len()),
+            errors: &mut *self.errors,
+        })? {
+            items.push(item);
         }
+        Ok(Value::Array(items))
     }
 
-    fn visit_str<E>(self, _: &str) -> Result<(), E> {
-        Ok(())
+    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
+        Ok(value.into())
     }
-    fn visit_bool<E>(self, _: bool) -> Result<(), E> {
-        Ok(())
+    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
+        Ok(value.into())
     }
-    fn visit_i64<E>(self, _: i64) -> Result<(), E> {
-        Ok(())
+    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
+        Ok(value.into())
     }
-    fn visit_u64<E>(self, _: u64) -> Result<(), E> {
-        Ok(())
+    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
+        Ok(value.into())
     }
-    fn visit_f64<E>(self, _: f64) -> Result<(), E> {
-        Ok(())
+    fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
+        Ok(value.into())
     }
-    fn visit_unit<E>(self) -> Result<(), E> {
-        Ok(())
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::super::of_kind;
     use super::*;
+
+    fn strict_errors(text: &[u8], schema: Option<&Schema>) -> Vec<String> {
+        let (tree, errors) = parse_strictly(text, schema).unwrap();
+        assert_eq!(tree, serde_json::from_slice::<Value>(text).unwrap());
+        errors
+    }
 
     #[test]
     fn in_document_order() {

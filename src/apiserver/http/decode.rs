@@ -8,7 +8,7 @@ use hyper::body::Incoming;
 use sampan_api::protobuf::{self, Envelope};
 use sampan_api::registry::{ResourceDef, ServedVersion};
 use sampan_api::resource::PatchType;
-use sampan_api::schema::{self, strict_errors};
+use sampan_api::schema::{self, parse_strictly};
 use sampan_api::status::Details;
 use sampan_api::{Reason, Registry, Status};
 use serde_json::Value;
@@ -155,41 +155,34 @@ fn read_object(
     expected: &ExpectedKind<'_>,
     registry: &Registry,
 ) -> Result<Decoded, Status> {
-    let (mut object, text) = match media {
-        MediaType::Protobuf => (from_protobuf(body, expected)?, None),
-        MediaType::Json => (parse_json(body, expected)?, Some(body.clone())),
+    let (mut object, mut strict_errors) = match media {
+        MediaType::Protobuf => (from_protobuf(body, expected)?, Vec::new()),
+        MediaType::Json => parse_json(body, expected)?,
         MediaType::Yaml => {
             let text =
                 yaml_to_json(body).map_err(|why| expected.unrecognized(format!("yaml: {why}")))?;
-            (parse_json(&text, expected)?, Some(text))
+            parse_json(&text, expected)?
         }
     };
     if object.is_null() {
         object = Value::Object(serde_json::Map::new());
     }
     check_type(&mut object, expected, registry)?;
-    let schema = schema::of_kind(expected.group, expected.version, expected.kind);
-    let mut faults = match media {
-        MediaType::Yaml => repeated_keys(body),
-        _ => Vec::new(),
-    };
-    faults.extend(text.map_or_else(Vec::new, |text| strict_errors(&text, schema)));
+    if matches!(media, MediaType::Yaml) {
+        strict_errors.splice(0..0, repeated_keys(body));
+    }
     Ok(Decoded {
-        strict_errors: faults,
         object,
+        strict_errors,
     })
 }
 
-fn parse_json(text: &[u8], expected: &ExpectedKind<'_>) -> Result<Value, Status> {
-    match serde_json::from_slice(text) {
-        Ok(value) => Ok(value),
-        Err(error) => match repaired(text) {
-            Some(text) => {
-                serde_json::from_slice(text.as_bytes()).map_err(|error| no_json(expected, &error))
-            }
-            None => Err(no_json(expected, &error)),
-        },
-    }
+/// Returns the tree and its strict errors.
+fn parse_json(text: &[u8], expected: &ExpectedKind<'_>) -> Result<(Value, Vec<String>), Status> {
+    let schema = schema::of_kind(expected.group, expected.version, expected.kind);
+    parse_strictly(text, schema)
+        .or_else(|error| parse_strictly(repaired(text).ok_or(error)?.as_bytes(), schema))
+        .map_err(|error| no_json(expected, &error))
 }
 
 /// Replaces invalid Unicode (bad UTF-8, lone surrogates) with U+FFFD, as Go's decoder does; `None` if there is none.
@@ -433,10 +426,10 @@ pub fn decode_delete_options(
         custom: false,
     };
     let object = match media {
-        MediaType::Json => parse_json(body, &expected),
+        MediaType::Json => parse_json(body, &expected).map(|(tree, _)| tree),
         MediaType::Yaml => {
             let text = yaml_to_json(body).map_err(Status::bad_request)?;
-            parse_json(&text, &expected)
+            parse_json(&text, &expected).map(|(tree, _)| tree)
         }
         MediaType::Protobuf => from_protobuf(body, &expected),
     };
@@ -488,7 +481,7 @@ fn typed(mut object: Value) -> Result<Value, Status> {
 }
 
 /// Reads a patch; an apply patch is YAML, the others are JSON.
-pub fn decode_patch(body: &Bytes, patch: PatchType) -> Result<Value, Status> {
+pub fn decode_patch(body: &Bytes, patch: PatchType) -> Result<(Value, Vec<String>), Status> {
     match patch {
         PatchType::Apply => {
             let text = yaml_to_json(body).map_err(|why| {
@@ -496,19 +489,26 @@ pub fn decode_patch(body: &Bytes, patch: PatchType) -> Result<Value, Status> {
                 Status::bad_request(format!("error decoding YAML: {why}"))
             })?;
             serde_json::from_slice(&text)
+                .map(|tree| (tree, repeated_keys(body)))
                 .map_err(|error| Status::bad_request(format!("error decoding YAML: {error}")))
         }
         PatchType::Json | PatchType::Merge => {
-            let tree: Value = serde_json::from_slice(body).map_err(|error| {
+            let (tree, mut errors) = parse_strictly(body, None).map_err(|error| {
                 Status::bad_request(format!("error decoding patch: {}", json_fault(&error)))
             })?;
             if patch == PatchType::Merge && tree.is_null() {
                 return Err(Status::bad_request("Invalid JSON Patch"));
             }
-            Ok(tree)
+            if patch == PatchType::Json {
+                errors
+                    .iter_mut()
+                    .for_each(|error| error.insert_str(0, "json patch "));
+                errors.extend(sampan_api::patch::unknown_members(&tree));
+            }
+            Ok((tree, errors))
         }
         PatchType::Strategic => {
-            serde_json::from_slice(body).map_err(|error| Status::bad_request(json_fault(&error)))
+            parse_strictly(body, None).map_err(|error| Status::bad_request(json_fault(&error)))
         }
     }
 }

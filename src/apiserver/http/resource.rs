@@ -10,7 +10,6 @@ use hyper::body::Incoming;
 use sampan_api::patch::PatchError;
 use sampan_api::registry::{ServedVersion, SubresourceDef};
 use sampan_api::resource::{GroupVersionResource, PatchType};
-use sampan_api::schema::strict_errors;
 use sampan_api::{Options, Reason, ResourceDef, Status, Target, Verb};
 use sampan_client::{Body as RequestBody, Request as ApiCall};
 use sampan_net::{Body, with_write_timeout};
@@ -388,19 +387,7 @@ fn parse(
         }
         Verb::Patch => {
             let patch = patch_type(headers, place)?;
-            let tree = decode::decode_patch(bytes, patch)?;
-            let errors = match patch {
-                PatchType::Apply => crate::yaml::repeated_keys(bytes),
-                PatchType::Json => {
-                    let mut errors = strict_errors(bytes, None);
-                    errors
-                        .iter_mut()
-                        .for_each(|error| error.insert_str(0, "json patch "));
-                    errors.extend(sampan_api::patch::unknown_members(&tree));
-                    errors
-                }
-                _ => strict_errors(bytes, None),
-            };
+            let (tree, errors) = decode::decode_patch(bytes, patch)?;
             Ok((RequestBody::Patch(patch, tree), errors))
         }
         Verb::Delete | Verb::DeleteCollection => {

@@ -4,6 +4,7 @@
 //! these resource definitions. A plural is spelled here and nowhere else. Custom resources use the same type, built at
 //! run time.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
@@ -148,16 +149,16 @@ impl ResourceDef {
             "" => "core",
             group => group,
         };
-        format!("/registry/{group}/{}/", self.plural)
+        ["/registry/", group, "/", &self.plural, "/"].concat()
     }
 
     /// The storage key of one object, or the prefix of a namespace's objects if `name` is empty.
     pub fn key(&self, namespace: Option<&str>, name: &str) -> String {
         match namespace {
             Some(namespace) if self.is_namespaced() => {
-                format!("{}{namespace}/{name}", self.prefix())
+                [&self.prefix(), namespace, "/", name].concat()
             }
-            _ => format!("{}{name}", self.prefix()),
+            _ => self.prefix() + name,
         }
     }
 
@@ -339,11 +340,7 @@ impl Snapshot {
 }
 
 fn find(index: &Index, key: (&str, &str, &str)) -> Option<Arc<ResourceDef>> {
-    let key = (
-        Name::Owned(key.0.to_owned()),
-        Name::Owned(key.1.to_owned()),
-        Name::Owned(key.2.to_owned()),
-    );
+    let key = (Cow::from(key.0), Cow::from(key.1), Cow::from(key.2));
     index.get(&key).cloned()
 }
 

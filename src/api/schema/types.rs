@@ -1,5 +1,8 @@
 //! The static tables made by the build script from `data/types.txt`, and their lookups.
 
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
 use super::{
     Field, FieldDefault, List, ListKind, Map, Or, Schema, SchemaRef, Shape, Slice, Struct, Union,
 };
@@ -16,10 +19,11 @@ mod generated {
 
 /// The type of a kind; `DeleteOptions` and other kinds that live in every group are in `meta/v1`.
 pub fn of_kind(group: &str, version: &str, kind: &str) -> Option<&'static Schema> {
-    generated::KINDS
-        .binary_search_by(|(key, _)| key.cmp(&(group, version, kind)))
-        .ok()
-        .map(|index| generated::KINDS[index].1)
+    type Kinds<'a> = HashMap<(&'a str, &'a str, &'a str), &'static Schema>;
+    static KINDS: LazyLock<Kinds<'static>> =
+        LazyLock::new(|| generated::KINDS.iter().copied().collect());
+    let kinds: &Kinds<'_> = &KINDS;
+    kinds.get(&(group, version, kind)).copied()
 }
 
 /// The type with an OpenAPI name.

@@ -149,7 +149,7 @@ impl Core {
             .snapshot()
             .resources()
             .iter()
-            .find(|row| row.group() == group && row.plural == plural)
+            .find(|row| row.plural == plural && row.group() == group)
             .cloned()
     }
 

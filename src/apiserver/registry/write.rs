@@ -242,6 +242,18 @@ impl Call {
         let mut errors = metadata::checked_new(object, namespaced, &**strategy, checks);
         errors.extend(strategy.validate(&self.context(), object));
         self.refuse(errors, object)?;
+
+        // A DNS name is always a valid path segment. The check of a prefix overlooks its last characters.
+        let is_dns_name = matches!(
+            strategy.name_rule(),
+            NameRule::Subdomain | NameRule::Label | NameRule::Label1035
+        );
+        if checks.create
+            && is_dns_name
+            && meta::text(object, &["metadata", "generateName"]).is_empty()
+        {
+            return Ok(());
+        }
         let errors = metadata::validate(object, namespaced, NameRule::PathSegment);
         self.refuse(errors, object)
     }
@@ -611,10 +623,10 @@ impl Call {
             )));
         }
         let stored = self.to_stored(object).await?;
-        let core = self.server.core();
+        let (core, bucket) = (self.server.core(), self.bucket());
         let sealed = core
             .codec
-            .seal(&self.bucket().fields(), key, &stored)
+            .seal(&bucket.fields(), key, &stored)
             .map_err(Status::internal)?;
         if sealed.value.len() > OBJECT_MAX {
             return Err(Status {
@@ -631,7 +643,11 @@ impl Call {
             attachment: Some(sealed.attachment),
         };
         let committed = self.commit(mutation, object).await?;
-        Ok(committed.map(|revision| (splice(&plain, revision), revision)))
+        // The cache has the response already, unless a later write has replaced it.
+        Ok(committed.map(|revision| match bucket.get(key) {
+            Some(cached) if cached.revision == revision => (cached.bytes.clone(), revision),
+            _ => (splice(&plain, revision), revision),
+        }))
     }
 
     /// Commits with the riders, retrying on contention.

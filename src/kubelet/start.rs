@@ -141,6 +141,8 @@ impl StartSequence {
             .configure(container, image, restart_count)
             .await
             .map_err(|message| self.failed(container, config_failure(message)))?;
+        let supported = self.require_user_namespace().await;
+        supported.map_err(|message| self.failed(container, config_failure(message)))?;
         user_namespaces::join(&mut config, sandbox);
         if restart_count > 0 {
             self.resize_pod_cgroup().await;
@@ -330,6 +332,16 @@ impl StartSequence {
             }
             result => result.map_err(|error| error.to_string()),
         }
+    }
+
+    /// The runtime may have been rolled back since it created the sandbox, and an older one would ignore the namespace.
+    async fn require_user_namespace(&self) -> Result<(), String> {
+        if !user_namespaces::is_requested(&self.pod) {
+            return Ok(());
+        }
+        let handler = self.context.runtime_handler(&self.pod).await?;
+        let supported = features::require(&self.context.runtime, &handler, Feature::UserNamespaces);
+        supported.await.map_err(|error| error.to_string())
     }
 
     /// A volume may have stopped responding since it was mounted. The runtime would then hang as it creates the container.

@@ -122,7 +122,9 @@ impl DraManager {
             return Ok(());
         }
         // An allocation cannot change while it is reserved for the Pod. A damaged record is made again from the API.
-        let mut records = record::load(&dirs.root).unwrap_or_default();
+        let mut records = record::load(&dirs.root)
+            .inspect_err(|error| record::copy_aside(&dirs.root, error))
+            .unwrap_or_default();
         if records.is_empty() {
             records = self.resolve(pod).await?;
             record::save(&dirs.root, &records)?;
@@ -268,6 +270,7 @@ impl DraManager {
         let mut records = match record::load(&dirs.root) {
             Ok(records) => records,
             Err(error) => {
+                record::copy_aside(&dirs.root, &error);
                 let message = format!(
                     "Only claims that the API still reserves for the Pod are unprepared: {error}"
                 );
@@ -323,7 +326,13 @@ fn is_used_by_another(dirs: &PodDirs, record: &ClaimRecord) -> bool {
         .flatten()
         .map(|entry| entry.path())
         .filter(|path| *path != dirs.root && path.is_dir());
-    others.any(|path| record::load(&path).map_or(true, |all| all.iter().any(is_same)))
+    others.any(|path| match record::load(&path) {
+        Ok(all) => all.iter().any(is_same),
+        Err(error) => {
+            tracing::warn!(claim = record.claim.name, %error, "a ResourceClaim stays prepared, because another Pod may use it");
+            true
+        }
+    })
 }
 
 /// Deletes ResourceSlices after a delay, so that no Pod is scheduled for devices that cannot be prepared.

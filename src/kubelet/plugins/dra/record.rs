@@ -63,6 +63,15 @@ pub fn load(pod_dir: &Path) -> Result<Vec<ClaimRecord>, Error> {
     }
 }
 
+/// For a record that cannot be read, before it is made again. Until then it stays, and protects the Pod's claims.
+pub fn copy_aside(pod_dir: &Path, error: &Error) {
+    let aside = pod_dir.join(FILE).with_extension("unreadable");
+    if let Err(error) = fs::copy(pod_dir.join(FILE), &aside) {
+        tracing::warn!(%error, "cannot save the unreadable record");
+    }
+    tracing::warn!(%error, copy = %aside.display(), "rebuilding a Pod's record of its ResourceClaims from the API");
+}
+
 fn parse(bytes: &[u8]) -> io::Result<Vec<ClaimRecord>> {
     match serde_json::from_slice(bytes)? {
         RecordFile {

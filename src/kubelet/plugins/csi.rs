@@ -241,13 +241,21 @@ impl CsiManager {
         volume: &CsiVolume,
         tokens: &mut Tokens,
     ) -> Result<(), String> {
-        // If the CSIDriver cannot be read, the next poll tries again.
-        let spec = self
+        let spec = match self
             .client
             .get::<CSIDriver>(None, &record.driver_name)
             .await
-            .unwrap_or_default()
-            .spec;
+        {
+            Ok(driver) => driver.spec,
+            Err(sampan_client::Error::Api(status)) if status.code == 403 => {
+                return Err(format!(
+                    "cannot read CSIDriver {}: {status}",
+                    record.driver_name
+                ));
+            }
+            // A driver need not have the object, and an outage of the API is reported for the node.
+            Err(_) => return Ok(()),
+        };
         if spec.requires_republish != Some(true) {
             return Ok(());
         }

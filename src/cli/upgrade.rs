@@ -190,7 +190,13 @@ fn upgrade_machine(matches: &ArgMatches) -> anyhow::Result<()> {
         version: (!is_installed)
             .then(|| validate(&upgrade, &policy))
             .transpose()?,
-        runtime: runtime::candidate(&staged, &policy, &settings, matches.get_flag(RUNTIME))?,
+        runtime: runtime::candidate(
+            &staged,
+            &policy,
+            &settings,
+            matches.get_flag(RUNTIME),
+            matches.get_flag(CHECK),
+        )?,
     };
     if changes.version.is_some() || changes.runtime.is_some() {
         replace(&mut upgrade, matches, &settings, &client_config, &changes)?;

@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use crate::programs::capture;
 use crate::upgrade::rename;
@@ -32,6 +33,8 @@ const HOST: &str = "host";
 const STAGING: &str = "staging";
 const STORE: &str = "containerd/root/io.containerd.metadata.v1.bolt/meta.db";
 const STORE_COPY: &str = "containerd/meta.db.before-upgrade";
+const LOCK_ATTEMPTS: usize = 10;
+const LOCK_RETRY: Duration = Duration::from_millis(20);
 
 pub struct PrivateRuntime {
     agent_dir: PathBuf,
@@ -163,25 +166,38 @@ impl PrivateRuntime {
         Ok(())
     }
 
+    pub fn is_on_trial(&self) -> bool {
+        self.path(ROLLBACK).is_symlink()
+    }
+
     /// Whether the node runs a runtime that has not passed its trial, and that its next start rolls back.
     pub fn is_interrupted(&self) -> bool {
-        self.path(ROLLBACK).is_symlink() && self.lock().is_some()
+        self.is_on_trial() && self.lock().is_some()
     }
 
     /// Rolls back a trial that has failed or was interrupted, and returns whether there was one.
     pub fn recover(&self) -> Result<bool, Error> {
-        match self.lock().filter(|_| self.path(ROLLBACK).is_symlink()) {
+        match self
+            .is_on_trial()
+            .then(|| self.lock())
+            .flatten()
+            .filter(|_| self.is_on_trial())
+        {
             Some(_lock) => rename(&self.path(ROLLBACK), &self.path(CURRENT)).map(|()| true),
             None => Ok(false),
         }
     }
 
+    /// A trial holds the lock for minutes, and [`Self::is_interrupted`] for an instant, which must not look the same.
     fn lock(&self) -> Option<Trial> {
         let directory = File::open(self.path("")).ok()?;
-        directory
-            .try_lock()
-            .ok()
-            .map(|()| Trial { _lock: directory })
+        for _ in 0..LOCK_ATTEMPTS {
+            if directory.try_lock().is_ok() {
+                return Some(Trial { _lock: directory });
+            }
+            std::thread::sleep(LOCK_RETRY);
+        }
+        None
     }
 
     /// A newer containerd migrates its metadata. A rollback goes on with the migrated file, because the copy does not
@@ -192,6 +208,16 @@ impl PrivateRuntime {
         if !store.exists() {
             return Ok(());
         }
+        // A trial that was rolled back may have migrated the store, so only an earlier copy suits the older containerd.
+        if self.store_copy().exists() {
+            let mut names =
+                (1_u32..).map(|number| self.store_copy().with_added_extension(number.to_string()));
+            rename(
+                &self.store_copy(),
+                &names.find(|name| !name.exists()).unwrap_or_default(),
+            )?;
+        }
+
         // containerd is running, so only two equal reads show a whole transaction.
         let read = || fs::read(&store).map_err(Error::io("read", &store));
         for _ in 0..ATTEMPTS {
@@ -272,6 +298,25 @@ mod tests {
         upgrade.unlock().unwrap();
         assert!(runtime.recover().unwrap());
         assert_eq!(runtime.archive(), None);
+        fs::remove_dir_all(data_dir).unwrap();
+    }
+
+    #[test]
+    fn a_later_trial_keeps_the_earlier_copies_of_the_store() {
+        let data_dir = std::env::temp_dir().join(format!("sampan-copies-{}", std::process::id()));
+        let runtime = PrivateRuntime::of(&data_dir);
+        for content in ["a", "b", "c"] {
+            files::write(
+                runtime.agent_dir.join(STORE),
+                files::PRIVATE,
+                content.as_bytes(),
+            )
+            .unwrap();
+            runtime.copy_store().unwrap();
+        }
+        let read =
+            |suffix| fs::read_to_string(runtime.store_copy().with_added_extension(suffix)).unwrap();
+        assert_eq!(["1", "2", ""].map(read), ["a", "b", "c"]);
         fs::remove_dir_all(data_dir).unwrap();
     }
 }

@@ -19,6 +19,7 @@ pub(super) fn candidate(
     policy: &Policy,
     settings: &Settings,
     is_requested: bool,
+    is_check: bool,
 ) -> anyhow::Result<Option<Candidate>> {
     if settings.disable_agent || settings.container_runtime_endpoint.is_some() {
         anyhow::ensure!(
@@ -36,6 +37,10 @@ pub(super) fn candidate(
     };
 
     let runtime = PrivateRuntime::of(&settings.data_dir);
+    anyhow::ensure!(
+        !(is_check && runtime.is_interrupted()),
+        "an upgrade of the container runtime was interrupted; run this without --check, or restart the service, to roll it back"
+    );
     anyhow::ensure!(
         !runtime.recover()?,
         "an upgrade of the container runtime was interrupted, and is now rolled back; run this again"
@@ -83,7 +88,10 @@ pub(super) async fn trial(
     say("the upgrade of the container runtime failed; rolling back".to_owned());
     drop(trial);
     let rollback = async {
-        runtime.recover()?;
+        anyhow::ensure!(
+            runtime.recover()? || !runtime.is_on_trial(),
+            "another process holds the runtime's directory"
+        );
         restart(upgrade)?;
         pass(gate, BASELINE_TIMEOUT).await
     };

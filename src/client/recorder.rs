@@ -279,7 +279,8 @@ impl Writer {
             };
             let Some(note) = note else { return };
             if let Some((key, note)) = self.correlator.admit(note) {
-                self.write(key, note).await;
+                // Boxed, as most recorders are idle.
+                Box::pin(self.write(key, note)).await;
             }
         }
     }

@@ -188,7 +188,8 @@ pub(crate) async fn work<T, H, F>(
         task::spawn(name, async move {
             while let Some(key) = queue.next().await {
                 let span = tracing::info_span!("reconcile", controller = name, key = %key);
-                let attempt = handle(key.clone());
+                // Boxed, or each of the many idle workers would hold the space for it.
+                let attempt = Box::pin(handle(key.clone()));
                 // Cancel on shutdown: the next run of the controllers would otherwise execute the rest of the plan a
                 // second time.
                 tokio::select! {

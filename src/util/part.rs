@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
+use tokio_util::either::Either;
 
 use crate::task::GRACE;
 use crate::{Backoff, Shutdown};
@@ -33,12 +34,10 @@ tokio::task_local! {
 
 /// Attaches the future to the current run, if there is one.
 pub(crate) fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    let run = RUN.try_with(Clone::clone).ok();
-    async move {
-        match run {
-            Some(run) => RUN.scope(run, future).await,
-            None => future.await,
-        }
+    // An async block would hold the future twice, which doubles the size of every task.
+    match RUN.try_with(Clone::clone) {
+        Ok(run) => Either::Left(RUN.scope(run, future)),
+        Err(_) => Either::Right(future),
     }
 }
 

@@ -214,7 +214,9 @@ pub(crate) async fn capture(settings: &Settings) -> anyhow::Result<Capture> {
     let capture = Capture::take(&sources)?;
     // A single server's database has every durable write at all times.
     let risk = match capture.manifest.replicated {
-        true => Some("the cluster's latest writes"),
+        true => Some(
+            "the cluster's latest writes (after a crash also this server's last five minutes; start it first to include them)",
+        ),
         false if sampan_ops::check::stopped(settings).is_some() => None,
         false => Some("the files that the server's options name"),
     };

@@ -1,4 +1,8 @@
-//! Nodes: the labels that a kubelet may set.
+//! Nodes: the labels that a kubelet may set, and heartbeats.
+
+use serde_json::Value;
+
+use crate::meta;
 
 /// Reserved for administrators, so that a kubelet cannot attract workloads that are restricted to other nodes.
 const RESTRICTED: &str = "node-restriction.kubernetes.io";
@@ -38,9 +42,25 @@ pub fn kubelet_may_label(key: &str) -> bool {
             .any(|domain| within(namespace, domain))
 }
 
+/// Whether only the heartbeat times changed, as they do every five minutes on a healthy node.
+pub(super) fn is_heartbeat(node: &Value, old: &Value) -> bool {
+    let without_times = |node: &Value| {
+        let mut node = node.clone();
+        meta::remove(&mut node, &["metadata", "managedFields"]);
+        let conditions = node
+            .pointer_mut("/status/conditions")
+            .and_then(Value::as_array_mut);
+        for condition in conditions.into_iter().flatten() {
+            meta::remove(condition, &["lastHeartbeatTime"]);
+        }
+        node
+    };
+    node["status"] != old["status"] && without_times(node) == without_times(old)
+}
+
 #[cfg(test)]
 mod tests {
-    use super::kubelet_may_label;
+    use super::*;
 
     #[test]
     fn labels_of_kubernetes_are_few_and_all_others_free() {
@@ -60,5 +80,19 @@ mod tests {
         ] {
             assert!(!kubelet_may_label(key), "{key}");
         }
+    }
+
+    #[test]
+    fn a_heartbeat_changes_nothing_but_its_time() {
+        let node = |time, ready, is_cordoned| {
+            serde_json::json!({"metadata": {"managedFields": [{"time": time}]}, "spec": {"unschedulable": is_cordoned},
+                "status": {"conditions": [{"status": ready, "lastHeartbeatTime": time}]}})
+        };
+        let old = node("1", "True", false);
+        assert!(is_heartbeat(&node("2", "True", false), &old));
+        assert!(!is_heartbeat(&node("2", "False", false), &old));
+        assert!(!is_heartbeat(&node("2", "True", true), &old));
+        // A rewrite with a new encryption key.
+        assert!(!is_heartbeat(&old, &old));
     }
 }

@@ -14,6 +14,7 @@ fn drop_config_source(node: &mut Value) {
 }
 
 pub(super) const NODE: Kind = Kind {
+    is_renewal: super::node::is_heartbeat,
     // A node is created together with its status.
     prepare_create: |_, node| {
         drop_config_source(node);

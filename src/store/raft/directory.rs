@@ -11,7 +11,7 @@ use super::log_file::{self, LogFile, Tail};
 use super::machine::Machine;
 use super::progress_file::{self, SyncedPosition};
 use super::wire::{self, LogHeader};
-use super::{DiskIo, LeaderId, LogId, MemberId, Membership, Position, Server, Vote};
+use super::{DiskIo, LeaderId, LogId, MemberId, Membership, Position, Server, Vote, journal};
 use crate::sqlite::{self, LiveSums, Replica, wal};
 use crate::{Error, Record, SqliteOptions};
 
@@ -223,6 +223,16 @@ fn apply_whole_log(options: &SqliteOptions) -> Result<Machine, Error> {
         Ok(entries) if entries.first().is_some_and(|entry| entry.log_id < applied) => {}
         Ok(entries) => machine.apply(entries)?,
         Err(error @ Error::Corrupt { .. }) => {
+            // The reset removes these files.
+            let files = [
+                log_file::path(options),
+                log_file::path(options).with_extension("db-wal"),
+                journal::path(options),
+            ];
+            for path in files.iter().filter(|path| path.exists()) {
+                let outcome = sqlite::copy_damaged(path);
+                tracing::warn!("{} is not used; {outcome}", path.display());
+            }
             tracing::warn!(%error, "resetting without the log; the writes of the last minutes are lost");
         }
         Err(error) => return Err(error),

@@ -85,6 +85,19 @@ fn a_member_is_no_standalone_store_until_it_is_reset() {
 }
 
 #[test]
+fn a_reset_keeps_a_log_that_it_cannot_read() {
+    let scratch = Scratch::new();
+    bootstrap(&scratch.options(), &Server::default()).unwrap();
+    let damaged = [7; 8192];
+    crate::sqlite::remove(&scratch.0.join("raft.db")).unwrap();
+    std::fs::write(scratch.0.join("raft.db"), damaged).unwrap();
+
+    reset(&scratch.options()).unwrap();
+    let mut files = std::fs::read_dir(&scratch.0).unwrap().flatten();
+    assert!(files.any(|file| std::fs::read(file.path()).unwrap() == damaged));
+}
+
+#[test]
 fn a_member_with_a_missing_or_foreign_file_does_not_open() {
     for (file, is_replaced) in [("raft.db", false), ("state.db", false), ("raft.db", true)] {
         let (own, other) = (Scratch::new(), Scratch::new());

@@ -200,6 +200,13 @@ pub struct Status {
     pub problem: Option<Error>,
 }
 
+impl Status {
+    /// Grows with every restore and reset, because each skips revisions, and otherwise once in a hundred million writes.
+    pub fn timeline(&self) -> u64 {
+        self.revision / crate::sqlite::RESTORE_SKIP
+    }
+}
+
 pub trait Store: Send + Sync + 'static {
     /// Loads the state into `sink` and keeps feeding it. Blocks; must come before any change.
     /// Returns the newest revision.

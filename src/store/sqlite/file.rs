@@ -22,7 +22,7 @@ pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Revisions skipped when the newest state is lost and an older copy replaces it: far more than can have been assigned
 /// since the copy was made.
-pub(super) const RESTORE_SKIP: Revision = 100_000_000;
+pub(crate) const RESTORE_SKIP: Revision = 100_000_000;
 
 /// The `meta` table: created by the first commit, and updated by later ones.
 #[derive(Debug, Clone, PartialEq, Eq)]

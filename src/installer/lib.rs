@@ -27,7 +27,7 @@ pub use error::{Error, Refusal};
 pub use files::checksum;
 pub use install::{Outcome, PreviousInstallation, install};
 pub use manifest::{Manager, Manifest};
-pub use packages::{ensure_restic, ensure_runtime};
+pub use packages::{ensure_drbd, ensure_restic, ensure_runtime};
 pub use templates::{SHUTDOWN_UNIT, SYSTEMD_UNIT};
 pub use upgrade::Upgrade;
 

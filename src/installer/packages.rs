@@ -1,4 +1,4 @@
-//! Installs the container runtime and restic from the distribution, without ever removing a package.
+//! Installs the container runtime and other tools from the distribution, without ever removing a package.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use crate::programs::{self, capture, command};
 use crate::{Error, Manager, Report};
 
-/// Program and package have the same name in every supported distribution.
-const RUNTIME: [&str; 2] = ["containerd", "runc"];
+/// Each program with its package.
+const RUNTIME: [(&str, &str); 2] = [("containerd", "containerd"), ("runc", "runc")];
 
 /// What apt, apk, pacman and zypper print while another process holds their lock. dnf waits by itself.
 const BUSY_MESSAGES: [&str; 4] = [
@@ -66,9 +66,20 @@ pub fn ensure_runtime(private_bin: &Path, report: Report) -> Result<Vec<String>,
     Ok(added)
 }
 
-/// Installs restic if it is missing, and notes that for `sampan uninstall`.
 pub fn ensure_restic(report: Report) -> Result<(), Error> {
-    let added = ensure(&["restic"], None, report)?;
+    ensure_tools(&[("restic", "restic")], report)
+}
+
+pub fn ensure_drbd(report: Report) -> Result<(), Error> {
+    ensure_tools(
+        &[("drbdsetup", "drbd-utils"), ("mke2fs", "e2fsprogs")],
+        report,
+    )
+}
+
+/// Installs the programs that are missing, and notes their packages for `sampan uninstall`.
+fn ensure_tools(tools: &[(&str, &str)], report: Report) -> Result<(), Error> {
+    let added = ensure(tools, None, report)?;
     if !added.is_empty()
         && let Some(mut manifest) = crate::Manifest::read()?
     {
@@ -79,14 +90,14 @@ pub fn ensure_restic(report: Report) -> Result<(), Error> {
 }
 
 fn ensure(
-    names: &[&str],
+    tools: &[(&str, &str)],
     private_bin: Option<&Path>,
     report: Report,
 ) -> Result<Vec<String>, Error> {
-    let missing: Vec<String> = names
+    let missing: Vec<String> = tools
         .iter()
-        .filter(|name| programs::find(name, private_bin).is_none())
-        .map(|&name| name.to_owned())
+        .filter(|(program, _)| programs::find(program, private_bin).is_none())
+        .map(|&(_, package)| package.to_owned())
         .collect();
     if missing.is_empty() {
         return Ok(missing);

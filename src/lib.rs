@@ -40,12 +40,13 @@
 //! | 3 | `apiserver` | HTTP front, filters, the generic registry, admission, watch cache, discovery, subresources |
 //! | 4 | `controllers` `scheduler` `kubelet` `proxy` `network` `dns` `ingress` `addons` | the actors: never each other, never `store` or `apiserver` |
 //! | 5 | `cluster` | joining nodes and servers, connections between servers, the tunnel, node identity, certificate life cycle, the backup file |
-//! | 5 | `failover` | early replacement of a failed node's Pods, and the servers' side of image sharing and imports; uses the filters of `scheduler`, the messages of `kubelet` and the relay of `apiserver` |
+//! | 5 | `failover` | early replacement of a failed node's Pods, and the servers' side of image sharing and imports; uses the filters of `scheduler`, the messages of `kubelet`, the resource of `replication` and the relay of `apiserver` |
+//! | 5 | `replication` | replicated volumes: the pure protocol and its simulation, the custom resource, and the node's side on DRBD |
 //! | 5 | `issuer` | certificates for the hosts that `ingress` lists: the home CA, ACME, DNS providers |
 //! | 6 | `diagnose` `dashboard` | `sampan why`: pure rules over gathered facts; the page that shows them. API clients like any other, which share the route compiler of `ingress`, the policy model of `network` and the tolerations of `scheduler` |
 //! | 6 | `notify` | sends the problems that `diagnose` lists to the owner, and counts them in a metric; may use `diagnose` and what that may |
 //! | 6 | `ops` | backup and restore of the cluster, upgrade, check, inspect and uninstall; may use layers 0 to 5, of the actors `kubelet`, `network` and `dns` |
-//! | 6 | `volumes` | the `local-path` provisioner and its trash, the restic repositories, and backup, restore and move of volumes; may use `addons`, `ops` and what that may |
+//! | 6 | `volumes` | the `local-path` and `replicated` provisioners and their trash, the restic repositories, and backup, restore and move of volumes; may use `addons`, `scheduler`, `ops` and what that may |
 //! | 6 | `migrate` | `sampan migrate`: reads a k3s machine, decides what carries over, writes a data directory and stops k3s; may use `volumes` and what that may |
 //! | 7 | `daemon` `cli` | the component table; build server and agent from settings; one file per subcommand |
 //!

@@ -1,0 +1,470 @@
+//! Observes one copy, paces the steps that the planners choose, and makes the report. Blocking.
+
+mod steps;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use sampan_util::Backoff;
+
+use super::Agent;
+use super::maintenance::{self, Maintenance};
+use crate::host::device::Connection;
+use crate::host::files::{self, StoredRecord};
+use crate::host::{Error, REPLICAS, Slot};
+use crate::protocol::replica::{self, Action, Observed};
+use crate::protocol::{Device, Endpoint, Link, Report};
+use crate::resource::{Phase, ReplicatedVolume};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+/// Longer than DRBD takes to notice a broken link.
+const SETTLE_TIME: Duration = Duration::from_secs(6);
+const CONNECT_INTERVAL: Duration = Duration::from_secs(10);
+const FIREWALL_INTERVAL: Duration = Duration::from_secs(30);
+/// Events expire after an hour.
+const WARNING_INTERVAL: Duration = Duration::from_mins(50);
+const MAX_ERROR_CHARS: usize = 500;
+
+/// The volumes that have a worker. A step can outlive the run of the component that began it.
+static WORKERS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Step {
+    Protocol(Action),
+    Maintenance(Maintenance),
+}
+
+pub(super) struct Outcome {
+    /// `None` if the node has nothing to do with the volume.
+    pub(super) report: Option<Report>,
+    pub(super) pause: Duration,
+}
+
+struct Failure {
+    step: Step,
+    message: String,
+    count: u32,
+    retry_at: Instant,
+}
+
+impl Failure {
+    /// A failed attach leaves a device to be stopped, and its error stands meanwhile.
+    fn is_cleaned_up_by(&self, step: &Step) -> bool {
+        (&self.step, step)
+            == (
+                &Step::Protocol(Action::Attach),
+                &Step::Protocol(Action::Stop),
+            )
+    }
+}
+
+/// When something was last done.
+#[derive(Default)]
+struct Timers {
+    connected: Option<Instant>,
+    restricted: Option<Instant>,
+    warned: Option<Instant>,
+    synchronised: Option<Instant>,
+}
+
+fn is_due(last: Option<Instant>, interval: Duration) -> bool {
+    last.is_none_or(|last| last.elapsed() >= interval)
+}
+
+/// Work on the file system. A freeze blocks it until the worker has resumed the device, so it has its own thread.
+struct Job {
+    step: Step,
+    /// The size of the file system afterwards, if the job sets that.
+    bytes: Option<u64>,
+    thread: JoinHandle<Result<(), Error>>,
+}
+
+pub(super) struct Worker {
+    agent: Arc<Agent>,
+    name: String,
+    directory: PathBuf,
+    stored: Option<StoredRecord>,
+    connection: Option<Connection>,
+    slot: Option<Slot>,
+    device: Option<Device>,
+    job: Option<Job>,
+    failure: Option<Failure>,
+    timers: Timers,
+    /// When the rest after each recent disk error ends.
+    rests: Vec<Instant>,
+    is_comparing: bool,
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        WORKERS
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&self.name);
+    }
+}
+
+impl Worker {
+    pub(super) async fn new(agent: Arc<Agent>, name: &str) -> Self {
+        while !WORKERS
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(name.to_owned())
+        {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Self {
+            agent,
+            name: name.to_owned(),
+            directory: PathBuf::new(),
+            stored: None,
+            connection: None,
+            slot: None,
+            device: None,
+            job: None,
+            failure: None,
+            timers: Timers::default(),
+            rests: Vec::new(),
+            is_comparing: false,
+        }
+    }
+
+    /// Takes at most one step. The report is of the state after it.
+    pub(super) fn step(&mut self, volume: Option<&ReplicatedVolume>) -> Outcome {
+        let mut observed = self.observe();
+        let loaded = self.load(volume);
+        let mut pause = POLL_INTERVAL;
+        if observed.is_ok() {
+            self.collect_job();
+            let step = self.plan(volume);
+            self.failure.take_if(|failure| {
+                step.as_ref()
+                    .is_none_or(|step| *step != failure.step && !failure.is_cleaned_up_by(step))
+            });
+            if let Some(step) = step.filter(|step| self.may_take(step)) {
+                let result = self.take(&step, volume);
+                if self.job.as_ref().is_none_or(|job| job.step != step) {
+                    self.finish(step, result);
+                }
+                (observed, pause) = (self.observe(), BUSY_POLL_INTERVAL);
+            }
+        }
+        if self.job.is_some() && self.device.is_some_and(|device| !device.frozen) {
+            pause = BUSY_POLL_INTERVAL;
+        }
+
+        let error = observed
+            .and(loaded)
+            .and(self.track())
+            .err()
+            .map(|error| error.to_string());
+        let error = error.or_else(|| Some(self.failure.as_ref()?.message.clone()));
+        let is_resting = self.device.is_none() && self.stored.is_some() && !self.has_rested();
+        let error = error
+            .or(is_resting.then(|| "its disk has failed".to_owned()))
+            .or(self.track_orphans(volume));
+
+        let is_unneeded = volume.map_or(self.agent.api.get().is_some(), |volume| {
+            !self.agent.is_assigned(volume)
+        });
+        if is_unneeded && self.stored.is_none() && self.slot.is_none() && error.is_none() {
+            drop(std::fs::remove_file(self.link()));
+            return Outcome {
+                report: None,
+                pause,
+            };
+        }
+        let error = error.map(|text| text.chars().take(MAX_ERROR_CHARS).collect());
+        Outcome {
+            report: Some(Report {
+                error,
+                ..self.report(volume)
+            }),
+            pause,
+        }
+    }
+
+    fn link(&self) -> PathBuf {
+        self.agent
+            .settings
+            .agent_dir
+            .join(REPLICAS)
+            .join(&self.name)
+    }
+
+    fn observe(&mut self) -> Result<(), Error> {
+        if self.device.take().is_none() {
+            self.slot = Slot::of(&self.name);
+        }
+        self.device = self.slot.as_ref().map(Slot::observe).transpose()?.flatten();
+        Ok(())
+    }
+
+    /// The record is read again before each attach, because the disk may have changed.
+    fn load(&mut self, volume: Option<&ReplicatedVolume>) -> Result<(), Error> {
+        if self.stored.is_some() && self.device.is_some() {
+            return Ok(());
+        }
+        let (settings, linked) = (&self.agent.settings, self.link().read_link().ok());
+        let root = settings
+            .storage_path
+            .clone()
+            .or_else(|| Some(volume?.status.directory.as_ref()?.into()));
+        let configured = root
+            .unwrap_or_else(|| settings.default_storage_path.clone())
+            .join(REPLICAS)
+            .join(&self.name);
+        // The owner may have moved the whole directory to another disk.
+        self.directory = linked
+            .clone()
+            .filter(|linked| linked.exists() || !configured.exists())
+            .unwrap_or(configured);
+
+        self.stored = None;
+        if let Some(stored) = StoredRecord::load(&self.directory)? {
+            self.remember(stored);
+            if linked.as_ref() != Some(&self.directory) {
+                drop(std::fs::remove_file(self.link()));
+                files::link(&self.link(), &self.directory)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn remember(&mut self, stored: StoredRecord) {
+        let peer = stored.record.peer.as_ref().zip(stored.shared_secret());
+        self.connection = peer.map(|(peer, secret)| Connection {
+            local: self.agent.settings.address,
+            peer: peer.address,
+            secret,
+        });
+        self.stored = Some(stored);
+    }
+
+    fn update(&mut self, change: impl FnOnce(&mut StoredRecord)) -> Result<(), Error> {
+        if let Some(mut stored) = self.stored.clone() {
+            change(&mut stored);
+            stored.save(&self.directory)?;
+            self.remember(stored);
+        }
+        Ok(())
+    }
+
+    fn report(&self, volume: Option<&ReplicatedVolume>) -> Report {
+        let (settings, stored) = (&self.agent.settings, self.stored.as_ref());
+        Report {
+            timeline: volume
+                .and_then(ReplicatedVolume::state)
+                .map_or(0, |state| state.timeline),
+            assignment: stored.map(|one| one.record.assignment.clone()),
+            device: self.device,
+            endpoint: stored.map(|one| Endpoint {
+                address: settings.address,
+                public_key: one.public_key.clone(),
+            }),
+            mounted: self.slot.as_ref().is_some_and(Slot::is_mounted),
+            file_bytes: self.slot.as_ref().map_or(0, Slot::image_bytes),
+            filesystem_bytes: stored.map_or(0, |one| one.filesystem_bytes),
+            compared_at: stored.map_or(0, |one| one.compared_at),
+            disk_pressure: volume.is_some_and(|one| one.status.phase == Phase::Trashed)
+                && settings.space.is_low(&self.directory),
+            error: None,
+        }
+    }
+
+    fn plan(&self, volume: Option<&ReplicatedVolume>) -> Option<Step> {
+        let is_deleted = volume.is_some_and(|one| one.status.phase == Phase::Deleting);
+        if self.slot.is_some() && (is_deleted || self.stored.is_none()) {
+            return Some(Step::Protocol(Action::Stop));
+        }
+        if is_deleted {
+            return self
+                .directory
+                .exists()
+                .then_some(Step::Protocol(Action::Delete));
+        }
+
+        // Nothing would resume an orphan after a freeze.
+        if self.agent.is_unknown(&self.name) {
+            return Some(Step::Protocol(if self.device?.is_writable() {
+                Action::Release
+            } else {
+                Action::Stop
+            }));
+        }
+
+        let report = self.report(volume);
+        let action = replica::plan(&Observed {
+            node: &self.agent.settings.node,
+            state: volume.and_then(ReplicatedVolume::state),
+            record: self.stored.as_ref().map(|one| &one.record),
+            device: self.device,
+            is_mounted: report.mounted,
+            is_formatted: report.filesystem_bytes > 0,
+            is_link_current: self
+                .slot
+                .as_ref()
+                .zip(self.connection.as_ref())
+                .is_some_and(|(slot, wanted)| slot.has(wanted)),
+            may_connect: self.connection.is_some()
+                && is_due(self.timers.connected, CONNECT_INTERVAL),
+        });
+        action.map(Step::Protocol).or_else(|| {
+            maintenance::plan(volume?, &report, jiff::Timestamp::now().as_second())
+                .map(Step::Maintenance)
+        })
+    }
+
+    fn may_take(&self, step: &Step) -> bool {
+        let is_allowed = match step {
+            Step::Protocol(Action::Attach) => self.job.is_none() && self.has_rested(),
+            Step::Maintenance(Maintenance::Compare) => {
+                !self.is_comparing && !Slot::is_any_comparing()
+            }
+            Step::Protocol(Action::Format | Action::Mount | Action::Release)
+            | Step::Maintenance(_) => self.job.is_none(),
+            Step::Protocol(_) => true,
+        };
+        is_allowed
+            && self
+                .failure
+                .as_ref()
+                .is_none_or(|failure| failure.retry_at <= Instant::now())
+    }
+
+    fn finish(&mut self, step: Step, result: Result<(), Error>) {
+        let earlier = self
+            .failure
+            .take_if(|failure| !failure.is_cleaned_up_by(&step));
+        let Err(error) = result else {
+            return tracing::info!(volume = self.name, ?step, "changed a replicated volume");
+        };
+        let (message, count) = (
+            error.to_string(),
+            earlier
+                .as_ref()
+                .map_or(0, |one| one.count.saturating_add(1)),
+        );
+        if earlier.is_none_or(|earlier| earlier.message != message) {
+            tracing::warn!(volume = self.name, ?step, %error, "cannot change a replicated volume; retrying");
+        }
+        self.failure = Some(Failure {
+            step,
+            message,
+            count,
+            retry_at: Instant::now() + RETRY.delay(count),
+        });
+    }
+
+    fn has_rested(&self) -> bool {
+        self.rests
+            .last()
+            .is_none_or(|until| *until <= Instant::now())
+    }
+
+    fn collect_job(&mut self) {
+        let Some(Job {
+            step,
+            bytes,
+            thread,
+        }) = self.job.take_if(|job| job.thread.is_finished())
+        else {
+            return;
+        };
+        let mut result = thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        if let (Ok(()), Some(bytes), Some(_)) = (&result, bytes, self.device) {
+            result = self.update(|stored| stored.filesystem_bytes = bytes);
+        }
+        self.finish(step, result);
+    }
+
+    /// What depends on the passing of time.
+    fn track(&mut self) -> Result<(), Error> {
+        let (Some(slot), Some(device)) = (&self.slot, self.device) else {
+            return Ok(());
+        };
+
+        let since = self.timers.synchronised.unwrap_or_else(Instant::now);
+        self.timers.synchronised = (device.unsettled && device.is_synchronised()).then_some(since);
+        if self
+            .timers
+            .synchronised
+            .is_some_and(|since| since.elapsed() > SETTLE_TIME)
+        {
+            slot.settle()?;
+        }
+
+        if let Some(connection) = &self.connection
+            && device.link != Link::StandAlone
+            && is_due(self.timers.restricted, FIREWALL_INTERVAL)
+        {
+            slot.restrict_port(connection.peer)?;
+            self.timers.restricted = Some(Instant::now());
+        }
+
+        if device.link != Link::Comparing
+            && std::mem::take(&mut self.is_comparing)
+            && device.is_synchronised()
+        {
+            self.update(|stored| stored.compared_at = jiff::Timestamp::now().as_second())?;
+        }
+        Ok(())
+    }
+
+    /// A cluster that is restored from before a volume was replaced puts the claim back on the former one. Returns a message if
+    /// that has happened to this volume.
+    fn track_orphans(&mut self, volume: Option<&ReplicatedVolume>) -> Option<String> {
+        let mut orphans = self
+            .agent
+            .orphans
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        orphans.remove(&self.name);
+        if let Some(stored) = self
+            .stored
+            .as_ref()
+            .filter(|_| self.agent.is_unknown(&self.name))
+        {
+            orphans.insert(
+                self.name.clone(),
+                (stored.claim.clone(), self.directory.clone()),
+            );
+            if is_due(self.timers.warned, WARNING_INTERVAL) {
+                self.timers.warned = Some(Instant::now());
+                self.warn("ReplicaOrphaned", format!("the cluster does not know the volume of claim {} in {}; it is kept until you remove it", stored.claim, self.directory.display()));
+            }
+        }
+
+        let volume =
+            volume.filter(|one| one.status.phase == Phase::Bound && self.device.is_some())?;
+        let (_, directory) = orphans
+            .values()
+            .find(|(claim, _)| *claim == volume.spec.claim)?;
+        Some(format!(
+            "{} may hold later data of this claim; save what you need, and remove it",
+            directory.display()
+        ))
+    }
+
+    fn warn(&self, reason: &str, message: String) {
+        tracing::warn!("{message}");
+        let name = Some(self.agent.settings.node.clone());
+        let node = ObjectReference {
+            kind: Some("Node".to_owned()),
+            uid: name.clone(),
+            name,
+            ..ObjectReference::default()
+        };
+        if let Some(api) = self.agent.api.get() {
+            api.recorder.record(node, true, reason, message);
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! A volume's DRBD device. What the kernel does not tell is kept in the runtime directory, and so outlives a restart of Sampan.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use sampan_installer::programs::command;
+
+use super::files::{IMAGE, METADATA};
+use super::{
+    COMMAND_TIMEOUT, Error, RUNTIME, at, firewall, make_directory, run, run_within, status,
+    unless_missing, write,
+};
+use crate::protocol::{Device, Link};
+
+const FIRST_PORT: u16 = 17700;
+/// Far from the loop devices that `losetup --find` hands out, because our limit on discards outlives their use.
+const FIRST_LOOP_DEVICE: u16 = 17700;
+/// A resync slows down to the minimum while the app is busy.
+const DISK_OPTIONS: &str = "--fencing=resource-and-stonith --on-io-error=detach --c-plan-ahead=0 --resync-rate=40M --c-min-rate=8M";
+/// A dead peer is noticed within 5 s, and one whose disk hangs within 30 s. The timeouts are in tenths of a second.
+/// With checksums, a rebuild does not write the empty part of a volume.
+const NET_OPTIONS: &str = "--protocol=C --ping-int=3 --ping-timeout=20 --timeout=25 --ko-count=12 --connect-int=3 --verify-alg=crc32c --csums-alg=sha256 --cram-hmac-alg=sha256";
+
+pub fn port(slot: u16) -> u16 {
+    FIRST_PORT + slot
+}
+
+pub(crate) struct Connection {
+    pub(crate) local: IpAddr,
+    pub(crate) peer: IpAddr,
+    pub(crate) secret: String,
+}
+
+/// A device number and a port, held by one volume.
+#[derive(Clone)]
+pub(crate) struct Slot {
+    pub(super) number: u16,
+    pub(super) volume: String,
+}
+
+impl Slot {
+    pub(super) fn all() -> Vec<Self> {
+        let entries = fs::read_dir(RUNTIME).into_iter().flatten().flatten();
+        let read = |entry: fs::DirEntry| {
+            Some(Self {
+                number: entry.file_name().to_str()?.parse().ok()?,
+                volume: fs::read_to_string(entry.path().join("volume")).ok()?,
+            })
+        };
+        entries.filter_map(read).collect()
+    }
+
+    pub(crate) fn of(volume: &str) -> Option<Self> {
+        Self::all().into_iter().find(|slot| slot.volume == volume)
+    }
+
+    pub(crate) fn check_is_free(number: u16, volume: &str) -> Result<(), Error> {
+        let holder = Self::all()
+            .into_iter()
+            .find(|slot| slot.number == number && slot.volume != volume);
+        holder.map_or(Ok(()), |holder| Err(Error::SlotTaken(holder.volume)))
+    }
+
+    pub(crate) fn claim(number: u16, volume: &str) -> Result<Self, Error> {
+        Self::check_is_free(number, volume)?;
+        let slot = Self {
+            number,
+            volume: volume.to_owned(),
+        };
+        make_directory(slot.file(""))?;
+        write(slot.file("volume"), volume)?;
+        Ok(slot)
+    }
+
+    pub(super) fn file(&self, name: &str) -> PathBuf {
+        Path::new(RUNTIME).join(self.number.to_string()).join(name)
+    }
+
+    fn remove(&self, name: &str) -> Result<(), Error> {
+        at(self.file(name), |path| {
+            unless_missing(fs::remove_file(path))
+        })
+    }
+
+    /// Runs a command of `drbdsetup` that takes the device.
+    pub(super) fn setup(&self, command: &str) -> Result<(), Error> {
+        run(&format!("drbdsetup {command} {}", self.number))
+    }
+
+    /// For the image and for the metadata.
+    fn loop_devices(&self) -> [String; 2] {
+        [0, 1].map(|offset| format!("loop{}", FIRST_LOOP_DEVICE + 2 * self.number + offset))
+    }
+
+    pub(crate) fn observe(&self) -> Result<Option<Device>, Error> {
+        Ok(
+            status::parse(&status::read()?, self.number).map(|device| Device {
+                unsettled: self.file("unsettled").exists(),
+                diverged: self.file("diverged").exists() && !device.is_connected(),
+                bytes: bytes_of(&format!("drbd{}", self.number)),
+                ..device
+            }),
+        )
+    }
+
+    pub(crate) fn image_bytes(&self) -> u64 {
+        bytes_of(&self.loop_devices()[0])
+    }
+
+    /// A divergence concerns only one peer.
+    pub(crate) fn forget_peer(&self) -> Result<(), Error> {
+        self.remove("diverged")
+    }
+
+    pub(crate) fn settle(&self) -> Result<(), Error> {
+        self.remove("unsettled")
+    }
+
+    pub(crate) fn attach(&self, directory: &Path) -> Result<(), Error> {
+        write(self.file("unsettled"), "")?;
+        self.detach_loop_devices()?;
+        for (device, file) in self.loop_devices().iter().zip([IMAGE, METADATA]) {
+            run_within(
+                COMMAND_TIMEOUT,
+                command(&format!("losetup --direct-io=on /dev/{device}")).arg(directory.join(file)),
+            )?;
+            // A weekly fstrim would otherwise give the reserved space away. It fails where there are no discards anyway.
+            drop(write(
+                format!("/sys/block/{device}/queue/discard_max_bytes"),
+                "0",
+            ));
+        }
+
+        let (number, [image, metadata]) = (self.number, self.loop_devices());
+        run(&format!(
+            "drbdmeta --force {number} v08 /dev/{metadata} flex-external apply-al"
+        ))?;
+        run(&format!("drbdsetup new-resource sampan-{number}"))?;
+        run(&format!("drbdsetup new-minor sampan-{number} {number} 0"))?;
+        run(&format!(
+            "drbdsetup attach {number} /dev/{image} /dev/{metadata} flexible {DISK_OPTIONS}"
+        ))
+    }
+
+    fn detach_loop_devices(&self) -> Result<(), Error> {
+        let mut attached = self
+            .loop_devices()
+            .into_iter()
+            .filter(|device| bytes_of(device) > 0);
+        attached.try_for_each(|device| run(&format!("losetup --detach /dev/{device}")))
+    }
+
+    fn arguments(&self, connection: &Connection) -> String {
+        let [local, peer] = [connection.local, connection.peer].map(|address| {
+            format!(
+                "{}:{}",
+                if address.is_ipv4() { "ipv4" } else { "ipv6" },
+                SocketAddr::new(address, port(self.number))
+            )
+        });
+        format!("{local} {peer} --shared-secret={}", connection.secret)
+    }
+
+    pub(crate) fn has(&self, connection: &Connection) -> bool {
+        fs::read_to_string(self.file("connection"))
+            .is_ok_and(|text| text == self.arguments(connection))
+    }
+
+    pub(crate) fn connect(&self, connection: &Connection) -> Result<(), Error> {
+        // A crash during a promotion leaves the grant behind.
+        self.remove("grant")?;
+        firewall::remove(port(self.number))?;
+        self.restrict_port(connection.peer)?;
+
+        let arguments = self.arguments(connection);
+        write(self.file("connection"), &arguments)?;
+        run(&format!(
+            "drbdsetup connect sampan-{} {arguments} {NET_OPTIONS}",
+            self.number
+        ))
+    }
+
+    pub(crate) fn restrict_port(&self, peer: IpAddr) -> Result<(), Error> {
+        Ok(firewall::restrict(port(self.number), peer)?)
+    }
+
+    /// Without `--force`, the two kernels would agree that the standby is outdated.
+    pub(crate) fn disconnect(&self) -> Result<(), Error> {
+        let arguments = at(self.file("connection"), |path| fs::read_to_string(path))?;
+        run(&format!(
+            "drbdsetup disconnect {} --force",
+            arguments.rsplit_once(' ').unwrap_or_default().0
+        ))
+    }
+
+    pub(crate) fn initialise(&self) -> Result<(), Error> {
+        self.setup("new-current-uuid --clear-bitmap")
+    }
+
+    pub(crate) fn promote(&self) -> Result<(), Error> {
+        self.setup("primary")
+    }
+
+    pub(crate) fn promote_alone(&self, is_forced: bool) -> Result<(), Error> {
+        write(self.file("grant"), "")?;
+        let promoted = self.setup(if is_forced {
+            "primary --force"
+        } else {
+            "primary"
+        });
+        self.remove("grant").and(promoted)
+    }
+
+    pub(crate) fn resume(&self) -> Result<(), Error> {
+        self.setup("resume-io")
+    }
+
+    pub(crate) fn compare(&self) -> Result<(), Error> {
+        self.setup("verify --start=0")
+    }
+
+    pub(crate) fn is_any_comparing() -> bool {
+        status::read().is_ok_and(|text| text.contains("cs:Verify"))
+    }
+
+    pub(crate) fn reread_image_size(&self) -> Result<(), Error> {
+        run(&format!(
+            "losetup --set-capacity /dev/{}",
+            self.loop_devices()[0]
+        ))
+    }
+
+    /// The new part of both images is zero, and so needs no resync.
+    pub(crate) fn grow(&self) -> Result<(), Error> {
+        self.setup("resize --assume-clean")
+    }
+
+    /// Removes the device, whoever uses it.
+    pub(crate) fn stop(&self) -> Result<(), Error> {
+        let device = self.observe()?.unwrap_or_default();
+        if device.primary {
+            self.kill_users();
+            if device.link != Link::StandAlone {
+                self.disconnect()?;
+            }
+            if device.is_attached() {
+                self.setup("detach --force")?;
+            }
+            // The resume can report frozen writes as done, so no process may be left to hear that: not even one that the
+            // kubelet has just restarted.
+            self.kill_users();
+            self.resume()?;
+            self.unmount_everywhere()?;
+        }
+        self.down()
+    }
+
+    pub(super) fn down(&self) -> Result<(), Error> {
+        run(&format!("drbdsetup down sampan-{}", self.number))?;
+        self.detach_loop_devices()?;
+        firewall::remove(port(self.number))?;
+        at(self.file(""), |path| fs::remove_dir_all(path))
+    }
+}
+
+fn bytes_of(device: &str) -> u64 {
+    let sectors = fs::read_to_string(format!("/sys/block/{device}/size")).unwrap_or_default();
+    sectors.trim().parse().unwrap_or(0) * 512
+}

@@ -1,0 +1,259 @@
+//! The directory of a copy: the image, DRBD's metadata, and the node's record.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use rustix::fs::FallocateFlags;
+use rustix::io::Errno;
+use sampan_installer::programs::command;
+use sampan_pki::join::authority_hash as sha256;
+use serde::{Deserialize, Serialize};
+use x25519_dalek::{X25519_BASEPOINT_BYTES, x25519};
+
+use super::{COMMAND_TIMEOUT, Error, at, make_directory, run_within, unless_missing};
+use crate::protocol::replica::Record;
+
+pub(super) const IMAGE: &str = "volume.img";
+pub(super) const METADATA: &str = "drbd.meta";
+/// One bit for each 4 KiB of the largest volume, and DRBD's activity log.
+pub(crate) const METADATA_BYTES: u64 = 33 << 20;
+/// Both are overwritten in place, one after the other: a volume must be able to fail over on a full disk.
+const RECORDS: [&str; 2] = ["record", "record.copy"];
+const RECORD_BYTES: usize = 4096;
+const FORMAT: u32 = 1;
+
+/// Stored as a line of JSON and a line with its SHA-256.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct StoredRecord {
+    format: u32,
+    /// For an owner who has only the disk.
+    pub(crate) claim: String,
+    pub(crate) slot: u16,
+    pub(crate) record: Record,
+    pub(crate) filesystem_bytes: u64,
+    pub(crate) compared_at: i64,
+    private_key: [u8; 32],
+    pub(crate) public_key: String,
+}
+
+impl StoredRecord {
+    pub(crate) fn new(claim: &str, slot: u16, record: Record) -> Self {
+        let private_key = rand::random();
+        Self {
+            format: FORMAT,
+            claim: claim.to_owned(),
+            slot,
+            record,
+            filesystem_bytes: 0,
+            compared_at: jiff::Timestamp::now().as_second(),
+            private_key,
+            public_key: STANDARD.encode(x25519(private_key, X25519_BASEPOINT_BYTES)),
+        }
+    }
+
+    /// DRBD takes at most 63 characters.
+    pub(crate) fn shared_secret(&self) -> Option<String> {
+        let peer = STANDARD
+            .decode(&self.record.peer.as_ref()?.public_key)
+            .ok()?
+            .try_into()
+            .ok()?;
+        Some(format!(
+            "{:.60}",
+            sha256(&STANDARD.encode(x25519(self.private_key, peer)))
+        ))
+    }
+
+    /// `None` if there is no copy.
+    pub(crate) fn load(directory: &Path) -> Result<Option<Self>, Error> {
+        match fs::metadata(directory) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Ok(sampan_util::fstab::check_volume(directory).map(|()| None)?);
+            }
+            found => at(directory, |_| found)?,
+        };
+        let [first, second] =
+            RECORDS.map(|name| Self::decode(&fs::read_to_string(directory.join(name)).ok()?));
+        let are_equal = first == second;
+        let found = first
+            .or(second)
+            .ok_or_else(|| Error::Record(directory.join(RECORDS[0])))?;
+        // The node is about to act on it, and must never fall back on an older one afterwards.
+        if !are_equal {
+            found.save(directory)?;
+        }
+        Ok(Some(found))
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let (json, checksum) = text.split_once('\n')?;
+        serde_json::from_str(json)
+            .ok()
+            .filter(|one: &Self| one.format == FORMAT && checksum.trim() == sha256(json))
+    }
+
+    pub(crate) fn save(&self, directory: &Path) -> Result<(), Error> {
+        let json = serde_json::json!(self).to_string();
+        let text = format!("{:RECORD_BYTES$}", format!("{json}\n{}\n", sha256(&json)));
+        RECORDS.iter().try_for_each(|name| {
+            at(directory.join(name), |path| {
+                let file = open(path)?;
+                file.write_all_at(text.as_bytes(), 0)?;
+                file.sync_data()
+            })
+        })
+    }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)
+}
+
+/// Reserves the space, where the file system can.
+fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
+    let file = open(path)?;
+    match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, bytes) {
+        Ok(()) | Err(Errno::OPNOTSUPP) => file.set_len(bytes.max(file.metadata()?.len()))?,
+        Err(error) => return Err(error.into()),
+    }
+    file.sync_all()
+}
+
+pub(crate) fn grow_image(directory: &Path, bytes: u64) -> Result<(), Error> {
+    at(directory.join(IMAGE), |path| allocate(path, bytes))
+}
+
+fn sync(directory: &Path) -> Result<(), Error> {
+    at(directory, |path| File::open(path)?.sync_all())
+}
+
+fn rename(from: &Path, to: &Path) -> Result<(), Error> {
+    at(from, |from| fs::rename(from, to))?;
+    sync(&to.with_file_name(""))
+}
+
+/// Where a copy is while it is created or deleted, so that a crash leaves nothing that looks whole.
+fn clear_scratch(directory: &Path) -> Result<PathBuf, Error> {
+    let scratch = directory.with_added_extension("partial");
+    at(&scratch, |path| unless_missing(fs::remove_dir_all(path)))?;
+    Ok(scratch)
+}
+
+pub(crate) fn create(
+    directory: &Path,
+    record: &StoredRecord,
+    bytes: u64,
+    check_space: impl FnOnce(&Path) -> io::Result<()>,
+) -> Result<(), Error> {
+    sampan_util::fstab::check_volume(directory)?;
+    let scratch = clear_scratch(directory)?;
+    make_directory(&scratch)?;
+    check_space(&directory.with_file_name("")).map_err(Error::NoSpace)?;
+
+    grow_image(&scratch, bytes)?;
+    at(scratch.join(METADATA), |path| {
+        allocate(path, METADATA_BYTES)
+    })?;
+    let mut drbdmeta = command(&format!("drbdmeta --force {} v08", record.slot));
+    run_within(
+        COMMAND_TIMEOUT,
+        drbdmeta
+            .arg(scratch.join(METADATA))
+            .args(["flex-external", "create-md"]),
+    )?;
+    record.save(&scratch)?;
+    sync(&scratch)?;
+    rename(&scratch, directory)
+}
+
+pub(crate) fn delete(directory: &Path) -> Result<(), Error> {
+    let scratch = clear_scratch(directory)?;
+    if directory.exists() {
+        rename(directory, &scratch)?;
+    }
+    clear_scratch(directory).map(drop)
+}
+
+pub(crate) fn move_aside(directory: &Path) -> Result<PathBuf, Error> {
+    let aside = directory.with_added_extension(
+        jiff::Timestamp::now()
+            .strftime("replaced-%Y%m%d-%H%M%S")
+            .to_string(),
+    );
+    rename(directory, &aside).map(|()| aside)
+}
+
+/// Lets an offline boot find the copy.
+pub(crate) fn link(link: &Path, directory: &Path) -> Result<(), Error> {
+    make_directory(link.with_file_name(""))?;
+    at(link, |link| std::os::unix::fs::symlink(directory, link))?;
+    sync(&link.with_file_name(""))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::protocol::{Endpoint, Mode};
+
+    #[test]
+    fn a_record_of_format_1_opens_and_survives_damage_to_one_file() {
+        let directory = std::env::temp_dir().join(format!("sampan-replica-{}", std::process::id()));
+        make_directory(&directory).unwrap();
+        let intact = include_str!("record-format-1");
+        let damage = |name: &str| {
+            fs::write(
+                directory.join(name),
+                intact.replace("\"epoch\":7", "\"epoch\":3"),
+            )
+            .unwrap()
+        };
+        fs::write(directory.join(RECORDS[1]), intact).unwrap();
+
+        for name in RECORDS {
+            damage(name);
+            let stored = StoredRecord::load(&directory).unwrap().unwrap();
+            assert_eq!(
+                (
+                    stored.record.assignment.epoch,
+                    stored.record.assignment.mode,
+                    stored.slot
+                ),
+                (7, Mode::Alone, 42)
+            );
+        }
+        RECORDS.into_iter().for_each(damage);
+        assert!(matches!(
+            StoredRecord::load(&directory),
+            Err(Error::Record(_))
+        ));
+
+        delete(&directory).unwrap();
+        assert!(StoredRecord::load(&directory).unwrap().is_none());
+    }
+
+    #[test]
+    fn only_the_two_copies_share_a_secret() {
+        let [a, b, c] = [(); 3].map(|()| StoredRecord::new("home/db", 0, Record::default()));
+        let secret = |own: &StoredRecord, peer: &StoredRecord| {
+            let mut own = own.clone();
+            own.record.peer = Some(Endpoint {
+                address: [10, 0, 0, 1].into(),
+                public_key: peer.public_key.clone(),
+            });
+            own.shared_secret().unwrap()
+        };
+        assert_eq!(secret(&a, &b), secret(&b, &a));
+        assert_ne!(secret(&a, &b), secret(&c, &a));
+    }
+}

@@ -1,0 +1,147 @@
+//! The ext4 file system on a volume's device, and the processes that use it.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use sampan_installer::programs::command;
+use sampan_util::mountinfo::{self, MountInfo};
+
+use super::setup::MOUNT_POINTS;
+use super::{
+    COMMAND_TIMEOUT, DATA, Error, Slot, VOLUMES, at, make_directory, run_within, unless_missing,
+};
+
+const DRBD_MAJOR: u32 = 147;
+/// A check or a resize of a large file system takes long, and should not be interrupted.
+const TIMEOUT: Duration = Duration::from_hours(6);
+/// The image starts as zeros, so neither inode tables nor the journal need to be cleared.
+const FORMAT: &str = "mke2fs -q -F -t ext4 -T default -b 4096 -m 0 -E nodiscard,lazy_itable_init=1,lazy_journal_init=1";
+/// Without discards, Linux 6.1 logs an error for each request to zero a range.
+const NO_ZEROING: &str = "UNIX_IO_NOZEROOUT";
+const MOUNT: &str = "mount -t ext4 -o noatime,noinit_itable,errors=remount-ro";
+/// In the exit code of e2fsck.
+const ERRORS_LEFT: i32 = 4;
+
+impl Slot {
+    fn device_path(&self) -> String {
+        format!("/dev/drbd{}", self.number)
+    }
+
+    fn mount_point(&self) -> PathBuf {
+        Path::new(VOLUMES).join(&self.volume)
+    }
+
+    pub(crate) fn is_mounted(&self) -> bool {
+        self.mount_point()
+            .metadata()
+            .is_ok_and(|root| rustix::fs::major(root.dev()) == DRBD_MAJOR)
+    }
+
+    pub(crate) fn format(&self, creates_data_directory: bool) -> Result<(), Error> {
+        let content = self.file("content");
+        make_directory(&content)?;
+        if creates_data_directory {
+            make_directory(content.join(DATA))?;
+            at(content.join(DATA), |path| {
+                fs::set_permissions(path, Permissions::from_mode(0o777))
+            })?;
+        }
+        run_within(
+            TIMEOUT,
+            command(FORMAT)
+                .env(NO_ZEROING, "1")
+                .arg("-d")
+                .arg(content)
+                .arg(self.device_path()),
+        )
+    }
+
+    pub(crate) fn mount(&self) -> Result<(), Error> {
+        // Other codes mean that it has repaired something, or that a container still has the file system mounted.
+        match run_within(TIMEOUT, command("e2fsck -p").arg(self.device_path())) {
+            Err(
+                error @ Error::Command {
+                    code: Some(code), ..
+                },
+            ) if code & ERRORS_LEFT != 0 => return Err(error),
+            _ => {}
+        }
+        make_directory(Path::new(MOUNT_POINTS).join(&self.volume))?;
+        run_within(
+            TIMEOUT,
+            command(MOUNT)
+                .arg(self.device_path())
+                .arg(self.mount_point()),
+        )
+    }
+
+    pub(crate) fn grow_filesystem(&self) -> Result<(), Error> {
+        run_within(TIMEOUT, command("resize2fs").arg(self.device_path()))
+    }
+
+    /// Unmounts and demotes. The kernel refuses the demotion while a container still uses the volume.
+    pub(crate) fn release(&self) -> Result<(), Error> {
+        self.unmount_everywhere()?;
+        self.setup("secondary")
+    }
+
+    /// That includes the kubelet's mounts for `subPath`.
+    pub(super) fn unmount_everywhere(&self) -> Result<(), Error> {
+        // One unmount can take others with it, through propagation.
+        while let Some(mount) = self.mounts_of("self".as_ref()).pop() {
+            run_within(COMMAND_TIMEOUT, command("umount -l").arg(mount.mount_point))?;
+        }
+        // This also detaches the copies in other mount namespaces, as of a monitoring Pod that mounts the host's root.
+        at(Path::new(MOUNT_POINTS).join(&self.volume), |path| {
+            unless_missing(fs::remove_dir(path))
+        })
+    }
+
+    /// Kills the containers that have the volume, or a part of it, as one of their own mounts.
+    pub(super) fn kill_users(&self) {
+        let namespace = |process: &Path| {
+            fs::metadata(process.join("ns/mnt"))
+                .map(|one| one.ino())
+                .ok()
+        };
+        let own = namespace("/proc/self".as_ref());
+
+        for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+            let Some(pid) = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| Pid::from_raw(name.parse().ok()?))
+            else {
+                continue;
+            };
+            // Services of the host with a mount namespace of their own see the mounts for `subPath` too.
+            let is_users = |mount: &MountInfo| {
+                mount.root != Path::new("/")
+                    && !mount
+                        .mount_point
+                        .iter()
+                        .any(|name| name == "volume-subpaths")
+            };
+            if namespace(&entry.path()) != own && self.mounts_of(&entry.path()).iter().any(is_users)
+            {
+                let _ = kill_process(pid, Signal::KILL);
+            }
+        }
+    }
+
+    fn mounts_of(&self, process: &Path) -> Vec<MountInfo> {
+        let table =
+            fs::read(Path::new("/proc").join(process).join("mountinfo")).unwrap_or_default();
+        let device = format!("{DRBD_MAJOR}:{}", self.number);
+        let is_of_device =
+            |line: &&[u8]| line.split(|byte| *byte == b' ').nth(2) == Some(device.as_bytes());
+        table
+            .split(|byte| *byte == b'\n')
+            .filter(is_of_device)
+            .flat_map(mountinfo::parse)
+            .collect()
+    }
+}

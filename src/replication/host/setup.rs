@@ -1,0 +1,107 @@
+//! Prepares a machine for its first volume since the boot: the module, the tools and the runtime directory.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+
+use rustix::mount::{self, MountFlags, MountPropagationFlags, UnmountFlags};
+use sampan_host::{Change, Journal};
+
+use super::{Error, RUNTIME, VOLUMES, at, is_in_use_by, make_directory, run, status, write};
+
+/// A link to the agent directory, made last.
+pub(super) const OWNER: &str = "owner";
+/// The writable side of [`VOLUMES`].
+pub(super) const MOUNT_POINTS: &str = "/run/sampan-replicas/mount-points";
+const HELPER_PARAMETER: &str = "/sys/module/drbd/parameters/usermode_helper";
+/// This sizes the module's memory pools, and does not limit the number of devices.
+const MODULE_OPTIONS: &str = "drbd minor_count=1";
+/// The package of the tools loads the module at each boot, by default with 34 MiB more.
+const MODULE_FILE: &str = "/etc/modprobe.d/sampan-drbd.conf";
+
+/// The kernel passes an event, and a name that ends in the slot. Exit code 4 lets a node write alone; 1 leaves writes frozen.
+const HELPER: &str = r#"#!/bin/sh
+slot=${0%/*}/${2##*-}
+case $1 in
+fence-peer) if [ -e "$slot/grant" ]; then exit 4; else exit 1; fi ;;
+before-resync-target) : >"$slot/unsettled" ;;
+split-brain) : >"$slot/diverged" ;;
+esac
+"#;
+
+pub(crate) fn prepare(agent_dir: &Path, journal: &Journal, may_install: bool) -> Result<(), Error> {
+    static PREPARING: Mutex<()> = Mutex::new(());
+    let _preparing = PREPARING.lock().unwrap_or_else(PoisonError::into_inner);
+    if !Path::new(status::PATH).exists() {
+        run(&format!("modprobe {MODULE_OPTIONS}"))
+            .map_err(|error| Error::NoModule(error.to_string()))?;
+    }
+
+    if !is_in_use_by(agent_dir) {
+        // The helper is a setting of the whole machine.
+        let devices = status::read()?;
+        if !devices.starts_with("version: 8.4") || devices.contains(" cs:") {
+            return Err(Error::Foreign);
+        }
+        if may_install {
+            install(journal)?;
+        }
+        create_runtime_directory()?;
+        at(Path::new(RUNTIME).join(OWNER), |link| {
+            symlink(agent_dir, link)
+        })?;
+    }
+    write(HELPER_PARAMETER, &format!("{RUNTIME}/helper"))
+}
+
+fn install(journal: &Journal) -> Result<(), Error> {
+    if !Path::new(MODULE_FILE).exists() {
+        journal.record(Change::File {
+            path: MODULE_FILE.into(),
+        })?;
+        if let Err(error) = write(MODULE_FILE, &format!("options {MODULE_OPTIONS}\n")) {
+            tracing::warn!(%error, "the drbd module may take more memory after the next boot");
+        }
+    }
+    Ok(sampan_installer::ensure_drbd(&mut |line| {
+        tracing::info!("{line}")
+    })?)
+}
+
+fn create_runtime_directory() -> Result<(), Error> {
+    make_directory(RUNTIME)?;
+    // An earlier attempt may have got this far.
+    let _ = mount::unmount(RUNTIME, UnmountFlags::DETACH);
+    at(RUNTIME, |path| {
+        mount::mount(
+            "tmpfs",
+            path,
+            "tmpfs",
+            MountFlags::NOSUID | MountFlags::NODEV,
+            c"mode=700,size=16m",
+        )
+    })?;
+    let helper = Path::new(RUNTIME).join("helper");
+    write(&helper, HELPER)?;
+    at(helper, |path| {
+        fs::set_permissions(path, Permissions::from_mode(0o700))
+    })?;
+
+    // A container runtime creates a missing host path. Here that must fail, or an app would start on an empty directory.
+    make_directory(MOUNT_POINTS)?;
+    make_directory(VOLUMES)?;
+    at(VOLUMES, |path| {
+        mount::mount_bind(MOUNT_POINTS, path)?;
+        mount::mount_remount(path, MountFlags::BIND | MountFlags::RDONLY, "")?;
+        mount::mount_change(path, MountPropagationFlags::PRIVATE)?;
+        mount::mount_change(path, MountPropagationFlags::SHARED)
+    })
+}
+
+pub(super) fn undo() -> Result<(), Error> {
+    at(RUNTIME, |path| mount::unmount(path, UnmountFlags::DETACH))?;
+    at(RUNTIME, |path| fs::remove_dir(path))?;
+    // This resets the helper.
+    run("modprobe -r drbd").or_else(|_| write(HELPER_PARAMETER, "/sbin/drbdadm"))
+}

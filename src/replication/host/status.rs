@@ -1,0 +1,109 @@
+//! Reads `/proc/drbd`.
+
+use super::{Error, at};
+use crate::protocol::{Device, Disk, Link};
+
+pub(super) const PATH: &str = "/proc/drbd";
+
+pub(super) fn read() -> Result<String, Error> {
+    at(PATH, |path| std::fs::read_to_string(path))
+}
+
+pub(super) fn parse(text: &str, minor: u16) -> Option<Device> {
+    let start = format!("{minor}: cs:");
+    let mut lines = text
+        .lines()
+        .skip_while(|line| !line.trim_start().starts_with(&start));
+    let (states, counters) = (lines.next()?, lines.next().unwrap_or_default());
+    let field = |name: &str| {
+        states
+            .split(' ')
+            .find_map(|word| word.strip_prefix(name))
+            .unwrap_or_default()
+    };
+    let (role, peer_role) = field("ro:").split_once('/').unwrap_or_default();
+    let (own_disk, peer_disk) = field("ds:").split_once('/').unwrap_or_default();
+
+    let mut device = Device {
+        link: link(field("cs:")),
+        primary: role == "Primary",
+        peer_primary: peer_role == "Primary",
+        disk: disk(own_disk),
+        peer_disk: disk(peer_disk),
+        frozen: states
+            .rsplit(' ')
+            .next()
+            .is_some_and(|flags| flags.starts_with('s')),
+        ..Device::default()
+    };
+    device.differs = device.is_synchronised() && !counters.ends_with(" oos:0");
+    Some(device)
+}
+
+fn link(name: &str) -> Link {
+    match name {
+        "StandAlone" | "Unconfigured" => Link::StandAlone,
+        "Connected" => Link::Connected,
+        "VerifyS" | "VerifyT" => Link::Comparing,
+        _ if name.contains("Sync") || name.starts_with("WFBitMap") => Link::Resyncing,
+        _ => Link::Connecting,
+    }
+}
+
+fn disk(name: &str) -> Disk {
+    match name {
+        "UpToDate" => Disk::UpToDate,
+        "Consistent" => Disk::Consistent,
+        "Outdated" => Disk::Outdated,
+        "Inconsistent" => Disk::Inconsistent,
+        "Diskless" | "Failed" => Disk::Diskless,
+        _ => Disk::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_device_is_read_from_its_own_lines() {
+        let text = "version: 8.4.11 (api:1/proto:86-101)
+
+ 1: cs:WFConnection ro:Primary/Unknown ds:UpToDate/DUnknown C s-----
+    ns:8 nr:0 ep:1 wo:f oos:4
+ 2: cs:Unconfigured
+ 3: cs:StandAlone ro:Primary/Unknown ds:UpToDate/Outdated   r----s
+    ns:8 nr:0 ep:1 wo:f oos:40
+10: cs:Connected ro:Secondary/Primary ds:UpToDate/UpToDate C r-----
+    ns:0 nr:8 ep:1 wo:f oos:40
+";
+        let summary = |minor| {
+            parse(text, minor).map(|one| {
+                (
+                    one.link,
+                    one.is_attached(),
+                    one.is_writable(),
+                    one.frozen,
+                    one.differs,
+                )
+            })
+        };
+        assert_eq!(summary(0), None);
+        assert_eq!(
+            summary(1),
+            Some((Link::Connecting, true, false, true, false))
+        );
+        assert_eq!(
+            summary(2),
+            Some((Link::StandAlone, false, false, false, false))
+        );
+        assert_eq!(
+            summary(3),
+            Some((Link::StandAlone, true, true, false, false))
+        );
+        assert_eq!(
+            summary(10),
+            Some((Link::Connected, true, false, false, true))
+        );
+    }
+}

@@ -1,0 +1,11 @@
+//! Volumes with two synchronous copies. The kernel's DRBD moves the data, and the datastore decides who may write.
+//! See `docs/decisions/0340-replicated-volumes.md`.
+//!
+//! The [`protocol`] is pure. Its state is stored in a [`resource::ReplicatedVolume`], and [`health`] explains it. Each node's
+//! [`agent`] carries it out on the [`host`]. The controller, which also knows claims and Pods, is in `sampan-volumes`.
+
+pub mod agent;
+pub mod health;
+pub mod host;
+pub mod protocol;
+pub mod resource;

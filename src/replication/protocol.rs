@@ -1,0 +1,231 @@
+//! The state that the leader and the two nodes of a volume share.
+//!
+//! Only the [`arbiter`] changes the [`Assignment`], by compare-and-swap. A [`replica`] writes each new one to its disk, acts only
+//! on what is written there, and sends a [`Report`]. No step depends on a clock for its safety.
+
+pub mod arbiter;
+pub mod replica;
+#[cfg(test)]
+mod simulation;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// One copy of a volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replica {
+    pub node: String,
+    /// The epoch in which the copy was assigned, and the only one in which the node may create it.
+    pub since: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Mode {
+    /// The blank copies connect, and the primary formats them. Nothing is mounted.
+    #[default]
+    Creating,
+    /// The copies connect. The kernel freezes writes when it loses a standby that is up to date.
+    Paired,
+    /// The primary unmounts and steps down, for a switchover.
+    Releasing,
+    /// The primary disconnects, so that what it then reports of its copy stays true.
+    IsolatingPrimary,
+    /// The standby does the same, which also freezes the primary.
+    IsolatingStandby,
+    /// The primary writes without the standby, and stays disconnected.
+    Alone,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Assignment {
+    /// Grows with every change of the other fields.
+    pub epoch: u64,
+    pub mode: Mode,
+    pub primary: Replica,
+    pub standby: Replica,
+    /// The owner has chosen the primary, and accepts what its copy lacks.
+    pub forced: bool,
+}
+
+impl Assignment {
+    pub fn nodes(&self) -> [&str; 2] {
+        [&self.primary.node, &self.standby.node]
+    }
+
+    pub fn replica_on(&self, node: &str) -> Option<&Replica> {
+        [&self.primary, &self.standby]
+            .into_iter()
+            .find(|one| one.node == node)
+    }
+
+    pub fn peer_of(&self, node: &str) -> &Replica {
+        if self.primary.node == node {
+            &self.standby
+        } else {
+            &self.primary
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct State {
+    pub assignment: Assignment,
+    /// The standby has caught up since the primary was last allowed to write alone.
+    pub in_sync: bool,
+    /// The datastore's timeline when this was written. A restore changes it.
+    pub timeline: u64,
+    /// After a restore, the assignment is being read back from the disks.
+    pub recovering: bool,
+    /// Former standby copies, which hold nothing that the primary lacks.
+    pub superseded: Vec<Replica>,
+    /// By node. A node may write only its own.
+    #[serde(deserialize_with = "valid_reports")]
+    pub reports: BTreeMap<String, Report>,
+}
+
+/// One node's invalid report must not hide the volume from the others.
+fn valid_reports<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<BTreeMap<String, Report>, D::Error> {
+    let all = BTreeMap::<String, serde_json::Value>::deserialize(input)?.into_iter();
+    Ok(all
+        .filter_map(|(node, report)| Some((node, serde_json::from_value(report).ok()?)))
+        .collect())
+}
+
+impl State {
+    /// The node's last report, unless it is from before a restore.
+    pub fn report(&self, node: &str) -> Option<&Report> {
+        self.reports
+            .get(node)
+            .filter(|report| report.timeline == self.timeline)
+    }
+
+    /// The last report about this very copy.
+    pub fn report_of(&self, replica: &Replica) -> Option<&Report> {
+        let report = self.report(&replica.node)?;
+        (report.assignment.as_ref()?.replica_on(&replica.node)? == replica).then_some(report)
+    }
+
+    pub fn last_device(&self, replica: &Replica) -> Option<Device> {
+        self.report_of(replica)?.device
+    }
+
+    /// What the node saw after it had adopted the present assignment. Nothing else counts as evidence.
+    pub fn device(&self, replica: &Replica) -> Option<Device> {
+        let report = self.report(&replica.node)?;
+        report
+            .device
+            .filter(|_| report.assignment.as_ref() == Some(&self.assignment))
+    }
+
+    /// Whether the node has looked, and has no copy.
+    pub fn is_missing(&self, node: &str) -> bool {
+        self.report(node)
+            .is_some_and(|one| one.assignment.is_none() && one.error.is_none())
+    }
+
+    /// Whether Pods can use the volume on the primary.
+    pub fn is_mounted(&self) -> bool {
+        self.assignment.mode != Mode::Releasing
+            && self
+                .report_of(&self.assignment.primary)
+                .is_some_and(|one| one.mounted)
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Report {
+    /// That of the state which the node has read last.
+    pub timeline: u64,
+    /// The one on its disk.
+    pub assignment: Option<Assignment>,
+    pub device: Option<Device>,
+    pub endpoint: Option<Endpoint>,
+    pub mounted: bool,
+    pub file_bytes: u64,
+    /// 0 until this node has formatted or resized the file system.
+    pub filesystem_bytes: u64,
+    /// When it last compared the copies, or else created its own, in seconds since 1970.
+    pub compared_at: i64,
+    pub disk_pressure: bool,
+    pub error: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Endpoint {
+    pub address: IpAddr,
+    /// The copy's X25519 key. The two copies derive their shared secret, so the datastore holds none.
+    pub public_key: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Link {
+    #[default]
+    StandAlone,
+    Connecting,
+    Connected,
+    Resyncing,
+    Comparing,
+}
+
+/// DRBD's disk states, the worst first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Disk {
+    #[default]
+    Unknown,
+    Diskless,
+    Inconsistent,
+    Outdated,
+    /// Whole, but of unknown age: the state after each attach.
+    Consistent,
+    UpToDate,
+}
+
+/// The kernel's view of a copy.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Device {
+    pub link: Link,
+    pub primary: bool,
+    pub peer_primary: bool,
+    pub disk: Disk,
+    pub peer_disk: Disk,
+    pub frozen: bool,
+    /// Attached or resynchronised so recently that the peer may not know, and so may write on without this copy.
+    pub unsettled: bool,
+    /// The kernel has refused the peer, because each copy has writes of its own.
+    pub diverged: bool,
+    /// A comparison has found blocks that differ.
+    pub differs: bool,
+    pub bytes: u64,
+}
+
+impl Device {
+    pub fn is_connected(&self) -> bool {
+        self.link >= Link::Connected
+    }
+
+    pub fn is_attached(&self) -> bool {
+        self.disk >= Disk::Inconsistent
+    }
+
+    pub fn is_synchronised(&self) -> bool {
+        self.is_connected() && self.disk == Disk::UpToDate && self.peer_disk == Disk::UpToDate
+    }
+
+    pub fn is_writable(&self) -> bool {
+        self.primary && !self.frozen && self.disk == Disk::UpToDate
+    }
+
+    /// Whether the copy has stayed attached and up to date since it was last connected.
+    pub fn is_proven(&self) -> bool {
+        self.disk == Disk::UpToDate && (self.primary || !self.unsettled)
+    }
+}

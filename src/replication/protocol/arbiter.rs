@@ -1,0 +1,314 @@
+//! The leader's decisions about one volume.
+
+use std::time::Duration;
+
+use super::{Assignment, Device, Disk, Link, Mode, Replica, State};
+
+const NOW: Duration = Duration::ZERO;
+/// Lets a link or a node come back before anything changes.
+const GRACE: Duration = Duration::from_secs(8);
+/// A node that does not respond to a request for this long is passed over.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A primary that cannot release the volume, as during a backup, loses it. The kernel has written its dirty pages by then.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Exceeds the epochs that a lost datastore may have issued, but no disk has recorded.
+const EPOCH_GAP: u64 = 1000;
+const MAX_SUPERSEDED: usize = 16;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Presence {
+    Ready,
+    NotReady,
+    /// The Node was deleted or revoked.
+    Gone,
+}
+
+/// A change of placement, which the arbiter makes once that is safe.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Move {
+    SwitchOver,
+    /// A new standby copy on this node.
+    Rebuild(String),
+}
+
+impl Move {
+    /// The next step towards these nodes.
+    pub fn towards(assignment: &Assignment, primary: &str, standby: Option<&str>) -> Option<Self> {
+        if assignment.standby.node == primary {
+            return Some(Self::SwitchOver);
+        }
+        let mut wanted = [primary].into_iter().chain(standby);
+        wanted
+            .find(|node| assignment.replica_on(node).is_none())
+            .map(|node| Self::Rebuild(node.to_owned()))
+    }
+}
+
+/// Whether the datastore keeps its quorum without this node. Otherwise the node's death would freeze the other copy for good.
+pub fn has_quorum_without(voters: &[String], node: &str) -> bool {
+    voters.iter().filter(|voter| *voter != node).count() > voters.len() / 2
+}
+
+pub struct Observed {
+    pub timeline: u64,
+    pub primary: Presence,
+    pub standby: Presence,
+    pub wanted: Option<Move>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Decision {
+    Enter(Mode),
+    /// Exchanges the roles as well.
+    Swap(Mode),
+    ConfirmSync,
+    Rebuild(String),
+    BeginRecovery {
+        timeline: u64,
+    },
+    /// Takes a later assignment from a disk.
+    Learn(Assignment),
+    EndRecovery,
+}
+
+/// A decision, and how long it has to stand before it is applied.
+pub type Proposal = Option<(Decision, Duration)>;
+
+pub fn decide(state: &State, observed: &Observed) -> Proposal {
+    if state.timeline != observed.timeline {
+        return Some((
+            Decision::BeginRecovery {
+                timeline: observed.timeline,
+            },
+            NOW,
+        ));
+    }
+    if state.recovering {
+        return recover(state).map(|decision| (decision, NOW));
+    }
+
+    let Assignment {
+        primary, standby, ..
+    } = &state.assignment;
+    match state.assignment.mode {
+        Mode::Creating => (state.report_of(primary)?.filesystem_bytes > 0)
+            .then_some((Decision::Enter(Mode::Paired), NOW)),
+        Mode::Paired | Mode::Releasing => {
+            isolate(state, observed).or_else(|| advance(state, observed))
+        }
+        Mode::IsolatingPrimary => grant(state, primary, Decision::Enter(Mode::Alone)),
+        Mode::IsolatingStandby => grant(state, standby, Decision::Swap(Mode::Alone)),
+        Mode::Alone => rejoin(state, observed).map(|decision| (decision, NOW)),
+    }
+}
+
+/// Whether this copy has every acknowledged write.
+fn is_current(state: &State, replica: &Replica, device: &Device) -> bool {
+    match (*replica == state.assignment.primary, state.in_sync) {
+        (_, true) => device.is_proven(),
+        // This survives a reboot only if the copy's metadata says that the standby had yet to catch up.
+        (true, false) => device.disk == Disk::UpToDate,
+        (false, false) => false,
+    }
+}
+
+/// Chooses the copy that is to go on alone, if one has to.
+fn isolate(state: &State, observed: &Observed) -> Proposal {
+    let candidate = |replica: &Replica, presence: Presence| {
+        state
+            .device(replica)
+            .filter(|device| presence == Presence::Ready && is_current(state, replica, device))
+    };
+    let standby = candidate(&state.assignment.standby, observed.standby);
+    // A node whose disk has failed may be unable to say so.
+    let has_lost_disk = standby.is_some_and(|device| device.peer_disk == Disk::Diskless);
+
+    if let Some(primary) =
+        candidate(&state.assignment.primary, observed.primary).filter(|_| !has_lost_disk)
+    {
+        let can_connect = observed.standby == Presence::Ready
+            && state
+                .last_device(&state.assignment.standby)
+                .is_some_and(|one| one.is_attached());
+        let is_urgent = primary.frozen
+            || primary.peer_disk == Disk::Diskless
+            || observed.standby == Presence::Gone;
+        let is_stranded = !(primary.is_connected() || primary.primary && can_connect);
+        let is_due = is_urgent || is_stranded || matches!(observed.wanted, Some(Move::Rebuild(_)));
+        return is_due.then_some((
+            Decision::Enter(Mode::IsolatingPrimary),
+            if is_urgent { NOW } else { GRACE },
+        ));
+    }
+
+    let standby = standby?;
+    // The kernel may not notice the failed disk of an idle volume, but its node can record no new epoch.
+    let is_behind = state.device(&state.assignment.primary).is_none();
+    let has_error = state
+        .report(&state.assignment.primary.node)
+        .is_some_and(|report| report.error.is_some());
+    let delay = match observed.primary {
+        Presence::Gone => NOW,
+        _ if has_lost_disk || !standby.is_connected() => GRACE,
+        Presence::Ready if is_behind && has_error => GRACE,
+        Presence::Ready if is_behind => RELEASE_TIMEOUT,
+        // Only Sampan is down there, so the app keeps its volume until it is evicted.
+        Presence::NotReady if observed.wanted == Some(Move::SwitchOver) => RESPONSE_TIMEOUT,
+        _ => return None,
+    };
+    Some((Decision::Enter(Mode::IsolatingStandby), delay))
+}
+
+fn grant(state: &State, candidate: &Replica, decision: Decision) -> Proposal {
+    Some(
+        match state
+            .device(candidate)
+            .filter(|device| device.link == Link::StandAlone)
+        {
+            Some(device) if is_current(state, candidate, &device) => (decision, NOW),
+            Some(_) => (Decision::Enter(Mode::Paired), NOW),
+            None => (Decision::Enter(Mode::Paired), RESPONSE_TIMEOUT),
+        },
+    )
+}
+
+/// The steps of a connected pair.
+fn advance(state: &State, observed: &Observed) -> Proposal {
+    let is_releasing = state.assignment.mode == Mode::Releasing;
+    let may_switch = observed.wanted == Some(Move::SwitchOver)
+        && [observed.primary, observed.standby] == [Presence::Ready; 2];
+    if is_releasing && !may_switch {
+        return Some((Decision::Enter(Mode::Paired), NOW));
+    }
+
+    let primary = state
+        .device(&state.assignment.primary)
+        .filter(Device::is_synchronised);
+    let standby = state
+        .device(&state.assignment.standby)
+        .filter(Device::is_proven);
+    let Some((primary, _)) = primary.zip(standby) else {
+        return is_releasing.then_some((Decision::Enter(Mode::Paired), RESPONSE_TIMEOUT));
+    };
+    match (state.in_sync, is_releasing) {
+        (false, _) => Some((Decision::ConfirmSync, NOW)),
+        (true, false) => may_switch.then_some((Decision::Enter(Mode::Releasing), NOW)),
+        (true, true) if primary.primary => {
+            Some((Decision::Enter(Mode::IsolatingStandby), RELEASE_TIMEOUT))
+        }
+        (true, true) => Some((Decision::Swap(Mode::Paired), NOW)),
+    }
+}
+
+fn rejoin(state: &State, observed: &Observed) -> Option<Decision> {
+    // Until the primary has really been promoted, the standby's copy may be the last good one.
+    state
+        .device(&state.assignment.primary)
+        .filter(|device| device.is_writable() && observed.primary == Presence::Ready)?;
+    if let Some(Move::Rebuild(node)) = &observed.wanted {
+        return Some(Decision::Rebuild(node.clone()));
+    }
+    let standby = state.device(&state.assignment.standby)?;
+    (observed.standby == Presence::Ready && standby.is_attached())
+        .then_some(Decision::Enter(Mode::Paired))
+}
+
+/// A role changes only after one of the two nodes has recorded a later assignment, so their disks lead to the last one.
+fn recover(state: &State) -> Option<Decision> {
+    let known = &state.assignment;
+    let recorded = known
+        .nodes()
+        .map(|node| state.report(node)?.assignment.as_ref());
+    let latest = recorded.into_iter().flatten().max_by_key(|one| one.epoch)?;
+    if latest.epoch > known.epoch {
+        return Some(Decision::Learn(latest.clone()));
+    }
+
+    // A node that had lost its copy may have created a blank one from the restored state, and that knows nothing.
+    let is_original = |replica: &Replica| {
+        let recorded = state
+            .report_of(replica)
+            .and_then(|report| report.assignment.as_ref());
+        recorded.is_some_and(|one| one.epoch > replica.since)
+    };
+    let is_last =
+        is_original(&known.primary) && (known.mode == Mode::Alone || is_original(&known.standby));
+    is_last.then_some(Decision::EndRecovery)
+}
+
+impl State {
+    pub fn apply(&mut self, decision: Decision) {
+        let assignment = &mut self.assignment;
+        match decision {
+            Decision::Enter(mode) => self.enter(mode, 1),
+            Decision::Swap(mode) => {
+                std::mem::swap(&mut assignment.primary, &mut assignment.standby);
+                self.enter(mode, 1);
+            }
+            Decision::ConfirmSync => self.in_sync = true,
+            Decision::Rebuild(node) => {
+                self.supersede(self.assignment.standby.clone());
+                self.enter(Mode::Alone, 1);
+                self.assignment.standby = self.new_replica(&node);
+            }
+            Decision::BeginRecovery { timeline } => {
+                (self.timeline, self.recovering, self.in_sync) = (timeline, true, false)
+            }
+            Decision::Learn(later) => *assignment = later,
+            Decision::EndRecovery => {
+                (assignment.epoch, self.recovering) =
+                    (assignment.epoch.saturating_add(EPOCH_GAP), false)
+            }
+        }
+    }
+
+    /// Starts over with two blank copies. Nodes move aside what they have, unless it was never in use.
+    pub fn create(&mut self, primary: &str, standby: &str) {
+        if self.assignment.mode == Mode::Creating && self.assignment.epoch > 0 && !self.recovering {
+            self.supersede(self.assignment.primary.clone());
+            self.supersede(self.assignment.standby.clone());
+        }
+        self.enter(Mode::Creating, if self.recovering { EPOCH_GAP } else { 1 });
+        (self.assignment.primary, self.assignment.standby) =
+            (self.new_replica(primary), self.new_replica(standby));
+    }
+
+    /// The owner's choice of a copy. The other one is moved aside and built anew. `None` if the node has no whole copy.
+    pub fn force(&mut self, node: &str) -> Option<()> {
+        let report = self.report(node)?;
+        report
+            .device
+            .filter(|device| device.disk > Disk::Inconsistent)?;
+        let recorded = report.assignment.clone()?;
+        let other = self.assignment.peer_of(node).node.clone();
+
+        self.assignment.primary = recorded.replica_on(node)?.clone();
+        self.assignment.epoch = self.assignment.epoch.max(recorded.epoch);
+        self.enter(Mode::Alone, EPOCH_GAP);
+        (self.assignment.standby, self.assignment.forced) = (self.new_replica(&other), true);
+        self.superseded.clear();
+        Some(())
+    }
+
+    fn enter(&mut self, mode: Mode, epochs: u64) {
+        self.assignment.epoch = self.assignment.epoch.saturating_add(epochs);
+        (
+            self.assignment.mode,
+            self.assignment.forced,
+            self.recovering,
+        ) = (mode, false, false);
+        self.in_sync &= !matches!(mode, Mode::Alone | Mode::Creating);
+    }
+
+    fn new_replica(&self, node: &str) -> Replica {
+        Replica {
+            node: node.to_owned(),
+            since: self.assignment.epoch,
+        }
+    }
+
+    fn supersede(&mut self, replica: Replica) {
+        self.superseded.insert(0, replica);
+        self.superseded.truncate(MAX_SUPERSEDED);
+    }
+}

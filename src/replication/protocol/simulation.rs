@@ -1,0 +1,216 @@
+//! A seeded simulation of crashes, partitions, delayed messages, lost disks and restores. It has to pass with the protocol as it
+//! is, and to fail without each of its rules.
+
+#![allow(clippy::unwrap_used)]
+
+mod cluster;
+mod kernel;
+
+use super::State;
+use super::arbiter::{Move, has_quorum_without};
+use super::replica::{Action, Record};
+use cluster::{Cluster, index};
+use kernel::NODES;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Removed {
+    /// A report counts only in the epoch in which it was made.
+    Epochs,
+    /// A copy goes on alone only if it has stayed attached and up to date in this boot.
+    Proof,
+    /// That proof is given after the copy has disconnected.
+    Isolation,
+    /// The peer must have known that the copy was up to date.
+    Settling,
+    TakeoverNeedsInSync,
+    ResumeNeedsGrant,
+    DiscardOnlyAfterPromotion,
+    RolesFromDisks,
+    RestoreClearsInSync,
+    OfflineBootWaits,
+    NoForce,
+    NoSecondFormat,
+    ClaimsMoveTogether,
+    ThirdVote,
+}
+
+type Scenario = fn(u64, Option<Removed>) -> Result<(), String>;
+
+fn seeds() -> u64 {
+    if std::env::var("SAMPAN_TEST_LONG").is_ok_and(|long| long == "1") {
+        20_000
+    } else {
+        1000
+    }
+}
+
+fn verdict(cluster: &Cluster, holds: bool, otherwise: &str) -> Result<(), String> {
+    match cluster.kernels.violation.or((!holds).then_some(otherwise)) {
+        None => Ok(()),
+        Some(what) => Err(format!(
+            "{}\n{:?}\n{what}",
+            cluster.trace.join("\n"),
+            cluster.state
+        )),
+    }
+}
+
+fn after_storm(seed: u64, removed: Option<Removed>, may_lose_state: bool) -> Cluster {
+    let mut cluster = Cluster::new(seed, removed, ["a", "b"]);
+    cluster.storm(may_lose_state);
+    cluster.settle();
+    cluster
+}
+
+fn safety(seed: u64, removed: Option<Removed>) -> Result<(), String> {
+    verdict(&after_storm(seed, removed, seed % 2 == 1), true, "")
+}
+
+/// The volume heals by itself unless state was lost, and then with the owner's command.
+fn safety_and_healing(seed: u64, removed: Option<Removed>) -> Result<(), String> {
+    let mut cluster = after_storm(seed, removed, seed % 2 == 1);
+    if !cluster.kernels.has_data() {
+        return verdict(&cluster, cluster.has_lost_state, "the data is gone");
+    }
+
+    if cluster.has_lost_state && !(cluster.write() && cluster.state.in_sync) {
+        let kernels = &cluster.kernels;
+        let is_current = |node: &str| {
+            kernels.hosts[index(node)]
+                .files
+                .as_ref()
+                .is_some_and(|files| files.data == kernels.acknowledged)
+        };
+        NODES
+            .into_iter()
+            .filter(|node| is_current(node))
+            .find_map(|node| cluster.state.force(node));
+        cluster.settle();
+    }
+    let has_healed = cluster.write() && cluster.state.in_sync;
+    verdict(&cluster, has_healed, "the volume did not heal")
+}
+
+/// Two claims of a Pod go through different faults.
+fn reunion(seed: u64, removed: Option<Removed>) -> Result<(), String> {
+    let [lead, mut other] = [seed, !seed].map(|seed| after_storm(seed, removed, false));
+    let [primary, standby] = lead.state.assignment.nodes();
+    for _ in 0..3 {
+        other.wanted = Move::towards(&other.state.assignment, primary, Some(standby))
+            .filter(|_| removed != Some(Removed::ClaimsMoveTogether));
+        other.settle();
+    }
+    verdict(
+        &other,
+        other.state.assignment.nodes() == [primary, standby],
+        "a Pod's claims are on different nodes",
+    )
+}
+
+/// Whichever machines vote, a volume that was placed survives the death of either of its nodes.
+fn single_death(seed: u64, removed: Option<Removed>) -> Result<(), String> {
+    let layouts = ["a", "a b", "a b witness", "a b c", "outside"];
+    let voters = Vec::from_iter(
+        layouts[seed as usize % layouts.len()]
+            .split(' ')
+            .map(str::to_owned),
+    );
+    let is_eligible =
+        |node: &&str| removed == Some(Removed::ThirdVote) || has_quorum_without(&voters, node);
+    let [primary, standby, ..] = Vec::from_iter(NODES.into_iter().filter(is_eligible))[..] else {
+        return (voters.len() == 2)
+            .then_some(())
+            .ok_or(format!("no placement with the voters {voters:?}"));
+    };
+
+    let mut cluster = Cluster::new(seed, removed, [primary, standby]);
+    let victim = [primary, standby][seed as usize % 2];
+    cluster.kernels.crash(index(victim));
+    cluster.faults[index(victim)].is_off = true;
+    cluster.has_quorum = voters.len() > 2 || !voters.contains(&victim.to_owned());
+    cluster.settle();
+    let is_writable = cluster.write();
+    verdict(&cluster, is_writable, "one death stopped the volume")
+}
+
+#[test]
+fn no_acknowledged_write_is_lost_and_volumes_heal() {
+    for (scenario, seeds) in [
+        (safety_and_healing as Scenario, seeds()),
+        (reunion, 30),
+        (single_death, 10),
+    ] {
+        for seed in 0..seeds {
+            if let Err(trace) = scenario(seed, None) {
+                panic!("{trace} (seed {seed})");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_ready_node_that_records_nothing_does_not_block_a_switchover() {
+    for (silent, survivor) in [("a", "b"), ("b", "a")] {
+        let mut cluster = Cluster::new(0, None, ["a", "b"]);
+        let faults = &mut cluster.faults[index(silent)];
+        (faults.is_stopped, faults.is_misjudged) = (true, true);
+        cluster.wanted = Some(Move::SwitchOver);
+        cluster.settle();
+        assert!(
+            cluster.kernels.write(index(survivor)),
+            "{:#?}",
+            cluster.trace
+        );
+    }
+}
+
+/// Too rare for the seeds of a short run.
+#[test]
+fn a_blank_copy_that_was_created_from_a_restored_state_does_not_end_the_recovery() {
+    let mut cluster = Cluster::new(0, None, ["a", "b"]);
+    cluster.state = State::default();
+    cluster.state.create("a", "b");
+    cluster.kernels.crash(0);
+    cluster.kernels.act(
+        0,
+        Action::Create(Record {
+            assignment: cluster.state.assignment.clone(),
+            peer: None,
+        }),
+    );
+    cluster.state.recovering = true;
+    cluster.settle();
+    assert!(cluster.state.recovering && !cluster.write());
+}
+
+#[test]
+fn the_removal_of_each_rule_is_caught() {
+    use Removed::*;
+    let all = [
+        Epochs,
+        Proof,
+        Isolation,
+        Settling,
+        TakeoverNeedsInSync,
+        ResumeNeedsGrant,
+        DiscardOnlyAfterPromotion,
+        RolesFromDisks,
+        RestoreClearsInSync,
+        OfflineBootWaits,
+        NoForce,
+        NoSecondFormat,
+        ClaimsMoveTogether,
+        ThirdVote,
+    ];
+    let is_missed = |removed: &Removed| {
+        let scenario: Scenario = match removed {
+            ClaimsMoveTogether => reunion,
+            ThirdVote => single_death,
+            _ => safety,
+        };
+        let caught = (0..seeds()).find(|seed| scenario(*seed, Some(*removed)).is_err());
+        eprintln!("{removed:?}: caught at seed {caught:?}");
+        caught.is_none()
+    };
+    assert_eq!(Vec::from_iter(all.into_iter().filter(is_missed)), []);
+}

@@ -1,0 +1,340 @@
+//! Runs the real planners against the model of the kernel, over a network that delays and reorders.
+
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::Removed;
+use super::kernel::{Kernels, NODES};
+use crate::protocol::arbiter::{self, Decision, Move, Presence};
+use crate::protocol::replica::{self, Action};
+use crate::protocol::{Disk, Endpoint, Link, Mode, Report, State};
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Faults {
+    pub(super) is_off: bool,
+    /// It cannot reach the datastore.
+    is_offline: bool,
+    /// It cannot reach its peer.
+    is_cut: bool,
+    /// Sampan is stopped, and the kernel goes on.
+    pub(super) is_stopped: bool,
+    /// The leader's verdict on the node is wrong.
+    pub(super) is_misjudged: bool,
+}
+
+pub(super) struct Cluster {
+    pub(super) kernels: Kernels,
+    pub(super) state: State,
+    pub(super) faults: [Faults; 3],
+    pub(super) has_quorum: bool,
+    /// A disk was lost or the datastore restored, so the volume may need its owner.
+    pub(super) has_lost_state: bool,
+    pub(super) wanted: Option<Move>,
+    pub(super) trace: Vec<String>,
+    removed: Option<Removed>,
+    random: StdRng,
+    timeline: u64,
+    backups: Vec<State>,
+    /// What each node has read last.
+    views: [Option<State>; 3],
+    in_flight: Vec<(usize, Report)>,
+}
+
+pub(super) fn index(node: &str) -> usize {
+    NODES.iter().position(|one| *one == node).unwrap()
+}
+
+impl Cluster {
+    pub(super) fn new(seed: u64, removed: Option<Removed>, [primary, standby]: [&str; 2]) -> Self {
+        let mut cluster = Self {
+            kernels: Kernels::default(),
+            state: State::default(),
+            faults: Default::default(),
+            has_quorum: true,
+            has_lost_state: false,
+            wanted: None,
+            trace: Vec::new(),
+            removed,
+            random: StdRng::seed_from_u64(seed),
+            timeline: 0,
+            backups: Vec::new(),
+            views: Default::default(),
+            in_flight: Vec::new(),
+        };
+        cluster.state.create(primary, standby);
+        cluster.backups.push(cluster.state.clone());
+        cluster.settle();
+        cluster
+    }
+
+    fn one_in(&mut self, count: u32) -> bool {
+        self.random.random_ratio(1, count)
+    }
+
+    /// Bursts of faults, each followed by a few steps or by many.
+    pub(super) fn storm(&mut self, may_lose_state: bool) {
+        for _ in 0..30 {
+            self.fault(may_lose_state);
+            for _ in 0..[0, 4, 15, 50, 120][self.random.random_range(0..5)] {
+                self.random_step();
+            }
+        }
+        (self.faults, self.wanted) = Default::default();
+    }
+
+    fn fault(&mut self, may_lose_state: bool) {
+        let node = self.random.random_range(0..NODES.len());
+        let kind = self
+            .random
+            .random_range(0..if may_lose_state { 21 } else { 18 });
+        self.trace.push(format!("fault {kind} on {}", NODES[node]));
+        match kind {
+            0..=2 => {
+                if kind == 2 {
+                    self.kernels.degrade(node, Disk::Outdated);
+                }
+                self.kernels.crash(node);
+                (self.faults[node].is_off, self.views[node]) = (kind == 0, None);
+            }
+            3..=5 => {
+                self.kernels.cut(node);
+                (self.faults[node].is_cut, self.faults[node].is_offline) = (true, kind > 3);
+            }
+            6 => self.faults[node].is_offline = true,
+            7 => self.faults[node].is_stopped = true,
+            8 => self.faults[node].is_misjudged = true,
+            9 | 10 => self.kernels.degrade(node, Disk::Diskless),
+            11 => self.wanted = Move::towards(&self.state.assignment, NODES[node], None),
+            12..=14 => self.faults[node] = Faults::default(),
+            15..=17 => self.faults = Default::default(),
+            18 => {
+                self.kernels.crash(node);
+                (self.kernels.hosts[node].files, self.has_lost_state) = (None, true);
+            }
+            _ => self.restore(),
+        }
+    }
+
+    fn restore(&mut self) {
+        self.backups
+            .truncate(self.random.random_range(1..=self.backups.len()));
+        (self.state, self.has_lost_state) = (self.backups.last().unwrap().clone(), true);
+        self.timeline += 1;
+    }
+
+    fn random_step(&mut self) {
+        let (node, had_data) = (
+            self.random.random_range(0..NODES.len()),
+            self.kernels.has_data(),
+        );
+        match self.random.random_range(0..10) {
+            0..=4 => {
+                let is_fresh = !self.one_in(4);
+                self.run_node(node, is_fresh);
+            }
+            5 | 6 => {
+                let is_heard = !self.one_in(4);
+                self.run_kernel(node, is_heard);
+            }
+            _ => {
+                for (node, report) in std::mem::take(&mut self.in_flight) {
+                    match self.one_in(3) {
+                        true => self.in_flight.push((node, report)),
+                        false => drop(self.state.reports.insert(NODES[node].into(), report)),
+                    }
+                }
+                let has_waited = self.one_in(4);
+                self.run_arbiter(has_waited);
+            }
+        }
+        self.check(had_data);
+    }
+
+    fn check(&mut self, had_data: bool) {
+        if had_data && !self.kernels.has_data() {
+            self.kernels.violation = Some("the last current copy was discarded");
+        }
+        self.write();
+    }
+
+    /// An app writes wherever the volume is mounted.
+    pub(super) fn write(&mut self) -> bool {
+        [0, 1, 2]
+            .map(|node| self.kernels.write(node))
+            .contains(&true)
+    }
+
+    /// Runs everything in turn and without delays, until nothing happens any more.
+    pub(super) fn settle(&mut self) {
+        let mut idle_rounds = 0;
+        for _ in 0..200 {
+            let (events, had_data) = (self.trace.len(), self.kernels.has_data());
+            for node in 0..NODES.len() {
+                self.run_node(node, true);
+                self.run_kernel(node, true);
+            }
+            for (node, report) in self.in_flight.drain(..) {
+                self.state.reports.insert(NODES[node].into(), report);
+            }
+            self.run_arbiter(idle_rounds >= 3);
+            self.check(had_data);
+
+            idle_rounds = if self.trace.len() == events {
+                idle_rounds + 1
+            } else {
+                0
+            };
+            if idle_rounds > 4 {
+                return;
+            }
+        }
+    }
+
+    fn run_kernel(&mut self, node: usize, is_heard: bool) {
+        self.kernels.catch_up(node, is_heard);
+        let peer = (node + 1) % NODES.len();
+        if !self.faults[node].is_cut && !self.faults[peer].is_cut {
+            self.kernels.handshake(node, peer);
+        }
+    }
+
+    fn run_node(&mut self, node: usize, is_fresh: bool) {
+        let faults = self.faults[node];
+        if faults.is_off || faults.is_stopped {
+            return;
+        }
+        if is_fresh && !faults.is_offline {
+            self.views[node] = Some(self.state.clone());
+        }
+
+        if let Some(action) = self.plan(node) {
+            self.trace.push(format!("{}: {action:?}", NODES[node]));
+            self.kernels.act(node, action);
+        }
+
+        let Some(view) = self.views[node].as_ref().filter(|_| !faults.is_offline) else {
+            return;
+        };
+        let host = &self.kernels.hosts[node];
+        let files = host.files.as_ref();
+        let report = Report {
+            timeline: view.timeline,
+            assignment: files.map(|files| files.record.assignment.clone()),
+            endpoint: files.map(|files| Endpoint {
+                address: [10, 0, 0, 1].into(),
+                public_key: files.key.clone(),
+            }),
+            filesystem_bytes: files.is_some_and(|files| files.is_formatted).into(),
+            device: host.device,
+            ..Report::default()
+        };
+        if view.reports.get(NODES[node]) != Some(&report) {
+            self.in_flight.push((node, report));
+        }
+    }
+
+    fn plan(&self, node: usize) -> Option<Action> {
+        let host = &self.kernels.hosts[node];
+        let record = host.files.as_ref().map(|files| &files.record);
+        let observed = replica::Observed {
+            node: NODES[node],
+            state: self.views[node].as_ref(),
+            record,
+            device: host.device,
+            is_mounted: host.is_mounted,
+            is_formatted: host.files.as_ref().is_some_and(|files| files.is_formatted),
+            is_link_current: host.peer_key.as_ref()
+                == record.and_then(|record| Some(&record.peer.as_ref()?.public_key)),
+            may_connect: true,
+        };
+
+        replica::plan(&observed).or_else(|| {
+            let device = host
+                .device
+                .filter(|_| record.is_some_and(|one| one.assignment.primary.node == NODES[node]))?;
+            let is_waiting = !device.primary && !device.is_connected();
+            match self.removed? {
+                Removed::OfflineBootWaits if is_waiting && observed.state.is_none() => {
+                    Some(Action::PromoteAlone { forced: false })
+                }
+                Removed::NoForce if is_waiting => Some(Action::PromoteAlone { forced: true }),
+                Removed::ResumeNeedsGrant if device.frozen => Some(Action::Resume),
+                Removed::NoSecondFormat if device.primary && !observed.is_formatted => {
+                    Some(Action::Format)
+                }
+                _ => None,
+            }
+        })
+    }
+
+    fn run_arbiter(&mut self, has_waited: bool) {
+        let [primary, standby] = self.state.assignment.nodes().map(|node| {
+            let faults = self.faults[index(node)];
+            match (faults.is_off || faults.is_offline || faults.is_stopped) == faults.is_misjudged {
+                true => Presence::Ready,
+                false => Presence::NotReady,
+            }
+        });
+        let observed = arbiter::Observed {
+            timeline: self.timeline,
+            primary,
+            standby,
+            wanted: self.wanted.clone(),
+        };
+        let proposal = arbiter::decide(&self.distorted_state(), &observed);
+        let decision = match (self.removed, &self.wanted, proposal) {
+            _ if !self.has_quorum => return,
+            (Some(Removed::DiscardOnlyAfterPromotion), Some(Move::Rebuild(_)), _) => {
+                Decision::Rebuild(self.state.assignment.standby.node.clone())
+            }
+            (_, _, Some((decision, delay))) if has_waited || delay.is_zero() => decision,
+            _ => return,
+        };
+
+        self.trace.push(format!(
+            "leader: {decision:?} at epoch {}",
+            self.state.assignment.epoch
+        ));
+        if !matches!(decision, Decision::Enter(_) | Decision::ConfirmSync) {
+            self.wanted = None;
+        }
+        let was_in_sync = self.state.in_sync;
+        self.state.apply(decision);
+        match self.removed {
+            Some(Removed::RolesFromDisks) => self.state.recovering = false,
+            Some(Removed::RestoreClearsInSync) if self.state.recovering => {
+                self.state.in_sync = was_in_sync
+            }
+            _ => {}
+        }
+        self.backups.push(self.state.clone());
+    }
+
+    /// The state as an arbiter without the removed check would read it.
+    fn distorted_state(&self) -> State {
+        let mut state = self.state.clone();
+        state.in_sync |= self.removed == Some(Removed::TakeoverNeedsInSync);
+        let is_isolating = matches!(
+            state.assignment.mode,
+            Mode::IsolatingPrimary | Mode::IsolatingStandby
+        );
+        for report in state.reports.values_mut() {
+            let Some(device) = &mut report.device else {
+                continue;
+            };
+            match self.removed {
+                Some(Removed::Epochs) => report.assignment = Some(state.assignment.clone()),
+                Some(Removed::Proof) if device.disk == Disk::Consistent => {
+                    (device.disk, device.unsettled) = (Disk::UpToDate, false)
+                }
+                Some(Removed::Settling) => device.unsettled = false,
+                Some(Removed::Isolation) if is_isolating => {
+                    (device.link, report.assignment) =
+                        (Link::StandAlone, Some(state.assignment.clone()))
+                }
+                _ => {}
+            }
+        }
+        state
+    }
+}

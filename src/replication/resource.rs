@@ -1,0 +1,244 @@
+//! The custom resource `ReplicatedVolume`. Its CRD is created with the first one.
+
+use std::time::Duration;
+
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use k8s_openapi::{ClusterResourceScope, Resource as _};
+use sampan_client::client::target_of;
+use sampan_client::{Client, Error, ListParams, Patch};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::health::Health;
+use crate::protocol::State;
+
+pub const CRD_NAME: &str = "replicatedvolumes.storage.sampan.io";
+/// With a volume's name, the label of the Nodes that hold it. A kubelet cannot set labels of this domain.
+pub const NODE_LABEL_PREFIX: &str = "sampan.node-restriction.kubernetes.io/";
+/// Tells the name of a ReplicatedVolume from that of a PersistentVolume.
+pub const NAME_PREFIX: &str = "rv-";
+pub const MAX_VOLUMES: u16 = 100;
+pub const MIN_BYTES: u64 = 32 << 20;
+/// DRBD's metadata has a fixed size, which covers this much.
+pub const MAX_BYTES: u64 = 1 << 40;
+
+const ESTABLISH_POLLS: u32 = 150;
+const ESTABLISH_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReplicatedVolume {
+    pub metadata: ObjectMeta,
+    pub spec: Spec,
+    pub status: Status,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Spec {
+    /// `NAMESPACE/NAME`.
+    pub claim: String,
+    pub persistent_volume: String,
+    pub storage_class: String,
+    /// The volume is as large as this, or as its claim's request.
+    pub bytes: u64,
+    /// A restore or a conversion brings the directory that Pods mount.
+    pub awaits_data: bool,
+    /// Where the primary should go. The controller removes this once it is there.
+    pub move_to: Option<String>,
+    pub compare_every_seconds: Option<u32>,
+    pub rebuild_after_seconds: Option<u32>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Phase {
+    /// No PersistentVolume has referred to it yet.
+    #[default]
+    Pending,
+    Bound,
+    Trashed,
+    /// The nodes delete their copies.
+    Deleting,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Status {
+    pub phase: Phase,
+    pub health: Health,
+    pub message: String,
+    /// The command that helps, if the volume needs its owner.
+    pub remedy: Option<String>,
+    /// `None` until two nodes are found.
+    pub replication: Option<State>,
+    /// Determines the port and the device.
+    pub slot: u16,
+    /// The size that the copies should have.
+    pub bytes: u64,
+    /// The cluster's `--default-local-storage-path`.
+    pub directory: Option<String>,
+    /// When the primary last changed.
+    pub moved_at: Option<Time>,
+    /// Since when the standby lacks writes.
+    pub degraded_at: Option<Time>,
+    pub trashed_at: Option<Time>,
+    /// It is in the trash because a restore or a conversion has given its claim other data.
+    pub replaced: bool,
+    pub skips_trash: bool,
+    /// What a restore from the trash needs of the claim.
+    pub claim_template: Value,
+}
+
+impl ReplicatedVolume {
+    pub fn name(&self) -> &str {
+        self.metadata.name.as_deref().unwrap_or_default()
+    }
+
+    pub fn state(&self) -> Option<&State> {
+        self.status.replication.as_ref()
+    }
+
+    pub fn primary(&self) -> Option<&str> {
+        Some(&self.state()?.assignment.primary.node)
+    }
+
+    /// Empty if there is no CRD yet.
+    pub async fn list(client: &Client) -> Result<Vec<Self>, Error> {
+        match client.list(None, &ListParams::default()).await {
+            Err(error) if error.is_not_found() => Ok(Vec::new()),
+            listed => listed,
+        }
+    }
+
+    pub async fn create(&self, client: &Client) -> Result<(), Error> {
+        // RBAC can limit an apply to one name, but not a plain create.
+        let target = target_of::<CustomResourceDefinition>(None, Some(CRD_NAME));
+        client
+            .with_field_manager("sampan")
+            .patch_raw(&target, &Patch::Apply(definition()))
+            .await?;
+
+        let mut polls = ESTABLISH_POLLS;
+        loop {
+            match client.create(self).await {
+                Err(error) if error.is_not_found() && polls > 0 => polls -= 1,
+                created => return created.map(drop),
+            }
+            tokio::time::sleep(ESTABLISH_POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl k8s_openapi::Resource for ReplicatedVolume {
+    const API_VERSION: &str = "storage.sampan.io/v1";
+    const GROUP: &str = "storage.sampan.io";
+    const KIND: &str = "ReplicatedVolume";
+    const VERSION: &str = "v1";
+    const URL_PATH_SEGMENT: &str = "replicatedvolumes";
+    type Scope = ClusterResourceScope;
+}
+
+impl k8s_openapi::Metadata for ReplicatedVolume {
+    type Ty = ObjectMeta;
+
+    fn metadata(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn metadata_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
+    }
+}
+
+impl sampan_client::Resource for ReplicatedVolume {
+    fn to_json(&self) -> serde_json::Result<Value> {
+        Ok(
+            json!({"apiVersion": Self::API_VERSION, "kind": Self::KIND, "metadata": self.metadata, "spec": self.spec, "status": self.status}),
+        )
+    }
+}
+
+fn definition() -> Value {
+    let columns = [
+        ("Claim", ".spec.claim", 0),
+        ("Phase", ".status.phase", 0),
+        ("Health", ".status.health", 0),
+        ("Primary", ".status.replication.assignment.primary.node", 0),
+        ("Standby", ".status.replication.assignment.standby.node", 0),
+        ("Mode", ".status.replication.assignment.mode", 1),
+        ("Message", ".status.message", 0),
+    ];
+    let columns = columns.map(|(name, path, priority)| json!({"name": name, "type": "string", "jsonPath": path, "priority": priority}));
+    json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": CRD_NAME},
+        "spec": {
+            "group": ReplicatedVolume::GROUP,
+            "scope": "Cluster",
+            "names": {"kind": ReplicatedVolume::KIND, "plural": ReplicatedVolume::URL_PATH_SEGMENT, "shortNames": ["rv"]},
+            "versions": [{
+                "name": ReplicatedVolume::VERSION, "served": true, "storage": true,
+                "schema": {"openAPIV3Schema": schema()}, "additionalPrinterColumns": columns,
+            }],
+        },
+    })
+}
+
+/// It admits only what decodes, because one object that does not would fail every list.
+fn schema() -> Value {
+    let object = |properties: Value| json!({"type": "object", "properties": properties});
+    let whole = |properties: Value| {
+        let required = Vec::from_iter(
+            properties
+                .as_object()
+                .into_iter()
+                .flat_map(|all| all.keys()),
+        );
+        json!({"type": "object", "required": required, "properties": properties})
+    };
+    let one_of = |names: &str| json!({"type": "string", "enum": Vec::from_iter(names.split(' '))});
+    let between = |min: u64, max: u64| json!({"type": "integer", "minimum": min, "maximum": max});
+    let (text, flag) = (
+        json!({"type": "string", "maxLength": 4096}),
+        json!({"type": "boolean"}),
+    );
+    let (number, bytes, seconds) = (
+        between(0, 1 << 53),
+        between(0, MAX_BYTES),
+        between(10, u32::MAX.into()),
+    );
+    let time = json!({"type": "string", "format": "date-time"});
+
+    let replica = whole(json!({"node": text, "since": number}));
+    let mode = one_of("Creating Paired Releasing IsolatingPrimary IsolatingStandby Alone");
+    let assignment = whole(
+        json!({"epoch": number, "mode": mode, "primary": replica, "standby": replica, "forced": flag}),
+    );
+    let device = object(json!({
+        "link": text, "primary": flag, "peerPrimary": flag, "disk": text, "peerDisk": text, "frozen": flag, "unsettled": flag,
+        "diverged": flag, "differs": flag, "bytes": bytes,
+    }));
+    let report = object(json!({
+        "timeline": number, "assignment": assignment, "device": device, "endpoint": whole(json!({"address": text, "publicKey": text})),
+        "mounted": flag, "fileBytes": bytes, "filesystemBytes": bytes, "comparedAt": number, "diskPressure": flag,
+        "error": {"type": "string", "maxLength": 1024},
+    }));
+    let replication = object(json!({
+        "assignment": assignment, "inSync": flag, "timeline": number, "recovering": flag,
+        "superseded": {"type": "array", "items": replica}, "reports": {"type": "object", "additionalProperties": report},
+    }));
+
+    object(json!({
+        "metadata": object(json!({"name": {"type": "string", "maxLength": 63, "pattern": format!("^{NAME_PREFIX}[a-z0-9-]+$")}})),
+        "spec": object(json!({
+            "claim": text, "persistentVolume": text, "storageClass": text, "bytes": bytes, "awaitsData": flag, "moveTo": text,
+            "compareEverySeconds": seconds, "rebuildAfterSeconds": seconds,
+        })),
+        "status": object(json!({
+            "phase": one_of("Pending Bound Trashed Deleting"), "health": one_of("Creating Healthy Degraded Unavailable"),
+            "message": text, "remedy": text, "replication": replication, "slot": between(0, (MAX_VOLUMES - 1).into()), "bytes": bytes,
+            "directory": text, "movedAt": time, "degradedAt": time, "trashedAt": time, "replaced": flag, "skipsTrash": flag,
+            "claimTemplate": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
+        })),
+    }))
+}

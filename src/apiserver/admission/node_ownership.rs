@@ -1,10 +1,11 @@
-//! NodeOwnership: a node writes only its own Events and, if it or the leader runs an older version, its own EndpointSlices of DNS.
+//! NodeOwnership: a node writes only its own Events, its own reports on ReplicatedVolumes and, if it or the leader runs an older
+//! version, its own EndpointSlices of DNS.
 
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use sampan_api::Status;
-use sampan_api::meta::{at, items, text};
+use sampan_api::meta::{at, items, remove, text};
 use sampan_client::{node_trust, nodes};
 use serde_json::{Value, json};
 
@@ -50,10 +51,31 @@ impl Admission for NodeOwnership {
                     && old.is_none_or(|old| owner(old) == name);
                 (!is_own).then(|| "a node can only publish its own DNS server".to_owned())
             }
+            ("storage.sampan.io", "replicatedvolumes")
+                if node_trust::is_component_user(&request.user.username) =>
+            {
+                // The components inside a server have no certificate, and so no node.
+                let is_in_process = request.user.extra.is_empty();
+                let is_own = node_of(request.user).zip(old).is_some_and(|(node, old)| {
+                    without_report(old, node) == without_report(object, node)
+                });
+                (!is_own && !is_in_process)
+                    .then(|| "a node can only change its own report".to_owned())
+            }
             _ => None,
         };
         why.map_or(Ok(()), |why| Err(forbidden(request, &why)))
     }
+}
+
+/// Also without what the API server changes on every write.
+fn without_report(volume: &Value, node: &str) -> Value {
+    let mut rest = volume.clone();
+    remove(&mut rest, &["status", "replication", "reports", node]);
+    for field in ["generation", "managedFields", "resourceVersion"] {
+        remove(&mut rest, &["metadata", field]);
+    }
+    rest
 }
 
 fn is_from(event: &Value, node: &str) -> bool {

@@ -35,12 +35,19 @@ pub struct Request {
 /// Stops all containers after sampan has stopped, before the machine shuts down. Their pods restart them after the next
 /// boot.
 pub fn end_containers(data_dir: &Path) {
+    let agent_dir = data_dir.join("agent");
+    sampan_replication::host::stop_frozen(&agent_dir);
     let ended = observe::inspect_host(data_dir, None).and_then(|found| {
         tracing::info!(shims = found.shims.len(), "stopping all containers");
         act::end_containers(&found).map_err(anyhow::Error::msg)
     });
     if let Err(error) = ended {
         tracing::warn!("cannot stop the containers before shutdown: {error:#}");
+    }
+
+    // While the network is still up, so that the peers get the last writes.
+    if let Err(error) = sampan_replication::host::stop_all(&agent_dir) {
+        tracing::warn!(%error, "cannot stop the replicated volumes before shutdown");
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use sampan_host::{Change, Journal, UndoOutcome};
 use sampan_installer::{Manager, SYSTEMD_UNIT};
 use sampan_network::HostNetwork;
+use sampan_replication::host as replication;
 
 use super::observe::Footprint;
 use super::plan::Step;
@@ -87,6 +88,8 @@ fn text(found: &Footprint, step: &Step) -> String {
         Step::StopService(_) => "stop and disable the OpenRC service sampan".into(),
         Step::StopSampan(pid) => format!("stop sampan (pid {pid})"),
         Step::EndContainers(shims) => format!("stop all containers ({shims} shims)"),
+        Step::StopFrozenVolumes => "stop the replicated volumes whose writes are frozen".into(),
+        Step::StopReplicatedVolumes => "unmount and stop the replicated volumes".into(),
         Step::EndRuntime(pid) => format!("stop containerd (pid {pid})"),
         Step::Unmount(path) => format!("unmount {}", show(path)),
         Step::Undo(Change::Sysctl { key, old, new, .. }) => {
@@ -123,6 +126,14 @@ fn act(found: &Footprint, step: &Step) -> Result {
         Step::StopService(manager) => stop_service(*manager),
         Step::StopSampan(pid) => stop_sampan(*pid),
         Step::EndContainers(_) => of(end_containers(found)),
+        Step::StopFrozenVolumes => {
+            replication::stop_frozen(&found.data_dir.join("agent"));
+            Result::Done
+        }
+        Step::StopReplicatedVolumes => {
+            of(replication::stop_all(&found.data_dir.join("agent"))
+                .map_err(|error| error.to_string()))
+        }
         Step::EndRuntime(pid) => all_ended(processes::end(&[*pid], SAMPAN_GRACE)),
         Step::Unmount(path) => of(sampan_host::unmount(path)),
         Step::RemoveLeftover(path) | Step::RemoveFile(path) => remove_file(path),
@@ -312,6 +323,7 @@ mod tests {
             journal: None,
             data: false,
             volumes: Vec::new(),
+            has_replicated_volumes: false,
         };
         assert_eq!(end_containers(&found), Ok(()));
         assert!(child.try_wait().unwrap().is_none(), "it runs on");

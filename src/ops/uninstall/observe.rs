@@ -34,6 +34,7 @@ pub(super) struct Footprint {
     pub(super) data: bool,
     /// The directories of local-path volumes in the data directory.
     pub(super) volumes: Vec<PathBuf>,
+    pub(super) has_replicated_volumes: bool,
 }
 
 impl Footprint {
@@ -76,6 +77,7 @@ pub(super) fn inspect_host(
     Ok(Footprint {
         installed,
         sampan: holder(data_dir),
+        has_replicated_volumes: sampan_replication::host::is_in_use_by(&agent_dir),
         runtime: containerds,
         mounts: [mounts, found.mounts].concat(),
         ..found
@@ -187,6 +189,7 @@ pub(super) fn inspect_locations(
         journal,
         data: data_dir.exists(),
         volumes: volumes(data_dir),
+        has_replicated_volumes: false,
     }
 }
 

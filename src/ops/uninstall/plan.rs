@@ -15,6 +15,8 @@ pub(super) enum Step {
     StopSampan(i32),
     /// Holds the number of shims.
     EndContainers(usize),
+    StopFrozenVolumes,
+    StopReplicatedVolumes,
     EndRuntime(i32),
     Unmount(PathBuf),
     /// A file left by containerd or a shim.
@@ -54,7 +56,17 @@ pub(super) fn remove(found: &Footprint, purge: bool) -> Vec<Step> {
     let mut steps = Vec::new();
     let list = found.installed.as_ref();
     steps.extend(found.runtime.iter().map(|p| Step::EndRuntime(p.pid)));
+    steps.extend(
+        found
+            .has_replicated_volumes
+            .then_some(Step::StopFrozenVolumes),
+    );
     steps.extend(end_pods(found));
+    steps.extend(
+        found
+            .has_replicated_volumes
+            .then_some(Step::StopReplicatedVolumes),
+    );
     steps.extend(found.changes().into_iter().map(Step::Undo));
     // Remove the existing cgroups even if the journal does not record them.
     let known = |path: &PathBuf| {
@@ -68,6 +80,9 @@ pub(super) fn remove(found: &Footprint, purge: bool) -> Vec<Step> {
         let what = match path.file_name().and_then(|name| name.to_str()) {
             Some(crate::data_dir::VOLUME_TRASH_DIRECTORY) => "the trash of deleted volumes in",
             Some("replaced") => "the data that restores and moves set aside in",
+            Some(sampan_replication::host::REPLICAS) => {
+                "this node's copies of replicated volumes in"
+            }
             _ => "the volume",
         };
         Step::Print(format!("--purge destroys {what} {}", path.display()))
@@ -151,6 +166,7 @@ mod tests {
             journal: None,
             data: false,
             volumes: Vec::new(),
+            has_replicated_volumes: false,
         }
     }
 

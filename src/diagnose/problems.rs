@@ -32,6 +32,7 @@ pub const CLUSTER_RULES: &[&str] = &[
     "get,list discovery.k8s.io endpointslices",
     "get,list networking.k8s.io ingressclasses,ingresses,networkpolicies,servicecidrs",
     "get,list storage.k8s.io storageclasses",
+    "get,list storage.sampan.io replicatedvolumes",
     "get,list apiregistration.k8s.io apiservices",
     "get,list admissionregistration.k8s.io mutatingwebhookconfigurations,validatingwebhookconfigurations",
     "get,list gateway.networking.k8s.io gatewayclasses,gateways,grpcroutes,httproutes,tlsroutes",

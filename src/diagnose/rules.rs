@@ -27,6 +27,7 @@ mod outlook;
 mod pod;
 mod policy;
 mod rbac;
+mod replication;
 mod requests;
 mod rollout;
 mod routes;

@@ -3,7 +3,7 @@
 use sampan_reasons::scheduling::{Rejection, Unschedulable};
 use serde_json::{Value, json};
 
-use super::{cluster, finalizers, kubectl, node, pod, scheduling, volume};
+use super::{cluster, finalizers, kubectl, node, pod, replication, scheduling, volume};
 use crate::json::{Json, join, selects};
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Need, Outcome, Reader, Rule};
@@ -21,6 +21,7 @@ pub(super) const RULES: &[Rule] = &[
     (Layer::None, volume_node),
     (Layer::None, first_consumer),
     (Layer::Storage, super::backup::unavailable),
+    (Layer::Storage, replication::degraded),
     (Layer::Storage, not_expanded),
     (Layer::Storage, unmountable),
     (Layer::Storage, super::backup::of_claim),
@@ -38,6 +39,7 @@ const BINDING: &[Rule] = &[
     }),
     (Layer::Storage, missing_class),
     (Layer::Storage, unbound),
+    (Layer::Storage, replication::unavailable),
 ];
 
 /// The claim behind a volume of a Pod, and whether it is ephemeral.

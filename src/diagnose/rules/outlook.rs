@@ -187,8 +187,10 @@ impl<'a> Outlook<'_, 'a> {
                 continue;
             };
             let status = status_of(claim, volume);
-            let is_local = volume.annotation("pv.kubernetes.io/provisioned-by")
-                == Some("sampan.io/local-path");
+            let is_local = matches!(
+                volume.annotation("pv.kubernetes.io/provisioned-by"),
+                Some("sampan.io/local-path" | super::replication::PROVISIONER)
+            );
             let is_ephemeral = claim.controller().is_some_and(|one| one["kind"] == "Pod");
             let is_covered =
                 !status.is_null() || (is_local && !is_ephemeral && !is_opted_out(claim));

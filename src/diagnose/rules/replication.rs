@@ -1,0 +1,55 @@
+//! Replicated volumes that cannot be used, or have only one current copy.
+
+use serde_json::Value;
+
+use super::backup::volume_of;
+use crate::json::Json;
+use crate::kind::Kind;
+use crate::reader::{Outcome, Reader};
+use crate::report::{Finding, Layer};
+
+pub(super) const PROVISIONER: &str = "sampan.io/replicated";
+
+pub(super) fn unavailable(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    with_health(reader, claim, "Unavailable")
+}
+
+pub(super) fn degraded(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    Ok(with_health(reader, claim, "Degraded")?.map(Finding::warning))
+}
+
+fn with_health(reader: &Reader<'_>, claim: &Value, health: &str) -> Outcome {
+    let persistent = volume_of(reader, claim)?
+        .filter(|one| one.annotation("pv.kubernetes.io/provisioned-by") == Some(PROVISIONER));
+    let Some(name) = persistent.and_then(|one| one.text("spec.local.path").rsplit('/').nth(1))
+    else {
+        return Ok(None);
+    };
+    let Some(volume) = reader
+        .get(Kind::ReplicatedVolume, "", name)?
+        .filter(|one| one.text("status.health") == health)
+    else {
+        return Ok(None);
+    };
+
+    let cause = format!(
+        "The replicated volume of claim {} is {}: {}",
+        claim.name(),
+        health.to_lowercase(),
+        volume.text("status.message")
+    );
+    let next = volume
+        .at("status.remedy")
+        .as_str()
+        .unwrap_or("kubectl get replicatedvolumes");
+    let [primary, standby] = ["primary", "standby"]
+        .map(|role| volume.at("status.replication.assignment")[role].text("node"));
+    let finding = Finding::new(Layer::Storage, cause, next).keyed(format!(
+        "replication/{}/{}",
+        claim.namespace(),
+        claim.name()
+    ));
+    Ok(Some(finding.with(format!(
+        "its primary is node {primary}, and its standby node {standby}"
+    ))))
+}

@@ -12,6 +12,7 @@ use sampan_client::node_trust::BOUND_ANNOTATION;
 use sampan_client::{Client, Error, Informers, ListParams, Lister, Recorder, nodes};
 use sampan_kubelet::images::protocol::{INVENTORY_PATH, ImageVersion, is_digest_of};
 use sampan_kubelet::pod;
+use sampan_replication::resource::{Phase, ReplicatedVolume};
 use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::snapshot::Snapshot;
 use sampan_scheduler::{Configuration, PlacementHints};
@@ -84,6 +85,31 @@ impl Cluster {
         Ok(found)
     }
 
+    /// The running Pods that have a replicated volume, each with the node that would take over.
+    pub(crate) async fn replicated_pods(&self) -> Result<Vec<(MovablePod, String)>, Error> {
+        let mut found = Vec::new();
+        for volume in ReplicatedVolume::list(&self.client).await? {
+            let (Phase::Bound, Some(state), Some((namespace, claim))) = (
+                volume.status.phase,
+                volume.state(),
+                volume.spec.claim.split_once('/'),
+            ) else {
+                continue;
+            };
+            for pod in self.pods.list(Some(namespace)) {
+                if pod::phase(&pod) == "Running"
+                    && plan::claims_of_replica(&pod).any(|name| name == claim)
+                {
+                    found.push((
+                        self.requirements(pod).await?,
+                        state.assignment.standby.node.clone(),
+                    ));
+                }
+            }
+        }
+        Ok(found)
+    }
+
     async fn owners_allow(&self, pod: &Pod, taint: &str) -> Result<bool, Error> {
         let namespace = pod.metadata.namespace.as_deref();
         let name = workload::controller_of(&pod.metadata).map_or("", |owner| &owner.name);
@@ -111,7 +137,7 @@ impl Cluster {
                 true => workload::record(&self.client, &pod)
                     .await?
                     .last_runs
-                    .remove(&image.name)
+                    .remove(&workload::run_key(&pod, &image.name))
                     .or(image.run),
                 false => None,
             };

@@ -37,6 +37,12 @@ pub(crate) fn is_stateless_replica(pod: &Pod) -> bool {
         && !pod::is_terminal_phase(pod::phase(pod))
 }
 
+/// The claims of a Pod that a controller would replace.
+pub(crate) fn claims_of_replica(pod: &Pod) -> impl Iterator<Item = String> {
+    let volumes = pod::spec(pod).volumes.iter().flatten();
+    volumes.filter_map(|volume| controller_of(&pod.metadata).and(pod::claim_name(pod, volume)))
+}
+
 /// Whether the Pod's owners leave it to the cluster where the Pod runs, and how long it bears the taint.
 pub(crate) fn owners_allow(
     pod: &Pod,

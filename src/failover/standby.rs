@@ -38,7 +38,9 @@ pub(crate) async fn run(cluster: &Cluster) {
     let changed = Arc::new(Notify::new());
     let (of_pods, of_nodes) = (Arc::clone(&changed), Arc::clone(&changed));
     cluster.pods.on_change(move |change| {
-        if plan::is_stateless_replica(change.object()) && changes_needs(change) {
+        let may_move = plan::is_stateless_replica(change.object())
+            || plan::claims_of_replica(change.object()).next().is_some();
+        if may_move && changes_needs(change) {
             of_pods.notify_one();
         }
     });
@@ -109,12 +111,16 @@ async fn round(
     let live = BTreeMap::from_iter(live_nodes(cluster).into_iter().map(|node| (node, taint)));
     let mut pods = cluster.movable_pods(&live).await?;
     pods.retain(|movable| pod::phase(&movable.pod) == "Running");
-    if pods.is_empty() {
+    let replicated = cluster.replicated_pods().await?;
+    if pods.is_empty() && replicated.is_empty() {
         return Ok(false);
     }
     let (ready, snapshot) = (cluster.inventories().await, cluster.snapshot().await?);
 
-    let mut gaps = Vec::new();
+    let standing_by = replicated
+        .iter()
+        .filter(|(_, node)| live.contains_key(node) && ready.contains_key(node));
+    let mut gaps = Vec::from_iter(standing_by.map(|(movable, node)| (movable, vec![node.clone()])));
     for node in live.keys() {
         let mut snapshot = snapshot.clone();
         for movable in pods

@@ -42,6 +42,7 @@ pub(super) const CONTROLLER: Component = Component {
             "get - secrets",
             "get apps replicasets,deployments",
             "get batch jobs",
+            "list storage.sampan.io replicatedvolumes",
             "create apiextensions.k8s.io customresourcedefinitions",
             "get images.sampan.io importedimages",
             "get,create,update images.sampan.io workloadimages",

@@ -31,6 +31,7 @@ mod notifications;
 mod permissions;
 mod proxy;
 mod rbac;
+mod replicated_storage;
 mod runtime;
 pub(crate) mod scheduler;
 mod servicelb;
@@ -80,6 +81,8 @@ static COMPONENTS: &[Component] = &[
     upgrade::WITHOUT_NODE,
     local_storage::COMPONENT,
     local_storage::CONTROLLER,
+    replicated_storage::COMPONENT,
+    replicated_storage::CONTROLLER,
     volume_backup::COMPONENT,
     volume_backup::CONTROLLER,
     servicelb::COMPONENT,

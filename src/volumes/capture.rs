@@ -93,7 +93,14 @@ pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<
         let parent = source.with_file_name("");
         let is_whole_disk =
             volume.is_static && parent.metadata()?.dev() != source.metadata()?.dev();
-        let parent = if is_whole_disk {
+        let parent = if let Some(name) = volume.replicated() {
+            // Beside the image, where the copies neither fill the volume nor cross the network.
+            request
+                .agent_dir
+                .join(sampan_replication::host::REPLICAS)
+                .join(name)
+                .canonicalize()?
+        } else if is_whole_disk {
             request.agent_dir.canonicalize()?
         } else {
             parent

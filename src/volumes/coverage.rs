@@ -47,7 +47,9 @@ pub(super) fn uncovered(
             .iter()
             .find(|one| one.metadata.name.as_ref() == Some(name))
         {
-            Some(volume) if is_ours(volume) => return None,
+            Some(volume) if is_ours(volume) || crate::replicated::name_in(volume).is_some() => {
+                return None;
+            }
             Some(volume) => static_volume::locate(volume).err()?,
             None => NotCovered::NoDirectory,
         };

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
+use sampan_installer::programs;
 use sampan_pki::files::{create_private_dir, write_atomic};
 
 use super::stage::entry::{Entry, check_depth, unless_gone};
@@ -228,6 +229,28 @@ impl Directory {
         Ok(replaced)
     }
 
+    /// Fills the directory with a copy of another. Returns where the earlier content is.
+    pub(super) fn copy_from(&self, source: &Path, node: &str) -> anyhow::Result<Option<PathBuf>> {
+        const ID: &str = "0";
+        sampan_util::fstab::check_volume(source)?;
+        sampan_util::fstab::check_volume(&self.path)?;
+        let incoming = self.work("incoming");
+        unless_gone(fs::remove_dir_all(&incoming))?;
+        create_private_dir(&incoming.join(ID))?;
+
+        // The slash follows a link to another disk.
+        if let Err(output) = programs::capture(
+            programs::command("cp -a")
+                .arg(source.join(""))
+                .arg(incoming.join(ID).join(DATA)),
+        ) {
+            drop(fs::remove_dir_all(&incoming));
+            anyhow::bail!("{:.500}", output.lines().next().unwrap_or_default());
+        }
+        rustix::fs::syncfs(File::open(&incoming)?)?;
+        self.install(ID, node)
+    }
+
     /// The volume is now on `owner`. Nodes may share a file system, and then this directory is that node's.
     pub(super) fn retire(&self, owner: &str) -> anyhow::Result<Option<PathBuf>> {
         match fs::read_to_string(self.work("owner")).is_ok_and(|node| node == owner) {
@@ -246,7 +269,7 @@ impl Directory {
         ))
     }
 
-    fn move_aside(&self) -> anyhow::Result<Option<PathBuf>> {
+    pub(super) fn move_aside(&self) -> anyhow::Result<Option<PathBuf>> {
         if !self.exists() {
             return Ok(None);
         }
@@ -304,6 +327,10 @@ fn download(
         restic.reserve = Reserve::none();
     }
 
+    // Filling a replicated volume evicts no Pod.
+    if directory.starts_with(sampan_replication::host::VOLUMES) {
+        restic.reserve = Reserve::none();
+    }
     let has_holes = snapshot.has_holes;
     let is_native = has_holes && restic.restores_sparse_files()?;
     let needed = if extent.path.is_some() {

@@ -1,4 +1,4 @@
-//! Volumes on the disks of nodes: the [`local_storage`] provisioner, and backup, restore and move through the [`repository`].
+//! Volumes on the disks of nodes: the [`local_storage`] and [`replicated`] provisioners, and backup, restore and move through the [`repository`].
 //! See `docs/decisions/0220-volume-backups.md`.
 //!
 //! The [`controller`] (on a schedule) and the [`operator`] (for `sampan volume`) post [`task`]s on a Node. The [`node`] runs them:
@@ -15,6 +15,7 @@ pub mod metrics;
 pub mod node;
 pub mod operator;
 mod plan;
+pub mod replicated;
 pub mod repository;
 pub mod schedule;
 mod stage;
@@ -47,7 +48,7 @@ const RECOVER_ANNOTATION: &str = "sampan.io/recover";
 /// The one entry at the top of a volume's snapshot. It carries the owner and mode of the volume's own directory.
 const DATA: &str = "data";
 
-/// A PersistentVolume that has, or had, a claim: of `local-path`, or a static one that has opted in.
+/// A PersistentVolume that has, or had, a claim: of `local-path` or `replicated`, or a static one that has opted in.
 #[derive(Debug, Clone)]
 pub struct Volume {
     pub name: String,
@@ -61,7 +62,8 @@ pub struct Volume {
 impl Volume {
     pub fn of(object: &PersistentVolume) -> Option<Self> {
         let spec = object.spec.as_ref()?;
-        let (node, path) = match is_ours(object) {
+        let is_provisioned = is_ours(object) || replicated::name_in(object).is_some();
+        let (node, path) = match is_provisioned {
             true => (
                 annotation(&object.metadata, NODE_ANNOTATION)?,
                 spec.local.as_ref()?.path.as_str(),
@@ -74,7 +76,7 @@ impl Volume {
             claim: ObjectKey::new(claim.namespace.clone()?, claim.name.clone()?),
             node: node.to_owned(),
             path: path.into(),
-            is_static: !is_ours(object),
+            is_static: !is_provisioned,
             object: object.clone(),
         })
     }
@@ -95,6 +97,11 @@ impl Volume {
     /// `NAMESPACE/CLAIM`, which is its host in the repository.
     pub fn host(&self) -> String {
         host(&self.claim)
+    }
+
+    /// The name of its ReplicatedVolume. Its node is then the primary.
+    pub fn replicated(&self) -> Option<&str> {
+        replicated::name_in(&self.object)
     }
 
     pub fn status(&self) -> Status {
@@ -192,6 +199,14 @@ fn claims_of(pod: &Pod) -> Vec<ObjectKey> {
     names
         .map(|name| ObjectKey::new(pod::namespace(pod), name))
         .collect()
+}
+
+fn has_controller(pod: &Pod) -> bool {
+    pod.metadata
+        .owner_references
+        .iter()
+        .flatten()
+        .any(|owner| owner.controller == Some(true))
 }
 
 fn uses_any(pod: &Pod, volumes: &[Volume]) -> bool {

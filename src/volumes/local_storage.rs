@@ -28,17 +28,17 @@ use serde_json::json;
 
 use crate::repository::NAMESPACE as SYSTEM_NAMESPACE;
 
-pub(crate) const CLASS: &str = "local-path";
-const PROVISIONER: &str = "sampan.io/local-path";
+pub const CLASS: &str = "local-path";
+pub(crate) const PROVISIONER: &str = "sampan.io/local-path";
 /// What StorageClasses written for k3s name.
 const K3S_PROVISIONER: &str = "rancher.io/local-path";
 const IS_DEFAULT: [&str; 2] = [
     "storageclass.kubernetes.io/is-default-class",
     "storageclass.beta.kubernetes.io/is-default-class",
 ];
-const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const WANTED_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
-const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+pub(crate) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// On a PersistentVolume.
 pub const NODE_ANNOTATION: &str = "sampan.io/node";
 /// On a Node: its [`Report`].
@@ -164,19 +164,26 @@ impl UnprovisionedClaim {
     }
 }
 
-fn volume_name(claim: &PersistentVolumeClaim) -> String {
+pub(crate) fn volume_name(claim: &PersistentVolumeClaim) -> String {
     format!("pvc-{}", claim.metadata.uid.as_deref().unwrap_or_default())
 }
 
-fn is_waiting(claim: &PersistentVolumeClaim) -> bool {
+/// The provisioner that an unbound claim waits for.
+pub(crate) fn awaited_provisioner(claim: &PersistentVolumeClaim) -> Option<&str> {
     let volume = claim
         .spec
         .as_ref()
         .and_then(|spec| spec.volume_name.as_deref());
-    let wanted = annotation(&claim.metadata, WANTED_PROVISIONER);
-    volume.is_none_or(str::is_empty)
-        && claim.metadata.deletion_timestamp.is_none()
-        && matches!(wanted, Some(PROVISIONER | K3S_PROVISIONER))
+    let is_unbound =
+        volume.is_none_or(str::is_empty) && claim.metadata.deletion_timestamp.is_none();
+    annotation(&claim.metadata, WANTED_PROVISIONER).filter(|_| is_unbound)
+}
+
+fn is_waiting(claim: &PersistentVolumeClaim) -> bool {
+    matches!(
+        awaited_provisioner(claim),
+        Some(PROVISIONER | K3S_PROVISIONER)
+    )
 }
 
 pub fn is_ours(volume: &PersistentVolume) -> bool {
@@ -184,6 +191,10 @@ pub fn is_ours(volume: &PersistentVolume) -> bool {
 }
 
 fn is_to_be_deleted(volume: &PersistentVolume) -> bool {
+    is_ours(volume) && is_reclaimed(volume)
+}
+
+pub(crate) fn is_reclaimed(volume: &PersistentVolume) -> bool {
     let phase = volume
         .status
         .as_ref()
@@ -192,7 +203,7 @@ fn is_to_be_deleted(volume: &PersistentVolume) -> bool {
         .spec
         .as_ref()
         .and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
-    is_ours(volume) && phase == Some("Released") && policy == Some("Delete")
+    phase == Some("Released") && policy == Some("Delete")
 }
 
 /// The claims without a volume that we serve, and our volumes.

@@ -25,7 +25,7 @@ use crate::local_storage::claim::ClaimTemplate;
 use crate::local_storage::trash::Trash;
 use crate::local_storage::{self, directory};
 use crate::plan::restore;
-use crate::repository::control::{Control, Job, Progress};
+use crate::repository::control::{Control, Job, Progress, Reserve};
 use crate::repository::restic::{self, Restic};
 use crate::repository::{Repository, blocking, unless_forbidden};
 use crate::static_volume;
@@ -318,6 +318,10 @@ impl Worker {
                     .install_trashed(&client, destination, &trashed, is_dry_run)
                     .await?;
             }
+            Action::Copy {
+                volume,
+                destination,
+            } => outcome = self.copy(&client, &volume, destination).await?,
             Action::DeleteTrashed { trashed } => {
                 let trash = self.trash();
                 blocking(move || Ok(trash.delete(&trash.get(&trashed)?)?)).await?;
@@ -344,10 +348,13 @@ impl Worker {
                 );
                 if let Some(volume) = Volume::get(&client, &name)
                     .await?
-                    .filter(|volume| volume.node != node)
+                    .filter(|volume| volume.node != node || volume.replicated().is_some())
                 {
-                    outcome.replaced =
-                        blocking(move || Directory::new(&name, &path).retire(&volume.node)).await?;
+                    outcome.replaced = blocking(move || match volume.replicated() {
+                        Some(_) => Directory::new(&name, &path).move_aside(),
+                        None => Directory::new(&name, &path).retire(&volume.node),
+                    })
+                    .await?;
                 }
             }
         }
@@ -419,6 +426,44 @@ impl Worker {
         blocking(move || {
             Ok(Outcome {
                 replaced: fill(directory)?,
+                path: Some(path),
+                ..Outcome::default()
+            })
+        })
+        .await
+    }
+
+    async fn copy(
+        &self,
+        client: &Client,
+        name: &str,
+        destination: Destination,
+    ) -> anyhow::Result<Outcome> {
+        let source = self.own_volume(client, name).await?.path;
+        self.check_is_unused(
+            client,
+            &Destination {
+                volume: name.to_owned(),
+                ..destination.clone()
+            },
+        )
+        .await?;
+        let (path, node) = (
+            self.new_path(client, &destination).await?,
+            self.name.clone(),
+        );
+        anyhow::ensure!(path != source, "the volume is in that place already");
+        let reserve = Reserve::of(&self.settings);
+
+        blocking(move || {
+            if !crate::replicated::is_name(&destination.volume) {
+                let used = rustix::fs::statvfs(&source)
+                    .map(|disk| (disk.f_blocks - disk.f_bfree) * disk.f_frsize)?;
+                reserve.check(&path.with_file_name(""), used)?;
+            }
+            let replaced = Directory::new(&destination.volume, &path).copy_from(&source, &node)?;
+            Ok(Outcome {
+                replaced,
                 path: Some(path),
                 ..Outcome::default()
             })
@@ -514,27 +559,44 @@ impl Worker {
         let volume = Volume::get(client, name).await?;
         let is_own = |volume: &Volume| {
             volume.node == self.name
-                && (volume.is_static || directory::belongs_to(&volume.path, name))
+                && (volume.is_static
+                    || volume.replicated().is_some()
+                    || directory::belongs_to(&volume.path, name))
         };
         let volume = volume
             .filter(is_own)
             .with_context(|| format!("{name} is not a local-path volume of this node"))?;
+        volume.replicated().map(mounted_path).transpose()?;
         crate::deadline::check(&volume.path).await?;
         Ok(volume)
     }
 
     /// The volume's directory if it is on this node, or else the one that it would get.
     async fn path_of(&self, client: &Client, destination: &Destination) -> anyhow::Result<PathBuf> {
+        let name = &destination.volume;
+        if Volume::get(client, name).await?.is_some_and(|volume| {
+            volume.node == self.name
+                && volume
+                    .replicated()
+                    .is_none_or(sampan_replication::host::is_mounted)
+        }) {
+            return Ok(self.own_volume(client, name).await?.path);
+        }
+        self.new_path(client, destination).await
+    }
+
+    async fn new_path(
+        &self,
+        client: &Client,
+        destination: &Destination,
+    ) -> anyhow::Result<PathBuf> {
         let Destination {
             volume: name,
             namespace,
             claim,
         } = destination;
-        if Volume::get(client, name)
-            .await?
-            .is_some_and(|volume| volume.node == self.name)
-        {
-            return Ok(self.own_volume(client, name).await?.path);
+        if crate::replicated::is_name(name) {
+            return mounted_path(name);
         }
         let root = local_storage::node::root(
             client,
@@ -564,6 +626,14 @@ impl Worker {
         }
         Ok((cgroups, lacks_cgroup))
     }
+}
+
+fn mounted_path(replicated: &str) -> anyhow::Result<PathBuf> {
+    anyhow::ensure!(
+        sampan_replication::host::is_mounted(replicated),
+        "the replicated volume is not mounted here; see `kubectl get replicatedvolumes`"
+    );
+    Ok(sampan_replication::host::data_path(replicated))
 }
 
 /// Returns the snapshot that was restored, if any.

@@ -3,6 +3,7 @@
 mod hold;
 mod namespace;
 mod relocate;
+mod replicated;
 mod restore;
 mod trash;
 
@@ -47,7 +48,7 @@ pub trait Console: Send + Sync {
 }
 
 /// A volume that a command has filled.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoredVolume {
     pub claim: String,
@@ -349,7 +350,7 @@ impl Operator {
         let volume = Volume::get(&self.client, &name)
             .await?
             .filter(|volume| volume.claim == *key);
-        volume.with_context(|| format!("claim {} has no local-path volume, nor a static one that is backed up; see `sampan volume list`", host(key)))
+        volume.with_context(|| format!("claim {} has no local-path volume, nor a replicated one, nor a static one that is backed up; see `sampan volume list`", host(key)))
     }
 
     /// Does all that can be done while the Pods run.
@@ -390,11 +391,11 @@ impl Operator {
     ) -> anyhow::Result<RestoredVolume> {
         let action = source.install_action(destination.clone());
         let Outcome { path, replaced, .. } = self.run(node, action).await?;
-        let known = Volume::get(&self.client, &destination.volume)
-            .await?
-            .filter(|volume| volume.is_static);
         let path = path
             .filter(|path| crate::local_storage::directory::belongs_to(path, &destination.volume));
+        let known = Volume::get(&self.client, &destination.volume)
+            .await?
+            .filter(|volume| volume.is_static || (volume.replicated().is_some() && path.is_none()));
         Ok(RestoredVolume {
             claim: format!("{}/{}", destination.namespace, destination.claim),
             node: node.to_owned(),

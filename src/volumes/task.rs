@@ -113,7 +113,12 @@ pub enum Action {
         at: Option<Timestamp>,
         may_be_empty: bool,
     },
-    /// Moves aside the directory of a volume that is now on another node.
+    /// Copies a held volume into a new local or replicated one on the same node.
+    Copy {
+        volume: String,
+        destination: Destination,
+    },
+    /// Moves aside the directory of a volume that is now elsewhere.
     Retire {
         volume: String,
         path: PathBuf,
@@ -129,6 +134,7 @@ impl Action {
                 "starting the download"
             }
             Self::ListTrash { .. } | Self::DeleteTrashed { .. } => "updating the trash",
+            Self::Copy { .. } => "copying the data",
             _ => "putting the data in place",
         }
     }
@@ -156,9 +162,9 @@ impl Action {
             | Self::InstallPath { destination, .. }
             | Self::InstallEmpty { destination }
             | Self::InstallTrashed { destination, .. } => std::slice::from_ref(&destination.volume),
-            Self::Recover { volume, .. } | Self::Retire { volume, .. } => {
-                std::slice::from_ref(volume)
-            }
+            Self::Copy { volume, .. }
+            | Self::Recover { volume, .. }
+            | Self::Retire { volume, .. } => std::slice::from_ref(volume),
         }
     }
 }

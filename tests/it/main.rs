@@ -51,6 +51,7 @@ mod plug;
 mod plugins;
 mod policies;
 mod quota;
+mod replicated;
 mod rolling;
 mod routed;
 mod rows;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use sampan_volumes::local_storage::trash::Trash;
 use sampan_volumes::local_storage::{self, controller, node};
+use sampan_volumes::replicated;
 use sampan_volumes::repository::control::Reserve;
 
 use super::addon::{self, EVENTS};
@@ -36,10 +37,14 @@ pub(super) const COMPONENT: Component = Component {
     },
     bootstrap: Some(|client, settings| {
         let path = settings.local_storage_path.as_deref();
-        Box::pin(addon::optional(
-            "the local-path StorageClass",
-            local_storage::bootstrap(client, path),
-        ))
+        Box::pin(async move {
+            addon::optional(
+                "the local-path StorageClass",
+                local_storage::bootstrap(client, path),
+            )
+            .await?;
+            addon::optional("the replicated StorageClass", replicated::bootstrap(client)).await
+        })
     }),
     health: None,
 };
@@ -67,7 +72,10 @@ pub(super) const CONTROLLER: Component = Component {
     disable: Disable::With {
         component: COMPONENT.name,
         cleanup: Cleanup::InCluster(|client, _| {
-            Box::pin(async { Ok(local_storage::remove_class(client).await?) })
+            Box::pin(async {
+                local_storage::remove_class(client).await?;
+                Ok(replicated::remove_class(client).await?)
+            })
         }),
     },
     bootstrap: None,

@@ -78,6 +78,10 @@ const TABLE: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "sampan:agent:replicated-storage",
+        &["list,watch,patch replicatedvolumes", "create,patch events"],
+    ),
+    (
         "sampan:agent:volume-backup",
         &[
             "get persistentvolumes,persistentvolumeclaims",

@@ -19,6 +19,9 @@ pub struct ClaimTemplate {
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
     pub access_modes: Option<Vec<String>>,
+    /// A replicated volume can be larger than this, and a chart could not lower the request again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request: Option<String>,
 }
 
 impl ClaimTemplate {
@@ -29,9 +32,14 @@ impl ClaimTemplate {
                 .iter()
                 .any(|prefix| key.starts_with(prefix))
         });
+        let requests = claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
         Self {
             labels: claim.metadata.labels.clone().unwrap_or_default(),
             annotations,
+            request: requests.and_then(|all| Some(all.get("storage")?.0.clone())),
             access_modes: claim
                 .spec
                 .as_ref()

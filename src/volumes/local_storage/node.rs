@@ -200,6 +200,8 @@ impl Provisioner {
                 .0,
             template: claim.map(|claim| ClaimTemplate::of(claim)),
             restored_to: None,
+            persistent_volume: None,
+            is_replaced: false,
         };
         let what = format!("the data of claim {}", entry.claim);
         let (settings, recorder) = (self.settings.clone(), &self.warnings.recorder);
@@ -280,7 +282,7 @@ fn is_bound(volume: &PersistentVolume) -> bool {
 }
 
 /// Without an annotation, only a Pod's ephemeral volume does.
-fn skips_trash(
+pub(crate) fn skips_trash(
     volume: &PersistentVolume,
     class: Option<&StorageClass>,
     claim: Option<&PersistentVolumeClaim>,

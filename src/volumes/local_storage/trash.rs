@@ -24,7 +24,7 @@ use super::directory;
 /// On a StorageClass or a PersistentVolume: `false` deletes the data at once.
 pub(super) const ENABLED_ANNOTATION: &str = "sampan.io/trash";
 pub(super) const FORMAT: u32 = 1;
-const TTL: SignedDuration = SignedDuration::from_hours(7 * 24);
+pub(crate) const TTL: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// The extensions of a record: while the volume is whole, and once its deletion has begun.
 const KEPT: &str = "json";
 const CONDEMNED: &str = "deleting";
@@ -48,10 +48,19 @@ pub struct TrashedVolume {
     pub template: Option<ClaimTemplate>,
     /// Lets an interrupted restore be run again.
     pub restored_to: Option<PathBuf>,
+    /// Set if `volume` names a ReplicatedVolume, which stays where it is and has no record on a node.
+    #[serde(skip)]
+    pub persistent_volume: Option<String>,
+    /// Its claim has got other data on purpose, so it is restored only by name.
+    #[serde(skip)]
+    pub is_replaced: bool,
 }
 
 impl TrashedVolume {
     pub fn path(&self) -> PathBuf {
+        if self.persistent_volume.is_some() {
+            return self.origin.clone();
+        }
         self.origin
             .with_file_name(DIRECTORY)
             .join(self.origin.file_name().unwrap_or_default())

@@ -18,7 +18,7 @@ use super::{Operator, POLL_INTERVAL, retry};
 use crate::plan::protection::check_survives;
 use crate::repository::{NAMESPACE, unless_gone};
 use crate::task::{self, Action};
-use crate::{Volume, annotate, claims_of, uses_any};
+use crate::{Volume, annotate, claims_of, has_controller, uses_any};
 
 const LABEL: &str = "sampan.io/volume-hold";
 const KEY: &str = "hold.json";
@@ -268,7 +268,10 @@ impl Operator {
     async fn replace_volumes(&self, hold: &mut Hold) -> anyhow::Result<()> {
         for wanted in &hold.record.replacements {
             let name = wanted.metadata.name.as_deref().unwrap_or_default();
-            let node = |volume: &PersistentVolume| Volume::of(volume).map(|volume| volume.node);
+            let location = |volume: &PersistentVolume| {
+                Volume::of(volume)
+                    .map(|one| (one.replicated().is_none().then_some(one.node), one.path))
+            };
             loop {
                 let step = async || match unless_gone(
                     self.client.get::<PersistentVolume>(None, name).await,
@@ -285,7 +288,7 @@ impl Operator {
                         )
                         .map(|_| false)
                     }
-                    Some(new) if node(&new) == node(wanted) => Ok(true),
+                    Some(new) if location(&new) == location(wanted) => Ok(true),
                     // This leaves the directory.
                     Some(old) => self
                         .client
@@ -415,14 +418,6 @@ impl Operator {
 
 fn node_of(pod: &Pod) -> &str {
     pod::spec(pod).node_name.as_deref().unwrap_or_default()
-}
-
-fn has_controller(pod: &Pod) -> bool {
-    pod.metadata
-        .owner_references
-        .iter()
-        .flatten()
-        .any(|owner| owner.controller == Some(true))
 }
 
 /// What creates the Pod again.

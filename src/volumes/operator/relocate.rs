@@ -11,7 +11,9 @@ use sampan_kubelet::volumes::hold::MOVED_TO_ANNOTATION;
 use super::hold::authored;
 use super::{Operator, RestoredVolume, Selection, destination};
 use crate::fetch::REPLACED;
-use crate::local_storage::{NODE_ANNOTATION, controller::node_affinity};
+use crate::local_storage::{
+    NODE_ANNOTATION, PROVISIONED_BY, PROVISIONER, controller::node_affinity,
+};
 use crate::plan::relocate::{self, MovePlan};
 use crate::plan::source::{Copies, Source};
 use crate::repository::snapshot::Consistency;
@@ -27,7 +29,6 @@ impl Operator {
         to: &str,
         selection: &Selection,
     ) -> anyhow::Result<Vec<RestoredVolume>> {
-        let cluster = self.restic().await?.repository.cluster;
         let target = unless_gone(self.client.get::<Node>(None, to).await)?
             .with_context(|| format!("there is no node {to}"))?;
         let mut hold = self.resume(std::slice::from_ref(claim)).await?;
@@ -53,6 +54,22 @@ impl Operator {
             .filter(|pod| uses_any(pod, &volumes))
             .try_for_each(|pod| check_fits(pod, &target))?;
         anyhow::ensure!(self.is_alive(to).await?, "node {to} is not ready");
+        let command = format!(
+            "sampan volume move {} -n {} --to {to}{}",
+            claim.name,
+            claim.namespace,
+            selection.options()
+        );
+        if volumes.iter().all(|volume| volume.replicated().is_some()) {
+            anyhow::ensure!(
+                selection.at.is_none(),
+                "a replicated volume moves with its present data; remove --at"
+            );
+            return self.switch_over(hold, &volumes, to, &command).await;
+        }
+        // These follow their Pods.
+        volumes.retain(|volume| volume.replicated().is_none());
+
         let mut dead = Vec::new();
         for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
             if !self.is_alive(node).await? {
@@ -63,7 +80,7 @@ impl Operator {
         let copies = Copies {
             snapshots: self.snapshots().await?,
             trash: Vec::new(),
-            cluster,
+            cluster: self.restic().await?.repository.cluster,
         };
         let MovePlan {
             present,
@@ -83,12 +100,6 @@ impl Operator {
         }
 
         self.cancel_stale_tasks(to, &volumes).await?;
-        let command = format!(
-            "sampan volume move {} -n {} --to {to}{}",
-            claim.name,
-            claim.namespace,
-            selection.options()
-        );
         self.stop_pods(&mut hold, &volumes, &command, &dead).await?;
         for node in BTreeSet::from_iter(present.iter().map(|volume| &volume.node)) {
             let group = Vec::from_iter(
@@ -164,7 +175,11 @@ fn check_fits(pod: &Pod, node: &Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn moved(old: &PersistentVolume, node: &Node, path: &str) -> anyhow::Result<PersistentVolume> {
+pub(super) fn moved(
+    old: &PersistentVolume,
+    node: &Node,
+    path: &str,
+) -> anyhow::Result<PersistentVolume> {
     let (mut metadata, mut spec) = (
         authored(&old.metadata),
         old.spec.clone().unwrap_or_default(),
@@ -176,6 +191,7 @@ fn moved(old: &PersistentVolume, node: &Node, path: &str) -> anyhow::Result<Pers
             node.metadata.name.clone().unwrap_or_default(),
         )
     }));
+    annotations.insert(PROVISIONED_BY.to_owned(), PROVISIONER.to_owned());
     annotations.remove(RECOVER_ANNOTATION);
     path.clone_into(&mut spec.local.get_or_insert_default().path);
     spec.node_affinity = serde_json::from_value(node_affinity(node))?;

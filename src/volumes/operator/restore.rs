@@ -2,18 +2,22 @@
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_client::client::target_of;
 use sampan_client::nodes::{annotation, is_ready};
 use sampan_client::{ListParams, ObjectKey};
 use serde_json::json;
 
 use super::hold::Hold;
+use super::relocate::moved;
+use super::replicated::spec_for;
 use super::{Operator, RestoredVolume, Selection, destination};
 use crate::local_storage::claim::ClaimTemplate;
 use crate::local_storage::controller::persistent_volume;
 use crate::local_storage::trash::TrashedVolume;
 use crate::plan::restore::{self, check_node};
 use crate::plan::source::{Copies, Source};
+use crate::replicated;
 use crate::repository::config::Config;
 use crate::repository::snapshot::Snapshot;
 use crate::repository::{blocking, receipt, unless_gone};
@@ -161,7 +165,16 @@ impl Operator {
         selection: &Selection,
     ) -> anyhow::Result<Vec<RestoredVolume>> {
         let volumes = Vec::from_iter(plan.iter().map(|(volume, _)| volume.clone()));
-        for Volume { node, claim, .. } in &volumes {
+        let (rebound, in_place): (Vec<_>, Vec<_>) = plan
+            .iter()
+            .partition(|(volume, source)| source.rebinds(volume));
+        let mut dead = Vec::new();
+        for (Volume { node, .. }, _) in &rebound {
+            if !self.is_alive(node).await? {
+                dead.push(node.clone());
+            }
+        }
+        for (Volume { node, claim, .. }, _) in &in_place {
             anyhow::ensure!(
                 self.is_alive(node).await?,
                 "node {node} is not ready; if it is dead, use `sampan volume move {} -n {} --to NODE`",
@@ -190,10 +203,38 @@ impl Operator {
         // A static volume's download goes into the volume, where no Pod may tamper with it.
         let stops_first = volumes.iter().any(|volume| volume.is_static);
         if stops_first {
-            self.stop_pods(&mut hold, &volumes, &command, &[]).await?;
+            self.stop_pods(&mut hold, &volumes, &command, &dead).await?;
+        }
+        let (mut filled, mut in_place) = (
+            Vec::new(),
+            Vec::from_iter(
+                in_place
+                    .into_iter()
+                    .map(|(volume, source)| (volume.clone(), source)),
+            ),
+        );
+        for (volume, source) in rebound {
+            match self
+                .fill_replicated(spec_for(volume), &volume.claim, source)
+                .await?
+            {
+                Some(new) => filled.push((volume, new)),
+                None => in_place.push((
+                    Volume {
+                        node: self
+                            .choose_node(&volume.node, None)
+                            .await?
+                            .metadata
+                            .name
+                            .unwrap_or_default(),
+                        ..volume.clone()
+                    },
+                    source,
+                )),
+            }
         }
         let mut damages = Vec::new();
-        for (volume, source) in plan {
+        for (volume, source) in &in_place {
             self.cancel_stale_tasks(&volume.node, std::slice::from_ref(volume))
                 .await?;
             damages.push(
@@ -202,15 +243,33 @@ impl Operator {
             );
         }
         if !stops_first {
-            self.stop_pods(&mut hold, &volumes, &command, &[]).await?;
+            self.stop_pods(&mut hold, &volumes, &command, &dead).await?;
         }
 
-        self.commit(&mut hold, Vec::new()).await?;
-        let mut placed = Vec::new();
-        for ((volume, source), damage) in plan.iter().zip(damages) {
+        let (mut placed, mut replacements) = (Vec::new(), Vec::new());
+        for (volume, (new, one)) in filled {
+            replacements.push(self.referring_to(volume, &new).await?);
+            volume.replicated().inspect(|name| self.note_trashed(name));
+            let replaced = volume
+                .replicated()
+                .is_none()
+                .then(|| format!("{}:{}", volume.node, volume.path.display()));
+            placed.push(RestoredVolume { replaced, ..one });
+        }
+        self.commit(&mut hold, replacements).await?;
+
+        for ((volume, source), damage) in in_place.into_iter().zip(damages) {
             let installed = self
-                .install(&volume.node, &destination(volume), source)
+                .install(&volume.node, &destination(&volume), source)
                 .await?;
+            if volume.replicated().is_some() && volume.path.as_os_str() != installed.path.as_str() {
+                let local = moved(
+                    &self.volume_of(&volume.claim).await?.object,
+                    &self.ready_node(&volume.node).await?,
+                    &installed.path,
+                )?;
+                self.commit(&mut hold, vec![local]).await?;
+            }
             placed.push(RestoredVolume {
                 damage,
                 ..installed
@@ -258,6 +317,7 @@ impl Operator {
     /// Removes the record of a volume that has left the trash.
     async fn forget_trashed(&self, source: &Source) {
         if let Source::Trash(entry) = source
+            && source.replicated().is_none()
             && let Err(error) = self.delete_trashed(entry).await
         {
             self.console.note(&format!(
@@ -306,6 +366,20 @@ impl Operator {
         })
     }
 
+    /// A ready node: `node` if that is given, and preferably `last_node`.
+    async fn choose_node(&self, last_node: &str, node: Option<&str>) -> anyhow::Result<Node> {
+        let mut nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
+        let is = |one: &Node, name: &str| one.metadata.name.as_deref() == Some(name);
+        nodes.retain(|one| is_ready(one) && node.is_none_or(|name| is(one, name)));
+        let chosen = nodes
+            .iter()
+            .find(|one| is(one, last_node))
+            .or(nodes.first());
+        chosen
+            .cloned()
+            .with_context(|| format!("there is no ready node {}", node.unwrap_or("at all")))
+    }
+
     pub(super) async fn create_from(
         &self,
         copies: &Copies,
@@ -341,15 +415,7 @@ impl Operator {
         } else {
             storage_class
         };
-        let mut nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
-        let is = |one: &Node, name: &str| one.metadata.name.as_deref() == Some(name);
-        nodes.retain(|one| is_ready(one) && node.is_none_or(|name| is(one, name)));
-        let chosen = nodes
-            .iter()
-            .find(|one| is(one, last_node))
-            .or(nodes.first());
-        let chosen = chosen
-            .with_context(|| format!("there is no ready node {}", node.unwrap_or("at all")))?;
+        let chosen = &self.choose_node(last_node, node).await?;
         let node = chosen.metadata.name.as_deref().unwrap_or_default();
         check_node(&source, node)?;
         self.console
@@ -365,11 +431,12 @@ impl Operator {
                 let modes = template
                     .access_modes
                     .unwrap_or_else(|| vec!["ReadWriteOnce".to_owned()]);
+                let request = template.request.unwrap_or_else(|| capacity.clone());
                 let claim: PersistentVolumeClaim = serde_json::from_value(json!({
                     "metadata": {"namespace": key.namespace, "name": key.name, "labels": template.labels, "annotations": template.annotations},
                     "spec": {
                         "accessModes": modes, "storageClassName": storage_class,
-                        "resources": {"requests": {"storage": capacity}}, "volumeName": format!("pvc-{}", random_id()),
+                        "resources": {"requests": {"storage": request}}, "volumeName": format!("pvc-{}", random_id()),
                     },
                 }))?;
                 self.client.create(&claim).await?
@@ -391,6 +458,33 @@ impl Operator {
                 host(key)
             )
         };
+        let class = unless_gone(self.client.get(None, storage_class).await)?;
+        let class: StorageClass = class.map_or_else(|| serde_json::from_value(json!({"metadata": {"name": storage_class}, "provisioner": "", "reclaimPolicy": "Retain"})), Ok)?;
+        if source.replicated().is_some()
+            || (class.provisioner == replicated::PROVISIONER && source.snapshot().is_some())
+        {
+            let mut persistent = serde_json::from_value(persistent_volume(
+                &destination.volume,
+                &claim,
+                &class,
+                chosen,
+                "".as_ref(),
+            ))?;
+            let mut spec = spec_for(&Volume::of(&persistent).context("the claim has no name")?);
+            spec.bytes = spec
+                .bytes
+                .max(replicated::parse_size(capacity).unwrap_or(0));
+            if let Some((volume, placed)) = self
+                .fill_replicated(spec, key, &source)
+                .await
+                .with_context(pending)?
+            {
+                replicated::refer(&mut persistent, &volume);
+                self.client.create(&persistent).await?;
+                return Ok(placed);
+            }
+        }
+
         let damage = self
             .fetch(node, &destination, &source)
             .await
@@ -401,8 +495,6 @@ impl Operator {
             .install(node, &destination, whole.as_ref().unwrap_or(&source))
             .await
             .with_context(pending)?;
-        let class = unless_gone(self.client.get(None, storage_class).await)?;
-        let class = class.map_or_else(|| serde_json::from_value(json!({"metadata": {"name": storage_class}, "provisioner": "", "reclaimPolicy": "Retain"})), Ok)?;
         let volume = persistent_volume(
             &destination.volume,
             &claim,

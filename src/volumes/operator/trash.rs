@@ -15,7 +15,10 @@ impl Operator {
     /// The deleted volumes of these claims, or else all; oldest first.
     pub async fn trash(&self, claims: &[ObjectKey]) -> anyhow::Result<Vec<TrashedVolume>> {
         self.wait_for_reclaim(claims).await?;
-        let mut all = Vec::new();
+        let mut all = self.replicated_trash().await?;
+        all.retain(|entry| {
+            claims.is_empty() || claims.iter().any(|claim| host(claim) == entry.claim)
+        });
         for node in self.node_names().await? {
             let action = Action::ListTrash {
                 claims: claims.iter().map(host).collect(),
@@ -48,6 +51,9 @@ impl Operator {
     }
 
     pub(super) async fn delete_trashed(&self, entry: &TrashedVolume) -> anyhow::Result<()> {
+        if entry.persistent_volume.is_some() {
+            return self.delete_replicated(&entry.volume).await;
+        }
         self.run(
             &entry.node,
             Action::DeleteTrashed {

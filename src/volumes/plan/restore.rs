@@ -68,14 +68,16 @@ pub(crate) fn plan(
     Ok(plan)
 }
 
-/// A volume leaves the trash by a rename.
+/// A local volume leaves the trash by a rename.
 pub(crate) fn check_node(source: &Source, node: &str) -> Result<(), PlanError> {
     match source {
-        Source::Trash(entry) if entry.node != node => Err(PlanError::TrashElsewhere {
-            claim: entry.claim.clone(),
-            holder: entry.node.clone(),
-            node: node.to_owned(),
-        }),
+        Source::Trash(entry) if entry.node != node && source.replicated().is_none() => {
+            Err(PlanError::TrashElsewhere {
+                claim: entry.claim.clone(),
+                holder: entry.node.clone(),
+                node: node.to_owned(),
+            })
+        }
         _ => Ok(()),
     }
 }

@@ -30,6 +30,20 @@ impl Source {
         }
     }
 
+    /// The name of a ReplicatedVolume in the trash.
+    pub(crate) fn replicated(&self) -> Option<&str> {
+        match self {
+            Self::Trash(entry) if entry.persistent_volume.is_some() => Some(&entry.volume),
+            _ => None,
+        }
+    }
+
+    /// Whether restoring this gives the volume another ReplicatedVolume.
+    pub(crate) fn rebinds(&self, volume: &crate::Volume) -> bool {
+        let is_whole = matches!(self, Self::Snapshot(_, Extent { path: None, .. }));
+        self.replicated().is_some() || (is_whole && volume.replicated().is_some())
+    }
+
     pub(crate) fn fetch_action(&self, destination: Destination) -> Option<Action> {
         Some(match self {
             Self::Snapshot(snapshot, extent) if *extent == Extent::default() => Action::Fetch {
@@ -118,7 +132,7 @@ impl Copies {
         let own = selection.find(&candidates, claim, None).ok();
         let is_newest =
             |entry: &&TrashedVolume| own.as_ref().is_none_or(|own| own.time < entry.deleted);
-        if let Some(entry) = trashed.next_back().filter(is_newest) {
+        if let Some(entry) = trashed.rfind(|one| !one.is_replaced).filter(is_newest) {
             return Ok(Source::Trash(entry.clone()));
         }
 
@@ -133,7 +147,8 @@ impl Copies {
     pub(crate) fn choose_volume(&self, claim: &ObjectKey, volume: &str) -> Option<Source> {
         let mut own = self.clone();
         own.snapshots.retain(|one| one.volume == volume);
-        own.trash.retain(|one| one.volume == volume);
+        own.trash
+            .retain(|one| one.persistent_volume.as_ref().unwrap_or(&one.volume) == volume);
         [&own, self]
             .into_iter()
             .find_map(|copies| copies.choose(claim, &Selection::default()).ok())

@@ -1,0 +1,203 @@
+//! `sampan volume convert`.
+
+use anyhow::Context as _;
+use sampan_client::ObjectKey;
+use sampan_replication::resource::MAX_BYTES;
+use serde_json::json;
+
+use super::{placed, spec_for};
+use crate::local_storage::{self, directory};
+use crate::operator::hold::Hold;
+use crate::operator::relocate::moved;
+use crate::operator::{Operator, RestoredVolume, destination};
+use crate::task::{Action, Destination};
+use crate::{Volume, replicated};
+
+impl Operator {
+    /// Copies a claim's data into a replicated volume, or grows the one that it has. The claim itself stays as it is.
+    pub async fn convert_to_replicated(
+        &self,
+        claim: &ObjectKey,
+        bytes: Option<u64>,
+    ) -> anyhow::Result<Vec<RestoredVolume>> {
+        let mut hold = self.resume(std::slice::from_ref(claim)).await?;
+        let volume = self.volume_of(claim).await?;
+        let mut spec = spec_for(&volume);
+        anyhow::ensure!(
+            bytes.is_none_or(|bytes| bytes >= spec.bytes),
+            "--size must be at least the claim's capacity of {}",
+            replicated::quantity(spec.bytes)
+        );
+        spec.bytes = bytes.unwrap_or(spec.bytes);
+        anyhow::ensure!(
+            spec.bytes <= MAX_BYTES,
+            "a replicated volume has at most 1Ti"
+        );
+
+        let size = replicated::quantity(spec.bytes);
+        if let Some(name) = volume.replicated() {
+            self.change_spec(name, json!({"bytes": spec.bytes})).await?;
+            return self
+                .finish_unchanged(
+                    hold,
+                    &format!(
+                        "claim {} is replicated already; its size is set to {size}",
+                        claim.name
+                    ),
+                )
+                .await;
+        }
+        self.confirm_conversion(
+            &volume,
+            &format!("a replicated volume, whose size of {size} is enforced"),
+        )
+        .await?;
+
+        let new = self.create_replicated(spec).await?;
+        let copied = async {
+            anyhow::ensure!(
+                new.primary() == Some(&volume.node),
+                "node {} cannot hold a copy: it lacks DRBD or free space, is cordoned, or the quorum depends on it; use `sampan volume move` first",
+                volume.node
+            );
+            let options = format!(
+                "{} --size {}",
+                replicated::CLASS,
+                replicated::quantity(new.status.bytes)
+            );
+            let copied = self
+                .stop_and_copy(&mut hold, &volume, new.name(), &options)
+                .await;
+            copied.context("nothing was converted; if the data does not fit, give a larger --size")
+        };
+        if let Err(error) = copied.await {
+            drop(self.delete_replicated(new.name()).await);
+            return Err(error);
+        }
+        self.commit(&mut hold, vec![self.referring_to(&volume, &new).await?])
+            .await?;
+
+        let retired = self
+            .run(
+                &volume.node,
+                Action::Retire {
+                    volume: volume.name.clone(),
+                    path: volume.path.clone(),
+                },
+            )
+            .await;
+        let kept = retired
+            .ok()
+            .and_then(|outcome| outcome.replaced)
+            .unwrap_or_else(|| volume.path.clone());
+        self.start_pods(hold).await?;
+        self.console.note("run `sampan backup` now, because earlier backups of the cluster refer to the former directory");
+        let replaced = Some(format!("{}:{}", volume.node, kept.display()));
+        Ok(vec![RestoredVolume {
+            replaced,
+            ..placed(
+                &volume.host(),
+                &new,
+                "its data in a replicated volume".to_owned(),
+            )
+        }])
+    }
+
+    pub async fn convert_to_local(&self, claim: &ObjectKey) -> anyhow::Result<Vec<RestoredVolume>> {
+        let mut hold = self.resume(std::slice::from_ref(claim)).await?;
+        let volume = self.volume_of(claim).await?;
+        let Some(name) = volume.replicated() else {
+            return self
+                .finish_unchanged(hold, &format!("claim {} is not replicated", claim.name))
+                .await;
+        };
+        self.confirm_conversion(&volume, &format!("a directory on node {}", volume.node))
+            .await?;
+
+        let path = self
+            .stop_and_copy(&mut hold, &volume, &volume.name, local_storage::CLASS)
+            .await?;
+        anyhow::ensure!(
+            directory::belongs_to(path.as_ref(), &volume.name),
+            "node {} reports an invalid directory",
+            volume.node
+        );
+        let local = moved(
+            &self.volume_of(claim).await?.object,
+            &self.ready_node(&volume.node).await?,
+            &path,
+        )?;
+        self.commit(&mut hold, vec![local]).await?;
+        self.start_pods(hold).await?;
+
+        self.note_trashed(name);
+        let source = "its data in a local-path volume".to_owned();
+        Ok(vec![RestoredVolume {
+            claim: volume.host(),
+            node: volume.node,
+            path,
+            source,
+            ..RestoredVolume::default()
+        }])
+    }
+
+    async fn confirm_conversion(&self, volume: &Volume, target: &str) -> anyhow::Result<()> {
+        anyhow::ensure!(!volume.is_static, "a static volume cannot be converted");
+        anyhow::ensure!(
+            self.is_alive(&volume.node).await?,
+            "node {} is not ready",
+            volume.node
+        );
+        self.check_can_hold(std::slice::from_ref(volume)).await?;
+        self.confirm(format!(
+            "This stops the Pods of claim {} while it copies the data into {target}. Continue?",
+            volume.host()
+        ))
+        .await
+    }
+
+    /// Returns the directory of the copy.
+    async fn stop_and_copy(
+        &self,
+        hold: &mut Hold,
+        volume: &Volume,
+        target: &str,
+        options: &str,
+    ) -> anyhow::Result<String> {
+        let command = format!(
+            "sampan volume convert {} -n {} --to {options}",
+            volume.claim.name, volume.claim.namespace
+        );
+        self.cancel_stale_tasks(&volume.node, std::slice::from_ref(volume))
+            .await?;
+        self.stop_pods(hold, std::slice::from_ref(volume), &command, &[])
+            .await?;
+
+        let copy = Action::Copy {
+            volume: volume.name.clone(),
+            destination: Destination {
+                volume: target.to_owned(),
+                ..destination(volume)
+            },
+        };
+        Ok(self
+            .run(&volume.node, copy)
+            .await?
+            .path
+            .unwrap_or_default()
+            .display()
+            .to_string())
+    }
+
+    async fn finish_unchanged(
+        &self,
+        hold: Hold,
+        note: &str,
+    ) -> anyhow::Result<Vec<RestoredVolume>> {
+        self.console.note(note);
+        if hold.exists() {
+            self.start_pods(hold).await?;
+        }
+        Ok(Vec::new())
+    }
+}

@@ -1,0 +1,141 @@
+//! The class `replicated`: ties the ReplicatedVolumes of `sampan-replication` to claims, Nodes and Pods.
+//!
+//! A PersistentVolume refers to one by its local path, and follows its primary by a label of that Node.
+
+mod cluster;
+pub mod controller;
+mod lifecycle;
+mod placement;
+mod publish;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use sampan_client::client::target_of;
+use sampan_client::nodes::annotation;
+use sampan_client::{Client, DeleteOptions, Error};
+use sampan_kubelet::volumes::hold::MOVED_TO_ANNOTATION;
+use sampan_replication::agent::DiskSpace;
+use sampan_replication::host::{data_path, volume_at};
+use sampan_replication::resource::{NAME_PREFIX, NODE_LABEL_PREFIX, ReplicatedVolume, Spec};
+use serde_json::json;
+
+use crate::local_storage::{NODE_ANNOTATION, PROVISIONED_BY};
+use crate::repository::control::Reserve;
+use crate::repository::unless_gone;
+
+pub const CLASS: &str = "replicated";
+pub(crate) const PROVISIONER: &str = "sampan.io/replicated";
+/// Keeps a ReplicatedVolume while a PersistentVolume refers to it, and until its nodes have deleted their copies.
+const FINALIZER: &str = "sampan.io/replicas";
+/// The values of a Node's label for a volume.
+const MOUNTED: &str = "mounted";
+const COPY: &str = "copy";
+
+/// Creates the class unless its name is taken.
+pub async fn bootstrap(client: &Client) -> Result<(), Error> {
+    if unless_gone(client.get::<StorageClass>(None, CLASS).await)?.is_some() {
+        return Ok(());
+    }
+    let class = json!({
+        "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": CLASS}, "provisioner": PROVISIONER,
+        "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
+    });
+    client
+        .create_raw(&target_of::<StorageClass>(None, None), class)
+        .await
+        .map(drop)
+}
+
+/// Existing volumes go on working.
+pub async fn remove_class(client: &Client) -> Result<(), Error> {
+    match unless_gone(client.get::<StorageClass>(None, CLASS).await)? {
+        Some(class) if class.provisioner == PROVISIONER => {
+            client
+                .delete::<StorageClass>(None, CLASS, &DeleteOptions::default())
+                .await
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The ReplicatedVolume that a PersistentVolume refers to.
+pub(crate) fn name_in(volume: &PersistentVolume) -> Option<&str> {
+    annotation(&volume.metadata, PROVISIONED_BY).filter(|by| *by == PROVISIONER)?;
+    volume_at(volume.spec.as_ref()?.local.as_ref()?.path.as_ref())
+}
+
+pub(crate) fn is_name(name: &str) -> bool {
+    name.starts_with(NAME_PREFIX)
+}
+
+pub(crate) fn new_volume(id: &str, spec: Spec) -> ReplicatedVolume {
+    let mut volume = ReplicatedVolume {
+        spec,
+        ..ReplicatedVolume::default()
+    };
+    volume.metadata.name = Some(format!("{NAME_PREFIX}{id}"));
+    volume.metadata.finalizers = Some(vec![FINALIZER.to_owned()]);
+    volume
+}
+
+/// Makes a PersistentVolume that is yet to be created refer to `volume`.
+pub(crate) fn refer(persistent: &mut PersistentVolume, volume: &ReplicatedVolume) {
+    let annotations = persistent.metadata.annotations.get_or_insert_default();
+    annotations.insert(PROVISIONED_BY.to_owned(), PROVISIONER.to_owned());
+    annotations.insert(
+        NODE_ANNOTATION.to_owned(),
+        volume.primary().unwrap_or_default().to_owned(),
+    );
+    annotations.remove(MOVED_TO_ANNOTATION);
+
+    let on_primary = json!({"key": format!("{NODE_LABEL_PREFIX}{}", volume.name()), "operator": "In", "values": [MOUNTED]});
+    let spec = persistent.spec.get_or_insert_default();
+    spec.node_affinity = serde_json::from_value(
+        json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [on_primary]}]}}),
+    )
+    .ok();
+    spec.local.get_or_insert_default().path = data_path(volume.name()).display().to_string();
+}
+
+/// The bytes of a quantity such as `10Gi`; `None` unless it is positive.
+pub fn parse_size(text: &str) -> Option<u64> {
+    u64::try_from(text.parse::<sampan_api::Quantity>().ok()?.value())
+        .ok()
+        .filter(|bytes| *bytes > 0)
+}
+
+pub(crate) fn storage_in(resources: Option<&std::collections::BTreeMap<String, Quantity>>) -> u64 {
+    resources
+        .and_then(|all| parse_size(&all.get("storage")?.0))
+        .unwrap_or(0)
+}
+
+fn requested_bytes(claim: &PersistentVolumeClaim) -> u64 {
+    storage_in(
+        claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.resources.as_ref()?.requests.as_ref()),
+    )
+}
+
+/// Sizes are whole mebibytes.
+pub(crate) fn quantity(bytes: u64) -> String {
+    format!("{}Mi", bytes >> 20)
+}
+
+impl DiskSpace for Reserve {
+    fn check(&self, path: &Path, needed: u64) -> io::Result<()> {
+        Ok(Reserve::check(self, path, needed)?)
+    }
+
+    fn is_low(&self, path: &Path) -> bool {
+        self.is_near(path)
+    }
+}

@@ -1,0 +1,456 @@
+//! The leader's loop: creates ReplicatedVolumes, gives the planners' decisions their time, and stores them.
+
+mod nodes;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use sampan_addons::warnings::Warnings;
+use sampan_client::{
+    Client, DeleteOptions, Error, ListParams, ObjectKey, Reconcile, Reconciler, Recorder,
+};
+use sampan_replication::health::{self, Health};
+use sampan_replication::host::port;
+use sampan_replication::protocol::Mode;
+use sampan_replication::protocol::arbiter::{self, Decision, has_quorum_without};
+use sampan_replication::resource::{CRD_NAME, Phase, ReplicatedVolume, Spec};
+use sampan_store::Store;
+use sampan_util::Shutdown;
+
+use super::cluster::Cluster;
+use super::placement::Obstacle;
+use super::{FINALIZER, PROVISIONER, lifecycle, name_in, new_volume, publish};
+use crate::local_storage::{self, awaited_provisioner, volume_name};
+use crate::repository::unless_gone;
+use crate::{claims_of, host};
+
+/// For a fault that is unlikely to pass by itself.
+const GRACE: Duration = Duration::from_secs(5);
+/// How long a node that could not hold a volume is not tried again.
+const FAILURE_TTL: Duration = Duration::from_mins(30);
+
+#[derive(Clone)]
+pub struct Datastore {
+    pub store: Arc<dyn Store>,
+    /// The names of the servers that make up its quorum.
+    pub voters: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+}
+
+pub async fn run(client: Client, datastore: Datastore, stop: Shutdown) {
+    let warnings = Warnings::new(Recorder::new(client.clone(), "replicated-storage", ""));
+    let mut controller = Controller {
+        datastore,
+        warnings,
+        timers: Timers::default(),
+        failures: BTreeMap::new(),
+    };
+    Reconciler::new(client, stop)
+        .run("replicated-storage-controller", &mut controller)
+        .await;
+}
+
+/// The deadlines of conditions that have held in every reconcile since they began.
+#[derive(Default)]
+struct Timers {
+    earlier: BTreeMap<String, Instant>,
+    current: BTreeMap<String, Instant>,
+}
+
+impl Timers {
+    fn has_lasted(
+        &mut self,
+        volume: &ReplicatedVolume,
+        condition: impl std::fmt::Debug,
+        time: Duration,
+    ) -> bool {
+        let key = format!("{} {condition:?}", volume.name());
+        let deadline = self
+            .earlier
+            .get(&key)
+            .copied()
+            .unwrap_or_else(|| Instant::now() + time);
+        self.current.insert(key, deadline);
+        deadline <= Instant::now()
+    }
+
+    fn finish(&mut self, api: &Reconciler, began: Instant) {
+        self.earlier = std::mem::take(&mut self.current);
+        if let Some(next) = self
+            .earlier
+            .values()
+            .filter(|deadline| **deadline > began)
+            .min()
+        {
+            api.again_after(next.saturating_duration_since(Instant::now()));
+        }
+    }
+}
+
+struct Controller {
+    datastore: Datastore,
+    warnings: Warnings,
+    timers: Timers,
+    /// By volume and node.
+    failures: BTreeMap<(String, String), Instant>,
+}
+
+fn is_waiting(claim: &PersistentVolumeClaim) -> bool {
+    awaited_provisioner(claim) == Some(PROVISIONER)
+}
+
+impl Reconcile for Controller {
+    async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
+        let Some(mut cluster) = self.observe(api).await? else {
+            return Ok(());
+        };
+        let (client, began, mut result) = (&api.client, Instant::now(), Ok(()));
+        self.failures.retain(|_, at| at.elapsed() < FAILURE_TTL);
+
+        // One volume's error must not hold up the failover of another.
+        for index in 0..cluster.volumes.len() {
+            let updated = self.update(client, &cluster, &cluster.volumes[index]).await;
+            result = result.and(updated.map(|volume| cluster.volumes[index] = volume));
+        }
+        for (name, node) in &cluster.nodes {
+            result = result.and(publish::label_node(client, &cluster, name, node).await);
+        }
+        for volume in &cluster.volumes {
+            result = result
+                .and(publish::volume(client, &self.warnings.recorder, &cluster, volume).await);
+        }
+        for claim in cluster.claims.iter().filter(|claim| is_waiting(claim)) {
+            result = result.and(self.provision(client, &cluster, claim).await);
+        }
+
+        self.timers.finish(api, began);
+        self.warnings.finish(api);
+        result
+    }
+}
+
+impl Controller {
+    /// `None` in a cluster that has never used the class.
+    async fn observe(&self, api: &Reconciler) -> Result<Option<Cluster>, Error> {
+        let claims = api
+            .follow::<PersistentVolumeClaim>(|_| true)
+            .await
+            .list(None);
+        let own = ListParams::fields(format!("metadata.name={CRD_NAME}"));
+        if api
+            .follow_with::<CustomResourceDefinition>(None, own, |_| true)
+            .await
+            .get_bytes(&ObjectKey::new("", CRD_NAME))
+            .is_some()
+        {
+            api.follow::<ReplicatedVolume>(|_| true).await;
+        } else if !claims.iter().any(|claim| is_waiting(claim)) {
+            return Ok(None);
+        }
+
+        api.follow::<PersistentVolume>(|one| name_in(one).is_some() || local_storage::is_ours(one))
+            .await;
+        let nodes = api.follow::<Node>(|_| true).await.list(None).into_iter();
+        Ok(Some(Cluster {
+            claims,
+            classes: api.follow(|_| true).await.list(None),
+            nodes: nodes
+                .map(|node| (ObjectKey::of(&node.metadata).name, node))
+                .collect(),
+            pods: api
+                .follow::<Pod>(|pod| !claims_of(pod).is_empty())
+                .await
+                .list(None),
+            // Deletions depend on these two, so they are not read from a cache.
+            volumes: ReplicatedVolume::list(&api.client).await?,
+            persistent_volumes: api.client.list(None, &ListParams::default()).await?,
+            voters: (self.datastore.voters)(),
+        }))
+    }
+
+    async fn provision(
+        &mut self,
+        client: &Client,
+        cluster: &Cluster,
+        claim: &PersistentVolumeClaim,
+    ) -> Result<(), Error> {
+        let persistent_volume = volume_name(claim);
+        let is_new = cluster
+            .volumes
+            .iter()
+            .all(|one| one.spec.persistent_volume != persistent_volume);
+        let Some(class) = cluster
+            .class_of(claim)
+            .filter(|class| is_new && class.provisioner == PROVISIONER)
+        else {
+            return Ok(());
+        };
+        if let Err(why) = lifecycle::check(claim) {
+            self.warnings
+                .raise(claim, "ProvisioningFailed", why.to_string());
+            return Ok(());
+        }
+        let parameters = class.parameters.iter().flat_map(|all| all.keys());
+        for ignored in parameters.chain(class.mount_options.iter().flatten()) {
+            self.warnings.raise(
+                claim,
+                "ParameterIgnored",
+                format!(
+                    "a replicated volume has no parameters or mount options; {ignored} is ignored"
+                ),
+            );
+        }
+
+        let (claim_name, storage_class) = (
+            host(&ObjectKey::of(&claim.metadata)),
+            ObjectKey::of(&class.metadata).name,
+        );
+        if cluster
+            .volumes
+            .iter()
+            .any(|one| one.status.phase == Phase::Trashed && one.spec.claim == claim_name)
+        {
+            let message = "this claim starts empty, and the data of an earlier one is in the trash; `sampan volume restore` brings that back";
+            self.warnings
+                .raise(claim, "VolumeInTrash", message.to_owned());
+        }
+        let spec = Spec {
+            claim: claim_name,
+            persistent_volume,
+            storage_class,
+            ..Spec::default()
+        };
+        new_volume(claim.metadata.uid.as_deref().unwrap_or_default(), spec)
+            .create(client)
+            .await
+    }
+
+    /// Stores the volume's next state by compare-and-swap, and returns it.
+    async fn update(
+        &mut self,
+        client: &Client,
+        cluster: &Cluster,
+        old: &ReplicatedVolume,
+    ) -> Result<ReplicatedVolume, Error> {
+        let (mut volume, now) = (old.clone(), Timestamp::now());
+        lifecycle::follow(cluster, &mut volume, now);
+        let expiry = self.expiry(&volume, now);
+        if expiry.is_some() {
+            volume.status.phase = Phase::Deleting;
+        }
+
+        let mut decision = None;
+        if volume.status.phase == Phase::Deleting {
+            let holders = volume
+                .state()
+                .into_iter()
+                .flat_map(|state| state.reports.keys());
+            let holders = Vec::from_iter(
+                holders
+                    .filter(|node| cluster.nodes.contains_key(*node))
+                    .cloned(),
+            );
+            volume.status.message = format!(
+                "these nodes have yet to delete their copies: {}",
+                holders.join(", ")
+            );
+            volume
+                .metadata
+                .finalizers
+                .iter_mut()
+                .for_each(|all| all.retain(|one| one != FINALIZER || !holders.is_empty()));
+        } else {
+            self.place(client, cluster, &mut volume).await?;
+            decision = self.arbitrate(cluster, &mut volume, now);
+            self.explain(cluster, &mut volume);
+        }
+
+        if volume != *old {
+            volume = client.update(&volume).await?;
+            self.announce(cluster, &volume, decision, expiry);
+        }
+        if volume.status.phase == Phase::Deleting
+            && volume.metadata.deletion_timestamp.is_none()
+            && cluster.persistent_volume(&volume).is_none()
+        {
+            unless_gone(
+                client
+                    .delete::<ReplicatedVolume>(None, volume.name(), &DeleteOptions::default())
+                    .await,
+            )?;
+        }
+        Ok(volume)
+    }
+
+    /// The reason and the wording of the event, if the volume's time is up.
+    fn expiry(
+        &mut self,
+        volume: &ReplicatedVolume,
+        now: Timestamp,
+    ) -> Option<(&'static str, &'static str)> {
+        if self.timers.has_lasted(
+            volume,
+            volume.status.phase,
+            lifecycle::time_left(volume, now)?,
+        ) {
+            return Some(("VolumeTrashExpired", "after 7 days"));
+        }
+        let state = volume.state().filter(|state| !state.recovering)?;
+        let is_pressed = |node: &str| {
+            state
+                .report(node)
+                .is_some_and(|report| report.disk_pressure)
+        };
+        state
+            .assignment
+            .nodes()
+            .into_iter()
+            .any(is_pressed)
+            .then_some(("VolumeTrashEvicted", "early, because a disk is nearly full"))
+    }
+
+    fn arbitrate(
+        &mut self,
+        cluster: &Cluster,
+        volume: &mut ReplicatedVolume,
+        now: Timestamp,
+    ) -> Option<Decision> {
+        let state = volume.state()?;
+        let [primary, standby] = state.assignment.nodes().map(|node| cluster.presence(node));
+        let is_bound = volume.status.phase == Phase::Bound;
+        let wanted = is_bound
+            .then(|| {
+                self.rebuild(cluster, volume, state)
+                    .or_else(|| self.placement(cluster, volume).next_move())
+            })
+            .flatten();
+        let observed = arbiter::Observed {
+            timeline: self.datastore.store.status().timeline(),
+            primary,
+            standby,
+            wanted,
+        };
+        let due = arbiter::decide(state, &observed).filter(|proposal| {
+            self.timers
+                .has_lasted(volume, (state.assignment.epoch, proposal), proposal.1)
+        });
+
+        let is_open = |node: &String| {
+            state.assignment.mode == Mode::Creating
+                || (*node != state.assignment.primary.node
+                    && self.placement(cluster, volume).is_eligible(node))
+        };
+        volume.spec.move_to = volume.spec.move_to.clone().filter(is_open);
+
+        let ((decision, _), state) = (due?, volume.status.replication.as_mut()?);
+        let before = state.assignment.primary.node.clone();
+        state.apply(decision.clone());
+        if state.assignment.primary.node != before {
+            volume.status.moved_at = Some(Time(now));
+        }
+        volume.status.degraded_at =
+            (!state.in_sync).then(|| volume.status.degraded_at.clone().unwrap_or(Time(now)));
+        Some(decision)
+    }
+
+    fn explain(&mut self, cluster: &Cluster, volume: &mut ReplicatedVolume) {
+        let status = &mut volume.status;
+        if let Some(state) = &status.replication {
+            let nodes = state.assignment.nodes();
+            let assessment = health::assess(
+                state,
+                nodes.map(|node| cluster.presence(node)),
+                port(status.slot),
+            );
+            let (namespace, claim) = volume.spec.claim.split_once('/').unwrap_or_default();
+            status.remedy = assessment
+                .promotable
+                .map(|node| format!("sampan volume promote {claim} -n {namespace} --node {node}"));
+            (status.health, status.message) = match assessment.health {
+                Health::Healthy
+                    if !nodes
+                        .iter()
+                        .all(|node| has_quorum_without(&cluster.voters, node)) =>
+                {
+                    (Health::Degraded, Obstacle::ThirdVote.to_string())
+                }
+                health => (health, assessment.message),
+            };
+        }
+
+        let Some(claim) = cluster.claim(volume) else {
+            return;
+        };
+        if let Err(why) = lifecycle::check(claim) {
+            self.warnings
+                .raise(claim, "VolumeResizeFailed", why.to_string());
+        }
+        let (reason, delay) = match volume.status.health {
+            Health::Healthy => return,
+            Health::Creating => ("ProvisioningFailed", 2 * GRACE),
+            Health::Degraded => ("VolumeDegraded", 6 * GRACE),
+            Health::Unavailable => ("VolumeUnavailable", 6 * GRACE),
+        };
+        if volume.state().is_none()
+            || self
+                .timers
+                .has_lasted(volume, &volume.status.message, delay)
+        {
+            self.warnings
+                .raise(claim, reason, volume.status.message.clone());
+        }
+    }
+
+    fn announce(
+        &self,
+        cluster: &Cluster,
+        volume: &ReplicatedVolume,
+        decision: Option<Decision>,
+        expiry: Option<(&str, &str)>,
+    ) {
+        let recorder = &self.warnings.recorder;
+        if let Some((reason, when)) = expiry {
+            recorder.warning(
+                volume,
+                reason,
+                format!(
+                    "removed the former data of claim {} from the trash {when}",
+                    volume.spec.claim
+                ),
+            );
+        }
+        let Some(decision) = decision else { return };
+        tracing::info!(
+            volume = volume.name(),
+            claim = volume.spec.claim,
+            ?decision,
+            "changed the state of a replicated volume"
+        );
+
+        let (Some(claim), Some(node)) = (cluster.claim(volume), volume.primary()) else {
+            return;
+        };
+        match decision {
+            Decision::Swap(Mode::Alone) => recorder.warning(
+                claim,
+                "VolumeFailedOver",
+                format!("node {node} has taken over, with all acknowledged writes"),
+            ),
+            Decision::Swap(_) => recorder.normal(
+                claim,
+                "VolumeSwitchedOver",
+                format!("the volume is now on node {node}"),
+            ),
+            Decision::Rebuild(node) => recorder.normal(
+                claim,
+                "ReplicaRebuilding",
+                format!("building a new copy on node {node}"),
+            ),
+            _ => {}
+        }
+    }
+}

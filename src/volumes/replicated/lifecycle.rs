@@ -1,0 +1,119 @@
+//! A volume's way from its claim to the trash. Pure.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use sampan_replication::resource::{MAX_BYTES, MIN_BYTES, Phase, ReplicatedVolume};
+use serde_json::json;
+
+use super::cluster::Cluster;
+use super::requested_bytes;
+use crate::Volume;
+use crate::local_storage::claim::ClaimTemplate;
+use crate::local_storage::node::skips_trash;
+use crate::local_storage::{is_reclaimed, trash};
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Unsupported {
+    #[error(
+        "a replicated volume is mounted on one node at a time; use the access mode ReadWriteOnce or ReadWriteOncePod"
+    )]
+    AccessMode,
+    #[error("a replicated volume holds a file system; use volumeMode Filesystem")]
+    Block,
+    #[error("a new replicated volume is empty and has no labels; remove dataSource and selector")]
+    Source,
+    #[error("a replicated volume has at most 1Ti")]
+    Size,
+}
+
+pub(super) fn check(claim: &PersistentVolumeClaim) -> Result<(), Unsupported> {
+    let spec = claim.spec.clone().unwrap_or_default();
+    let checks = [
+        (
+            spec.access_modes
+                .iter()
+                .flatten()
+                .any(|mode| mode.ends_with("Many")),
+            Unsupported::AccessMode,
+        ),
+        (
+            spec.volume_mode.as_deref() == Some("Block"),
+            Unsupported::Block,
+        ),
+        (
+            spec.data_source.is_some() || spec.data_source_ref.is_some() || spec.selector.is_some(),
+            Unsupported::Source,
+        ),
+        (requested_bytes(claim) > MAX_BYTES, Unsupported::Size),
+    ];
+    checks
+        .into_iter()
+        .find(|(applies, _)| *applies)
+        .map_or(Ok(()), |(_, why)| Err(why))
+}
+
+pub(super) fn phase(cluster: &Cluster, volume: &ReplicatedVolume) -> Phase {
+    let is_replaced = cluster
+        .persistent_volumes
+        .iter()
+        .any(|one| one.metadata.name.as_ref() == Some(&volume.spec.persistent_volume));
+    match (volume.status.phase, cluster.persistent_volume(volume)) {
+        (Phase::Deleting, _) => Phase::Deleting,
+        (_, Some(persistent)) if !is_reclaimed(persistent) => Phase::Bound,
+        (_, Some(_)) if volume.status.skips_trash => Phase::Deleting,
+        (_, Some(_)) => Phase::Trashed,
+        (_, None) if volume.metadata.deletion_timestamp.is_some() => Phase::Deleting,
+        (Phase::Pending, None) if !volume.spec.awaits_data && cluster.claim(volume).is_none() => {
+            Phase::Deleting
+        }
+        (Phase::Bound, None) if is_replaced => Phase::Trashed,
+        (phase, None) => phase,
+    }
+}
+
+/// Takes over what the claim and the PersistentVolume say.
+pub(super) fn follow(cluster: &Cluster, volume: &mut ReplicatedVolume, now: Timestamp) {
+    if volume.status.phase == Phase::Bound {
+        volume.status.replaced = cluster.persistent_volume(volume).is_none();
+    }
+    volume.status.phase = phase(cluster, volume);
+    let trashed_at = volume.status.trashed_at.take().unwrap_or(Time(now));
+    volume.status.trashed_at = (volume.status.phase == Phase::Trashed).then_some(trashed_at);
+
+    let persistent = cluster.persistent_volume(volume);
+    if let Some(bound) = persistent.and_then(Volume::of) {
+        (volume.spec.claim, volume.spec.persistent_volume) = (bound.host(), bound.name);
+    }
+    let claim = cluster.claim(volume);
+    if let (Some(claim), Some(persistent)) = (claim, persistent) {
+        volume.status.claim_template = json!(ClaimTemplate::of(claim));
+        volume.status.skips_trash = skips_trash(persistent, cluster.class_of(claim), Some(claim));
+    }
+
+    // A request that did not fit can be lowered again, but a device never shrinks.
+    let device = volume
+        .state()
+        .and_then(|state| state.last_device(&state.assignment.primary));
+    let present = device.map_or(volume.status.bytes, |device| device.bytes);
+    let wanted = claim
+        .map_or(0, requested_bytes)
+        .max(volume.spec.bytes)
+        .max(present);
+    volume.status.bytes = wanted.clamp(MIN_BYTES, MAX_BYTES).next_multiple_of(1 << 20);
+}
+
+/// How long a volume in the trash, or one that a command has left unfinished, is still kept. A clock that is far ahead looks
+/// like a long downtime, so what is overdue at first sight gets its week anew.
+pub(super) fn time_left(volume: &ReplicatedVolume, now: Timestamp) -> Option<Duration> {
+    let since = match volume.status.phase {
+        Phase::Pending if volume.spec.awaits_data => volume.metadata.creation_timestamp.as_ref()?,
+        _ => volume.status.trashed_at.as_ref()?,
+    };
+    Some(
+        Duration::try_from(trash::TTL - now.duration_since(since.0))
+            .unwrap_or(trash::TTL.unsigned_abs()),
+    )
+}

@@ -1,0 +1,217 @@
+#![allow(clippy::unwrap_used)]
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use sampan_client::ObjectKey;
+use sampan_replication::protocol::State;
+use sampan_replication::protocol::arbiter::{Decision, Move};
+use sampan_replication::resource::{Phase, Spec};
+use serde_json::{Value, from_value, json};
+
+use super::cluster::Cluster;
+use super::placement::{Obstacle, Placement};
+use super::{lifecycle, new_volume, refer};
+use crate::TrashedVolume;
+use crate::plan::selection::Selection;
+use crate::plan::source::Copies;
+
+/// Three servers, and a bound claim for each pair of nodes.
+fn cluster(pairs: &[[&str; 2]]) -> Cluster {
+    let mut cluster = Cluster::default();
+    for name in ["a", "b", "c"] {
+        let status = json!({"conditions": [{"type": "Ready", "status": "True"}], "allocatable": {"pods": "10"}});
+        let node = json!({"metadata": {"name": name, "labels": {"name": name}}, "spec": {}, "status": status});
+        cluster
+            .nodes
+            .insert(name.into(), Arc::new(from_value(node).unwrap()));
+        cluster.voters.push(name.into());
+    }
+    for (number, [primary, standby]) in pairs.iter().enumerate() {
+        let name = number.to_string();
+        let mut volume = new_volume(
+            &name,
+            Spec {
+                claim: format!("home/{name}"),
+                persistent_volume: name.clone(),
+                ..Spec::default()
+            },
+        );
+        let state = volume.status.replication.insert(State::default());
+        state.create(primary, standby);
+        (state.in_sync, volume.status.phase) = (true, Phase::Bound);
+
+        let metadata = json!({"namespace": "home", "name": name});
+        let mut persistent: PersistentVolume = from_value(
+            json!({"metadata": metadata, "spec": {"persistentVolumeReclaimPolicy": "Delete"}}),
+        )
+        .unwrap();
+        refer(&mut persistent, &volume);
+        cluster.claims.push(Arc::new(
+            from_value(json!({"metadata": metadata, "spec": {"volumeName": name}})).unwrap(),
+        ));
+        cluster.persistent_volumes.push(persistent);
+        cluster.volumes.push(volume);
+    }
+    cluster
+}
+
+/// With one Pod that uses all claims.
+fn moves(cluster: &mut Cluster, mut spec: Value) -> Vec<Option<Move>> {
+    let claims = cluster.claims.iter().map(|one| json!({"name": one.metadata.name, "persistentVolumeClaim": {"claimName": one.metadata.name}}));
+    (spec["volumes"], spec["containers"]) = (claims.collect(), json!([]));
+    let metadata = json!({"namespace": "home", "name": "db", "uid": "1", "creationTimestamp": "2026-01-01T00:00:00Z"});
+    cluster.pods = vec![Arc::new(
+        from_value(json!({"metadata": metadata, "spec": spec})).unwrap(),
+    )];
+    cluster
+        .volumes
+        .iter()
+        .map(|volume| {
+            Placement {
+                cluster,
+                volume,
+                failed: Vec::new(),
+            }
+            .next_move()
+        })
+        .collect()
+}
+
+#[test]
+fn a_volume_moves_only_for_a_pod_that_cannot_run_where_it_is() {
+    let mut cluster = cluster(&[["a", "b"]]);
+    assert_eq!(moves(&mut cluster, json!({})), [None]);
+    assert_eq!(
+        moves(&mut cluster, json!({"nodeSelector": {"name": "none"}})),
+        [None]
+    );
+    assert_eq!(
+        moves(&mut cluster, json!({"nodeSelector": {"name": "b"}})),
+        [Some(Move::SwitchOver)]
+    );
+    assert_eq!(
+        moves(&mut cluster, json!({"nodeSelector": {"name": "c"}})),
+        [Some(Move::Rebuild("c".into()))]
+    );
+
+    Arc::make_mut(cluster.nodes.get_mut("a").unwrap()).spec =
+        from_value(json!({"unschedulable": true})).unwrap();
+    assert_eq!(moves(&mut cluster, json!({"nodeName": "a"})), [None]);
+    assert_eq!(moves(&mut cluster, json!({})), [Some(Move::SwitchOver)]);
+}
+
+#[test]
+fn the_claims_of_a_pod_follow_the_one_that_failed_over_and_share_a_standby() {
+    let mut split = cluster(&[["b", "a"], ["a", "b"]]);
+    split.volumes[0].status.moved_at = from_value(json!("2026-02-01T00:00:00Z")).unwrap();
+    assert_eq!(moves(&mut split, json!({})), [None, Some(Move::SwitchOver)]);
+    assert_eq!(
+        moves(
+            &mut cluster(&[["a", "b"], ["a", "c"]]),
+            json!({"nodeName": "a"})
+        ),
+        [None, Some(Move::Rebuild("b".into()))]
+    );
+}
+
+#[test]
+fn no_copy_is_given_up_for_a_node_that_could_not_hold_one() {
+    let mut cluster = cluster(&[["a", "b"], ["a", "b"]]);
+    let state = cluster.volumes[1].status.replication.as_mut().unwrap();
+    state.apply(Decision::Rebuild("c".into()));
+    state.apply(Decision::ConfirmSync);
+    assert_eq!(
+        moves(&mut cluster, json!({"nodeName": "a"})),
+        [Some(Move::Rebuild("c".into())), None]
+    );
+}
+
+#[test]
+fn a_volume_returns_to_a_pod_that_no_controller_would_replace() {
+    let mut cluster = cluster(&[["b", "a"]]);
+    cluster.volumes[0].status.moved_at = from_value(json!("2026-02-01T00:00:00Z")).unwrap();
+    assert_eq!(
+        moves(&mut cluster, json!({"nodeName": "a"})),
+        [Some(Move::SwitchOver)]
+    );
+}
+
+#[test]
+fn a_replaced_volume_is_restored_only_by_name() {
+    let entry = TrashedVolume {
+        volume: "rv-old".into(),
+        claim: "home/db".into(),
+        is_replaced: true,
+        ..TrashedVolume::default()
+    };
+    let (copies, claim) = (
+        Copies {
+            trash: vec![entry],
+            ..Copies::default()
+        },
+        ObjectKey::new("home", "db"),
+    );
+    assert!(copies.choose(&claim, &Selection::default()).is_err());
+    assert!(
+        copies
+            .choose(
+                &claim,
+                &Selection {
+                    trashed: Some("rv-old".into()),
+                    ..Selection::default()
+                }
+            )
+            .is_ok()
+    );
+}
+
+#[test]
+fn a_new_volume_avoids_nodes_that_the_quorum_depends_on() {
+    let (mut cluster, volume) = (cluster(&[]), new_volume("new", Spec::default()));
+    let pair = |cluster: &Cluster| {
+        Placement {
+            cluster,
+            volume: &volume,
+            failed: Vec::new(),
+        }
+        .pair()
+        .map(|pair| pair.concat())
+    };
+    assert_eq!(pair(&cluster), Ok("ab".into()));
+    cluster.voters.truncate(1);
+    assert_eq!(pair(&cluster), Ok("bc".into()));
+    cluster.nodes.remove("c");
+    assert_eq!(pair(&cluster), Err(Obstacle::ThirdVote));
+    cluster.nodes.remove("b");
+    assert_eq!(pair(&cluster), Err(Obstacle::SecondNode));
+}
+
+#[test]
+fn only_a_reclaimed_or_replaced_volume_goes_to_the_trash() {
+    let after = |change: fn(&mut Cluster)| {
+        let mut cluster = cluster(&[["a", "b"]]);
+        change(&mut cluster);
+        lifecycle::phase(&cluster, &cluster.volumes[0])
+    };
+    assert_eq!(after(|all| all.persistent_volumes.clear()), Phase::Bound);
+    assert_eq!(after(|all| all.claims.clear()), Phase::Bound);
+    assert_eq!(
+        after(|all| all.volumes[0].metadata.deletion_timestamp =
+            from_value(json!("2026-01-01T00:00:00Z")).unwrap()),
+        Phase::Bound
+    );
+    assert_eq!(
+        after(|all| all.volumes[0].status.phase = Phase::Trashed),
+        Phase::Bound
+    );
+    assert_eq!(
+        after(|all| all.persistent_volumes[0].status =
+            from_value(json!({"phase": "Released"})).unwrap()),
+        Phase::Trashed
+    );
+    assert_eq!(
+        after(|all| all.persistent_volumes[0].metadata.annotations = None),
+        Phase::Trashed
+    );
+}

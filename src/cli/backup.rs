@@ -25,8 +25,7 @@ use crate::status::ClientConfig;
 pub(crate) const FILE: &str = "FILE";
 const OUTPUT: &str = "output";
 const PASSPHRASE_FILE: &str = "passphrase-file";
-pub(crate) const NO_VOLUMES: &str =
-    "Volume data is not included in the file; `sampan backup setup` backs up local-path volumes.";
+pub(crate) const NO_VOLUMES: &str = "Volume data is not included in the file; `sampan backup setup` backs up local-path and replicated volumes.";
 
 pub(crate) fn cli() -> Command {
     let list = local_command("list", &["data-dir", "etcd-snapshot-dir"])

@@ -149,6 +149,8 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "# All volumes of a node, which may be dead",
         "sudo sampan volume move --all-from pi3 --to pi2",
     ]),
+    ("volume convert", &["sudo sampan volume convert db -n home --to replicated --size 10Gi", "sudo sampan volume convert db -n home --to local-path"]),
+    ("volume promote", &["sudo sampan volume promote db -n home --node pi2"]),
     ("image", &[
         "docker save app | sudo sampan image import -",
         "sudo sampan image list",

@@ -1,4 +1,4 @@
-//! `sampan volume`: lists, backs up, restores and moves `local-path` volumes.
+//! `sampan volume`: lists, backs up, restores, moves and converts `local-path` and `replicated` volumes.
 
 pub(crate) mod console;
 pub(crate) mod report;
@@ -18,7 +18,7 @@ use sampan_volumes::operator::{Console as _, Operator, RestoredVolume, Selection
 use sampan_volumes::repository::config::Config;
 use sampan_volumes::repository::snapshot::CLUSTER;
 use sampan_volumes::task::Extent;
-use sampan_volumes::{host, relative_path};
+use sampan_volumes::{host, local_storage, relative_path, replicated};
 use serde_json::{Value, json};
 
 use crate::backup::size;
@@ -40,6 +40,7 @@ const PARTIAL: &str = "partial";
 const EMPTY: &str = "empty";
 const NODE: &str = "node";
 const TO: &str = "to";
+const SIZE: &str = "size";
 const ALL_FROM: &str = "all-from";
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -80,7 +81,7 @@ pub(crate) fn cli() -> Command {
             .help("Do not ask for confirmation")
     };
     Command::new("volume")
-        .about("List, back up, restore and move local-path volumes")
+        .about("List, back up, restore, move and convert volumes")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands([
@@ -110,12 +111,27 @@ pub(crate) fn cli() -> Command {
                 at_argument(),
                 yes(),
             ]),
+            command("convert", "Copy a claim's data from a local-path volume into a replicated one, or back; the claim stays as it is").args([
+                name(CLAIM).required(true).help("The PersistentVolumeClaim"),
+                Arg::new(TO).long(TO).value_name("KIND").required(true).value_parser([replicated::CLASS, local_storage::CLASS]).help("The kind of volume"),
+                Arg::new(SIZE).long(SIZE).value_name("SIZE").value_parser(parse_size).help("Size of the replicated volume; also grows one [default: the claim's]"),
+                yes(),
+            ]),
+            command("promote", "Continue with a copy of a replicated volume that is not proven to be current; says first what would be lost").args([
+                name(CLAIM).required(true).help("The PersistentVolumeClaim"),
+                option(NODE, "NODE").required(true).help("The node whose copy to use"),
+                yes(),
+            ]),
         ])
 }
 
 pub(crate) fn at_argument() -> Arg {
     let parse = |text: &str| parse_time(text, Timestamp::now(), &TimeZone::system());
     Arg::new(AT).long(AT).value_name("TIME").value_parser(parse).help("Use the last snapshot taken by this time: 2026-07-01T12:00:00Z, '2026-07-01 14:00' (local), 2026-07-01 (its end) or 3h (ago)")
+}
+
+fn parse_size(text: &str) -> Result<u64, &'static str> {
+    replicated::parse_size(text).ok_or("expected a size such as 500Mi or 10Gi")
 }
 
 fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, &'static str> {
@@ -194,6 +210,8 @@ impl Invocation<'_> {
             "snapshots" => self.snapshots().await,
             "trash" => self.trash().await,
             "restore" => self.restore().await,
+            "convert" => self.convert().await,
+            "promote" => self.promote().await,
             _ => self.relocate().await,
         }
     }
@@ -409,6 +427,25 @@ impl Invocation<'_> {
         }
         self.show_placed(&placed);
         result
+    }
+
+    async fn convert(&self) -> anyhow::Result<()> {
+        let claim = self.key(self.text(CLAIM).unwrap_or_default());
+        let placed = match (self.text(TO), self.matches.get_one(SIZE).copied()) {
+            (Some(replicated::CLASS), size) => {
+                self.operator.convert_to_replicated(&claim, size).await?
+            }
+            (_, None) => self.operator.convert_to_local(&claim).await?,
+            (_, Some(_)) => anyhow::bail!("a local-path volume has no fixed size; remove --{SIZE}"),
+        };
+        self.show_placed(&placed);
+        Ok(())
+    }
+
+    async fn promote(&self) -> anyhow::Result<()> {
+        let [claim, node] = [CLAIM, NODE].map(|id| self.text(id).unwrap_or_default());
+        self.show_placed(&self.operator.promote(&self.key(claim), node).await?);
+        Ok(())
     }
 
     fn show_placed(&self, placed: &[RestoredVolume]) {

@@ -62,7 +62,7 @@ pub(super) fn subcommands() -> [Command; 3] {
         parsed.ok_or("expected a duration from 1ms to 10m, such as 5s")
     };
     let setup = local_command("setup", SERVER_OPTIONS)
-        .about("Back up the cluster and all local-path volumes to a restic repository from now on")
+        .about("Back up the cluster and all local-path and replicated volumes to a restic repository from now on")
         .arg(Arg::new(REPOSITORY).help(
             "A directory, sftp:USER@HOST:PATH, s3:https://HOST/BUCKET or rest:https://HOST/PATH; credentials come from \
              AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or RESTIC_REST_USERNAME and RESTIC_REST_PASSWORD [default: the current one]",
@@ -257,7 +257,7 @@ _ => error,
     })?;
     setup::activate(&client, &prepared, policy).await?;
     print::say(
-        "The cluster and all local-path volumes are now backed up on the schedule; `sampan volume backup` does it at once.\n\
+        "The cluster and all local-path and replicated volumes are now backed up on the schedule; `sampan volume backup` does it at once.\n\
          Every node can read and delete the snapshots of all volumes. Only servers can decrypt the cluster's backup.",
     );
     match restic.repository.directory() {

@@ -47,7 +47,10 @@ pub(super) fn volume_table(volumes: &[(Volume, Frequency)]) -> Vec<String> {
             volume.node.clone(),
             size_of(&status),
             last_success(&status),
-            state(volume, *frequency),
+            match volume.replicated() {
+                Some(_) => format!("{} (replicated)", state(volume, *frequency)),
+                None => state(volume, *frequency),
+            },
         ]
     };
     let header = [
@@ -68,7 +71,7 @@ pub(super) fn volume_json((volume, frequency): &(Volume, Frequency)) -> Value {
     json!({
         "namespace": volume.claim.namespace, "claim": volume.claim.name, "volume": volume.name, "node": volume.node,
         "path": volume.path, "optedOut": *frequency == Frequency::Never, "held": volume.hold().is_some(),
-        "awaitsRestore": volume.awaits_recovery(), "backup": volume.status(),
+        "awaitsRestore": volume.awaits_recovery(), "backup": volume.status(), "replicatedVolume": volume.replicated(),
     })
 }
 

@@ -33,6 +33,7 @@ use crate::static_volume::excludes::Excludes;
 
 /// A report has to fit into an annotation.
 const MAX_TRASH_REPORT_BYTES: usize = 128 << 10;
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(60);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Long enough for a prune or a check to end.
 const BACKGROUND_LOCK_TIMEOUT: Duration = Duration::from_hours(1);
@@ -196,6 +197,7 @@ impl Worker {
         let _running = RUNNING.lock().await;
         anyhow::ensure!(!control.is_cancelled(), "cancelled");
         let client = (self.client)().await?;
+        await_own_identity(&client).await;
         let restic = async || {
             let mut restic = Restic::new(
                 Repository::load(&client).await?,
@@ -625,6 +627,17 @@ impl Worker {
             }
         }
         Ok((cgroups, lacks_cgroup))
+    }
+}
+
+/// An agent requests the component's certificate with its first task, and acts as kube-proxy until that is issued.
+async fn await_own_identity(client: &Client) {
+    let is_forbidden = |error: Error| error.status().is_some_and(|status| status.code == 403);
+    let began = Instant::now();
+    while Volume::get(client, "any").await.is_err_and(is_forbidden)
+        && began.elapsed() < CERTIFICATE_TIMEOUT
+    {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
     }
 }
 

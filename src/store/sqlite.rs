@@ -30,7 +30,9 @@ pub use allocator::use_our_allocator;
 pub(crate) use ballast::{Ballast, SpaceLevel};
 pub(crate) use database::{Database, Durability};
 pub(crate) use export::{Digest, Export};
-pub(crate) use file::{RESTORE_SKIP, copy_damaged, has_data, is_replica, remove, sync_directory};
+pub(crate) use file::{
+    RESTORE_SKIP, copy_damaged, damaged_name, has_data, is_replica, remove, sync_directory,
+};
 pub use handle::SqliteStore;
 pub(crate) use replica::{LiveSums, Replica};
 pub(crate) use scrub::Scrubber;

@@ -223,15 +223,22 @@ fn apply_whole_log(options: &SqliteOptions) -> Result<Machine, Error> {
         Ok(entries) if entries.first().is_some_and(|entry| entry.log_id < applied) => {}
         Ok(entries) => machine.apply(entries)?,
         Err(error @ Error::Corrupt { .. }) => {
-            // The reset removes these files.
+            // The reset removes these files. A link needs no space, which may be what the disk lacks.
             let files = [
                 log_file::path(options),
                 log_file::path(options).with_extension("db-wal"),
                 journal::path(options),
             ];
             for path in files.iter().filter(|path| path.exists()) {
-                let outcome = sqlite::copy_damaged(path);
-                tracing::warn!("{} is not used; {outcome}", path.display());
+                let kept = sqlite::damaged_name(path);
+                std::fs::hard_link(path, &kept)
+                    .or_else(|_| std::fs::copy(path, &kept).map(drop))
+                    .map_err(|error| Error::io(&kept, error))?;
+                tracing::warn!(
+                    "{} is not used; its content is in {}",
+                    path.display(),
+                    kept.display()
+                );
             }
             tracing::warn!(%error, "resetting without the log; the writes of the last minutes are lost");
         }

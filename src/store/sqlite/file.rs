@@ -412,7 +412,7 @@ fn skip(connection: &Connection, copied: Meta) -> Result<(), Error> {
 }
 
 /// An unused path to move a damaged file to.
-pub(super) fn damaged_name(path: &Path) -> PathBuf {
+pub(crate) fn damaged_name(path: &Path) -> PathBuf {
     let stamp = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .map_or(0, |since| since.as_secs());

@@ -459,7 +459,8 @@ impl Invocation<'_> {
 /// For `sampan status`.
 pub(crate) async fn status(client: Client, settings: &Settings) -> anyhow::Result<Vec<String>> {
     let config = Config::load(&client).await?;
-    let operator = Operator::new(client, settings.clone(), Arc::new(Terminal::new(false)));
+    let operator =
+        Operator::without_retries(client, settings.clone(), Arc::new(Terminal::new(false)));
     let mut lines = report::status_lines(&config, &operator.volumes().await?);
     if config.policy().is_some() {
         let uncovered = operator.uncovered().await?;

@@ -5,6 +5,7 @@ mod namespace;
 mod relocate;
 mod replicated;
 mod restore;
+mod retry;
 mod trash;
 
 use std::collections::BTreeSet;
@@ -34,8 +35,6 @@ use crate::repository::{Repository, blocking, unless_gone};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Longer than it takes to find that a node is not ready.
 const RESPONSE_TIMEOUT: Duration = Duration::from_mins(3);
-/// For a server that restarts, or an election.
-const API_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The user's terminal.
 pub trait Console: Send + Sync {
@@ -78,6 +77,18 @@ pub struct Operator {
 
 impl Operator {
     pub fn new(client: Client, settings: Settings, console: Arc<dyn Console>) -> Self {
+        let terminal = Arc::clone(&console);
+        let client = retry::RetryingTransport::wrap(&client, move |error| {
+            terminal.progress(&Progress {
+                phase: format!("retrying: {error}"),
+                ..Progress::default()
+            });
+        });
+        Self::without_retries(client, settings, console)
+    }
+
+    /// For a report, which must not wait for the API.
+    pub fn without_retries(client: Client, settings: Settings, console: Arc<dyn Console>) -> Self {
         Self {
             client,
             settings,
@@ -219,7 +230,7 @@ impl Operator {
             self.wait_for_task(node, &id).await
         }
         .await;
-        retry(async || task::remove(&self.client, node, &id).await).await?;
+        task::remove(&self.client, node, &id).await?;
         outcome
     }
 
@@ -227,7 +238,7 @@ impl Operator {
     async fn check_is_accepted(&self, node: &str, id: &str) -> anyhow::Result<()> {
         let ping = task::submit(&self.client, node, Action::Ping, false).await?;
         let pinged = self.wait_for_task(node, &ping).await;
-        retry(async || task::remove(&self.client, node, &ping).await).await?;
+        task::remove(&self.client, node, &ping).await?;
         pinged?;
         anyhow::ensure!(
             task::report(&self.ready_node(node).await?, id).is_some(),
@@ -296,7 +307,7 @@ impl Operator {
     }
 
     async fn ready_node(&self, name: &str) -> anyhow::Result<Node> {
-        let node = retry(async || unless_gone(self.client.get::<Node>(None, name).await)).await?;
+        let node = unless_gone(self.client.get::<Node>(None, name).await)?;
         Ok(node
             .filter(is_ready)
             .ok_or_else(|| NotReady(name.to_owned()))?)
@@ -323,12 +334,9 @@ impl Operator {
     }
 
     async fn pods(&self, namespace: &str) -> Result<Vec<Pod>, Error> {
-        retry(async || {
-            self.client
-                .list(Some(namespace), &ListParams::default())
-                .await
-        })
-        .await
+        self.client
+            .list(Some(namespace), &ListParams::default())
+            .await
     }
 
     async fn claim(&self, key: &ObjectKey) -> Result<Option<PersistentVolumeClaim>, Error> {
@@ -418,18 +426,5 @@ fn destination(volume: &Volume) -> Destination {
         volume: volume.name.clone(),
         namespace: volume.claim.namespace.clone(),
         claim: volume.claim.name.clone(),
-    }
-}
-
-/// For requests that may be repeated.
-async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
-    let began = Instant::now();
-    loop {
-        match request().await {
-            Err(error) if error.is_uncertain() && began.elapsed() < API_TIMEOUT => {
-                tokio::time::sleep(POLL_INTERVAL * 5).await
-            }
-            result => return result,
-        }
     }
 }

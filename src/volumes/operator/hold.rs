@@ -14,7 +14,7 @@ use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{Operator, POLL_INTERVAL, retry};
+use super::{Operator, POLL_INTERVAL};
 use crate::plan::protection::check_survives;
 use crate::repository::{NAMESPACE, unless_gone};
 use crate::task::{self, Action};
@@ -242,12 +242,10 @@ impl Operator {
             grace_period_seconds: is_forced.then_some(0),
             ..DeleteOptions::uid(pod::uid(pod))
         };
-        match retry(async || {
-            self.client
-                .delete::<Pod>(Some(pod::namespace(pod)), pod::name(pod), &options)
-                .await
-        })
-        .await
+        match self
+            .client
+            .delete::<Pod>(Some(pod::namespace(pod)), pod::name(pod), &options)
+            .await
         {
             Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.into()),
             _ => Ok(()),
@@ -273,34 +271,33 @@ impl Operator {
                     .map(|one| (one.replicated().is_none().then_some(one.node), one.path))
             };
             loop {
-                let step = async || match unless_gone(
-                    self.client.get::<PersistentVolume>(None, name).await,
-                )? {
-                    None => self.client.create(wanted).await.map(|_| false),
-                    Some(old) if old.metadata.deletion_timestamp.is_some() => {
-                        let patch = Patch::Merge(
-                            json!({"metadata": {"uid": old.metadata.uid, "finalizers": null}}),
-                        );
-                        unless_gone(
-                            self.client
-                                .patch::<PersistentVolume>(None, name, &patch)
-                                .await,
-                        )
-                        .map(|_| false)
-                    }
-                    Some(new) if location(&new) == location(wanted) => Ok(true),
-                    // This leaves the directory.
-                    Some(old) => self
-                        .client
-                        .delete::<PersistentVolume>(
-                            None,
-                            name,
-                            &DeleteOptions::uid(old.metadata.uid.unwrap_or_default()),
-                        )
-                        .await
-                        .map(|()| false),
-                };
-                if retry(step).await? {
+                let is_replaced =
+                    match unless_gone(self.client.get::<PersistentVolume>(None, name).await)? {
+                        None => self.client.create(wanted).await.map(|_| false),
+                        Some(old) if old.metadata.deletion_timestamp.is_some() => {
+                            let patch = Patch::Merge(
+                                json!({"metadata": {"uid": old.metadata.uid, "finalizers": null}}),
+                            );
+                            unless_gone(
+                                self.client
+                                    .patch::<PersistentVolume>(None, name, &patch)
+                                    .await,
+                            )
+                            .map(|_| false)
+                        }
+                        Some(new) if location(&new) == location(wanted) => Ok(true),
+                        // This leaves the directory.
+                        Some(old) => self
+                            .client
+                            .delete::<PersistentVolume>(
+                                None,
+                                name,
+                                &DeleteOptions::uid(old.metadata.uid.unwrap_or_default()),
+                            )
+                            .await
+                            .map(|()| false),
+                    };
+                if is_replaced? {
                     break;
                 }
             }

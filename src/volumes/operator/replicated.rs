@@ -15,7 +15,7 @@ use sampan_replication::resource::{Phase, ReplicatedVolume, Spec};
 use serde_json::{Value, json};
 
 use super::hold::{Hold, authored};
-use super::{Operator, POLL_INTERVAL, RestoredVolume, retry};
+use super::{Operator, POLL_INTERVAL, RestoredVolume};
 use crate::local_storage;
 use crate::local_storage::trash::TrashedVolume;
 use crate::plan::source::Source;
@@ -199,8 +199,7 @@ impl Operator {
     ) -> anyhow::Result<ReplicatedVolume> {
         let (mut message, mut since) = (String::new(), Instant::now());
         loop {
-            let volume: ReplicatedVolume =
-                retry(async || self.client.get(None, name).await).await?;
+            let volume: ReplicatedVolume = self.client.get(None, name).await?;
             if is_done(&volume)? {
                 return Ok(volume);
             }

@@ -85,6 +85,8 @@ pub struct Status {
     pub trashed_at: Option<Time>,
     /// It is in the trash because a restore or a conversion has given its claim other data.
     pub replaced: bool,
+    /// It stays in the trash until the owner empties that.
+    pub kept: bool,
     pub skips_trash: bool,
     /// What a restore from the trash needs of the claim.
     pub claim_template: Value,
@@ -238,7 +240,7 @@ fn schema() -> Value {
             "phase": one_of("Pending Bound Trashed Deleting"), "health": one_of("Creating Healthy Degraded Unavailable"),
             "message": text, "remedy": text, "replication": replication, "slot": between(0, (MAX_VOLUMES - 1).into()), "bytes": bytes,
             "directory": text, "movedAt": time, "degradedAt": time, "trashedAt": time, "replaced": flag, "skipsTrash": flag,
-            "claimTemplate": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
+            "kept": flag, "claimTemplate": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
         })),
     }))
 }

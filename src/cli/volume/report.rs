@@ -116,7 +116,11 @@ pub(super) fn trash_table(entries: &[TrashedVolume]) -> Vec<String> {
             one.volume.clone(),
             one.node.clone(),
             relative(one.deleted, now),
-            relative(one.expires(), now),
+            if one.is_kept {
+                "never".to_owned()
+            } else {
+                relative(one.expires(), now)
+            },
         ]
     };
     let header = ["CLAIM", "VOLUME", "NODE", "DELETED", "EXPIRES"].map(str::to_owned);
@@ -126,7 +130,8 @@ pub(super) fn trash_table(entries: &[TrashedVolume]) -> Vec<String> {
 }
 
 pub(super) fn trashed_json(one: &TrashedVolume) -> Value {
-    json!({"claim": one.claim, "volume": one.volume, "node": one.node, "path": one.path(), "deleted": one.deleted, "expires": one.expires()})
+    let expires = (!one.is_kept).then(|| one.expires());
+    json!({"claim": one.claim, "volume": one.volume, "node": one.node, "path": one.path(), "deleted": one.deleted, "expires": expires})
 }
 
 pub(super) fn restored_lines(one: &RestoredVolume) -> Vec<String> {

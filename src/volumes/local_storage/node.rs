@@ -202,6 +202,7 @@ impl Provisioner {
             restored_to: None,
             persistent_volume: None,
             is_replaced: false,
+            is_kept: false,
         };
         let what = format!("the data of claim {}", entry.claim);
         let (settings, recorder) = (self.settings.clone(), &self.warnings.recorder);

@@ -54,6 +54,9 @@ pub struct TrashedVolume {
     /// Its claim has got other data on purpose, so it is restored only by name.
     #[serde(skip)]
     pub is_replaced: bool,
+    /// It neither expires nor gives way to a full disk.
+    #[serde(skip)]
+    pub is_kept: bool,
 }
 
 impl TrashedVolume {

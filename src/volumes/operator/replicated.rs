@@ -231,7 +231,7 @@ impl Operator {
 
     pub(super) fn note_trashed(&self, name: &str) {
         self.console.note(&format!(
-            "the former volume {name} is in the trash for up to 7 days; run `sampan backup` now, because earlier backups of the cluster refer to it"
+            "the former volume {name} keeps its space until `sampan volume trash --empty`; run `sampan backup` now, because earlier backups of the cluster refer to it"
         ));
     }
 
@@ -255,6 +255,7 @@ impl Operator {
                 template: serde_json::from_value(volume.status.claim_template).ok(),
                 persistent_volume: Some(volume.spec.persistent_volume),
                 is_replaced: volume.status.replaced,
+                is_kept: volume.status.kept,
                 ..TrashedVolume::default()
             })
         };

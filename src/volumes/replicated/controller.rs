@@ -237,7 +237,8 @@ impl Controller {
         old: &ReplicatedVolume,
     ) -> Result<ReplicatedVolume, Error> {
         let (mut volume, now) = (old.clone(), Timestamp::now());
-        lifecycle::follow(cluster, &mut volume, now);
+        let timeline = self.datastore.store.status().timeline();
+        lifecycle::follow(cluster, &mut volume, timeline, now);
         let expiry = self.expiry(&volume, now);
         if expiry.is_some() {
             volume.status.phase = Phase::Deleting;
@@ -299,7 +300,7 @@ impl Controller {
         ) {
             return Some(("VolumeTrashExpired", "after 7 days"));
         }
-        let state = volume.state().filter(|state| !state.recovering)?;
+        let state = volume.state()?;
         let is_pressed = |node: &str| {
             state
                 .report(node)

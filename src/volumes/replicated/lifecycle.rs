@@ -74,12 +74,27 @@ pub(super) fn phase(cluster: &Cluster, volume: &ReplicatedVolume) -> Phase {
     }
 }
 
-/// Takes over what the claim and the PersistentVolume say.
-pub(super) fn follow(cluster: &Cluster, volume: &mut ReplicatedVolume, now: Timestamp) {
+/// Takes over what the claim and the PersistentVolume say. `timeline` is the datastore's.
+pub(super) fn follow(
+    cluster: &Cluster,
+    volume: &mut ReplicatedVolume,
+    timeline: u64,
+    now: Timestamp,
+) {
     if volume.status.phase == Phase::Bound {
         volume.status.replaced = cluster.persistent_volume(volume).is_none();
     }
     volume.status.phase = phase(cluster, volume);
+
+    // A volume that a restored cluster takes for unused may have been in use since the backup.
+    let is_restored = volume
+        .state()
+        .is_some_and(|state| state.recovering || state.timeline != timeline);
+    let status = &mut volume.status;
+    if is_restored && status.phase == Phase::Pending && volume.spec.awaits_data {
+        (status.phase, status.replaced) = (Phase::Trashed, true);
+    }
+    status.kept = status.phase == Phase::Trashed && (status.kept || status.replaced || is_restored);
     let trashed_at = volume.status.trashed_at.take().unwrap_or(Time(now));
     volume.status.trashed_at = (volume.status.phase == Phase::Trashed).then_some(trashed_at);
 
@@ -109,6 +124,7 @@ pub(super) fn follow(cluster: &Cluster, volume: &mut ReplicatedVolume, now: Time
 /// like a long downtime, so what is overdue at first sight gets its week anew.
 pub(super) fn time_left(volume: &ReplicatedVolume, now: Timestamp) -> Option<Duration> {
     let since = match volume.status.phase {
+        _ if volume.status.kept => return None,
         Phase::Pending if volume.spec.awaits_data => volume.metadata.creation_timestamp.as_ref()?,
         _ => volume.status.trashed_at.as_ref()?,
     };

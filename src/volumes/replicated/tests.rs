@@ -215,3 +215,32 @@ fn only_a_reclaimed_or_replaced_volume_goes_to_the_trash() {
         Phase::Trashed
     );
 }
+
+#[test]
+fn only_a_volume_that_is_known_to_be_deleted_expires() {
+    let expires = |timeline, change: fn(&mut Cluster)| {
+        let (mut cluster, now) = (cluster(&[["a", "b"]]), jiff::Timestamp::now());
+        change(&mut cluster);
+        let mut volume = cluster.volumes[0].clone();
+        lifecycle::follow(&cluster, &mut volume, timeline, now);
+        volume.status.replication.as_mut().unwrap().timeline = timeline;
+        lifecycle::follow(&cluster, &mut volume, timeline, now);
+        assert_eq!(volume.status.phase, Phase::Trashed);
+        lifecycle::time_left(&volume, now).is_some()
+    };
+    let deleted = |all: &mut Cluster| {
+        all.persistent_volumes[0].status = from_value(json!({"phase": "Released"})).unwrap()
+    };
+    let replaced = |all: &mut Cluster| all.persistent_volumes[0].metadata.annotations = None;
+    let being_filled = |all: &mut Cluster| {
+        all.persistent_volumes.clear();
+        all.volumes[0].status.phase = Phase::Pending;
+        all.volumes[0].spec.awaits_data = true;
+    };
+
+    let (same, restored) = (0, 1);
+    assert!(expires(same, deleted));
+    assert!(!expires(same, replaced));
+    assert!(!expires(restored, deleted));
+    assert!(!expires(restored, being_filled));
+}

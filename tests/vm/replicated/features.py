@@ -144,6 +144,7 @@ def it_converts_and_back(database: Database) -> None:
     database.check()
     database.cluster.sampan(f"volume convert {database.name} --to replicated --size 160Mi --yes")
 
+    assert "never" in database.cluster.sampan("volume trash")
     name = re.findall(r"rv-\S+", database.cluster.sampan("volume trash --empty --yes"))[0]
     wait("the former volume is gone", lambda: not get(f"rv {name}"))
     for guest in database.cluster.guests.values():

@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 use crate::protocol::arbiter::Presence;
 use crate::protocol::{Assignment, Disk, Link, Mode, State};
 
+const DIFFERENT: &str = "a comparison found that the copies differ, so a disk may be failing; check the app's data, and promote the good copy before either node restarts";
+const OVERWRITTEN: &str = "a comparison found a difference, and one copy has since overwritten the other; check the app's data, then promote this copy or restore a snapshot";
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Health {
     #[default]
@@ -24,7 +27,12 @@ pub struct Assessment {
 }
 
 /// `presences` are those of the primary and the standby.
-pub fn assess(state: &State, presences: [Presence; 2], port: u16) -> Assessment {
+pub fn assess(
+    state: &State,
+    presences: [Presence; 2],
+    port: u16,
+    has_differed: bool,
+) -> Assessment {
     let Assignment {
         primary,
         standby,
@@ -74,15 +82,36 @@ pub fn assess(state: &State, presences: [Presence; 2], port: u16) -> Assessment 
         Health::Unavailable
     };
     let (health, message, promotable) = match mode {
-        _ if state.recovering => (impaired, format!("the cluster was restored, and both copies must confirm their roles: {cause}"), whole),
+        _ if state.recovering => (
+            impaired,
+            format!("the cluster was restored, and both copies must confirm their roles: {cause}"),
+            whole,
+        ),
         Mode::Creating => (Health::Creating, cause, None),
-        Mode::Releasing if faults.is_empty() => (impaired, format!("it is switching over to node {}", standby.node), None),
-Mode::Alone if !is_serving && has_proof => (impaired, format!("node {} is taking over: {cause}", primary.node), None),
-        _ if !is_serving && !has_proof => (impaired, format!("no reachable copy is proven to be current: {cause}"), whole),
+        Mode::Releasing if faults.is_empty() => (
+            impaired,
+            format!("it is switching over to node {}", standby.node),
+            None,
+        ),
+        Mode::Alone if !is_serving && has_proof => (
+            impaired,
+            format!("node {} is taking over: {cause}", primary.node),
+            None,
+        ),
+        _ if !is_serving && !has_proof => (
+            impaired,
+            format!("no reachable copy is proven to be current: {cause}"),
+            whole,
+        ),
         _ if is_serving && own.is_some_and(|device| device.differs) => {
-            (impaired, "a comparison found that the copies differ, so a disk may be failing; check the app's data, and promote the good copy".to_owned(), whole)
+            (impaired, DIFFERENT.to_owned(), whole)
         }
-        _ if is_serving && is_protected && faults.is_empty() => (Health::Healthy, String::new(), None),
+        _ if is_serving && is_protected && has_differed => {
+            (impaired, OVERWRITTEN.to_owned(), whole)
+        }
+        _ if is_serving && is_protected && faults.is_empty() => {
+            (Health::Healthy, String::new(), None)
+        }
         _ => (impaired, cause, None),
     };
     Assessment {

@@ -82,6 +82,8 @@ pub struct Status {
     pub moved_at: Option<Time>,
     /// Since when the standby lacks writes.
     pub degraded_at: Option<Time>,
+    /// A comparison has found a difference, and the owner has not promoted a copy since. The kernel forgets that when it reconnects.
+    pub differed: bool,
     pub trashed_at: Option<Time>,
     /// It is in the trash because a restore or a conversion has given its claim other data.
     pub replaced: bool,
@@ -240,7 +242,7 @@ fn schema() -> Value {
             "phase": one_of("Pending Bound Trashed Deleting"), "health": one_of("Creating Healthy Degraded Unavailable"),
             "message": text, "remedy": text, "replication": replication, "slot": between(0, (MAX_VOLUMES - 1).into()), "bytes": bytes,
             "directory": text, "movedAt": time, "degradedAt": time, "trashedAt": time, "replaced": flag, "skipsTrash": flag,
-            "kept": flag, "claimTemplate": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
+            "kept": flag, "differed": flag, "claimTemplate": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
         })),
     }))
 }

@@ -359,6 +359,15 @@ impl Controller {
     }
 
     fn explain(&mut self, cluster: &Cluster, volume: &mut ReplicatedVolume) {
+        let primary = volume
+            .state()
+            .and_then(|state| state.device(&state.assignment.primary));
+        if primary.is_some_and(|device| device.differs)
+            && self.timers.has_lasted(volume, "differs", GRACE)
+        {
+            volume.status.differed = true;
+        }
+
         let status = &mut volume.status;
         if let Some(state) = &status.replication {
             let nodes = state.assignment.nodes();
@@ -366,6 +375,7 @@ impl Controller {
                 state,
                 nodes.map(|node| cluster.presence(node)),
                 port(status.slot),
+                status.differed,
             );
             let (namespace, claim) = volume.spec.claim.split_once('/').unwrap_or_default();
             status.remedy = assessment

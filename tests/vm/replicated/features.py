@@ -79,6 +79,11 @@ def a_comparison_finds_a_changed_block(database: Database) -> None:
     set_spec(database, compareEverySeconds=10)
     wait("the difference is reported", lambda: "the copies differ" in database.volumes()[0]["status"]["message"])
     set_spec(database, compareEverySeconds=None)
+    wait("it is recorded", lambda: database.volumes()[0]["status"]["differed"])
+    standby.plug(False)
+    wait("the link is down", lambda: "Primary/Unknown" in primary.run("cat /proc/drbd"))
+    standby.plug(True)
+    wait("it outlasts the resync", lambda: "has since overwritten" in database.volumes()[0]["status"]["message"])
     database.cluster.sampan(f"volume promote {database.name} --node {primary.name} --yes")
     database.await_health("Degraded")
 

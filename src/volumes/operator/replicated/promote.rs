@@ -62,6 +62,7 @@ impl Operator {
                 .with_context(no_copy)?;
             let now = Some(Time(jiff::Timestamp::now()));
             (volume.status.moved_at, volume.status.degraded_at) = (now.clone(), now);
+            volume.status.differed = false;
             match self.client.update(&volume).await {
                 Err(error) if error.is_conflict() => {}
                 updated => break updated.map(drop)?,

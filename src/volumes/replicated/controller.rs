@@ -400,6 +400,15 @@ impl Controller {
             self.warnings
                 .raise(claim, "VolumeResizeFailed", why.to_string());
         }
+        if let Some(node) = self.placement(cluster, volume).unsuitable_standby()
+            && self.timers.has_lasted(volume, "unsuitable", 6 * GRACE)
+        {
+            let message = format!(
+                "the Pod could not run on the standby, node {node}; check its selectors, tolerations, requests and other volumes"
+            );
+            self.warnings.raise(claim, "StandbyUnsuitable", message);
+        }
+
         let (reason, delay) = match volume.status.health {
             Health::Healthy => return,
             Health::Creating => ("ProvisioningFailed", 2 * GRACE),

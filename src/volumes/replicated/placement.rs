@@ -94,6 +94,15 @@ impl<'a> Placement<'a> {
         nodes
     }
 
+    /// The standby, if it is in service but could not run one of the volume's Pods.
+    pub(super) fn unsuitable_standby(&self) -> Option<&'a String> {
+        let standby = &self.volume.state()?.assignment.standby.node;
+        let mut pods = self.cluster.pods_of(self.volume).into_iter();
+        (self.is_schedulable(standby)
+            && pods.any(|pod| pod::phase(pod) == "Running" && !self.fitting(pod).contains(standby)))
+        .then_some(standby)
+    }
+
     /// The primary and the standby of a new volume.
     pub(super) fn pair(&self) -> Result<[&'a str; 2], Obstacle> {
         let selected = self

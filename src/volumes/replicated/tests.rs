@@ -244,3 +244,22 @@ fn only_a_volume_that_is_known_to_be_deleted_expires() {
     assert!(!expires(restored, deleted));
     assert!(!expires(restored, being_filled));
 }
+
+#[test]
+fn a_standby_that_could_not_run_the_pod_is_named() {
+    for (selector, expected) in [(json!({}), None), (json!({"name": "a"}), Some("b"))] {
+        let mut cluster = cluster(&[["a", "b"]]);
+        moves(
+            &mut cluster,
+            json!({"nodeName": "a", "nodeSelector": selector}),
+        );
+        Arc::make_mut(&mut cluster.pods[0]).status =
+            from_value(json!({"phase": "Running"})).unwrap();
+        let placement = Placement {
+            cluster: &cluster,
+            volume: &cluster.volumes[0],
+            failed: Vec::new(),
+        };
+        assert_eq!(placement.unsuitable_standby().map(String::as_str), expected);
+    }
+}

@@ -28,7 +28,7 @@ const MOUNT_TIMEOUT: Duration = Duration::from_mins(7);
 /// The states on the way read like faults, so only one that lasts is shown.
 const MESSAGE_DELAY: Duration = Duration::from_secs(15);
 
-/// The cluster has no two nodes for a replicated volume.
+/// The cluster has no two nodes that can hold a replicated volume.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct NoPlacement(String);
@@ -185,7 +185,7 @@ impl Operator {
             );
             anyhow::ensure!(
                 began.elapsed() < MOUNT_TIMEOUT,
-                "the replicated volume is not ready: {message}"
+                NoPlacement(format!("the replicated volume is not ready: {message}"))
             );
             Ok(volume.state().is_some_and(|state| state.is_mounted()))
         })

@@ -1,7 +1,8 @@
 //! The state that the leader and the two nodes of a volume share.
 //!
 //! Only the [`arbiter`] changes the [`Assignment`], by compare-and-swap. A [`replica`] writes each new one to its disk, acts only
-//! on what is written there, and sends a [`Report`]. No step depends on a clock for its safety.
+//! on what is written there, and sends a [`Report`]. No clocks are compared. The only wait that safety depends on is that
+//! of [`Device::unsettled`].
 
 pub mod arbiter;
 pub mod replica;

@@ -236,7 +236,7 @@ impl Slot {
         self.setup("resize --assume-clean")
     }
 
-    /// Removes the device, whoever uses it.
+    /// Removes the device, even if it is in use.
     pub(crate) fn stop(&self) -> Result<(), Error> {
         let device = self.observe()?.unwrap_or_default();
         if device.primary {

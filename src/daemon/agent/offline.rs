@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use sampan_api::{Reason, Status, Verb};
-use sampan_client::{Body, Client, Error, EventKind, List, Request, Transport, WatchStream};
+use sampan_client::{Body, Client, Error, List, Request, Transport, WatchStream};
 
 use super::offline_store::{OfflineStore, Query};
 
@@ -223,12 +223,9 @@ impl Transport for CachingTransport {
                 Err(Status::new(Reason::Expired, "the list came from the offline cache").into())
             });
         }
+        let watch = self.store.watch(query);
         let record = move |stream: WatchStream| -> WatchStream {
-            Box::pin(stream.inspect_ok(move |event| match event.kind {
-                EventKind::Added | EventKind::Modified => this.store.put(&query, &event.object),
-                EventKind::Deleted => this.store.delete(&query, &event.object),
-                EventKind::Bookmark => {}
-            }))
+            Box::pin(stream.inspect_ok(move |event| watch.record(event)))
         };
         Box::pin(self.inner.watch(request).map(|stream| stream.map(record)))
     }

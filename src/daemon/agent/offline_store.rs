@@ -6,11 +6,13 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use sampan_api::text::member;
+use sampan_client::{EventKind, WatchEvent};
 use sampan_cri::import::oci;
 use sampan_util::Shutdown;
 use serde::de::IgnoredAny;
@@ -69,7 +71,37 @@ struct Changes {
 pub(super) struct OfflineStore {
     root: PathBuf,
     pending: Mutex<HashMap<Query, Changes>>,
+    /// By the name of their query.
+    watches: Mutex<HashMap<String, Weak<ActiveWatch>>>,
+    is_prune_due: AtomicBool,
     changed: Notify,
+}
+
+/// Records a watch, and keeps its query from being pruned. A Pod's replacement can take over the watch, and then nothing would
+/// list the object again.
+pub(super) struct ActiveWatch {
+    store: Arc<OfflineStore>,
+    query: Query,
+    has_deferred_prune: AtomicBool,
+}
+
+impl ActiveWatch {
+    pub(super) fn record(&self, event: &WatchEvent) {
+        match event.kind {
+            EventKind::Added | EventKind::Modified => self.store.put(&self.query, &event.object),
+            EventKind::Deleted => self.store.delete(&self.query, &event.object),
+            EventKind::Bookmark => {}
+        }
+    }
+}
+
+impl Drop for ActiveWatch {
+    fn drop(&mut self) {
+        if *self.has_deferred_prune.get_mut() {
+            self.store.is_prune_due.store(true, Ordering::Relaxed);
+            self.store.changed.notify_one();
+        }
+    }
 }
 
 impl OfflineStore {
@@ -77,12 +109,34 @@ impl OfflineStore {
         Arc::new(Self {
             root,
             pending: Mutex::default(),
+            watches: Mutex::default(),
+            is_prune_due: AtomicBool::new(false),
             changed: Notify::new(),
         })
     }
 
     fn pending(&self) -> MutexGuard<'_, HashMap<Query, Changes>> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn watch(self: &Arc<Self>, query: Query) -> Arc<ActiveWatch> {
+        let mut watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
+        watches.retain(|_, watch| watch.strong_count() > 0);
+        let slot = watches.entry(query.0.clone()).or_default();
+        let watch = slot.upgrade().unwrap_or_else(|| {
+            Arc::new(ActiveWatch {
+                store: Arc::clone(self),
+                query,
+                has_deferred_prune: AtomicBool::new(false),
+            })
+        });
+        *slot = Arc::downgrade(&watch);
+        watch
+    }
+
+    fn active_watch(&self, query: &str) -> Option<Arc<ActiveWatch>> {
+        let watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
+        watches.get(query)?.upgrade()
     }
 
     pub(super) fn replace(&self, query: &Query, objects: &[Bytes]) {
@@ -100,11 +154,11 @@ impl OfflineStore {
         self.changed.notify_one();
     }
 
-    pub(super) fn put(&self, query: &Query, object: &Bytes) {
+    fn put(&self, query: &Query, object: &Bytes) {
         self.change(query, file_name(object), Some(object.clone()));
     }
 
-    pub(super) fn delete(&self, query: &Query, object: &Bytes) {
+    fn delete(&self, query: &Query, object: &Bytes) {
         self.change(query, file_name(object), None);
     }
 
@@ -147,7 +201,8 @@ impl OfflineStore {
 
     fn flush(&self) {
         let pending = std::mem::take(&mut *self.pending());
-        let (mut has_lost_pods, mut has_new_roles) = (false, false);
+        let is_due = self.is_prune_due.swap(false, Ordering::Relaxed);
+        let (mut has_lost_pods, mut has_new_roles) = (is_due, is_due);
         for (query, changes) in pending {
             let removes = changes.is_whole || changes.files.values().any(Option::is_none);
             has_lost_pods |= removes && query.0.starts_with("pods_");
@@ -182,10 +237,13 @@ impl OfflineStore {
                 pods.iter()
                     .any(|(pod, file)| file.starts_with(&prefix) && pod.contains(&quoted))
             };
-            if sensitive.contains(&resource)
-                && !is_named()
-                && let Err(error) = fs::remove_dir_all(self.root.join(query))
-            {
+            if !sensitive.contains(&resource) || is_named() {
+                continue;
+            }
+
+            if let Some(watch) = self.active_watch(query) {
+                watch.has_deferred_prune.store(true, Ordering::Relaxed);
+            } else if let Err(error) = fs::remove_dir_all(self.root.join(query)) {
                 tracing::warn!(%query, %error, "failed to prune the offline cache");
             }
         }
@@ -294,9 +352,16 @@ mod tests {
         );
         fs::write(root.join(&pods.0).join("a_torn"), "{").unwrap();
         assert_eq!(store.read(&pods).await.unwrap().len(), 2);
+
+        // The replacement of a Pod comes a moment after its deletion, and shares its watch.
+        let watch = store.watch(secret.clone());
         store.delete(&pods, &user);
         store.flush();
         assert_eq!(store.read(&pods).await, Some(vec![other]));
+        assert_eq!(store.read(&secret).await.unwrap().len(), 1);
+
+        drop(watch);
+        store.flush();
         assert_eq!(store.read(&secret).await, None);
         fs::remove_dir_all(root).unwrap();
     }

@@ -1,5 +1,7 @@
 //! Process-wide setup: paths, threads, signals.
 
+mod huge_pages;
+
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -18,6 +20,10 @@ use tokio::sync::watch;
 const MAX_WORKERS: usize = 4;
 
 pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    if let Err(error) = huge_pages::disable_for_heap() {
+        tracing::debug!(%error, "cannot disable huge pages; the kernel may have none");
+    }
+
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(cores.clamp(2, MAX_WORKERS))

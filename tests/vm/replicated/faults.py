@@ -83,9 +83,9 @@ def upgrade(database: Database, primary: Guest, standby: Guest) -> None:
         wait("Sampan has stopped", lambda: not guest.run("ps | grep '[-]-token=' || true"))
     database.await_commits(primary)
 
-    database.cluster.start_server()
     for guest in (primary, standby):
         guest.run("rm /run/stopped")
+    database.cluster.start_server()
     for guest in (primary, standby):
         wait("Sampan runs", lambda: shell(f"kubectl get --raw /api/v1/nodes/{guest.name}/proxy/healthz || true") == "ok")
     database.await_commits(primary)

@@ -20,6 +20,8 @@ REPOSITORY = HERE.parents[2]
 IMAGE = "sampan.test/busybox:1"
 TIMEOUT_SECONDS = 420
 KERNEL_TROUBLE = re.compile(r"BUG:|Oops|Kernel panic|Split-Brain")
+# With Raft, two guests are servers too, and the one outside is their third vote.
+HAS_RAFT = os.environ.get("SAMPAN_VM_RAFT") == "1"
 STARTED = time.monotonic()
 
 
@@ -41,7 +43,9 @@ def wait(what: str, holds: Callable[[], object], interval: float = 1) -> None:
 
 
 def get(arguments: str) -> Any:
-    return json.loads(shell(f"kubectl get --ignore-not-found -o json {arguments}") or "{}")
+    # A fault may take the leader, and reads fail until there is another.
+    line = f"kubectl get --ignore-not-found -o json {arguments}"
+    return json.loads(shell(f'for _ in $(seq {10 if HAS_RAFT else 1}); do out=$({line}) && exec printf %s "$out"; sleep 1; done; false') or "{}")
 
 
 def apply(manifest: dict[str, Any]) -> None:
@@ -81,7 +85,7 @@ class Guest:
         # The emulator reuses its translation of a library only where that is loaded at the same address.
         options = "console=ttyS0 loglevel=5 panic=-1 no_timer_check mitigations=off cryptomgr.notests init_on_alloc=0 norandmaps"
         with open(f"{name}.shell", "w") as output:
-            arguments = [*command.split(), f"{options} node={name} address={self.address}"]
+            arguments = [*command.split(), f"{options} node={name} role={'server' if HAS_RAFT else 'agent'} address={self.address}"]
             self.qemu = subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=output, stderr=output, bufsize=0)
         self.commands = 0
 
@@ -118,6 +122,7 @@ class Cluster:
     def start_server(self) -> None:
         options = f"""server --disable-agent --data-dir={os.getcwd()}/server --write-kubeconfig=kubeconfig --token=replicated
             --node-name=server --node-ip=10.0.0.1 --disable=traefik,servicelb --default-local-storage-path=/ssd/storage"""
+        options += " --cluster-init --raft-profile=slow" if HAS_RAFT else ""
         with open("server.log", "a") as log:
             self.server = subprocess.Popen([self.binary, *options.split()], stdout=log, stderr=log)
         wait("the server is ready", lambda: Path("kubeconfig").exists() and shell("kubectl get --raw /readyz || true") == "ok")
@@ -139,12 +144,12 @@ class Cluster:
             BUSYBOX=root/bin/busybox {REPOSITORY}/packaging/web-image.sh {IMAGE} >root/var/lib/sampan/agent/images/busybox.tar
             cp {shlex.quote(self.binary)} bin/sampan
             mke2fs -q -t ext4 -E lazy_itable_init=0 -d root root.disk 3G; mke2fs -q -t ext4 -d bin sampan.disk 600M; rm -r root""")
-        for number, name in enumerate("abc", 11):
+        for number, name in enumerate("ab" if HAS_RAFT else "abc", 11):
             self.guests[name] = Guest(name, number, image)
         self.await_nodes()
 
     def await_nodes(self) -> None:
-        wait("all nodes are ready", lambda: shell("kubectl get nodes").count(" Ready") == len(self.guests), 2)
+        wait("all nodes are ready", lambda: shell("kubectl get nodes || true").count(" Ready") == len(self.guests), 2)
 
     def check_kernels(self) -> None:
         for guest in self.guests.values():

@@ -10,6 +10,19 @@ use crate::support::process::{ANY_DISK, Sampan};
 use crate::support::{Scratch, attempt, eventually, image, load, netns, run};
 
 const LOOKUP: &str = "nslookup -type=a kubernetes.default.svc.cluster.local.";
+const ONLY_NODES_WITH_A_RANGE: &str = "
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: range}
+spec:
+  matchConstraints: {resourceRules: [{apiGroups: [''], apiVersions: [v1], resources: [nodes], operations: [CREATE]}]}
+  validations: [{expression: 'has(object.spec) && has(object.spec.podCIDR)'}]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: range}
+spec: {policyName: range, validationActions: [Deny]}
+";
 
 fn pod(name: &str, spec: &str, script: &str, container: &str) -> String {
     format!(
@@ -103,10 +116,12 @@ fn a_node_on_an_odd_machine_looks_after_itself() {
 
     let node = scratch.path().join("node.yaml");
     std::fs::write(&node, "{apiVersion: v1, kind: Node, metadata: {name: pi}, spec: {podCIDR: 10.42.7.0/24, podCIDRs: [10.42.7.0/24]}}").unwrap();
-    // The kubelet may register again between the deletion and the creation.
+    // Otherwise the kubelet registers again between the deletion and the creation, on a busy machine every time.
+    server.apply(ONLY_NODES_WITH_A_RANGE);
     eventually("the Node is replaced", || {
         attempt(&mut server.kubectl(&format!("replace --force -f {}", node.display())))
     });
+    run(&mut server.kubectl("delete validatingadmissionpolicybinding range"));
     until_output(
         "DNS moves",
         "10.42.7.1",

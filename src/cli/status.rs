@@ -283,7 +283,7 @@ async fn fetch_health(client_config: &ClientConfig) -> anyhow::Result<(String, V
         Some(name) => vec![client.get(None, name).await.map_err(|error| {
             if error.is_not_found() {
                 anyhow::anyhow!(
-                    "the node {name} has been deleted from the cluster: it registers anew within five minutes, or at once when sampan is restarted"
+                    "the node {name} has not registered yet. If it was deleted, it registers again within five minutes, or at once when sampan is restarted"
                 )
             } else {
                 error.into()

@@ -183,6 +183,7 @@ where
             tracing::warn!("cannot raise the inotify limits: {error:#}");
         }
     }
+    shutdown_unit::leave(&data_dir);
     let runtime = process::runtime().context("cannot start the asynchronous runtime")?;
     let result = runtime.block_on(async {
         let shutdown = sampan_util::Shutdown::new();

@@ -1,4 +1,5 @@
 //! Ends the containers at a shutdown that finds Sampan stopped. systemd would otherwise wait 90 s for them.
+//! The same unit keeps the disks mounted until the containers have ended.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -24,7 +25,7 @@ pub(crate) fn leave(data_dir: &Path) {
     variable.push(data_dir);
     let program = format!("-@{}", executable.display());
 
-    // This fails if an earlier stop has left the unit already.
+    // This fails if the unit is there already.
     let result = Command::new("systemd-run")
         .args(["--no-block", "--remain-after-exit", "--unit", SHUTDOWN_UNIT])
         .args([
@@ -32,11 +33,28 @@ pub(crate) fn leave(data_dir: &Path) {
             "--property=Before=sampan.service",
         ])
         .arg("--property=After=network.target remote-fs.target")
+        .args(
+            mount_units()
+                .split_whitespace()
+                .map(|unit| format!("--property=After={}", unit.replace('\\', r"\\"))),
+        )
         .arg(format!("--property=ExecStop={program} {PROGRAM_NAME}"))
         .arg(variable)
         .arg("true")
         .output();
     tracing::debug!(?result, "ran systemd-run");
+}
+
+/// systemd unmounts a `nofail` disk as soon as a shutdown begins, unless a unit is ordered after it. Disks that are not mounted
+/// are left out, because a restart of Sampan would wait for them.
+fn mount_units() -> String {
+    let escaped = Command::new("systemd-escape")
+        .args(["--path", "--suffix=mount", "/"])
+        .args(sampan_util::fstab::mounted())
+        .output();
+    escaped
+        .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
+        .unwrap_or_default()
 }
 
 /// The unit's stop command. Stopping the unit by hand leaves the containers alone.

@@ -23,6 +23,25 @@ pub fn check_volume(path: &Path) -> Result<(), NotMounted> {
     check_volume_in(Path::new(FSTAB), path)
 }
 
+/// The mount points of the listed disks that are mounted now, except the root. No disk is touched.
+pub fn mounted() -> Vec<PathBuf> {
+    mounted_in(Path::new(FSTAB))
+}
+
+fn mounted_in(fstab: &Path) -> Vec<PathBuf> {
+    let (table, mounts) = (
+        fs::read_to_string(fstab).unwrap_or_default(),
+        mountinfo::read().unwrap_or_default(),
+    );
+    let points = table
+        .lines()
+        .filter_map(parse_entry)
+        .map(|(point, _)| point);
+    points
+        .filter(|point| mounts.iter().any(|one| one.mount_point == *point))
+        .collect()
+}
+
 fn check_volume_in(fstab: &Path, path: &Path) -> Result<(), NotMounted> {
     let is_empty = || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
     if path.exists() && !is_empty() {
@@ -97,6 +116,7 @@ mod tests {
             assert!(check_volume_in(&fstab, &top.join(free)).is_ok(), "{free}");
         }
         assert!(check_in(&fstab, &top.join("manual/a"), |_| true).is_err());
+        assert_eq!(mounted_in(&fstab), [Path::new("/proc")]);
         fs::remove_dir_all(top).unwrap();
     }
 }

@@ -53,6 +53,23 @@ def apply(manifest: dict[str, Any]) -> None:
 
 
 class Guest:
+    """A small node whose init is the script `guest`."""
+
+    NAMES = "ab" if HAS_RAFT else "abc"
+    KERNEL_OPTIONS = ""
+
+    @staticmethod
+    def make_image() -> Path:
+        suite = os.environ.get("SAMPAN_VM_KERNEL", "bookworm")
+        return cached_image(f"replicated-{suite}", suite, HERE / "image")
+
+    @staticmethod
+    def make_disks(image: Path, binary: str) -> None:
+        shell(f"""set -e; cp -a {image}/root root; cp {HERE}/guest root; mkdir -p bin root/var/lib/sampan/agent/images
+            BUSYBOX=root/bin/busybox {REPOSITORY}/packaging/web-image.sh {IMAGE} >root/var/lib/sampan/agent/images/busybox.tar
+            cp {shlex.quote(binary)} bin/sampan
+            mke2fs -q -t ext4 -E lazy_itable_init=0 -d root root.disk 3G; mke2fs -q -t ext4 -d bin sampan.disk 600M; rm -r root""")
+
     def __init__(self, name: str, number: int, image: Path) -> None:
         self.name, self.number, self.image = name, number, image
         self.address = f"10.0.0.{number}"
@@ -79,13 +96,13 @@ class Guest:
         console, commits, log = (f"-chardev file,id={port},path={name}.{port},append=on -serial chardev:{port}" for port in ("console", "commits", "log"))
         command = f"""qemu-system-x86_64 -accel kvm -accel tcg -m 768 -nodefaults -no-reboot -display none
             -kernel {self.image}/kernel -initrd {self.image}/initrd -monitor unix:{name}.monitor,server=on,wait=off
-            -drive file={name}.root,format=raw,if=virtio -drive file={name}.ssd,format=raw,if=virtio,id=ssd
-            -drive file=sampan.disk,format=raw,if=virtio,readonly=on -netdev tap,id=lan,ifname=tap-{name},script=no,downscript=no
+            -drive file={name}.root,format=raw,if=virtio -drive file=sampan.disk,format=raw,if=virtio,readonly=on
+            -drive file={name}.ssd,format=raw,if=virtio,id=ssd -netdev tap,id=lan,ifname=tap-{name},script=no,downscript=no
             -device virtio-net-pci,netdev=lan,romfile=,mac=52:54:00:00:00:{self.number} {console} -serial stdio {commits} {log} -append"""
         # The emulator reuses its translation of a library only where that is loaded at the same address.
         options = "console=ttyS0 loglevel=5 panic=-1 no_timer_check mitigations=off cryptomgr.notests init_on_alloc=0 norandmaps"
         with open(f"{name}.shell", "w") as output:
-            arguments = [*command.split(), f"{options} node={name} role={'server' if HAS_RAFT else 'agent'} address={self.address}"]
+            arguments = [*command.split(), f"{options} {self.KERNEL_OPTIONS} node={name} role={'server' if HAS_RAFT else 'agent'} address={self.address}"]
             self.qemu = subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=output, stderr=output, bufsize=0)
         self.commands = 0
 
@@ -139,13 +156,10 @@ class Cluster:
         wait("the repository is served", lambda: shell("ss -Hltn sport 8000"))
         return "rest:http://10.0.0.1:8000/"
 
-    def start_guests(self, image: Path) -> None:
-        shell(f"""set -e; cp -a {image}/root root; cp {HERE}/guest root; mkdir -p bin root/var/lib/sampan/agent/images
-            BUSYBOX=root/bin/busybox {REPOSITORY}/packaging/web-image.sh {IMAGE} >root/var/lib/sampan/agent/images/busybox.tar
-            cp {shlex.quote(self.binary)} bin/sampan
-            mke2fs -q -t ext4 -E lazy_itable_init=0 -d root root.disk 3G; mke2fs -q -t ext4 -d bin sampan.disk 600M; rm -r root""")
-        for number, name in enumerate("ab" if HAS_RAFT else "abc", 11):
-            self.guests[name] = Guest(name, number, image)
+    def start_guests(self, kind: type[Guest], image: Path) -> None:
+        kind.make_disks(image, self.binary)
+        for number, name in enumerate(kind.NAMES, 11):
+            self.guests[name] = kind(name, number, image)
         self.await_nodes()
 
     def await_nodes(self) -> None:
@@ -157,21 +171,24 @@ class Cluster:
             assert not trouble, f"{guest.name}: {trouble}"
 
 
-def prepare() -> Path:
-    """Installs what is missing, and returns the directory of the guests' image."""
-    if not all(map(shutil.which, ["qemu-system-x86_64", "depmod", "mke2fs", "xz"])):
-        shell("apt-get update -qq && apt-get install -y -qq --no-install-recommends qemu-system-x86 kmod e2fsprogs xz-utils")
-    suite, digest = os.environ.get("SAMPAN_VM_KERNEL", "bookworm"), hashlib.sha256((HERE / "image").read_bytes()).hexdigest()
-    image = Path(os.environ.get("SAMPAN_VM_CACHE", f"{tempfile.gettempdir()}/sampan-vm"), f"replicated-{suite}-{digest:.12}").resolve()
-    if not (image / "initrd").exists():
+def cached_image(name: str, suite: str, script: Path, *inputs: Path) -> Path:
+    """Installs what is missing, and returns the directory of the image that the script makes."""
+    if not all(map(shutil.which, ["qemu-system-x86_64", "depmod", "mke2fs", "xz", "mmdebstrap"])):
+        shell("apt-get update -qq && apt-get install -y -qq --no-install-recommends qemu-system-x86 kmod e2fsprogs xz-utils mmdebstrap")
+
+    digest = hashlib.sha256(b"".join(file.read_bytes() for file in (script, *inputs))).hexdigest()
+    image = Path(os.environ.get("SAMPAN_VM_CACHE", f"{tempfile.gettempdir()}/sampan-vm"), f"{name}-{digest:.12}").resolve()
+    if not (image / "done").exists():
         shutil.rmtree(image, ignore_errors=True)
-        subprocess.run([HERE / "image", image, suite], check=True)
+        image.mkdir(parents=True)
+        subprocess.run([script, image, suite], check=True)
+        (image / "done").touch()
     return image
 
 
 @contextlib.contextmanager
-def cluster(binary: str) -> Iterator[Cluster]:
-    image, binary = prepare(), os.path.abspath(binary)
+def cluster(binary: str, kind: type[Guest] = Guest) -> Iterator[Cluster]:
+    image, binary = kind.make_image(), os.path.abspath(binary)
     if not os.environ.get("IS_IN_OWN_NETWORK"):
         os.execvpe("unshare", ["unshare", "--net", sys.executable, *sys.argv], {**os.environ, "IS_IN_OWN_NETWORK": "1"})
     for name in [name for name in os.environ if name.startswith("SAMPAN_") or name.lower().endswith("_proxy")]:
@@ -183,7 +200,7 @@ def cluster(binary: str) -> Iterator[Cluster]:
     say(f"logs and disks are in {work}, and stay there after a failure")
     running = Cluster(binary)
     try:
-        running.start_guests(image)
+        running.start_guests(kind, image)
         yield running
         running.check_kernels()
     finally:

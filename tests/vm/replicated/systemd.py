@@ -1,0 +1,111 @@
+"""A database on two whole Debian machines, from install.sh through clean reboots to the uninstall."""
+import shlex
+import time
+from pathlib import Path
+
+from database import Database
+from faults import await_failover
+from machines import HERE, IMAGE, REPOSITORY, Cluster, Guest, cached_image, say, shell, wait
+
+# The nodes install these themselves, from a repository on their own disk.
+PACKAGES = "drbd-utils e2fsprogs libext2fs2t64 libss2"
+UNUSED_UNITS = ("getty.target", "timers.target", "e2scrub_reap.service", "ldconfig.service")
+
+
+class DebianGuest(Guest):
+    NAMES = "ab"
+    KERNEL_OPTIONS = " ".join(["root=LABEL=root rw", *(f"systemd.mask={unit}" for unit in UNUSED_UNITS)])
+
+    @staticmethod
+    def make_image() -> Path:
+        image = cached_image("trixie", "trixie", HERE.parent / "image", REPOSITORY / "tests/tools/containerd2")
+        unpack = REPOSITORY / "tests/tools/unpack-debian"
+        if not (image / "replicated").exists():
+            shell(f"""set -e; cd {image}; rm -rf new
+                {unpack} --repository trixie new/packages {PACKAGES}
+                {unpack} trixie new/sqlite sqlite3 libsqlite3-0 libreadline8t64
+                {unpack} trixie busybox busybox-static
+                BUSYBOX=busybox/usr/bin/busybox {REPOSITORY}/packaging/web-image.sh {IMAGE} >new/busybox.tar
+                mv new replicated""")
+        return image
+
+    @staticmethod
+    def make_disks(image: Path, binary: str) -> None:
+        shell(f"""set -e; ln -s {image}/disk root.disk; cp -a {image}/replicated files; cp {HERE}/debian-guest guest
+            cp {REPOSITORY}/install.sh files; cp {shlex.quote(binary)} files/sampan
+            {{ tar -c guest; tar -C files -c .; }} >sampan.disk; rm -r files""")
+
+
+def shut_down(*guests: Guest) -> None:
+    began = time.monotonic()
+    for guest in guests:
+        guest.run("(sleep 1; systemctl poweroff) &")
+    for guest in guests:
+        wait(f"{guest.name} is off", lambda: guest.qemu.poll() is not None)
+        assert "Failed unmounting" not in guest.read("console"), f"{guest.name} left a file system mounted"
+    say(f"    off after {time.monotonic() - began:.0f} s")
+
+
+def upgrade(database: Database, primary: Guest, standby: Guest) -> None:
+    starts = database.announced("check (.*)")
+    for guest in (standby, primary):
+        guest.run("echo >>/opt/sampan && sampan upgrade /opt/sampan --timeout=5m && cmp /opt/sampan /usr/local/bin/sampan")
+    database.await_commits(primary)
+    assert database.announced("check (.*)") == starts, "the database was restarted"
+
+
+def shutdown_of_primary(database: Database, primary: Guest, standby: Guest) -> None:
+    shut_down(primary)
+    await_failover(database, standby)
+    primary.power_on()
+
+
+def shutdown_of_standby(database: Database, primary: Guest, standby: Guest) -> None:
+    shut_down(standby)
+    database.await_commits(primary)
+    database.await_health("Degraded")
+    standby.power_on()
+
+
+def reboot_of_both(database: Database, primary: Guest, standby: Guest) -> None:
+    """As after unattended upgrades."""
+    shut_down(primary, standby)
+    for guest in (primary, standby):
+        guest.power_on()
+    database.await_commits()
+
+
+def shutdown_without_quorum(database: Database, primary: Guest, standby: Guest) -> None:
+    """A power failure in which only the primary has a UPS."""
+    database.cluster.stop_server()
+    standby.power_off()
+    wait("the volume is frozen", lambda: " C s" in primary.run("cat /proc/drbd"))
+    shut_down(primary)
+    for guest in (primary, standby):
+        guest.power_on()
+    database.cluster.start_server()
+    database.await_commits()
+
+
+def run(cluster: Cluster) -> None:
+    say("the first volume installs the tools")
+    for guest in cluster.guests.values():
+        guest.run("! command -v drbdsetup")
+    database = Database(cluster, "db")
+    database.await_health()
+
+    for step in (shutdown_of_primary, shutdown_without_quorum, reboot_of_both, shutdown_of_standby, upgrade):
+        primary, standby = database.pair()
+        say(f"{step.__name__} ({primary.name}, {standby.name})")
+        step(database, primary, standby)
+        cluster.await_nodes()
+        database.await_health()
+        database.check()
+
+    say("an uninstall keeps only the copy")
+    primary, standby = database.pair()
+    primary.run("sampan uninstall")
+    primary.run("ls /ssd/storage/replicas/*/volume.img && test ! -e /run/sampan-replicas -a ! -e /etc/modprobe.d/sampan-drbd.conf")
+    await_failover(database, standby)
+    database.check()
+    say(f"{len(database.commits())} commits, none lost")

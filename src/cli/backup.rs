@@ -17,6 +17,7 @@ use sampan_config::Settings;
 use sampan_ops::backup::{self, Capture, FLUSH_PATH, Flushed, Sources, Verified};
 use sampan_volumes::repository::config::ClusterJob;
 
+use crate::action::actions;
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::print;
@@ -27,10 +28,22 @@ const OUTPUT: &str = "output";
 const PASSPHRASE_FILE: &str = "passphrase-file";
 pub(crate) const NO_VOLUMES: &str = "Volume data is not included in the file; `sampan backup setup` backs up local-path and replicated volumes.";
 
+actions! {
+    enum Action {
+        List = "list",
+        Verify = "verify",
+        Rehearse = "rehearse",
+        Offsite = "offsite",
+        Setup = "setup",
+        Check = "check",
+        Prune = "prune",
+    }
+}
+
 pub(crate) fn cli() -> Command {
-    let list = local_command("list", &["data-dir", "etcd-snapshot-dir"])
+    let list = local_command(Action::List.name(), &["data-dir", "etcd-snapshot-dir"])
         .about("List the cluster's backups in the backup directory and the repository");
-    let verify = Command::new("verify")
+    let verify = Command::new(Action::Verify.name())
         .about("Rehearse a restore in a temporary directory")
         .args([file_argument(), passphrase_argument()]);
     local_command("backup", &[SERVER_OPTIONS, &["etcd-snapshot-dir"]].concat())
@@ -131,22 +144,30 @@ fn first_line(matches: &ArgMatches, option: &str) -> anyhow::Result<Option<Strin
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    match matches.subcommand() {
-        Some(("verify", matches)) => verify(matches),
-        Some((name, matches)) => {
-            let settings = connection::settings(matches)?;
-            connection::block_on(async {
-                match name {
-                    "offsite" => offsite::run(matches, &settings).await,
-                    "rehearse" => rehearse::run(matches, &settings).await,
-                    "setup" => repository::setup(matches, &settings).await,
-                    "check" => repository::maintain(ClusterJob::Check, matches, &settings).await,
-                    "prune" => repository::maintain(ClusterJob::Prune, matches, &settings).await,
-                    _ => list(&settings).and(repository::list(&settings).await),
-                }
-            })
+    if matches.subcommand().is_none() {
+        return save(matches);
+    }
+    let (action, matches) = Action::of(matches)?;
+    let settings = || connection::settings(matches);
+    match action {
+        Action::Verify => verify(matches),
+        Action::List => {
+            let settings = settings()?;
+            list(&settings).and(connection::block_on(repository::list(&settings)))
         }
-        None => save(matches),
+        Action::Rehearse => connection::block_on(rehearse::run(matches, &settings()?)),
+        Action::Offsite => connection::block_on(offsite::run(matches, &settings()?)),
+        Action::Setup => connection::block_on(repository::setup(matches, &settings()?)),
+        Action::Check => connection::block_on(repository::maintain(
+            ClusterJob::Check,
+            matches,
+            &settings()?,
+        )),
+        Action::Prune => connection::block_on(repository::maintain(
+            ClusterJob::Prune,
+            matches,
+            &settings()?,
+        )),
     }
 }
 

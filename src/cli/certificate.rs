@@ -16,16 +16,24 @@ use sampan_pki::CertificateInfo;
 use sampan_pki::certificate::certificates_from_pem;
 use sampan_pki::rotation::{Phase, Rotation};
 
+use crate::action::actions;
 use crate::options::local_command;
 use crate::{connection, print};
 
-const HOME_CA: &str = "home-ca";
+actions! {
+    enum Action {
+        Check = "check",
+        HomeCa = "home-ca",
+        Adopt = adopt::NAME,
+        RotateCa = rotate::NAME,
+    }
+}
 
 pub(crate) fn cli() -> Command {
-    let check = local_command("check", connection::SERVER_OPTIONS).about(
+    let check = local_command(Action::Check.name(), connection::SERVER_OPTIONS).about(
         "List the certificates of this machine and of the ingress's hosts; fail if one is not valid or cannot be issued",
     );
-    let home_ca = local_command(HOME_CA, connection::SERVER_OPTIONS).about(
+    let home_ca = local_command(Action::HomeCa.name(), connection::SERVER_OPTIONS).about(
         "Print the CA that signs for private names such as web.local, and how to install it",
     );
     Command::new("certificate")
@@ -49,17 +57,17 @@ pub(crate) fn unfinished_rotation(settings: &Settings) -> anyhow::Result<Option<
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let (action, matches) = matches.subcommand().context("no action was given")?;
+    let (action, matches) = Action::of(matches)?;
     let settings = connection::settings(matches)?;
-    if action == HOME_CA {
-        return hosts::print_home_ca(&settings);
+    match action {
+        Action::Check => check(&settings),
+        Action::HomeCa => hosts::print_home_ca(&settings),
+        Action::Adopt => adopt::run(&settings, matches),
+        Action::RotateCa => rotate::run(&settings, matches),
     }
-    if action == adopt::NAME {
-        return adopt::run(&settings, matches);
-    }
-    if action == rotate::NAME {
-        return rotate::run(&settings, matches);
-    }
+}
+
+fn check(settings: &Settings) -> anyhow::Result<()> {
     let data_dir = &settings.data_dir;
     let mut rows = vec![["FILE", "SUBJECT", "EXPIRES", "", "STATUS"].map(str::to_owned)];
     let mut invalid = 0;
@@ -83,10 +91,10 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         }
     }
     print::table(&rows).iter().for_each(print::say);
-    if let Some(line) = unfinished_rotation(&settings)? {
+    if let Some(line) = unfinished_rotation(settings)? {
         print::warn(format_args!("sampan: warning: {line}"));
     }
-    let failing = hosts::print_hosts(&settings);
+    let failing = hosts::print_hosts(settings);
     anyhow::ensure!(invalid == 0, "certificates that are not valid: {invalid}");
     anyhow::ensure!(
         failing == 0,

@@ -49,8 +49,8 @@ fn parse_address(text: &str) -> Result<SocketAddr, String> {
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    if let Some((action, matches)) = matches.subcommand() {
-        return published::run(action, matches);
+    if matches.subcommand().is_some() {
+        return published::run(matches);
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

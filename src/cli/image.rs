@@ -8,18 +8,25 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use clap::{Arg, ArgMatches, Command, ValueHint, value_parser};
 use sampan_client::Client;
+use sampan_config::Settings;
 use sampan_failover::import::{self, ImageListing, ImportStore};
 
+use crate::action::actions;
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::print;
 
-const IMPORT: &str = "import";
-const LIST: &str = "list";
-const REMOVE: &str = "remove";
 const FILE: &str = "FILE";
 const NAME: &str = "NAME";
 const SHORT_ID_LENGTH: usize = 12;
+
+actions! {
+    enum Action {
+        Import = "import",
+        List = "list",
+        Remove = "remove",
+    }
+}
 
 pub(crate) fn cli() -> Command {
     let file = Arg::new(FILE)
@@ -32,12 +39,12 @@ pub(crate) fn cli() -> Command {
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands([
-            local_command(IMPORT, SERVER_OPTIONS)
+            local_command(Action::Import.name(), SERVER_OPTIONS)
                 .about("Make an archive's images available to all nodes, without a registry")
                 .arg(file),
-            local_command(LIST, SERVER_OPTIONS)
+            local_command(Action::List.name(), SERVER_OPTIONS)
                 .about("List the imported images, and those on each node"),
-            local_command(REMOVE, SERVER_OPTIONS)
+            local_command(Action::Remove.name(), SERVER_OPTIONS)
                 .about("Remove an import; nodes keep their copies until they need the space")
                 .arg(
                     Arg::new(NAME)
@@ -48,41 +55,38 @@ pub(crate) fn cli() -> Command {
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let (action, matches) = matches.subcommand().context("no action was given")?;
+    let (action, matches) = Action::of(matches)?;
     let settings = connection::settings(matches)?;
     let transport = connection::admin(&settings, "image")?;
     let client = Client::new(Arc::new(transport.clone()));
     connection::block_on(async {
-        if action == LIST {
-            return import::list(&client, &transport).await.map(print_listing);
-        }
-
-        let node = sampan_ops::check::node_name(&settings).filter(|_| !settings.disable_agent);
-        let node =
-            node.context("this server runs no node, which imports need: use another server")?;
-        let store = ImportStore::open(client, node, &settings.agent_dir())?;
-        let result = match action {
-            IMPORT => {
-                import_file(
-                    &store,
-                    matches
-                        .get_one::<PathBuf>(FILE)
-                        .context("no file was given")?,
-                )
-                .await
+        match action {
+            Action::List => import::list(&client, &transport).await.map(print_listing),
+            Action::Import => {
+                let file = matches
+                    .get_one::<PathBuf>(FILE)
+                    .context("no file was given")?;
+                let store = open_store(client, &settings)?;
+                let result = import_file(&store, file).await;
+                result.and(store.prune().await)
             }
-            _ => {
+            Action::Remove => {
                 let name = matches
                     .get_one::<String>(NAME)
                     .context("no name was given")?;
-                store
-                    .remove(name)
-                    .await
-                    .map(|()| print::say(format_args!("removed {name}")))
+                let store = open_store(client, &settings)?;
+                let result = store.remove(name).await;
+                let result = result.map(|()| print::say(format_args!("removed {name}")));
+                result.and(store.prune().await)
             }
-        };
-        result.and(store.prune().await)
+        }
     })
+}
+
+fn open_store(client: Client, settings: &Settings) -> anyhow::Result<ImportStore> {
+    let node = sampan_ops::check::node_name(settings).filter(|_| !settings.disable_agent);
+    let node = node.context("this server runs no node, which imports need: use another server")?;
+    ImportStore::open(client, node, &settings.agent_dir())
 }
 
 async fn import_file(store: &ImportStore, path: &Path) -> anyhow::Result<()> {

@@ -1,5 +1,6 @@
 //! One file per subcommand, listed once in [`COMMANDS`].
 
+mod action;
 mod agent;
 mod backup;
 mod certificate;

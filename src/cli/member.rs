@@ -7,14 +7,23 @@ use sampan_cluster::ha::members::{MemberList, MemberView, PATH};
 use sampan_config::Settings;
 use sampan_config::settings::RaftProfile;
 
+use crate::action::actions;
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::print;
 
 const NAME: &str = "NAME";
 const RUNS_ALONE: &str = "this server runs alone; --cluster-init makes it the first of several";
-const JOIN_COMMAND: &str = "join-command";
 const WITNESS: &str = "witness";
+
+actions! {
+    enum Action {
+        List = "list",
+        Remove = "remove",
+        JoinCommand = "join-command",
+        Rejoin = "rejoin",
+    }
+}
 
 pub(crate) fn cli() -> Command {
     let name = Arg::new(NAME)
@@ -25,64 +34,60 @@ pub(crate) fn cli() -> Command {
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(
-            local_command("list", SERVER_OPTIONS)
+            local_command(Action::List.name(), SERVER_OPTIONS)
                 .about("List the servers with their role, health and lag"),
         )
         .subcommand(
-            local_command("remove", SERVER_OPTIONS)
+            local_command(Action::Remove.name(), SERVER_OPTIONS)
                 .about("Remove a server from the cluster permanently")
                 .arg(name),
         )
         .subcommand(
-            local_command(JOIN_COMMAND, SERVER_OPTIONS)
+            local_command(Action::JoinCommand.name(), SERVER_OPTIONS)
                 .about("Print the command that installs another server from this one; it contains the server token")
                 .mut_arg(WITNESS, |argument| argument.hide(false).help_heading(None).long_help(None).help("Install a witness instead")),
         )
-        .subcommand(local_command("rejoin", &["data-dir"]).about(
+        .subcommand(local_command(Action::Rejoin.name(), &["data-dir"]).about(
             "Move this stopped server's database aside, so that its next start joins as a new member",
         ))
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let (action, matches) = matches.subcommand().context("no action was given")?;
+    let (action, matches) = Action::of(matches)?;
     let mut settings = connection::settings(matches)?;
-    if action == JOIN_COMMAND {
-        // Here the option is about the other machine.
-        let role = if std::mem::take(&mut settings.witness) {
-            "server --witness"
-        } else {
-            "server"
-        };
-        return connection::block_on(join_command(&settings, role));
-    }
-    if action == "rejoin" {
-        let aside = sampan_daemon::prepare_rejoin(&settings)?;
-        print::say(format_args!(
-            "moved the database to {}. At its next start this server joins through --server or the servers that it knew",
-            aside.display()
-        ));
-        return Ok(());
-    }
-    let transport = connection::member(&settings, "member")?;
-    connection::block_on(async {
-        let members = list(&transport).await?;
-        anyhow::ensure!(!members.is_empty(), RUNS_ALONE);
-        match action {
-            "remove" => {
-                remove(
-                    &transport,
-                    &members,
-                    matches.get_one::<String>(NAME).map_or("", String::as_str),
-                )
-                .await
-            }
-            _ => {
-                table(&members).iter().for_each(print::say);
-                print::say(format_args!("\n{}", summary(&members)));
-                Ok(())
-            }
+    match action {
+        Action::List => connection::block_on(async {
+            let members = list(&connection::member(&settings, "member")?).await?;
+            anyhow::ensure!(!members.is_empty(), RUNS_ALONE);
+            table(&members).iter().for_each(print::say);
+            print::say(format_args!("\n{}", summary(&members)));
+            Ok(())
+        }),
+        Action::Remove => connection::block_on(async {
+            let transport = connection::member(&settings, "member")?;
+            let members = list(&transport).await?;
+            anyhow::ensure!(!members.is_empty(), RUNS_ALONE);
+            let name = matches.get_one::<String>(NAME).map_or("", String::as_str);
+            remove(&transport, &members, name).await
+        }),
+        Action::JoinCommand => {
+            // Here the option is about the other machine.
+            let role = if std::mem::take(&mut settings.witness) {
+                "server --witness"
+            } else {
+                "server"
+            };
+            connection::block_on(join_command(&settings, role))
         }
-    })
+        Action::Rejoin => {
+            let aside = sampan_daemon::prepare_rejoin(&settings)?;
+            print::say(format_args!(
+                "moved the database to {}. At its next start this server joins through --server or the servers that it knew",
+                aside.display()
+            ));
+            Ok(())
+        }
+    }
 }
 
 async fn join_command(settings: &Settings, role: &str) -> anyhow::Result<()> {

@@ -18,6 +18,7 @@ use sampan_cluster::revoke::{self, Exposure, Target};
 use sampan_config::Settings;
 use sampan_pki::JoinToken;
 
+use crate::action::actions;
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::print::say;
@@ -30,6 +31,12 @@ const END_SHARED: &str = "end-shared-identities";
 const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
+actions! {
+    enum Action {
+        Revoke = "revoke",
+    }
+}
+
 pub(crate) fn cli() -> Command {
     let flag = |name: &'static str, help: &'static str| {
         Arg::new(name)
@@ -37,7 +44,7 @@ pub(crate) fn cli() -> Command {
             .action(ArgAction::SetTrue)
             .help(help)
     };
-    let revoke = local_command("revoke", SERVER_OPTIONS)
+    let revoke = local_command(Action::Revoke.name(), SERVER_OPTIONS)
         .about("Lock a lost machine out: refuse its certificates and all existing join tokens, and delete its Node and Pods")
         .args([
             Arg::new(NAME).required(true).help("The node's name"),
@@ -53,7 +60,7 @@ pub(crate) fn cli() -> Command {
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let (_, matches) = matches.subcommand().context("no action was given")?;
+    let (Action::Revoke, matches) = Action::of(matches)?;
     let settings = connection::settings(matches)?;
     let name = matches
         .get_one::<String>(NAME)

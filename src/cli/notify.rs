@@ -2,7 +2,6 @@
 
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
 
-use anyhow::Context as _;
 use clap::{Arg, ArgMatches, Command};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -13,6 +12,7 @@ use sampan_notify::target::{
     self, MAX_TARGETS, MAX_URL_BYTES, NAMESPACE, SECRET, Target, TargetError,
 };
 
+use crate::action::actions;
 use crate::options::local_command;
 use crate::{Reported, connection, print};
 
@@ -21,12 +21,23 @@ const URL: &str = "url";
 const NAME: &str = "name";
 const NO_TARGETS: &str = "there is no target; add one with `sampan notify add KIND URL`";
 
+actions! {
+    enum Action {
+        Add = "add",
+        List = "list",
+        Test = "test",
+        Remove = "remove",
+    }
+}
+
 pub(crate) fn cli() -> Command {
-    let action = |name, about| local_command(name, connection::SERVER_OPTIONS).about(about);
+    let subcommand = |action: Action, about| {
+        local_command(action.name(), connection::SERVER_OPTIONS).about(about)
+    };
     let name = Arg::new(NAME).value_name("NAME");
     // Clap would quote a URL that is given in the place of the kind, so the kind is checked later.
     let kinds = Vec::from_iter(KINDS.iter().map(|kind| kind.name)).join(", ");
-    let add = action("add", "Add a target, which is named after its kind").args([
+    let add = subcommand(Action::Add, "Add a target, which is named after its kind").args([
         Arg::new(KIND)
             .value_name("KIND")
             .required(true)
@@ -35,16 +46,17 @@ pub(crate) fn cli() -> Command {
             .value_name("URL")
             .help("The target's URL [default: read from standard input]"),
     ]);
-    let test = action("test", "Send a test message from this machine")
+    let test = subcommand(Action::Test, "Send a test message from this machine")
         .arg(name.clone().help("The target [default: all]"));
-    let remove = action("remove", "Remove a target").arg(name.required(true).help("The target"));
+    let remove =
+        subcommand(Action::Remove, "Remove a target").arg(name.required(true).help("The target"));
     Command::new("notify")
         .about("Send the cluster's problems to a phone, a chat or a mailbox")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(add)
-        .subcommand(action(
-            "list",
+        .subcommand(subcommand(
+            Action::List,
             "List the targets, and the messages that wait for each",
         ))
         .subcommand(test)
@@ -52,8 +64,28 @@ pub(crate) fn cli() -> Command {
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let (action, matches) = matches.subcommand().context("no action was given")?;
-    let new = (action == "add").then(|| new_target(matches)).transpose()?;
+    let (action, matches) = Action::of(matches)?;
+    let name = || matches.get_one::<String>(NAME).map(String::as_str);
+    match action {
+        Action::Add => {
+            let new = new_target(matches)?;
+            with_targets(matches, async |client, secret| {
+                add(client, secret, &new).await
+            })
+        }
+        Action::List => with_targets(matches, async |client, secret| list(client, &secret).await),
+        Action::Test => with_targets(matches, async |_, secret| test(&secret, name()).await),
+        Action::Remove => with_targets(matches, async |client, secret| {
+            remove(client, secret, name().unwrap_or_default()).await
+        }),
+    }
+}
+
+/// Connects to the server, and calls `work` with the Secret that holds the targets.
+fn with_targets(
+    matches: &ArgMatches,
+    work: impl AsyncFnOnce(&Client, Secret) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let settings = connection::settings(matches)?;
     connection::block_on(async {
         let client = Client::new(std::sync::Arc::new(connection::admin(&settings, "notify")?));
@@ -61,13 +93,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             Err(error) if error.is_not_found() => Secret::default(),
             found => found?,
         };
-        let name = || matches.get_one::<String>(NAME).map(String::as_str);
-        match (action, new) {
-            (_, Some(new)) => add(&client, secret, &new).await,
-            ("list", _) => list(&client, &secret).await,
-            ("test", _) => test(&secret, name()).await,
-            _ => remove(&client, secret, name().unwrap_or_default()).await,
-        }
+        work(&client, secret).await
     })
 }
 

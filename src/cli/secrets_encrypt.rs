@@ -3,6 +3,7 @@
 use anyhow::Context;
 use clap::{Arg, ArgMatches, Command};
 use sampan_client::HttpsTransport;
+use sampan_config::Settings;
 use serde_json::Value;
 
 use crate::connection::{self, SERVER_OPTIONS};
@@ -13,6 +14,8 @@ use crate::status::ClientConfig;
 const ACTION: &str = "ACTION";
 const STATUS: &str = "status";
 const ROTATE: &str = "rotate-keys";
+const K3S_ROTATE: &str = "rotate";
+const K3S_REENCRYPT: &str = "reencrypt";
 const PATH: &str = "/sampan/v1/encryption";
 
 pub(crate) fn cli() -> Command {
@@ -21,7 +24,7 @@ pub(crate) fn cli() -> Command {
         .arg(
             Arg::new(ACTION)
                 .required(true)
-                .value_parser([STATUS, ROTATE, "rotate", "reencrypt"])
+                .value_parser([STATUS, ROTATE, K3S_ROTATE, K3S_REENCRYPT])
                 .hide_possible_values(true)
                 .help(
                     "status: list the keys and how many objects each encrypts; rotate-keys: create a key, re-encrypt all \
@@ -37,22 +40,21 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     connection::block_on(async {
         match action {
             Some(STATUS) => status(&transport).await,
-            _ => {
-                let members = crate::member::list(&transport).await?;
-                match members.iter().find(|member| member.leader) {
-                    Some(leader) => {
-                        rotate(
-                            &ClientConfig::of(&settings)?
-                                .at(&leader.address)
-                                .transport("sampan-secrets-encrypt")?,
-                        )
-                        .await
-                    }
-                    None => rotate(&transport).await,
-                }
+            Some(ROTATE | K3S_ROTATE | K3S_REENCRYPT) => {
+                rotate_on_leader(&transport, &settings).await
             }
+            other => anyhow::bail!("unknown action {}", other.unwrap_or_default()),
         }
     })
+}
+
+async fn rotate_on_leader(transport: &HttpsTransport, settings: &Settings) -> anyhow::Result<()> {
+    let members = crate::member::list(transport).await?;
+    let Some(leader) = members.iter().find(|member| member.leader) else {
+        return rotate(transport).await;
+    };
+    let config = ClientConfig::of(settings)?.at(&leader.address);
+    rotate(&config.transport("sampan-secrets-encrypt")?).await
 }
 
 async fn request(transport: &HttpsTransport, method: &str, path: &str) -> anyhow::Result<Value> {

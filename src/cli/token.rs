@@ -13,20 +13,26 @@ use sampan_duration::Syntax;
 use sampan_pki::JoinToken;
 use serde_json::Value;
 
+use crate::action::actions;
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::print;
 
-const CREATE: &str = "create";
-const LIST: &str = "list";
-const DELETE: &str = "delete";
 const TTL: &str = "ttl";
 const DESCRIPTION: &str = "description";
 const PRINT_JOIN_COMMAND: &str = "print-join-command";
 const TOKENS: &str = "ID";
 
+actions! {
+    enum Action {
+        Create = "create",
+        List = "list",
+        Delete = "delete",
+    }
+}
+
 pub(crate) fn cli() -> Command {
-    let create = local_command(CREATE, SERVER_OPTIONS)
+    let create = local_command(Action::Create.name(), SERVER_OPTIONS)
         .about("Create a token and print it")
         .args([
             Arg::new(TTL)
@@ -44,8 +50,9 @@ pub(crate) fn cli() -> Command {
                 .action(ArgAction::SetTrue)
                 .help("Print the command that installs an agent from this server, instead of the token alone"),
         ]);
-    let list = local_command(LIST, SERVER_OPTIONS).about("List the tokens, without their secrets");
-    let delete = local_command(DELETE, SERVER_OPTIONS)
+    let list = local_command(Action::List.name(), SERVER_OPTIONS)
+        .about("List the tokens, without their secrets");
+    let delete = local_command(Action::Delete.name(), SERVER_OPTIONS)
         .about("Delete tokens; nodes that joined with them keep working")
         .arg(
             Arg::new(TOKENS)
@@ -68,15 +75,15 @@ fn ttl(text: &str) -> Result<Duration, &'static str> {
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let (action, matches) = matches.subcommand().context("no action was given")?;
+    let (action, matches) = Action::of(matches)?;
     let settings = connection::settings(matches)?;
     let transport = connection::admin(&settings, "token")?;
     let client = Client::new(Arc::new(transport.clone()));
     connection::block_on(async {
         match action {
-            CREATE => create(&client, &transport, &settings, matches).await,
-            DELETE => delete(&client, matches).await,
-            _ => {
+            Action::Create => create(&client, &transport, &settings, matches).await,
+            Action::Delete => delete(&client, matches).await,
+            Action::List => {
                 let tokens = bootstrap_token::list(&client).await;
                 let tokens = tokens.context("failed to list the tokens")?;
                 table(&tokens, Timestamp::now()).iter().for_each(print::say);

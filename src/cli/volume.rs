@@ -6,7 +6,6 @@ pub(crate) mod report;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, civil};
@@ -21,6 +20,7 @@ use sampan_volumes::task::Extent;
 use sampan_volumes::{host, local_storage, relative_path, replicated};
 use serde_json::{Value, json};
 
+use crate::action::actions;
 use crate::backup::size;
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
@@ -44,90 +44,191 @@ const SIZE: &str = "size";
 const ALL_FROM: &str = "all-from";
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 
+actions! {
+    enum Action {
+        List = "list",
+        Backup = "backup",
+        Snapshots = "snapshots",
+        Restore = "restore",
+        Trash = "trash",
+        Move = "move",
+        Convert = "convert",
+        Promote = "promote",
+    }
+}
+
 pub(crate) fn cli() -> Command {
-    let name = |id: &'static str| {
-        Arg::new(id).value_parser(|text: &str| {
-            check_name(text.strip_prefix("pvc/").unwrap_or(text)).map(str::to_owned)
-        })
-    };
-    let option = |id: &'static str, value: &'static str| name(id).long(id).value_name(value);
-    let command = |command: &'static str, about: &'static str| {
-        let output = Arg::new(OUTPUT)
-            .long(OUTPUT)
-            .short('o')
-            .value_name("FORMAT")
-            .value_parser(["text", "json"]);
-        local_command(command, SERVER_OPTIONS)
-            .about(about)
-            // Here -o is not k3s's --write-kubeconfig.
-            .mut_arg("write-kubeconfig", |argument| argument.short(None))
-            .arg(
-                option(NAMESPACE, "NAMESPACE")
-                    .short('n')
-                    .help("Namespace of the claim [default: default; all if no claim is named]"),
-            )
-            .arg(output.default_value("text").help("Output format"))
-    };
-    let claims = || {
-        name(CLAIM)
-            .num_args(1..)
-            .help("PersistentVolumeClaims [default: all]")
-    };
-    let yes = || {
-        Arg::new(YES)
-            .long(YES)
-            .short('y')
-            .action(ArgAction::SetTrue)
-            .help("Do not ask for confirmation")
-    };
+    let list = subcommand(Action::List)
+        .about("Show each claim's node, size, last snapshot and failures")
+        .arg(claims_argument());
+    let backup = subcommand(Action::Backup)
+        .about("Take snapshots now; without a claim, of all volumes and the cluster")
+        .arg(claims_argument());
+    let snapshots = subcommand(Action::Snapshots)
+        .about("List the snapshots in the repository, also those of deleted claims")
+        .arg(claims_argument());
+    let trash = subcommand(Action::Trash)
+        .about("List the volumes of deleted claims, which are kept for 7 days")
+        .arg(claims_argument())
+        .arg(flag(EMPTY).help("Delete them now"))
+        .arg(yes_argument());
     Command::new("volume")
         .about("List, back up, restore, move and convert volumes")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands([
-            command("list", "Show each claim's node, size, last snapshot and failures").arg(claims()),
-            command("backup", "Take snapshots now; without a claim, of all volumes and the cluster").arg(claims()),
-            command("snapshots", "List the snapshots in the repository, also those of deleted claims").arg(claims()),
-            command("restore", "Replace a claim's data from a snapshot or the trash, or restore it into a new claim; replaced data is moved aside").args([
-                claims().required(true).help("PersistentVolumeClaims; name all of a Pod's to restore them together"),
-                at_argument(),
-                Arg::new(SNAPSHOT).long(SNAPSHOT).value_name("ID").conflicts_with(AT).value_parser(clap::builder::NonEmptyStringValueParser::new()).help("Use this snapshot"),
-                option(FROM_TRASH, "VOLUME").conflicts_with_all([AT, SNAPSHOT, PATH, PARTIAL]).help("Use this volume of the trash [default: the newest copy, there or in the repository]"),
-                Arg::new(PATH).long(PATH).value_name("PATH").value_parser(relative_path).help("Restore only this file or directory, relative to the volume"),
-                Arg::new(PARTIAL).long(PARTIAL).action(ArgAction::SetTrue).help("Restore what a damaged repository or an incomplete snapshot still has"),
-                option(TO_CLAIM, "NEW").help("Create this claim, and leave the original alone"),
-                option(NODE, "NODE").help("Node of the new claim [default: the snapshot's]"),
-                yes(),
-            ]),
-            command("trash", "List the volumes of deleted claims, which are kept for 7 days").args([
-                claims(),
-                Arg::new(EMPTY).long(EMPTY).action(ArgAction::SetTrue).help("Delete them now"),
-                yes(),
-            ]),
-            command("move", "Move a claim, with the other claims of its Pods, to another node; from a dead node, by its last snapshot").args([
-                name(CLAIM).required_unless_present(ALL_FROM).help("The PersistentVolumeClaim"),
-                option(TO, "NODE").required(true).help("The node to move to"),
-                option(ALL_FROM, "NODE").conflicts_with(CLAIM).help("Move all claims of this node"),
-                at_argument(),
-                yes(),
-            ]),
-            command("convert", "Copy a claim's data from a local-path volume into a replicated one, or back; the claim stays as it is").args([
-                name(CLAIM).required(true).help("The PersistentVolumeClaim"),
-                Arg::new(TO).long(TO).value_name("KIND").required(true).value_parser([replicated::CLASS, local_storage::CLASS]).help("The kind of volume"),
-                Arg::new(SIZE).long(SIZE).value_name("SIZE").value_parser(parse_size).help("Size of the replicated volume; also grows one [default: the claim's]"),
-                yes(),
-            ]),
-            command("promote", "Continue with a copy of a replicated volume that is not proven to be current; says first what would be lost").args([
-                name(CLAIM).required(true).help("The PersistentVolumeClaim"),
-                option(NODE, "NODE").required(true).help("The node whose copy to use"),
-                yes(),
-            ]),
+            list,
+            backup,
+            snapshots,
+            restore_command(),
+            trash,
+            move_command(),
+            convert_command(),
+            promote_command(),
         ])
+}
+
+fn restore_command() -> Command {
+    let about = "Replace a claim's data from a snapshot or the trash, or restore it into a new claim; \
+                 replaced data is moved aside";
+    let claims = claims_argument()
+        .required(true)
+        .help("PersistentVolumeClaims; name all of a Pod's to restore them together");
+    let snapshot = Arg::new(SNAPSHOT)
+        .long(SNAPSHOT)
+        .value_name("ID")
+        .conflicts_with(AT)
+        .value_parser(clap::builder::NonEmptyStringValueParser::new())
+        .help("Use this snapshot");
+    let from_trash = name_option(FROM_TRASH, "VOLUME")
+        .conflicts_with_all([AT, SNAPSHOT, PATH, PARTIAL])
+        .help(
+            "Use this volume of the trash [default: the newest copy, there or in the repository]",
+        );
+    let path = Arg::new(PATH)
+        .long(PATH)
+        .value_name("PATH")
+        .value_parser(relative_path)
+        .help("Restore only this file or directory, relative to the volume");
+    subcommand(Action::Restore).about(about).args([
+        claims,
+        at_argument(),
+        snapshot,
+        from_trash,
+        path,
+        flag(PARTIAL).help("Restore what a damaged repository or an incomplete snapshot still has"),
+        name_option(TO_CLAIM, "NEW").help("Create this claim, and leave the original alone"),
+        name_option(NODE, "NODE").help("Node of the new claim [default: the snapshot's]"),
+        yes_argument(),
+    ])
+}
+
+fn move_command() -> Command {
+    let about = "Move a claim, with the other claims of its Pods, to another node; \
+                 from a dead node, by its last snapshot";
+    subcommand(Action::Move).about(about).args([
+        claim_argument().required_unless_present(ALL_FROM),
+        name_option(TO, "NODE")
+            .required(true)
+            .help("The node to move to"),
+        name_option(ALL_FROM, "NODE")
+            .conflicts_with(CLAIM)
+            .help("Move all claims of this node"),
+        at_argument(),
+        yes_argument(),
+    ])
+}
+
+fn convert_command() -> Command {
+    let about = "Copy a claim's data from a local-path volume into a replicated one, or back; \
+                 the claim stays as it is";
+    let to = Arg::new(TO)
+        .long(TO)
+        .value_name("KIND")
+        .required(true)
+        .value_parser([replicated::CLASS, local_storage::CLASS])
+        .help("The kind of volume");
+    let size = Arg::new(SIZE)
+        .long(SIZE)
+        .value_name("SIZE")
+        .value_parser(parse_size)
+        .help("Size of the replicated volume; also grows one [default: the claim's]");
+    subcommand(Action::Convert).about(about).args([
+        claim_argument().required(true),
+        to,
+        size,
+        yes_argument(),
+    ])
+}
+
+fn promote_command() -> Command {
+    let about = "Continue with a copy of a replicated volume that is not proven to be current; \
+                 says first what would be lost";
+    subcommand(Action::Promote).about(about).args([
+        claim_argument().required(true),
+        name_option(NODE, "NODE")
+            .required(true)
+            .help("The node whose copy to use"),
+        yes_argument(),
+    ])
+}
+
+/// A subcommand with the options that all of them have.
+fn subcommand(action: Action) -> Command {
+    let namespace = name_option(NAMESPACE, "NAMESPACE")
+        .short('n')
+        .help("Namespace of the claim [default: default; all if no claim is named]");
+    let output = Arg::new(OUTPUT)
+        .long(OUTPUT)
+        .short('o')
+        .value_name("FORMAT")
+        .value_parser(["text", "json"])
+        .default_value("text")
+        .help("Output format");
+    local_command(action.name(), SERVER_OPTIONS)
+        // Here -o is not k3s's --write-kubeconfig.
+        .mut_arg("write-kubeconfig", |argument| argument.short(None))
+        .args([namespace, output])
+}
+
+/// An argument whose value is the name of an object.
+fn name_argument(id: &'static str) -> Arg {
+    Arg::new(id).value_parser(|text: &str| {
+        check_name(text.strip_prefix("pvc/").unwrap_or(text)).map(str::to_owned)
+    })
+}
+
+fn name_option(id: &'static str, value_name: &'static str) -> Arg {
+    name_argument(id).long(id).value_name(value_name)
+}
+
+fn flag(id: &'static str) -> Arg {
+    Arg::new(id).long(id).action(ArgAction::SetTrue)
+}
+
+fn claim_argument() -> Arg {
+    name_argument(CLAIM).help("The PersistentVolumeClaim")
+}
+
+fn claims_argument() -> Arg {
+    name_argument(CLAIM)
+        .num_args(1..)
+        .help("PersistentVolumeClaims [default: all]")
+}
+
+fn yes_argument() -> Arg {
+    flag(YES).short('y').help("Do not ask for confirmation")
 }
 
 pub(crate) fn at_argument() -> Arg {
     let parse = |text: &str| parse_time(text, Timestamp::now(), &TimeZone::system());
-    Arg::new(AT).long(AT).value_name("TIME").value_parser(parse).help("Use the last snapshot taken by this time: 2026-07-01T12:00:00Z, '2026-07-01 14:00' (local), 2026-07-01 (its end) or 3h (ago)")
+    let help = "Use the last snapshot taken by this time: 2026-07-01T12:00:00Z, '2026-07-01 14:00' (local), \
+                2026-07-01 (its end) or 3h (ago)";
+    Arg::new(AT)
+        .long(AT)
+        .value_name("TIME")
+        .value_parser(parse)
+        .help(help)
 }
 
 fn parse_size(text: &str) -> Result<u64, &'static str> {
@@ -159,7 +260,7 @@ fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, 
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let (name, matches) = matches.subcommand().context("no subcommand")?;
+    let (action, matches) = Action::of(matches)?;
     let settings = connection::settings(matches)?;
     let terminal = Arc::new(Terminal::new(
         matches.try_get_one(YES).is_ok_and(|yes| yes == Some(&true)),
@@ -175,7 +276,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             terminal: &terminal,
         };
         let result = tokio::select! {
-            result = invocation.run(name) => Some(result),
+            result = invocation.run(action) => Some(result),
             _ = tokio::signal::ctrl_c() => None,
         };
         terminal.clear();
@@ -200,19 +301,19 @@ struct Invocation<'a> {
 }
 
 impl Invocation<'_> {
-    async fn run(&self, name: &str) -> anyhow::Result<()> {
-        if matches!(name, "list" | "backup") && self.claims().is_empty() {
+    async fn run(&self, action: Action) -> anyhow::Result<()> {
+        if matches!(action, Action::List | Action::Backup) && self.claims().is_empty() {
             warn_of_uncovered(self.operator, self.text(NAMESPACE)).await?;
         }
-        match name {
-            "list" => self.list().await,
-            "backup" => self.back_up().await,
-            "snapshots" => self.snapshots().await,
-            "trash" => self.trash().await,
-            "restore" => self.restore().await,
-            "convert" => self.convert().await,
-            "promote" => self.promote().await,
-            _ => self.relocate().await,
+        match action {
+            Action::List => self.list().await,
+            Action::Backup => self.back_up().await,
+            Action::Snapshots => self.snapshots().await,
+            Action::Trash => self.trash().await,
+            Action::Restore => self.restore().await,
+            Action::Convert => self.convert().await,
+            Action::Promote => self.promote().await,
+            Action::Move => self.relocate().await,
         }
     }
 

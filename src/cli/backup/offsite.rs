@@ -7,6 +7,7 @@ use sampan_volumes::repository::control::Control;
 use sampan_volumes::repository::restic::Restic;
 use sampan_volumes::repository::{Repository, offsite};
 
+use super::Action;
 use super::repository::{access_arguments, client, without_password};
 use crate::connection::SERVER_OPTIONS;
 use crate::options::local_command;
@@ -20,7 +21,7 @@ const OFF: &str = "off";
 pub(super) fn cli() -> Command {
     let switch = |name| Arg::new(name).long(name).action(ArgAction::SetTrue);
     let [_, cacert] = access_arguments("");
-    local_command("offsite", SERVER_OPTIONS)
+    local_command(Action::Offsite.name(), SERVER_OPTIONS)
         .about("Copy all snapshots to a second repository, whose credentials only servers hold")
         .args([
             Arg::new(REPOSITORY)

@@ -14,7 +14,7 @@ use sampan_volumes::repository::{Repository, cluster, owner_password};
 use sampan_volumes::schedule::Frequency;
 
 use super::repository::{PASSWORD_FILE, access_arguments, client, given, prompt_password};
-use super::{describe, scratch_parent};
+use super::{Action, describe, scratch_parent};
 use crate::connection::SERVER_OPTIONS;
 use crate::options::local_command;
 use crate::print;
@@ -27,7 +27,7 @@ const FROM: &str = "from";
 type Volumes = BTreeSet<(String, String)>;
 
 pub(super) fn cli() -> Command {
-    local_command("rehearse", SERVER_OPTIONS)
+    local_command(Action::Rehearse.name(), SERVER_OPTIONS)
         .about("Prove that the cluster and each volume can be restored, without changing anything")
         .arg(
             Arg::new(FROM)

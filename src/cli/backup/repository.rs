@@ -21,7 +21,7 @@ use sampan_volumes::repository::{
     Repository, blocking, cluster, maintenance, owner_password, setup,
 };
 
-use super::{first_line, path_argument, relative, size};
+use super::{Action, first_line, path_argument, relative, size};
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::print;
@@ -61,7 +61,7 @@ pub(super) fn subcommands() -> [Command; 3] {
             .filter(|limit| PAUSE_LIMITS.contains(limit));
         parsed.ok_or("expected a duration from 1ms to 10m, such as 5s")
     };
-    let setup = local_command("setup", SERVER_OPTIONS)
+    let setup = local_command(Action::Setup.name(), SERVER_OPTIONS)
         .about("Back up the cluster and all local-path and replicated volumes to a restic repository from now on")
         .arg(Arg::new(REPOSITORY).help(
             "A directory, sftp:USER@HOST:PATH, s3:https://HOST/BUCKET or rest:https://HOST/PATH; credentials come from \
@@ -74,7 +74,7 @@ pub(super) fn subcommands() -> [Command; 3] {
         .arg(Arg::new(OFF).long(OFF).action(ArgAction::SetTrue).conflicts_with(REPOSITORY).help("Stop backing up, and leave the repository as it is"));
     [
         setup,
-        local_command("check", SERVER_OPTIONS)
+        local_command(Action::Check.name(), SERVER_OPTIONS)
             .about("Check the repository now, and read all of its data")
             .arg(
                 Arg::new(QUICK)
@@ -82,7 +82,7 @@ pub(super) fn subcommands() -> [Command; 3] {
                     .action(ArgAction::SetTrue)
                     .help("Read only the next twentieth of the data, as is done every week"),
             ),
-        local_command("prune", SERVER_OPTIONS)
+        local_command(Action::Prune.name(), SERVER_OPTIONS)
             .about("Remove expired snapshots from the repository now, as is done every day"),
     ]
 }

@@ -15,24 +15,32 @@ use sampan_dashboard::published::{Error, check_host, check_range, objects};
 use sampan_duration::Syntax;
 
 use super::qr;
+use crate::action::actions;
 use crate::backup::relative;
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::print;
 
-const ENABLE: &str = "enable";
-const PAIR: &str = "pair";
-const DEVICES: &str = "devices";
-const REVOKE: &str = "revoke";
-const DISABLE: &str = "disable";
 const HOST: &str = "host";
 const ALLOW: &str = "allow";
 const TTL: &str = "ttl";
 const DEVICE: &str = "DEVICE";
 const DEFAULT_HOST: &str = "sampan.local";
 
+actions! {
+    enum Action {
+        Enable = "enable",
+        Pair = "pair",
+        Devices = "devices",
+        Revoke = "revoke",
+        Disable = "disable",
+    }
+}
+
 pub(super) fn subcommands() -> [Command; 5] {
-    let command = |name, about: &'static str| local_command(name, SERVER_OPTIONS).about(about);
+    let command = |action: Action, about: &'static str| {
+        local_command(action.name(), SERVER_OPTIONS).about(about)
+    };
     let device = Arg::new(DEVICE).required(true);
     let host = Arg::new(HOST)
         .long(HOST)
@@ -56,19 +64,19 @@ pub(super) fn subcommands() -> [Command; 5] {
         .help("Time until the unused link expires, at most 24h");
     [
         command(
-            ENABLE,
+            Action::Enable,
             "Publish the dashboard on the LAN, through the ingress",
         )
         .args([host, allow]),
-        command(PAIR, "Print a QR code that logs one device in").args([
+        command(Action::Pair, "Print a QR code that logs one device in").args([
             device.clone().help("A name for the device, such as phone"),
             ttl,
         ]),
-        command(DEVICES, "List the paired devices"),
-        command(REVOKE, "Log a device out, or cancel its link")
+        command(Action::Devices, "List the paired devices"),
+        command(Action::Revoke, "Log a device out, or cancel its link")
             .arg(device.help("The device's name")),
         command(
-            DISABLE,
+            Action::Disable,
             "Stop publishing the dashboard, and revoke all devices",
         ),
     ]
@@ -80,7 +88,8 @@ fn parse_ttl(text: &str) -> Result<Duration, &'static str> {
     valid.ok_or("expected a duration from 1s to 24h, such as 10m")
 }
 
-pub(super) fn run(action: &str, matches: &ArgMatches) -> anyhow::Result<()> {
+pub(super) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    let (action, matches) = Action::of(matches)?;
     let settings = connection::settings(matches)?;
     let client = Client::new(Arc::new(connection::admin(&settings, "dashboard")?));
     let device = || {
@@ -90,21 +99,21 @@ pub(super) fn run(action: &str, matches: &ArgMatches) -> anyhow::Result<()> {
     };
     connection::block_on(async {
         match action {
-            ENABLE => enable(&client, &settings, matches).await?,
-            PAIR => {
+            Action::Enable => enable(&client, &settings, matches).await?,
+            Action::Pair => {
                 let ttl = matches.get_one(TTL).copied().unwrap_or_default();
                 pair(&client, device()?, ttl).await?;
             }
-            REVOKE => {
+            Action::Revoke => {
                 let name = device()?;
                 state::update(&client, |state| state.revoke(name)).await?;
                 print::say(format_args!("Revoked {name}."));
             }
-            DISABLE => {
+            Action::Disable => {
                 objects::disable(&client).await?;
                 print::say("The dashboard is not published, and no device is paired.");
             }
-            _ => {
+            Action::Devices => {
                 let devices = state::read(&client).await?.devices;
                 table(&devices, Timestamp::now())
                     .iter()

@@ -6,8 +6,9 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
 
 use crate::resource::{GroupVersionKind, GroupVersionResource, Name, Verb, api_version};
@@ -360,17 +361,13 @@ impl Registry {
 
     /// Calls the listener after every change from now on.
     pub fn on_change(&self, listener: Listener) {
-        let listeners = self.listeners.lock();
-        let mut listeners = listeners.unwrap_or_else(PoisonError::into_inner);
+        let mut listeners = self.listeners.lock();
         listeners.push(listener);
     }
 
     /// The current snapshot; hold it for as long as one consistent view is needed.
     pub fn snapshot(&self) -> Arc<Snapshot> {
-        self.inner
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.inner.read().clone()
     }
 
     pub fn by_gvr(&self, resource: &GroupVersionResource) -> Option<Arc<ResourceDef>> {
@@ -405,11 +402,11 @@ impl Registry {
 
     fn replace(&self, make: impl FnOnce(&Snapshot) -> Snapshot) {
         {
-            let mut slot = self.inner.write().unwrap_or_else(PoisonError::into_inner);
+            let mut slot = self.inner.write();
             *slot = Arc::new(make(&slot));
         }
         let listeners = self.listeners.lock();
-        for listener in listeners.unwrap_or_else(PoisonError::into_inner).iter() {
+        for listener in listeners.iter() {
             listener();
         }
     }

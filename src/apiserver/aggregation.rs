@@ -7,10 +7,11 @@
 //! Upstream counterpart: kube-aggregator.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use sampan_api::delegated::{self, DiscoveredVersion};
 use sampan_api::meta;
 use sampan_api::registry::Delegated;
@@ -112,10 +113,6 @@ struct Clients {
     transports: HashMap<(String, String), HttpsTransport>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Aggregation {
     /// Creates the aggregator and subscribes to APIServices.
     pub fn follow(core: &Arc<Core>, services: Arc<Services>, identity: Identity) -> Arc<Self> {
@@ -163,22 +160,18 @@ impl Aggregation {
 
     /// Replaces the client certificate for subsequent requests.
     pub fn replace_identity(&self, identity: &Identity) {
-        let mut slot = self
-            .identity
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.identity.write();
         *slot = identity.clone();
-        *lock(&self.clients) = Clients::default();
+        *self.clients.lock() = Clients::default();
     }
 
     fn identity(&self) -> Identity {
-        let identity = self.identity.read();
-        identity.unwrap_or_else(PoisonError::into_inner).clone()
+        self.identity.read().clone()
     }
 
     pub(crate) fn table(&self) -> Arc<Table> {
         let table = self.table.read();
-        Arc::clone(&table.unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&table)
     }
 
     pub(crate) fn changes(&self) -> u64 {
@@ -200,14 +193,14 @@ impl Aggregation {
         }
         let new = new.map(|object| ApiServiceEntry::parse(&object));
         {
-            let mut slot = self.table.write().unwrap_or_else(PoisonError::into_inner);
+            let mut slot = self.table.write();
             let Some(changed) = slot.with(&change.name, new) else {
                 return;
             };
             *slot = Arc::new(changed);
         }
         self.changes.fetch_add(1, Ordering::AcqRel);
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         let table = self.table();
         let is_used = |known: &Backend| {
             let mut all = table.delegated().filter_map(|one| one.backend.as_ref());
@@ -282,7 +275,9 @@ impl Aggregation {
         let same_trust = |one: &Backend| {
             one.authorities == backend.authorities && one.unchecked == backend.unchecked
         };
-        if let Some((_, client)) = lock(&self.clients)
+        if let Some((_, client)) = self
+            .clients
+            .lock()
             .plain
             .iter()
             .find(|(one, _)| same_trust(one))
@@ -297,7 +292,7 @@ impl Aggregation {
             dialer: Arc::clone(&self.services) as Arc<dyn Dialer>,
             http2: true,
         })?;
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         clients.plain.push((backend.clone(), client.clone()));
         Ok(client)
     }
@@ -305,18 +300,18 @@ impl Aggregation {
     pub(crate) fn view(&self) -> AggregationSnapshot {
         AggregationSnapshot {
             table: self.table(),
-            found: lock(&self.found).clone(),
+            found: self.found.lock().clone(),
         }
     }
 
     pub(crate) fn found(&self, name: &str) -> DiscoveryResult {
-        lock(&self.found).get(name).cloned().unwrap_or_default()
+        self.found.lock().get(name).cloned().unwrap_or_default()
     }
 
     /// Stores the discovery results and publishes any change.
     fn learn(&self, name: &str, new: Option<DiscoveryResult>) {
         {
-            let mut found = lock(&self.found);
+            let mut found = self.found.lock();
             if found.get(name) == new.as_ref() {
                 return;
             }
@@ -325,7 +320,7 @@ impl Aggregation {
                 None => found.remove(name),
             };
         }
-        if lock(&self.found).get(name).is_none() {
+        if self.found.lock().get(name).is_none() {
             self.openapi.forget(name);
         }
         self.changes.fetch_add(1, Ordering::AcqRel);

@@ -5,9 +5,10 @@
 //! (decision record 105).
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use sampan_api::field::{ErrorList, Path};
 use sampan_api::kinds::service as fields;
 use sampan_api::kinds::service::{collect_node_ports, needs_health_check, needs_node_ports};
@@ -55,18 +56,14 @@ impl ServiceReserve {
         };
         let pools = Arc::new(Mutex::new(pools));
         let (services, ranges, objects) = (pools.clone(), pools.clone(), pools.clone());
-        let follow_service = move |change: &ObjectChange| lock(&services).note_service(change);
+        let follow_service = move |change: &ObjectChange| services.lock().note_service(change);
         core.subscribe("", "services", Arc::new(follow_service));
-        let follow_range = move |change: &ObjectChange| lock(&ranges).change_range(change);
+        let follow_range = move |change: &ObjectChange| ranges.lock().change_range(change);
         core.subscribe(records::GROUP, "servicecidrs", Arc::new(follow_range));
-        let follow_object = move |change: &ObjectChange| lock(&objects).note_object(change);
+        let follow_object = move |change: &ObjectChange| objects.lock().note_object(change);
         core.subscribe(records::GROUP, records::PLURAL, Arc::new(follow_object));
         Self { pools }
     }
-}
-
-fn lock(pools: &Mutex<Pools>) -> MutexGuard<'_, Pools> {
-    pools.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Pools {
@@ -254,7 +251,7 @@ fn not_recorded(service: &Value, address: IpAddr, error: &sampan_client::Error) 
 impl Drop for ServiceAllocation {
     fn drop(&mut self) {
         // By now the pools track a stored Service's values through the cache.
-        lock(&self.pools).release(&self.addresses, &self.ports);
+        self.pools.lock().release(&self.addresses, &self.ports);
         let recorded = std::mem::take(&mut self.recorded);
         if let (Some(client), false, Ok(runtime)) = (
             self.client.take(),
@@ -292,7 +289,7 @@ impl Reserve for ServiceReserve {
         }
         fields::sync_cluster_ips(object, old);
         {
-            let pools = lock(&self.pools);
+            let pools = self.pools.lock();
             let cluster = fields::ClusterFamilies {
                 default_family: pools.default_family(),
                 families: &pools.families(),
@@ -348,7 +345,7 @@ fn take_addresses(
         .map(|one| one.as_str().unwrap_or_default().to_owned())
         .collect();
     let shown = list.clone();
-    let mut pools = lock(&taken.pools);
+    let mut pools = taken.pools.lock();
     for (index, family) in families.iter().enumerate() {
         if index >= list.len() {
             list.push(String::new());
@@ -407,7 +404,7 @@ fn take_ports(
     }
     if needs_health_check(object) && !old.is_some_and(needs_health_check) {
         let asked = meta::integer(object, &["spec", "healthCheckNodePort"]).unwrap_or(0);
-        let mut pools = lock(&taken.pools);
+        let mut pools = taken.pools.lock();
         let port = if asked == 0 {
             pools.ports.take_any().ok_or_else(|| {
                 Status::internal("failed to allocate a HealthCheck NodePort 0: range is full")
@@ -444,7 +441,7 @@ fn take_node_ports(
         let asked = meta::integer(port, &["nodePort"]).unwrap_or(0);
         // A dry run accepts an out-of-range port unchanged, since it does not consult the allocator.
         let impossible =
-            u16::try_from(asked).map_or(true, |port| !lock(&taken.pools).ports.has(port));
+            u16::try_from(asked).map_or(true, |port| !taken.pools.lock().ports.has(port));
         if (asked == 0 && !allocates) || (asked != 0 && impossible && taken.dry_run) {
             continue;
         }
@@ -471,7 +468,7 @@ fn take_node_ports(
             None if taken.dry_run => taken.show_port(),
             Some(node) if held.contains(&node) || taken.has(node) => node,
             Some(node) => {
-                if let Err(why) = lock(&taken.pools).ports.take(node) {
+                if let Err(why) = taken.pools.lock().ports.take(node) {
                     let path = Path::new("spec");
                     let ports = path.child("ports");
                     let at = ports.index(index);
@@ -483,7 +480,7 @@ fn take_node_ports(
                 node
             }
             None => {
-                let node = lock(&taken.pools).ports.take_any().ok_or_else(|| {
+                let node = taken.pools.lock().ports.take_any().ok_or_else(|| {
                     Status::new(
                         Reason::InternalError,
                         "Internal error occurred: failed to allocate a nodePort: range is full",

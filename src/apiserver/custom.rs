@@ -5,8 +5,9 @@
 //! updates go through the request pipeline as the server's own user.
 
 use std::collections::{BTreeSet, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sampan_api::custom::{self, CLEANUP, names};
 use sampan_api::meta::{self, at, items, text};
 use sampan_api::resource::{GroupVersionResource, Name, Target};
@@ -118,11 +119,7 @@ fn is_builtin(core: &Core, group: &str, plural: &str) -> bool {
 
 /// Maintains the conditions and finalizers of CRDs until shutdown.
 pub(crate) async fn run(server: ApiServer, changes: Arc<CrdChanges>, shutdown: Shutdown) {
-    let receiver = changes
-        .0
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .take();
+    let receiver = changes.0.lock().take();
     let Some(mut receiver) = receiver else {
         return;
     };
@@ -166,11 +163,7 @@ struct CleanupGuard(Arc<CrdController>, String);
 
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
-        let mut emptying = self
-            .0
-            .emptying
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut emptying = self.0.emptying.lock();
         emptying.remove(&self.1);
     }
 }
@@ -209,7 +202,7 @@ impl CrdController {
     }
 
     fn begin_emptying(self: &Arc<Self>, name: &str) {
-        let mut emptying = self.emptying.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut emptying = self.emptying.lock();
         if emptying.insert(name.to_owned()) {
             let one = CleanupGuard(Arc::clone(self), name.to_owned());
             drop(task::spawn("custom resources", async move {

@@ -8,11 +8,12 @@
 //! no extra seats for its watchers, because notifying a watch costs microseconds here.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use http::HeaderValue;
+use parking_lot::{Mutex, RwLock};
 use sampan_util::metrics::family::{Family, escape};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -104,10 +105,6 @@ pub struct FlowRejection {
     pub retry_after_seconds: u64,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Fairness {
     /// Subscribes to the flow control objects in `source`.
     pub fn follow(source: &dyn ObjectSource, seats: usize) -> Arc<Self> {
@@ -119,7 +116,7 @@ impl Fairness {
             plan: RwLock::default(),
             lent: AtomicU64::new(0),
         });
-        fairness.plan_anew(&lock(&fairness.objects));
+        fairness.plan_anew(&fairness.objects.lock());
         type Change = fn(&mut Objects, &ObjectChange);
         let resources: [(&str, Change); 2] = [
             ("flowschemas", |all, change| apply(&mut all.schemas, change)),
@@ -130,7 +127,7 @@ impl Fairness {
         for (resource, change) in resources {
             let follower = Arc::clone(&fairness);
             let handler = move |one: &ObjectChange| {
-                let mut objects = lock(&follower.objects);
+                let mut objects = follower.objects.lock();
                 change(&mut objects, one);
                 follower.plan_anew(&objects);
             };
@@ -140,7 +137,7 @@ impl Fairness {
     }
 
     fn plan(&self) -> Arc<Plan> {
-        let plan = self.plan.read().unwrap_or_else(PoisonError::into_inner);
+        let plan = self.plan.read();
         Arc::clone(&plan)
     }
 
@@ -148,7 +145,7 @@ impl Fairness {
         let objects = self.mandatory.with(objects);
         let plan = Arc::new(Plan::new(objects, &self.plan(), self.seats));
         plan.lend(self.seats);
-        *self.plan.write().unwrap_or_else(PoisonError::into_inner) = plan;
+        *self.plan.write() = plan;
     }
 
     /// Classifies a request by the first matching schema.
@@ -198,7 +195,7 @@ impl Fairness {
             }
         }
         let levels = plan.levels.values();
-        let fraction = levels.map(|state| lock(&state.demand).fraction);
+        let fraction = levels.map(|state| state.demand.lock().fraction);
         let fraction = fraction.fold(0.0, f64::max);
         let name = "apiserver_flowcontrol_seat_fair_frac";
         let help = "Fraction of its target that each priority level gets.";
@@ -232,27 +229,27 @@ const LEVEL_METRICS: &[LevelMetric] = &[
     (
         "apiserver_flowcontrol_demand_seats_high_watermark",
         "High watermark of seat demand in the last period.",
-        |state| lock(&state.demand).shown.max,
+        |state| state.demand.lock().shown.max,
     ),
     (
         "apiserver_flowcontrol_demand_seats_average",
         "Time-weighted average of seat demand in the last period.",
-        |state| lock(&state.demand).shown.average,
+        |state| state.demand.lock().shown.average,
     ),
     (
         "apiserver_flowcontrol_demand_seats_stdev",
         "Standard deviation of seat demand in the last period.",
-        |state| lock(&state.demand).shown.deviation,
+        |state| state.demand.lock().shown.deviation,
     ),
     (
         "apiserver_flowcontrol_demand_seats_smoothed",
         "Smoothed seat demand.",
-        |state| lock(&state.demand).smoothed,
+        |state| state.demand.lock().smoothed,
     ),
     (
         "apiserver_flowcontrol_target_seats",
         "Target seats of a priority level.",
-        |state| lock(&state.demand).target,
+        |state| state.demand.lock().target,
     ),
 ];
 
@@ -342,7 +339,7 @@ impl Plan {
             .sum::<f64>();
         let all = left;
         for state in self.levels.values() {
-            let mut wanted = lock(&state.demand);
+            let mut wanted = state.demand.lock();
             wanted.shown = state.level.take_demand();
             wanted.smoothed = smoothed(wanted.smoothed, &wanted.shown);
             let bounds = state.bounds;
@@ -370,7 +367,7 @@ impl Plan {
         }
         let (found, fraction) = share(if left <= needed { left } else { all }, &shares);
         for (state, seats) in limited.iter().zip(found) {
-            lock(&state.demand).fraction = fraction;
+            state.demand.lock().fraction = fraction;
             let limit = (seats.round() as usize).max(1);
             state.level.configure(state.configuration.policy(), limit);
         }
@@ -454,7 +451,7 @@ impl Class {
             let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
             let second = now.map_or(0, |now| now.as_secs());
             FlowRejection {
-                retry_after_seconds: lock(&self.level.retry).refuse(second),
+                retry_after_seconds: self.level.retry.lock().refuse(second),
             }
         })
     }

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use sampan_api::Registry;
 use sampan_util::checked;
 use sampan_util::metrics::family::Family;
@@ -117,10 +118,6 @@ pub struct Metrics {
     extra: Mutex<Vec<Extra>>,
 }
 
-fn locked<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
-    lock.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Counts a running request until it is dropped.
 pub struct InFlightGuard {
     metrics: Arc<Metrics>,
@@ -164,7 +161,7 @@ impl Drop for InFlightGuard {
 
 impl Metrics {
     fn requests(&self) -> MutexGuard<'_, BTreeMap<RequestLabels, Series>> {
-        locked(&self.requests)
+        self.requests.lock()
     }
 
     pub(crate) fn follow(&self, registry: Arc<Registry>) {
@@ -183,8 +180,12 @@ impl Metrics {
             series.open > 0 || is_served(&labels.group, &labels.version, &labels.resource)
         });
         let is_listed = |[group, version, resource]: &Resource| is_served(group, version, resource);
-        locked(&self.deprecated).retain(|(resource, _)| is_listed(resource));
-        locked(&self.watch_events).retain(|resource, _| is_listed(resource));
+        self.deprecated
+            .lock()
+            .retain(|(resource, _)| is_listed(resource));
+        self.watch_events
+            .lock()
+            .retain(|resource, _| is_listed(resource));
     }
 
     /// Records a request. Long-running requests have no meaningful latency, so none is recorded.
@@ -248,17 +249,19 @@ impl Metrics {
 
     /// `resource` is group, version and resource.
     pub(crate) fn record_deprecated(&self, resource: [&str; 3], subresource: &str) {
-        locked(&self.deprecated).insert((resource.map(str::to_owned), subresource.to_owned()));
+        self.deprecated
+            .lock()
+            .insert((resource.map(str::to_owned), subresource.to_owned()));
     }
 
     /// The counter of watch events sent for a resource.
     pub(crate) fn watch_events(&self, resource: [&str; 3]) -> Arc<AtomicU64> {
-        let mut all = locked(&self.watch_events);
+        let mut all = self.watch_events.lock();
         Arc::clone(all.entry(resource.map(str::to_owned)).or_default())
     }
 
     pub fn add_extra(&self, extra: Extra) {
-        locked(&self.extra).push(extra);
+        self.extra.lock().push(extra);
     }
 
     pub fn render(&self) -> String {
@@ -269,7 +272,7 @@ impl Metrics {
         self.render_totals(&mut out);
         render_process(&mut out);
         METRICS.measure(&mut out);
-        let extra = locked(&self.extra).clone();
+        let extra = self.extra.lock().clone();
         for source in extra {
             source(&mut out);
         }
@@ -329,7 +332,7 @@ impl Metrics {
     fn render_resources(&self, out: &mut String) {
         let help = "[STABLE] Deprecated APIs that have been requested.";
         let mut family = Family::new(out, "apiserver_requested_deprecated_apis", "gauge", help);
-        for ([group, version, resource], subresource) in locked(&self.deprecated).iter() {
+        for ([group, version, resource], subresource) in self.deprecated.lock().iter() {
             let labels = series::render(&[
                 ("group", group),
                 ("removed_release", ""),
@@ -341,7 +344,7 @@ impl Metrics {
         }
         let help = "[ALPHA] Events sent to watch clients.";
         let mut family = Family::new(out, "apiserver_watch_events_total", "counter", help);
-        for ([group, version, resource], count) in locked(&self.watch_events).iter() {
+        for ([group, version, resource], count) in self.watch_events.lock().iter() {
             let labels = series::render(&[
                 ("group", group),
                 ("resource", resource),

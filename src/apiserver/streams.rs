@@ -3,11 +3,12 @@
 //! The streams are opaque: an upgraded connection is joined to one to the kubelet and bytes are copied. Only
 //! port-forwarding inside a WebSocket is unwrapped, because kubelets expect plain SPDY.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http::Request;
 use http_body_util::{BodyExt as _, Limited};
+use parking_lot::{Mutex, MutexGuard};
 use sampan_api::{ResourceDef, Status};
 use sampan_net::client::ClientError;
 use sampan_net::{ClientConfig, ClientTls, HttpClient, Trust};
@@ -107,7 +108,7 @@ impl Relay {
     }
 
     fn clients(&self) -> MutexGuard<'_, Clients> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clients.lock()
     }
 
     pub(crate) fn client(&self, node: &str, backend: Backend) -> Result<HttpClient, Status> {

@@ -4,14 +4,15 @@
 //! the responses. Services are reached through their endpoints ([`crate::services`]). Upstream counterpart:
 //! `apiserver/pkg/util/webhook`.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use sampan_net::{Body, ClientConfig, ClientTls, Dialer, HttpClient, Trust, full};
 use sampan_util::lru::Lru;
 use serde_json::Value;
@@ -82,7 +83,7 @@ impl Webhooks {
     }
 
     fn client(&self, authorities: &str) -> Result<HttpClient, Failure> {
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.clients.lock();
         if let Some(client) = clients.get(authorities) {
             return Ok(client.clone());
         }

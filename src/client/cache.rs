@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::{Bound, Range};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use sampan_api::selector::LabelSet;
 use sampan_api::text::member;
 use sampan_util::Shutdown;
@@ -114,7 +115,7 @@ impl<K> Decoded<K> {
     const SLOTS: u64 = 1_024;
 
     fn get(&self, number: u64) -> Option<Arc<K>> {
-        let slots = lock(&self.slots);
+        let slots = self.slots.lock();
         let (_, object) = slots
             .get(&(number % Self::SLOTS))
             .filter(|(of, _)| *of == number)?;
@@ -122,11 +123,13 @@ impl<K> Decoded<K> {
     }
 
     fn put(&self, number: u64, object: &Arc<K>) {
-        lock(&self.slots).insert(number % Self::SLOTS, (number, Arc::downgrade(object)));
+        self.slots
+            .lock()
+            .insert(number % Self::SLOTS, (number, Arc::downgrade(object)));
     }
 
     fn forget(&self, number: u64) {
-        let (mut slots, slot) = (lock(&self.slots), number % Self::SLOTS);
+        let (mut slots, slot) = (self.slots.lock(), number % Self::SLOTS);
         if slots.get(&slot).is_some_and(|(of, _)| *of == number) {
             slots.remove(&slot);
             slots.shrink_if_sparse();
@@ -221,10 +224,6 @@ struct Contents<K> {
 /// Object keys, sorted by an indexed value.
 type Index = BTreeSet<(String, ObjectKey)>;
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl<K> Contents<K> {
     fn index(&mut self, meta: &Meta) {
         if !meta.controlled {
@@ -285,7 +284,7 @@ impl<K: Resource> Cache<K> {
     }
 
     fn contents(&self) -> RwLockReadGuard<'_, Contents<K>> {
-        self.contents.read().unwrap_or_else(PoisonError::into_inner)
+        self.contents.read()
     }
 
     pub(crate) fn progress(&self) -> watch::Receiver<Progress> {
@@ -362,10 +361,7 @@ impl<K: Resource> Cache<K> {
         label: &'static str,
         value: &str,
     ) -> Vec<Arc<Entry<K>>> {
-        let mut contents = self
-            .contents
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut contents = self.contents.write();
         let Contents {
             objects, by_label, ..
         } = &mut *contents;
@@ -378,7 +374,7 @@ impl<K: Resource> Cache<K> {
 
     /// The handlers whose scope is still active.
     fn handlers(&self) -> MutexGuard<'_, Vec<Handler<K>>> {
-        let mut handlers = lock(&self.handlers);
+        let mut handlers = self.handlers.lock();
         handlers.retain(|handler| !handler.scope.is_triggered());
         handlers
     }
@@ -409,10 +405,7 @@ impl<K: Resource> Cache<K> {
         let before = before.and_then(|old| old.decode());
         let entry = Entry::new(object, meta, &self.decoded);
         {
-            let mut contents = self
-                .contents
-                .write()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut contents = self.contents.write();
             if let Some(old) = &old {
                 contents.unindex(&old.meta);
             }
@@ -432,10 +425,7 @@ impl<K: Resource> Cache<K> {
 
     fn remove(&self, key: &ObjectKey, last: Option<(&Meta, &[u8])>, handlers: &[Handler<K>]) {
         let removed = {
-            let mut contents = self
-                .contents
-                .write()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut contents = self.contents.write();
             let removed = contents.objects.remove(key);
             if let Some(entry) = &removed {
                 contents.unindex(&entry.meta);

@@ -4,7 +4,7 @@ mod failover;
 pub mod render;
 mod watch;
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
@@ -15,6 +15,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
+use parking_lot::RwLock;
 use sampan_api::{Reason, Status, text};
 use sampan_net::client::ClientError;
 use sampan_net::{ClientConfig, ClientTls, Dialer, HttpClient, TcpDialer, Trust, full};
@@ -174,11 +175,7 @@ impl HttpsTransport {
     /// Requests from now on use these credentials; running watches go on with the old ones.
     pub fn replace_credentials(&self, credentials: &Credentials) -> Result<(), Error> {
         let session = open_session(&self.0.trust, &self.0.dialer, credentials)?;
-        *self
-            .0
-            .session
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = Arc::new(session);
+        *self.0.session.write() = Arc::new(session);
         Ok(())
     }
 
@@ -186,7 +183,7 @@ impl HttpsTransport {
     /// the old one no longer arrive.
     pub fn reconnect(&self) -> Result<(), Error> {
         let session = self.0.session.read();
-        let session = Arc::clone(&session.unwrap_or_else(PoisonError::into_inner));
+        let session = Arc::clone(&session);
         self.replace_credentials(&session.credentials)
     }
 
@@ -253,13 +250,7 @@ impl HttpsTransport {
     /// Sends to the server that last responded, and fails over while a server is unreachable or has no quorum. Returns
     /// the response and the server that sent it.
     async fn open(&self, call: Call) -> Result<(http::Response<Incoming>, String), Error> {
-        let session = Arc::clone(
-            &self
-                .0
-                .session
-                .read()
-                .unwrap_or_else(PoisonError::into_inner),
-        );
+        let session = Arc::clone(&self.0.session.read());
         let mut failure = Error::Unreachable("no server address is known".to_owned());
         let mut unavailable = None;
         let servers = self.0.servers.borrow().in_order();

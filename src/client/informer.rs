@@ -4,9 +4,10 @@ use std::any::{Any, TypeId};
 use std::collections::HashMap;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use sampan_api::selector::LabelSet;
 use sampan_util::{Shutdown, task};
 
@@ -159,9 +160,7 @@ impl Informers {
     }
 
     fn registered(&self) -> MutexGuard<'_, HashMap<InformerKey, Registered>> {
-        self.registered
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.registered.lock()
     }
 
     /// Returns once every informer requested so far has synced, or at shutdown.

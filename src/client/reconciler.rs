@@ -2,9 +2,10 @@
 
 use std::any::TypeId;
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sampan_util::{Backoff, Shutdown};
 
 use crate::{Client, Error, Informers, ListParams, Lister, Queue, Resource};
@@ -60,7 +61,7 @@ impl Reconciler {
     ) -> Lister<K> {
         let lister = self.informers.lister_with::<K>(namespace, params.clone());
         let is_new = {
-            let mut followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut followed = self.followed.lock();
             followed.insert((TypeId::of::<K>(), params))
         };
         if is_new {

@@ -6,11 +6,12 @@
 mod store;
 mod tree;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{self, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use sampan_api::{Reason, Status, Verb};
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -40,7 +41,7 @@ impl FakeServer {
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The writes so far, for example `create pods ns/` or `patch deployments/status ns/web`.

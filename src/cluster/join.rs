@@ -5,10 +5,11 @@ pub mod binding;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use parking_lot::{Mutex, MutexGuard};
 use sampan_api::user::well_known;
 use sampan_client::{Client, Credentials, Error, HttpsTransport};
 use sampan_net::ServerIdentity;
@@ -447,9 +448,7 @@ impl Membership {
     }
 
     fn components(&self) -> MutexGuard<'_, BTreeMap<String, HttpsTransport>> {
-        self.components
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.components.lock()
     }
 
     /// The renewal tasks of the node's certificates, for these addresses.

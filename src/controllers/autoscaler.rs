@@ -13,7 +13,7 @@ mod replicas;
 mod tests;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -24,6 +24,7 @@ use k8s_openapi::api::autoscaling::v2::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use parking_lot::Mutex;
 use sampan_api::Selector;
 use sampan_client::{Change, Client, Error, Lister, ObjectKey, Queue, Recorder};
 
@@ -133,8 +134,8 @@ impl Autoscaler {
         Ok(Some(PERIOD))
     }
 
-    fn memories(&self) -> std::sync::MutexGuard<'_, HashMap<ObjectKey, AutoscalerState>> {
-        self.memories.lock().unwrap_or_else(PoisonError::into_inner)
+    fn memories(&self) -> parking_lot::MutexGuard<'_, HashMap<ObjectKey, AutoscalerState>> {
+        self.memories.lock()
     }
 
     async fn observe(&self, key: &ObjectKey, autoscaler: Arc<HorizontalPodAutoscaler>) -> Observed {

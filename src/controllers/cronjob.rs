@@ -1,13 +1,14 @@
 //! CronJob controller: creates Jobs on a schedule.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use parking_lot::Mutex;
 use sampan_api::cron::Schedule;
 use sampan_client::recorder::reference_to;
 use sampan_client::{Change, DeleteOptions, ListParams, Lister, ObjectKey, Propagation};
@@ -40,7 +41,7 @@ struct ScheduleEdits(Mutex<HashMap<String, Timestamp>>);
 impl ScheduleEdits {
     fn note(&self, change: &Change<CronJob>, clock: &Clock) {
         let uid = owner::uid(&change.object().metadata);
-        let mut edits = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut edits = self.0.lock();
         match change {
             Change::Deleted(_) => {
                 edits.remove(uid);
@@ -62,7 +63,7 @@ impl ScheduleEdits {
 
     fn note_all(&self, crons: &[Arc<CronJob>], clock: &Clock) {
         if let Ok(now) = Timestamp::try_from(clock.now()) {
-            let mut edits = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut edits = self.0.lock();
             edits.extend(
                 crons
                     .iter()
@@ -72,7 +73,7 @@ impl ScheduleEdits {
     }
 
     fn last(&self, uid: &str) -> Option<Timestamp> {
-        let edits = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let edits = self.0.lock();
         edits.get(uid).copied()
     }
 }

@@ -8,13 +8,14 @@ mod update;
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetSpec, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use parking_lot::Mutex;
 use sampan_api::Selector;
 use sampan_client::{Change, Lister, ObjectKey};
 use sampan_util::{Backoff, Clock};
@@ -60,7 +61,7 @@ impl FailureBackoff {
 
     /// The remaining back-off of a failed pod. Returning zero records its replacement.
     fn hold(&self, set: &str, node: &str, now: Timestamp) -> Duration {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.0.lock();
         table.retain(|_, (_, since)| pods::until(*since, now) <= Self::MEMORY);
         let entry = table.entry((set.to_owned(), node.to_owned()));
         let (failures, since) = entry.or_insert((0, Timestamp::MIN));

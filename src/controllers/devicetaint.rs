@@ -4,7 +4,7 @@
 //! Upstream counterpart: `pkg/controller/devicetainteviction`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
@@ -12,6 +12,7 @@ use k8s_openapi::api::resource::v1::{
     Device, DeviceRequestAllocationResult, DeviceTaint, DeviceToleration, ResourceClaim,
     ResourceSlice,
 };
+use parking_lot::Mutex;
 use sampan_client::claims::{ClaimOf, claims_of, is_reserved_for};
 use sampan_client::{Lister, ObjectKey};
 
@@ -77,7 +78,7 @@ impl Controller for DeviceTaintController {
     }
 
     fn observe(&self, key: &ObjectKey) -> Option<Observed> {
-        let due = || self.due.lock().unwrap_or_else(PoisonError::into_inner);
+        let due = || self.due.lock();
         let before = due().remove(key);
         let pod = self
             .pods

@@ -3,13 +3,14 @@
 //! Watches Services, pods and Endpoints; deletes what belongs to a deleted Service.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service, ServicePort,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use parking_lot::{Mutex, MutexGuard};
 use sampan_client::{Change, Lister, ObjectKey};
 use serde_json::json;
 
@@ -37,7 +38,7 @@ struct DeletedServices(Mutex<HashSet<ObjectKey>>);
 
 impl DeletedServices {
     fn keys(&self) -> MutexGuard<'_, HashSet<ObjectKey>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn note(&self, change: &Change<Service>) -> ObjectKey {

@@ -10,10 +10,11 @@ mod collector;
 mod graph;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use sampan_api::{GroupVersionResource, Meta, ResourceDef, Target, Verb};
 use sampan_client::reflector::{Reflector, Sink};
 use sampan_client::{ListParams, Queue, Recorder};
@@ -51,7 +52,7 @@ impl CollectorState {
     }
 
     pub(crate) fn graph(&self) -> MutexGuard<'_, Graph> {
-        self.graph.lock().unwrap_or_else(PoisonError::into_inner)
+        self.graph.lock()
     }
 
     fn enqueue(&self, uids: Vec<Uid>) {
@@ -83,7 +84,7 @@ impl DeletionListeners {
     }
 
     fn listeners(&self) -> MutexGuard<'_, Vec<Listener>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -17,11 +17,12 @@ mod verdict;
 mod workers;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use sampan_api::Selector;
 use sampan_client::{Change, Lister, ObjectKey};
 use serde_json::json;
@@ -64,7 +65,7 @@ impl Controller for JobController {
     }
 
     fn observe(&self, key: &ObjectKey) -> Option<Observed> {
-        let all_losses = || self.losses.lock().unwrap_or_else(PoisonError::into_inner);
+        let all_losses = || self.losses.lock();
         let before = all_losses().remove(key);
         let job = self.jobs.get_key(key)?;
         let selector = job.spec.as_ref()?.selector.as_ref();

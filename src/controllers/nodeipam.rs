@@ -4,11 +4,12 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
+use parking_lot::Mutex;
 use sampan_client::{Change, Lister, ObjectKey};
 use serde_json::json;
 
@@ -28,7 +29,7 @@ struct AllocatedCidrs(Arc<Mutex<HashMap<String, Vec<IpNet>>>>);
 impl AllocatedCidrs {
     fn follow(&self, change: &Change<Node>) {
         let name = owner::name(&change.object().metadata).to_owned();
-        let mut given = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut given = self.0.lock();
         match change {
             Change::Applied { new, .. } => given.insert(name, ranges_of(new)),
             Change::Deleted(_) => given.remove(&name),
@@ -37,7 +38,7 @@ impl AllocatedCidrs {
 
     /// Sorted by address.
     fn all(&self) -> Vec<IpNet> {
-        let given = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let given = self.0.lock();
         let mut all: Vec<IpNet> = given.values().flatten().copied().collect();
         all.sort_unstable_by_key(IpNet::network);
         all
@@ -72,7 +73,7 @@ impl Controller for NodeIpamController {
         let nodes = watches.mapped(move |change: &Change<Node>| {
             followed.follow(change);
             let key = ObjectKey::of(&change.object().metadata);
-            let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = waiting.lock();
             waiting.remove(&key);
             match change {
                 // Its ranges are free now.

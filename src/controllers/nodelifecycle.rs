@@ -9,12 +9,13 @@ mod health;
 mod heartbeats;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
+use parking_lot::{Mutex, MutexGuard};
 use sampan_client::{Change, Lister, ObjectKey};
 use sampan_util::{Clock, task};
 use tokio::sync::watch;
@@ -53,7 +54,7 @@ struct ZoneCount {
 
 impl ZoneHealth {
     fn zones(&self) -> MutexGuard<'_, Zones> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns whether the change alters any zone's disruption state.
@@ -260,7 +261,7 @@ impl Controller for NodeLifecycleController {
 impl NodeLifecycleController {
     /// The node, or its last known state if it was deleted.
     fn meet(&self, key: &ObjectKey) -> Option<(Arc<Node>, Presence)> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let Some(node) = self.nodes.get_key(key) else {
             return Some((known.remove(&key.name)?, Presence::Gone));
         };

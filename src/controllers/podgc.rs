@@ -4,12 +4,13 @@
 mod ended;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use parking_lot::Mutex;
 use sampan_client::{Change, DeleteOptions, Lister, ObjectKey};
 use sampan_util::Clock;
 use serde_json::{Value, json};
@@ -51,14 +52,14 @@ impl Controller for PodGarbageCollector {
         let missed = Arc::clone(&missing);
         let nodes = watches.mapped::<Node>(move |change| {
             // Restart the quarantine if the node returns and is deleted again.
-            lock(&missed).remove(owner::name(&change.object().metadata));
+            missed.lock().remove(owner::name(&change.object().metadata));
             keys_of_node(change, &all)
         });
         let ended: Arc<Mutex<FinishedPods>> = Arc::default();
         let (known, noted) = (nodes.clone(), Arc::clone(&ended));
         watches.mapped::<Pod>(move |change| {
             let mut keys = keys_of_pod(change, &known);
-            keys.extend(lock(&noted).note(change));
+            keys.extend(noted.lock().note(change));
             keys
         });
         Self {
@@ -77,11 +78,11 @@ impl Controller for PodGarbageCollector {
         if node.is_empty() || present.is_some() {
             let is_abandoned = owner::is_deleting(&pod.metadata)
                 && present.is_none_or(|node| is_out_of_service(&node));
-            let goes = is_abandoned || lock(&self.ended).is_surplus(key);
+            let goes = is_abandoned || self.ended.lock().is_surplus(key);
             return goes.then_some(Observed::Abandoned(pod));
         }
         let now = Timestamp::try_from(self.clock.now()).unwrap_or(Timestamp::UNIX_EPOCH);
-        let since = *lock(&self.missing).entry(node.to_owned()).or_insert(now);
+        let since = *self.missing.lock().entry(node.to_owned()).or_insert(now);
         Some(Observed::Stranded(pod, since))
     }
 
@@ -117,10 +118,6 @@ impl Controller for PodGarbageCollector {
 }
 
 type Missing = HashMap<String, Timestamp>;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 fn is_out_of_service(node: &Node) -> bool {
     nodes::is_out_of_service(node) && !nodes::is_ready(node)
@@ -249,7 +246,7 @@ mod tests {
             .await;
         let key = ObjectKey::of(&stranded.metadata);
         assert!(collector.observe(&key).is_some());
-        assert!(lock(&collector.missing).contains_key("n"));
+        assert!(collector.missing.lock().contains_key("n"));
         let mut node = Node::default();
         node.metadata.name = Some("n".to_owned());
         client.create(&node).await.unwrap();
@@ -258,6 +255,6 @@ mod tests {
             .wait_until(|nodes| nodes.get(None, "n").is_some())
             .await;
         // Its pods were not reconciled in the meantime.
-        assert!(lock(&collector.missing).is_empty());
+        assert!(collector.missing.lock().is_empty());
     }
 }

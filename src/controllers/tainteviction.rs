@@ -1,12 +1,13 @@
 //! Evicts pods from nodes with `NoExecute` taints that they do not tolerate, or no longer tolerate.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use parking_lot::Mutex;
 use sampan_client::{Change, Lister, ObjectKey};
 use sampan_util::Clock;
 use serde_json::json;
@@ -72,7 +73,7 @@ impl Controller for TaintEvictionController {
             .as_ref()
             .and_then(|pod| self.nodes.get(None, pods::node_name(pod)));
         let mut taints = node.as_deref().map(evicting_taints).unwrap_or_default();
-        let mut borne = self.borne.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut borne = self.borne.lock();
         let before = borne.remove(key);
         let mut pod = pod?;
         let controller =

@@ -2,10 +2,11 @@
 
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
+use parking_lot::Mutex;
 use sampan_apiserver::aggregation::Aggregation;
 use sampan_apiserver::streams::Relay;
 use sampan_cluster::renew::RenewalTask;
@@ -107,7 +108,7 @@ impl Certificates {
 
     /// Updates the node's addresses; the serving certificate lists them when this returns.
     pub(crate) fn follow(&self, node: &NodeIdentity) -> anyhow::Result<()> {
-        let mut known = self.0.node.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.node.lock();
         *known = Some(node.clone());
         drop(known);
         self.renew().map(|_| ())
@@ -128,7 +129,7 @@ impl Certificates {
 
     /// Reissues and installs the certificates that are due; returns when the next one is due.
     pub(crate) fn renew(&self) -> anyhow::Result<SystemTime> {
-        let node = self.0.node.lock().unwrap_or_else(PoisonError::into_inner);
+        let node = self.0.node.lock();
         let (before, pki) = (
             self.current(),
             Arc::new(ensure(&self.0.settings, node.as_ref())?),

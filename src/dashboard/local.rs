@@ -1,6 +1,6 @@
 //! The login of plain `sampan dashboard`: a one-time link in the terminal, and sessions that end with the command.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -8,6 +8,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http::{StatusCode, Uri, header};
+use parking_lot::{Mutex, MutexGuard};
 use sampan_diagnose::Source;
 
 use crate::pages::{self, Dashboard, ErrorResponse, Parameters};
@@ -51,7 +52,7 @@ pub fn router(
 
 impl Login {
     fn sessions(&self) -> MutexGuard<'_, Sessions> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sessions.lock()
     }
 
     fn renew_link(&self) -> Result<(), sampan_pki::Error> {

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::json::{Json as _, join};
@@ -19,7 +19,7 @@ static SCANS: Mutex<BTreeMap<PathBuf, (Instant, String)>> = Mutex::new(BTreeMap:
 
 /// Names the largest paths on the disk of `path`, as of the last hour.
 pub fn largest_paths(path: &Path) -> Option<String> {
-    let mut scans = SCANS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut scans = SCANS.lock();
     scans.retain(|_, (time, _)| time.elapsed() < SCAN_TTL);
     if !scans.contains_key(path) {
         let text = describe(&largest(path, SCAN_BUDGET).ok()?);

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::Mutex;
 use sampan_client::kubeconfig::Connection;
 use sampan_client::{Client, Error, HttpsTransport};
 use sampan_net::TcpDialer;
@@ -228,11 +229,7 @@ impl Source {
                 _ => self.scan_disk().await,
             };
         };
-        let ports = || {
-            self.open_ports
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        };
+        let ports = || self.open_ports.lock();
         let is_port = matches!(query, Query::Port { .. });
         if is_port {
             if let Some(fact) = ports().get(query) {

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
 use sampan_api::{GroupVersionResource, Target};
 use sampan_client::{Client, Error, List, ListParams};
 use serde_json::{Value, json};
@@ -48,10 +49,6 @@ enum Response {
     Objects(Kind, List),
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl InProcess {
     pub(crate) fn new(client: Client, routes: ServerRoutes) -> Self {
         Self {
@@ -64,7 +61,9 @@ impl InProcess {
     pub(crate) async fn fetch(&self, query: Query, digests: Option<&Digests>) -> Fact {
         let response = self.request(&query).await;
         if let Some(digests) = digests {
-            lock(digests).insert(query.clone(), digest(&query, &response));
+            digests
+                .lock()
+                .insert(query.clone(), digest(&query, &response));
         }
 
         let (kind, list) = match response? {
@@ -121,17 +120,17 @@ impl InProcess {
             && (list.problems.iter()).all(|one| one.severity == Severity::Warning);
         let evaluation = Evaluation {
             list,
-            digests: std::mem::take(&mut *lock(digests)),
+            digests: std::mem::take(&mut *digests.lock()),
             expiry: Instant::now() + if is_calm { CALM_TTL } else { UNSETTLED_TTL },
         };
         let is_whole =
             overview.list.is_complete && evaluation.digests.contains_key(&Query::Members);
-        *lock(&self.last) = is_whole.then(|| Arc::new(evaluation));
+        *self.last.lock() = is_whole.then(|| Arc::new(evaluation));
     }
 
     /// The last list, if it is recent and all that it rests on is the same.
     pub(crate) async fn unchanged(&self) -> Option<ProblemList> {
-        let last = lock(&self.last).clone();
+        let last = self.last.lock().clone();
         let last = last.filter(|last| Instant::now() < last.expiry)?;
         // Without a quorum the objects would take seconds to fail, so the server's health comes first.
         for is_health in [true, false] {
@@ -150,7 +149,7 @@ impl InProcess {
 
     #[cfg(test)]
     pub(crate) fn expiry(&self) -> Option<Instant> {
-        lock(&self.last).as_ref().map(|last| last.expiry)
+        self.last.lock().as_ref().map(|last| last.expiry)
     }
 
     async fn has_digest(&self, query: &Query, known: u64) -> bool {

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, ServerName};
 use sampan_net::{ClientTls, Trust};
@@ -127,7 +128,7 @@ impl Prober {
                 "its host or path cannot be sent".to_owned(),
             ));
         }
-        let cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = || self.cache.lock();
         cache().retain(|_, (expiry, _)| *expiry > Instant::now());
         if let Some((_, exchange)) = cache().get(probe) {
             return Ok(exchange.clone());

@@ -1,11 +1,11 @@
 //! A short-lived cache of upstream responses. Pods try a name in several search domains, for A and
 //! AAAA, and most repeat that for each connection.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{RData, Record};
+use parking_lot::Mutex;
 use sampan_util::lru::Lru;
 
 use crate::message::Question;
@@ -62,7 +62,7 @@ impl Cache {
         if is_personal(question) {
             return None;
         }
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let kept = all.get(&Key::of(question))?;
         let age = now.saturating_duration_since(kept.since);
         if age >= kept.ttl {
@@ -78,10 +78,7 @@ impl Cache {
     }
 
     pub fn clear(&self) {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clear();
+        self.0.lock().clear();
     }
 
     pub fn insert(&self, question: &Question, reply: &[u8], now: Instant) {
@@ -92,7 +89,7 @@ impl Cache {
             return;
         };
         let Some(life) = ttl_of(&reply) else { return };
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let (since, life) = (now, Duration::from_secs(life.into()));
         all.insert(
             Key::of(question),

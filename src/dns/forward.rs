@@ -5,9 +5,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::Mutex;
 use rand::Rng;
 use rand::seq::SliceRandom;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -131,7 +131,7 @@ impl Forwarder {
     /// In random order, those that failed lately last.
     fn order(&self, servers: &mut [SocketAddr]) {
         servers.shuffle(&mut rand::rng());
-        let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let failed = self.failed.lock();
         let mistrusted = |server: &SocketAddr| {
             failed
                 .iter()
@@ -174,7 +174,7 @@ impl Forwarder {
     }
 
     fn note(&self, server: SocketAddr, failed: bool) {
-        let mut all = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.failed.lock();
         all.retain(|(each, at)| *each != server && at.elapsed() < FAILURE_PENALTY);
         if failed {
             all.push((server, Instant::now()));

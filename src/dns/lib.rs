@@ -23,10 +23,11 @@ pub mod records;
 pub mod server;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
+use parking_lot::RwLock;
 use sampan_client::{Change, Client, Informers, ListParams, Lister};
 use sampan_util::{Shutdown, task};
 

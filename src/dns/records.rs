@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use hickory_proto::rr::Name;
 use k8s_openapi::api::core::v1::{self, Namespace};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use parking_lot::RwLock;
 use sampan_client::{Change, Informers, ObjectKey};
 use sampan_util::memory::Shrink as _;
 
@@ -348,7 +349,7 @@ pub fn follow(informers: &Informers, records: &Arc<RwLock<Records>>) {
     ) {
         let records = records.clone();
         informers.lister::<K>().on_change(move |change| {
-            let mut records = records.write().unwrap_or_else(PoisonError::into_inner);
+            let mut records = records.write();
             records.generation += 1;
             apply(&mut records, change);
         });

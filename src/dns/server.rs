@@ -1,13 +1,14 @@
 //! Listens on UDP and TCP.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::Record;
 use ipnet::IpNet;
+use parking_lot::{RwLock, RwLockReadGuard};
 use rand::seq::SliceRandom;
 use sampan_util::{Backoff, Shutdown, task};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -176,7 +177,7 @@ impl Server {
     }
 
     pub fn set_config(&self, config: Config) {
-        let mut records = self.records.write().unwrap_or_else(PoisonError::into_inner);
+        let mut records = self.records.write();
         if *records.config != config {
             records.config = Arc::new(config);
             records.generation += 1;
@@ -186,13 +187,13 @@ impl Server {
     }
 
     pub fn set_node_names(&self, names: Config) {
-        let mut records = self.records.write().unwrap_or_else(PoisonError::into_inner);
+        let mut records = self.records.write();
         records.node_names = names;
         records.generation += 1;
     }
 
     fn records(&self) -> RwLockReadGuard<'_, Records> {
-        self.records.read().unwrap_or_else(PoisonError::into_inner)
+        self.records.read()
     }
 
     /// Until the API server has answered, the cluster's names fail: clients would cache an NXDOMAIN.

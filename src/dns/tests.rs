@@ -360,8 +360,8 @@ async fn a_large_answer_behind_an_alias_is_whole_or_marked_as_truncated() {
         json!({"type": "ExternalName", "externalName": "many.test"}),
         "big",
     );
-    records.write().unwrap().set_namespace("shop");
-    records.write().unwrap().set_service(&alias);
+    records.write().set_namespace("shop");
+    records.write().set_service(&alias);
     server.set_synced();
     let name = "big.shop.svc.cluster.local.";
     assert!(world.ask(name, RecordType::A).await.metadata.truncation);

@@ -8,9 +8,9 @@
 //! | `removed/ID` | for good | |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sampan_store::raft::{MemberId, MemberStatus, RemoveError, Server};
 use sampan_store::{Role, Term};
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::client::Client;
 use crate::layout::{self, SERVERS};
 use crate::messages::{Compare, RangeRequest, RequestOp, TxnRequest};
-use crate::{Error, EtcdOptions, lock};
+use crate::{Error, EtcdOptions};
 
 pub(crate) const LEADER: &str = "/sampan/servers/leader";
 /// Revoking a predecessor's lease, registering, and standing for election.
@@ -249,30 +249,30 @@ impl Election {
     }
 
     fn candidate(&self) -> Candidate {
-        lock(&self.candidate).clone()
+        self.candidate.lock().clone()
     }
 
     pub(crate) fn roster(&self) -> Roster {
-        lock(&self.roster).clone()
+        self.roster.lock().clone()
     }
 
     pub(crate) fn role(&self) -> Role {
         let own = self.candidate();
-        let term = own.term(&lock(&self.roster)).filter(|_| !own.declines);
+        let term = own.term(&self.roster.lock()).filter(|_| !own.declines);
         term.map_or(Role::Follower, Role::Leader)
     }
 
     pub(crate) fn set_address(&self, address: String) {
-        lock(&self.candidate).registration.address = address;
+        self.candidate.lock().registration.address = address;
     }
 
     /// A restored snapshot may show an earlier process of this server.
     pub(crate) fn forget_registration(&self) {
-        lock(&self.candidate).was_present = false;
+        self.candidate.lock().was_present = false;
     }
 
     pub(crate) fn decline(&self) {
-        lock(&self.candidate).declines = true;
+        self.candidate.lock().declines = true;
     }
 
     /// Renews the lease, and takes what is vacant.
@@ -280,19 +280,19 @@ impl Election {
         let lease = self.candidate().presence.lease;
         if lease == 0 || !client.renew(lease).await? {
             let lease = client.grant(self.ttl).await?;
-            lock(&self.candidate).presence.lease = lease;
+            self.candidate.lock().presence.lease = lease;
         }
         let mut roster = Roster::read(client).await?;
         for _ in 0..MAX_STEPS {
             let own = self.candidate();
             let Some(step) = own.next_step(&roster) else {
-                lock(&self.candidate).was_present = true;
+                self.candidate.lock().was_present = true;
                 break;
             };
             own.take(step, &roster, client).await?;
             roster = Roster::read(client).await?;
         }
-        *lock(&self.roster) = roster;
+        *self.roster.lock() = roster;
         Ok(())
     }
 

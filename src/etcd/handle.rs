@@ -1,10 +1,11 @@
 //! The handle through which the rest of the process uses the etcd store.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sampan_store::raft::{MemberId, MemberStatus, RemoveError};
 use sampan_store::{
     Range, RangeQuery, Record, Revision, Role, Sink, SqliteOptions, Status, Store, StoreFuture,
@@ -19,7 +20,7 @@ use crate::election::Roster;
 use crate::layout::STRIDE;
 use crate::session::{AppliedState, Session};
 use crate::state::State;
-use crate::{Error, EtcdOptions, lock, read, transfer};
+use crate::{Error, EtcdOptions, read, transfer};
 
 type StoreError = sampan_store::Error;
 
@@ -170,7 +171,7 @@ fn etcd_revision(applied: AppliedState, revision: Revision) -> Result<u64, Store
 impl Store for EtcdStore {
     fn start(&self, sink: Arc<dyn Sink>) -> Result<Revision, StoreError> {
         let session = &self.session;
-        let loaded = lock(&self.loaded).take();
+        let loaded = self.loaded.lock().take();
         if let Some((state, records)) = loaded {
             for record in records {
                 sink.record(&record.key, &record.value, record.created, record.revision);

@@ -4,10 +4,11 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sampan_store::{Attachment, Revision, Role, Sink};
 use sampan_util::Backoff;
 use tokio::sync::{Notify, oneshot, watch};
@@ -19,7 +20,7 @@ use crate::election::Election;
 use crate::layout::{HEAD, STORE};
 use crate::messages::{RangeRequest, WatchEvent, WatchResponse};
 use crate::state::{Position, State};
-use crate::{Error, EtcdOptions, lock, read};
+use crate::{Error, EtcdOptions, read};
 
 type StoreError = sampan_store::Error;
 
@@ -104,7 +105,7 @@ impl Session {
     }
 
     pub(crate) fn unreachable(&self) -> StoreError {
-        let problems = lock(&self.problems);
+        let problems = self.problems.lock();
         let all = self.options.endpoints.urls.iter();
         let problem = all
             .filter_map(|url| problems.get(url))
@@ -143,7 +144,7 @@ impl Session {
         let wait = async {
             loop {
                 let (reply, caught_up) = oneshot::channel();
-                lock(&self.readers).push(reply);
+                self.readers.lock().push(reply);
                 self.reader_arrived.notify_one();
                 // An error means that its round ended with the connection.
                 if caught_up.await.is_ok() {
@@ -177,7 +178,7 @@ impl Session {
         for url in self.options.endpoints.urls.iter().cycle() {
             let error = loop {
                 let Err(error) = self.serve(url, sink).await;
-                if self.client.send_replace(None).is_some() && lock(&self.problems).is_empty() {
+                if self.client.send_replace(None).is_some() && self.problems.lock().is_empty() {
                     failures = 0;
                 }
                 let is_new_gap = matches!(error, Error::Discontinuity(_) | Error::Malformed(_))
@@ -190,7 +191,7 @@ impl Session {
             if let Error::Store(reason) = error {
                 return reason;
             }
-            let previous = lock(&self.problems).insert(url.clone(), error.clone());
+            let previous = self.problems.lock().insert(url.clone(), error.clone());
             if previous.as_ref() != Some(&error) {
                 tracing::warn!(endpoint = url, %error, "cannot use this etcd endpoint");
             }
@@ -288,7 +289,7 @@ impl Session {
     fn apply(&self, state: &mut State, group: &[WatchEvent], sink: &dyn Sink) -> Result<(), Error> {
         let mut events = state.apply(group, &self.options.cluster_id)?;
         let position = state.position;
-        let mut own = lock(&self.pending).remove(&position.head.id);
+        let mut own = self.pending.lock().remove(&position.head.id);
         let attachments = own.iter_mut().flat_map(|own| own.attachments.drain(..));
         for (event, attachment) in events.iter_mut().zip(attachments) {
             event.attachment = attachment;
@@ -310,7 +311,7 @@ impl Session {
     /// Readers share a round only if they arrived before it began.
     async fn serve_readers(&self, client: &Client) -> Result<Infallible, Error> {
         loop {
-            let round = std::mem::take(&mut *lock(&self.readers));
+            let round = std::mem::take(&mut *self.readers.lock());
             if round.is_empty() {
                 self.reader_arrived.notified().await;
                 continue;
@@ -344,7 +345,7 @@ impl Session {
             self.catch_up(client).await?;
             self.set_role(self.election.role());
             self.heartbeat_done.notify_one();
-            if !std::mem::take(&mut *lock(&self.problems)).is_empty() {
+            if !std::mem::take(&mut *self.problems.lock()).is_empty() {
                 tracing::info!(endpoint = url, "connected to etcd");
             }
             sleep(HEARTBEAT).await;
@@ -356,7 +357,7 @@ impl Session {
             let heartbeat = timeout(self.options.timeout, self.heartbeat_done.notified());
             if heartbeat.await.is_err() {
                 self.set_role(Role::NoQuorum);
-                lock(&self.readers).retain(|reader| !reader.is_closed());
+                self.readers.lock().retain(|reader| !reader.is_closed());
             }
         }
     }

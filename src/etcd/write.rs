@@ -13,7 +13,7 @@ use crate::election::LEADER;
 use crate::layout::{HEAD, Head};
 use crate::messages::{Compare, RangeRequest, RequestOp, TxnRequest, TxnResponse};
 use crate::session::{PendingWrite, Session};
-use crate::{Error, lock, state};
+use crate::{Error, state};
 
 type StoreError = sampan_store::Error;
 
@@ -82,7 +82,7 @@ impl Session {
             attachments: attachments.collect(),
             applied,
         };
-        lock(&self.pending).insert(head.id, pending);
+        self.pending.lock().insert(head.id, pending);
         // The watch may show the transaction although its response is lost.
         let outcome = tokio::select! {
             biased;
@@ -90,7 +90,7 @@ impl Session {
             outcome = self.send(client, head, request) => outcome,
             () = sleep_until(deadline) => Err(StoreError::Unknown),
         };
-        lock(&self.pending).remove(&head.id);
+        self.pending.lock().remove(&head.id);
         if matches!(outcome, Ok(Outcome::Committed(_))) {
             self.is_over_quota.store(false, Ordering::Relaxed);
         }

@@ -1,15 +1,13 @@
 //! Checks passwords against an htpasswd file.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Mutex;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use md5::{Digest as _, Md5};
+use parking_lot::Mutex;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use tokio::sync::Semaphore;
-
-use crate::lock;
 
 /// Seconds of a small board's time for each guess.
 const MAX_BCRYPT_COST: u32 = 14;
@@ -63,7 +61,7 @@ impl Users {
 
     pub(crate) async fn admit(&self, header: &[u8]) -> bool {
         let key = sha256(header);
-        if lock(&self.verified).contains(&key) {
+        if self.verified.lock().contains(&key) {
             return true;
         }
         let Some((user, password)) = credentials(header) else {
@@ -81,7 +79,7 @@ impl Users {
         });
         let passed = check.await.unwrap_or(false) && known.is_some();
         if passed {
-            let mut verified = lock(&self.verified);
+            let mut verified = self.verified.lock();
             if verified.len() >= MAX_CACHED {
                 verified.clear();
             }

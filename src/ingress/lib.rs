@@ -62,9 +62,3 @@ pub use wire::replay as http1_replay;
 pub const PORTS_ANNOTATION: &str = "sampan.io/ingress-ports";
 /// The user of the nodes' proxies, and the name of the Roles and RoleBindings that let it read Secrets.
 pub const NODE_USER: &str = "sampan:agent:ingress";
-
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
-}

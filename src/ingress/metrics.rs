@@ -1,14 +1,13 @@
 //! The proxy's metrics.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::StatusCode;
+use parking_lot::Mutex;
 use sampan_client::ObjectKey;
-
-use crate::lock;
 
 const CODE_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
@@ -50,15 +49,17 @@ impl Metrics {
     }
 
     pub fn ingresses(&self) -> BTreeMap<ObjectKey, Arc<IngressMetrics>> {
-        lock(&self.ingresses).clone()
+        self.ingresses.lock().clone()
     }
 
     pub(crate) fn of(&self, ingress: &ObjectKey) -> Arc<IngressMetrics> {
-        Arc::clone(lock(&self.ingresses).entry(ingress.clone()).or_default())
+        Arc::clone(self.ingresses.lock().entry(ingress.clone()).or_default())
     }
 
     /// Drops the series of Ingresses that no routing table has any more.
     pub(crate) fn prune(&self) {
-        lock(&self.ingresses).retain(|_, metrics| Arc::strong_count(metrics) > 1);
+        self.ingresses
+            .lock()
+            .retain(|_, metrics| Arc::strong_count(metrics) > 1);
     }
 }

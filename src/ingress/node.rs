@@ -1,13 +1,15 @@
 //! The per-node controller: keeps the routing table current, and the ports open while there are
 //! routes.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sampan_client::nodes::OwnNode;
 use sampan_client::{Client, Error, Reconcile, Reconciler, Recorder};
 use sampan_util::{Shutdown, task};
 
+use crate::PORTS_ANNOTATION;
 use crate::compile::{Compiled, RetainedState, compile};
 use crate::events::Events;
 use crate::mdns::Mdns;
@@ -18,7 +20,6 @@ use crate::proxy::budget::Budget;
 use crate::proxy::upstream::Endpoint;
 use crate::secrets::Secrets;
 use crate::watches::{LoadResult, Snapshot, Watches};
-use crate::{PORTS_ANNOTATION, lock};
 
 /// Short, because the node's ports refuse new connections meanwhile.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
@@ -101,7 +102,7 @@ impl Reconcile for NodeController {
             compiled = self.compile(&mut snapshot);
         }
         self.proxy.replace(compiled.table);
-        *lock(&self.retained) = compiled.retained;
+        *self.retained.lock() = compiled.retained;
         self.proxy.metrics.prune();
         let Some(node) = node else {
             return Ok(());
@@ -140,14 +141,14 @@ impl Reconcile for NodeController {
 impl NodeController {
     fn compile(&self, snapshot: &mut Snapshot) -> Compiled {
         snapshot.secrets = self.secrets.clone();
-        compile(snapshot, &lock(&self.retained), &self.proxy.metrics)
+        compile(snapshot, &self.retained.lock(), &self.proxy.metrics)
     }
 
     async fn close(&mut self, compiled: Compiled, api: &Reconciler) -> Result<(), Error> {
         self.ports = None;
         self.mdns = Mdns::default();
         self.proxy.replace(Default::default());
-        *lock(&self.retained) = RetainedState::default();
+        *self.retained.lock() = RetainedState::default();
         self.events.update(&compiled.findings, []);
         drop(compiled);
         self.proxy.metrics.prune();
@@ -163,6 +164,6 @@ async fn sweep(retained: Arc<Mutex<RetainedState>>, stop: Shutdown) {
         .await
         .is_err()
     {
-        lock(&retained).endpoints().for_each(Endpoint::sweep);
+        retained.lock().endpoints().for_each(Endpoint::sweep);
     }
 }

@@ -12,8 +12,9 @@ mod transfer;
 pub(crate) mod upstream;
 mod windows;
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use tokio::sync::Notify;
 
 use self::budget::Budget;
@@ -42,11 +43,11 @@ impl Proxy {
     }
 
     pub(crate) fn table(&self) -> Arc<Table> {
-        Arc::clone(&self.table.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.table.read())
     }
 
     /// Requests in flight finish on the route that they began with.
     pub(crate) fn replace(&self, table: Table) {
-        *self.table.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(table);
+        *self.table.write() = Arc::new(table);
     }
 }

@@ -2,13 +2,14 @@
 //! exists.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use parking_lot::Mutex;
 use sampan_api::Target;
 use sampan_client::client::target_of;
 use sampan_client::reflector::{Reflector, Sink};
@@ -19,7 +20,7 @@ use serde_json::Value;
 use crate::objects::{CustomObject, Kind, Objects};
 use crate::secrets::Secrets;
 use crate::sources::gateway::policies;
-use crate::{lock, settings, traefik};
+use crate::{settings, traefik};
 
 pub(crate) fn target(kind: Kind, namespace: Option<&str>) -> Target {
     let (group, version) = kind.group_and_version();
@@ -69,12 +70,13 @@ impl Store {
 
 impl Sink for Store {
     fn replace(&self, items: Vec<Bytes>, _: &str) {
-        *lock(&self.objects) = Some(items.iter().filter_map(|item| self.decode(item)).collect());
+        *self.objects.lock() = Some(items.iter().filter_map(|item| self.decode(item)).collect());
         (self.wake)();
     }
 
     fn apply(&self, object: Bytes) {
-        lock(&self.objects)
+        self.objects
+            .lock()
             .get_or_insert_default()
             .extend(self.decode(&object));
         (self.wake)();
@@ -82,7 +84,7 @@ impl Sink for Store {
 
     fn delete(&self, object: Bytes) {
         if let Some((key, _)) = self.decode(&object) {
-            lock(&self.objects).get_or_insert_default().remove(&key);
+            self.objects.lock().get_or_insert_default().remove(&key);
         }
         (self.wake)();
     }
@@ -116,7 +118,7 @@ impl Watch {
     }
 
     fn list(&self) -> Option<Vec<Arc<CustomObject>>> {
-        Some(lock(&self.0.objects).as_ref()?.values().cloned().collect())
+        Some(self.0.objects.lock().as_ref()?.values().cloned().collect())
     }
 }
 

@@ -1,10 +1,11 @@
 //! Observes requests and Secrets, issues what the plan lacks, and publishes the status.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference, Secret};
+use parking_lot::Mutex;
 use sampan_client::{Client, ListParams, ObjectKey, Reconcile, Reconciler, Recorder};
 use sampan_ingress::issuing::{
     AcmeSettings, DNS_SECRET, HostStatus, NAME, NAMESPACE, REQUESTS, Requests, SHARED, STATUS,
@@ -35,10 +36,6 @@ const MAX_SLEEP: Duration = Duration::from_secs(300);
 /// The names of each running order, by its Secret.
 type Orders = BTreeMap<ObjectKey, BTreeSet<String>>;
 type RunningOrders = Arc<Mutex<Orders>>;
-
-fn lock(running: &RunningOrders) -> MutexGuard<'_, Orders> {
-    running.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 pub async fn run(client: Client, stop: Shutdown) {
     run_with(client, stop, Arc::new(Connection::open)).await;
@@ -180,7 +177,7 @@ impl Controller {
         };
         self.ledger = Some(Arc::clone(&ledger));
         // In this order: an order that ends meanwhile must not seem to have ended without its result.
-        let running = lock(&self.running).clone();
+        let running = self.running.lock().clone();
         let records = ledger.records().await;
 
         // The watches only wake us. A cache may lack our own last write, and the price would be a second certificate.
@@ -388,7 +385,9 @@ impl Controller {
     }
 
     fn start(&self, job: Job, routes: Vec<ObjectReference>, api: &Reconciler) {
-        lock(&self.running).insert(job.secret.clone(), job.names.clone());
+        self.running
+            .lock()
+            .insert(job.secret.clone(), job.names.clone());
         let (running, stop, wake) = (Arc::clone(&self.running), self.stop.clone(), api.waker());
         let recorder = self.recorder.clone();
         task::spawn("acme-order", async move {
@@ -398,7 +397,7 @@ impl Controller {
                 },
                 () = stop.wait() => {}
             }
-            lock(&running).remove(&job.secret);
+            running.lock().remove(&job.secret);
             wake();
         });
     }

@@ -3,8 +3,9 @@
 //! The advice is held in memory. A new leader asks again, and until it knows, the usual renewal time holds.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 
 use crate::acme::{Connection, PEER, retry_after};
@@ -38,7 +39,7 @@ fn choose(id: &str, body: &[u8]) -> Option<i64> {
 
 impl RenewalInfo {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Advice>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn renew_at(&self, id: &str) -> Option<i64> {

@@ -22,12 +22,13 @@ use crate::worker::mailbox::Mailbox;
 use crate::worker::{Worker, WorkerExit};
 use futures_util::FutureExt as _;
 use k8s_openapi::api::core::v1::{Node, Pod, PodStatus, ResourceRequirements};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use sampan_client::{Change, Lister};
 use sampan_util::{Shutdown, task};
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -86,11 +87,11 @@ impl PodViews {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, HashMap<String, PodView>> {
-        self.by_uid.read().unwrap_or_else(PoisonError::into_inner)
+        self.by_uid.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, HashMap<String, PodView>> {
-        self.by_uid.write().unwrap_or_else(PoisonError::into_inner)
+        self.by_uid.write()
     }
 }
 

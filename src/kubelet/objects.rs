@@ -6,11 +6,12 @@
 use crate::env::Objects;
 use crate::pod;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret, Volume};
+use parking_lot::Mutex;
 use sampan_client::{Client, Informers, ListParams, Lister, Resource};
 use sampan_util::Shutdown;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Called when a referenced object changes after [`PodObjects::synced`].
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
@@ -78,10 +79,6 @@ struct ObjectWatch<K> {
 /// Watches of one kind, by namespace and name.
 struct Watches<K>(Mutex<HashMap<(String, String), ObjectWatch<K>>>);
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl<K: Resource> Watches<K> {
     fn new() -> Self {
         Self(Mutex::new(HashMap::new()))
@@ -94,7 +91,7 @@ impl<K: Resource> Watches<K> {
         user: &str,
         wake: &Wake,
     ) -> Lister<K> {
-        let mut watches = locked(&self.0);
+        let mut watches = self.0.lock();
         let watched = watches.entry(key).or_insert_with_key(|(namespace, name)| {
             let stop = cache.shutdown.child();
             let informers = Informers::new(cache.client.clone(), stop.clone());
@@ -103,7 +100,7 @@ impl<K: Resource> Watches<K> {
             let users: Arc<Mutex<HashMap<String, Wake>>> = Arc::default();
             let listeners = Arc::clone(&users);
             lister.on_later_change(move |_| {
-                let wakes: Vec<Wake> = locked(&listeners).values().cloned().collect();
+                let wakes: Vec<Wake> = listeners.lock().values().cloned().collect();
                 wakes.iter().for_each(|wake| wake());
             });
             ObjectWatch {
@@ -112,16 +109,19 @@ impl<K: Resource> Watches<K> {
                 users,
             }
         });
-        locked(&watched.users).insert(user.to_owned(), Arc::clone(wake));
+        watched
+            .users
+            .lock()
+            .insert(user.to_owned(), Arc::clone(wake));
         watched.lister.clone()
     }
 
     fn release(&self, key: &(String, String), user: &str) {
-        let mut watches = locked(&self.0);
+        let mut watches = self.0.lock();
         let Some(watched) = watches.get(key) else {
             return;
         };
-        let mut users = locked(&watched.users);
+        let mut users = watched.users.lock();
         users.remove(user);
         let is_last = users.is_empty();
         drop(users);
@@ -275,6 +275,6 @@ mod tests {
             rx.recv().await.unwrap();
         }
         drop(held);
-        assert!(locked(&cache.config_maps.0).is_empty());
+        assert!(cache.config_maps.0.lock().is_empty());
     }
 }

@@ -8,10 +8,11 @@ pub mod registration;
 mod unary_server;
 
 use crate::dirs::Dirs;
+use parking_lot::Mutex;
 use sampan_host::{Change, Journal};
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fs, io};
 use tokio::sync::OwnedMutexGuard;
@@ -146,7 +147,7 @@ struct KeyedLocks(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
 impl KeyedLocks {
     async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
         let lock = {
-            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut locks = self.0.lock();
             locks.retain(|_, lock| lock.strong_count() > 0);
             let lock = locks.get(key).and_then(Weak::upgrade).unwrap_or_default();
             locks.insert(key.to_owned(), Arc::downgrade(&lock));

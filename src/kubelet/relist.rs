@@ -10,13 +10,13 @@ mod events;
 use crate::config::labels;
 use crate::observe::run_state;
 use crate::state::{PodRuntime, RunState};
+use parking_lot::{Mutex, MutexGuard};
 use sampan_cri::runtime::v1::{
     Container, ListContainersRequest, ListPodSandboxRequest, PodSandbox, PodSandboxState,
 };
 use sampan_cri::{Containerd, Error, Runtime};
 use sampan_util::Shutdown;
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -64,11 +64,11 @@ impl Relister {
     }
 
     fn ending(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.ending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ending.lock()
     }
 
     fn seen(&self) -> MutexGuard<'_, HashMap<String, Signature>> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seen.lock()
     }
 
     /// The pods whose list is not what their worker saw, among them pods without a worker.

@@ -2,10 +2,10 @@
 
 use crate::pod;
 use k8s_openapi::api::core::v1::{Pod, PodDNSConfig};
+use parking_lot::Mutex;
 pub use sampan_util::resolv_conf::ResolvConf as Resolv;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 /// The file that lists the upstream servers of systemd-resolved's stub resolver.
 const BEHIND_SYSTEMD: &str = "/run/systemd/resolve/resolv.conf";
@@ -38,7 +38,7 @@ impl HostResolvConf {
     }
 
     pub fn read(&self) -> Resolv {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         match self.path.as_deref().map(Resolv::read) {
             Some(Ok(found)) => *last = found,
             Some(Err(error)) => tracing::debug!(%error, "failed to read the node's resolv.conf"),

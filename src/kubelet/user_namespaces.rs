@@ -6,6 +6,7 @@
 use crate::dirs::PodDirs;
 use crate::pod;
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use sampan_cri::runtime::v1::{
     ContainerConfig, IdMapping, NamespaceMode, PodSandboxConfig, UserNamespace,
 };
@@ -13,7 +14,6 @@ use sampan_pki::files;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
 const FILE: &str = "user-namespace.json";
@@ -54,7 +54,7 @@ impl IdRange {
     /// Returns the Pod's range, which is chosen on the first call. Blocking.
     pub fn allocate(dirs: &PodDirs) -> Result<Self, Error> {
         static ALLOCATING: Mutex<()> = Mutex::new(());
-        let _allocating = ALLOCATING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _allocating = ALLOCATING.lock();
         if let Some(own) = Self::read(&dirs.root)? {
             return Ok(own);
         }

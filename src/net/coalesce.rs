@@ -5,9 +5,10 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::io::{BoxError, BoxedIo};
@@ -30,10 +31,6 @@ struct State {
     /// The number of buffered bytes already written.
     written: usize,
     in_turn: bool,
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(crate) fn coalescing(stream: BoxedIo) -> (CoalescingStream, WriteCoalescer) {
@@ -100,7 +97,7 @@ impl AsyncRead for CoalescingStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if !state.in_turn
             && let Poll::Ready(Err(error)) = state.poll_drain(context)
         {
@@ -116,7 +113,7 @@ impl AsyncWrite for CoalescingStream {
         context: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<io::Result<usize>> {
-        lock(&self.0).poll_write(context, &[IoSlice::new(buffer)])
+        self.0.lock().poll_write(context, &[IoSlice::new(buffer)])
     }
 
     fn poll_write_vectored(
@@ -124,7 +121,7 @@ impl AsyncWrite for CoalescingStream {
         context: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        lock(&self.0).poll_write(context, buffers)
+        self.0.lock().poll_write(context, buffers)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -132,7 +129,7 @@ impl AsyncWrite for CoalescingStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if state.in_turn {
             return Poll::Ready(Ok(()));
         }
@@ -140,7 +137,7 @@ impl AsyncWrite for CoalescingStream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         ready!(state.poll_drain(context))?;
         Pin::new(&mut state.stream).poll_shutdown(context)
     }
@@ -169,9 +166,9 @@ impl<C: Connection> Future for CoalescedConnection<'_, C> {
     type Output = C::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<C::Output> {
-        lock(&self.turns.0).in_turn = true;
+        self.turns.0.lock().in_turn = true;
         let polled = Pin::new(&mut self.connection).poll(context);
-        let mut state = lock(&self.turns.0);
+        let mut state = self.turns.0.lock();
         state.in_turn = false;
         let flushed = state.poll_flush(context);
         match (polled, flushed) {
@@ -214,7 +211,7 @@ mod tests {
         ) -> Poll<io::Result<usize>> {
             let written = Pin::new(&mut self.1).poll_write(context, buffer);
             if let Poll::Ready(Ok(length)) = written {
-                self.0.lock().unwrap().push(length);
+                self.0.lock().push(length);
             }
             written
         }
@@ -260,7 +257,7 @@ mod tests {
         let said: &[&[usize]] = &[&[10, 20, 30], &[5], &[1, 2, LARGE, 3], &[LARGE - 1; 5]];
         turns.run(Box::pin(speak(stream, said))).await.unwrap();
         let expected = [60, 5, 3, LARGE, 3, ENOUGH, ENOUGH, LARGE - 5];
-        assert_eq!(*writes.lock().unwrap(), expected);
+        assert_eq!(*writes.lock(), expected);
         let mut all = Vec::new();
         drop(turns);
         far.read_to_end(&mut all).await.unwrap();

@@ -1,7 +1,7 @@
 //! Ends responses that have no deadline, such as watches, so that their clients must authenticate again.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use http::{Request, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use sampan_util::Shutdown;
 
 use crate::{Body, BoxError, Handler, Peer, WriteDeadline};
@@ -27,12 +28,11 @@ impl StreamExpiry {
 
     /// Ends the streams of all requests that have arrived so far.
     pub fn expire(&self) {
-        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner)).trigger();
+        std::mem::take(&mut *self.0.lock()).trigger();
     }
 
     fn current(&self) -> Shutdown {
-        let current = self.0.lock();
-        current.unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

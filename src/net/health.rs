@@ -3,11 +3,12 @@
 //! [`Health::add_reporter`] adds informational lines to `/readyz?verbose`, such as the state of other components. They
 //! do not affect the result.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::routing::any;
 use http::{Response, StatusCode, Uri};
+use parking_lot::RwLock;
 use sampan_util::HealthCheckMetrics;
 
 use crate::Body;
@@ -57,20 +58,16 @@ impl Health {
     }
 
     pub fn add(&self, name: &str, scope: CheckScope, check: Check) {
-        self.checks
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entries
-            .push(Entry {
-                name: name.to_owned(),
-                scope,
-                check,
-            });
+        self.checks.write().entries.push(Entry {
+            name: name.to_owned(),
+            scope,
+            check,
+        });
     }
 
     /// Lists the reporter's entries in `/readyz?verbose`, and serves each at its own path below `/readyz`.
     pub fn add_reporter(&self, told: StateReporter) {
-        let mut checks = self.checks.write().unwrap_or_else(PoisonError::into_inner);
+        let mut checks = self.checks.write();
         checks.told.push(told);
     }
 
@@ -89,7 +86,6 @@ impl Health {
     fn entries(&self, endpoint: &str) -> Vec<Entry> {
         self.checks
             .read()
-            .unwrap_or_else(PoisonError::into_inner)
             .entries
             .iter()
             .filter(|entry| endpoint == "readyz" || entry.scope == CheckScope::LiveAndReady)
@@ -114,7 +110,7 @@ impl Health {
         if endpoint != "readyz" {
             return Vec::new();
         }
-        let checks = self.checks.read().unwrap_or_else(PoisonError::into_inner);
+        let checks = self.checks.read();
         checks.told.iter().flat_map(|source| source()).collect()
     }
 

@@ -1,8 +1,9 @@
 //! TLS settings of servers and clients.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::SystemTime;
 
+use parking_lot::RwLock;
 use ring::digest::{self, Digest, SHA256};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
 use rustls::crypto::{self, CryptoProvider};
@@ -48,14 +49,14 @@ impl ServerIdentity {
     /// New handshakes use `identity`; open connections are not affected.
     pub fn replace(&self, identity: &Identity) -> Result<(), TlsError> {
         let key = certified_key(identity)?;
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = key;
+        *self.0.write() = key;
         Ok(())
     }
 }
 
 impl ResolvesServerCert for ServerIdentity {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let key = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let key = self.0.read();
         Some(Arc::clone(&key))
     }
 }
@@ -171,12 +172,12 @@ impl CertificateChecker {
     }
 
     fn current(&self) -> Arc<ClientAuthorities> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.0.read())
     }
 
     pub fn replace(&self, authorities_pem: &str) -> Result<(), TlsError> {
         let next = Self::new(authorities_pem)?.current();
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = next;
+        *self.0.write() = next;
         Ok(())
     }
 

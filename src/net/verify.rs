@@ -1,8 +1,9 @@
 //! Verification of server certificates.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::RwLock;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::CryptoProvider;
@@ -135,11 +136,11 @@ impl SharedServerVerifier {
     }
 
     pub(crate) fn replace(&self, judge: ServerVerifier) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(judge);
+        *self.0.write() = Arc::new(judge);
     }
 
     fn current(&self) -> Arc<ServerVerifier> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.0.read())
     }
 }
 

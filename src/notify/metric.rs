@@ -1,9 +1,9 @@
 //! The metric `sampan_problems`. A scrape gets the last counts and asks for new ones, so it costs nothing unless it is
 //! scraped.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use sampan_diagnose::Source;
 use sampan_diagnose::problems::{Problem, Severity};
 use sampan_util::metrics::family::Family;
@@ -26,7 +26,7 @@ pub struct ProblemGauge {
 
 impl ProblemGauge {
     fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock()
     }
 
     pub fn render(&self, out: &mut String) {

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::StatVfs;
 
 /// The paths with a call that has not returned. Each holds one thread, and gets no second.
@@ -13,7 +14,7 @@ static PENDING: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 fn pending() -> MutexGuard<'static, BTreeSet<PathBuf>> {
-    PENDING.lock().unwrap_or_else(PoisonError::into_inner)
+    PENDING.lock()
 }
 
 /// `statvfs`, which reaches the server of a network file system. Fails with [`io::ErrorKind::TimedOut`] if that hangs.

@@ -3,10 +3,11 @@
 //! Signs with ES256 (RS256 with an RSA key) and verifies ES256, ES384 and RS256. Claims are plain JSON values that the
 //! authenticator interprets.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use parking_lot::RwLock;
 use ring::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use ring::{digest, hmac};
 use serde_json::{Value, json};
@@ -45,12 +46,12 @@ impl TokenSigner {
     }
 
     fn current(&self) -> Arc<SigningKey> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.0.read())
     }
 
     pub fn replace(&self, other: &Self) {
         let key = other.current();
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = key;
+        *self.0.write() = key;
     }
 
     /// The `kid` of its tokens.
@@ -102,12 +103,12 @@ impl TokenVerifier {
     }
 
     fn keys(&self) -> Arc<Vec<PublicKey>> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.0.read())
     }
 
     pub fn replace(&self, other: &Self) {
         let keys = other.keys();
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = keys;
+        *self.0.write() = keys;
     }
 
     /// The cache key for the result of verifying `token`. It changes with the key set, so compute it before verifying.

@@ -1,7 +1,9 @@
 //! Steers the replacements of a failed node's Pods to the nodes that are known to have their images.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 const TTL: Duration = Duration::from_secs(15);
 
@@ -35,7 +37,7 @@ impl PlacementHints {
     }
 
     fn current(&self) -> MutexGuard<'_, Vec<Hint>> {
-        let mut hints = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hints = self.0.lock();
         hints.retain(|hint| hint.added.elapsed() < TTL);
         hints
     }

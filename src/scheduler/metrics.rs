@@ -1,8 +1,9 @@
 //! Scheduler metrics, under upstream's names (`pkg/scheduler/metrics`).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use sampan_util::metrics::family::{self, Family};
 use sampan_util::metrics::series::{Counter, Histogram};
 
@@ -58,7 +59,7 @@ impl Default for Metrics {
 
 impl Metrics {
     fn pending(&self) -> MutexGuard<'_, Pending> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     pub(crate) fn set_pending(&self, pending: Pending) {

@@ -156,9 +156,3 @@ pub enum CallError {
     #[error("{0}")]
     Failed(String),
 }
-
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
-}

@@ -1,8 +1,10 @@
 //! Health check metrics for a component's `/metrics/slis`, under upstream's names.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
+
+use parking_lot::Mutex;
 
 use crate::metrics::family::Family;
 
@@ -23,7 +25,7 @@ struct Outcomes {
 impl HealthCheckMetrics {
     /// Records the result of a check run for `endpoint`: `healthz`, `livez` or `readyz`.
     pub fn observe(&self, name: &str, endpoint: &str, passed: bool) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let key = (name.to_owned(), endpoint.to_owned());
         let outcomes = all.entry(key).or_default();
         outcomes.last = passed;
@@ -36,7 +38,7 @@ impl HealthCheckMetrics {
     /// Renders the Prometheus text format. Empty families are omitted, as Prometheus clients do.
     pub fn render(&self) -> String {
         let mut text = String::new();
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.lock();
         render(&all, &mut text);
         render_start(&mut text);
         text

@@ -2,8 +2,8 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// For any number of senders and one receiver.
@@ -32,7 +32,7 @@ impl<K, V> Default for Inbox<K, V> {
 
 impl<K: Clone + Eq + Hash, V> Inbox<K, V> {
     fn waiting(&self) -> MutexGuard<'_, PendingMessages<K, V>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     /// Replaces the pending message with this key, if any.

@@ -1,13 +1,14 @@
 //! File changes as events, one inotify instance for the whole process (the kernel allows a user only 128).
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
@@ -163,7 +164,7 @@ impl FileWatch {
         let Some(names) = &self.listener.names else {
             return FileWriteStates::default();
         };
-        let mut names = names.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = names.lock();
         let writing = names.writing.clone();
         FileWriteStates {
             writing,
@@ -197,13 +198,13 @@ impl Drop for Handle {
 
 impl Shared {
     fn watches(&self) -> MutexGuard<'_, HashMap<i32, Vec<Arc<Listener>>>> {
-        self.watches.lock().unwrap_or_else(PoisonError::into_inner)
+        self.watches.lock()
     }
 
     fn dispatch(&self, descriptor: i32, events: ReadFlags, name: Option<&str>) {
         for listener in self.watches().get(&descriptor).into_iter().flatten() {
             if let (Some(names), Some(name)) = (&listener.names, name) {
-                let mut names = names.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut names = names.lock();
                 names.hear(name, events);
             }
             if events.intersects(ENDED) {
@@ -217,7 +218,7 @@ impl Shared {
     fn wake_all(&self) {
         for listener in self.watches().values().flatten() {
             if let Some(names) = &listener.names {
-                *names.lock().unwrap_or_else(PoisonError::into_inner) = FileWriteStates::default();
+                *names.lock() = FileWriteStates::default();
             }
             listener.wake(true);
         }

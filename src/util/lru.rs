@@ -2,10 +2,10 @@
 
 use std::borrow::Borrow;
 use std::hash::{Hash, RandomState};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hashlink::LruCache;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// A map of at most `capacity` entries. Keys often come from clients, so it uses the standard library's keyed hash.
@@ -110,7 +110,7 @@ impl<K: Eq + Hash, V: Clone> TtlCache<K, V> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Lru<K, Expiring<V>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

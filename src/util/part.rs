@@ -328,7 +328,8 @@ fn panic_in_a_task(part: &'static str) {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
-    use std::sync::{Mutex, PoisonError};
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -387,14 +388,14 @@ mod tests {
         let told = Arc::new(Mutex::new(Vec::new()));
         let telling = Arc::clone(&told);
         parts.on_change(move |report| {
-            let mut told = telling.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut told = telling.lock();
             told.push(report.state.clone());
         });
         let (starts, _running) = counted(&parts, &shutdown);
         until(|| starts.load(Ordering::SeqCst) == 1).await;
         parts.set_faults(faults(&[("test", Fault::Panic)]));
         until(|| starts.load(Ordering::SeqCst) == 2).await;
-        let told = told.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let told = told.lock().clone();
         let reason = "test panicked: injected fault in test".to_owned();
         assert_eq!(told, [Err(reason), Ok(())]);
         shutdown.trigger();

@@ -1,8 +1,9 @@
 //! Regular expressions of schemas and CEL rules. Matching takes linear time in the input, for any pattern.
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 
+use parking_lot::Mutex;
 use regex_automata::meta::Regex;
 
 /// The memory limit of the cache; evicted patterns are compiled again.
@@ -192,7 +193,7 @@ pub fn find<'t>(pattern: &str, text: &'t str, limit: usize) -> Option<Vec<&'t st
 
 /// The cache is not locked during compilation or matching.
 fn regex(pattern: &str, size: usize) -> Option<Arc<Regex>> {
-    let cache = || COMPILED.lock().unwrap_or_else(PoisonError::into_inner);
+    let cache = || COMPILED.lock();
     let key = (size, pattern.to_owned());
     if let Some(known) = cache().get(&key) {
         return known;

@@ -2,17 +2,17 @@
 //! are fetched only when a client requests ours.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use http::StatusCode;
+use parking_lot::Mutex;
 use sampan_api::meta::text;
 use serde_json::Value;
 
+use super::Aggregation;
 use super::check::fetch;
 use super::table::{ApiServiceEntry, Backend};
-use super::{Aggregation, lock};
 
 /// The OpenAPI v2 document of an extension API server.
 #[derive(Debug, Clone)]
@@ -30,7 +30,7 @@ pub(super) struct SwaggerCache(Mutex<BTreeMap<String, Bytes>>);
 
 impl SwaggerCache {
     pub(super) fn forget(&self, name: &str) {
-        lock(&self.0).remove(name);
+        self.0.lock().remove(name);
     }
 }
 
@@ -67,10 +67,10 @@ impl Aggregation {
             let answer = fetch(self, backend, "/openapi/v2").await;
             let text = match answer {
                 Ok((StatusCode::OK, text)) => {
-                    lock(&self.openapi.0).insert(one.name.clone(), text.clone());
+                    self.openapi.0.lock().insert(one.name.clone(), text.clone());
                     text
                 }
-                _ => lock(&self.openapi.0).get(&one.name).cloned()?,
+                _ => self.openapi.0.lock().get(&one.name).cloned()?,
             };
             let digest = ring::digest::digest(&ring::digest::SHA256, &text);
             Some(Swagger {

@@ -8,7 +8,7 @@ use sampan_client::{Credentials, Error, HttpsTransport, Transport as _};
 use sampan_net::Dialer;
 
 use super::table::ApiServiceEntry;
-use super::{Aggregation, identity, lock};
+use super::{Aggregation, identity};
 use crate::registry::hooks::Delegate;
 use crate::registry::server::no_such_resource;
 use crate::request::{ApiRequest, Reply};
@@ -76,7 +76,7 @@ impl Aggregation {
         };
         let headers = identity::headers(user);
         let key = (one.name.clone(), format!("{headers:?}"));
-        if let Some(known) = lock(&self.clients).transports.get(&key) {
+        if let Some(known) = self.clients.lock().transports.get(&key) {
             return Ok(known.clone());
         }
         let credentials = Credentials::OnBehalf {
@@ -90,7 +90,7 @@ impl Aggregation {
             "kube-apiserver",
             Arc::clone(&self.services) as Arc<dyn Dialer>,
         )?;
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         clients.transports.insert(key, transport.clone());
         Ok(transport)
     }

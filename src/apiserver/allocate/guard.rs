@@ -3,13 +3,14 @@
 //! Unlike an address, a port has no IPAddress-like object. So every write that allocates one also rewrites a shared
 //! key, conditional on no other write having done so since the ports were last seen to be free.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sampan_api::Status;
 use sampan_store::{Change, Class, Expect, Guard, Key, Mutation, Transaction};
 
-use super::{Pools, lock};
+use super::Pools;
 use crate::registry::hooks::Rider;
 use crate::registry::server::Core;
 
@@ -24,7 +25,7 @@ pub(super) struct NodePorts {
 
 impl Rider for NodePorts {
     fn lock(&self) -> Arc<tokio::sync::Mutex<()>> {
-        lock(&self.pools).port_turn.clone()
+        self.pools.lock().port_turn.clone()
     }
 
     fn attach(&self, transaction: &mut Transaction) -> Result<bool, Status> {
@@ -42,7 +43,7 @@ impl Rider for NodePorts {
             class: Class::Durable,
             attachment: None,
         });
-        let pools = lock(&self.pools);
+        let pools = self.pools.lock();
         Ok(!self.ports.iter().any(|port| pools.ports.is_stored(*port)))
     }
 }

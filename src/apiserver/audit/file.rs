@@ -6,11 +6,12 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use jiff::{Timestamp, ToSpan as _};
+use parking_lot::Mutex;
 
 const COMPRESSED: &str = ".gz";
 const TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
@@ -83,7 +84,7 @@ impl LogFile {
         let (path, limits) = (self.path.clone(), self.limits.clone());
         let tidying = self.tidying.clone();
         let work = move || {
-            let _alone = tidying.lock().unwrap_or_else(PoisonError::into_inner);
+            let _alone = tidying.lock();
             if let Err(error) = prune(&path, &limits, now) {
                 tracing::warn!(%error, path = %path.display(), "failed to clean up old audit logs");
             }

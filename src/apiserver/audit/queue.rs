@@ -3,11 +3,12 @@
 //! A request that must not complete before its event is written waits for its [`Receipt`]. Events dropped from a full
 //! queue are counted and logged.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -88,7 +89,7 @@ impl Counts {
         self.lost[loss as usize].fetch_add(events, Ordering::Relaxed);
         let all = [Loss::Failed, Loss::QueueFull, Loss::TooLarge];
         let total: u64 = all.into_iter().map(|loss| self.lost(loss)).sum();
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut told = self.told.lock();
         if told.is_some_and(|(last, _)| last.elapsed() < LOG_INTERVAL) {
             return;
         }

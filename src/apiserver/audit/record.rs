@@ -3,9 +3,10 @@
 //! Each handler of the request holds a clone. If the last clone is dropped before the outcome is recorded, the event is
 //! written as it is. Thus a watch, a streaming session or a write whose client has gone is logged when it ends.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use sampan_api::{Status, UserInfo};
 use serde_json::Value;
 
@@ -170,7 +171,7 @@ impl Record {
 
 impl RecordState {
     fn event(&self) -> MutexGuard<'_, (Event, bool)> {
-        self.event.lock().unwrap_or_else(PoisonError::into_inner)
+        self.event.lock()
     }
 
     fn write(&self, stage: Stage) -> Receipt {

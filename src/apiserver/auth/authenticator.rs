@@ -3,7 +3,7 @@
 //! The built-in methods work from memory. Only tokens that none of them recognizes go to a [`TokenAuthenticator`],
 //! which may make a network call.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
@@ -11,6 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use http::header::{AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use sampan_api::UserInfo;
 use sampan_client::node_trust::{extra, is_component_user};
 use sampan_net::websocket::is_websocket;
@@ -162,16 +163,13 @@ impl Authenticator {
 
     /// Replaces the settings for subsequent requests.
     pub fn configure(&self, configured: AuthenticationSettings) {
-        let mut current = self
-            .configured
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.configured.write();
         *current = Arc::new(configured);
     }
 
     fn configured(&self) -> Arc<AuthenticationSettings> {
         let current = self.configured.read();
-        Arc::clone(&current.unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&current)
     }
 
     pub fn service_accounts(&self) -> Option<&Arc<ServiceAccountTokens>> {
@@ -318,7 +316,7 @@ impl Authenticator {
     }
 
     fn known(&self) -> MutexGuard<'_, CertificateUserCache> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     fn known_user(&self, hash: &[u8; 32], now: SystemTime) -> Option<Arc<UserInfo>> {

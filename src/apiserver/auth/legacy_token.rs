@@ -3,13 +3,14 @@
 //! A label records the date of last use, so that unused tokens can be found. Upstream counterpart:
 //! `pkg/serviceaccount/legacy.go`.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan as _};
+use parking_lot::Mutex;
 use sampan_api::meta::items;
 use sampan_api::resource::{GroupVersionResource, PatchType, Target};
 use sampan_api::{Options, Reason, UserInfo, Verb};
@@ -118,11 +119,7 @@ impl LegacyTokens {
 
     /// Records the date on which tracking began, then records token uses until shutdown.
     pub async fn track(&self, transport: Arc<dyn Transport>, shutdown: Shutdown) {
-        let noted = self
-            .noted
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let noted = self.noted.lock().take();
         let Some(mut noted) = noted else { return };
         if let Err(error) = begin(&*transport).await {
             tracing::warn!(%error, "failed to enable tracking of legacy service account tokens");
@@ -314,7 +311,7 @@ mod tests {
 
     impl ObjectSource for Objects {
         fn object(&self, _: &str, resource: &str, _: &str, _: &str) -> Option<Bytes> {
-            let objects = self.0.lock().unwrap();
+            let objects = self.0.lock();
             let object = match resource {
                 "secrets" => &objects.0,
                 _ => &objects.1,
@@ -341,7 +338,7 @@ mod tests {
         let objects = Arc::new(Objects(Mutex::default()));
         let tokens = LegacyTokens::new(signer.verifier(), objects.clone());
         assert!(tokens.claims_to_be_one(&token) && !tokens.claims_to_be_one("abc"));
-        let noted = tokens.noted.lock().unwrap().take();
+        let noted = tokens.noted.lock().take();
         let mut noted = noted.unwrap();
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(100_000);
         let secret = |labels: Value| {
@@ -349,7 +346,7 @@ mod tests {
                 "data": {"token": STANDARD.encode(&token)}})
         };
         let mut check = |secret: Value, account: Value| {
-            *objects.0.lock().unwrap() = (secret, account);
+            *objects.0.lock() = (secret, account);
             let mut notes = AuthenticationNotes::default();
             let found = tokens.authenticate(&token, now, &mut notes);
             let (key, _) = notes.annotations.remove(0);

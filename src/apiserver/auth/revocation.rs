@@ -1,9 +1,10 @@
 //! Refuses the credentials of revoked nodes, and ends the connections on which they were used.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
 use k8s_openapi::api::core::v1::ConfigMap;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use sampan_api::UserInfo;
 use sampan_client::node_trust::{self, NodeTrust, extra};
 use sampan_net::{Disconnect, Peer};
@@ -129,8 +130,7 @@ impl Revocations {
     }
 
     pub(super) fn trust(&self) -> Option<Arc<NodeTrust>> {
-        let trust = self.trust.read();
-        trust.unwrap_or_else(PoisonError::into_inner).clone()
+        self.trust.read().clone()
     }
 
     pub fn generation(&self) -> u64 {
@@ -138,14 +138,13 @@ impl Revocations {
     }
 
     fn connections(&self) -> MutexGuard<'_, Connections> {
-        let connections = self.connections.lock();
-        connections.unwrap_or_else(PoisonError::into_inner)
+        self.connections.lock()
     }
 
     fn replace(&self, trust: Option<NodeTrust>) {
         let trust = trust.map(Arc::new);
         let mut connections = self.connections();
-        *self.trust.write().unwrap_or_else(PoisonError::into_inner) = trust.clone();
+        *self.trust.write() = trust.clone();
         connections.used.retain(|(_, credential), connection| {
             let is_accepted = credential.check(trust.as_deref()).is_ok();
             if !is_accepted && let Some(connection) = connection.upgrade() {

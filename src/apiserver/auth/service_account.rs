@@ -1,8 +1,9 @@
 //! Service account tokens: issued for the TokenRequest API and validated against live objects.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::{Mutex, MutexGuard};
 use sampan_api::{Meta, UserInfo};
 use sampan_pki::{TokenSigner, TokenVerifier};
 use sampan_util::lru::Lru;
@@ -230,7 +231,7 @@ impl ServiceAccountTokens {
     }
 
     fn verified(&self) -> MutexGuard<'_, VerifiedTokenCache> {
-        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
+        self.verified.lock()
     }
 
     fn check_signature(&self, token: &str) -> Result<Arc<Claims>, String> {
@@ -367,7 +368,7 @@ mod tests {
 
     impl ObjectSource for Objects {
         fn object(&self, _: &str, resource: &str, _: &str, name: &str) -> Option<Bytes> {
-            let objects = self.0.lock().unwrap();
+            let objects = self.0.lock();
             let uid = objects.get(&(resource.to_owned(), name.to_owned()))?;
             let object = json!({"metadata": {"name": name, "uid": uid}});
             Some(Bytes::from(object.to_string()))
@@ -409,7 +410,7 @@ mod tests {
         let objects = Arc::new(Objects(Mutex::default()));
         let put = |resource: &str, name: &str, uid: &str| {
             let key = (resource.to_owned(), name.to_owned());
-            objects.0.lock().unwrap().insert(key, uid.to_owned());
+            objects.0.lock().insert(key, uid.to_owned());
         };
         put("serviceaccounts", "sa", "u1");
         put("pods", "p", "u2");
@@ -459,7 +460,7 @@ mod tests {
         assert!(check(&[], 3700).unwrap_err().contains("expired"));
         put("pods", "p", "u3");
         assert!(check(&[], 0).unwrap_err().contains("UID"));
-        objects.0.lock().unwrap().clear();
+        objects.0.lock().clear();
         assert!(check(&[], 0).unwrap_err().contains("deleted"));
     }
 }

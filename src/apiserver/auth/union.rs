@@ -1,8 +1,9 @@
 //! The union of several authorizers, and the Forbidden message.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use parking_lot::RwLock;
 use sampan_api::Status;
 use sampan_api::status::Details;
 use sampan_api::user::well_known;
@@ -101,11 +102,11 @@ impl ReloadableAuthorizer {
     }
 
     pub fn replace(&self, union: Union) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(union);
+        *self.0.write() = Arc::new(union);
     }
 
     fn current(&self) -> Arc<Union> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.0.read())
     }
 }
 

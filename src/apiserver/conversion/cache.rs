@@ -1,9 +1,9 @@
 //! A cache of recent conversions: a change often goes to several watchers, and old states accompany new ones.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sampan_api::schema::CustomSchema;
 
 /// The cache's total size in bytes, across all custom resources.
@@ -46,7 +46,7 @@ impl ConversionCache {
         from: &Bytes,
     ) -> Option<Bytes> {
         let key = key(definition, version, from);
-        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.0.lock();
         state.found.get(&key).cloned()
     }
 
@@ -58,7 +58,7 @@ impl ConversionCache {
         to: &Bytes,
     ) {
         let key = key(definition, version, from);
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         if state.found.insert(key.clone(), to.clone()).is_some() {
             return;
         }
@@ -94,7 +94,7 @@ mod tests {
             ..CustomSchema::default()
         };
         assert_eq!(known.get(&newer, "v1", &state(99)), None);
-        let state = known.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = known.0.lock();
         assert!(state.bytes <= MAX_BYTES && state.order.len() == state.found.len());
     }
 }

@@ -4,9 +4,10 @@
 //! ([`plugin`]).
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prost::Message as _;
 use ring::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk};
@@ -62,14 +63,14 @@ impl Kms {
     }
 
     fn keep(&self, header: Vec<u8>, secret: Arc<Vec<u8>>) {
-        let mut all = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.opened.lock();
         all.insert(header, secret);
     }
 
     /// The seed or key of values with this header.
     fn secret(&self, header: EncryptedObject) -> Result<Arc<Vec<u8>>, String> {
         let encoded = header.encode_to_vec();
-        let mut known = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.opened.lock();
         if let Some(secret) = known.get(&encoded) {
             return Ok(Arc::clone(secret));
         }

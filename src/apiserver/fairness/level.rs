@@ -1,8 +1,9 @@
 //! The runtime state of a priority level: its queues behind a lock, and the seats that its requests hold.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::flow_metrics::FlowMetrics;
@@ -70,7 +71,7 @@ impl Level {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Changes the queues under the lock, and records the new demand.

@@ -1,10 +1,11 @@
 //! Discovery: the paths below `/api` and `/apis` that name no resource, and the index at `/`.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http::header::{ETAG, IF_NONE_MATCH};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
+use parking_lot::Mutex;
 use sampan_api::Status;
 use sampan_api::registry::Snapshot;
 use sampan_net::{Body, empty};
@@ -50,7 +51,7 @@ impl Documents {
         let others = front.config.aggregation.as_ref();
         let others = others.map_or(0, |all| all.changes());
         let rows = front.config.registry.snapshot();
-        let mut made = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut made = self.0.lock();
         let is_current =
             |made: &&Arc<CachedDiscovery>| made.others == others && Arc::ptr_eq(&made.rows, &rows);
         if let Some(made) = made.as_ref().filter(is_current) {

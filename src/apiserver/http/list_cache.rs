@@ -5,10 +5,11 @@
 //! held in memory only once.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The sweep interval. An entry is evicted after one to two intervals without use.
 const HOT: Duration = Duration::from_secs(5);
@@ -45,7 +46,7 @@ fn place(object: &Bytes) -> (usize, usize) {
 
 impl ListMessageCache {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The object's cached message, or else the result of `encode`.

@@ -1,8 +1,8 @@
 //! The body of a watch: one JSON line per event, until the client, the timeout or the server ends it.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use http::Response;
 use http::header::CONTENT_TYPE;
+use parking_lot::Mutex;
 use sampan_api::{Status, protobuf};
 use sampan_client::{Error, EventKind, WatchEvent, WatchStream};
 use sampan_net::{Body, stream_body};
@@ -51,7 +52,7 @@ impl Coalescer {
 
     /// Counts a write, and returns the end of the watch's pause, if any.
     fn wrote(&self, now: Instant) -> Option<Instant> {
-        let mut spent = self.spent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spent = self.spent.lock();
         let until = spent.unwrap_or(now).max(now) + Self::INTERVAL;
         *spent = Some(until.min(now + Self::MAX_PAUSE));
         spent.filter(|until| *until > now + Self::BURST)

@@ -1,10 +1,11 @@
 //! Protobuf responses, encoded from the cached JSON.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sampan_api::{meta, protobuf, schema, text};
 use serde_json::Value;
 
@@ -43,7 +44,7 @@ impl RecentDocuments {
         }
         let document = Bytes::from(document(object)?);
         if object.len() <= Self::MAX_OBJECT_BYTES {
-            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.0.lock();
             all.truncate(Self::CAPACITY - 1);
             all.push_front(Encoded {
                 object: object.clone(),
@@ -57,7 +58,7 @@ impl RecentDocuments {
         let is_same = |one: &&Encoded| {
             one.object.as_ptr() == object.as_ptr() && one.object.len() == object.len()
         };
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.lock();
         all.iter().find(is_same).map(|one| one.document.clone())
     }
 }

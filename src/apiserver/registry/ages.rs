@@ -4,9 +4,9 @@
 //! compacts by time, and clients rely on being sent back to the newest state.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use sampan_store::Revision;
 
 /// How long an old revision can still be listed.
@@ -23,7 +23,7 @@ pub struct RevisionAges {
 impl RevisionAges {
     /// Whether `revision` has expired. `newest` is the current revision.
     pub fn is_expired(&self, revision: Revision, newest: Revision, now: Instant) -> bool {
-        let mut marks = self.marks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut marks = self.marks.lock();
         let age = |mark: &(Instant, Revision)| now.saturating_duration_since(mark.0);
         if marks.back().is_none_or(|last| age(last) >= STEP) {
             marks.push_back((now, newest));
@@ -56,6 +56,6 @@ mod tests {
         for second in 0..10_000 {
             ages.is_expired(9, 9, at(20_000 + second));
         }
-        assert!(ages.marks.lock().is_ok_and(|marks| marks.len() < 70));
+        assert!(ages.marks.lock().len() < 70);
     }
 }

@@ -5,11 +5,12 @@
 //! falls out of it gets a 410.
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use sampan_api::{Registry, ResourceDef};
 use sampan_store::{Event as StoreEvent, Key, Revision, Sink};
 use tokio::sync::watch;
@@ -127,7 +128,7 @@ impl Bucket {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub fn prefix(&self) -> &str {
@@ -135,10 +136,7 @@ impl Bucket {
     }
 
     pub fn fields(&self) -> Arc<[Field]> {
-        self.fields
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.fields.read().clone()
     }
 
     pub fn get(&self, key: &str) -> Option<Arc<Object>> {
@@ -392,7 +390,7 @@ impl Bucket {
 
     /// Sets the selectable fields and re-extracts their values.
     fn set_fields(&self, fields: Arc<[Field]>) {
-        *self.fields.write().unwrap_or_else(PoisonError::into_inner) = fields;
+        *self.fields.write() = fields;
         self.renew(Revision::MAX, |bytes| Some(bytes.clone()));
     }
 
@@ -571,18 +569,14 @@ impl Cache {
     }
 
     fn find(&self, prefix: &str) -> Option<Arc<Bucket>> {
-        self.buckets
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(prefix)
-            .cloned()
+        self.buckets.read().get(prefix).cloned()
     }
 
     fn bucket_of_prefix(&self, prefix: &str) -> Arc<Bucket> {
         if let Some(bucket) = self.find(prefix) {
             return bucket;
         }
-        let mut buckets = self.buckets.write().unwrap_or_else(PoisonError::into_inner);
+        let mut buckets = self.buckets.write();
         let floor = self.floor.load(Ordering::Acquire);
         buckets
             .entry(prefix.into())
@@ -616,7 +610,7 @@ impl Cache {
     }
 
     fn all_buckets(&self) -> Vec<Arc<Bucket>> {
-        let buckets = self.buckets.read().unwrap_or_else(PoisonError::into_inner);
+        let buckets = self.buckets.read();
         buckets.values().cloned().collect()
     }
 
@@ -634,7 +628,7 @@ impl Cache {
     /// Frees what no write would free: old events, old snapshots, and the buckets of deleted CRDs.
     pub fn sweep(&self, now: Instant) {
         self.trim_histories(now);
-        let mut buckets = self.buckets.write().unwrap_or_else(PoisonError::into_inner);
+        let mut buckets = self.buckets.write();
         let registry = self.registry.snapshot();
         let served: HashSet<String> = registry
             .resources()

@@ -1,8 +1,9 @@
 //! The state of one request in the registry: user, target, resource definition, version and time.
 
 use std::borrow::Cow;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use sampan_api::registry::ServedVersion;
 use sampan_api::schema::EmptyFields;
 use sampan_api::strategy::Context;
@@ -53,7 +54,7 @@ impl Warnings {
     const MAX: usize = 512;
 
     fn list(&self) -> MutexGuard<'_, Vec<String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Adds warnings, skipping duplicates.

@@ -1,8 +1,9 @@
 //! Encodes and encrypts objects for the store.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 use sampan_store::{Attachment, Key};
 use serde_json::Value;
 use tokio::sync::watch;
@@ -72,13 +73,12 @@ impl StorageCodec {
     }
 
     pub fn keys(&self) -> Arc<KeysInUse> {
-        let keys = self.keys.read().unwrap_or_else(PoisonError::into_inner);
-        keys.clone()
+        self.keys.read().clone()
     }
 
     /// Switches the keys. The returned future completes when no write uses the old ones any more.
     pub fn change(&self, keys: Keys) -> impl Future<Output = ()> + use<> {
-        let mut current = self.keys.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.keys.write();
         let old = std::mem::replace(&mut *current, Arc::new(keys.into()));
         let released = old.released.clone();
         released.cancelled_owned()

@@ -5,10 +5,11 @@
 //! and each delivers all changes since the previous one.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sampan_store::Revision;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -68,10 +69,6 @@ enum Pace {
     Due,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The key subjects that cover a key: its resource prefix, its namespace prefix and the key itself.
 fn subjects_of(key: &str) -> impl Iterator<Item = &str> {
     let slashes = key.match_indices('/').skip(3);
@@ -115,13 +112,13 @@ impl Topics {
                 pace: Mutex::new(Pace::Ready),
             })
         });
-        lock(&topic.marks).subscribers += 1;
+        topic.marks.lock().subscribers += 1;
         topic.clone()
     }
 
     pub(super) fn unsubscribe(&mut self, topic: &Arc<Topic>) {
         let left = {
-            let mut marks = lock(&topic.marks);
+            let mut marks = topic.marks.lock();
             marks.subscribers -= 1;
             marks.subscribers
         };
@@ -147,7 +144,7 @@ impl Topics {
     /// Records a change that entered the history, and adds its topics to `touched`.
     pub(super) fn changed(&self, event: &Event, touched: &mut Vec<Arc<Topic>>) {
         self.each_of(event, |topic| {
-            let mut marks = lock(&topic.marks);
+            let mut marks = topic.marks.lock();
             if marks.last < event.revision {
                 marks.before = marks.last;
                 marks.last = event.revision;
@@ -161,14 +158,14 @@ impl Topics {
 
     /// Records a change that was evicted from the history.
     pub(super) fn lost(&self, event: &Event) {
-        self.each_of(event, |topic| lock(&topic.marks).lost = event.revision);
+        self.each_of(event, |topic| topic.marks.lock().lost = event.revision);
     }
 
     /// Ends all subscriptions, and marks everything before `revision` as unreadable.
     pub(super) fn expire(&mut self, revision: Revision) {
         let by_field = self.by_field.iter().flat_map(HashMap::values);
         for topic in self.by_key.values().chain(by_field) {
-            lock(&topic.marks).lost = revision;
+            topic.marks.lock().lost = revision;
         }
         self.end();
     }
@@ -186,7 +183,7 @@ impl Topics {
 impl Topic {
     /// The revision from which to scan for changes after `position`; `None` if there are none.
     pub(super) fn start(&self, position: Revision) -> Result<Option<Revision>, TooOld> {
-        let marks = *lock(&self.marks);
+        let marks = *self.marks.lock();
         if position < marks.lost {
             return Err(TooOld { oldest: marks.lost });
         }
@@ -204,15 +201,15 @@ impl Topic {
     }
 
     fn notify_last(&self) {
-        let last = lock(&self.marks).last;
+        let last = self.marks.lock().last;
         self.notify(last);
     }
 
     /// Wakes the subscribers now, or after the current pause.
     pub(super) fn publish(self: &Arc<Self>) {
-        let rest = rest(lock(&self.marks).subscribers);
+        let rest = rest(self.marks.lock().subscribers);
         {
-            let mut pace = lock(&self.pace);
+            let mut pace = self.pace.lock();
             if *pace != Pace::Ready {
                 *pace = Pace::Due;
                 return;
@@ -232,7 +229,7 @@ impl Topic {
         loop {
             tokio::time::sleep(rest).await;
             {
-                let mut pace = lock(&self.pace);
+                let mut pace = self.pace.lock();
                 if *pace != Pace::Due {
                     *pace = Pace::Ready;
                     return;

@@ -1,9 +1,9 @@
 //! Progress and prompts, on standard error: standard output may be JSON.
 
 use std::io::{IsTerminal as _, Write as _};
-use std::sync::{Mutex, PoisonError};
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use sampan_volumes::operator::Console;
 use sampan_volumes::repository::control::Progress;
 use sampan_volumes::repository::snapshot::{Consistency, Snapshot};
@@ -61,11 +61,7 @@ impl Console for Terminal {
             progress.phase.clone()
         }
         .replace(char::is_control, " ");
-        if std::mem::replace(
-            &mut *self.shown.lock().unwrap_or_else(PoisonError::into_inner),
-            line.clone(),
-        ) == line
-        {
+        if std::mem::replace(&mut *self.shown.lock(), line.clone()) == line {
             return;
         }
         match is_terminal {

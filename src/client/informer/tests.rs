@@ -93,7 +93,7 @@ async fn handlers_see_what_was_there_and_every_change_in_order() {
             Change::Applied { old: Some(_), .. } => "modified",
             Change::Deleted(_) => "deleted",
         };
-        told.lock().unwrap().push(what);
+        told.lock().push(what);
     });
     let patch = Patch::Merge(json!({"data": {"key": "value"}}));
     client
@@ -107,7 +107,7 @@ async fn handlers_see_what_was_there_and_every_change_in_order() {
     lister
         .wait_until(|lister| lister.list(None).is_empty())
         .await;
-    assert_eq!(*seen.lock().unwrap(), ["added", "modified", "deleted"]);
+    assert_eq!(*seen.lock(), ["added", "modified", "deleted"]);
 }
 
 #[tokio::test]
@@ -150,15 +150,15 @@ async fn handlers_of_a_scope_that_ended_are_called_no_more() {
     let (scope, seen) = (Shutdown::new(), Arc::new(Mutex::new(0)));
     let told = Arc::clone(&seen);
     let lister = informers.scoped(scope.clone()).lister::<ConfigMap>();
-    lister.on_change(move |_| *told.lock().unwrap() += 1);
+    lister.on_change(move |_| *told.lock() += 1);
     let first = client.create(&config_map("a", "one")).await.unwrap();
     lister.wait_for(revision(&first)).await;
-    assert_eq!(*seen.lock().unwrap(), 1);
+    assert_eq!(*seen.lock(), 1);
     scope.trigger();
     let second = client.create(&config_map("a", "two")).await.unwrap();
     let all = informers.lister::<ConfigMap>();
     all.wait_for(revision(&second)).await;
-    assert_eq!(*seen.lock().unwrap(), 1);
+    assert_eq!(*seen.lock(), 1);
     assert_eq!(Arc::strong_count(&seen), 1, "the handler was dropped");
 }
 

@@ -1,9 +1,10 @@
 //! The node side of a CA rotation: the server CAs that it trusts, and the certificates that it must replace.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sampan_client::{Credentials, HttpsTransport};
 use sampan_net::tls::TlsError;
 use sampan_net::{SharedAuthorities, TcpDialer, Trust};
@@ -100,7 +101,7 @@ impl NodeAuthorities {
         shutdown: Shutdown,
     ) -> impl Future<Output = ()> + use<> {
         let names = Vec::from_iter(all.iter().map(|kept| Arc::<str>::from(kept.name.as_str())));
-        let mut in_use = self.0.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_use = self.0.in_use.lock();
         in_use.retain(|name| name.strong_count() > 0);
         in_use.extend(names.iter().map(Arc::downgrade));
         let own = self.clone();
@@ -113,7 +114,7 @@ impl NodeAuthorities {
 
     /// The certificates still signed by an old CA. Those of disabled components count only `with_unused`.
     pub fn outdated(&self, with_unused: bool) -> Vec<String> {
-        let in_use = self.0.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        let in_use = self.0.in_use.lock();
         let in_use = in_use.iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
         let entries = std::fs::read_dir(&self.0.dir)
             .into_iter()

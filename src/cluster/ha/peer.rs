@@ -9,13 +9,14 @@ use std::io;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -160,13 +161,7 @@ impl PeerNetwork {
     }
 
     fn authorities(&self) -> Arc<PeerAuthorities> {
-        Arc::clone(
-            &self
-                .0
-                .authorities
-                .read()
-                .unwrap_or_else(PoisonError::into_inner),
-        )
+        Arc::clone(&self.0.authorities.read())
     }
 
     fn epoch(&self) -> u64 {
@@ -189,17 +184,11 @@ impl PeerNetwork {
     /// Follows a CA rotation.
     pub fn reload(&self, dir: &Path) -> Result<(), TlsError> {
         let next = Arc::new(PeerAuthorities::load(dir)?);
-        *self
-            .0
-            .authorities
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = Arc::clone(&next);
+        *self.0.authorities.write() = Arc::clone(&next);
         if let Some(own) = self.0.own.get() {
             let (identity, connector) = next.issue(&own.cluster_id, own.member)?;
             own.serving.replace(&identity)?;
-            *own.connector
-                .write()
-                .unwrap_or_else(PoisonError::into_inner) = connector;
+            *own.connector.write() = connector;
         }
         self.0.epoch.fetch_add(1, Ordering::SeqCst);
         Ok(())
@@ -323,8 +312,7 @@ impl PeerNetwork {
         address: &str,
         work: impl FnOnce(&mut Pool) -> T,
     ) -> T {
-        let mut pools: MutexGuard<'_, _> =
-            self.0.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pools: MutexGuard<'_, _> = self.0.pools.lock();
         let pool = pools.entry(member).or_insert_with(|| Pool {
             address: String::new(),
             idle: Vec::new(),
@@ -377,11 +365,7 @@ impl PeerNetwork {
         let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
         stream.set_nodelay(true)?;
         let name = ServerName::from(stream.peer_addr()?.ip());
-        let connector = own
-            .connector
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let connector = own.connector.read().clone();
         let stream = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await??;
         match self.authenticate(stream.get_ref().1.peer_certificates().unwrap_or_default()) {
             Some(found) if found == member => Ok(stream),

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use axum::Router;
@@ -15,6 +15,7 @@ use futures_util::future::BoxFuture;
 use http::{Method, Request, StatusCode, Uri};
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::{Mutex, MutexGuard};
 use rustls::pki_types::DnsName;
 use sampan_api::user::well_known;
 use sampan_net::liveness::Heartbeat;
@@ -141,8 +142,7 @@ impl Tunnels {
     }
 
     fn monitors(&self) -> MutexGuard<'_, BTreeMap<String, Shutdown>> {
-        let all = self.0.monitors.lock();
-        all.unwrap_or_else(PoisonError::into_inner)
+        self.0.monitors.lock()
     }
 
     /// Connects to the kubelet of `node`. The host and port matter only without a tunnel.
@@ -164,8 +164,7 @@ impl Tunnels {
     }
 
     fn by_node(&self) -> MutexGuard<'_, BTreeMap<String, Tunnel>> {
-        let all = self.0.by_node.lock();
-        all.unwrap_or_else(PoisonError::into_inner)
+        self.0.by_node.lock()
     }
 
     /// The node's name, and how long its certificate stays valid.

@@ -1,11 +1,12 @@
 //! Computes the desired and attached volumes of a node, and maps watch events to node keys.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
+use parking_lot::{Mutex, MutexGuard};
 use sampan_client::{Change, Lister, ObjectKey};
 use sampan_util::Clock;
 
@@ -35,7 +36,7 @@ struct ClaimUsers(Arc<Mutex<BTreeMap<String, BTreeSet<ObjectKey>>>>);
 
 impl ClaimUsers {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, BTreeSet<ObjectKey>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn nodes(&self) -> Vec<ObjectKey> {
@@ -172,7 +173,7 @@ impl AttachmentSources {
 
     fn note_idle(&self, node: &str, volumes: &mut BTreeMap<String, Volume>) {
         let now = Timestamp::try_from(self.clock.now()).unwrap_or(Timestamp::UNIX_EPOCH);
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         let before = idle.remove(node).unwrap_or_default();
         for (name, volume) in volumes
             .iter_mut()

@@ -3,11 +3,12 @@
 //! Entries outlive the Lease and the Node: a kubelet whose Node was deleted recreates both a moment later.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
+use parking_lot::Mutex;
 use sampan_client::Change;
 
 const NAMESPACE: &str = "kube-node-lease";
@@ -61,7 +62,7 @@ impl LeaseHeartbeats {
     }
 
     fn note(&self, node: &str, renewed: Option<Timestamp>, now: Timestamp) {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.0.lock();
         table.retain(|_, known| now < known.beat.at + RETENTION);
         let before = table.get(node);
         if before.is_some_and(|known| known.renewed == renewed) {
@@ -75,7 +76,7 @@ impl LeaseHeartbeats {
     }
 
     pub(super) fn of(&self, node: &str) -> Option<LeaseHeartbeat> {
-        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.lock();
         table.get(node).map(|known| known.beat)
     }
 }

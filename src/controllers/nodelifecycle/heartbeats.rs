@@ -1,10 +1,11 @@
 //! Each node's last heartbeat, by a monotonic clock.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::pods;
@@ -29,7 +30,7 @@ struct Beats {
 
 impl Heartbeats {
     fn table(&self) -> MutexGuard<'_, HashMap<String, Beats>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn beat(&self, node: &str) {

@@ -1,9 +1,10 @@
 //! Work queue and reconcile metrics of every controller, under upstream's names, in the Prometheus text format.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use sampan_client::QueueMetrics;
 use sampan_util::metrics::family;
 
@@ -127,7 +128,7 @@ impl Metrics {
     }
 
     fn all(&self) -> MutexGuard<'_, BTreeMap<&'static str, Counters>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Appends these metrics to a `/metrics` response.

@@ -4,12 +4,13 @@
 //! server can be reached. A replayed list has no resource version, so its informer lists again as soon as a server is back.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
 use sampan_api::{Reason, Status, Verb};
 use sampan_client::{Body, Client, Error, List, Request, Transport, WatchStream};
 
@@ -118,8 +119,8 @@ impl CachingTransport {
         }
     }
 
-    fn live(&self) -> std::sync::MutexGuard<'_, HashSet<Query>> {
-        self.live.lock().unwrap_or_else(PoisonError::into_inner)
+    fn live(&self) -> parking_lot::MutexGuard<'_, HashSet<Query>> {
+        self.live.lock()
     }
 
     /// The server's response, or (`Err`) the stored objects if there is none in time.

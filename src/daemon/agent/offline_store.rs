@@ -7,10 +7,11 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use sampan_api::text::member;
 use sampan_client::{EventKind, WatchEvent};
 use sampan_cri::import::oci;
@@ -116,11 +117,11 @@ impl OfflineStore {
     }
 
     fn pending(&self) -> MutexGuard<'_, HashMap<Query, Changes>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     pub(super) fn watch(self: &Arc<Self>, query: Query) -> Arc<ActiveWatch> {
-        let mut watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watches = self.watches.lock();
         watches.retain(|_, watch| watch.strong_count() > 0);
         let slot = watches.entry(query.0.clone()).or_default();
         let watch = slot.upgrade().unwrap_or_else(|| {
@@ -135,7 +136,7 @@ impl OfflineStore {
     }
 
     fn active_watch(&self, query: &str) -> Option<Arc<ActiveWatch>> {
-        let watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
+        let watches = self.watches.lock();
         watches.get(query)?.upgrade()
     }
 

@@ -1,11 +1,12 @@
 //! Runs a component only while this server is the leader, and records the leader in a Lease.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
+use parking_lot::Mutex;
 use sampan_client::{Client, Error};
 use sampan_store::{Role, Term};
 use sampan_util::{Backoff, Shutdown, task};
@@ -40,7 +41,7 @@ pub(super) fn while_leading(
                 };
                 fence.send_replace(Some(term));
                 let round = stop.child();
-                let mut running = run.lock().unwrap_or_else(PoisonError::into_inner)(round.clone());
+                let mut running = run.lock()(round.clone());
                 tokio::select! {
                     result = &mut running => return result,
                     () = role.wait_for(|role| *role != current).map(drop) => {}

@@ -1,6 +1,6 @@
 //! Serves the dashboard on a server's API port, to the connections that have the ingress's client certificate.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use axum::Router;
 use futures_util::future::BoxFuture;
@@ -8,6 +8,7 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Node, Secret};
+use parking_lot::RwLock;
 use sampan_client::{Client, ListParams, Patch, Reconcile, Reconciler};
 use sampan_diagnose::Source;
 use sampan_net::{Body, Handler, Peer};
@@ -45,13 +46,13 @@ impl Backend {
     }
 
     fn set(&self, site: Option<Site>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = site;
+        *self.0.write() = site;
     }
 
     /// The handshake has proved that the peer has the key of its certificate.
     fn router_for(&self, peer: &Peer) -> Option<Router> {
         let leaf: &[u8] = peer.certificates.first()?;
-        let site = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let site = self.0.read();
         let site = site.as_ref()?;
         (site.ingress_certificate == leaf).then(|| site.router.clone())
     }

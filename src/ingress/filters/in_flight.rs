@@ -1,15 +1,13 @@
 //! Limits the requests that a client or a host has in flight, on each node by itself.
 
-use std::sync::Mutex;
-
 use http::StatusCode;
+use parking_lot::Mutex;
 use sampan_util::lru::Lru;
 
 use super::rate_limit::{Criterion, MAX_CLIENTS, exempt};
 use super::{Chain, ChainResult, Filter, FilterDefinition, Step};
 use crate::compile::Compiler;
 use crate::fields::Field;
-use crate::lock;
 use crate::proxy::budget::Pool;
 use crate::proxy::call::Call;
 use crate::ranges::Ranges;
@@ -36,7 +34,8 @@ impl Filter for InFlight {
         let Self(limit, pools) = self;
         if !limit.exempt.contains(call.client) {
             let key = limit.criterion.key(call);
-            match lock(pools)
+            match pools
+                .lock()
                 .get_or_insert_with(key, || Pool::new(limit.max))
                 .take(1)
             {

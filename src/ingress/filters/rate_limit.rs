@@ -1,10 +1,11 @@
 //! Limits requests per client and time, on each node by itself.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use http::StatusCode;
+use parking_lot::Mutex;
 use sampan_util::lru::Lru;
 use tokio::time::Instant;
 
@@ -12,7 +13,6 @@ use super::source_range::Strategy;
 use super::{Chain, ChainResult, Filter, FilterDefinition, Reply, Step};
 use crate::compile::Compiler;
 use crate::fields::Field;
-use crate::lock;
 use crate::problem::Problem;
 use crate::proxy::call::Call;
 use crate::ranges::Ranges;
@@ -81,7 +81,7 @@ impl Filter for RateLimit {
             .interval
             .saturating_mul(limit.burst.saturating_sub(1))
             .min(MAX_BACKLOG);
-        let mut buckets = lock(buckets);
+        let mut buckets = buckets.lock();
         let full_at = buckets.get_or_insert_with(key, || now);
         let wait = full_at
             .saturating_duration_since(now)

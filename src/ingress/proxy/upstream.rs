@@ -1,12 +1,13 @@
 //! Backends, their endpoints, and the connections to them.
 
 use std::os::fd::{AsRawFd as _, BorrowedFd, RawFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use h2::client::SendRequest;
+use parking_lot::Mutex;
 use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -16,7 +17,6 @@ use super::budget::Charge;
 use super::dial::{Address, BackendTls};
 use super::listener::{HTTP2_BYTES, TLS_BYTES};
 use crate::filters::Chain;
-use crate::lock;
 use crate::wire::{self, Channel, Error, Io, Receiver, Request, Sender, http1, http2};
 
 const MAX_IDLE_CONNECTIONS: usize = 256;
@@ -235,7 +235,7 @@ impl Lease<'_> {
             && writer.is_reusable()
         {
             socket.idle_sweeps = 0;
-            let mut idle = lock(&self.endpoint.idle);
+            let mut idle = self.endpoint.idle.lock();
             if idle.len() < MAX_IDLE_CONNECTIONS {
                 idle.push((self.channel, socket));
             }
@@ -297,17 +297,17 @@ impl Endpoint {
     pub(crate) fn note(&self, error: &Error) {
         if error.is_unreachable() {
             self.machine.0.fetch_add(1, Relaxed);
-            lock(&self.idle).clear();
+            self.idle.lock().clear();
         }
     }
 
     /// Closes connections that have been idle for long.
     pub(crate) fn sweep(&self) {
-        lock(&self.idle).retain_mut(|(channel, socket)| {
+        self.idle.lock().retain_mut(|(channel, socket)| {
             socket.idle_sweeps += 1;
             socket.idle_sweeps <= MAX_IDLE_SWEEPS && is_quiet(channel)
         });
-        lock(&self.multiplexed).retain_mut(|one| {
+        self.multiplexed.lock().retain_mut(|one| {
             one.idle_sweeps = if Arc::strong_count(&one.streams) == 1 {
                 one.idle_sweeps + 1
             } else {
@@ -329,7 +329,7 @@ impl Endpoint {
             // Boxed, because the state of a handshake would make every request's future kilobytes larger.
             return Box::pin(self.open_stream(request, proxy, connect_timeout, is_pooled)).await;
         }
-        let mut pooled = std::iter::from_fn(|| lock(&self.idle).pop()).take_while(|_| is_pooled);
+        let mut pooled = std::iter::from_fn(|| self.idle.lock().pop()).take_while(|_| is_pooled);
         let (channel, socket) = match pooled.find_map(|mut one| is_quiet(&mut one.0).then_some(one))
         {
             Some(pooled) => pooled,
@@ -422,7 +422,7 @@ impl Endpoint {
     /// A connection whose streams are all taken is passed over, so a request never queues behind slow ones.
     fn free_connection(&self) -> Option<(SendRequest<Bytes>, Arc<()>)> {
         let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
-        let mut all = lock(&self.multiplexed);
+        let mut all = self.multiplexed.lock();
         all.retain_mut(|one| {
             one.connection
                 .poll_ready(&mut cx)
@@ -469,7 +469,7 @@ impl Endpoint {
                     drop(driver.await);
                 });
                 let streams = Arc::new(());
-                lock(&self.multiplexed).push(Multiplexed {
+                self.multiplexed.lock().push(Multiplexed {
                     connection: connection.clone(),
                     streams: Arc::clone(&streams),
                     idle_sweeps: 0,

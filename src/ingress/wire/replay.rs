@@ -2,15 +2,15 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_util::FutureExt as _;
 use http::Method;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{Channel, Chunk, Error, Receiver, Sender, http1};
-use crate::lock;
 use crate::proxy::budget::Budget;
 
 /// A message that was read to its end.
@@ -47,7 +47,7 @@ impl AsyncWrite for Script {
         _: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
-        lock(&self.output).extend_from_slice(data);
+        self.output.lock().extend_from_slice(data);
         Poll::Ready(Ok(data.len()))
     }
 
@@ -92,7 +92,7 @@ fn replay(input: &[u8], read_bytes: usize, copy_head: CopyHead) -> Vec<Message> 
         let Some(Ok(body)) = copy_body.now_or_never() else {
             break;
         };
-        let written = std::mem::take(&mut *lock(&output));
+        let written = std::mem::take(&mut *output.lock());
         messages.push(Message {
             start,
             body,

@@ -1,10 +1,10 @@
 //! Chooses the image that starts when its registry cannot be reached.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use parking_lot::{Mutex, MutexGuard};
 use sampan_cri::import::reference::canonical;
 use sampan_cri::runtime::v1::{ContainerFilter, ListContainersRequest};
 use tokio::time::Instant;
@@ -75,7 +75,7 @@ impl SilentRegistries {
     }
 
     fn current(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, since| since.elapsed() < SILENCE_TTL);
         all
     }

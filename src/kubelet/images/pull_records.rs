@@ -4,12 +4,13 @@
 
 use super::credentials::Login;
 use super::protocol::Access;
+use parking_lot::Mutex;
 use sampan_cri::import::oci;
 use sampan_pki::files;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Bounds a record when every run of a Job brings a new token.
 const MAX_CREDENTIALS: usize = 100;
@@ -131,7 +132,7 @@ impl PullRecords {
         image_id: &str,
         change: impl FnOnce(&mut PullRecord),
     ) -> Result<(), sampan_pki::Error> {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.writing.lock();
         let before = self.get(image_id);
         let mut record = before.clone().unwrap_or_default();
         change(&mut record);

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use http_body_util::BodyExt as _;
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use sampan_cri::import::{self, Image, Importer, Transfer, oci, reference};
 use sampan_cri::runtime::v1::{self as cri, ListImagesRequest, PodSandboxConfig};
 use sampan_net::Body;
@@ -68,7 +69,7 @@ pub(super) struct TransferLocks(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()
 
 impl TransferLocks {
     fn lock(&self, id: &str) -> impl Future<Output = OwnedMutexGuard<()>> + use<> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, lock| lock.strong_count() > 0);
         let lock = all.get(id).and_then(Weak::upgrade).unwrap_or_default();
         all.insert(id.to_owned(), Arc::downgrade(&lock));

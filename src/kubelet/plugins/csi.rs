@@ -24,9 +24,11 @@ use sampan_reasons::kubelet::{MOUNT_FAILED, TOKEN_FAILED};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
+
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use volume::{CsiVolume, RESIZE_PENDING, sha256};
@@ -77,7 +79,7 @@ impl CsiManager {
     }
 
     fn records(&self) -> MutexGuard<'_, BTreeMap<PathBuf, VolumeRecord>> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+        self.records.lock()
     }
 
     /// The attached volumes that must not be detached.

@@ -21,8 +21,10 @@ use sampan_pki::files;
 use sampan_util::{Shutdown, task};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
 
@@ -88,9 +90,7 @@ impl DeviceManager {
     }
 
     fn resources(&self) -> MutexGuard<'_, BTreeMap<String, Resource>> {
-        self.resources
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.resources.lock()
     }
 
     pub fn counts(&self) -> BTreeMap<String, DeviceCount> {

@@ -1,8 +1,9 @@
 //! Pods that this process has frozen for a snapshot. Probe failures that overlap such a pause are
 //! ignored.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// How long an ended pause is retained: longer than any probe takes.
 const MEMORY: Duration = Duration::from_secs(3600);
@@ -11,7 +12,7 @@ const MEMORY: Duration = Duration::from_secs(3600);
 static PAUSES: Mutex<Vec<(String, Option<Instant>)>> = Mutex::new(Vec::new());
 
 fn pauses() -> MutexGuard<'static, Vec<(String, Option<Instant>)>> {
-    PAUSES.lock().unwrap_or_else(PoisonError::into_inner)
+    PAUSES.lock()
 }
 
 /// Ends when it is dropped.

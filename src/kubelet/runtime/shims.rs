@@ -6,10 +6,10 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde_json::Value;
@@ -64,7 +64,7 @@ impl Shims {
     fn pin_socket(&self, socket: &Path) -> io::Result<()> {
         // Pods that start together would otherwise stack their mounts.
         static PINNING: Mutex<()> = Mutex::new(());
-        let _permit = PINNING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _permit = PINNING.lock();
 
         let link = self.link_to(socket);
         if !link.is_symlink() {

@@ -7,13 +7,14 @@ use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use k8s_openapi::api::authorization::v1::{
     ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
 };
+use parking_lot::RwLock;
 use sampan_api::UserInfo;
 use sampan_api::user::well_known;
 use sampan_client::Client;
 use sampan_net::{CertificateChecker, Peer};
 use sampan_pki::certificate::CertificateInfo;
 use sampan_util::lru::TtlCache;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 /// Cache TTLs for review results, as upstream.
@@ -55,7 +56,7 @@ impl KubeletAuth {
 
     /// Replaces the trusted client CAs.
     pub fn replace_checker(&self, checker: CertificateChecker) {
-        *self.checker.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(checker);
+        *self.checker.write() = Arc::new(checker);
     }
 
     pub(super) async fn check(
@@ -90,7 +91,7 @@ impl KubeletAuth {
 
     async fn authenticate(&self, peer: &Peer, headers: &HeaderMap) -> Option<Arc<UserInfo>> {
         if let Some(leaf) = peer.certificates.first() {
-            let checker = Arc::clone(&self.checker.read().unwrap_or_else(PoisonError::into_inner));
+            let checker = Arc::clone(&self.checker.read());
             match checker.check(&peer.certificates, SystemTime::now()) {
                 Ok(()) => return user_of(leaf),
                 Err(error) => tracing::debug!(%error, "client certificate is not trusted"),

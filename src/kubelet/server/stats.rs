@@ -13,13 +13,13 @@ use crate::machine::{Disk, Memory};
 use crate::pod;
 use crate::qos;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use parking_lot::Mutex;
 use sampan_cri::runtime::v1::{
     ContainerStats, ImageFsInfoRequest, ListContainerStatsRequest, UInt64Value,
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 /// Samples closer together than this give no usable rate.
@@ -205,7 +205,7 @@ impl StatsCollector {
     /// CPU usage in nanocores since the previous sample.
     fn rate(&self, key: &str, time: SystemTime, nanos: Option<u64>) -> Option<u64> {
         let nanos = nanos?;
-        let mut looks = self.looks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut looks = self.looks.lock();
         let Some(last) = looks.get(key).copied() else {
             let first = CpuSample {
                 time,
@@ -227,7 +227,7 @@ impl StatsCollector {
 
     fn forget_old(&self, now: SystemTime) {
         const KEPT: Duration = Duration::from_secs(600);
-        let mut looks = self.looks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut looks = self.looks.lock();
         looks.retain(|_, look| now.duration_since(look.time).unwrap_or_default() < KEPT);
     }
 

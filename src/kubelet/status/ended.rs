@@ -1,9 +1,9 @@
 //! Counts container terminations, once per run, by comparing consecutive statuses.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, PodStatus};
+use parking_lot::Mutex;
 
 /// The labels of `kubelet_terminated_containers_total`, with upstream's container types.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,15 +22,14 @@ impl TerminationCounts {
         if news.is_empty() {
             return;
         }
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         for one in news {
             *counts.entry(one).or_default() += 1;
         }
     }
 
     pub fn all(&self) -> BTreeMap<TerminationKey, u64> {
-        let counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        counts.clone()
+        self.0.lock().clone()
     }
 }
 

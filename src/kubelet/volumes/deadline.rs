@@ -1,11 +1,11 @@
 //! A deadline for the file systems of volumes. A call to a NAS that is off never returns, and cannot be interrupted.
 
 use crate::machine::Disk;
+use parking_lot::{Mutex, MutexGuard};
 use sampan_reasons::kubelet::VOLUME_HANGS;
 use sampan_util::mountinfo;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -42,7 +42,7 @@ impl Call {
 /// The calls that have timed out and not returned. Each holds a thread, so it is not repeated.
 fn hung() -> MutexGuard<'static, BTreeMap<PathBuf, Call>> {
     static HUNG: Mutex<BTreeMap<PathBuf, Call>> = Mutex::new(BTreeMap::new());
-    let mut calls = HUNG.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut calls = HUNG.lock();
     calls.retain(|_, call| call.result.has_changed().is_ok());
     calls
 }

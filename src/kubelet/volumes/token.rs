@@ -4,11 +4,12 @@ use crate::pod;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount, ServiceAccountTokenProjection};
+use parking_lot::Mutex;
 use sampan_client::{Client, Error};
 use sampan_pki::TokenVerifier;
 use sampan_util::{Shutdown, clock};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 
 const DEFAULT_SECONDS: i64 = 3600;
@@ -45,7 +46,7 @@ impl TokenKey {
 
     /// How many tokens of other keys Pods still have.
     pub fn outdated(&self) -> usize {
-        let in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        let in_use = self.in_use.lock();
         let keys = in_use.iter().filter_map(Weak::upgrade);
         keys.filter(|key| !self.allows(key)).count()
     }
@@ -70,7 +71,7 @@ impl TokenKey {
     }
 
     fn track(&self, token: &Token) {
-        let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_use = self.in_use.lock();
         in_use.retain(|key| key.strong_count() > 0);
         in_use.push(Arc::downgrade(&token.key_id));
     }

@@ -4,7 +4,8 @@ use crate::plan::{ResizePending, Verdict};
 use crate::probes;
 use crate::start::StartProgress;
 use k8s_openapi::api::core::v1::Pod;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use tokio::sync::Notify;
 
 #[derive(Debug, Default)]
@@ -47,6 +48,6 @@ impl Mailbox {
     }
 
     fn locked(&self) -> MutexGuard<'_, Mail> {
-        self.mail.lock().unwrap_or_else(PoisonError::into_inner)
+        self.mail.lock()
     }
 }

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use parking_lot::Mutex;
 use sampan_client::{Lister, ObjectKey};
 use sampan_util::memory::Shrink as _;
 use tokio::sync::Notify;
@@ -39,12 +40,12 @@ impl PendingChanges {
     }
 
     pub(super) fn add(&self, services: impl IntoIterator<Item = ServiceName>) {
-        lock(&self.0.state).1.extend(services);
+        self.0.state.lock().1.extend(services);
         self.0.wake.notify_one();
     }
 
     pub(super) fn add_all(&self) {
-        lock(&self.0.state).0 = true;
+        self.0.state.lock().0 = true;
         self.0.wake.notify_one();
     }
 
@@ -58,7 +59,7 @@ impl PendingChanges {
     }
 
     fn take(&self) -> Option<SyncScope> {
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.lock();
         let (everything, services) = std::mem::take(&mut *state);
         if everything {
             return Some(SyncScope::Everything);
@@ -111,7 +112,7 @@ impl Observed {
                 Change::Applied { old, new } => (old.as_deref(), Some(new.as_ref())),
                 Change::Deleted(old) => (Some(old.as_ref()), None),
             };
-            let touched = reindex(&mut lock(&index), old, new);
+            let touched = reindex(&mut index.lock(), old, new);
             changed.add(touched);
         });
         let changed = pending.clone();
@@ -131,7 +132,9 @@ impl Observed {
     }
 
     pub(super) fn slices_of(&self, name: &ServiceName) -> Vec<Arc<EndpointSlice>> {
-        let keys: Vec<_> = lock(&self.index)
+        let keys: Vec<_> = self
+            .index
+            .lock()
             .get(name)
             .into_iter()
             .flatten()
@@ -189,8 +192,4 @@ fn reindex(
         touched.push(name);
     }
     touched
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

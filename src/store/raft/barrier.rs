@@ -3,13 +3,12 @@
 //! The leader confirms with a quorum that it still leads; no clock is trusted. Reads share a round only if they arrived
 //! before it was sent.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use openraft::ReadPolicy;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use super::lock;
 use super::node::{Node, QUORUM_TIMEOUT};
 use super::wire::{ReadIndex, Request};
 use crate::{Error, StoreFuture, Term};
@@ -26,7 +25,7 @@ pub(super) struct Readers {
 impl Node {
     pub(super) fn barrier(&self) -> StoreFuture<()> {
         let (reply, read_index) = oneshot::channel();
-        lock(&self.readers.waiting).push(reply);
+        self.readers.waiting.lock().push(reply);
         self.readers.arrived.notify_one();
         let mut applied = self.progress.applied.subscribe();
         let caught_up = async move {
@@ -44,7 +43,7 @@ impl Node {
         let mut leader = self.leader.subscribe();
         let mut round: Vec<oneshot::Sender<u64>> = Vec::new();
         loop {
-            round.append(&mut lock(&self.readers.waiting));
+            round.append(&mut self.readers.waiting.lock());
             round.retain(|reader| !reader.is_closed());
             if round.is_empty() {
                 self.readers.arrived.notified().await;

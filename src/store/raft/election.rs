@@ -4,7 +4,6 @@
 //! shortest election timeout, and a disk that syncs more slowly than that could never elect a leader.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -13,11 +12,12 @@ use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::VoteRequest;
 use openraft::{Instant as _, ServerState};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::node::Node;
 use super::wire::{Ballot, Request};
-use super::{LogId, MemberId, Vote, lock};
+use super::{LogId, MemberId, Vote};
 use crate::Error;
 
 /// openraft's election timeout, which only limits how long it waits for a vote.
@@ -47,7 +47,7 @@ impl Node {
     }
 
     pub(super) fn reset_election_timer(&self) {
-        let mut timer = lock(&self.elections.0);
+        let mut timer = self.elections.0.lock();
         (timer.heard, timer.failures) = (Some(Instant::now()), 0);
     }
 
@@ -80,7 +80,7 @@ impl Node {
     fn has_leader(&self) -> bool {
         let age = match self.leads() {
             true => self.acknowledged(),
-            false => lock(&self.elections.0).heard.map(|at| at.elapsed()),
+            false => self.elections.0.lock().heard.map(|at| at.elapsed()),
         };
         age.is_some_and(|age| age < self.lease())
     }
@@ -136,7 +136,7 @@ impl Node {
         };
         let timeout = rand::random_range(timeout) * factor;
         loop {
-            let timer = *lock(&self.elections.0);
+            let timer = *self.elections.0.lock();
             let leased = timer.heard.map_or(started, |at| at + self.lease());
             let quiet = started.max(leased).max(self.log.vote_settles());
             let due = quiet + timeout * (1 << timer.failures.min(MAX_BACKOFF));
@@ -165,7 +165,7 @@ impl Node {
             .vote
             .leader_id
             .term
-            .max(lock(&self.elections.0).term);
+            .max(self.elections.0.lock().term);
         let ballot = Ballot {
             vote: Vote::new(term + 1, self.id).into(),
             last: self.position().log.map(Into::into),
@@ -190,7 +190,7 @@ impl Node {
         while !is_quorum(&granted) {
             match responses.next().await {
                 Some((voter, Ok(response))) => {
-                    let mut timer = lock(&self.elections.0);
+                    let mut timer = self.elections.0.lock();
                     timer.term = timer.term.max(response.vote.term);
                     granted.extend(response.granted.then_some(voter));
                 }
@@ -202,14 +202,14 @@ impl Node {
     }
 
     async fn campaign(&self) {
-        let timer = *lock(&self.elections.0);
+        let timer = *self.elections.0.lock();
         let reason = match (timer.failures, timer.heard) {
             (0, None) => "no leader since this server started".to_owned(),
             (0, Some(at)) => format!("no heartbeat from the leader for {:.1?}", at.elapsed()),
             (failures, _) => format!("{failures} election(s) brought no leader; backing off"),
         };
         tracing::info!(reason, "starting an election");
-        lock(&self.elections.0).failures += 1;
+        self.elections.0.lock().failures += 1;
         let _ = self.raft.trigger().elect(false).await;
     }
 
@@ -248,7 +248,7 @@ impl Node {
         let response = response.map_err(|_| Error::Unavailable)?;
         if response.vote_granted {
             // Gives the candidate time to announce its victory.
-            lock(&self.elections.0).failures += 1;
+            self.elections.0.lock().failures += 1;
         }
         Ok(Ballot {
             vote: response.vote.into(),

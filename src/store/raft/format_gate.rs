@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
+use super::MemberId;
 use super::node::Node;
 use super::wire::Stamp;
-use super::{MemberId, lock};
 
 #[derive(Default)]
 pub(super) struct FormatGate {
@@ -37,7 +37,7 @@ impl FormatGate {
 
 impl Node {
     pub(super) fn switch_log_format_if_due(&self) {
-        let has_passed = lock(&self.format_gate).has_passed(self.id);
+        let has_passed = self.format_gate.lock().has_passed(self.id);
         if has_passed && self.log.may_use_journal() {
             return;
         }
@@ -52,7 +52,7 @@ impl Node {
         }
 
         let members = self.membership().nodes().map(|(id, _)| *id).collect();
-        let mut gate = lock(&self.format_gate);
+        let mut gate = self.format_gate.lock();
         gate.passed.insert(self.id);
         if gate.is_open(self.id, &members) {
             self.log.allow_journal();

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::machine::Machine;
 use super::node::Node;
 use super::wire::{self, Request};
-use super::{MemberId, MemberStatus, RaftOptions, RemoveError, Transport, directory, lock};
+use super::{MemberId, MemberStatus, RaftOptions, RemoveError, Transport, directory};
 use crate::sqlite::{Durability, SpaceLevel};
 use crate::{
     Error, Range, RangeQuery, Record, Revision, Role, Sink, SqliteOptions, Status, Store,
@@ -84,7 +84,7 @@ impl RaftStore {
 
     /// Sets the address that this member advertises to its peers.
     pub fn set_address(&self, address: String) {
-        lock(&self.node.server).address = address;
+        self.node.server.lock().address = address;
     }
 
     /// The error, if any, that stops this member from writing or trusting its files.

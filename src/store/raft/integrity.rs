@@ -2,15 +2,15 @@
 //! findings; docs/decisions/0195-bad-disks.md has the reasons.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::marks::Mark;
 use super::node::Node;
 use super::wire::{Request, Stamp};
-use super::{LogId, MemberId, Vote, lock};
+use super::{LogId, MemberId, Vote};
 use crate::Error;
 
 /// A member that heard from a quorum this recently is in the majority, regardless of a returning peer's marks.
@@ -75,8 +75,8 @@ impl Request {
 }
 
 impl Node {
-    pub(super) fn findings(&self) -> std::sync::MutexGuard<'_, Findings> {
-        lock(&self.integrity.findings)
+    pub(super) fn findings(&self) -> parking_lot::MutexGuard<'_, Findings> {
+        self.integrity.findings.lock()
     }
 
     /// This member's current vote, last entry and membership.
@@ -129,13 +129,13 @@ impl Node {
     }
 
     pub(super) fn stamp(&self, to: MemberId) -> Stamp {
-        let (applied, hash) = lock(&self.progress.history).last().unzip();
+        let (applied, hash) = self.progress.history.lock().last().unzip();
         let is_unfit = self.should_not_lead();
         let has_rolled_back = self.log.rollback().is_some();
         let position = super::wire::Mark::new(self.id, &self.position());
         let marks = self.log.marks().encode();
-        let address = lock(&self.server).address.clone();
-        let has_passed_gate = lock(&self.format_gate).has_passed(self.id);
+        let address = self.server.lock().address.clone();
+        let has_passed_gate = self.format_gate.lock().has_passed(self.id);
         let uses_journal = self.log.may_use_journal();
         let findings = self.findings();
         Stamp {
@@ -160,7 +160,7 @@ impl Node {
             true => self.findings().faulty.insert(peer),
             false => self.findings().faulty.remove(&peer),
         };
-        lock(&self.format_gate).observe(peer, stamp);
+        self.format_gate.lock().observe(peer, stamp);
         self.compare_states(peer, stamp);
         for mark in &stamp.marks {
             if mark.member == self.id {
@@ -175,7 +175,7 @@ impl Node {
         let Some(applied) = stamp.applied.map(LogId::from) else {
             return;
         };
-        let history = lock(&self.progress.history);
+        let history = self.progress.history.lock();
         let (contradicts, hash) = (history.contradicts(applied), history.hash_at(applied));
         drop(history);
         if contradicts || stamp.is_forked {
@@ -247,7 +247,7 @@ impl Node {
     /// Whether a leader's entries would replace some that this member has applied.
     pub(super) fn would_rewrite(&self, vote: Vote, mut ids: impl Iterator<Item = LogId>) -> bool {
         let is_current = Some(vote.leader_id) >= self.log.position().vote;
-        let history = lock(&self.progress.history);
+        let history = self.progress.history.lock();
         is_current && ids.any(|id| history.contradicts(id))
     }
 }

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, RaftLogReader};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::journal::JournalIndex;
@@ -17,7 +18,7 @@ use super::marks::{Mark, Marks};
 use super::progress_file::IntegrityState;
 use super::wire::{self, LogHeader};
 use super::worker::{DiskHealth, Worker};
-use super::{DiskIo, Entry, LogId, MemberId, Types, Vote, lock};
+use super::{DiskIo, Entry, LogId, MemberId, Types, Vote};
 use crate::Error;
 use crate::sqlite::SpaceLevel;
 
@@ -86,14 +87,14 @@ impl Memory {
 
 impl Shared {
     fn record_progress(&self, file: &mut LogFile) {
-        let knowledge = lock(&self.memory).knowledge.clone();
+        let knowledge = self.memory.lock().knowledge.clone();
         file.record_progress(knowledge);
     }
 
     /// Writes and syncs all appends so far.
     fn flush(&self, file: &mut LogFile) -> Result<(), Error> {
         let (mut entries, mut callbacks, may_use_journal) = {
-            let memory = &mut *lock(&self.memory);
+            let memory = &mut *self.memory.lock();
             (
                 std::mem::take(&mut memory.unsynced),
                 std::mem::take(&mut memory.callbacks),
@@ -109,7 +110,7 @@ impl Shared {
         let space = file.space();
         // Before the acknowledgement, so that a killed process leaves the file current.
         self.record_progress(file);
-        let mut memory = lock(&self.memory);
+        let mut memory = self.memory.lock();
         (memory.space, memory.synced) = (space, file.synced().last);
         if result.is_err() {
             entries.append(&mut memory.unsynced);
@@ -171,17 +172,17 @@ impl Log {
 
     /// The persisted vote.
     pub(super) fn vote(&self) -> Option<wire::Vote> {
-        lock(&self.shared.memory).header.vote
+        self.shared.memory.lock().header.vote
     }
 
     pub(super) fn vote_settles(&self) -> Instant {
-        let settles = lock(&self.shared.memory).vote_settles;
+        let settles = self.shared.memory.lock().vote_settles;
         settles.unwrap_or_else(|| Instant::now() + Duration::from_millis(1))
     }
 
     /// The log's position, including entries that are not synced yet.
     pub(super) fn position(&self) -> Mark {
-        let memory = lock(&self.shared.memory);
+        let memory = self.shared.memory.lock();
         Mark {
             vote: memory.header.vote.map(wire::Vote::leader_id),
             log: memory.tail.last,
@@ -190,19 +191,19 @@ impl Log {
     }
 
     pub(super) fn synced(&self) -> Option<LogId> {
-        lock(&self.shared.memory).synced
+        self.shared.memory.lock().synced
     }
 
     pub(super) fn marks(&self) -> Marks {
-        lock(&self.shared.memory).knowledge.marks.clone()
+        self.shared.memory.lock().knowledge.marks.clone()
     }
 
     pub(super) fn mark(&self, member: MemberId) -> Mark {
-        lock(&self.shared.memory).knowledge.marks.of(member)
+        self.shared.memory.lock().knowledge.marks.of(member)
     }
 
     pub(super) fn raise_mark(&self, member: MemberId, mark: Mark) {
-        let mut memory = lock(&self.shared.memory);
+        let mut memory = self.shared.memory.lock();
         if memory.knowledge.marks.raise(member, mark)
             && memory.marks_posted.elapsed() >= MARK_INTERVAL
         {
@@ -214,7 +215,7 @@ impl Log {
 
     /// Drops the marks of former members, and flushes delayed ones.
     pub(super) fn tidy_marks(&self, is_member: impl Fn(MemberId) -> bool) {
-        let mut memory = lock(&self.shared.memory);
+        let mut memory = self.shared.memory.lock();
         memory.knowledge.marks.retain(is_member);
         if memory.marks_posted.elapsed() < 4 * super::node::TICK {
             drop(memory);
@@ -223,12 +224,12 @@ impl Log {
     }
 
     pub(super) fn rollback(&self) -> Option<String> {
-        lock(&self.shared.memory).knowledge.rollback.clone()
+        self.shared.memory.lock().knowledge.rollback.clone()
     }
 
     /// Returns whether the rollback state changed. The first reason is retained.
     pub(super) fn set_rollback(&self, why: Option<String>) -> bool {
-        let mut memory = lock(&self.shared.memory);
+        let mut memory = self.shared.memory.lock();
         let is_change = memory.knowledge.rollback.is_some() != why.is_some();
         if is_change {
             memory.knowledge.rollback = why;
@@ -239,22 +240,22 @@ impl Log {
     }
 
     pub(super) async fn supersede(&self, verdict: wire::Superseded) {
-        lock(&self.shared.memory).knowledge.superseded = Some(verdict);
+        self.shared.memory.lock().knowledge.superseded = Some(verdict);
         let shared = Arc::clone(&self.shared);
         let _ = self.worker.run(move |file| shared.flush(file)).await;
     }
 
     pub(super) fn space(&self) -> SpaceLevel {
-        lock(&self.shared.memory).space
+        self.shared.memory.lock().space
     }
 
     pub(super) fn may_use_journal(&self) -> bool {
-        lock(&self.shared.memory).may_use_journal
+        self.shared.memory.lock().may_use_journal
     }
 
     /// Switches to log format 2 with the next append.
     pub(super) fn allow_journal(&self) {
-        lock(&self.shared.memory).may_use_journal = true;
+        self.shared.memory.lock().may_use_journal = true;
     }
 
     /// The next append starts a new file.
@@ -270,22 +271,22 @@ impl Log {
 
     /// Bytes appended since this process started.
     pub(super) fn appended_bytes(&self) -> u64 {
-        lock(&self.shared.memory).appended_bytes
+        self.shared.memory.lock().appended_bytes
     }
 
     /// Queues a flush, which also retries failed appends and detects recovered free space.
     pub(super) fn flush_soon(&self) {
-        if !std::mem::replace(&mut lock(&self.shared.memory).is_flush_queued, true) {
+        if !std::mem::replace(&mut self.shared.memory.lock().is_flush_queued, true) {
             let shared = Arc::clone(&self.shared);
             self.worker.post(move |file| {
-                lock(&shared.memory).is_flush_queued = false;
+                shared.memory.lock().is_flush_queued = false;
                 let _ = shared.flush(file);
             });
         }
     }
 
     pub(super) fn release_memory(&self) {
-        let mut memory = lock(&self.shared.memory);
+        let mut memory = self.shared.memory.lock();
         if let Some(synced) = memory.synced {
             memory.evict_up_to(synced.index, IDLE_CACHE_BYTES);
         }
@@ -294,7 +295,7 @@ impl Log {
 
     pub(super) async fn close(&self) {
         let shared = Arc::clone(&self.shared);
-        lock(&shared.memory).may_use_journal = false;
+        shared.memory.lock().may_use_journal = false;
         self.worker.post(move |file| {
             if let Err(error) = file.close_journal() {
                 tracing::warn!(%error, "the log may still be in format 2; before a downgrade, start and stop this version again");
@@ -319,7 +320,7 @@ impl Log {
                 .health
                 .record("raft.db", file.update(header, &deleted))?;
             shared.record_progress(file);
-            let mut memory = lock(&shared.memory);
+            let mut memory = shared.memory.lock();
             (memory.header, memory.synced) = (header, file.synced().last);
             memory.forget(&deleted);
             Ok(())
@@ -331,7 +332,7 @@ impl Log {
             return Ok(Vec::new());
         }
         let (first_cached, cached) = {
-            let memory = lock(&self.shared.memory);
+            let memory = self.shared.memory.lock();
             let mut bytes = 0;
             let cached = memory.newest.range(indexes.clone()).map(|(_, entry)| entry);
             let cached = cached.take_while(|entry| {
@@ -383,7 +384,7 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(lock(&self.shared.memory).header.vote.map(Into::into))
+        Ok(self.shared.memory.lock().header.vote.map(Into::into))
     }
 }
 
@@ -393,7 +394,7 @@ impl RaftLogStorage<Types> for Log {
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         // Wait for any purge that is still queued.
         self.worker.persist(|_| Ok(())).await?;
-        let memory = lock(&self.shared.memory);
+        let memory = self.shared.memory.lock();
         Ok(LogState {
             last_purged_log_id: memory.header.purged.map(Into::into),
             last_log_id: memory.tail.last,
@@ -406,12 +407,12 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (vote, started) = ((*vote).into(), Instant::now());
-        lock(&self.shared.memory).vote_settles = None;
+        self.shared.memory.lock().vote_settles = None;
         let job = self.update(move |header| header.vote = Some(vote), 0..0);
         self.worker.persist(job).await?;
         // A voter, the winner and then each follower store a vote in turn.
         let others = (3 * started.elapsed()).min(super::election::VOTE_TIMEOUT);
-        lock(&self.shared.memory).vote_settles = Some(Instant::now() + others);
+        self.shared.memory.lock().vote_settles = Some(Instant::now() + others);
         Ok(())
     }
 
@@ -420,7 +421,7 @@ impl RaftLogStorage<Types> for Log {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        let mut memory = lock(&self.shared.memory);
+        let mut memory = self.shared.memory.lock();
         for entry in entries {
             memory.tail.push(&entry);
             memory.newest_bytes += size(&entry);
@@ -440,7 +441,7 @@ impl RaftLogStorage<Types> for Log {
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let job = self.update(|_| {}, last.map_or(0, |id| id.index + 1)..u64::MAX);
         self.worker.persist(job).await?;
-        let mut memory = lock(&self.shared.memory);
+        let mut memory = self.shared.memory.lock();
         let purged = memory.header.purged.map(Into::into);
         memory.tail.last = memory.tail.last.min(last).max(purged);
         Ok(())
@@ -455,12 +456,12 @@ impl RaftLogStorage<Types> for Log {
             .synced()
             .is_some_and(|synced| synced.index > last.index)
         {
-            lock(&self.shared.memory).forget(&(0..last.index + 1));
+            self.shared.memory.lock().forget(&(0..last.index + 1));
             self.worker.post(|file| drop(job(file)));
             return Ok(());
         }
         self.worker.persist(job).await?;
-        let mut memory = lock(&self.shared.memory);
+        let mut memory = self.shared.memory.lock();
         let later = memory.tail.last.filter(|id| id.index > last.index);
         memory.tail.last = later.or(Some(last));
         Ok(())

@@ -1,19 +1,20 @@
 //! openraft's state machine: applies entries to the replica, feeds the sink, and responds to this member's writers.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_util::{Stream, TryStreamExt as _};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotOf, StoredMembershipOf};
 use openraft::{EntryPayload, RaftSnapshotBuilder, StoredMembership};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::history::History;
 use super::propose::Proposals;
 use super::snapshot::{SnapshotSource, Spool};
 use super::worker::{DiskHealth, Worker};
-use super::{Entry, LogId, MemberId, Position, Types, lock, wire};
+use super::{Entry, LogId, MemberId, Position, Types, wire};
 use crate::sqlite::{Durability, Replica};
 use crate::{Error, NoSink, Revision, Sink, SqliteOptions, Term};
 
@@ -78,11 +79,11 @@ impl Machine {
 
     fn restart_history(&self, terms: Vec<LogId>) {
         let history = History::new(terms, self.position.last_log_id, self.replica.hash());
-        *lock(&self.progress.history) = history;
+        *self.progress.history.lock() = history;
     }
 
     fn stored_position(&self) -> wire::Position {
-        let history = lock(&self.progress.history);
+        let history = self.progress.history.lock();
         wire::Position::new(self.member, &self.position, history.terms())
     }
 
@@ -120,7 +121,10 @@ impl Machine {
                 },
             }
             self.position.last_log_id = Some(log_id);
-            lock(&self.progress.history).push(log_id, self.replica.hash());
+            self.progress
+                .history
+                .lock()
+                .push(log_id, self.replica.hash());
         }
         if !events.is_empty() {
             self.sink.committed(&events);

@@ -9,7 +9,7 @@ use openraft::{ChangeMembers, Instant as _};
 
 use super::node::{Node, QUORUM_TIMEOUT, TICK};
 use super::wire::{self, Announce, Request, Verdict};
-use super::{LogId, MemberId, Membership, Server, lock};
+use super::{LogId, MemberId, Membership, Server};
 use crate::sqlite::SpaceLevel;
 use crate::{Error, Role};
 
@@ -184,7 +184,7 @@ impl Node {
     pub(super) async fn announce_forever(&self) {
         let mut refusals = 0;
         loop {
-            let server = lock(&self.server).clone();
+            let server = self.server.lock().clone();
             let is_recorded = self.membership().get_node(&self.id) == Some(&server);
             let mut is_removed = false;
             if !is_recorded || self.silence().is_none_or(|time| time > UNRESPONSIVE / 2) {
@@ -210,7 +210,7 @@ impl Node {
     /// Sends one announcement to all members. Returns whether any of them reports this member as removed.
     pub(super) async fn announce(&self) -> Result<bool, Error> {
         let announcement = Announce {
-            member: wire::Member::new(self.id, &lock(&self.server)),
+            member: wire::Member::new(self.id, &self.server.lock()),
             is_joining: self.progress.applied.borrow().index.is_none(),
             replaces: self.options.replaces,
             process: self.progress.proposals.origin,

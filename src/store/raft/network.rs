@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
@@ -14,13 +14,14 @@ use openraft::raft::{
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
+use parking_lot::Mutex;
 
 use super::election::VOTE_TIMEOUT;
 use super::machine::SnapshotData;
 use super::marks::Mark;
 use super::node::Node;
 use super::wire::{self, Request, Stamp};
-use super::{CallError, LogId, MemberId, Server, Transport, Types, Vote, lock};
+use super::{CallError, LogId, MemberId, Server, Transport, Types, Vote};
 
 /// openraft's own limit is one heartbeat interval, which a large entry or a slow disk exceeds.
 pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,7 +63,8 @@ impl Peers {
 
     /// Adds the address of a peer that this member's own membership may lack.
     pub(super) fn learn(&self, member: MemberId, address: &str) {
-        lock(&self.addresses)
+        self.addresses
+            .lock()
             .entry(member)
             .or_insert_with(|| Address {
                 recorded: address.to_owned(),
@@ -71,11 +73,11 @@ impl Peers {
     }
 
     pub(super) fn ids(&self) -> Vec<MemberId> {
-        lock(&self.addresses).keys().copied().collect()
+        self.addresses.lock().keys().copied().collect()
     }
 
     pub(super) fn address(&self, member: MemberId) -> Option<String> {
-        let addresses = lock(&self.addresses);
+        let addresses = self.addresses.lock();
         let address = addresses.get(&member)?;
         Some(
             address
@@ -87,7 +89,7 @@ impl Peers {
     }
 
     pub(super) fn record(&self, member: MemberId, server: &Server) {
-        let mut addresses = lock(&self.addresses);
+        let mut addresses = self.addresses.lock();
         if addresses
             .get(&member)
             .is_none_or(|known| known.recorded != server.address)
@@ -101,11 +103,11 @@ impl Peers {
     }
 
     pub(super) fn retain(&self, is_member: impl Fn(&MemberId) -> bool) {
-        lock(&self.addresses).retain(|id, _| is_member(id));
+        self.addresses.lock().retain(|id, _| is_member(id));
     }
 
     pub(super) fn announced(&self, member: MemberId, server: &Server) {
-        let mut addresses = lock(&self.addresses);
+        let mut addresses = self.addresses.lock();
         // Also accept a member that joined while this one was down; it may be the leader by now.
         let known = addresses.entry(member).or_insert_with(|| Address {
             recorded: server.address.clone(),

@@ -1,11 +1,12 @@
 //! A running member: the state that its tasks share, and the timer that publishes its role and does the housekeeping.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config, SnapshotPolicy};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -18,7 +19,7 @@ use super::machine::{Machine, Progress, StateMachine};
 use super::network::Peers;
 use super::rpc::Acknowledged;
 use super::worker::Worker;
-use super::{MemberId, Raft, RaftOptions, Server, Transport, directory, lock, wire};
+use super::{MemberId, Raft, RaftOptions, Server, Transport, directory, wire};
 use crate::sqlite::{Durability, SpaceLevel};
 use crate::{Error, Role, Term};
 
@@ -171,7 +172,7 @@ impl Node {
     }
 
     pub(super) fn heard_from_leader(&self) {
-        *lock(&self.contact) = Some(Instant::now());
+        *self.contact.lock() = Some(Instant::now());
         if *self.role.borrow() == Role::NoQuorum {
             self.publish_role();
         }
@@ -179,7 +180,7 @@ impl Node {
 
     /// `None` if there has been no contact since the start.
     pub(super) fn silence(&self) -> Option<Duration> {
-        lock(&self.contact).map(|contact| contact.elapsed())
+        self.contact.lock().map(|contact| contact.elapsed())
     }
 
     /// Fails fast if waiting for a quorum is pointless.
@@ -256,7 +257,7 @@ impl Node {
         if leading.is_some() {
             let acknowledged = self.acknowledged();
             let at = acknowledged.and_then(|age| Instant::now().checked_sub(age));
-            let mut contact = lock(&self.contact);
+            let mut contact = self.contact.lock();
             *contact = at.max(*contact);
         }
         let problem = self.unfit_to_serve();

@@ -4,20 +4,21 @@
 //! or an entry of a later leader has been applied without it. Anything else could apply a write twice.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::linger::{self, LINGER, Linger};
 use super::node::Node;
 use super::wire::{self, Proposal, Propose, Proposed, Request};
-use super::{CallError, Types, Vote, lock};
+use super::{CallError, Types, Vote};
 use crate::sqlite::SpaceLevel;
 use crate::{Error, Revision, StoreFuture, Term, Transaction};
 
@@ -90,7 +91,7 @@ impl Proposals {
     pub(super) fn submit(&self, transaction: Transaction) -> StoreFuture<Revision> {
         let (reply, response) = oneshot::channel();
         let is_queued = Arc::new(AtomicBool::new(true));
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.queue.len() >= MAX_QUEUED {
             state.queue.retain(|write| !write.reply.is_closed());
         }
@@ -116,30 +117,30 @@ impl Proposals {
     /// Takes the in-flight batch of a log entry, if this process proposed it.
     pub(super) fn claim(&self, proposal: &Proposal) -> Option<InFlight> {
         let is_own = proposal.origin == self.origin;
-        is_own.then(|| lock(&self.state).in_flight.remove(&proposal.sequence))?
+        is_own.then(|| self.state.lock().in_flight.remove(&proposal.sequence))?
     }
 
     /// An entry of `term` was applied: batches of earlier terms that have not appeared never will.
     pub(super) fn supersede(&self, term: Term) {
-        lock(&self.state).applied_term = term;
+        self.state.lock().applied_term = term;
         self.requeue(|_, batch| batch.term < term);
     }
 
     /// Drops all batches in flight; their writers get [`Error::Unknown`].
     pub(super) fn abandon(&self) {
-        lock(&self.state).in_flight.clear();
+        self.state.lock().in_flight.clear();
     }
 
     pub(super) fn close(&self) {
         self.abandon();
-        lock(&self.linger).release(Instant::now());
-        for write in lock(&self.state).queue.drain(..) {
+        self.linger.lock().release(Instant::now());
+        for write in self.state.lock().queue.drain(..) {
             let _ = write.reply.send(Err(Error::Unavailable));
         }
     }
 
     fn requeue(&self, is_lost: impl Fn(u64, &InFlight) -> bool) {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         let lost = state
             .in_flight
             .extract_if(.., |sequence, batch| is_lost(*sequence, batch));
@@ -156,7 +157,7 @@ impl Proposals {
         term: Term,
         space: SpaceLevel,
     ) -> Option<(Propose, oneshot::Receiver<()>)> {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         if term < state.applied_term {
             return None;
         }
@@ -285,7 +286,10 @@ impl Node {
         let (responder, result) = ProgressResponder::complete_only();
         let (proposals, may_linger) = (&self.progress.proposals, request.may_linger);
         let urgent =
-            lock(&proposals.linger).offer((request, responder), may_linger, Instant::now());
+            proposals
+                .linger
+                .lock()
+                .offer((request, responder), may_linger, Instant::now());
         match urgent {
             Some(accepted) => self.append_accepted(accepted).await?,
             None => proposals.held.notify_one(),
@@ -312,11 +316,11 @@ impl Node {
     pub(super) async fn release_forever(&self) {
         let proposals = &self.progress.proposals;
         loop {
-            while !lock(&proposals.linger).is_holding() {
+            while !proposals.linger.lock().is_holding() {
                 proposals.held.notified().await;
             }
             tokio::time::sleep(LINGER).await;
-            let held = lock(&proposals.linger).release(Instant::now());
+            let held = proposals.linger.lock().release(Instant::now());
             for accepted in held {
                 // The proposer learns of a failure from its dropped responder.
                 let _ = self.append_accepted(accepted).await;

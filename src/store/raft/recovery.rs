@@ -10,7 +10,7 @@ use super::integrity::Dispute;
 use super::marks::Mark;
 use super::node::{Node, QUORUM_TIMEOUT, TICK};
 use super::wire::{self, Request};
-use super::{LogId, MemberId, lock};
+use super::{LogId, MemberId};
 use crate::{Error, Role};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -205,7 +205,7 @@ impl Node {
     /// Compares this member's state with the voters' at one entry.
     async fn audit(&self) {
         self.findings().is_challenged = false;
-        let Some((at, own)) = lock(&self.progress.history).last() else {
+        let Some((at, own)) = self.progress.history.lock().last() else {
             return;
         };
         let ask = async |voter: MemberId| {
@@ -244,7 +244,7 @@ impl Node {
         let reached = applied.wait_for(|applied| applied.index >= Some(id.index));
         let _ = tokio::time::timeout(CALL_TIMEOUT / 2, async { reached.await.map(drop) }).await;
         wire::Hash {
-            hash: lock(&self.progress.history).hash_at(id),
+            hash: self.progress.history.lock().hash_at(id),
         }
     }
 

@@ -1,13 +1,12 @@
 //! Handlers for requests from other members.
 
-use std::sync::Mutex;
-
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest};
+use parking_lot::Mutex;
 
 use super::node::Node;
 use super::wire::{self, Request, Stamp, encode};
-use super::{LogId, MemberId, Vote, lock};
+use super::{LogId, MemberId, Vote};
 use crate::Error;
 
 /// The current leader, and the last entry that this member has acknowledged to it.
@@ -133,7 +132,7 @@ impl Node {
         let repeat = async {
             if is_heartbeat {
                 tokio::time::sleep(self.options.timing.heartbeat / 4).await;
-                let known = *lock(&self.acknowledged.0);
+                let known = *self.acknowledged.0.lock();
                 if known.is_some_and(|(leader, known)| leader == vote && known >= last)
                     && self.log.vote() == Some(vote.into())
                 {
@@ -150,7 +149,7 @@ impl Node {
         let mut response = wire::Appended::default();
         match result.map_err(stopped)? {
             AppendEntriesResponse::Success => {
-                let mut known = lock(&self.acknowledged.0);
+                let mut known = self.acknowledged.0.lock();
                 if known.is_none_or(|(leader, known)| {
                     (leader.leader_id, known) < (vote.leader_id, last)
                 }) {

@@ -1,13 +1,14 @@
 //! Owns one file and runs jobs on it in order, off the async runtime.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::{DiskIo, lock};
+use super::DiskIo;
 use crate::Error;
 
 const RETRY: Duration = Duration::from_secs(1);
@@ -45,9 +46,9 @@ impl<T: Send + 'static> Worker<T> {
                 let thread = std::thread::Builder::new().name(name.to_owned());
                 let work = move || {
                     while let Some(job) = queue.blocking_recv() {
-                        *lock(&busy) = Some(Instant::now());
-                        job(&mut lock(&shared));
-                        *lock(&busy) = None;
+                        *busy.lock() = Some(Instant::now());
+                        job(&mut shared.lock());
+                        *busy.lock() = None;
                         if queue.is_empty() {
                             sampan_util::memory::release_to_kernel();
                         }
@@ -59,7 +60,7 @@ impl<T: Send + 'static> Worker<T> {
             }
             DiskIo::Simulated(mut latency) => drop(tokio::spawn(async move {
                 while let Some(job) = queue.recv().await {
-                    *lock(&busy) = Some(Instant::now());
+                    *busy.lock() = Some(Instant::now());
                     loop {
                         let delay = *latency.borrow_and_update();
                         tokio::select! {
@@ -68,8 +69,8 @@ impl<T: Send + 'static> Worker<T> {
                             Ok(()) = latency.changed() => {}
                         }
                     }
-                    job(&mut lock(&shared));
-                    *lock(&busy) = None;
+                    job(&mut shared.lock());
+                    *busy.lock() = None;
                 }
             })),
         }
@@ -82,7 +83,7 @@ impl<T: Send + 'static> Worker<T> {
 
     /// Returns an error if the current job has missed its deadline.
     pub(super) fn overdue(&self, file: &'static str) -> Option<Error> {
-        let waited = (*lock(&self.busy_since))?.elapsed();
+        let waited = (*self.busy_since.lock())?.elapsed();
         let seconds = waited.as_secs();
         (waited >= DEADLINE).then_some(Error::DiskTimeout { file, seconds })
     }
@@ -92,7 +93,8 @@ impl<T: Send + 'static> Worker<T> {
         &self,
         job: impl FnOnce(&mut T) -> Result<R, Error>,
     ) -> Result<R, Error> {
-        lock(&self.owned)
+        self.owned
+            .lock()
             .as_mut()
             .map_or(Err(Error::Unavailable), job)
     }
@@ -146,13 +148,13 @@ pub(super) struct DiskHealth(Mutex<Option<Error>>);
 
 impl DiskHealth {
     pub(super) fn problem(&self) -> Option<Error> {
-        lock(&self.0).clone()
+        self.0.lock().clone()
     }
 
     pub(super) fn record<T>(&self, file: &str, result: Result<T, Error>) -> Result<T, Error> {
         let problem = result.as_ref().err();
         match (
-            std::mem::replace(&mut *lock(&self.0), problem.cloned()),
+            std::mem::replace(&mut *self.0.lock(), problem.cloned()),
             problem,
         ) {
             (None, Some(error)) => {

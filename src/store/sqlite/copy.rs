@@ -1,11 +1,12 @@
 //! The last good copy, refreshed at startup and periodically, and the scrub of a single server's database.
 
 use std::fs;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use parking_lot::Mutex;
 use rusqlite::{Connection, InterruptHandle};
 
 use super::file_guard::FileGuard;
@@ -62,7 +63,7 @@ pub(super) fn make(
     options: &SqliteOptions,
     copying: &Mutex<()>,
 ) -> Result<(), Error> {
-    let _alone = copying.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = copying.lock();
     check_free_space(options)?;
     file::copy_to(connection, &options.good_copy())
 }

@@ -2,11 +2,12 @@
 
 use std::fs::File;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
 use crossbeam_channel::{Sender, TrySendError, bounded};
+use parking_lot::Mutex;
 use rusqlite::Connection;
 use tokio::sync::{oneshot, watch};
 
@@ -128,11 +129,9 @@ impl SqliteStore {
         let reader = self.reader.clone();
         Box::pin(async move {
             flushed.await?;
-            tokio::task::spawn_blocking(move || {
-                read(&reader.lock().unwrap_or_else(PoisonError::into_inner))
-            })
-            .await
-            .unwrap_or(Err(Error::Unavailable))
+            tokio::task::spawn_blocking(move || read(&reader.lock()))
+                .await
+                .unwrap_or(Err(Error::Unavailable))
         })
     }
 }
@@ -192,20 +191,12 @@ impl Store for SqliteStore {
     }
 
     fn close(&self) {
-        let copy = self
-            .copy
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let copy = self.copy.lock().take();
         if let Some(copy) = copy {
             copy.stop();
         }
         let _ = self.commands.send(Command::Stop);
-        let thread = self
-            .thread
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let thread = self.thread.lock().take();
         if let Some(thread) = thread
             && thread.join().is_err()
         {

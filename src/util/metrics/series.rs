@@ -1,7 +1,8 @@
 //! Labelled counters and histograms, for components that own their metrics.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::bounded::Bounded;
 use super::family::{Family, escape};
@@ -14,10 +15,6 @@ pub fn render(labels: Labels<'_>) -> String {
     let pairs = labels.iter();
     let pairs = pairs.map(|(name, value)| format!("{name}=\"{}\"", escape(value)));
     pairs.collect::<Vec<_>>().join(",")
-}
-
-fn locked<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
-    lock.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A counter with labels.
@@ -37,11 +34,11 @@ impl Counter {
     }
 
     pub fn count(&self, labels: Labels<'_>) {
-        *locked(&self.counts).update(render(labels)) += 1;
+        *self.counts.lock().update(render(labels)) += 1;
     }
 
     pub fn render(&self, out: &mut String) {
-        let counts = locked(&self.counts);
+        let counts = self.counts.lock();
         if counts.is_empty() {
             return;
         }
@@ -80,7 +77,7 @@ impl Histogram {
 
     pub fn observe(&self, labels: Labels<'_>, took: Duration) {
         let seconds = took.as_secs_f64();
-        let mut all = locked(&self.times);
+        let mut all = self.times.lock();
         let times = all.update(render(labels));
         times.buckets.resize(self.bounds.len() + 1, 0);
         times.seconds += seconds;
@@ -89,7 +86,7 @@ impl Histogram {
     }
 
     pub fn render(&self, out: &mut String) {
-        let all = locked(&self.times);
+        let all = self.times.lock();
         if all.is_empty() {
             return;
         }

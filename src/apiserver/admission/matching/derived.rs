@@ -1,8 +1,9 @@
 //! A cache of values derived from API objects, rebuilt once per change: compiled policies, parsed webhooks.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use serde_json::Value;
 
 use crate::auth::{ObjectChange, ObjectSource as _};
@@ -30,10 +31,7 @@ impl<T: Send + Sync + 'static> DerivedCache<T> {
 
     /// The current values, ordered by name.
     pub fn snapshot(&self) -> DerivedMap<T> {
-        self.0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.read().clone()
     }
 
     fn changed(&self, change: &ObjectChange, make: fn(&Value) -> T) {
@@ -41,7 +39,7 @@ impl<T: Send + Sync + 'static> DerivedCache<T> {
         let made = new
             .and_then(|bytes| serde_json::from_slice(bytes).ok())
             .map(|object| Arc::new(make(&object)));
-        let mut slot = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.0.write();
         let mut all = BTreeMap::clone(&slot);
         match made {
             Some(made) => all.insert(change.name.clone(), made),

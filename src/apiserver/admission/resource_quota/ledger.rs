@@ -1,8 +1,9 @@
 //! A quota's usage: charging and counting.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sampan_api::meta::{self, at, entries, text};
 use sampan_api::quantity::Quantity;
 use sampan_api::quota::{Amounts, Subject, add, amounts};
@@ -37,7 +38,7 @@ impl Ledger {
 
     /// Held while a namespace is charged.
     pub(super) fn lock(&self, namespace: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.locks.lock();
         locks.retain(|name, lock| Arc::strong_count(lock) > 1 || name == namespace);
         locks.entry(namespace.to_owned()).or_default().clone()
     }

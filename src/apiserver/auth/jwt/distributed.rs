@@ -2,8 +2,9 @@
 //! another token, which is validated like the first and verified with its own issuer's keys.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sampan_net::HttpClient;
 use sampan_pki::jwk::UnverifiedToken;
 use sampan_util::lru::Lru;
@@ -79,7 +80,7 @@ impl DistributedClaimResolver {
     }
 
     fn keys(&self, issuer: &str) -> Arc<IssuerKeys> {
-        let mut all = self.issuers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.issuers.lock();
         let new = || Arc::new(IssuerKeys::new(self.client.clone(), issuer, ""));
         Arc::clone(all.get_or_insert_with(issuer.to_owned(), new))
     }

@@ -1,11 +1,12 @@
 //! An issuer's public keys, located through OIDC discovery and refetched when no cached key verifies a token.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, header};
 use http_body_util::{BodyExt as _, Limited};
+use parking_lot::RwLock;
 use sampan_net::{HttpClient, empty};
 use sampan_pki::jwk::{KeySet, UnverifiedToken};
 use serde_json::Value;
@@ -50,7 +51,7 @@ impl IssuerKeys {
     }
 
     fn known(&self) -> Arc<KeySet> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         Arc::clone(&known)
     }
 
@@ -88,7 +89,7 @@ impl IssuerKeys {
         let document = self.get(&url).await?;
         let keys = KeySet::parse(&document)
             .ok_or_else(|| format!("{url} did not return a JSON Web Key Set"))?;
-        *self.known.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
+        *self.known.write() = Arc::new(keys);
         fetching.keys_url = Some(url);
         Ok(())
     }

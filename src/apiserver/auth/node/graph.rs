@@ -1,8 +1,8 @@
 //! The graph of references from nodes to objects.
 
 use std::collections::HashMap;
-use std::sync::{PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use sampan_api::meta::{self, fields};
 use sampan_api::text::member;
 use serde::Deserialize;
@@ -54,7 +54,7 @@ pub struct Graph(RwLock<Inner>);
 
 impl Graph {
     pub fn is_related(&self, node: &str, kind: ObjectKind, namespace: &str, name: &str) -> bool {
-        let inner = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let inner = self.0.read();
         let direct = |kind: ObjectKind, namespace: &str, name: &str| {
             inner
                 .nodes_of
@@ -88,7 +88,7 @@ impl Graph {
         }
         let key = (change.namespace.clone(), change.name.clone());
         let entry = new.and_then(|pod| pod_entry(&key, &pod));
-        let mut inner = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.0.write();
         if let Some(old) = inner.pods.remove(&key) {
             for object in old.objects {
                 inner.release(&object, &old.node);
@@ -107,7 +107,7 @@ impl Graph {
             let volume: Value = serde_json::from_slice(volume).ok()?;
             Some(volume_entry(&volume))
         });
-        let mut inner = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.0.write();
         if let Some(old) = inner.volumes.remove(&change.name) {
             for secret in old.secrets {
                 if let Some(volumes) = inner.secret_volumes.get_mut(&secret) {
@@ -138,7 +138,7 @@ impl Graph {
     /// Updates an object that references its node directly, in `spec.nodeName`.
     fn own_changed(&self, kind: ObjectKind, change: &ObjectChange) {
         let id = (kind, String::new(), change.name.clone());
-        let mut inner = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.0.write();
         inner.nodes_of.remove(&id);
         if let Some(node) = change.new.as_deref().and_then(node_in) {
             inner.hold(id, &node);

@@ -4,10 +4,11 @@
 //! seed.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use parking_lot::RwLock;
 use prost::Message;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::net::UnixStream;
@@ -85,8 +86,7 @@ impl Plugin {
     }
 
     fn known(&self) -> Option<Result<CurrentSeed, String>> {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
-        current.clone()
+        self.current.read().clone()
     }
 
     /// The current seed. Only calls before the first status block; later ones fail at once if the plugin is down.
@@ -166,7 +166,7 @@ impl Worker {
         } else {
             RETRY_INTERVAL
         };
-        let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.write();
         match found {
             Ok(new) => *current = Some(Ok(new)),
             Err(why) => {
@@ -181,7 +181,7 @@ impl Worker {
     }
 
     fn known(&self) -> Option<CurrentSeed> {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.read();
         current.as_ref()?.as_ref().ok().cloned()
     }
 

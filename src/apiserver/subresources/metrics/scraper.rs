@@ -1,7 +1,7 @@
 //! Scrapes kubelets and caches each node's last sample, since a rate needs two samples of a counter.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex as Lock, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
@@ -60,21 +60,21 @@ impl NodeCacheEntry {
 pub struct NodeScraper {
     relay: Arc<Relay>,
     /// Concurrent requests for a node share one scrape.
-    nodes: Lock<HashMap<String, Arc<Mutex<NodeCacheEntry>>>>,
+    nodes: parking_lot::Mutex<HashMap<String, Arc<Mutex<NodeCacheEntry>>>>,
 }
 
 impl NodeScraper {
     pub fn new(relay: Arc<Relay>) -> Self {
         Self {
             relay,
-            nodes: Lock::default(),
+            nodes: parking_lot::Mutex::default(),
         }
     }
 
     /// The usage on a node; `None` if it cannot be scraped.
     pub async fn of(&self, node: &str) -> Option<Arc<Rates>> {
         let kept = {
-            let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut nodes = self.nodes.lock();
             // Evict stale entries, such as those of deleted nodes.
             nodes.retain(|_, kept| match kept.try_lock() {
                 Ok(kept) => kept.is_current(),

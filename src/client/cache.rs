@@ -1,5 +1,8 @@
 //! An informer's cache: the served bytes of every object, decoded on demand.
+//!
+//! It is not generic over the kind, so that it is compiled once. [`Lister`](crate::Lister) restores the type.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::{Bound, Range};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,9 +19,35 @@ use serde::de::Error as _;
 use tokio::sync::watch;
 
 use crate::client::{Resource, parse_revision};
-use crate::informer::Change;
 use crate::key::ObjectKey;
 use crate::reflector::Sink;
+
+/// A decoded object of the cache's kind.
+pub(crate) type Object = Arc<dyn Any + Send + Sync>;
+
+/// What a cache knows of its kind.
+#[derive(Clone, Copy)]
+pub(crate) struct Kind {
+    pub(crate) name: &'static str,
+    pub(crate) plural: &'static str,
+    pub(crate) from_json: fn(&str) -> serde_json::Result<Object>,
+}
+
+impl Kind {
+    pub(crate) fn of<K: Resource>() -> Self {
+        Self {
+            name: K::KIND,
+            plural: K::URL_PATH_SEGMENT,
+            from_json: |text| Ok(Arc::new(K::from_json(text)?)),
+        }
+    }
+}
+
+/// A [`Change`](crate::Change) without its type.
+pub(crate) enum ObjectChange {
+    Applied { old: Option<Object>, new: Object },
+    Deleted(Object),
+}
 
 /// The subset of an object's metadata that stays decoded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -87,34 +116,42 @@ impl Meta {
 
     /// Decodes the object without `managedFields`: they are half of the work, no component reads them, and a write that
     /// omits them leaves them unchanged.
-    pub(crate) fn decode<K: Resource>(&self, object: &[u8]) -> Result<K, serde_json::Error> {
+    pub(crate) fn decode<T>(
+        &self,
+        object: &[u8],
+        from_json: fn(&str) -> serde_json::Result<T>,
+    ) -> serde_json::Result<T> {
         let text = str::from_utf8(object).map_err(serde_json::Error::custom)?;
         match &self.managed {
-            Some(at) => K::from_json(&[&text[..at.start], "null", &text[at.end..]].concat()),
-            None => K::from_json(text),
+            Some(at) => from_json(&[&text[..at.start], "null", &text[at.end..]].concat()),
+            None => from_json(text),
         }
     }
 }
 
-pub(crate) struct Entry<K> {
+pub(crate) struct Entry {
     object: Bytes,
     meta: Meta,
     /// Unique among the entries of its cache.
     number: u64,
-    decoded: Arc<Decoded<K>>,
+    decoded: Arc<Decoded>,
 }
 
 /// Decoded objects, shared by concurrent readers and freed with the last reference. A weak pointer retains the
 /// allocation of the whole struct (kilobytes for a pod), so the entries of a cache share a limited number of slots.
-struct Decoded<K> {
+struct Decoded {
+    kind: Kind,
     entries: AtomicU64,
-    slots: Mutex<HashMap<u64, (u64, Weak<K>)>>,
+    slots: Mutex<HashMap<u64, Slot>>,
 }
 
-impl<K> Decoded<K> {
+/// The number of an entry, and its decoded object.
+type Slot = (u64, Weak<dyn Any + Send + Sync>);
+
+impl Decoded {
     const SLOTS: u64 = 1_024;
 
-    fn get(&self, number: u64) -> Option<Arc<K>> {
+    fn get(&self, number: u64) -> Option<Object> {
         let slots = self.slots.lock();
         let (_, object) = slots
             .get(&(number % Self::SLOTS))
@@ -122,7 +159,7 @@ impl<K> Decoded<K> {
         object.upgrade()
     }
 
-    fn put(&self, number: u64, object: &Arc<K>) {
+    fn put(&self, number: u64, object: &Object) {
         self.slots
             .lock()
             .insert(number % Self::SLOTS, (number, Arc::downgrade(object)));
@@ -137,14 +174,14 @@ impl<K> Decoded<K> {
     }
 }
 
-impl<K> Drop for Entry<K> {
+impl Drop for Entry {
     fn drop(&mut self) {
         self.decoded.forget(self.number);
     }
 }
 
-impl<K: Resource> Entry<K> {
-    fn new(object: Bytes, meta: Meta, decoded: &Arc<Decoded<K>>) -> Arc<Self> {
+impl Entry {
+    fn new(object: Bytes, meta: Meta, decoded: &Arc<Decoded>) -> Arc<Self> {
         Arc::new(Self {
             object,
             meta,
@@ -157,27 +194,22 @@ impl<K: Resource> Entry<K> {
         &self.object
     }
 
-    pub(crate) fn is_deleting(&self) -> bool {
-        self.meta.deleting
-    }
-
     pub(crate) fn labels(&self) -> &LabelSet {
         &self.meta.labels
     }
 
     /// `None` for an object that does not fit the type, which is logged.
-    pub(crate) fn decode(&self) -> Option<Arc<K>> {
+    pub(crate) fn decode(&self) -> Option<Object> {
         if let Some(object) = self.decoded.get(self.number) {
             return Some(object);
         }
-        match self.meta.decode::<K>(&self.object) {
+        match self.meta.decode(&self.object, self.decoded.kind.from_json) {
             Ok(object) => {
-                let object = Arc::new(object);
                 self.decoded.put(self.number, &object);
                 Some(object)
             }
             Err(error) => {
-                tracing::error!(kind = K::KIND, object = %self.meta.key, %error, "cannot decode a cached object");
+                tracing::error!(kind = self.decoded.kind.name, object = %self.meta.key, %error, "cannot decode a cached object");
                 None
             }
         }
@@ -194,24 +226,24 @@ pub(crate) struct Progress {
 }
 
 /// A change handler, called until its scope is shut down.
-pub(crate) struct Handler<K> {
+pub(crate) struct Handler {
     scope: Shutdown,
-    call: Call<K>,
+    call: Call,
 }
 
-type Call<K> = Box<dyn Fn(&Change<K>) + Send + Sync>;
+type Call = Box<dyn Fn(&ObjectChange) + Send + Sync>;
 
-pub(crate) struct Cache<K> {
-    contents: RwLock<Contents<K>>,
+pub(crate) struct Cache {
+    contents: RwLock<Contents>,
     /// Held while a change is applied and dispatched, so that a handler added meanwhile misses nothing and sees nothing
     /// twice.
-    handlers: Mutex<Vec<Handler<K>>>,
+    handlers: Mutex<Vec<Handler>>,
     progress: watch::Sender<Progress>,
-    decoded: Arc<Decoded<K>>,
+    decoded: Arc<Decoded>,
 }
 
-struct Contents<K> {
-    objects: BTreeMap<ObjectKey, Arc<Entry<K>>>,
+struct Contents {
+    objects: BTreeMap<ObjectKey, Arc<Entry>>,
     by_owner: Index,
     /// Indexes of the labels that have been queried.
     by_label: HashMap<&'static str, Index>,
@@ -224,7 +256,7 @@ struct Contents<K> {
 /// Object keys, sorted by an indexed value.
 type Index = BTreeSet<(String, ObjectKey)>;
 
-impl<K> Contents<K> {
+impl Contents {
     fn index(&mut self, meta: &Meta) {
         if !meta.controlled {
             self.free.insert(meta.key.clone());
@@ -252,7 +284,7 @@ impl<K> Contents<K> {
     }
 
     /// The entries that an index has under `text`.
-    fn under(&self, index: &Index, text: &str, namespace: Option<&str>) -> Vec<Arc<Entry<K>>> {
+    fn under(&self, index: &Index, text: &str, namespace: Option<&str>) -> Vec<Arc<Entry>> {
         let first = ObjectKey::new(namespace.unwrap_or_default(), "");
         index
             .range((text.to_owned(), first)..)
@@ -264,8 +296,8 @@ impl<K> Contents<K> {
     }
 }
 
-impl<K: Resource> Cache<K> {
-    pub(crate) fn new() -> Self {
+impl Cache {
+    pub(crate) fn new(kind: Kind) -> Self {
         Self {
             contents: RwLock::new(Contents {
                 objects: BTreeMap::new(),
@@ -277,13 +309,18 @@ impl<K: Resource> Cache<K> {
             handlers: Mutex::new(Vec::new()),
             progress: watch::Sender::new(Progress::default()),
             decoded: Arc::new(Decoded {
+                kind,
                 entries: AtomicU64::new(0),
                 slots: Mutex::default(),
             }),
         }
     }
 
-    fn contents(&self) -> RwLockReadGuard<'_, Contents<K>> {
+    fn kind(&self) -> Kind {
+        self.decoded.kind
+    }
+
+    fn contents(&self) -> RwLockReadGuard<'_, Contents> {
         self.contents.read()
     }
 
@@ -291,7 +328,11 @@ impl<K: Resource> Cache<K> {
         self.progress.subscribe()
     }
 
-    pub(crate) fn get(&self, key: &ObjectKey) -> Option<Arc<Entry<K>>> {
+    pub(crate) fn current(&self) -> Progress {
+        *self.progress.borrow()
+    }
+
+    pub(crate) fn get(&self, key: &ObjectKey) -> Option<Arc<Entry>> {
         self.contents().objects.get(key).cloned()
     }
 
@@ -303,7 +344,7 @@ impl<K: Resource> Cache<K> {
         self.get(key).is_some_and(|entry| entry.number >= mark)
     }
 
-    pub(crate) fn entries(&self, namespace: Option<&str>) -> Vec<Arc<Entry<K>>> {
+    pub(crate) fn entries(&self, namespace: Option<&str>) -> Vec<Arc<Entry>> {
         let contents = self.contents();
         let Some(namespace) = namespace else {
             return contents.objects.values().cloned().collect();
@@ -317,8 +358,14 @@ impl<K: Resource> Cache<K> {
             .collect()
     }
 
+    pub(crate) fn deleting(&self, namespace: Option<&str>) -> Vec<Arc<Entry>> {
+        let mut entries = self.entries(namespace);
+        entries.retain(|entry| entry.meta.deleting);
+        entries
+    }
+
     /// The entries of a namespace whose names start with `prefix`.
-    pub(crate) fn named(&self, namespace: &str, prefix: &str) -> Vec<Arc<Entry<K>>> {
+    pub(crate) fn named(&self, namespace: &str, prefix: &str) -> Vec<Arc<Entry>> {
         let first = ObjectKey::new(namespace, prefix);
         let contents = self.contents();
         contents
@@ -334,7 +381,7 @@ impl<K: Resource> Cache<K> {
         &self,
         uid: &str,
         namespace: Option<&str>,
-    ) -> [Vec<Arc<Entry<K>>>; 2] {
+    ) -> [Vec<Arc<Entry>>; 2] {
         let first = ObjectKey::new(namespace.unwrap_or_default(), "");
         let contents = self.contents();
         let free = contents
@@ -349,7 +396,7 @@ impl<K: Resource> Cache<K> {
         ]
     }
 
-    pub(crate) fn by_owner(&self, uid: &str) -> Vec<Arc<Entry<K>>> {
+    pub(crate) fn by_owner(&self, uid: &str) -> Vec<Arc<Entry>> {
         let contents = self.contents();
         contents.under(&contents.by_owner, uid, None)
     }
@@ -360,7 +407,7 @@ impl<K: Resource> Cache<K> {
         namespace: &str,
         label: &'static str,
         value: &str,
-    ) -> Vec<Arc<Entry<K>>> {
+    ) -> Vec<Arc<Entry>> {
         let mut contents = self.contents.write();
         let Contents {
             objects, by_label, ..
@@ -373,23 +420,23 @@ impl<K: Resource> Cache<K> {
     }
 
     /// The handlers whose scope is still active.
-    fn handlers(&self) -> MutexGuard<'_, Vec<Handler<K>>> {
+    fn handlers(&self) -> MutexGuard<'_, Vec<Handler>> {
         let mut handlers = self.handlers.lock();
         handlers.retain(|handler| !handler.scope.is_triggered());
         handlers
     }
 
     /// Registers a handler after calling it for every existing object.
-    pub(crate) fn add_handler(&self, scope: Shutdown, call: Call<K>) {
+    pub(crate) fn add_handler(&self, scope: Shutdown, call: Call) {
         let mut handlers = self.handlers();
         let existing = self.entries(None);
         for new in existing.iter().filter_map(|entry| entry.decode()) {
-            call(&Change::Applied { old: None, new });
+            call(&ObjectChange::Applied { old: None, new });
         }
         handlers.push(Handler { scope, call });
     }
 
-    fn put(&self, object: Bytes, meta: Meta, handlers: &[Handler<K>]) {
+    fn put(&self, object: Bytes, meta: Meta, handlers: &[Handler]) {
         let old = self.get(&meta.key);
         if let Some(old) = &old {
             if old.meta.resource_version == meta.resource_version && old.meta.uid == meta.uid {
@@ -419,11 +466,11 @@ impl<K: Resource> Cache<K> {
             return;
         }
         if let Some(new) = entry.decode() {
-            notify(handlers, &Change::Applied { old: before, new });
+            notify(handlers, &ObjectChange::Applied { old: before, new });
         }
     }
 
-    fn remove(&self, key: &ObjectKey, last: Option<(&Meta, &[u8])>, handlers: &[Handler<K>]) {
+    fn remove(&self, key: &ObjectKey, last: Option<(&Meta, &[u8])>, handlers: &[Handler]) {
         let removed = {
             let mut contents = self.contents.write();
             let removed = contents.objects.remove(key);
@@ -436,9 +483,9 @@ impl<K: Resource> Cache<K> {
         if handlers.is_empty() {
             return;
         }
-        let last = last.and_then(|(meta, object)| meta.decode(object).ok());
-        if let Some(object) = last.map(Arc::new).or_else(|| entry.decode()) {
-            notify(handlers, &Change::Deleted(object));
+        let last = last.and_then(|(meta, object)| meta.decode(object, self.kind().from_json).ok());
+        if let Some(object) = last.or_else(|| entry.decode()) {
+            notify(handlers, &ObjectChange::Deleted(object));
         }
     }
 
@@ -451,7 +498,7 @@ impl<K: Resource> Cache<K> {
     }
 }
 
-impl<K: Resource> Sink for Cache<K> {
+impl Sink for Cache {
     fn apply(&self, object: Bytes) {
         match Meta::parse(&object) {
             Ok(meta) => {
@@ -459,7 +506,9 @@ impl<K: Resource> Sink for Cache<K> {
                 self.put(object, meta, &self.handlers());
                 self.advance(revision, None);
             }
-            Err(error) => tracing::error!(kind = K::KIND, %error, "cannot read a watched object"),
+            Err(error) => {
+                tracing::error!(kind = self.kind().name, %error, "cannot read a watched object")
+            }
         }
     }
 
@@ -470,7 +519,9 @@ impl<K: Resource> Sink for Cache<K> {
                 self.remove(&meta.key, Some((&meta, &object)), &self.handlers());
                 self.advance(revision, None);
             }
-            Err(error) => tracing::error!(kind = K::KIND, %error, "cannot read a deleted object"),
+            Err(error) => {
+                tracing::error!(kind = self.kind().name, %error, "cannot read a deleted object")
+            }
         }
     }
 
@@ -489,7 +540,7 @@ impl<K: Resource> Sink for Cache<K> {
                     self.put(object, meta, &handlers);
                 }
                 Err(error) => {
-                    tracing::error!(kind = K::KIND, %error, "cannot read a listed object");
+                    tracing::error!(kind = self.kind().name, %error, "cannot read a listed object");
                 }
             }
         }
@@ -501,7 +552,7 @@ impl<K: Resource> Sink for Cache<K> {
     }
 }
 
-fn notify<K>(handlers: &[Handler<K>], change: &Change<K>) {
+fn notify(handlers: &[Handler], change: &ObjectChange) {
     for handler in handlers {
         (handler.call)(change);
     }

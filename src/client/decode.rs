@@ -120,8 +120,8 @@ mod tests {
             schema.decode_from(Origin::Text, &mut object).unwrap();
             schema.forget_empty(&mut object);
             let text = object.to_string();
-            let cached =
-                Meta::parse(text.as_bytes()).and_then(|meta| meta.decode::<K>(text.as_bytes()));
+            let cached = Meta::parse(text.as_bytes())
+                .and_then(|meta| meta.decode(text.as_bytes(), K::from_json));
             for decoded in [from_str::<K>(&text), cached] {
                 // Controllers also write back what they have read.
                 if let Err(error) = decoded.and_then(serde_json::to_value) {

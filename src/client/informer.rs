@@ -1,17 +1,19 @@
 //! Shared informers, which cache watched collections, and their listers.
 
-use std::any::{Any, TypeId};
+use std::any::TypeId;
 use std::collections::HashMap;
-use std::future::Future;
-use std::pin::Pin;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use sampan_api::Target;
 use sampan_api::selector::LabelSet;
 use sampan_util::{Shutdown, task};
+use tokio::sync::watch;
 
-use crate::cache::{Cache, Entry, Progress};
+use crate::cache::{Cache, Entry, Kind, Object, ObjectChange, Progress};
 use crate::client::{Client, ListParams, Resource, target_of};
 use crate::key::ObjectKey;
 use crate::reflector::Reflector;
@@ -50,13 +52,6 @@ struct InformerKey {
     params: ListParams,
 }
 
-type Synced = Box<dyn Fn() -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
-
-struct Registered {
-    cache: Arc<dyn Any + Send + Sync>,
-    synced: Synced,
-}
-
 /// One informer per kind, namespace and selector, started on first use and stopped at shutdown. Must be used within a
 /// tokio runtime.
 #[derive(Clone)]
@@ -65,7 +60,7 @@ pub struct Informers {
     shutdown: Shutdown,
     /// Ends the handlers and waits created through this handle.
     scope: Shutdown,
-    registered: Arc<Mutex<HashMap<InformerKey, Registered>>>,
+    registered: Arc<Mutex<HashMap<InformerKey, Arc<Cache>>>>,
 }
 
 impl Informers {
@@ -101,96 +96,89 @@ impl Informers {
         let key = InformerKey {
             kind: TypeId::of::<K>(),
             namespace: namespace.map(str::to_owned),
-            params: params.clone(),
+            params,
         };
-        let mut registered = self.registered();
-        let known = registered
-            .get(&key)
-            .and_then(|known| Arc::clone(&known.cache).downcast::<Cache<K>>().ok());
-        if let Some(cache) = known {
-            return self.view(cache);
+        let cache = self.cache(key, Kind::of::<K>(), target_of::<K>(namespace, None));
+        Lister::new(cache, self.scope.clone())
+    }
+
+    /// The cache of an informer, which is started if it is new.
+    fn cache(&self, key: InformerKey, kind: Kind, target: Target) -> Arc<Cache> {
+        let mut registered = self.registered.lock();
+        if let Some(cache) = registered.get(&key) {
+            return Arc::clone(cache);
         }
-        let cache = Arc::new(Cache::<K>::new());
-        let lister = self.view(Arc::clone(&cache));
-        let waiting = Lister {
-            cache: Arc::clone(&cache),
-            scope: self.shutdown.clone(),
+        let cache = Arc::new(Cache::new(kind));
+        let reflector = Reflector {
+            client: self.client.clone(),
+            target,
+            params: key.params.clone(),
+            sink: cache.clone(),
         };
-        registered.insert(
-            key,
-            Registered {
-                cache: Arc::clone(&cache) as Arc<dyn Any + Send + Sync>,
-                synced: Box::new(move || {
-                    let lister = waiting.clone();
-                    Box::pin(async move { lister.synced().await })
-                }),
-            },
-        );
+        registered.insert(key, Arc::clone(&cache));
         drop(registered);
-        self.start(namespace, params, cache);
-        lister
-    }
 
-    fn view<K>(&self, cache: Arc<Cache<K>>) -> Lister<K> {
-        Lister {
-            cache,
-            scope: self.scope.clone(),
-        }
-    }
-
-    fn start<K: Resource>(
-        &self,
-        namespace: Option<&str>,
-        params: ListParams,
-        cache: Arc<Cache<K>>,
-    ) {
-        let client = self.client.clone();
-        let target = target_of::<K>(namespace, None);
         let shutdown = self.shutdown.clone();
-        let supervised = task::supervise(K::URL_PATH_SEGMENT, shutdown.clone(), move || {
-            let reflector = Reflector {
-                client: client.clone(),
-                target: target.clone(),
-                params: params.clone(),
-                sink: Arc::clone(&cache),
-            };
-            reflector.run(shutdown.clone())
-        });
-        task::spawn("reflector", supervised);
-    }
-
-    fn registered(&self) -> MutexGuard<'_, HashMap<InformerKey, Registered>> {
-        self.registered.lock()
+        let run = move || reflector.clone().run(shutdown.clone());
+        task::spawn(
+            "reflector",
+            task::supervise(kind.plural, self.shutdown.clone(), run),
+        );
+        cache
     }
 
     /// Returns once every informer requested so far has synced, or at shutdown.
     pub async fn synced(&self) {
-        let waits: Vec<_> = self
-            .registered()
-            .values()
-            .map(|known| (known.synced)())
-            .collect();
-        for wait in waits {
-            tokio::select! {
-                () = wait => {}
-                () = self.scope.wait() => return,
+        let caches: Vec<_> = self.registered.lock().values().cloned().collect();
+        for cache in caches {
+            let mut progress = cache.progress();
+            while !cache.current().synced {
+                let has_advanced = tokio::select! {
+                    has_advanced = advance(&mut progress, &self.scope) => has_advanced,
+                    () = self.shutdown.wait() => false,
+                };
+                if !has_advanced {
+                    return;
+                }
             }
         }
     }
 }
 
+/// Waits for the next change of a cache; `false` at shutdown.
+fn advance<'a>(
+    progress: &'a mut watch::Receiver<Progress>,
+    scope: &'a Shutdown,
+) -> BoxFuture<'a, bool> {
+    Box::pin(async move {
+        tokio::select! {
+            biased;
+            () = scope.wait() => false,
+            changed = progress.changed() => changed.is_ok(),
+        }
+    })
+}
+
 /// A view on an informer's cache. Objects are shared: never expect to change one. They have no `managedFields`.
 pub struct Lister<K> {
-    cache: Arc<Cache<K>>,
+    cache: Arc<Cache>,
     scope: Shutdown,
+    kind: PhantomData<fn() -> K>,
+}
+
+impl<K> Lister<K> {
+    fn new(cache: Arc<Cache>, scope: Shutdown) -> Self {
+        Self {
+            cache,
+            scope,
+            kind: PhantomData,
+        }
+    }
 }
 
 impl<K> Clone for Lister<K> {
     fn clone(&self) -> Self {
-        Self {
-            cache: Arc::clone(&self.cache),
-            scope: self.scope.clone(),
-        }
+        Self::new(Arc::clone(&self.cache), self.scope.clone())
     }
 }
 
@@ -200,7 +188,7 @@ impl<K: Resource> Lister<K> {
     }
 
     pub fn get_key(&self, key: &ObjectKey) -> Option<Arc<K>> {
-        self.cache.get(key)?.decode()
+        self.cache.get(key)?.decode().map(typed)
     }
 
     /// The object's bytes as the server sent them.
@@ -220,8 +208,7 @@ impl<K: Resource> Lister<K> {
 
     /// In order of namespace and name.
     pub fn list(&self, namespace: Option<&str>) -> Vec<Arc<K>> {
-        let entries = self.cache.entries(namespace);
-        entries.iter().filter_map(|entry| entry.decode()).collect()
+        decode_all(&self.cache.entries(namespace))
     }
 
     /// Like [`Lister::list`], but only those whose labels match are decoded.
@@ -230,7 +217,7 @@ impl<K: Resource> Lister<K> {
         namespace: Option<&str>,
         matches: impl Fn(&LabelSet) -> bool,
     ) -> Vec<Arc<K>> {
-        decode_matching(&self.cache.entries(namespace), matches)
+        decode_all(&matching(self.cache.entries(namespace), &matches))
     }
 
     /// The objects that an owner may claim: those that reference its UID, then the orphans whose labels match.
@@ -243,10 +230,9 @@ impl<K: Resource> Lister<K> {
         namespace: Option<&str>,
         matches: impl Fn(&LabelSet) -> bool,
     ) -> Vec<Arc<K>> {
-        let [owned, free] = self.cache.owned_and_free(uid, namespace);
-        let mut all = decode_matching(&owned, |_| true);
-        all.extend(decode_matching(&free, matches));
-        all
+        let [mut owned, free] = self.cache.owned_and_free(uid, namespace);
+        owned.append(&mut matching(free, &matches));
+        decode_all(&owned)
     }
 
     /// Like [`Lister::select`], but uses an index to visit only the objects whose label has this value.
@@ -256,63 +242,53 @@ impl<K: Resource> Lister<K> {
         (label, value): (&'static str, &str),
         matches: impl Fn(&LabelSet) -> bool,
     ) -> Vec<Arc<K>> {
-        decode_matching(&self.cache.labelled(namespace, label, value), matches)
+        let entries = self.cache.labelled(namespace, label, value);
+        decode_all(&matching(entries, &matches))
     }
 
     /// The objects that are being deleted; the others are not decoded.
     pub fn deleting(&self, namespace: Option<&str>) -> Vec<Arc<K>> {
-        let entries = self.cache.entries(namespace);
-        let deleting = entries.iter().filter(|entry| entry.is_deleting());
-        deleting.filter_map(|entry| entry.decode()).collect()
+        decode_all(&self.cache.deleting(namespace))
     }
 
     /// The objects of a namespace whose names start with `prefix`, in order, by range lookup.
     pub fn named(&self, namespace: Option<&str>, prefix: &str) -> Vec<Arc<K>> {
-        let entries = self.cache.named(namespace.unwrap_or_default(), prefix);
-        entries.iter().filter_map(|entry| entry.decode()).collect()
+        decode_all(&self.cache.named(namespace.unwrap_or_default(), prefix))
     }
 
     /// The objects that name this uid among their owners.
     pub fn by_owner(&self, uid: &str) -> Vec<Arc<K>> {
-        let entries = self.cache.by_owner(uid);
-        entries.iter().filter_map(|entry| entry.decode()).collect()
+        decode_all(&self.cache.by_owner(uid))
     }
 
     pub fn is_synced(&self) -> bool {
-        self.cache.progress().borrow().synced
+        self.cache.current().synced
     }
 
     /// Returns once the first list has arrived, or at shutdown.
     pub async fn synced(&self) {
-        self.wait(|progress| progress.synced).await;
+        self.wait_until(Self::is_synced).await;
     }
 
     /// Returns once the cache has reached this revision, or at shutdown. A writer waits here before it reads the cache
     /// again. The revision must be that of a write to an object of this cache; any other may be reached only with the
     /// next bookmark.
     pub async fn wait_for(&self, revision: u64) {
-        self.wait(|progress| progress.revision >= revision).await;
+        self.wait_until(|lister| lister.cache.current().revision >= revision)
+            .await;
     }
 
     /// Returns once the condition holds, checking at each change, or at shutdown.
     pub async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
-        self.wait(|_| condition(self)).await;
-    }
-
-    async fn wait(&self, mut condition: impl FnMut(&Progress) -> bool) {
         let mut progress = self.cache.progress();
-        tokio::select! {
-            // The sender lives in the cache that `self` holds: this cannot fail.
-            _ = progress.wait_for(|progress| condition(progress)) => {}
-            () = self.scope.wait() => {}
-        }
+        while !condition(self) && advance(&mut progress, &self.scope).await {}
     }
 
     /// Calls the handler for every existing object, then for each change. It runs inline with the watch: it may read
     /// listers and enqueue, nothing else.
     pub fn on_change(&self, handler: impl Fn(&Change<K>) + Send + Sync + 'static) {
-        self.cache
-            .add_handler(self.scope.clone(), Box::new(handler));
+        let call = move |change: &ObjectChange| handler(&typed_change(change));
+        self.cache.add_handler(self.scope.clone(), Box::new(call));
     }
 
     /// Like [`Lister::on_change`], but skips the initial list, which [`Lister::synced`] signals.
@@ -326,12 +302,37 @@ impl<K: Resource> Lister<K> {
     }
 }
 
-fn decode_matching<K: Resource>(
-    entries: &[Arc<Entry<K>>],
-    matches: impl Fn(&LabelSet) -> bool,
-) -> Vec<Arc<K>> {
-    let matching = entries.iter().filter(|entry| matches(entry.labels()));
-    matching.filter_map(|entry| entry.decode()).collect()
+fn matching(mut entries: Vec<Arc<Entry>>, matches: &dyn Fn(&LabelSet) -> bool) -> Vec<Arc<Entry>> {
+    entries.retain(|entry| matches(entry.labels()));
+    entries
+}
+
+/// A plain loop, because a chain of iterators is compiled once for each kind.
+fn decode_all<K: Resource>(entries: &[Arc<Entry>]) -> Vec<Arc<K>> {
+    let mut objects = Vec::with_capacity(entries.len());
+    for entry in entries {
+        if let Some(object) = entry.decode() {
+            objects.push(typed(object));
+        }
+    }
+    objects
+}
+
+fn typed<K: Resource>(object: Object) -> Arc<K> {
+    match object.downcast() {
+        Ok(object) => object,
+        Err(_) => unreachable!("caches are registered by the type that they decode to"),
+    }
+}
+
+fn typed_change<K: Resource>(change: &ObjectChange) -> Change<K> {
+    match change {
+        ObjectChange::Applied { old, new } => Change::Applied {
+            old: old.clone().map(typed),
+            new: typed(Arc::clone(new)),
+        },
+        ObjectChange::Deleted(object) => Change::Deleted(typed(Arc::clone(object))),
+    }
 }
 
 #[cfg(test)]

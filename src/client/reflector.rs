@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use sampan_api::Target;
 use sampan_util::{Backoff, Shutdown};
 use serde::Deserialize;
@@ -32,11 +33,12 @@ pub trait Sink: Send + Sync + 'static {
 }
 
 /// Feeds a collection into a sink until shutdown.
-pub struct Reflector<S> {
+#[derive(Clone)]
+pub struct Reflector {
     pub client: Client,
     pub target: Target,
     pub params: ListParams,
-    pub sink: Arc<S>,
+    pub sink: Arc<dyn Sink>,
 }
 
 /// Why a watch ended.
@@ -48,13 +50,15 @@ enum WatchOutcome {
     Failed(Error),
 }
 
-impl<S: Sink> Reflector<S> {
+impl Reflector {
     /// Runs until shutdown.
-    pub async fn run(self, shutdown: Shutdown) {
-        tokio::select! {
-            () = shutdown.wait() => {}
-            () = self.follow() => {}
-        }
+    pub fn run(self, shutdown: Shutdown) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::select! {
+                () = shutdown.wait() => {}
+                () = self.follow() => {}
+            }
+        })
     }
 
     async fn follow(&self) {

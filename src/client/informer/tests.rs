@@ -204,16 +204,13 @@ async fn objects_are_found_by_the_beginning_of_their_name_and_by_having_no_contr
 #[test]
 fn labels_are_indexed_and_no_object_is_taken_for_another() {
     use crate::reflector::Sink as _;
-    let cache = Arc::new(Cache::<ConfigMap>::new());
+    let cache = Arc::new(Cache::new(Kind::of::<ConfigMap>()));
     let object = |namespace: &str, number: usize, value: &str| {
         let metadata = json!({"namespace": namespace, "name": format!("{number:04}"), "resourceVersion": value,
             "labels": {"of": value}, "managedFields": [{"manager": "ü"}]});
         Bytes::from(json!({"metadata": metadata}).to_string())
     };
-    let lister = Lister {
-        cache: Arc::clone(&cache),
-        scope: Shutdown::new(),
-    };
+    let lister = Lister::<ConfigMap>::new(Arc::clone(&cache), Shutdown::new());
     let count = |value| lister.labelled("a", ("of", value), |_| true).len();
     (0..3000).for_each(|number| cache.apply(object("a", number, "1")));
     let held = lister.list(None);
@@ -231,7 +228,7 @@ fn labels_are_indexed_and_no_object_is_taken_for_another() {
 fn what_is_adopted_or_let_go_meanwhile_is_claimable_once() {
     use crate::reflector::Sink as _;
     const OBJECTS: usize = 20;
-    let cache = Arc::new(Cache::<ConfigMap>::new());
+    let cache = Arc::new(Cache::new(Kind::of::<ConfigMap>()));
     // In turn: controlled, free, owned without being controlled.
     let put = |step: usize| {
         let owner = |controller| json!([{"apiVersion": "v1", "kind": "A", "name": "o", "uid": "o", "controller": controller}]);
@@ -240,10 +237,7 @@ fn what_is_adopted_or_let_go_meanwhile_is_claimable_once() {
             "resourceVersion": step.to_string(), "ownerReferences": owners[step / OBJECTS % 3]});
         cache.apply(Bytes::from(json!({"metadata": metadata}).to_string()));
     };
-    let lister = Lister {
-        cache: Arc::clone(&cache),
-        scope: Shutdown::new(),
-    };
+    let lister = Lister::<ConfigMap>::new(Arc::clone(&cache), Shutdown::new());
     let count = || lister.claimable("o", Some("a"), |_| true).len();
     (0..3 * OBJECTS).for_each(put);
     assert_eq!(count(), OBJECTS);

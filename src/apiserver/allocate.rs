@@ -15,6 +15,7 @@ use sampan_api::kinds::service::{collect_node_ports, needs_health_check, needs_n
 use sampan_api::meta::{self, items, text};
 use sampan_api::{Reason, Status};
 use sampan_client::Client;
+use sampan_util::task;
 use serde_json::{Value, json};
 
 use crate::auth::source::{ObjectChange, ObjectSource as _};
@@ -258,7 +259,9 @@ impl Drop for ServiceAllocation {
             recorded.is_empty(),
             tokio::runtime::Handle::try_current(),
         ) {
-            drop(runtime.spawn(async move { records::delete_all(&client, &recorded).await }));
+            drop(runtime.spawn(task::boxed(async move {
+                records::delete_all(&client, &recorded).await
+            })));
         }
     }
 }

@@ -23,6 +23,7 @@ use sampan_installer::runtime::PrivateRuntime;
 use sampan_installer::signature::Keys;
 use sampan_net::{WriteDeadline, reverse_proxy, routes};
 use sampan_pki::JoinToken;
+use sampan_util::task;
 use tokio::sync::OnceCell;
 use tokio_util::io::ReaderStream;
 
@@ -137,7 +138,7 @@ async fn installer(
     let server = format!("https://{}", host.map_err(|_| ReleaseError::Host)?);
     let own = site.own_checksum.get_or_try_init(|| async {
         let path = Path::new(OWN_EXECUTABLE);
-        let sum = tokio::task::spawn_blocking(|| checksum(path)).await;
+        let sum = task::spawn_blocking(|| checksum(path)).await;
         sum.map_err(io::Error::other)
             .flatten()
             .map_err(unreadable(path))

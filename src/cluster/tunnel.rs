@@ -16,7 +16,7 @@ mod tests;
 use std::fmt;
 use std::net::SocketAddr;
 
-use sampan_util::Shutdown;
+use sampan_util::{Shutdown, task};
 
 pub use agent::{Agent, LinkState};
 pub use server::{PATH, TunnelList, Tunnels};
@@ -85,7 +85,7 @@ struct ScopedExecutor(Shutdown);
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for ScopedExecutor {
     fn execute(&self, task: F) {
         let ended = self.0.clone();
-        tokio::spawn(async move {
+        task::spawn_plain(async move {
             tokio::select! {
                 () = task => {}
                 () = ended.wait() => {}

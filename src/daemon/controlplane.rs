@@ -412,7 +412,7 @@ impl ControlPlane {
         }
         self.closed.trigger();
         let store = self.datastore.store();
-        let closed = tokio::task::spawn_blocking(move || store.close());
+        let closed = task::spawn_blocking(move || store.close());
         if let Err(error) = closed.await {
             tracing::error!(%error, "the store could not be closed");
         }

@@ -19,8 +19,8 @@ use sampan_cluster::ha::store::MemberStore;
 use sampan_net::health::Check;
 use sampan_store::raft::{MemberId, MemberStatus, RaftStore};
 use sampan_store::{Error, Role, Store as _, Term};
-use sampan_util::Shutdown;
 use sampan_util::metrics::family::Family;
+use sampan_util::{Shutdown, task};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -251,7 +251,7 @@ pub(crate) async fn keep_record(store: Arc<MemberStore>, server_dir: PathBuf, sh
             // A disk that hangs must not take a worker thread with it.
             let directory = server_dir.clone();
             let write = move || record.write(&directory).map(|()| record);
-            if let Ok(Ok(record)) = tokio::task::spawn_blocking(write).await {
+            if let Ok(Ok(record)) = task::spawn_blocking(write).await {
                 recorded = Some(record);
             }
         }

@@ -8,6 +8,7 @@ use sampan_client::{Client, Recorder};
 use sampan_pki::files::{self, PRIVATE};
 use sampan_store::raft::RaftStore;
 use sampan_store::{Record, SqliteOptions};
+use sampan_util::task;
 use serde_json::{Value, json};
 
 const FILE: &str = "lost-records.jsonl";
@@ -49,10 +50,7 @@ pub(crate) async fn report(
             .map(|directory| notice(&store, &directory))
             .collect::<Vec<_>>()
     };
-    for (reason, message) in tokio::task::spawn_blocking(save_all)
-        .await
-        .unwrap_or_default()
-    {
+    for (reason, message) in task::spawn_blocking(save_all).await.unwrap_or_default() {
         tracing::warn!(reason, "{message}");
         let recorder = Recorder::new(
             client.clone(),

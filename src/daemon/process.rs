@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use sampan_config::Settings;
-use sampan_util::Shutdown;
+use sampan_util::{Shutdown, task};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
@@ -114,7 +114,7 @@ async fn prepare_to_stop() {
 /// Before anything else stops: `preStop` hooks may need DNS, Services and the API.
 async fn stop_pods_with_machine() {
     const REMINDER: Duration = Duration::from_secs(10);
-    if !tokio::task::spawn_blocking(is_machine_shutting_down)
+    if !task::spawn_blocking(is_machine_shutting_down)
         .await
         .unwrap_or(false)
     {
@@ -150,7 +150,7 @@ pub(crate) fn shut_down_on_signals(shutdown: &Shutdown) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let shutdown = shutdown.clone();
-    tokio::spawn(async move {
+    task::spawn_plain(async move {
         let mut next = async || {
             tokio::select! {
                 _ = terminate.recv() => {}

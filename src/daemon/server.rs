@@ -16,7 +16,7 @@ use sampan_config::Settings;
 use sampan_host::{Change, Journal};
 use sampan_pki::authority;
 use sampan_pki::server::ServerPki;
-use sampan_util::{ComponentSupervisor, Shutdown};
+use sampan_util::{ComponentSupervisor, Shutdown, task};
 use tokio::task::JoinSet;
 
 use self::own_node::OwnNode;
@@ -83,10 +83,10 @@ pub(crate) async fn run(
     let mut actors = JoinSet::new();
     if let Some(member) = plane.datastore.member().cloned() {
         let shutdown = shutdown.clone();
-        actors.spawn(async move {
+        actors.spawn(task::boxed(async move {
             shutdown.wait().await;
             member.store.decline_leadership().await;
-        });
+        }));
     }
     let own_name = node.as_ref().map(|node| node.name.as_str());
     let reporter = plane.client(UserInfo::authenticated(CONTROLLER_MANAGER, &[]));
@@ -116,7 +116,10 @@ pub(crate) async fn run(
             node.take_name(&shutdown, &mut actors).await?;
         }
         if let Some(retry) = first_kubeconfig(&settings, &plane, journal.as_ref())? {
-            actors.spawn(sampan_cluster::renew::run(vec![retry], shutdown.clone()));
+            actors.spawn(task::boxed(sampan_cluster::renew::run(
+                vec![retry],
+                shutdown.clone(),
+            )));
         }
         if let Some(raft) = plane
             .datastore
@@ -125,7 +128,7 @@ pub(crate) async fn run(
         {
             let (store, node) = (Arc::clone(raft), host.node_name.clone());
             let report = crate::lost_records::report(store, settings.server_dir(), reporter, node);
-            drop(sampan_util::task::spawn("lost records", report));
+            drop(task::spawn("lost records", report));
         }
         tracing::info!(url = %plane.local_url, "the API is ready");
         notify::notify("READY=1");

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use sampan_client::kubeconfig::Connection;
 use sampan_client::{Client, Error, HttpsTransport};
 use sampan_net::TcpDialer;
+use sampan_util::task;
 use serde_json::Value;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -271,7 +272,7 @@ impl Source {
         let directory = self.local.as_ref().map(|local| local.data_dir.clone());
         let budget = self.timeout / (2 * DETAIL_DIVISOR);
         let scan = move || crate::disk::largest(&directory.unwrap_or_default(), budget);
-        match timeout(self.timeout, tokio::task::spawn_blocking(scan)).await {
+        match timeout(self.timeout, task::spawn_blocking(scan)).await {
             Ok(Ok(Ok(largest))) => Ok(largest),
             Ok(Ok(Err(error))) => Err(Failure::Unreachable(error.to_string())),
             Ok(Err(_)) | Err(_) => Err(Failure::Timeout(self.timeout)),

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use parking_lot::Mutex;
 use rand::Rng;
 use rand::seq::SliceRandom;
+use sampan_util::task;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
@@ -160,7 +161,7 @@ impl Forwarder {
             return state.servers.clone();
         }
         let named = path.to_owned();
-        let read = tokio::task::spawn_blocking(move || sampan_util::file::read_bytes(&named)).await;
+        let read = task::spawn_blocking(move || sampan_util::file::read_bytes(&named)).await;
         match read.unwrap_or_else(|panicked| Err(std::io::Error::other(panicked))) {
             Ok(text) => {
                 state.servers = parse_resolv_conf(&text);

@@ -119,12 +119,12 @@ impl Server {
                 }
                 Step::Forward(question) => {
                     let (server, socket, bytes) = (self.clone(), socket.clone(), query.to_vec());
-                    tokio::spawn(task::contain("dns-query", async move {
+                    task::spawn_contained("dns-query", async move {
                         if let Some(reply) = server.handle_async(*question, &bytes).await {
                             METRICS.answered(DnsTransport::Udp, &bytes, &reply, received.elapsed());
                             send(&socket, &reply, from).await;
                         }
-                    }));
+                    });
                 }
             }
         }
@@ -142,12 +142,12 @@ impl Server {
                 Ok((stream, _)) => {
                     failures = 0;
                     let server = self.clone();
-                    tokio::spawn(task::contain("dns-connection", async move {
+                    task::spawn_contained("dns-connection", async move {
                         if let Err(error) = server.serve_stream(stream).await {
                             tracing::trace!(%error, "a DNS connection ended");
                         }
                         drop(permit);
-                    }));
+                    });
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot accept a DNS connection");

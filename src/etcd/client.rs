@@ -15,6 +15,7 @@ use rustls::pki_types::ServerName;
 use sampan_net::{BoxError, BoxedIo, ClientTls, Trust};
 use sampan_pki::certificate::certificates_from_pem;
 use sampan_pki::{Identity, PrivateKey};
+use sampan_util::task;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -304,7 +305,7 @@ async fn handshake(url: &str, tls: Option<TlsConnector>) -> Result<Grpc<Channel>
     let builder = Builder::new(TokioExecutor::new());
     let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
     // It ends with the last request and the last clone of the sender.
-    drop(tokio::spawn(connection));
+    drop(task::spawn_plain(connection));
     let grpc = Grpc::with_origin(Channel(sender), origin);
     Ok(grpc.max_decoding_message_size(i32::MAX as usize))
 }

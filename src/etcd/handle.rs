@@ -11,6 +11,7 @@ use sampan_store::{
     Range, RangeQuery, Record, Revision, Role, Sink, SqliteOptions, Status, Store, StoreFuture,
     Term, Transaction,
 };
+use sampan_util::task;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
@@ -183,7 +184,10 @@ impl Store for EtcdStore {
         }
         let revision = session.position().revision();
         sink.loaded(revision);
-        drop(self.runtime.spawn(Arc::clone(session).run(sink)));
+        drop(
+            self.runtime
+                .spawn(task::boxed(Arc::clone(session).run(sink))),
+        );
         Ok(revision)
     }
 
@@ -193,10 +197,10 @@ impl Store for EtcdStore {
         };
         let session = Arc::clone(&self.session);
         // As in the other stores, a write goes on when its caller gives up.
-        let write = self.runtime.spawn(async move {
+        let write = self.runtime.spawn(task::boxed(async move {
             let _permit = permit;
             session.write(transaction).await
-        });
+        }));
         Box::pin(async { write.await.unwrap_or(Err(StoreError::Unknown)) })
     }
 

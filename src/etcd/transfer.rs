@@ -3,6 +3,7 @@
 use sampan_store::raft::MemberStatus;
 use sampan_store::sqlite::{Loader, Snapshot};
 use sampan_store::{Record, Revision, SqliteOptions};
+use sampan_util::task;
 use tokio::sync::mpsc;
 
 use crate::client::Client;
@@ -150,7 +151,7 @@ impl PendingCluster {
 fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, sampan_store::Error> + Send + 'static,
 ) -> impl Future<Output = Result<T, sampan_store::Error>> {
-    let task = tokio::task::spawn_blocking(work);
+    let task = task::spawn_blocking(work);
     async { task.await.unwrap_or(Err(sampan_store::Error::Unavailable)) }
 }
 

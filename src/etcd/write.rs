@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sampan_store::{Revision, Transaction};
+use sampan_util::task;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -104,7 +105,7 @@ impl Session {
         request: TxnRequest,
     ) -> Result<Outcome, StoreError> {
         // A task, so that the request is not cancelled whenever the watch is faster than the response.
-        let response = tokio::spawn(async move { client.bulk().txn(request).await }).await;
+        let response = task::spawn_plain(async move { client.bulk().txn(request).await }).await;
         let response = response.map_err(|_| StoreError::Unknown)?;
         if matches!(response, Err(Error::NoSpace)) {
             self.is_over_quota.store(true, Ordering::Relaxed);

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
+use sampan_util::task;
 use tokio::sync::Semaphore;
 
 /// Seconds of a small board's time for each guess.
@@ -73,7 +74,7 @@ impl Users {
             return false;
         };
         let permit = HASHING.acquire().await;
-        let check = tokio::task::spawn_blocking(move || {
+        let check = task::spawn_blocking(move || {
             let _permit = permit;
             verify(&password, &hash)
         });

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use sampan_api::quantity::Quantity;
 use sampan_cri::runtime::v1::{ContainerStatsFilter, ListContainerStatsRequest};
 use sampan_util::mountinfo::{self, MountInfo};
+use sampan_util::task;
 use std::collections::{HashMap, HashSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -30,7 +31,7 @@ pub struct PodDiskUsage {
 
 pub async fn measure(context: &Context, view: &PodView) -> PodDiskUsage {
     let (dirs, owned) = (context.dirs.of(&view.pod), view.clone());
-    let walk = tokio::task::spawn_blocking(move || {
+    let walk = task::spawn_blocking(move || {
         let PodView { pod, runtime, .. } = &owned;
         let volume = |name| size_of(&dirs.volume("kubernetes.io~empty-dir", name));
         let logs = pod::containers(pod)

@@ -20,7 +20,7 @@ use crate::state::{ContainerRun, RunState};
 use crate::{log_rotation, pod, qos};
 use rank::Consumer;
 use sampan_cri::runtime::v1::{ImageFsInfoRequest, RemoveContainerRequest};
-use sampan_util::Shutdown;
+use sampan_util::{Shutdown, task};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -116,7 +116,7 @@ impl EvictionManager {
                 context.cgroups.as_ref(),
             )
         };
-        let seen = tokio::task::spawn_blocking(observe).await.ok()?;
+        let seen = task::spawn_blocking(observe).await.ok()?;
         let (pressure, breach) =
             tracker.update(&self.context.settings.eviction, &seen, Instant::now());
         if self.pressure.send_replace(pressure) != pressure {

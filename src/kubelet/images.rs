@@ -28,6 +28,7 @@ use sampan_cri::runtime::v1::{
 };
 use sampan_cri::{Channel, Images, Runtime};
 use sampan_reasons::kubelet::PULL_FAILED;
+use sampan_util::task;
 use sharing::{Sharing, TransferLocks};
 use std::sync::Arc;
 use tokio::sync::{Semaphore, watch};
@@ -319,7 +320,7 @@ impl Puller {
             return;
         }
         let (records, id, login) = (self.records.clone(), id.to_owned(), login.cloned());
-        let added = tokio::task::spawn_blocking(move || records.add(&id, login.as_ref()));
+        let added = task::spawn_blocking(move || records.add(&id, login.as_ref()));
         if let Ok(Err(error)) = added.await {
             tracing::warn!(%error, "failed to record which credentials pulled an image");
         }

@@ -8,7 +8,7 @@ use crate::manager::PodViews;
 use crate::settings::Settings;
 use sampan_cri::Runtime;
 use sampan_cri::runtime::v1::ReopenContainerLogRequest;
-use sampan_util::Shutdown;
+use sampan_util::{Shutdown, task};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub async fn run(
 async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = task::spawn_blocking(work).await;
     done.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 

@@ -13,6 +13,7 @@ use sampan_cri::runtime::v1::{
     PodSandboxState, PodSandboxStatus, PodSandboxStatusRequest,
 };
 use sampan_cri::{Error, Runtime};
+use sampan_util::task;
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::time::Duration;
@@ -217,7 +218,7 @@ async fn cause_of(runtime: &Runtime, killed: &ContainerRun, about: &ExitContext)
         None => {}
     }
     let id = killed.id.clone();
-    let told = tokio::task::spawn_blocking(move || kernel_log::has_oom_kill(&id)).await;
+    let told = task::spawn_blocking(move || kernel_log::has_oom_kill(&id)).await;
     if matches!(told, Ok(Ok(true))) {
         return OUT_OF_MEMORY.to_owned();
     }
@@ -357,7 +358,7 @@ async fn termination_message(status: &ContainerStatus) -> String {
 
 async fn read_tail(path: &Path, limit: usize) -> String {
     let path = path.to_owned();
-    let read = tokio::task::spawn_blocking(move || tail(&path, limit));
+    let read = task::spawn_blocking(move || tail(&path, limit));
     match read.await {
         Ok(Ok(bytes)) => String::from_utf8_lossy(&bytes).into_owned(),
         _ => String::new(),

@@ -30,7 +30,7 @@ use jobs::{JobContext, JobResult, KillRequest};
 use k8s_openapi::api::core::v1::Pod;
 use mailbox::{Mail, Mailbox};
 use pod_state::WorkerState;
-use sampan_util::Shutdown;
+use sampan_util::{Shutdown, task};
 use serde_json::Value;
 use std::future::Future;
 use std::sync::Arc;
@@ -510,7 +510,7 @@ impl Worker {
         self.memory.is_reporting = true;
         let failures = self.memory.report_failures;
         let job = self.scope().report(patch, failures);
-        self.jobs.spawn(job);
+        self.jobs.spawn(task::boxed(job));
     }
 
     fn publish(&self) {
@@ -529,7 +529,7 @@ impl Worker {
     }
 
     fn spawn(&mut self, job: impl Future<Output = JobResult> + Send + 'static) -> AbortHandle {
-        self.jobs.spawn(job)
+        self.jobs.spawn(task::boxed(job))
     }
 
     fn execute(&mut self, action: Action, now: Timestamp) {

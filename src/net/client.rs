@@ -14,6 +14,7 @@ use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::pki_types::ServerName;
+use sampan_util::task;
 use tokio_rustls::TlsConnector;
 
 use crate::dial::Dialer;
@@ -115,7 +116,7 @@ impl HttpClient {
         let stream = self.connector.open(&place, true).await?;
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream.io)).await?;
-        tokio::spawn(async move {
+        task::spawn_plain(async move {
             if let Err(error) = connection.with_upgrades().await {
                 tracing::debug!(%error, "upgraded connection closed");
             }

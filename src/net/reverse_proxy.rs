@@ -12,6 +12,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
+use sampan_util::task;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::client::ClientError;
@@ -101,7 +102,7 @@ pub fn join<T>(
 ) where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    tokio::spawn(sampan_util::task::contain("relay", async move {
+    task::spawn_contained("relay", async move {
         match futures_util::future::try_join(ours, theirs).await {
             Ok((ours, theirs)) => {
                 relay::relay(wrap(TokioIo::new(ours)), TokioIo::new(theirs)).await;
@@ -109,7 +110,7 @@ pub fn join<T>(
             Err(error) => tracing::debug!(%error, "connection upgrade failed"),
         }
         drop(held);
-    }));
+    });
 }
 
 /// A backend's response as the client gets it.

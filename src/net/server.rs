@@ -125,7 +125,7 @@ impl Server {
                         let connection = Arc::clone(&server)
                             .connection(stream, address, shutdown.clone());
                         let (cut, open) = (cut.clone(), open.clone());
-                        tokio::spawn(async move {
+                        task::spawn_plain(async move {
                             tokio::select! {
                                 () = cut.wait() => {}
                                 _ = task::contain("connection", connection) => {}

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use http::Response;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt as _;
+use sampan_util::task;
 use tokio::task::futures::TaskLocalFuture;
 use tokio::time::{Instant, Sleep, sleep_until};
 
@@ -93,7 +94,7 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     fn execute(&self, stream: F) {
-        tokio::spawn(async move { enforce_deadline(pin!(stream)).await });
+        task::spawn_plain(async move { enforce_deadline(pin!(stream)).await });
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::{Informers, Lister};
 use sampan_host::Journal;
-use sampan_util::{Backoff, Shutdown};
+use sampan_util::{Backoff, Shutdown, task};
 use tokio::sync::{Notify, watch};
 
 use crate::apply::{Links, RejectedRoute};
@@ -165,7 +165,7 @@ impl Network {
     /// were.
     pub async fn release_unknown(&self, live: HashSet<String>) -> Result<usize, Error> {
         let server = self.server.clone();
-        let released = tokio::task::spawn_blocking(move || server.release_unknown(&live)).await?;
+        let released = task::spawn_blocking(move || server.release_unknown(&live)).await?;
         released.map_err(|failure| Error::Release(failure.to_string()))
     }
 }
@@ -408,7 +408,7 @@ async fn execute(
 ) -> Result<ApplyOutcome, Error> {
     let (settings, journal) = (settings.clone(), journal.clone());
     let (server, plan) = (server.clone(), plan.clone());
-    let task = tokio::task::spawn_blocking(move || {
+    let task = task::spawn_blocking(move || {
         accept_pod_traffic(&journal, &plan);
         let mut links = Links::open(&journal)?;
         // The Pods of this node, and its DNS, do not need the overlay.

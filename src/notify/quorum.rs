@@ -15,6 +15,7 @@ use sampan_client::Resource as _;
 use sampan_diagnose::Layer;
 use sampan_diagnose::problems::{Problem, ProblemList, Severity};
 use sampan_net::Trust;
+use sampan_util::task;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
@@ -174,7 +175,7 @@ async fn write(path: &Path, ledger: &Ledger, stored: &mut Ledger) {
     let path = path.to_owned();
     let write = move || sampan_pki::files::write_atomic(&path, content.as_bytes(), 0o600);
     *stored = durable;
-    if let Ok(Ok(Err(error))) = timeout(WRITE_TIMEOUT, tokio::task::spawn_blocking(write)).await {
+    if let Ok(Ok(Err(error))) = timeout(WRITE_TIMEOUT, task::spawn_blocking(write)).await {
         tracing::warn!(%error, "cannot record that the lost quorum was reported");
     }
 }

@@ -17,7 +17,7 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use sampan_client::{Informers, Lister};
 use sampan_host::{Change as HostChange, Journal};
 use sampan_netlink::{Group, Monitor, Protocol, nft};
-use sampan_util::{Backoff, Shutdown};
+use sampan_util::{Backoff, Shutdown, task};
 use tokio::sync::watch;
 
 use crate::health::{self, Checks, Health};
@@ -74,7 +74,7 @@ pub async fn run(
     }
     record_tables(&settings, journal)?;
     let checks = health::serve_checks(health.clone(), shutdown.clone());
-    sampan_util::task::spawn("health-check-ports", checks);
+    task::spawn("health-check-ports", checks);
     let (silent, silent_nodes) = watch::channel(BTreeSet::new());
     let prober = unreachable::Prober {
         own_node: settings.node_name.clone(),
@@ -219,7 +219,7 @@ impl SyncLoop {
             Some(kernel) => kernel,
             None => Kernel::open(&self.settings)?,
         };
-        let task = tokio::task::spawn_blocking(move || {
+        let task = task::spawn_blocking(move || {
             let result = work(&mut kernel);
             (kernel, result)
         });

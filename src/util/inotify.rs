@@ -108,7 +108,7 @@ impl FileWatcher {
             fd: unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?,
             watches: Mutex::default(),
         });
-        let reader = tokio::spawn(read(Arc::clone(&shared)));
+        let reader = crate::task::spawn_plain(read(Arc::clone(&shared)));
         Ok(Self(Arc::new(Handle { shared, reader })))
     }
 

@@ -18,7 +18,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 use tokio_util::either::Either;
 
-use crate::task::GRACE;
+use crate::task::{self, GRACE};
 use crate::{Backoff, Shutdown};
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(30));
@@ -287,7 +287,7 @@ where
 {
     let (tell, mut told) = mpsc::unbounded_channel();
     let mut running = Running {
-        task: tokio::spawn(RUN.scope(tell.clone(), future)),
+        task: task::spawn_plain(RUN.scope(tell.clone(), future)),
         stop: stop.clone(),
     };
     let end = loop {

@@ -1,15 +1,24 @@
 //! Tasks whose panics are reported, and loops that restart on failure.
+//!
+//! Tokio's task code, some 12 kB unoptimised, is compiled up to four times for each type that is spawned. The functions
+//! here box their argument first, so use them in place of `tokio::spawn` and `spawn_blocking`.
 
+use std::any::Any;
 use std::future::Future;
-use std::task::Poll;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 
 use crate::{Backoff, Shutdown, part};
+
+/// A future that can be spawned.
+pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Spawns a task; a panic in it is logged with the task's name and reported to its [component](crate::part).
 pub fn spawn<F>(name: &'static str, future: F) -> JoinHandle<Option<F::Output>>
@@ -17,8 +26,15 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    let inner = tokio::spawn(part::inherit(future));
-    tokio::spawn(part::inherit(async move {
+    spawn_reported(name, Box::pin(future))
+}
+
+fn spawn_reported<T: Send + 'static>(
+    name: &'static str,
+    future: BoxFuture<T>,
+) -> JoinHandle<Option<T>> {
+    let inner = spawn_plain(part::inherit(future));
+    spawn_plain(part::inherit(async move {
         match inner.await {
             Ok(output) => Some(output),
             Err(error) => {
@@ -33,8 +49,67 @@ where
     }))
 }
 
+/// Spawns a task that belongs to no component, as `tokio::spawn` does.
+pub fn spawn_plain<F>(future: F) -> JoinHandle<F::Output>
+where
+    F: Future + Send + 'static,
+    F::Output: Send + 'static,
+{
+    tokio::spawn(boxed(future))
+}
+
+/// Spawns a task whose panic is logged and goes no further; see [`contain`].
+pub fn spawn_contained(
+    name: &'static str,
+    future: impl Future<Output = ()> + Send + 'static,
+) -> JoinHandle<Option<()>> {
+    fn spawn_boxed(name: &'static str, future: BoxFuture<()>) -> JoinHandle<Option<()>> {
+        spawn_plain(contain(name, future))
+    }
+    spawn_boxed(name, Box::pin(future))
+}
+
+/// Erases the type of a future that is spawned elsewhere, such as in a `JoinSet`.
+pub fn boxed<F: Future + Send + 'static>(future: F) -> BoxFuture<F::Output> {
+    Box::pin(future)
+}
+
+/// Runs `work` on a thread that may block, as tokio's `spawn_blocking` does. It starts at once, and goes on if the
+/// handle is dropped.
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> BlockingHandle<T> {
+    fn spawn_boxed(work: Box<dyn FnOnce() -> AnyOutput + Send>) -> JoinHandle<AnyOutput> {
+        tokio::task::spawn_blocking(work)
+    }
+    BlockingHandle {
+        task: spawn_boxed(Box::new(move || Box::new(work()))),
+        output: PhantomData,
+    }
+}
+
+type AnyOutput = Box<dyn Any + Send>;
+
+/// The result of [`spawn_blocking`]; an error if the work panicked.
+pub struct BlockingHandle<T> {
+    task: JoinHandle<AnyOutput>,
+    output: PhantomData<fn() -> T>,
+}
+
+impl<T: 'static> Future for BlockingHandle<T> {
+    type Output = Result<T, JoinError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let output = std::task::ready!(Pin::new(&mut self.task).poll(context))?;
+        match output.downcast() {
+            Ok(output) => Poll::Ready(Ok(*output)),
+            Err(_) => unreachable!("the handle has the type that the work returns"),
+        }
+    }
+}
+
 /// The message of a panic.
-pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
+pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned())
         .unwrap_or_else(|| "no panic message".to_owned())
@@ -93,7 +168,7 @@ where
     let mut failures = 0;
     while !shutdown.is_triggered() {
         let started = Instant::now();
-        let mut running = tokio::spawn(make());
+        let mut running = spawn_plain(make());
         tokio::select! {
             () = shutdown.wait() => {
                 if tokio::time::timeout(GRACE, &mut running).await.is_err() {
@@ -135,6 +210,13 @@ mod tests {
         let task = tokio::spawn(contain("test", panics));
         assert_eq!(task.await.ok(), Some(None::<()>));
         assert_eq!(contain("test", async { 1 }).await, Some(1));
+    }
+
+    #[tokio::test]
+    async fn blocking_work_returns_its_value_or_its_panic() {
+        assert_eq!(spawn_blocking(|| vec![1, 2]).await.ok(), Some(vec![1, 2]));
+        let panicked = spawn_blocking::<()>(|| panic!("a bug")).await;
+        assert!(panicked.is_err_and(|error| error.is_panic()));
     }
 
     #[tokio::test(start_paused = true)]

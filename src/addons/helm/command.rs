@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use sampan_util::task;
 use serde_json::Value;
 
 use super::options::Options;
@@ -163,7 +164,7 @@ impl Invocation {
             let root = settings.static_dir.clone();
             let context = format!("cannot read {} on the leader", root.join(&chart).display());
             let to = directory.0.join(STATIC_DIRECTORY).join(&chart);
-            let copy = tokio::task::spawn_blocking(move || static_chart::copy(&root, &chart, &to));
+            let copy = task::spawn_blocking(move || static_chart::copy(&root, &chart, &to));
             let copied = copy.await.map_err(io::Error::other)?;
             copied.map_err(|error| HelmError::Spec(format!("{context}: {error}")))?;
         }

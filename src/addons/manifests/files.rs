@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use sampan_util::inotify::{FileWatch, FileWatcher};
+use sampan_util::task;
 use tokio::task::JoinSet;
 
 use super::parse::{Budget, Document, Problem, parse, too_large};
@@ -75,7 +76,7 @@ impl Watches {
             entries: 0,
             bytes: 0,
         };
-        let walked = tokio::task::spawn_blocking(move || {
+        let walked = task::spawn_blocking(move || {
             if let Err(error) = walker.directory(&root, "", 0) {
                 walker
                     .scan
@@ -102,12 +103,12 @@ impl Watches {
         let wake = Arc::clone(&self.wake);
         self.waiting = JoinSet::new();
         if !watches.is_empty() {
-            self.waiting.spawn(async move {
+            self.waiting.spawn(task::boxed(async move {
                 let changed = || select_all(watches.iter().map(|watch| Box::pin(watch.changed())));
                 changed().await;
                 while tokio::time::timeout(SETTLE, changed()).await.is_ok() {}
                 wake();
-            });
+            }));
         }
         scan
     }

@@ -90,7 +90,7 @@ impl Reconcile for Agent {
             free_ports = self.report(wanted.clone(), &node).await;
             let all = lister.list(None);
             let find = move || other_addresses::free(&wanted, &node, &all);
-            others = tokio::task::spawn_blocking(find).await.unwrap_or_default();
+            others = task::spawn_blocking(find).await.unwrap_or_default();
         }
         let statuses = self.announced.iter();
         let pool: PoolReport = statuses
@@ -107,7 +107,7 @@ impl Agent {
     async fn report(&mut self, wanted: BTreeSet<String>, node: &Node) -> PortReport {
         let host_ports = self.node.host_ports().await;
         let (own, mut known) = (nodes::addresses(node), std::mem::take(&mut self.owners));
-        let check = tokio::task::spawn_blocking(move || {
+        let check = task::spawn_blocking(move || {
             let (sockets, mut owners) = (listeners::sockets(&own), HashMap::new());
             let mut process = |port: &str| {
                 let inode = sockets.get(port)?;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use sampan_util::task;
 
 /// The sweep interval. An entry is evicted after one to two intervals without use.
 const HOT: Duration = Duration::from_secs(5);
@@ -78,7 +79,7 @@ impl ListMessageCache {
             return;
         }
         if state.messages.is_empty() {
-            tokio::spawn(Arc::clone(self).cool());
+            task::spawn_plain(Arc::clone(self).cool());
         }
         if state.messages.insert(place(&kept.object), kept).is_none() {
             state.bytes += size;

@@ -15,6 +15,7 @@ use sampan_api::Status;
 use sampan_net::io::Io;
 use sampan_net::websocket::{self, ByteTunnel};
 use sampan_net::{Body, BoxError};
+use sampan_util::task;
 use tokio::io::AsyncWriteExt as _;
 
 use crate::audit::Record;
@@ -73,7 +74,7 @@ impl Upgrade {
         let accepted = websocket::accept(&self.headers, protocol)
             .ok_or_else(|| Status::bad_request("the WebSocket handshake has no key"))?;
         let body = answer.into_body();
-        tokio::spawn(sampan_util::task::contain("messages", async move {
+        task::spawn_contained("messages", async move {
             let sent = match self.ours.await {
                 Ok(stream) => send(TokioIo::new(stream), body, form).await,
                 Err(error) => Err(error.into()),
@@ -82,7 +83,7 @@ impl Upgrade {
                 tracing::debug!(%error, "failed to send WebSocket messages");
             }
             drop(self.held);
-        }));
+        });
         Ok(accepted)
     }
 }

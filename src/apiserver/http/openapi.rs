@@ -8,6 +8,7 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use sampan_api::Status;
 use sampan_api::registry::Snapshot;
 use sampan_net::{Body, empty, full};
+use sampan_util::task;
 
 use super::{Context, Front, negotiate, respond};
 use crate::openapi::{DocumentFormat, Flavor, document_v2, document_v3, hash, index, tags, url};
@@ -80,7 +81,7 @@ fn not_acceptable() -> Response<Body> {
 async fn make(
     work: impl FnOnce() -> Option<Bytes> + Send + 'static,
 ) -> Result<Option<Bytes>, Status> {
-    let made = tokio::task::spawn_blocking(work).await;
+    let made = task::spawn_blocking(work).await;
     made.map_err(|_| Status::internal("failed to build the OpenAPI document"))
 }
 

@@ -529,7 +529,7 @@ impl Pipeline for ApiServer {
                 false => work.await,
             }
         });
-        Box::pin(async move { tokio::spawn(work).await.unwrap_or_else(|_| failed()) })
+        Box::pin(async move { task::spawn_plain(work).await.unwrap_or_else(|_| failed()) })
     }
 
     fn barrier(&self) -> Option<BoxFuture<'static, Result<(), Status>>> {

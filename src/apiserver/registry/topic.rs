@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sampan_store::Revision;
+use sampan_util::task;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
@@ -220,7 +221,10 @@ impl Topic {
         }
         self.notify_last();
         if let Some(rest) = rest {
-            drop(self.runtime.spawn(Arc::clone(self).wake_again(rest)));
+            drop(
+                self.runtime
+                    .spawn(task::boxed(Arc::clone(self).wake_again(rest))),
+            );
         }
     }
 

@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use sampan_pki::files;
 use sampan_pki::rotation::{REQUEST_FILE, Rotation, Stage};
 use sampan_store::raft::{CallError, MemberId, MemberStatus};
+use sampan_util::task;
 use tokio::sync::Mutex;
 
 use super::ServerReport;
@@ -121,7 +122,7 @@ impl ServerRotation {
             }
             Ok(record)
         };
-        let done = tokio::task::spawn_blocking(work).await;
+        let done = task::spawn_blocking(work).await;
         done.map_err(|error| error.to_string())?
     }
 }

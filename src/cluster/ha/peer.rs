@@ -412,7 +412,7 @@ impl<T: Send> Drop for FinishOnDrop<T> {
     fn drop(&mut self) {
         if let (Some(future), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current())
         {
-            drop(runtime.spawn(future));
+            drop(runtime.spawn(task::boxed(future)));
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::runtime::v1::{ImageSpec, ImageStatusRequest};
 use crate::{Channel, Images};
 use futures_util::StreamExt;
 use prost_types::FieldMask;
+use sampan_util::task;
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
 use tokio::sync::mpsc;
@@ -214,7 +215,7 @@ impl Importer {
         let (sender, receiver) = mpsc::channel(2);
         let digest = blob.digest.clone();
         let reader =
-            tokio::task::spawn_blocking(move || feed(&data, &reference, &digest, labels, &sender));
+            task::spawn_blocking(move || feed(&data, &reference, &digest, labels, &sender));
         let requests = futures_util::stream::unfold(receiver, |mut receiver| async move {
             receiver.recv().await.map(|request| (request, receiver))
         });

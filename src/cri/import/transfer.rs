@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _, stream};
+use sampan_util::task;
 
 use super::oci::{self, ConfigDocument, Descriptor, Index};
 use super::repair::{complete_manifest, read_blob};
@@ -37,7 +38,7 @@ impl Importer {
         };
 
         let (root, name) = (root.to_owned(), record.name);
-        let image = tokio::task::spawn_blocking(move || resolve(&root, name, target))
+        let image = task::spawn_blocking(move || resolve(&root, name, target))
             .await
             .ok()??;
         Some((image, record.updated_at?.seconds))
@@ -216,7 +217,7 @@ impl Drop for Transfer {
     fn drop(&mut self) {
         let (importer, lease) = (self.importer.clone(), std::mem::take(&mut self.lease));
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { importer.release(lease).await });
+            runtime.spawn(task::boxed(async move { importer.release(lease).await }));
         }
     }
 }

@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use sampan_api::text::member;
 use sampan_client::{EventKind, WatchEvent};
 use sampan_cri::import::oci;
-use sampan_util::Shutdown;
+use sampan_util::{Shutdown, task};
 use serde::de::IgnoredAny;
 use tokio::sync::Notify;
 
@@ -176,7 +176,7 @@ impl OfflineStore {
     pub(super) async fn read(&self, query: &Query) -> Option<Vec<Bytes>> {
         let directory = self.root.join(&query.0);
         let read = move || directory.is_dir().then(|| objects(&directory));
-        tokio::task::spawn_blocking(read).await.ok().flatten()
+        task::spawn_blocking(read).await.ok().flatten()
     }
 
     /// The Pods of this node. Blocking.
@@ -196,7 +196,7 @@ impl OfflineStore {
                 () = shutdown.wait() => {}
             }
             let store = Arc::clone(&self);
-            let _flushed = tokio::task::spawn_blocking(move || store.flush()).await;
+            let _flushed = task::spawn_blocking(move || store.flush()).await;
         }
     }
 

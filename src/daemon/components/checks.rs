@@ -7,7 +7,7 @@ use sampan_client::{Informers, ListParams};
 use sampan_diagnose::disk::largest_paths;
 use sampan_network::condition::{self, Condition};
 use sampan_ops::check::{self, ProbeSchedule, Report, Severity};
-use sampan_util::Shutdown;
+use sampan_util::{Shutdown, task};
 use tokio::sync::watch;
 
 use super::{Component, Context, Disable, Identity, Instance, Role};
@@ -65,7 +65,7 @@ async fn keep_checking(node: &NodeHost, reports: &watch::Sender<Report>) -> anyh
             schedule.refresh(&node.settings, &is_disabled).await,
         );
         let run = move || check::run(&settings, &is_disabled, &probes, Some(largest_paths));
-        let report = tokio::task::spawn_blocking(run).await?;
+        let report = task::spawn_blocking(run).await?;
         log_new_findings(&reports.borrow(), &report);
         reports.send_replace(report);
         tokio::select! {

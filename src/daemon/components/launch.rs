@@ -12,7 +12,7 @@ use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_net::health::{CheckScope, Health};
 use sampan_util::watchdog::Watchdog;
-use sampan_util::{ComponentSupervisor, Shutdown};
+use sampan_util::{ComponentSupervisor, Shutdown, task};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -152,7 +152,12 @@ async fn run_all<H: Host>(
     let mut running = JoinSet::new();
     for component in enabled(disabled) {
         if let Some(start) = select(&component.role) {
-            running.spawn(launch(component, start, host.clone(), shutdown.clone()));
+            running.spawn(task::boxed(launch(
+                component,
+                start,
+                host.clone(),
+                shutdown.clone(),
+            )));
         }
     }
     while let Some(ended) = running.join_next().await {

@@ -14,7 +14,7 @@ use sampan_etcd::{Endpoints, EtcdOptions, EtcdStore, Marker};
 use sampan_ops::data_dir::RESTORED_STORE;
 use sampan_store::raft::{DirectoryContents, Server};
 use sampan_store::{SqliteOptions, SqliteStore};
-use sampan_util::Backoff;
+use sampan_util::{Backoff, task};
 
 use super::{Member, files};
 use crate::node::NodeIdentity;
@@ -178,7 +178,7 @@ async fn save(settings: &Settings, endpoints: &Endpoints, cluster: String) -> an
     let aside = SqliteOptions::new(join::aside(&settings.server_dir(), "etcd"));
     let (endpoints, to) = (endpoints.clone(), aside.clone());
     let export = move || transfer::export(&endpoints, &cluster, &to);
-    if let Err(error) = tokio::task::spawn_blocking(export).await? {
+    if let Err(error) = task::spawn_blocking(export).await? {
         drop(std::fs::remove_dir_all(&aside.directory));
         return Err(error).context(
             "cannot save the cluster in etcd that the backup is to replace; to do without it, run `etcdctl del --prefix /sampan/`",

@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use sampan_cluster::node_name::{self, NodeNameError};
 use sampan_config::Settings;
 use sampan_host::Journal;
-use sampan_util::{ComponentSupervisor, Shutdown};
+use sampan_util::{ComponentSupervisor, Shutdown, task};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -84,7 +84,7 @@ impl<'a> OwnNode<'a> {
                 let (name, parts) = (self.name.clone(), self.parts.clone());
                 name.send_replace(NameState::Taken);
                 parts.set_state(COMPONENT, Err(error.to_string()));
-                actors.spawn(async move {
+                actors.spawn(task::boxed(async move {
                     while tokio::time::timeout(RETRY, stop.wait()).await.is_err() {
                         if node_name::take_as_member(&client, &node, &directory)
                             .await
@@ -95,12 +95,14 @@ impl<'a> OwnNode<'a> {
                             return;
                         }
                     }
-                });
+                }));
                 return Ok(());
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot reserve the node name; starting anyway and retrying");
-                actors.spawn(node_name::take_later(client, node, directory, stop));
+                actors.spawn(task::boxed(node_name::take_later(
+                    client, node, directory, stop,
+                )));
             }
         }
         self.name.send_replace(NameState::Usable);

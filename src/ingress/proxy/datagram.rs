@@ -111,7 +111,7 @@ impl Session {
                 Err(error) => tracing::debug!(%address, %error, "cannot reach a UDP endpoint"),
             }
         };
-        tokio::spawn(task::contain("ingress UDP session", Box::pin(session)));
+        task::spawn_contained("ingress UDP session", session);
         Some(Self {
             queue,
             endpoint: endpoint.id,

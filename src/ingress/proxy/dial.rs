@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use sampan_net::ClientTls;
+use sampan_util::task;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsConnector;
@@ -94,7 +95,7 @@ async fn connect(address: SocketAddr, source: &SourceAddress) -> io::Result<TcpS
 
 async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     let (permit, host) = (LOOKUPS.acquire().await, host.to_owned());
-    let lookup = tokio::task::spawn_blocking(move || {
+    let lookup = task::spawn_blocking(move || {
         let _permit = permit;
         std::net::ToSocketAddrs::to_socket_addrs(&(host, port)).map(Vec::from_iter)
     });

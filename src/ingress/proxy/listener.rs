@@ -127,7 +127,7 @@ pub(crate) async fn accept(
                 serve(stream, peer, stop).await;
             }
         };
-        tokio::spawn(task::contain("ingress connection", Box::pin(connection)));
+        task::spawn_contained("ingress connection", connection);
     }
 }
 

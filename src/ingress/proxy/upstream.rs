@@ -9,6 +9,7 @@ use bytes::Bytes;
 use h2::client::SendRequest;
 use parking_lot::Mutex;
 use rustix::net::sockopt::set_tcp_user_timeout;
+use sampan_util::task;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
@@ -283,7 +284,7 @@ impl Endpoint {
         let is_up = self.answered_at.load(Relaxed) == self.machine.0.load(Relaxed);
         if !is_up && !self.is_probed.swap(true, Relaxed) {
             let (endpoint, proxy) = (Arc::clone(self), Arc::clone(proxy));
-            tokio::spawn(async move {
+            task::spawn_plain(async move {
                 match timeout(PROBE_TIMEOUT, endpoint.address.connect(&proxy.source)).await {
                     Ok(Ok(_)) => endpoint.set_up(),
                     _ => sleep(PROBE_INTERVAL).await,
@@ -464,7 +465,7 @@ impl Endpoint {
                     .max_send_buffer_size(http2::SEND_BUFFER_BYTES)
                     .handshake(io);
                 let (connection, driver) = handshake.await?;
-                tokio::spawn(async move {
+                task::spawn_plain(async move {
                     let _socket = socket;
                     drop(driver.await);
                 });

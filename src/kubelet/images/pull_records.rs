@@ -7,6 +7,7 @@ use super::protocol::Access;
 use parking_lot::Mutex;
 use sampan_cri::import::oci;
 use sampan_pki::files;
+use sampan_util::task;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -122,7 +123,7 @@ impl PullRecords {
         change: impl FnOnce(&mut PullRecord) + Send + 'static,
     ) -> std::io::Result<()> {
         let (records, id) = (self.clone(), image_id.to_owned());
-        tokio::task::spawn_blocking(move || records.update(&id, change))
+        task::spawn_blocking(move || records.update(&id, change))
             .await?
             .map_err(std::io::Error::other)
     }

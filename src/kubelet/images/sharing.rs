@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use sampan_cri::import::{self, Image, Importer, Transfer, oci, reference};
 use sampan_cri::runtime::v1::{self as cri, ListImagesRequest, PodSandboxConfig};
 use sampan_net::Body;
+use sampan_util::task;
 use serde::de::DeserializeOwned;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -354,7 +355,7 @@ impl Puller {
                 .filter(|image| !import::is_foreign(&this.content_root(), &image.id));
             native.map(|image| this.summarize(image)).collect()
         };
-        Ok(tokio::task::spawn_blocking(read).await.unwrap_or_default())
+        Ok(task::spawn_blocking(read).await.unwrap_or_default())
     }
 
     pub(super) fn summarize(&self, image: cri::Image) -> CachedImage {

@@ -21,6 +21,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
 use record::VolumeRecord;
 use sampan_client::{Client, Patch, Recorder};
 use sampan_reasons::kubelet::{MOUNT_FAILED, TOKEN_FAILED};
+use sampan_util::task;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -430,8 +431,7 @@ impl CsiManager {
         if !own.is_empty() {
             // Binds of subPaths would keep the file system busy.
             let subpaths = dirs.root.join("volume-subpaths");
-            let unmounted =
-                tokio::task::spawn_blocking(move || mount::unmount_below(&subpaths)).await;
+            let unmounted = task::spawn_blocking(move || mount::unmount_below(&subpaths)).await;
             unmounted
                 .unwrap_or_else(|error| Err(io::Error::other(error)))
                 .map_err(|error| error.to_string())?;

@@ -61,7 +61,7 @@ impl Binaries {
                 .arg("--version")
                 .stdout(Stdio::null())
                 .stderr(Stdio::null());
-            let status = tokio::task::spawn_blocking(move || probe.status()).await;
+            let status = sampan_util::task::spawn_blocking(move || probe.status()).await;
             if matches!(status, Ok(Ok(status)) if status.success()) {
                 return;
             }

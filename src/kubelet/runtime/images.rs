@@ -3,7 +3,7 @@
 use super::Error;
 use sampan_cri::import::{self, Importer};
 use sampan_util::inotify::{FileWatch, FileWatcher, FileWriteStates};
-use sampan_util::{Shutdown, chain};
+use sampan_util::{Shutdown, chain, task};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -176,7 +176,7 @@ impl ImageDirectory {
 
     async fn import_file(&self, path: &Path) -> Result<Vec<String>, Error> {
         let (archive, scratch) = (path.to_owned(), self.scratch.clone());
-        let reading = tokio::task::spawn_blocking(move || import::layout::read(&archive, &scratch));
+        let reading = task::spawn_blocking(move || import::layout::read(&archive, &scratch));
         let bundle = match reading.await {
             Ok(bundle) => bundle?,
             Err(error) => return Err(Error::file("read", path)(std::io::Error::other(error))),

@@ -14,6 +14,7 @@ use std::{fs, io};
 use sampan_cri::import::Importer;
 use sampan_pki::files::{PRIVATE, write_atomic};
 use sampan_util::chain;
+use sampan_util::task;
 
 use super::Error;
 
@@ -94,7 +95,7 @@ impl DurableLayers {
             return Ok(());
         }
         let (root, record) = (self.root.clone(), self.record.clone());
-        let written = tokio::task::spawn_blocking(move || -> io::Result<()> {
+        let written = task::spawn_blocking(move || -> io::Result<()> {
             if !layers.is_empty() {
                 rustix::fs::syncfs(fs::File::open(root)?)?;
             }

@@ -20,7 +20,7 @@ pub(super) async fn keep_bounded(path: &Path) -> std::convert::Infallible {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let path = path.to_owned();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || rotate(&path)).await {
+        if let Ok(Err(error)) = sampan_util::task::spawn_blocking(move || rotate(&path)).await {
             tracing::debug!(%error, "failed to rotate containerd's log");
         }
     }

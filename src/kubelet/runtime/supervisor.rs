@@ -19,7 +19,7 @@ use sampan_cri::import::{Importer, oci};
 use sampan_cri::runtime::v1::{ContainerState, ListContainersRequest, VersionRequest};
 use sampan_cri::{Channel, Containerd, Images, Runtime};
 use sampan_util::inotify::{FileWatch, FileWatcher};
-use sampan_util::{Backoff, Shutdown};
+use sampan_util::{Backoff, Shutdown, task};
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -222,7 +222,7 @@ async fn supervise(
         return Err(error);
     }
     let (tell, up) = watch::channel(Ok(()));
-    let supervision = tokio::spawn(supervise_loop(
+    let supervision = task::spawn_plain(supervise_loop(
         plan,
         process,
         sockets,

@@ -12,6 +12,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use sampan_net::relay::{CLIENT_PING_INTERVAL, CLOSE_TIMEOUT, finish};
 use sampan_net::{channels, empty, spdy, websocket};
+use sampan_util::task;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split};
@@ -84,7 +85,7 @@ pub(super) async fn serve(
         );
         return Err(HttpError::new(StatusCode::BAD_GATEWAY, problem));
     }
-    tokio::spawn(sampan_util::task::contain("channels", async move {
+    task::spawn_contained("channels", async move {
         let client = hyper::upgrade::on(&mut request);
         let runtime = hyper::upgrade::on(&mut answer);
         let result = match futures_util::future::try_join(client, runtime).await {
@@ -102,7 +103,7 @@ pub(super) async fn serve(
         if let Err(error) = result {
             tracing::debug!(%error, "streaming session failed");
         }
-    }));
+    });
     Ok(accepted)
 }
 

@@ -3,6 +3,7 @@
 use axum::extract::{Path, State};
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use sampan_util::task;
 use serde::de::DeserializeOwned;
 use tokio_util::io::ReaderStream;
 
@@ -43,9 +44,10 @@ pub(super) async fn blob(State(context): Shared, Path(digest): Path<String>) -> 
 pub(super) async fn standby(State(context): Shared, body: Bytes) -> HandlerResult {
     let (puller, request) = (puller(&context)?.clone(), parse(&body)?);
     // A caller that hangs up must not leave a private image without its pull record.
-    let failure = match tokio::spawn(async move { puller.keep_on_standby(request).await }).await {
-        Ok(result) => result.err().map(|error| error.to_string()),
-        Err(panic) => Some(panic.to_string()),
-    };
+    let failure =
+        match task::spawn_plain(async move { puller.keep_on_standby(request).await }).await {
+            Ok(result) => result.err().map(|error| error.to_string()),
+            Err(panic) => Some(panic.to_string()),
+        };
     Ok(json(&failure.into()))
 }

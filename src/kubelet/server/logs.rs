@@ -15,6 +15,7 @@ use http::{HeaderValue, Response, StatusCode, header};
 use jiff::{SignedDuration, Timestamp};
 use reader::LogSource;
 use sampan_net::stream_body;
+use sampan_util::task;
 use select::LogFilter;
 use tokio::sync::mpsc;
 
@@ -139,7 +140,7 @@ pub(super) async fn serve(
     })?;
     let (sender, receiver) = mpsc::channel(BUFFERED);
     let selection = LogFilter::new(&options);
-    tokio::spawn(sampan_util::task::contain("log", async move {
+    task::spawn_contained("log", async move {
         if let Err(error) = source
             .read(file, options.tail_lines, selection, &sender)
             .await
@@ -147,7 +148,7 @@ pub(super) async fn serve(
             // Sending fails only if the client has disconnected.
             drop(sender.send(Err(error)).await);
         }
-    }));
+    });
     let pieces = futures_util::stream::unfold(receiver, |mut receiver| async move {
         receiver.recv().await.map(|piece| (piece, receiver))
     });

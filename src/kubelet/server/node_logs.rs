@@ -7,6 +7,7 @@ use super::{HandlerResult, HttpError, respond, text};
 use http::{HeaderValue, Response, StatusCode, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use sampan_net::stream_body;
+use sampan_util::task;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -27,7 +28,7 @@ enum NodeLogEntry {
 /// `path` is the request's raw path, `/logs` or below it.
 pub(super) async fn serve(folder: &'static str, path: &str) -> HandlerResult {
     let wanted = relative_path(path);
-    let looking = tokio::task::spawn_blocking(move || find(Path::new(folder), &wanted));
+    let looking = task::spawn_blocking(move || find(Path::new(folder), &wanted));
     let found = match looking.await {
         Ok(found) => found.map_err(refusal)?,
         Err(_) => return Err(refusal(io::ErrorKind::Other.into())),

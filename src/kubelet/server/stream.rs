@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use sampan_cri::runtime::v1::{AttachRequest, ExecRequest, ExecSyncRequest, PortForwardRequest};
 use sampan_net::{Body, ClientConfig, ClientTls, HttpClient, TcpDialer, Trust, empty, relay};
+use sampan_util::task;
 use std::sync::{Arc, OnceLock};
 
 /// The client for the runtime's streaming server on loopback.
@@ -225,7 +226,7 @@ impl ServerContext {
         let mut switch = Response::new(empty());
         *switch.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
         *switch.headers_mut() = answer.headers().clone();
-        tokio::spawn(sampan_util::task::contain("relay", async move {
+        task::spawn_contained("relay", async move {
             let client = hyper::upgrade::on(&mut request);
             let runtime = hyper::upgrade::on(&mut answer);
             match futures_util::future::try_join(client, runtime).await {
@@ -241,7 +242,7 @@ impl ServerContext {
                 }
                 Err(error) => tracing::debug!(%error, "stream upgrade failed"),
             }
-        }));
+        });
         Ok(switch)
     }
 }

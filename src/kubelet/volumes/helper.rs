@@ -5,6 +5,7 @@
 
 use super::{Error, mount};
 use crate::runtime::binaries;
+use sampan_util::task;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
@@ -70,7 +71,7 @@ impl HelperMount {
                     let format =
                         format_if_blank(programs.to_owned(), path.clone(), fs_type.clone());
                     // A task of its own: deleting the Pod must not leave half a file system.
-                    tokio::spawn(format)
+                    task::spawn_plain(format)
                         .await
                         .map_err(|error| Error::Source(error.to_string()))??;
                 }

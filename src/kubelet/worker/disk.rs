@@ -1,5 +1,6 @@
 //! Serializes operations on a pod's files, and rejects them once the files are released.
 
+use sampan_util::task;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
@@ -15,7 +16,7 @@ impl PodFileLock {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let released = Arc::clone(&self.0).lock_owned().await;
-        let done = tokio::task::spawn_blocking(move || (!*released).then(work));
+        let done = task::spawn_blocking(move || (!*released).then(work));
         done.await.ok().flatten()
     }
 
@@ -25,7 +26,7 @@ impl PodFileLock {
         work: impl FnOnce() -> Result<(), E> + Send + 'static,
     ) -> Option<Result<(), E>> {
         let mut released = Arc::clone(&self.0).lock_owned().await;
-        let done = tokio::task::spawn_blocking(move || {
+        let done = task::spawn_blocking(move || {
             let result = work();
             *released = result.is_ok();
             result

@@ -28,6 +28,7 @@ use sampan_cri::runtime::v1::{
     UpdateContainerResourcesRequest,
 };
 use sampan_reasons::kubelet::MOUNT_FAILED;
+use sampan_util::task;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
@@ -623,7 +624,7 @@ impl JobContext {
         }
         let (root, logs) = (self.dirs.root.clone(), self.dirs.logs.clone());
         let (pod, links) = (Arc::clone(&self.pod), self.context.log_links.clone());
-        let removed = tokio::task::spawn_blocking(move || {
+        let removed = task::spawn_blocking(move || {
             if let Some(links) = links {
                 let instances = runtime.instances.iter();
                 instances.for_each(|i| links.remove(&pod, &i.name, &i.id));

@@ -7,6 +7,7 @@ use crate::pod::{self, ContainerKind};
 use crate::probes::{self, ProbeKind, ProbeTarget};
 use crate::state::{ContainerRun, RunState};
 use k8s_openapi::api::core::v1::Container;
+use sampan_util::task;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::task::AbortHandle;
@@ -114,5 +115,5 @@ fn begin(
     let task = probes::run(kind, target, handlers, recorder, move |verdict| {
         mailbox.put(|mail| mail.probes.push((id.clone(), kind, verdict)));
     });
-    tokio::spawn(sampan_util::task::contain("probe", task)).abort_handle()
+    task::spawn_contained("probe", task).abort_handle()
 }

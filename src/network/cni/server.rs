@@ -13,7 +13,7 @@ use sampan_host::Journal;
 use sampan_netlink::conntrack::Conntrack;
 use sampan_netlink::nft::Family;
 use sampan_netlink::nft::build::UDP;
-use sampan_util::Shutdown;
+use sampan_util::{Shutdown, task};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
@@ -253,7 +253,7 @@ impl Server {
         let uid = arg("K8S_POD_UID").to_owned();
         let policy = self.0.policy.as_ref().filter(|_| request.command == "ADD");
         let server = self.clone();
-        let reply = tokio::task::spawn_blocking(move || server.handle(&request)).await?;
+        let reply = task::spawn_blocking(move || server.handle(&request)).await?;
         if let (Reply::Result(_), Some(policy)) = (&reply, policy)
             && let Err(error) = policy.admit(pod, uid).await
         {
@@ -492,11 +492,11 @@ pub async fn serve(server: Server, path: &Path, shutdown: Shutdown) -> io::Resul
             }
         };
         let server = server.clone();
-        tokio::spawn(sampan_util::task::contain("cni-call", async move {
+        task::spawn_contained("cni-call", async move {
             if let Err(error) = converse(&server, stream).await {
                 tracing::debug!(%error, "a network call broke off");
             }
-        }));
+        });
     }
 }
 

@@ -10,7 +10,7 @@ use sampan_client::{Change, Client, Informers, ListParams, ObjectKey, Resource};
 use sampan_host::Journal;
 use sampan_netlink::nft::{self, Family, Ruleset};
 use sampan_netlink::{Group, Monitor, Protocol};
-use sampan_util::{Backoff, Shutdown};
+use sampan_util::{Backoff, Shutdown, task};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -95,7 +95,7 @@ impl Enforcer {
             };
             let verify = verify_at.take_if(|at| *at <= Instant::now()).is_some();
             let result;
-            (tables, result) = tokio::task::spawn_blocking(move || {
+            (tables, result) = task::spawn_blocking(move || {
                 let result = commit(&mut tables, wanted, verify);
                 (tables, result)
             })
@@ -123,7 +123,7 @@ impl Enforcer {
                     _ = sandboxes.changed() => break,
                     () = sleep_until(verify_at) => break,
                     Some(admission) = admissions.recv() => {
-                        catching_up.spawn(catch_up(client.clone(), model.subscribe(), admission));
+                        catching_up.spawn(task::boxed(catch_up(client.clone(), model.subscribe(), admission)));
                     }
                     Some(enforced) = catching_up.join_next() => {
                         admitted.push(enforced?);

@@ -6,6 +6,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use lettre::address::Envelope;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::{Address, SmtpTransport, Transport as _};
+use sampan_util::task;
 use url::Url;
 
 use crate::SendError;
@@ -105,7 +106,7 @@ pub(crate) async fn send(url: &Url, message: &Message) -> Result<(), SendError> 
     let (url, mail) = (url.clone(), render(&from, &to, message));
     let envelope = Envelope::new(Some(from), to).map_err(SendError::unreachable)?;
     let sending =
-        tokio::task::spawn_blocking(move || transport(&url)?.send_raw(&envelope, mail.as_bytes()));
+        task::spawn_blocking(move || transport(&url)?.send_raw(&envelope, mail.as_bytes()));
     let result = tokio::time::timeout(TIMEOUT, sending).await;
     match result.map_err(|_| SendError::Timeout)? {
         Ok(Ok(_)) => Ok(()),

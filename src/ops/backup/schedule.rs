@@ -12,6 +12,7 @@ use sampan_cluster::backup::{Manifest, read_manifest};
 use sampan_config::Settings;
 use sampan_store::Store;
 use sampan_util::clock::wall_clock_reaches;
+use sampan_util::task;
 
 use super::{Capture, Sources};
 
@@ -48,8 +49,7 @@ pub async fn run(settings: Settings, store: Arc<dyn Store>) -> anyhow::Result<()
             tracing::warn!(%error, "the backup may lack the latest writes");
         }
         let settings = Arc::clone(&settings);
-        let taken =
-            tokio::task::spawn_blocking(move || recorded(&settings, take(&settings))).await?;
+        let taken = task::spawn_blocking(move || recorded(&settings, take(&settings))).await?;
         taken.context("the scheduled backup failed")?;
         last = Some(Timestamp::now());
     }

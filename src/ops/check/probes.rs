@@ -11,6 +11,7 @@ use sampan_cluster::servers::host_and_port;
 use sampan_config::Settings;
 use sampan_dns::forward;
 use sampan_network::overlay::probe::{self, PathFault};
+use sampan_util::task;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
@@ -184,7 +185,7 @@ async fn nodes(settings: &Settings, is_disabled: IsDisabled<'_>) -> Option<Vec<P
                 continue;
             };
             let node = node.name.clone();
-            running.push(tokio::task::spawn_blocking(move || {
+            running.push(task::spawn_blocking(move || {
                 let fault = probe::probe(own, cidr).map_err(|error| error.to_string());
                 PathProbe {
                     node,

@@ -102,7 +102,7 @@ impl Orders {
             return ended.clone();
         }
         let (worker, id) = (Arc::clone(&self.worker), order.id.clone());
-        let advanced = tokio::task::spawn_blocking(move || worker.advance(&order)).await;
+        let advanced = task::spawn_blocking(move || worker.advance(&order)).await;
         let advanced = advanced.map_err(anyhow::Error::from).flatten();
         let progress = advanced.unwrap_or_else(|error| Progress {
             id,

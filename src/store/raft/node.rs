@@ -7,6 +7,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
+use sampan_util::task;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -152,8 +153,8 @@ impl Node {
         self: &Arc<Self>,
         task: impl FnOnce(Arc<Self>) -> F,
     ) {
-        let (task, node) = (tokio::spawn(task(Arc::clone(self))), Arc::clone(self));
-        tokio::spawn(async move {
+        let (task, node) = (task::spawn_plain(task(Arc::clone(self))), Arc::clone(self));
+        task::spawn_plain(async move {
             let (abort, mut ended) = (task.abort_handle(), node.ended.subscribe());
             tokio::select! {
                 biased;

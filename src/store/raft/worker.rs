@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sampan_util::task;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -58,7 +59,7 @@ impl<T: Send + 'static> Worker<T> {
                     .spawn(work)
                     .map_err(|error| Error::io(name.as_ref(), error))?;
             }
-            DiskIo::Simulated(mut latency) => drop(tokio::spawn(async move {
+            DiskIo::Simulated(mut latency) => drop(task::spawn_plain(async move {
                 while let Some(job) = queue.recv().await {
                     *busy.lock() = Some(Instant::now());
                     loop {

@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 use crossbeam_channel::{Sender, TrySendError, bounded};
 use parking_lot::Mutex;
 use rusqlite::Connection;
+use sampan_util::task;
 use tokio::sync::{oneshot, watch};
 
 use super::copy::{self, Copier};
@@ -129,7 +130,7 @@ impl SqliteStore {
         let reader = self.reader.clone();
         Box::pin(async move {
             flushed.await?;
-            tokio::task::spawn_blocking(move || read(&reader.lock()))
+            task::spawn_blocking(move || read(&reader.lock()))
                 .await
                 .unwrap_or(Err(Error::Unavailable))
         })

@@ -113,7 +113,7 @@ impl Reconcile for Controller {
                 self.sync(&mut api.client.get(key.namespace(), &key.name).await?, api)
                     .await
             };
-            result = result.and(crate::unless_gone(synced.await));
+            result = result.and(sampan_client::unless_gone(synced.await));
         }
         self.warnings.finish(api);
         result

@@ -11,14 +11,6 @@ pub mod warnings;
 
 const SYSTEM_NAMESPACE: &str = "kube-system";
 
-/// An object that is gone needs nothing more.
-fn unless_gone<T>(result: Result<T, sampan_client::Error>) -> Result<(), sampan_client::Error> {
-    match result {
-        Err(error) if !error.is_not_found() => Err(error),
-        _ => Ok(()),
-    }
-}
-
 fn now() -> k8s_openapi::apimachinery::pkg::apis::meta::v1::Time {
     k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(jiff::Timestamp::now())
 }

@@ -271,7 +271,7 @@ impl Deployer {
         match client.delete_raw(&target, &options).await {
             // The name now belongs to an object that a user has created.
             Err(error) if error.is_conflict() => Ok(()),
-            deleted => crate::unless_gone(deleted),
+            deleted => sampan_client::unless_gone(deleted),
         }
     }
 

@@ -31,4 +31,6 @@ pub use key::ObjectKey;
 pub use queue::{Queue, QueueMetrics};
 pub use reconciler::{Reconcile, Reconciler};
 pub use recorder::Recorder;
-pub use transport::{Body, Error, EventKind, List, Request, Transport, WatchEvent, WatchStream};
+pub use transport::{
+    Body, Error, EventKind, List, Request, Transport, WatchEvent, WatchStream, unless_gone,
+};

@@ -108,6 +108,14 @@ impl Error {
     }
 }
 
+/// Treats NotFound as success: an object that is gone needs nothing more.
+pub fn unless_gone<T>(result: Result<T, Error>) -> Result<(), Error> {
+    match result {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
+}
+
 pub trait Transport: Send + Sync + 'static {
     /// Every verb but list and watch: returns the object (or Status) in the response.
     fn send(&self, request: Request) -> BoxFuture<'static, Result<Bytes, Error>>;

@@ -6,7 +6,9 @@ use std::time::SystemTime;
 use k8s_openapi::api::core::v1::{Event, Node, Pod, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::node_trust::{NodeTrust, extra, is_unbound};
-use sampan_client::{Client, DeleteOptions, Error, HttpsTransport, ListParams, Patch, nodes};
+use sampan_client::{
+    Client, DeleteOptions, Error, HttpsTransport, ListParams, Patch, nodes, unless_gone,
+};
 use sampan_pki::node_name::{NAMESPACE, SECRET_TYPE, node_of, secret_name};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -217,16 +219,6 @@ pub async fn delete_tokens(client: &Client) -> Result<Vec<String>, Error> {
         deleted.push(token.id);
     }
     Ok(deleted)
-}
-
-fn unless_gone(result: Result<(), Error>) -> Result<(), Error> {
-    result.or_else(|error| {
-        if error.is_not_found() {
-            Ok(())
-        } else {
-            Err(error)
-        }
-    })
 }
 
 #[cfg(test)]

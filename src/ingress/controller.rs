@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::Ingress;
 use sampan_client::{
     Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Recorder, nodes,
+    unless_gone,
 };
 use sampan_util::Shutdown;
 use serde_json::{Value, json};
@@ -226,13 +227,6 @@ fn addresses_of(all: &[Arc<Node>]) -> Vec<String> {
         .flat_map(|node| nodes::addresses(node))
         .map(|ip| ip.to_string())
         .collect()
-}
-
-fn unless_gone<T>(result: Result<T, Error>) -> Result<(), Error> {
-    match result {
-        Err(error) if !error.is_not_found() => Err(error),
-        _ => Ok(()),
-    }
 }
 
 /// `ours` are all addresses that we may have written.

@@ -90,7 +90,7 @@ impl Reconcile for Controller {
             match write(&api.client, service, &assignment.addresses, reason).await {
                 // The next reconcile must see this address as taken.
                 Ok(Some(revision)) => lister.wait_for(revision).await,
-                other => result = result.and(crate::unless_gone(other)),
+                other => result = result.and(sampan_client::unless_gone(other)),
             }
         }
         self.warnings.finish(api);

@@ -32,6 +32,16 @@ pub trait Resource:
         decode::from_str(text)
     }
 
+    /// Like `serde_json::from_value`, which would compile a second decoder for the kind.
+    fn from_tree(tree: &Value) -> serde_json::Result<Self> {
+        Self::from_json(&tree.to_string())
+    }
+
+    /// Like `serde_json::from_slice`, which would compile a second decoder for the kind.
+    fn from_bytes(bytes: &[u8]) -> serde_json::Result<Self> {
+        Self::from_json(str::from_utf8(bytes).map_err(serde::de::Error::custom)?)
+    }
+
     fn to_json(&self) -> serde_json::Result<Value> {
         serde_json::to_value(self)
     }

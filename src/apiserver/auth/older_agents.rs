@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use sampan_api::user::well_known::KUBE_PROXY;
-use sampan_client::{node_trust, nodes};
+use sampan_client::{Resource as _, node_trust, nodes};
 
 use super::authorizer::{Attributes, Authorizer, Decision};
 use super::revocation::{Revocations, node_of};
@@ -22,7 +22,7 @@ pub struct OlderAgents {
 impl OlderAgents {
     fn node_is(&self, name: &str, condition: fn(&Node) -> bool) -> bool {
         let object = self.source.object("", "nodes", "", name);
-        let node = object.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let node = object.and_then(|bytes| Node::from_bytes(&bytes).ok());
         node.as_ref().is_some_and(condition)
     }
 

@@ -85,7 +85,7 @@ impl Action {
     pub fn create<K: Resource>(object: &K) -> Self {
         Self::Create {
             target: target_of::<K>(object.metadata().namespace.as_deref(), None),
-            object: json::to_value(object),
+            object: object.to_json().unwrap_or_default(),
         }
     }
 
@@ -228,7 +228,7 @@ impl ObjectQuery {
             params: name.map_or_else(ListParams::default, ListParams::fields),
             // An object that cannot be decoded counts as a match.
             is_meant: Arc::new(move |object| {
-                serde_json::from_slice(object).map_or(true, |object| is_meant(&object))
+                K::from_bytes(object).map_or(true, |object| is_meant(&object))
             }),
         }
     }

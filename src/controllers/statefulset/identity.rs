@@ -34,7 +34,12 @@ fn claim_name(template: &PersistentVolumeClaim, pod: &str) -> String {
 fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     let mut template = revision.data.as_ref()?.0["spec"]["template"].clone();
     template.as_object_mut()?.remove("$patch");
-    serde_json::from_value(template).ok()
+    // A template has the fields of a Pod, whose decoder is compiled already.
+    let pod = <Pod as sampan_client::Resource>::from_tree(&template).ok()?;
+    Some(PodTemplateSpec {
+        metadata: template["metadata"].is_object().then_some(pod.metadata),
+        spec: pod.spec,
+    })
 }
 
 /// The revision that a pod made now belongs to: below the partition the current one.

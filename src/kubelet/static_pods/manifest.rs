@@ -5,6 +5,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Toleration, Volume};
 use sampan_api::strategy::Context;
 use sampan_api::{Registry, names};
+use sampan_client::Resource as _;
 use serde_json::Value;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -28,7 +29,7 @@ pub fn parse(text: &[u8], path: &Path, node: &str, now: Timestamp) -> Result<Pod
         ));
     }
     complete(&mut value, now)?;
-    let mut pod: Pod = serde_json::from_value(value).map_err(|error| error.to_string())?;
+    let mut pod = Pod::from_tree(&value).map_err(|error| error.to_string())?;
     if let Some(what) = reference(&pod) {
         return Err(format!("static pods may not reference {what}"));
     }

@@ -175,21 +175,35 @@ pub(crate) async fn work<T, H, F>(
     handle: H,
 ) where
     T: Clone + Eq + Hash + Display + Send + Sync + 'static,
-    H: Fn(T) -> F + Clone + Send + Sync + 'static,
+    H: Fn(T) -> F + Send + Sync + 'static,
     F: Future<Output = Result<Option<Duration>, Error>> + Send + 'static,
 {
+    let handle = Arc::new(move |key| task::boxed(handle(key)));
+    run_workers(name, workers, Arc::clone(context), queue, handle).await;
+}
+
+/// One reconcile. Boxed, or each of the many idle workers would hold the space for it.
+type Attempt = BoxFuture<'static, Result<Option<Duration>, Error>>;
+
+/// The part of [`work`] that is compiled once for each type of key, and not for each controller.
+fn run_workers<T: Clone + Eq + Hash + Display + Send + Sync + 'static>(
+    name: &'static str,
+    workers: usize,
+    context: Arc<Context>,
+    queue: Queue<T>,
+    handle: Arc<dyn Fn(T) -> Attempt + Send + Sync>,
+) -> BoxFuture<'static, ()> {
     let figures = queue.clone();
     context
         .settings
         .metrics
         .follow(name, move || figures.metrics());
     let workers = (0..workers).map(|_| {
-        let (queue, handle, context) = (queue.clone(), handle.clone(), Arc::clone(context));
+        let (queue, handle, context) = (queue.clone(), Arc::clone(&handle), Arc::clone(&context));
         task::spawn(name, async move {
             while let Some(key) = queue.next().await {
                 let span = tracing::info_span!("reconcile", controller = name, key = %key);
-                // Boxed, or each of the many idle workers would hold the space for it.
-                let attempt = Box::pin(handle(key.clone()));
+                let attempt = handle(key.clone());
                 // Cancel on shutdown: the next run of the controllers would otherwise execute the rest of the plan a
                 // second time.
                 tokio::select! {
@@ -202,15 +216,17 @@ pub(crate) async fn work<T, H, F>(
         })
     });
     let running = join_all(workers);
-    context.shutdown.wait().await;
-    queue.close();
-    running.await;
+    Box::pin(async move {
+        context.shutdown.wait().await;
+        queue.close();
+        running.await;
+    })
 }
 
 async fn work_on<T: Clone + Eq + Hash>(
     name: &'static str,
     key: &T,
-    attempt: impl Future<Output = Result<Option<Duration>, Error>>,
+    attempt: Attempt,
     queue: &Queue<T>,
     context: &Context,
 ) {

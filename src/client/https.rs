@@ -182,8 +182,7 @@ impl HttpsTransport {
     /// Opens new connections for later requests. Call this when the machine's address has changed, since responses to
     /// the old one no longer arrive.
     pub fn reconnect(&self) -> Result<(), Error> {
-        let session = self.0.session.read();
-        let session = Arc::clone(&session);
+        let session = Arc::clone(&self.0.session.read());
         self.replace_credentials(&session.credentials)
     }
 

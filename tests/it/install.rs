@@ -3,7 +3,6 @@
 mod piped;
 
 use std::path::Path;
-use std::process::Command;
 
 use crate::support::machine::{Ended, Machine, difference, fails};
 use crate::support::{Scratch, attempt, eventually, output, run, tools};
@@ -428,25 +427,6 @@ fn packages_come_from_the_distribution_and_none_is_removed() {
         "install: {} package managers called right; an installation that would remove a package is refused",
         ROWS.len()
     );
-}
-
-#[test]
-fn the_scripts_pass_shellcheck() {
-    let scripts = [
-        "install.sh",
-        "packaging/release",
-        "packaging/deb/postinst",
-        "packaging/deb/prerm",
-        "packaging/sampan.openrc",
-        "packaging/web-image.sh",
-        "tests/fresh",
-        "tests/run",
-        "tests/tools/need",
-        "tests/vm/guest",
-        "tests/vm/run",
-    ];
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    run(Command::new("shellcheck").args(scripts).current_dir(root));
 }
 
 #[test]

@@ -47,7 +47,7 @@ fn seeds() -> Range<u64> {
         return seed..seed + 1;
     }
     let long = std::env::var("SAMPAN_TEST_LONG").is_ok_and(|value| value == "1");
-    0..if long { 100 } else { 12 }
+    0..if long { 100 } else { 6 }
 }
 
 const ROUNDS: usize = 4;

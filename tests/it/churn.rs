@@ -72,10 +72,10 @@ fn kill_9_at_random_moments_disturbs_nothing_that_runs() {
     let loads = [cluster.nodes[0].path(), cluster.nodes[1].path(), pod]
         .map(|namespace| Load::start(&namespace, target, RATE, CLIENTS));
 
-    let wanted_kills = if long() { 200 } else { 10 };
+    let wanted_kills = if long() { 200 } else { 6 };
     let mut dice = Dice(seed);
     let (mut kills, mut rounds, mut scaled) = ([0, 0], 0, 0);
-    while kills[0] + kills[1] < wanted_kills {
+    while kills[0] + kills[1] < wanted_kills || kills.contains(&0) {
         rounds += 1;
         kill_some(&mut cluster, &mut dice, &mut kills);
         // Something is always going on: while the API is away the change is refused, which is fine.

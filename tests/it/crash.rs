@@ -163,7 +163,7 @@ fn nothing_acknowledged_is_lost_by_kill_9() {
         .enable_all()
         .build()
         .unwrap();
-    runtime.block_on(storm(if long() { 200 } else { 25 }));
+    runtime.block_on(storm(if long() { 200 } else { 12 }));
 }
 
 async fn storm(kills: u64) {

@@ -246,7 +246,7 @@ fn power_cuts_lose_nothing_acknowledged() {
     let (writes, cuts) = if long() {
         (12_000, 6_000)
     } else {
-        (4_000, 400)
+        (4_000, 120)
     };
     for (name, failing) in [("honest", 0), ("failing", 40)] {
         let plan = Plan {

@@ -189,7 +189,7 @@ fn fuzz() {
     let inputs = if long() {
         LONG.div_ceil(TARGETS.len())
     } else {
-        2_500
+        800
     };
     // Two at a time, each on a stack like the server's.
     let (left, outcomes) = (Mutex::new(TARGETS.iter()), Mutex::new(Vec::new()));

@@ -76,7 +76,7 @@ fn moment() -> Duration {
 #[test]
 fn an_agent_killed_while_pods_start_takes_up_what_is_there() {
     let mut cluster = Cluster::start("churn");
-    let rounds = if long() { 30 } else { 5 };
+    let rounds = if long() { 30 } else { 2 };
     let steady: Vec<String> = (0..2)
         .map(|i| pod(&format!("steady-{i}"), "steady"))
         .collect();

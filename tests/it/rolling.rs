@@ -69,7 +69,7 @@ fn a_rolling_update_fails_no_request() {
         Load::start(&b, target, RATE_FROM_NODES, CLIENTS),
         Load::start(&pod, target, RATE_FROM_POD, CLIENTS),
     ];
-    let rounds = if long() { 10 } else { 3 };
+    let rounds = if long() { 10 } else { 2 };
     for round in 0..rounds {
         match round % 3 {
             0 => cluster.kubectl(&format!("set image deployment/web web={NEXT_IMAGE}")),

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use super::scene::{FOREVER, Scene, main_container};
 use crate::support::http;
 
-const HTTPD: &str = "mkdir -p /w; echo ok > /w/ok; httpd -f -h /w -p 8080 & trap 'exit 0' TERM; while :; do sleep 0.1; done";
+const HTTPD: &str = "mkdir -p /w; echo ok > /w/ok; httpd -f -h /w -p 8080 & trap 'exit 0' TERM; while :; do sleep 1000 & wait; done";
 
 pub(super) fn liveness(scene: &Scene<'_>) {
     let restarts = "{.status.containerStatuses[0].restartCount}";

@@ -24,7 +24,8 @@ pub(super) fn main_container(script: &str, extra: &str) -> String {
     format!("containers: [{}]", container("main", script, extra))
 }
 
-pub(super) const FOREVER: &str = "trap 'exit 0' TERM; while :; do sleep 0.2; done";
+/// A signal interrupts `wait` at once. Short sleeps would do too, but dozens of Pods would spend the CPU on starting them.
+pub(super) const FOREVER: &str = "trap 'exit 0' TERM; while :; do sleep 1000 & wait; done";
 
 impl<'a> Scene<'a> {
     pub fn new(node: &'a Node, name: &str) -> Self {

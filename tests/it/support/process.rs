@@ -114,8 +114,9 @@ impl Sampan {
             None => Command::new(program),
         };
         command
-            // Garbage collection is a quarter of a short run's CPU time.
+            // Garbage collection and idle threads are a third of a short run's CPU time.
             .env("GOGC", "800")
+            .env("GOMAXPROCS", "1")
             .env("KUBECONFIG", self.kubeconfig())
             .env("HOME", self.data_dir.with_file_name("home"))
             .args(arguments);

@@ -16,7 +16,7 @@
 //!
 //! ## Layers
 //!
-//! A crate may use the crates of lower layers that its row names, and nothing else of ours. `tests/it/layers.rs` holds
+//! A crate may use the crates of lower layers that its row names, and nothing else of ours. `tests/project/layers.rs` holds
 //! this table against `cargo metadata`, transitively.
 //!
 //! | layer | crate | what lives there |

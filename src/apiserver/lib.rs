@@ -1,6 +1,6 @@
 //! The API server: filters, generic registry, admission, watch cache, discovery, subresources.
 //!
-//! Imports between the top-level modules run one way, in the order that `tests/it/layers.rs` lists: helpers, then
+//! Imports between the top-level modules run one way, in the order that `tests/project/layers.rs` lists: helpers, then
 //! `auth` and `audit`, `request`, the `registry`, what plugs into it, and at the top `http` and the assembly in
 //! `server`.
 

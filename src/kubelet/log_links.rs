@@ -163,8 +163,8 @@ mod tests {
         assert!(long.ends_with(&format!("-{id}.log")));
     }
 
-    /// Needs root: it mounts.
     #[test]
+    #[ignore = "needs root"]
     fn collectors_follow_links_to_logs_and_others_logs_are_left_alone() {
         let root = folder("show");
         let dirs = Dirs::new(&root.join("agent"));

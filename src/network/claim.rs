@@ -40,6 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn one_node_has_a_machine_until_it_ends() {
         let [here, there] = [(); 2].map(|()| Namespace::create().expect("this test needs root"));
         let first = here.run(claim).unwrap().unwrap();

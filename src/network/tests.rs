@@ -31,6 +31,7 @@ fn failure(reply: Reply) -> (u32, String) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn pods_come_and_go_without_a_trace() {
     let lab = Lab::new("cycle");
     // The kernel adds some IPv6 routes itself once duplicate address detection has finished.
@@ -88,6 +89,7 @@ fn pods_come_and_go_without_a_trace() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn pods_reach_each_other_the_node_and_the_outside() {
     let lab = Lab::new("reach");
     let (a, b) = (Pod::new("a"), Pod::new("b"));
@@ -120,6 +122,7 @@ fn pods_reach_each_other_the_node_and_the_outside() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_pod_cannot_speak_under_another_address() {
     let lab = Lab::new("spoof");
     let (a, b) = (Pod::new("a"), Pod::new("b"));
@@ -136,6 +139,7 @@ fn a_pod_cannot_speak_under_another_address() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn host_ports_lead_to_their_pod_and_end_with_it() {
     let lab = Lab::new("ports");
     let (web, bound) = (Pod::new("web"), Pod::new("bound"));
@@ -165,6 +169,7 @@ fn host_ports_lead_to_their_pod_and_end_with_it() {
 
 /// Such a host port would make the API unreachable.
 #[test]
+#[ignore = "needs root"]
 fn the_nodes_own_ports_are_not_for_pods() {
     let lab = Lab::new("own");
     let pod = Pod::new("thief");
@@ -187,6 +192,7 @@ fn the_nodes_own_ports_are_not_for_pods() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_restart_keeps_what_lives_and_releases_what_died() {
     let lab = Lab::new("restart");
     let (lives, dies) = (Pod::new("lives"), Pod::new("dies"));
@@ -218,6 +224,7 @@ fn a_restart_keeps_what_lives_and_releases_what_died() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn addresses_of_pods_that_nobody_remembers_are_not_given_out_again() {
     let lab = Lab::new("forgotten");
     let (old, late) = (Pod::new("old"), Pod::new("late"));
@@ -241,6 +248,7 @@ fn addresses_of_pods_that_nobody_remembers_are_not_given_out_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn bad_calls_get_the_codes_of_the_specification() {
     let lab = Lab::new("bad");
     let pod = Pod::new("a");
@@ -429,6 +437,7 @@ async fn follow(lab: &Lab) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_network_follows_the_api_and_can_be_taken_back() {
     let lab = Lab::bare("follow");
     let work = || {
@@ -439,6 +448,7 @@ fn the_network_follows_the_api_and_can_be_taken_back() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_route_that_is_refused_is_all_that_is_tried_again() {
     let lab = Lab::bare("refused");
     let mut plan = lab.plan();
@@ -464,6 +474,7 @@ fn a_route_that_is_refused_is_all_that_is_tried_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_its_link_wireguard_leaves_no_direct_route() {
     let lab = Lab::bare("no-wireguard");
     let (mut plan, cidr) = (lab.plan(), "10.42.9.0/24".parse().unwrap());
@@ -488,6 +499,7 @@ fn without_its_link_wireguard_leaves_no_direct_route() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_the_api_the_network_comes_up_as_it_was() {
     let lab = Lab::bare("offline");
     let facts =
@@ -519,6 +531,7 @@ fn without_the_api_the_network_comes_up_as_it_was() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_undo_of_nothing_is_fine() {
     let namespace = Namespace::create().expect("this test needs root");
     let dir = lab::scratch("undo");
@@ -550,6 +563,7 @@ fn an_undo_of_nothing_is_fine() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn forwarding_stays_on_for_others() {
     let namespace = Namespace::create().expect("this test needs root");
     let dir = lab::scratch("forwarding");
@@ -581,6 +595,7 @@ fn forwarding_stays_on_for_others() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn accept_rules_in_a_foreign_chain_are_added_once_and_undone() {
     let namespace = Namespace::create().expect("this test needs root");
     let dir = lab::scratch("accept");

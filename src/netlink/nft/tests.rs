@@ -87,6 +87,7 @@ fn connect() -> Connection {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn kernel_follows_from_one_ruleset_to_the_next() {
     let mut kernel = connect();
     let first = ruleset(&[(1, &[2, 3]), (2, &[4])]);
@@ -119,6 +120,7 @@ fn kernel_follows_from_one_ruleset_to_the_next() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_table_is_recreated_only_if_a_definition_differs() {
     let mut kernel = connect();
     let mut converge = |rules: &Ruleset| {
@@ -140,6 +142,7 @@ fn a_table_is_recreated_only_if_a_definition_differs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn refusal_names_the_command_and_changes_nothing() {
     let mut kernel = connect();
     kernel
@@ -162,6 +165,7 @@ fn refusal_names_the_command_and_changes_nothing() {
 
 /// Every expression the callers may use is taken by the kernel.
 #[test]
+#[ignore = "needs root"]
 fn kernel_takes_every_expression() {
     let mut kernel = connect();
     let mut rules = Ruleset::default();
@@ -305,6 +309,7 @@ fn affinity_chain() -> Chain {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn kernel_takes_ipv6_and_thousands_of_elements() {
     let mut kernel = connect();
     let v6 = Table::new(Family::Ip6, "test");
@@ -344,6 +349,7 @@ fn kernel_takes_ipv6_and_thousands_of_elements() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn dynamic_elements_can_be_carried_over_and_tables_recognised() {
     let mut kernel = connect();
     let mut rules = Ruleset::default();
@@ -384,6 +390,7 @@ fn dynamic_elements_can_be_carried_over_and_tables_recognised() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn others_changes_are_heard_and_our_own_are_not() {
     let namespace = Namespace::create().expect("this test needs root");
     let work = || {
@@ -408,6 +415,7 @@ fn others_changes_are_heard_and_our_own_are_not() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_others_flush_or_delete_is_missed() {
     let mut kernel = connect();
     let rules = ruleset(&[(1, &[2]), (2, &[3])]);

@@ -24,6 +24,7 @@ fn veth<'a>(name: &'a str, peer: &'a str, namespace: Option<&'a Namespace>) -> V
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_veth_pair_spans_two_namespaces() {
     let (host_ns, mut host) = create();
     let (pod_ns, mut pod) = create();
@@ -49,6 +50,7 @@ fn a_veth_pair_spans_two_namespaces() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn addresses_routes_and_neighbours_are_kept() {
     let (_namespace, mut host) = create();
     host.create_veth(&veth("a", "b", None)).unwrap();
@@ -115,6 +117,7 @@ fn host_link(host: &mut Connection, name: &str) -> u32 {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn links_move_and_change_their_names() {
     let (_here, mut host) = create();
     let (there, mut other) = create();

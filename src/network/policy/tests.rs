@@ -46,6 +46,7 @@ fn pod(namespace: &str, name: &str, node: &str, labels: Value, web: (&str, u16))
 }
 
 #[test]
+#[ignore = "needs root"]
 fn random_policies_agree_with_the_oracle() {
     let is_long = std::env::var("SAMPAN_TEST_LONG").is_ok_and(|value| value == "1");
     on_node("matrix", async |cluster| {
@@ -234,6 +235,7 @@ async fn eventually(what: &str, holds: impl Fn() -> bool) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rules_hold_from_the_first_packet_until_the_policy_goes() {
     on_node("lifetime", async |mut cluster| {
         let outside = &cluster.lab.outside;
@@ -339,6 +341,7 @@ fn redirect_dns() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn built_in_dns_and_ingress_are_selected_like_pods() {
     on_node("built-in", async |cluster| {
         let scene = Scene::start(&cluster).await;
@@ -407,6 +410,7 @@ fn built_in_dns_and_ingress_are_selected_like_pods() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_pod_cannot_borrow_an_allowed_address() {
     on_node("forged", async |cluster| {
         let scene = Scene::start(&cluster).await;

@@ -193,6 +193,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn processes_of_a_machine_within_are_left_alone() {
         let argument = format!("6{}", std::process::id());
         let mut holder = std::process::Command::new("unshare")

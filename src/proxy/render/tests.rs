@@ -195,6 +195,7 @@ fn cluster_ips_cannot_be_claimed_as_external_addresses() {
 
 /// That would make the API or the node's kubelet unreachable.
 #[test]
+#[ignore = "needs root"]
 fn no_service_leads_away_from_the_api_and_the_kubelet() {
     let table = sampan_netlink::nft::Table::new(Family::Ip, "t");
     let api: Vec<_> = slices("TCP", 6443, &["192.0.2.7"])
@@ -239,6 +240,7 @@ fn no_service_leads_away_from_the_api_and_the_kubelet() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn connections_reach_pods_from_everywhere() {
     let lab = Lab::new();
     let spec = json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 30080}]});
@@ -271,6 +273,7 @@ fn connections_reach_pods_from_everywhere() {
 
 /// The proxy syncs its whole table at every start, while clients keep connecting.
 #[test]
+#[ignore = "needs root"]
 fn a_full_sync_refuses_no_connection() {
     let lab = Lab::new();
     let spec = json!({"ports": [{"port": 80}]});
@@ -295,6 +298,7 @@ fn a_full_sync_refuses_no_connection() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_pod_reaches_itself_and_only_then_under_another_name() {
     let lab = Lab::new();
     let spec = json!({"ports": [{"port": 80}]});
@@ -308,6 +312,7 @@ fn a_pod_reaches_itself_and_only_then_under_another_name() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn local_policy_keeps_the_clients_address_and_pods_may_go_on() {
     let lab = Lab::new();
     let spec = json!({"type": "NodePort", "externalTrafficPolicy": "Local",
@@ -341,6 +346,7 @@ fn local_policy_keeps_the_clients_address_and_pods_may_go_on() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_nobody_serves_is_refused_at_once() {
     let lab = Lab::new();
     let spec = json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 30080}]});
@@ -358,6 +364,7 @@ fn what_nobody_serves_is_refused_at_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn udp_to_a_service_without_endpoints_gets_port_unreachable() {
     let lab = Lab::new();
     let spec = json!({"ports": [{"port": 53, "protocol": "UDP"}]});
@@ -369,6 +376,7 @@ fn udp_to_a_service_without_endpoints_gets_port_unreachable() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn load_balancer_addresses_admit_only_the_listed() {
     let lab = Lab::new();
     let object = |range: &str| {
@@ -388,6 +396,7 @@ fn load_balancer_addresses_admit_only_the_listed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_client_stays_with_its_endpoint_while_that_exists() {
     let lab = Lab::new();
     let spec = json!({"sessionAffinity": "ClientIP", "ports": [{"port": 80}]});
@@ -416,6 +425,7 @@ fn a_client_stays_with_its_endpoint_while_that_exists() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn clients_are_served_even_when_no_more_can_be_remembered() {
     let lab = Lab::new();
     let spec = json!({"sessionAffinity": "ClientIP", "ports": [{"port": 80}]});
@@ -432,6 +442,7 @@ fn clients_are_served_even_when_no_more_can_be_remembered() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn udp_flows_to_a_vanished_endpoint_are_forgotten() {
     let lab = Lab::new();
     let spec = json!({"ports": [{"port": 53, "protocol": "UDP"}]});
@@ -475,6 +486,7 @@ fn udp_flows_to_a_vanished_endpoint_are_forgotten() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn few_and_many_endpoints_get_equal_shares() {
     for count in [3, 9] {
         let lab = Lab::new();
@@ -511,6 +523,7 @@ fn few_and_many_endpoints_get_equal_shares() {
 
 /// Prints how long the kernel takes; the bound is generous.
 #[test]
+#[ignore = "needs root"]
 fn a_thousand_services_are_committed_quickly() {
     let lab = Lab::new();
     let mut services = Vec::new();

@@ -230,11 +230,13 @@ fn in_namespace<F: Future<Output = ()>>(test: fn() -> F) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rules_follow_the_api() {
     in_namespace(follow);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rules_follow_service_cidrs() {
     in_namespace(further_ranges);
 }

@@ -1,0 +1,8 @@
+//! Checks that span crates, and need neither root nor the test tools.
+#![allow(clippy::unwrap_used, clippy::print_stdout)]
+
+mod api_tables;
+mod http_framing;
+mod layers;
+mod licences;
+mod support;

@@ -51,6 +51,7 @@ mod replicated;
 mod rolling;
 mod routed;
 mod rows;
+mod schedule;
 mod stores;
 mod support;
 mod symptoms;

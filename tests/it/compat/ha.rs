@@ -63,7 +63,7 @@ fn member_id(directory: &Path) -> u64 {
 
 #[test]
 fn a_single_server_and_a_backup_read_back_whole() {
-    for release in ["ha", "0.2.0"] {
+    for release in ["ha", "0.2.0", "0.3.0"] {
         open_single_server_and_backup(release);
     }
 }
@@ -117,10 +117,19 @@ fn three_members_resume_as_they_were() {
 
 #[test]
 fn two_servers_and_a_witness_resume_as_they_were() {
+    resume_two_servers_and_a_witness("0.2.0");
+}
+
+#[test]
+fn two_servers_and_a_witness_resume_from_their_journals() {
+    resume_two_servers_and_a_witness("0.3.0");
+}
+
+fn resume_two_servers_and_a_witness(release: &str) {
     let (scratch, [machine, _]) = (Scratch::new("frozen"), netns::pair());
     let directories = ["s0", "s1", "s2"].map(|name| {
         let directory = scratch.path().join(name);
-        unpack(&format!("0.2.0/{name}.tar.gz"), &directory.join("d"));
+        unpack(&format!("{release}/{name}.tar.gz"), &directory.join("d"));
         directory
     });
     let ids = || directories.each_ref().map(|directory| member_id(directory));
@@ -139,7 +148,7 @@ fn two_servers_and_a_witness_resume_as_they_were() {
             Sampan::start("server", &directories[2], Some(&machine), &witness_options);
         let mut servers = [0, 1].map(|server| start(&directories[server], &machine, server, &[]));
         for (server, process) in servers.iter().enumerate() {
-            assert_is_whole("0.2.0", process, server);
+            assert_is_whole(release, process, server);
             assert_has_secret(process, server, "in-the-log");
         }
 

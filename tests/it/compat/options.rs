@@ -90,7 +90,8 @@ impl Machine {
     /// The words of each line of this kind in the frozen lists.
     fn lines(&self, kind: &str) -> Vec<Vec<String>> {
         let read = |list| std::fs::read_to_string(frozen(list)).unwrap();
-        let text = self.expand(&["options.txt", "0.2.0/options.txt"].map(read).concat());
+        let lists = ["options.txt", "0.2.0/options.txt", "0.3.0/options.txt"];
+        let text = self.expand(&lists.map(read).concat());
         let lines: Vec<Vec<String>> = text
             .lines()
             .filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '))

@@ -34,6 +34,7 @@ mod inspect;
 mod install;
 mod join;
 mod k3s;
+mod manual;
 mod metrics;
 mod migrate;
 mod neighbours;

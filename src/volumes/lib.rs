@@ -18,6 +18,7 @@ mod plan;
 pub mod replicated;
 pub mod repository;
 pub mod schedule;
+mod sharing;
 mod stage;
 mod static_volume;
 pub mod task;
@@ -26,6 +27,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Patch};
@@ -129,6 +131,12 @@ impl Volume {
 
 pub fn host(claim: &ObjectKey) -> String {
     format!("{}/{}", claim.namespace, claim.name)
+}
+
+/// Whether an annotation that opts in to something is set.
+fn is_enabled(metadata: &ObjectMeta, key: &str) -> bool {
+    let value = annotation(metadata, key).unwrap_or_default();
+    ["true", "yes", "on", "1"].contains(&value.trim().to_ascii_lowercase().as_str())
 }
 
 async fn annotate(client: &Client, volume: &str, annotations: Value) -> Result<(), Error> {

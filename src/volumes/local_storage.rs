@@ -26,7 +26,9 @@ use sampan_client::{Client, DeleteOptions, Error, ListParams, Patch, Reconciler}
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::is_enabled;
 use crate::repository::NAMESPACE as SYSTEM_NAMESPACE;
+use crate::sharing::is_shared;
 
 pub const CLASS: &str = "local-path";
 pub(crate) const PROVISIONER: &str = "sampan.io/local-path";
@@ -41,6 +43,8 @@ const WANTED_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 pub(crate) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// On a PersistentVolume.
 pub const NODE_ANNOTATION: &str = "sampan.io/node";
+/// On a StorageClass: `true` accepts `ReadWriteMany` claims, whose Pods then all run on one node.
+const SHARING_ANNOTATION: &str = "sampan.io/read-write-many";
 /// On a Node: its [`Report`].
 pub const REPORT_ANNOTATION: &str = "sampan.io/local-volumes";
 /// The ConfigMap through which a server's `--default-local-storage-path` reaches the nodes.
@@ -127,7 +131,7 @@ struct UnprovisionedClaim {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Unsupported {
     #[error(
-        "a local-path volume is on one node; use the access mode ReadWriteOnce or ReadWriteOncePod"
+        "a local-path volume is on one node; use the access mode ReadWriteOnce or ReadWriteOncePod, or share it among Pods on that node: annotate the StorageClass with {SHARING_ANNOTATION}=true"
     )]
     AccessMode,
     #[error("a local-path volume is a directory; use volumeMode Filesystem")]
@@ -146,12 +150,7 @@ impl UnprovisionedClaim {
     /// The node that the scheduler has chosen.
     fn node(&self) -> Result<&str, Unsupported> {
         let spec = self.claim.spec.clone().unwrap_or_default();
-        if spec
-            .access_modes
-            .iter()
-            .flatten()
-            .any(|mode| mode.ends_with("Many"))
-        {
+        if is_shared(&self.claim) && !is_enabled(&self.class.metadata, SHARING_ANNOTATION) {
             return Err(Unsupported::AccessMode);
         }
         if spec.volume_mode.as_deref() == Some("Block") {

@@ -2,8 +2,10 @@
 //!
 //! A PersistentVolume refers to one by its local path, and follows its primary by a label of that Node.
 
+mod advice;
 mod cluster;
 pub mod controller;
+mod fit;
 mod lifecycle;
 mod placement;
 mod publish;

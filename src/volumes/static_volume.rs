@@ -18,7 +18,7 @@ use crate::local_storage::NODE_ANNOTATION;
 use crate::repository::snapshot::Snapshot;
 use crate::schedule::ENABLED_ANNOTATION;
 use crate::stage::entry::{Entry, check_depth, unless_gone};
-use crate::{DATA, Volume, WORK_DIRECTORY};
+use crate::{DATA, Volume, WORK_DIRECTORY, is_enabled};
 use excludes::Excludes;
 
 /// Why a PersistentVolume is not backed up. Each message follows the volume's name.
@@ -45,8 +45,7 @@ pub(crate) fn locate(object: &PersistentVolume) -> Result<(&str, &str), NotCover
     let path = local
         .or(spec.host_path.as_ref().map(|host| &host.path))
         .ok_or(NotCovered::NoDirectory)?;
-    let wanted = annotation(&object.metadata, ENABLED_ANNOTATION).unwrap_or_default();
-    if !["true", "yes", "on", "1"].contains(&wanted.trim().to_ascii_lowercase().as_str()) {
+    if !is_enabled(&object.metadata, ENABLED_ANNOTATION) {
         return Err(NotCovered::NotOptedIn);
     }
     let node = annotation(&object.metadata, NODE_ANNOTATION).or_else(|| pinned_node(spec));

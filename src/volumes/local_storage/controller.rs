@@ -19,6 +19,7 @@ use super::{
     NODE_ANNOTATION, PROVISIONED_BY, PROVISIONER, Report, SELECTED_NODE, UnprovisionedClaim,
     directory, is_to_be_deleted, observe,
 };
+use crate::sharing;
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
@@ -100,6 +101,8 @@ impl Controller {
                 self.warnings
                     .recorder
                     .normal(claim, "ProvisioningSucceeded", message);
+                let node = node.metadata.name.as_deref().unwrap_or_default();
+                sharing::announce(&self.warnings.recorder, claim, node);
                 Ok(())
             }
             Err(error) if error.is_already_exists() => Ok(()),

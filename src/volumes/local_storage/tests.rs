@@ -72,6 +72,23 @@ fn claims_that_a_directory_cannot_serve_are_refused() {
     }
 }
 
+#[test]
+fn a_class_opts_in_to_shared_claims() {
+    for (setting, expected) in [
+        ("true", Ok("a")),
+        (" True", Ok("a")),
+        ("false", Err(Unsupported::AccessMode)),
+    ] {
+        let claim = object(json!({
+            "metadata": {"annotations": {SELECTED_NODE: "a"}}, "spec": {"accessModes": ["ReadWriteMany"]},
+        }));
+        let class = object(
+            json!({"metadata": {"annotations": {SHARING_ANNOTATION: setting}}, "provisioner": ""}),
+        );
+        assert_eq!(UnprovisionedClaim { claim, class }.node(), expected);
+    }
+}
+
 #[tokio::test]
 async fn an_upgrade_leaves_the_users_classes_alone() {
     for (theirs, expected) in [

@@ -24,7 +24,7 @@ use sampan_util::Shutdown;
 
 use super::cluster::Cluster;
 use super::placement::Obstacle;
-use super::{FINALIZER, PROVISIONER, lifecycle, name_in, new_volume, publish};
+use super::{FINALIZER, PROVISIONER, advice, lifecycle, name_in, new_volume, publish};
 use crate::local_storage::{self, awaited_provisioner, volume_name};
 use crate::repository::unless_gone;
 use crate::{claims_of, host};
@@ -407,6 +407,11 @@ impl Controller {
                 "the Pod could not run on the standby, node {node}; check its selectors, tolerations, requests and other volumes"
             );
             self.warnings.raise(claim, "StandbyUnsuitable", message);
+        }
+        for warning in advice::warnings(cluster, volume) {
+            if self.timers.has_lasted(volume, warning.reason, GRACE) {
+                self.warnings.raise(claim, warning.reason, warning.message);
+            }
         }
 
         let (reason, delay) = match volume.status.health {

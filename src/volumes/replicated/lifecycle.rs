@@ -17,10 +17,6 @@ use crate::local_storage::{is_reclaimed, trash};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unsupported {
-    #[error(
-        "a replicated volume is mounted on one node at a time; use the access mode ReadWriteOnce or ReadWriteOncePod"
-    )]
-    AccessMode,
     #[error("a replicated volume holds a file system; use volumeMode Filesystem")]
     Block,
     #[error("a new replicated volume is empty and has no labels; remove dataSource and selector")]
@@ -32,13 +28,6 @@ pub(super) enum Unsupported {
 pub(super) fn check(claim: &PersistentVolumeClaim) -> Result<(), Unsupported> {
     let spec = claim.spec.clone().unwrap_or_default();
     let checks = [
-        (
-            spec.access_modes
-                .iter()
-                .flatten()
-                .any(|mode| mode.ends_with("Many")),
-            Unsupported::AccessMode,
-        ),
         (
             spec.volume_mode.as_deref() == Some("Block"),
             Unsupported::Block,

@@ -1,7 +1,5 @@
 //! Which nodes should hold a volume. Pure.
 
-use std::sync::Arc;
-
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::nodes::annotation;
 use sampan_kubelet::pod;
@@ -9,13 +7,10 @@ use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
 use sampan_replication::protocol::State;
 use sampan_replication::protocol::arbiter::{Move, Presence, has_quorum_without};
 use sampan_replication::resource::{MAX_VOLUMES, Phase, ReplicatedVolume};
-use sampan_scheduler::decide::{self, Request};
-use sampan_scheduler::pod_info::PodInfo;
-use sampan_scheduler::snapshot::Snapshot;
 
 use super::cluster::{Cluster, is_left_behind, node_of};
+use super::fit::SchedulingTrial;
 use crate::local_storage::SELECTED_NODE;
-use crate::{Volume, claims_of};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Obstacle {
@@ -60,12 +55,7 @@ impl<'a> Placement<'a> {
                 .is_some_and(|state| state.assignment.replica_on(node).is_some())
         };
         let group = self.cluster.group_of(self.volume);
-        let fitting = self
-            .cluster
-            .pods_of(self.volume)
-            .first()
-            .map(|pod| self.fitting(pod))
-            .unwrap_or_default();
+        let fitting = self.best_fitting(&self.cluster.pods_of(self.volume));
 
         let mut nodes = Vec::from_iter(
             self.cluster
@@ -86,21 +76,24 @@ impl<'a> Placement<'a> {
                 !group
                     .iter()
                     .any(|one| one.name() != self.volume.name() && holds(one, node)),
-                !holds(self.volume, node),
-                !fitting.iter().any(|one| one == node),
+                !self.holds(node),
+                !fitting.contains(node),
                 bytes,
             )
         });
         nodes
     }
 
-    /// The standby, if it is in service but could not run one of the volume's Pods.
+    /// The standby, if it is in service but could not run all of the volume's running Pods.
     pub(super) fn unsuitable_standby(&self) -> Option<&'a String> {
         let standby = &self.volume.state()?.assignment.standby.node;
-        let mut pods = self.cluster.pods_of(self.volume).into_iter();
-        (self.is_schedulable(standby)
-            && pods.any(|pod| pod::phase(pod) == "Running" && !self.fitting(pod).contains(standby)))
-        .then_some(standby)
+        let mut pods = self.cluster.pods_of(self.volume);
+        pods.retain(|pod| pod::phase(pod) == "Running");
+        if pods.is_empty() || !self.is_schedulable(standby) {
+            return None;
+        }
+        let mut trial = SchedulingTrial::new(self.cluster, self.volume, &pods);
+        (trial.count_fitting(standby) < pods.len()).then_some(standby)
     }
 
     /// The primary and the standby of a new volume.
@@ -109,6 +102,10 @@ impl<'a> Placement<'a> {
             .cluster
             .claim(self.volume)
             .and_then(|claim| annotation(&claim.metadata, SELECTED_NODE));
+        // The scheduler has chosen for only one of the Pods.
+        let pods = self.cluster.pods_of(self.volume);
+        let selected =
+            selected.filter(|node| pods.len() < 2 || self.best_fitting(&pods).contains(node));
         let preferred = self.volume.spec.move_to.as_deref().or(selected);
         let mut nodes = self.candidates();
         nodes.sort_by_key(|node| Some(*node) != preferred);
@@ -168,72 +165,69 @@ impl<'a> Placement<'a> {
 
     /// The same for all volumes of the group.
     fn wanted_primary(&self, group: &[&'a ReplicatedVolume]) -> Option<&'a str> {
-        let pods = group.iter().flat_map(|one| self.cluster.pods_of(one));
-        let pods =
-            Vec::from_iter(pods.filter(|pod| !group.iter().any(|one| is_left_behind(pod, one))));
-        if let Some(node) = pods.iter().find_map(|pod| self.occupied_by(pod)) {
-            return Some(node);
-        }
-
+        let mut pods = Vec::from_iter(group.iter().flat_map(|one| self.cluster.pods_of(one)));
+        pods.retain(|pod| !group.iter().any(|volume| is_left_behind(pod, volume)));
+        pods.sort_by_key(|pod| pod::uid(pod));
+        pods.dedup_by_key(|pod| pod::uid(pod));
         let pair = group
             .iter()
             .max_by_key(|one| &one.status.moved_at)?
             .state()?
             .assignment
             .nodes();
+
+        // Pods that have the volume keep it, whichever nodes the others are pinned to.
+        let occupied = pods.iter().filter_map(|pod| self.occupied_by(pod));
+        if let Some(node) = occupied.min_by_key(|node| (*node != pair[0], *node != pair[1])) {
+            return Some(node);
+        }
+
         let are_ready = pair
             .iter()
             .all(|node| self.cluster.presence(node) == Presence::Ready);
-        let Some(pod) = pods.first() else {
+        if pods.is_empty() {
             return pair
                 .into_iter()
                 .find(|node| are_ready && self.is_schedulable(node));
-        };
-        let fitting = self.fitting(pod);
+        }
+        let fitting = self.best_fitting(&pods);
         // Copying everything is no answer to a node that merely reboots.
         let others = self.candidates().into_iter().filter(|_| are_ready);
         pair.into_iter()
             .chain(others)
-            .find(|node| fitting.iter().any(|one| one == node))
+            .find(|node| fitting.contains(node))
             .or(Some(pair[0]))
     }
 
-    /// The nodes that could run the Pod if its replicated volumes were there.
-    fn fitting(&self, pod: &Pod) -> Vec<String> {
-        let mut snapshot = Snapshot::default();
-        for node in self.cluster.nodes.values() {
-            snapshot.set_node(node);
+    /// The nodes that could run the most of these Pods together; none if no Pod fits anywhere.
+    fn best_fitting(&self, pods: &[&Pod]) -> Vec<&'a str> {
+        if pods.is_empty() {
+            return Vec::new();
         }
-        for other in self.cluster.pods.iter().filter(|other| {
-            pod::uid(other) != pod::uid(pod) && !pod::is_terminal_phase(pod::phase(other))
-        }) {
-            snapshot.set_pod(Arc::new(PodInfo::new(other)));
+        let mut trial = SchedulingTrial::new(self.cluster, self.volume, pods);
+        let mut best = Vec::new();
+        let mut max = 1;
+        for node in self.cluster.nodes.keys() {
+            // A node that the quorum depends on cannot get the volume, however many Pods it could run.
+            if !self.holds(node) && !has_quorum_without(&self.cluster.voters, node) {
+                continue;
+            }
+            let count = trial.count_fitting(node);
+            if count > max {
+                max = count;
+                best.clear();
+            }
+            if count == max {
+                best.push(node.as_str());
+            }
         }
+        best
+    }
 
-        let mut bare = Pod {
-            status: None,
-            ..pod.clone()
-        };
-        let spec = bare.spec.get_or_insert_default();
-        (spec.node_name, spec.volumes, spec.resource_claims) = (None, None, None);
-        let feasible = decide::search(&Request::new(&PodInfo::new(&bare), &snapshot)).feasible;
-
-        let mut local = self
-            .cluster
-            .persistent_volumes
-            .iter()
-            .filter_map(Volume::of);
-        let pinned = local.find(|one| {
-            one.replicated().is_none()
-                && one.host() != self.volume.spec.claim
-                && claims_of(pod).contains(&one.claim)
-        });
-        let names = feasible
-            .into_iter()
-            .map(|index| snapshot.nodes()[index].name.to_string());
-        names
-            .filter(|name| pinned.as_ref().is_none_or(|one| one.node == *name))
-            .collect()
+    fn holds(&self, node: &str) -> bool {
+        self.volume
+            .state()
+            .is_some_and(|state| state.assignment.replica_on(node).is_some())
     }
 }
 

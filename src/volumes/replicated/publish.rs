@@ -15,6 +15,7 @@ use super::{COPY, MOUNTED, quantity, refer, storage_in};
 use crate::local_storage::controller::persistent_volume;
 use crate::local_storage::{NODE_ANNOTATION, is_reclaimed};
 use crate::repository::unless_gone;
+use crate::sharing;
 
 pub(super) async fn label_node(
     client: &Client,
@@ -100,6 +101,7 @@ pub(super) async fn volume(
                 "ProvisioningSucceeded",
                 format!("Successfully provisioned volume {name}"),
             );
+            sharing::announce(recorder, claim, &state.assignment.primary.node);
             Ok(())
         }
         (Phase::Bound, Some(persistent), Some((claim, state))) => {

@@ -11,7 +11,7 @@ use serde_json::{Value, from_value, json};
 
 use super::cluster::Cluster;
 use super::placement::{Obstacle, Placement};
-use super::{lifecycle, new_volume, refer};
+use super::{advice, lifecycle, new_volume, refer};
 use crate::TrashedVolume;
 use crate::plan::selection::Selection;
 use crate::plan::source::Copies;
@@ -261,5 +261,112 @@ fn a_standby_that_could_not_run_the_pod_is_named() {
             failed: Vec::new(),
         };
         assert_eq!(placement.unsuitable_standby().map(String::as_str), expected);
+    }
+}
+
+/// Makes the first claim `ReadWriteMany`, with a Pod for each spec. One that has a node is running.
+fn share(cluster: &mut Cluster, specs: &[Value]) {
+    let claim = Arc::make_mut(&mut cluster.claims[0]);
+    claim.spec.as_mut().unwrap().access_modes = Some(vec!["ReadWriteMany".into()]);
+    cluster.pods.clear();
+    for (number, spec) in specs.iter().enumerate() {
+        let mut spec = spec.clone();
+        spec["volumes"] = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "0"}}]);
+        spec["containers"] = json!([]);
+        let status = if spec["nodeName"].is_string() {
+            json!({"phase": "Running"})
+        } else {
+            json!({"conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}]})
+        };
+        let name = format!("web-{number}");
+        let metadata = json!({
+            "namespace": "home", "name": name, "uid": name, "labels": {"pod": name}, "creationTimestamp": "2026-01-01T00:00:00Z",
+        });
+        let pod = json!({"metadata": metadata, "spec": spec, "status": status});
+        cluster.pods.push(Arc::new(from_value(pod).unwrap()));
+    }
+}
+
+fn placement(cluster: &Cluster) -> Placement<'_> {
+    Placement {
+        cluster,
+        volume: &cluster.volumes[0],
+        failed: Vec::new(),
+    }
+}
+
+fn limit_pods(cluster: &mut Cluster, node: &str, max: &str) {
+    let node = Arc::make_mut(cluster.nodes.get_mut(node).unwrap());
+    node.status.as_mut().unwrap().allocatable = from_value(json!({"pods": max})).unwrap();
+}
+
+#[test]
+fn a_shared_volume_stays_with_its_pods_and_goes_where_most_of_them_fit() {
+    let on = |node| json!({"nodeName": node});
+    let only = |node| json!({"nodeSelector": {"name": node}});
+    for (specs, expected) in [
+        (vec![on("c"), on("a")], None),
+        (vec![only("b"), on("a")], None),
+        (vec![only("c"), only("b"), only("a")], None),
+        (vec![json!({}), only("b")], Some(Move::SwitchOver)),
+        (vec![json!({}), only("c")], Some(Move::Rebuild("c".into()))),
+    ] {
+        let mut cluster = cluster(&[["a", "b"]]);
+        share(&mut cluster, &specs);
+        assert_eq!(placement(&cluster).next_move(), expected, "{specs:?}");
+    }
+}
+
+#[test]
+fn a_new_shared_volume_goes_where_all_of_its_pods_fit() {
+    let mut cluster = cluster(&[["a", "b"]]);
+    cluster.volumes[0].status.replication = None;
+    share(&mut cluster, &[json!({}), json!({})]);
+    Arc::make_mut(&mut cluster.claims[0]).metadata.annotations =
+        from_value(json!({crate::local_storage::SELECTED_NODE: "c"})).unwrap();
+    assert_eq!(placement(&cluster).pair(), Ok(["c", "a"]));
+    limit_pods(&mut cluster, "c", "1");
+    assert_eq!(placement(&cluster).pair(), Ok(["a", "b"]));
+}
+
+#[test]
+fn a_standby_must_fit_all_pods_at_once() {
+    let term = json!({"topologyKey": "name", "labelSelector": {"matchLabels": {"pod": "web-1"}}});
+    let affinity =
+        json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+    let mut cluster = cluster(&[["a", "b"]]);
+    share(
+        &mut cluster,
+        &[
+            json!({"nodeName": "a", "affinity": affinity}),
+            json!({"nodeName": "a"}),
+        ],
+    );
+    assert_eq!(placement(&cluster).unsuitable_standby(), None);
+    limit_pods(&mut cluster, "b", "1");
+    assert_eq!(placement(&cluster).unsuitable_standby().unwrap(), "b");
+}
+
+#[test]
+fn a_pod_that_cannot_join_the_others_is_named() {
+    let on = |node| json!({"nodeName": node});
+    for (specs, is_blocked) in [
+        ([on("a"), on("a")], false),
+        ([json!({}), json!({})], false),
+        ([on("a"), json!({})], true),
+        ([on("a"), on("c")], true),
+    ] {
+        let mut cluster = cluster(&[["a", "b"]]);
+        share(&mut cluster, &specs);
+        let warnings = advice::warnings(&cluster, &cluster.volumes[0]);
+        assert_eq!(warnings.len(), usize::from(is_blocked), "{specs:?}");
+        for warning in warnings {
+            assert!(
+                warning
+                    .message
+                    .starts_with("Pod web-1 cannot run on node a")
+            );
+            assert!(warning.message.ends_with("volume move 0 -n home --to b"));
+        }
     }
 }

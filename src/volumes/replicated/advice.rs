@@ -1,0 +1,46 @@
+//! What the owner must know about a volume's Pods and nodes, beyond the state of its copies. Pure.
+
+use k8s_openapi::api::core::v1::Pod;
+use sampan_kubelet::pod;
+use sampan_replication::resource::ReplicatedVolume;
+
+use super::cluster::{Cluster, node_of};
+use crate::sharing::is_shared;
+
+/// The reason and the message of a Warning about the volume's claim.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct ClaimWarning {
+    pub(super) reason: &'static str,
+    pub(super) message: String,
+}
+
+pub(super) fn warnings(cluster: &Cluster, volume: &ReplicatedVolume) -> Vec<ClaimWarning> {
+    blocked_pod(cluster, volume).into_iter().collect()
+}
+
+/// A Pod of a shared claim cannot join the others on the primary. That also stalls a drain that a disruption budget limits.
+fn blocked_pod(cluster: &Cluster, volume: &ReplicatedVolume) -> Option<ClaimWarning> {
+    cluster.claim(volume).filter(|claim| is_shared(claim))?;
+    let [primary, standby] = volume.state()?.assignment.nodes();
+    let mut pods = cluster.pods_of(volume);
+    pods.retain(|pod| !pod::is_being_deleted(pod));
+    pods.iter().find(|pod| node_of(pod) == Some(primary))?;
+
+    let is_blocked = |pod: &Pod| node_of(pod).map_or(is_unschedulable(pod), |node| node != primary);
+    let blocked = pods.iter().find(|pod| is_blocked(pod))?;
+    let (namespace, claim) = volume.spec.claim.split_once('/')?;
+    Some(ClaimWarning {
+        reason: "SharedVolumeBlocksPod",
+        message: format!(
+            "Pod {} cannot run on node {primary}, where other Pods use the volume; change its constraints, or move all of them: sampan volume move {claim} -n {namespace} --to {standby}",
+            pod::name(blocked)
+        ),
+    })
+}
+
+fn is_unschedulable(pod: &Pod) -> bool {
+    let conditions = pod.status.iter().flat_map(|status| &status.conditions);
+    conditions
+        .flatten()
+        .any(|condition| condition.reason.as_deref() == Some("Unschedulable"))
+}

@@ -1,0 +1,101 @@
+//! Asks the scheduler's filters whether a volume's Pods could run on a node together. Pure.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+use sampan_kubelet::pod;
+use sampan_replication::resource::ReplicatedVolume;
+use sampan_scheduler::decide::{self, Request};
+use sampan_scheduler::pod_info::PodInfo;
+use sampan_scheduler::snapshot::Snapshot;
+
+use super::cluster::Cluster;
+use crate::{Volume, claims_of};
+
+/// A Pod without its node and its volumes.
+struct MovingPod {
+    info: Arc<PodInfo>,
+    /// The node of its `local-path` claim, if it has one.
+    pinned_to: Option<String>,
+}
+
+/// The cluster without some Pods, which can then be tried on any node.
+pub(super) struct SchedulingTrial {
+    snapshot: Snapshot,
+    pods: Vec<MovingPod>,
+}
+
+impl SchedulingTrial {
+    pub(super) fn new(cluster: &Cluster, volume: &ReplicatedVolume, pods: &[&Pod]) -> Self {
+        let mut snapshot = Snapshot::default();
+        for node in cluster.nodes.values() {
+            snapshot.set_node(node);
+        }
+        for other in &cluster.pods {
+            let is_moving = pods.iter().any(|pod| pod::uid(pod) == pod::uid(other));
+            if !is_moving && !pod::is_terminal_phase(pod::phase(other)) {
+                snapshot.set_pod(Arc::new(PodInfo::new(other)));
+            }
+        }
+
+        let pods = pods.iter().map(|pod| MovingPod::new(cluster, volume, pod));
+        Self {
+            snapshot,
+            pods: pods.collect(),
+        }
+    }
+
+    /// How many of the Pods could run on the node at once if their replicated volumes were there.
+    pub(super) fn count_fitting(&mut self, node: &str) -> usize {
+        let mut waiting = Vec::from_iter(&self.pods);
+        waiting.retain(|pod| pod.pinned_to.as_ref().is_none_or(|pinned| pinned == node));
+
+        // A Pod with an affinity fits only after its partner, so each placement starts the search again.
+        let mut count = 0;
+        while let Some(index) = waiting
+            .iter()
+            .position(|pod| pod.fits(&self.snapshot, node))
+        {
+            let pod = waiting.remove(index);
+            self.snapshot.assume(Arc::clone(&pod.info), node.into());
+            count += 1;
+        }
+
+        for pod in &self.pods {
+            self.snapshot.remove_pod(&pod.info.uid);
+        }
+        count
+    }
+}
+
+impl MovingPod {
+    fn new(cluster: &Cluster, volume: &ReplicatedVolume, pod: &Pod) -> Self {
+        let mut bare = Pod {
+            status: None,
+            ..pod.clone()
+        };
+        let spec = bare.spec.get_or_insert_default();
+        spec.node_name = None;
+        spec.volumes = None;
+        spec.resource_claims = None;
+
+        let claims = claims_of(pod);
+        let mut volumes = cluster.persistent_volumes.iter().filter_map(Volume::of);
+        let local = volumes.find(|other| {
+            other.replicated().is_none()
+                && other.host() != volume.spec.claim
+                && claims.contains(&other.claim)
+        });
+        Self {
+            info: Arc::new(PodInfo::new(&bare)),
+            pinned_to: local.map(|local| local.node),
+        }
+    }
+
+    fn fits(&self, snapshot: &Snapshot, node: &str) -> bool {
+        let feasible = decide::search(&Request::new(&self.info, snapshot)).feasible;
+        snapshot
+            .index_of(node)
+            .is_some_and(|index| feasible.contains(&index))
+    }
+}

@@ -35,6 +35,7 @@ mod pod_topology;
 mod policy;
 mod policy_params;
 mod priority;
+mod replica_protection;
 mod resource_quota;
 mod role_escalation;
 mod runtime_class;
@@ -80,6 +81,7 @@ pub fn chain(parts: &PluginDependencies<'_>) -> Chain {
         // Sampan's own plugins.
         Arc::new(node_names::NodeNames),
         Arc::new(node_ownership::NodeOwnership(core.clone())),
+        Arc::new(replica_protection::ReplicaProtection(core.clone())),
         Arc::new(node_taint::TaintNodesByCondition),
         Arc::new(pod_security::PodSecurity {
             core: core.clone(),

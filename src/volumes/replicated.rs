@@ -30,6 +30,7 @@ use serde_json::json;
 use crate::local_storage::{NODE_ANNOTATION, PROVISIONED_BY};
 use crate::repository::control::Reserve;
 use crate::repository::unless_gone;
+pub(crate) use lifecycle::is_deletion_wanted;
 
 pub const CLASS: &str = "replicated";
 pub(crate) const PROVISIONER: &str = "sampan.io/replicated";

@@ -229,6 +229,21 @@ impl Operator {
             .await?)
     }
 
+    /// Deletes a volume of the trash. One that was deleted while it was in use cannot be deleted again, so it gets its last phase.
+    pub(super) async fn purge_replicated(&self, name: &str) -> anyhow::Result<()> {
+        let mut volume: ReplicatedVolume = self.client.get(None, name).await?;
+        if volume.metadata.deletion_timestamp.is_none() {
+            return self.delete_replicated(name).await;
+        }
+        anyhow::ensure!(
+            matches!(volume.status.phase, Phase::Trashed | Phase::Deleting),
+            "volume {name} is no longer in the trash"
+        );
+        volume.status.phase = Phase::Deleting;
+        self.client.update(&volume).await?;
+        Ok(())
+    }
+
     pub(super) fn note_trashed(&self, name: &str) {
         self.console.note(&format!(
             "the former volume {name} keeps its space until `sampan volume trash --empty`; run `sampan backup` now, because earlier backups of the cluster refer to it"
@@ -244,9 +259,10 @@ impl Operator {
                 deleted: volume
                     .status
                     .trashed_at
+                    .clone()
                     .filter(|_| {
                         volume.status.phase == Phase::Trashed
-                            && volume.metadata.deletion_timestamp.is_none()
+                            && !replicated::is_deletion_wanted(&volume)
                     })?
                     .0,
                 claim: volume.spec.claim,

@@ -52,7 +52,7 @@ impl Operator {
 
     pub(super) async fn delete_trashed(&self, entry: &TrashedVolume) -> anyhow::Result<()> {
         if entry.persistent_volume.is_some() {
-            return self.delete_replicated(&entry.volume).await;
+            return self.purge_replicated(&entry.volume).await;
         }
         self.run(
             &entry.node,

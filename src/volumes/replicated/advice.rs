@@ -2,6 +2,8 @@
 
 use k8s_openapi::api::core::v1::Pod;
 use sampan_kubelet::pod;
+use sampan_replication::health::Health;
+use sampan_replication::protocol::arbiter::Presence;
 use sampan_replication::resource::ReplicatedVolume;
 
 use super::cluster::{Cluster, node_of};
@@ -15,7 +17,47 @@ pub(super) struct ClaimWarning {
 }
 
 pub(super) fn warnings(cluster: &Cluster, volume: &ReplicatedVolume) -> Vec<ClaimWarning> {
-    blocked_pod(cluster, volume).into_iter().collect()
+    [blocked_pod(cluster, volume), deferred_deletion(volume)]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// Adds to a degraded volume's status that its last current copy is on a cordoned node, which the owner is about to switch off.
+pub(super) fn flag_drained_copy(cluster: &Cluster, volume: &mut ReplicatedVolume) {
+    let Some(state) = volume.state() else { return };
+    let [primary, standby] = state.assignment.nodes();
+    let has_second_copy = state.in_sync && cluster.presence(standby) == Presence::Ready;
+    let is_only_degraded =
+        volume.status.health == Health::Degraded && volume.status.remedy.is_none();
+    if has_second_copy || !is_only_degraded || !cluster.is_cordoned(primary) {
+        return;
+    }
+
+    let pods = cluster.pods_of(volume);
+    let is_app_down = !pods.is_empty() && pods.iter().all(|pod| node_of(pod).is_none());
+    let message = format!(
+        "node {primary} is cordoned, but has the only current copy and must stay on: {}",
+        volume.status.message
+    );
+    let remedy = format!("kubectl uncordon {primary}");
+
+    volume.status.message = message;
+    volume.status.remedy = Some(remedy);
+    if is_app_down {
+        volume.status.health = Health::Unavailable;
+    }
+}
+
+fn deferred_deletion(volume: &ReplicatedVolume) -> Option<ClaimWarning> {
+    volume.metadata.deletion_timestamp.as_ref()?;
+    Some(ClaimWarning {
+        reason: "VolumeDeletionDeferred",
+        message: format!(
+            "ReplicatedVolume {} or its CRD was deleted; it goes on working until this claim is deleted, and then goes to the trash",
+            volume.name()
+        ),
+    })
 }
 
 /// A Pod of a shared claim cannot join the others on the primary. That also stalls a drain that a disruption budget limits.

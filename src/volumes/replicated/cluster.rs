@@ -57,6 +57,11 @@ impl Cluster {
         }
     }
 
+    pub(super) fn is_cordoned(&self, node: &str) -> bool {
+        let spec = self.nodes.get(node).and_then(|node| node.spec.as_ref());
+        spec.is_some_and(|spec| spec.unschedulable == Some(true))
+    }
+
     pub(super) fn persistent_volume(&self, volume: &ReplicatedVolume) -> Option<&PersistentVolume> {
         self.persistent_volumes
             .iter()

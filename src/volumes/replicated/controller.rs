@@ -227,6 +227,10 @@ impl Controller {
         new_volume(claim.metadata.uid.as_deref().unwrap_or_default(), spec)
             .create(client)
             .await
+            .inspect_err(|error| {
+                self.warnings
+                    .raise(claim, "ProvisioningFailed", error.to_string())
+            })
     }
 
     /// Stores the volume's next state by compare-and-swap, and returns it.
@@ -392,6 +396,7 @@ impl Controller {
                 health => (health, assessment.message),
             };
         }
+        advice::flag_drained_copy(cluster, volume);
 
         let Some(claim) = cluster.claim(volume) else {
             return;

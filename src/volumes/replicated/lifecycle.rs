@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_replication::resource::{MAX_BYTES, MIN_BYTES, Phase, ReplicatedVolume};
@@ -54,13 +54,29 @@ pub(super) fn phase(cluster: &Cluster, volume: &ReplicatedVolume) -> Phase {
         (_, Some(persistent)) if !is_reclaimed(persistent) => Phase::Bound,
         (_, Some(_)) if volume.status.skips_trash => Phase::Deleting,
         (_, Some(_)) => Phase::Trashed,
-        (_, None) if volume.metadata.deletion_timestamp.is_some() => Phase::Deleting,
+        (Phase::Bound, None) if is_replaced => Phase::Trashed,
+        // A command is between the deletion of the PersistentVolume and the creation of its replacement.
+        (Phase::Bound, None) if cluster.claim(volume).is_some() => Phase::Bound,
+        (_, None) if is_deletion_wanted(volume) => Phase::Deleting,
         (Phase::Pending, None) if !volume.spec.awaits_data && cluster.claim(volume).is_none() => {
             Phase::Deleting
         }
-        (Phase::Bound, None) if is_replaced => Phase::Trashed,
         (phase, None) => phase,
     }
+}
+
+/// Whether the ReplicatedVolume was deleted in order to delete its data. An older API server also accepts the deletion of
+/// one that is in use, and that must not empty the trash later.
+pub(crate) fn is_deletion_wanted(volume: &ReplicatedVolume) -> bool {
+    let deleted_at = &volume.metadata.deletion_timestamp;
+    deleted_at.is_some() && *deleted_at >= volume.status.trashed_at
+}
+
+/// Now, but always later than a deletion that has happened already, whatever the clocks have done.
+fn trash_time(volume: &ReplicatedVolume, now: Timestamp) -> Time {
+    let deleted_at = volume.metadata.deletion_timestamp.as_ref();
+    let earliest = deleted_at.and_then(|at| at.0.checked_add(SignedDuration::from_secs(1)).ok());
+    Time(earliest.map_or(now, |earliest| earliest.max(now)))
 }
 
 /// Takes over what the claim and the PersistentVolume say. `timeline` is the datastore's.
@@ -84,7 +100,8 @@ pub(super) fn follow(
         (status.phase, status.replaced) = (Phase::Trashed, true);
     }
     status.kept = status.phase == Phase::Trashed && (status.kept || status.replaced || is_restored);
-    let trashed_at = volume.status.trashed_at.take().unwrap_or(Time(now));
+    let trashed_at = volume.status.trashed_at.take();
+    let trashed_at = trashed_at.unwrap_or_else(|| trash_time(volume, now));
     volume.status.trashed_at = (volume.status.phase == Phase::Trashed).then_some(trashed_at);
 
     let persistent = cluster.persistent_volume(volume);

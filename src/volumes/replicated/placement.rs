@@ -33,12 +33,7 @@ pub(super) struct Placement<'a> {
 
 impl<'a> Placement<'a> {
     fn is_schedulable(&self, name: &str) -> bool {
-        let is_cordoned = self
-            .cluster
-            .nodes
-            .get(name)
-            .and_then(|node| node.spec.as_ref()?.unschedulable);
-        self.cluster.presence(name) == Presence::Ready && is_cordoned != Some(true)
+        self.cluster.presence(name) == Presence::Ready && !self.cluster.is_cordoned(name)
     }
 
     pub(super) fn is_eligible(&self, node: &str) -> bool {

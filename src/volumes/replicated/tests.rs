@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_client::ObjectKey;
+use sampan_replication::health::Health;
 use sampan_replication::protocol::State;
 use sampan_replication::protocol::arbiter::{Decision, Move};
 use sampan_replication::resource::{Phase, Spec};
@@ -368,5 +369,73 @@ fn a_pod_that_cannot_join_the_others_is_named() {
             );
             assert!(warning.message.ends_with("volume move 0 -n home --to b"));
         }
+    }
+}
+
+#[test]
+fn a_volume_that_was_deleted_while_in_use_still_goes_to_the_trash() {
+    // Also within the same second, and with a clock that has gone back.
+    for now in [
+        "2026-03-01T00:00:00Z",
+        "2026-02-01T00:00:00Z",
+        "2026-01-01T00:00:00Z",
+    ] {
+        let mut cluster = cluster(&[["a", "b"]]);
+        let mut volume = cluster.volumes[0].clone();
+        volume.metadata.deletion_timestamp = from_value(json!("2026-02-01T00:00:00Z")).unwrap();
+        let mut phase_in = |cluster: &Cluster| {
+            lifecycle::follow(cluster, &mut volume, 0, now.parse().unwrap());
+            volume.status.phase
+        };
+
+        let mut persistent = cluster.persistent_volumes.remove(0);
+        assert_eq!(phase_in(&cluster), Phase::Bound);
+        cluster.claims.clear();
+        persistent.status = from_value(json!({"phase": "Released"})).unwrap();
+        cluster.persistent_volumes.push(persistent);
+        assert_eq!(phase_in(&cluster), Phase::Trashed);
+        cluster.persistent_volumes.clear();
+        assert_eq!(phase_in(&cluster), Phase::Trashed, "{now}");
+    }
+}
+
+#[test]
+fn a_deletion_empties_the_trash_and_ends_a_retained_volume() {
+    let mut cluster = cluster(&[["a", "b"]]);
+    cluster.claims.clear();
+    cluster.persistent_volumes.clear();
+    let mut volume = cluster.volumes[0].clone();
+    volume.metadata.deletion_timestamp = from_value(json!("2026-02-01T00:00:00Z")).unwrap();
+    assert_eq!(lifecycle::phase(&cluster, &volume), Phase::Deleting);
+
+    volume.status.phase = Phase::Trashed;
+    volume.status.trashed_at = volume.metadata.deletion_timestamp.clone();
+    assert_eq!(lifecycle::phase(&cluster, &volume), Phase::Deleting);
+}
+
+#[test]
+fn a_cordoned_node_with_the_last_current_copy_is_a_problem() {
+    let running = json!({"nodeName": "a"});
+    for (cordoned, in_sync, pod, expected) in [
+        ("a", false, &running, (Health::Degraded, true)),
+        ("a", false, &json!({}), (Health::Unavailable, true)),
+        ("a", true, &running, (Health::Degraded, false)),
+        ("b", false, &running, (Health::Degraded, false)),
+    ] {
+        let mut cluster = cluster(&[["a", "b"]]);
+        moves(&mut cluster, pod.clone());
+        Arc::make_mut(cluster.nodes.get_mut(cordoned).unwrap()).spec =
+            from_value(json!({"unschedulable": true})).unwrap();
+        let mut volume = cluster.volumes[0].clone();
+        volume.status.health = Health::Degraded;
+        volume.status.replication.as_mut().unwrap().in_sync = in_sync;
+
+        advice::flag_drained_copy(&cluster, &mut volume);
+        let has_remedy = volume.status.remedy.as_deref() == Some("kubectl uncordon a");
+        assert_eq!(
+            (volume.status.health, has_remedy),
+            expected,
+            "{cordoned} {in_sync} {pod}"
+        );
     }
 }

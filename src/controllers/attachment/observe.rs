@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use parking_lot::{Mutex, MutexGuard};
+use sampan_client::nodes::annotation;
 use sampan_client::{Change, Lister, ObjectKey};
 use sampan_util::Clock;
 
@@ -16,6 +17,8 @@ use crate::runtime::Watches;
 use crate::{nodes, owner, pods};
 
 const MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+/// On a PersistentVolume that `sampan volume` is working on. Kubelets do not mount it.
+const HOLD: &str = "sampan.io/hold";
 
 pub(super) struct AttachmentSources {
     nodes: Lister<Node>,
@@ -149,7 +152,10 @@ impl AttachmentSources {
         let volume = volume_of(&found)?;
         let driver = self.drivers.get(None, &volume.driver);
         let is_needed = driver.is_none_or(|driver| driver.spec.attach_required != Some(false));
-        (is_bound && is_needed && uses(pod, &claim)).then_some(volume)
+        // A pod that only waits for the hold to end must not keep the volume from the node that copies it.
+        let is_waiting =
+            annotation(&found.metadata, HOLD).is_some() && pods::phase(pod) == "Pending";
+        (is_bound && is_needed && !is_waiting && uses(pod, &claim)).then_some(volume)
     }
 
     /// The volume, and whether it allows several nodes. `None` for an attachment that this controller did not name.

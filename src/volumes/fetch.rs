@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
-use sampan_installer::programs;
 use sampan_pki::files::{create_private_dir, write_atomic};
 
+use super::stage::copy::copy_verified;
 use super::stage::entry::{Entry, check_depth, unless_gone};
 use super::stage::file::Copier;
 use super::task::{Damage, Extent};
 use super::{DATA, WORK_DIRECTORY};
 use crate::local_storage::directory;
 use crate::local_storage::trash::{Trash, TrashedVolume};
-use crate::repository::control::Reserve;
+use crate::repository::control::{Control, Reserve};
 use crate::repository::restic::{self, Call, Restic};
 use crate::repository::snapshot::Snapshot;
 use crate::static_volume::excludes::Excludes;
@@ -229,8 +229,14 @@ impl Directory {
         Ok(replaced)
     }
 
-    /// Fills the directory with a copy of another. Returns where the earlier content is.
-    pub(super) fn copy_from(&self, source: &Path, node: &str) -> anyhow::Result<Option<PathBuf>> {
+    /// Fills the directory with a verified copy of another. Returns where the earlier content is.
+    pub(super) fn copy_from(
+        &self,
+        source: &Path,
+        node: &str,
+        reserve: &Reserve,
+        control: &Control,
+    ) -> anyhow::Result<Option<PathBuf>> {
         const ID: &str = "0";
         sampan_util::fstab::check_volume(source)?;
         sampan_util::fstab::check_volume(&self.path)?;
@@ -238,16 +244,8 @@ impl Directory {
         unless_gone(fs::remove_dir_all(&incoming))?;
         create_private_dir(&incoming.join(ID))?;
 
-        // The slash follows a link to another disk.
-        if let Err(output) = programs::capture(
-            programs::command("cp -a")
-                .arg(source.join(""))
-                .arg(incoming.join(ID).join(DATA)),
-        ) {
-            drop(fs::remove_dir_all(&incoming));
-            anyhow::bail!("{:.500}", output.lines().next().unwrap_or_default());
-        }
-        rustix::fs::syncfs(File::open(&incoming)?)?;
+        copy_verified(source, &incoming.join(ID).join(DATA), reserve, control)
+            .inspect_err(|_| drop(fs::remove_dir_all(&incoming)))?;
         self.install(ID, node)
     }
 

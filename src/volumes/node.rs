@@ -323,7 +323,10 @@ impl Worker {
             Action::Copy {
                 volume,
                 destination,
-            } => outcome = self.copy(&client, &volume, destination).await?,
+            } => {
+                let source = self.own_volume(&client, &volume).await?;
+                outcome = self.copy(&client, source, destination, control).await?;
+            }
             Action::DeleteTrashed { trashed } => {
                 let trash = self.trash();
                 blocking(move || Ok(trash.delete(&trash.get(&trashed)?)?)).await?;
@@ -407,11 +410,16 @@ impl Worker {
         client: &Client,
         destination: &Destination,
     ) -> anyhow::Result<()> {
-        if let Some(volume) = Volume::get(client, &destination.volume).await? {
-            anyhow::ensure!(volume.hold().is_some(), "the volume is not held");
-            let (pods, is_unseen) = self.running_pods(&[volume]).await?;
-            anyhow::ensure!(pods.is_empty() && !is_unseen, "a Pod still uses the volume");
+        match Volume::get(client, &destination.volume).await? {
+            Some(volume) => self.check_is_held(&volume).await,
+            None => Ok(()),
         }
+    }
+
+    async fn check_is_held(&self, volume: &Volume) -> anyhow::Result<()> {
+        anyhow::ensure!(volume.hold().is_some(), "the volume is not held");
+        let (pods, is_unseen) = self.running_pods(std::slice::from_ref(volume)).await?;
+        anyhow::ensure!(pods.is_empty() && !is_unseen, "a Pod still uses the volume");
         Ok(())
     }
 
@@ -438,39 +446,32 @@ impl Worker {
     async fn copy(
         &self,
         client: &Client,
-        name: &str,
+        source: Volume,
         destination: Destination,
+        control: Control,
     ) -> anyhow::Result<Outcome> {
-        let source = self.own_volume(client, name).await?.path;
-        self.check_is_unused(
-            client,
-            &Destination {
-                volume: name.to_owned(),
-                ..destination.clone()
-            },
-        )
-        .await?;
-        let (path, node) = (
-            self.new_path(client, &destination).await?,
-            self.name.clone(),
-        );
-        anyhow::ensure!(path != source, "the volume is in that place already");
-        let reserve = Reserve::of(&self.settings);
+        self.check_is_held(&source).await?;
+        let path = self.new_path(client, &destination).await?;
+        anyhow::ensure!(path != source.path, "the volume is in that place already");
+        // Filling a replicated volume evicts no Pod.
+        let reserve = if crate::replicated::is_name(&destination.volume) {
+            Reserve::none()
+        } else {
+            Reserve::of(&self.settings)
+        };
 
-        blocking(move || {
-            if !crate::replicated::is_name(&destination.volume) {
-                let used = rustix::fs::statvfs(&source)
-                    .map(|disk| (disk.f_blocks - disk.f_bfree) * disk.f_frsize)?;
-                reserve.check(&path.with_file_name(""), used)?;
-            }
-            let replaced = Directory::new(&destination.volume, &path).copy_from(&source, &node)?;
+        let node = self.name.clone();
+        let watched = [source.path.clone()];
+        let copy = blocking(move || {
+            let directory = Directory::new(&destination.volume, &path);
             Ok(Outcome {
-                replaced,
+                replaced: directory.copy_from(&source.path, &node, &reserve, &control)?,
                 path: Some(path),
                 ..Outcome::default()
             })
-        })
-        .await
+        });
+        // The task's end cancels a copy that is given up.
+        crate::deadline::watch(&watched, copy).await?
     }
 
     async fn install_trashed(

@@ -4,6 +4,7 @@
 //! into the tree, which costs neither space nor time; [`Stage::is_intact`] shows afterwards that they have not changed.
 //! The mounts are read-only, and exist only for the thread of [`in_private_mounts`].
 
+pub(super) mod copy;
 pub(super) mod entry;
 pub(super) mod file;
 #[cfg(test)]

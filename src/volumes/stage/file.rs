@@ -135,7 +135,7 @@ impl Copier {
         for name in present.iter().filter(|name| !wanted.contains(name)) {
             rustix::fs::lremovexattr(target, name)?;
         }
-        for name in &wanted {
+        for name in wanted.iter().filter(|name| is_portable(name)) {
             match rustix::fs::getxattr(source, name, &mut *buffer) {
                 Err(Errno::NODATA) => {}
                 length => {
@@ -145,6 +145,13 @@ impl Copier {
         }
         Ok(())
     }
+}
+
+/// Whether other file systems know this extended attribute. They refuse those of NFS, btrfs and the like.
+fn is_portable(name: &OsStr) -> bool {
+    ["user.", "trusted.", "security.", "system.posix_acl_"]
+        .iter()
+        .any(|prefix| name.as_bytes().starts_with(prefix.as_bytes()))
 }
 
 /// The next range that is no hole; empty and at `length` if there is none.

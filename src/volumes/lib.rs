@@ -9,6 +9,7 @@ pub mod controller;
 pub mod coverage;
 mod deadline;
 mod fetch;
+mod foreign;
 pub mod freezer;
 pub mod local_storage;
 pub mod metrics;
@@ -72,10 +73,9 @@ impl Volume {
             ),
             false => static_volume::locate(object).ok()?,
         };
-        let claim = spec.claim_ref.as_ref()?;
         Some(Self {
             name: object.metadata.name.clone()?,
-            claim: ObjectKey::new(claim.namespace.clone()?, claim.name.clone()?),
+            claim: claim_of(object)?,
             node: node.to_owned(),
             path: path.into(),
             is_static: !is_provisioned,
@@ -127,6 +127,15 @@ impl Volume {
             .and_then(|spec| spec.claim_ref.clone())
             .unwrap_or_default()
     }
+}
+
+/// The claim that a PersistentVolume has, had, or is reserved for.
+fn claim_of(object: &PersistentVolume) -> Option<ObjectKey> {
+    let claim = object.spec.as_ref()?.claim_ref.as_ref()?;
+    Some(ObjectKey::new(
+        claim.namespace.clone()?,
+        claim.name.clone()?,
+    ))
 }
 
 pub fn host(claim: &ObjectKey) -> String {

@@ -12,7 +12,9 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_client::nodes::OwnNode;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Reconcile, Reconciler};
 use sampan_config::Settings;
+use sampan_kubelet::dirs::Dirs;
 use sampan_kubelet::pod;
+use sampan_kubelet::volumes::mount::is_mount_point;
 use sampan_util::Shutdown;
 use serde_json::{Map, Value, json};
 
@@ -20,14 +22,14 @@ use super::capture::{self, Request};
 use super::fetch::Directory;
 use super::freezer::{self, PodCgroup};
 use super::task::{self, Action, Destination, Extent, Outcome, REPORT_PREFIX, Report, Task};
-use super::{Volume, uses_any};
+use super::{Volume, foreign, uses_any};
 use crate::local_storage::claim::ClaimTemplate;
 use crate::local_storage::trash::Trash;
 use crate::local_storage::{self, directory};
 use crate::plan::restore;
 use crate::repository::control::{Control, Job, Progress, Reserve};
 use crate::repository::restic::{self, Restic};
-use crate::repository::{Repository, blocking, unless_forbidden};
+use crate::repository::{NAMESPACE, Repository, blocking, unless_forbidden};
 use crate::static_volume;
 use crate::static_volume::excludes::Excludes;
 
@@ -327,6 +329,10 @@ impl Worker {
                 let source = self.own_volume(&client, &volume).await?;
                 outcome = self.copy(&client, source, destination, control).await?;
             }
+            Action::Import {
+                volume,
+                destination,
+            } => outcome = self.import(&client, &volume, destination, control).await?,
             Action::DeleteTrashed { trashed } => {
                 let trash = self.trash();
                 blocking(move || Ok(trash.delete(&trash.get(&trashed)?)?)).await?;
@@ -472,6 +478,42 @@ impl Worker {
         });
         // The task's end cancels a copy that is given up.
         crate::deadline::watch(&watched, copy).await?
+    }
+
+    async fn import(
+        &self,
+        client: &Client,
+        name: &str,
+        destination: Destination,
+        control: Control,
+    ) -> anyhow::Result<Outcome> {
+        let mut source = foreign::volume(client.get(None, name).await?, &self.name)
+            .context("the volume has no claim")?;
+        source.path = self.reader_path(&source).await?;
+        let outcome = self
+            .copy(client, source.clone(), destination, control)
+            .await?;
+        // The empty directory below a mount that has gone would equal its copy.
+        self.reader_path(&source).await?;
+        Ok(outcome)
+    }
+
+    /// Where the files of a foreign volume are while its reader runs on this node.
+    async fn reader_path(&self, source: &Volume) -> anyhow::Result<PathBuf> {
+        let name = foreign::reader_name(&source.claim);
+        let reader: Pod = self.node_client.get(Some(NAMESPACE), &name).await?;
+        anyhow::ensure!(
+            foreign::has_mounted(&reader) && !pod::is_being_deleted(&reader),
+            "Pod {NAMESPACE}/{name} has stopped"
+        );
+
+        let directories = Dirs::new(&self.settings.agent_dir()).of(&reader);
+        for path in foreign::mount_points(&directories, &name) {
+            if is_mount_point(&path)? {
+                return Ok(path);
+            }
+        }
+        foreign::host_path(&source.object).context("the volume is not mounted")
     }
 
     async fn install_trashed(

@@ -1,6 +1,7 @@
 //! What `sampan volume` does, as the administrator. Each command waits for its tasks, and can be run again after an interruption.
 
 mod hold;
+mod import;
 mod namespace;
 mod relocate;
 mod replicated;
@@ -58,7 +59,7 @@ pub struct RestoredVolume {
     /// In words.
     pub source: String,
     pub damage: Option<Damage>,
-    /// Where the earlier data is kept, as `NODE:PATH`.
+    /// Where the earlier data is kept, as `NODE:PATH` or `persistentvolume/NAME`.
     pub replaced: Option<String>,
 }
 

@@ -118,6 +118,11 @@ pub enum Action {
         volume: String,
         destination: Destination,
     },
+    /// Like `Copy`, for a foreign volume that its reader has mounted.
+    Import {
+        volume: String,
+        destination: Destination,
+    },
     /// Moves aside the directory of a volume that is now elsewhere.
     Retire {
         volume: String,
@@ -134,7 +139,7 @@ impl Action {
                 "starting the download"
             }
             Self::ListTrash { .. } | Self::DeleteTrashed { .. } => "updating the trash",
-            Self::Copy { .. } => "copying the data",
+            Self::Copy { .. } | Self::Import { .. } => "copying the data",
             _ => "putting the data in place",
         }
     }
@@ -163,6 +168,7 @@ impl Action {
             | Self::InstallEmpty { destination }
             | Self::InstallTrashed { destination, .. } => std::slice::from_ref(&destination.volume),
             Self::Copy { volume, .. }
+            | Self::Import { volume, .. }
             | Self::Recover { volume, .. }
             | Self::Retire { volume, .. } => std::slice::from_ref(volume),
         }

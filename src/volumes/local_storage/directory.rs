@@ -18,18 +18,22 @@ const MAX_DEPTH: usize = 512;
 
 /// Named as in k3s, so that users can identify a volume's directory.
 pub fn name(volume: &str, claim: &ObjectKey) -> String {
-    let name = format!("{volume}_{}_{}", claim.namespace, claim.name);
+    let name = format!("{}{}_{}", prefix(volume), claim.namespace, claim.name);
     name.chars().take(MAX_NAME_BYTES).collect()
+}
+
+/// How the name of a volume's directory begins. A converted volume can have any name, but no directory of the owner's may
+/// pass for its own.
+fn prefix(volume: &str) -> String {
+    format!("pvc-{}_", volume.strip_prefix("pvc-").unwrap_or(volume))
 }
 
 /// Whether `path` has the form of this volume's directory. Nothing else is mounted or deleted.
 pub fn belongs_to(path: &Path, volume: &str) -> bool {
     let name = path.file_name().and_then(|name| name.to_str());
-    let rest = name.and_then(|name| name.strip_prefix(volume));
     path.is_absolute()
         && !path.components().any(|part| part == Component::ParentDir)
-        && volume.starts_with("pvc-")
-        && rest.is_some_and(|rest| rest.starts_with('_'))
+        && name.is_some_and(|name| name.starts_with(&prefix(volume)))
 }
 
 /// Any user of a Pod may write to the volume; users of the host cannot reach it through a parent that we create.

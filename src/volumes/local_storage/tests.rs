@@ -38,6 +38,14 @@ fn deletion_stops_at_its_depth_limit() {
 #[test]
 fn only_a_volumes_own_directory_belongs_to_it() {
     assert!(directory::belongs_to(Path::new("/data/pvc-1_a_b"), "pvc-1"));
+    assert!(directory::belongs_to(
+        Path::new("/data/pvc-photos_a_b"),
+        "photos"
+    ));
+    assert!(!directory::belongs_to(
+        Path::new("/data/photos_a_b"),
+        "photos"
+    ));
     for path in [
         "",
         "/",

@@ -18,7 +18,7 @@ use super::{Operator, POLL_INTERVAL};
 use crate::plan::protection::check_survives;
 use crate::repository::{NAMESPACE, unless_gone};
 use crate::task::{self, Action};
-use crate::{Volume, annotate, claims_of, has_controller, uses_any};
+use crate::{Volume, annotate, claim_of, claims_of, foreign, has_controller, uses_any};
 
 const LABEL: &str = "sampan.io/volume-hold";
 const KEY: &str = "hold.json";
@@ -286,6 +286,13 @@ impl Operator {
                             .map(|_| false)
                         }
                         Some(new) if location(&new) == location(wanted) => Ok(true),
+                        // Its provisioner must not take the deletion for an order to delete the storage.
+                        Some(old) if foreign::is_foreign(&old) && !is_retained(&old) => {
+                            let policy = json!({"persistentVolumeReclaimPolicy": foreign::RETAIN});
+                            let patch = Patch::Merge(json!({"spec": policy}));
+                            let patched = self.client.patch::<PersistentVolume>(None, name, &patch);
+                            patched.await.map(|_| false)
+                        }
                         // This leaves the directory.
                         Some(old) => self
                             .client
@@ -321,18 +328,23 @@ impl Operator {
     /// Lets the Pods start, and returns the volumes.
     async fn release(&self, hold: &mut Hold) -> anyhow::Result<Vec<Volume>> {
         self.save(hold).await?;
-        let mut volumes = Volume::list(&self.client).await?;
-        volumes.retain(|volume| hold.claims().any(|claim| claim == volume.claim));
-        for volume in &volumes {
-            annotate(&self.client, &volume.name, json!({HOLD_ANNOTATION: null})).await?;
+        for claim in hold.claims() {
+            self.remove_reader(&claim).await?;
         }
+
+        let mut held: Vec<PersistentVolume> =
+            self.client.list(None, &ListParams::default()).await?;
+        held.retain(|object| hold.claims().any(|claim| Some(claim) == claim_of(object)));
+        for name in held.iter().flat_map(|object| &object.metadata.name) {
+            annotate(&self.client, name, json!({HOLD_ANNOTATION: null})).await?;
+        }
+
+        let volumes = Vec::from_iter(held.iter().filter_map(Volume::of));
         for mut bare in hold.record.bare_pods.clone() {
             let claims = claims_of(&bare);
-            let node = volumes
-                .iter()
-                .find(|volume| claims.contains(&volume.claim))
-                .map(|volume| volume.node.clone());
-            bare.spec.get_or_insert_default().node_name = node;
+            if let Some(volume) = volumes.iter().find(|volume| claims.contains(&volume.claim)) {
+                bare.spec.get_or_insert_default().node_name = Some(volume.node.clone());
+            }
             loop {
                 match unless_gone(
                     self.client
@@ -369,13 +381,7 @@ impl Operator {
             self.phase("starting Pods");
             let mut pods = self.pods(&hold.record.namespace).await?;
             pods.retain(|pod| uses_any(pod, &volumes) && !pod::is_being_deleted(pod));
-            // Those that were scheduled while the volume was still on its old node.
-            let is_misplaced = |pod: &&Pod| {
-                !node_of(pod).is_empty()
-                    && has_controller(pod)
-                    && volumes.iter().all(|volume| volume.node != node_of(pod))
-            };
-            let misplaced = Vec::from_iter(pods.iter().filter(is_misplaced));
+            let misplaced = Vec::from_iter(pods.iter().filter(|pod| is_misplaced(pod, &volumes)));
             if misplaced.is_empty() && pods.iter().any(|pod| pod::phase(pod) == "Running") {
                 break;
             }
@@ -389,6 +395,17 @@ impl Operator {
             }
             deleted.extend(misplaced.first().map(|pod| pod::uid(pod).to_owned()));
             tokio::time::sleep(POLL_INTERVAL * 2).await;
+        }
+        Ok(())
+    }
+
+    /// Before the hold ends, or a replicated volume would follow these Pods.
+    pub(super) async fn delete_misplaced_pods(&self, volume: &Volume) -> anyhow::Result<()> {
+        let volumes = std::slice::from_ref(volume);
+        for pod in self.pods(&volume.claim.namespace).await? {
+            if uses_any(&pod, volumes) && is_misplaced(&pod, volumes) {
+                self.delete_pod(&pod, true).await?;
+            }
         }
         Ok(())
     }
@@ -415,6 +432,18 @@ impl Operator {
 
 fn node_of(pod: &Pod) -> &str {
     pod::spec(pod).node_name.as_deref().unwrap_or_default()
+}
+
+/// Whether the Pod was scheduled while its volumes were still elsewhere, and a controller would replace it.
+fn is_misplaced(pod: &Pod, volumes: &[Volume]) -> bool {
+    !node_of(pod).is_empty()
+        && has_controller(pod)
+        && volumes.iter().all(|volume| volume.node != node_of(pod))
+}
+
+fn is_retained(volume: &PersistentVolume) -> bool {
+    let spec = volume.spec.as_ref();
+    spec.and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()) == Some(foreign::RETAIN)
 }
 
 /// What creates the Pod again.

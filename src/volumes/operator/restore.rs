@@ -410,7 +410,8 @@ impl Operator {
         let is_static = source
             .snapshot()
             .is_some_and(|one| !one.static_uid.is_empty());
-        let storage_class = if is_static {
+        // A converted volume may have had no class.
+        let storage_class = if is_static || storage_class.is_empty() {
             crate::local_storage::CLASS
         } else {
             storage_class

@@ -27,15 +27,16 @@ pub(super) enum Unsupported {
 
 pub(super) fn check(claim: &PersistentVolumeClaim) -> Result<(), Unsupported> {
     let spec = claim.spec.clone().unwrap_or_default();
+    // A converted claim has its data already.
+    let is_new = spec.volume_name.as_deref().is_none_or(str::is_empty);
+    let has_source =
+        spec.data_source.is_some() || spec.data_source_ref.is_some() || spec.selector.is_some();
     let checks = [
         (
             spec.volume_mode.as_deref() == Some("Block"),
             Unsupported::Block,
         ),
-        (
-            spec.data_source.is_some() || spec.data_source_ref.is_some() || spec.selector.is_some(),
-            Unsupported::Source,
-        ),
+        (is_new && has_source, Unsupported::Source),
         (requested_bytes(claim) > MAX_BYTES, Unsupported::Size),
     ];
     checks

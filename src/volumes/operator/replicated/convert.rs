@@ -2,16 +2,19 @@
 
 use anyhow::Context as _;
 use sampan_client::ObjectKey;
-use sampan_replication::resource::MAX_BYTES;
+use sampan_replication::resource::{MAX_BYTES, ReplicatedVolume};
 use serde_json::json;
 
 use super::{placed, spec_for};
 use crate::local_storage::{self, directory};
 use crate::operator::hold::Hold;
+use crate::operator::import::ForeignVolume;
 use crate::operator::relocate::moved;
 use crate::operator::{Operator, RestoredVolume, destination};
 use crate::task::{Action, Destination};
 use crate::{Volume, replicated};
+
+const NOT_COPIED: &str = "nothing was converted; if the data does not fit, give a larger --size";
 
 impl Operator {
     /// Copies a claim's data into a replicated volume, or grows the one that it has. The claim itself stays as it is.
@@ -21,7 +24,11 @@ impl Operator {
         bytes: Option<u64>,
     ) -> anyhow::Result<Vec<RestoredVolume>> {
         let mut hold = self.resume(std::slice::from_ref(claim)).await?;
-        let volume = self.volume_of(claim).await?;
+        let foreign = self.foreign_volume_of(claim).await?;
+        let volume = match &foreign {
+            Some(foreign) => foreign.volume.clone(),
+            None => self.volume_of(claim).await?,
+        };
         let mut spec = spec_for(&volume);
         anyhow::ensure!(
             bytes.is_none_or(|bytes| bytes >= spec.bytes),
@@ -54,21 +61,20 @@ impl Operator {
         .await?;
 
         let new = self.create_replicated(spec).await?;
+        if let Some(foreign) = foreign {
+            return self.import_replicated(hold, foreign, &new).await;
+        }
         let copied = async {
             anyhow::ensure!(
                 new.primary() == Some(&volume.node),
                 "node {} cannot hold a copy: it lacks DRBD or free space, is cordoned, or the quorum depends on it; use `sampan volume move` first",
                 volume.node
             );
-            let options = format!(
-                "{} --size {}",
-                replicated::CLASS,
-                replicated::quantity(new.status.bytes)
-            );
+            let options = options_for(&new);
             let copied = self
                 .stop_and_copy(&mut hold, &volume, new.name(), &options)
                 .await;
-            copied.context("nothing was converted; if the data does not fit, give a larger --size")
+            copied.context(NOT_COPIED)
         };
         if let Err(error) = copied.await {
             drop(self.delete_replicated(new.name()).await);
@@ -103,8 +109,61 @@ impl Operator {
         }])
     }
 
+    /// Copies on the new volume's primary, which need not be the node of the claim's Pods.
+    async fn import_replicated(
+        &self,
+        mut hold: Hold,
+        foreign: ForeignVolume,
+        new: &ReplicatedVolume,
+    ) -> anyhow::Result<Vec<RestoredVolume>> {
+        let source = Volume {
+            node: new.primary().unwrap_or_default().to_owned(),
+            ..foreign.volume
+        };
+        let copied = async {
+            anyhow::ensure!(
+                foreign.nodes.contains(&source.node),
+                "node {} cannot hold a copy: it lacks DRBD or free space, is cordoned, or the quorum depends on it; convert to local-path, and use `sampan volume move` first",
+                foreign.nodes[0]
+            );
+            let command = command_line(&source, &options_for(new));
+            let copied = self.stop_and_import(&mut hold, &source, new.name(), &command);
+            copied.await.context(NOT_COPIED)
+        };
+        match copied.await {
+            Ok(path) => self.finish_import(hold, &source, path, Some(new)).await,
+            Err(error) => {
+                drop(self.delete_replicated(new.name()).await);
+                Err(error)
+            }
+        }
+    }
+
+    async fn import_local(
+        &self,
+        mut hold: Hold,
+        source: &Volume,
+    ) -> anyhow::Result<Vec<RestoredVolume>> {
+        anyhow::ensure!(
+            !replicated::is_name(&source.name),
+            "a local-path volume cannot have the name {}, which is reserved for replicated ones",
+            source.name
+        );
+        self.confirm_conversion(source, &format!("a directory on node {}", source.node))
+            .await?;
+
+        let command = command_line(source, local_storage::CLASS);
+        let copied = self.stop_and_import(&mut hold, source, &source.name, &command);
+        let path = copied.await.context("nothing was converted")?;
+        self.finish_import(hold, source, path, None).await
+    }
+
+    /// Copies a claim's data into a directory. The claim itself stays as it is.
     pub async fn convert_to_local(&self, claim: &ObjectKey) -> anyhow::Result<Vec<RestoredVolume>> {
         let mut hold = self.resume(std::slice::from_ref(claim)).await?;
+        if let Some(foreign) = self.foreign_volume_of(claim).await? {
+            return self.import_local(hold, &foreign.volume).await;
+        }
         let volume = self.volume_of(claim).await?;
         let Some(name) = volume.replicated() else {
             return self
@@ -142,7 +201,6 @@ impl Operator {
     }
 
     async fn confirm_conversion(&self, volume: &Volume, target: &str) -> anyhow::Result<()> {
-        anyhow::ensure!(!volume.is_static, "a static volume cannot be converted");
         anyhow::ensure!(
             self.is_alive(&volume.node).await?,
             "node {} is not ready",
@@ -164,10 +222,7 @@ impl Operator {
         target: &str,
         options: &str,
     ) -> anyhow::Result<String> {
-        let command = format!(
-            "sampan volume convert {} -n {} --to {options}",
-            volume.claim.name, volume.claim.namespace
-        );
+        let command = command_line(volume, options);
         self.cancel_stale_tasks(&volume.node, std::slice::from_ref(volume))
             .await?;
         self.stop_pods(hold, std::slice::from_ref(volume), &command, &[])
@@ -200,4 +255,17 @@ impl Operator {
         }
         Ok(Vec::new())
     }
+}
+
+/// The command that continues an interrupted conversion. `options` follow `--to`.
+fn command_line(volume: &Volume, options: &str) -> String {
+    format!(
+        "sampan volume convert {} -n {} --to {options}",
+        volume.claim.name, volume.claim.namespace
+    )
+}
+
+fn options_for(new: &ReplicatedVolume) -> String {
+    let size = replicated::quantity(new.status.bytes);
+    format!("{} --size {size}", replicated::CLASS)
 }

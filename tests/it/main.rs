@@ -53,6 +53,7 @@ mod rolling;
 mod routed;
 mod rows;
 mod schedule;
+mod shared_claims;
 mod stores;
 mod support;
 mod symptoms;

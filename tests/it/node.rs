@@ -3,6 +3,7 @@
 //! A scenario is a function and an entry of [`SCENARIOS`]. It has its own namespace, runs beside the others on a shared
 //! node, and is the test `node::scenario::NAME`.
 
+mod claims;
 mod controllers;
 mod external_volumes;
 mod host;

@@ -16,7 +16,7 @@ use crate::support::{attempt, eventually, run};
 type Calls = Arc<Mutex<Vec<String>>>;
 
 /// Its volumes are directories below `data`, which it binds.
-fn csi_driver(runtime: &Runtime, root: &Path, data: PathBuf) -> Calls {
+pub(crate) fn csi_driver(runtime: &Runtime, root: &Path, data: PathBuf) -> Calls {
     let (calls, endpoint) = (Calls::default(), root.join("plugins/csi.sock"));
     let noted = Arc::clone(&calls);
     grpc::serve(runtime, &endpoint, move |method, request| {

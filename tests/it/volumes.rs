@@ -22,7 +22,7 @@ use databases::Committed;
 const PASSWORD: &str = "correct horse battery staple";
 
 /// `sampan ARGUMENTS` on the machine of `node`.
-fn sampan(node: &Sampan, arguments: &str) -> Command {
+pub(crate) fn sampan(node: &Sampan, arguments: &str) -> Command {
     node.shell(&format!(
         "KUBECONFIG={} exec {} {arguments} --data-dir={}",
         node.kubeconfig().display(),
@@ -118,7 +118,7 @@ fn destroy(node: &mut Sampan) {
 const ODD_FILES: &str = "mkdir -p odd/empty; cd odd; echo text >file; chown 12:34 file; chmod 4750 file; ln file hard; ln -s /etc/passwd soft;
     mkfifo pipe; echo end | dd of=sparse bs=1M seek=64 2>/dev/null; head -c 400000 /dev/urandom >'-big ü'; touch -d '2020-01-02 03:04:05' file";
 
-fn make_odd_files(volume: &Path) {
+pub(crate) fn make_odd_files(volume: &Path) {
     run(Command::new("sh")
         .args(["-ec", ODD_FILES])
         .current_dir(volume));
@@ -131,7 +131,7 @@ fn make_odd_files(volume: &Path) {
     .unwrap();
 }
 
-fn describe_odd_files(volume: &Path) -> String {
+pub(crate) fn describe_odd_files(volume: &Path) -> String {
     let script = "stat -c '%u:%g %a' .; cd odd; stat -c '%N %F %u:%g %a %h %y' -- *; sha256sum -- file sparse -big*; test $(stat -c %b sparse) -lt 20000";
     let mut value = [0; 7];
     rustix::fs::getxattr(volume.join("odd/file"), "user.tag", &mut value).unwrap();

@@ -140,8 +140,8 @@ fn move_command() -> Command {
 }
 
 fn convert_command() -> Command {
-    let about = "Copy a claim's data from a local-path volume into a replicated one, or back; \
-                 the claim stays as it is";
+    let about = "Copy a claim's data from any volume into a replicated or local-path one, \
+                 and keep the original; the claim stays as it is";
     let to = Arg::new(TO)
         .long(TO)
         .value_name("KIND")

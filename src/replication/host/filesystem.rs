@@ -18,12 +18,16 @@ const DRBD_MAJOR: u32 = 147;
 /// A check or a resize of a large file system takes long, and should not be interrupted.
 const TIMEOUT: Duration = Duration::from_hours(6);
 /// The image starts as zeros, so neither inode tables nor the journal need to be cleared.
-const FORMAT: &str = "mke2fs -q -F -t ext4 -T default -b 4096 -m 0 -E nodiscard,lazy_itable_init=1,lazy_journal_init=1";
+const FORMAT: &str = "mke2fs -q -F -t ext4 -T default -b 4096 -I 256 -m 0 -E nodiscard,lazy_itable_init=1,lazy_journal_init=1";
+/// The same on every distribution, so that the standby's tools can check what the primary's have made.
+const FEATURES: &str = "none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,64bit,flex_bg,sparse_super,large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
 /// Without discards, Linux 6.1 logs an error for each request to zero a range.
 const NO_ZEROING: &str = "UNIX_IO_NOZEROOUT";
 const MOUNT: &str = "mount -t ext4 -o noatime,noinit_itable,errors=remount-ro";
 /// In the exit code of e2fsck.
 const ERRORS_LEFT: i32 = 4;
+/// What e2fsck says of a file system that a newer mke2fs has made with its own defaults.
+const UNKNOWN_FEATURE: &str = "has unsupported feature";
 
 impl Slot {
     fn device_path(&self) -> String {
@@ -53,7 +57,7 @@ impl Slot {
             TIMEOUT,
             command(FORMAT)
                 .env(NO_ZEROING, "1")
-                .arg("-d")
+                .args(["-O", FEATURES, "-d"])
                 .arg(content)
                 .arg(self.device_path()),
         )
@@ -62,6 +66,12 @@ impl Slot {
     pub(crate) fn mount(&self) -> Result<(), Error> {
         // Other codes mean that it has repaired something, or that a container still has the file system mounted.
         match run_within(TIMEOUT, command("e2fsck -p").arg(self.device_path())) {
+            Err(Error::Command { output, .. }) if output.contains(UNKNOWN_FEATURE) => {
+                tracing::warn!(
+                    volume = self.volume,
+                    "e2fsck is too old for this volume, so only the kernel checks it; upgrade e2fsprogs"
+                );
+            }
             Err(
                 error @ Error::Command {
                     code: Some(code), ..

@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::arbiter::Presence;
-use crate::protocol::{Assignment, Disk, Link, Mode, State};
+use crate::protocol::{Assignment, Disk, Link, Mode, Replica, Report, State};
 
-const DIFFERENT: &str = "a comparison found that the copies differ, so a disk may be failing; check the app's data, and promote the good copy before either node restarts";
-const OVERWRITTEN: &str = "a comparison found a difference, and one copy has since overwritten the other; check the app's data, then promote this copy or restore a snapshot";
+const DIFFERENT: &str = "a comparison found that the copies differ, so a disk may be failing; nothing fails over until you check the app's data and promote the good copy";
+const REPLACED: &str = "a comparison found that the copies differ, so a disk may be failing, and the standby was built anew; check the app's data, then promote this copy to accept it, or restore a snapshot";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Health {
@@ -50,31 +50,38 @@ pub fn assess(
         Vec::from_iter(nodes.filter_map(|(node, presence)| node_fault(state, node, presence)));
     let cause = match own.map(|device| device.link) {
         _ if !faults.is_empty() => faults.join("; "),
+        _ if state.is_standby_rejected() => format!(
+            "the copy on node {} differs, and is being built anew",
+            standby.node
+        ),
         Some(Link::Resyncing) => "the copies are being synchronised".to_owned(),
         Some(Link::StandAlone | Link::Connecting) if other.is_some() => format!(
             "nodes {} and {} are not connected; each must reach the other's TCP port {port}",
             primary.node, standby.node
         ),
-        _ => "the nodes are preparing their copies".to_owned(),
+        _ => waiting_for(state),
     };
 
     let is_serving = state.is_mounted() && own.is_some_and(|device| device.is_writable());
     let is_protected = state.in_sync
-        && own.is_some_and(|device| device.is_synchronised())
+        && state.do_kernels_agree()
+        && state.is_verified(primary)
+        && state.is_verified(standby)
         && other.is_some_and(|device| device.is_proven());
     let has_proof = own
+        .filter(|_| !state.is_suspect(primary))
         .is_some_and(|device| device.is_proven() || device.is_connected() || *mode == Mode::Alone)
         || other.is_some_and(|device| device.is_proven() && state.in_sync);
-    let whole = [(primary, own), (standby, other)]
-        .into_iter()
-        .chain(
-            state
-                .superseded
-                .iter()
-                .map(|spare| (spare, state.last_device(spare))),
-        )
-        .find(|(_, device)| device.is_some_and(|one| one.disk > Disk::Inconsistent));
-    let whole = whole.map(|(replica, _)| replica.node.clone());
+
+    let mut copies = whole_copies(state, presences);
+    copies.sort_by_key(|(_, report)| report.trust.suspect);
+    let mut copies = copies.into_iter().map(|(node, _)| node.to_owned());
+    let whole = copies.clone().next();
+    let cannot_mount = !is_serving
+        && own.is_some_and(|device| device.is_writable())
+        && state
+            .report(&primary.node)
+            .is_some_and(|report| report.error.is_some());
 
     let impaired = if is_serving {
         Health::Degraded
@@ -93,6 +100,11 @@ pub fn assess(
             format!("it is switching over to node {}", standby.node),
             None,
         ),
+        Mode::Alone if cannot_mount => (
+            impaired,
+            format!("node {} cannot mount its copy: {cause}", primary.node),
+            copies.find(|node| *node != primary.node),
+        ),
         Mode::Alone if !is_serving && has_proof => (
             impaired,
             format!("node {} is taking over: {cause}", primary.node),
@@ -103,12 +115,10 @@ pub fn assess(
             format!("no reachable copy is proven to be current: {cause}"),
             whole,
         ),
-        _ if is_serving && own.is_some_and(|device| device.differs) => {
+        _ if is_serving && has_differed && state.has_difference() => {
             (impaired, DIFFERENT.to_owned(), whole)
         }
-        _ if is_serving && is_protected && has_differed => {
-            (impaired, OVERWRITTEN.to_owned(), whole)
-        }
+        _ if is_serving && is_protected && has_differed => (impaired, REPLACED.to_owned(), whole),
         _ if is_serving && is_protected && faults.is_empty() => {
             (Health::Healthy, String::new(), None)
         }
@@ -121,6 +131,65 @@ pub fn assess(
     }
 }
 
+/// The nodes whose copies the owner could promote: the primary, the standby, and then those with former copies.
+fn whole_copies(state: &State, presences: [Presence; 2]) -> Vec<(&str, &Report)> {
+    let assigned = state.assignment.nodes();
+    let ready = assigned
+        .into_iter()
+        .zip(presences)
+        .filter_map(|(node, presence)| (presence == Presence::Ready).then_some(node));
+    let others = state.reports.keys().map(String::as_str);
+    ready
+        .chain(others.filter(|node| !assigned.contains(node)))
+        .filter_map(|node| Some((node, state.report(node)?)))
+        .filter(|(_, report)| {
+            report
+                .device
+                .is_some_and(|device| device.disk > Disk::Inconsistent)
+        })
+        .collect()
+}
+
+/// What a pair of nodes without a fault has yet to do.
+fn waiting_for(state: &State) -> String {
+    let copies = [&state.assignment.standby, &state.assignment.primary];
+    let find = |applies: &dyn Fn(&Replica) -> bool| copies.into_iter().find(|copy| applies(copy));
+
+    if let Some(copy) = find(&|copy| state.device(copy).is_none()) {
+        return format!(
+            "node {} is preparing its copy; if that lasts, its disk may hang",
+            copy.node
+        );
+    }
+    if state.has_difference() {
+        return "the kernels do not agree that the copies are equal".to_owned();
+    }
+    if state.assignment.mode == Mode::Creating {
+        return format!(
+            "node {} is formatting the volume",
+            state.assignment.primary.node
+        );
+    }
+    if let Some(copy) = find(&|copy| state.trust(copy).is_some_and(|trust| !trust.is_tracked())) {
+        return format!(
+            "failover waits until the copies have been compared; upgrade node {} for that",
+            copy.node
+        );
+    }
+    if let Some(copy) = find(&|copy| !state.is_verified(copy)) {
+        let when = if state.in_sync {
+            "the copies are being compared"
+        } else {
+            "failover waits until the copies have been compared"
+        };
+        return format!(
+            "{when}, because the one on node {} was not stopped cleanly or comes from 0.3.0",
+            copy.node
+        );
+    }
+    "the nodes are confirming that both copies are current".to_owned()
+}
+
 fn node_fault(state: &State, node: &str, presence: Presence) -> Option<String> {
     let is_new = state.assignment.replica_on(node)?.since == state.assignment.epoch;
     let fault = match (presence, state.report(node)) {
@@ -130,6 +199,12 @@ fn node_fault(state: &State, node: &str, presence: Presence) -> Option<String> {
         _ if state.is_missing(node) && !is_new => "has lost its copy".to_owned(),
         (_, Some(report)) if report.device.is_some_and(|device| !device.is_attached()) => {
             "has a disk error".to_owned()
+        }
+        (_, Some(report)) if report.device.is_some_and(|device| device.hung) => {
+            "has a disk that hangs; check its cable and power, and reboot the node".to_owned()
+        }
+        (_, Some(report)) if report.trust.suspect && report.error.is_none() => {
+            "has a copy that lacks writes, as after its disk was put back from an image".to_owned()
         }
         (_, Some(report)) => format!("reports: {}", report.error.as_ref()?),
     };

@@ -48,6 +48,8 @@ pub enum Error {
     PublicAddress(IpAddr),
     #[error("{0}; `sampan volume trash` shows what deleted claims still take")]
     NoSpace(io::Error),
+    #[error("{cause}; once you have checked the app's data, remove the replaced copy: rm -r {}", aside.display())]
+    NoSpaceBesideReplaced { cause: io::Error, aside: PathBuf },
     #[error("volume {0} already has the same device on this node")]
     SlotTaken(String),
     #[error("{} is damaged, or from a newer version", .0.display())]
@@ -131,6 +133,7 @@ fn run_within(timeout: Duration, command: &mut Command) -> Result<(), Error> {
         output,
     };
     command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+    command.env("LC_ALL", "C");
     let spawned = command
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -187,7 +190,7 @@ pub fn stop_all(agent_dir: &Path) -> Result<(), Error> {
     }
     let stopped = Vec::from_iter(Slot::all().iter().map(|slot| {
         slot.release()
-            .and_then(|()| slot.down())
+            .and_then(|()| slot.down(slot.observe()?.unwrap_or_default()))
             .or_else(|_| slot.stop())
     }));
     stopped.into_iter().collect::<Result<(), _>>()?;

@@ -8,11 +8,14 @@ pub mod arbiter;
 pub mod replica;
 #[cfg(test)]
 mod simulation;
+mod trust;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Deserializer, Serialize};
+
+pub use trust::Trust;
 
 /// One copy of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,11 +78,13 @@ impl Assignment {
 #[serde(default, rename_all = "camelCase")]
 pub struct State {
     pub assignment: Assignment,
-    /// The standby has caught up since the primary was last allowed to write alone.
+    /// The standby has caught up since the primary was last allowed to write alone, and is verified.
     pub in_sync: bool,
+    /// A standby that differs from the primary. The kernel forgets that when it reconnects.
+    pub rejected: Option<Replica>,
     /// The datastore's timeline when this was written. A restore changes it.
     pub timeline: u64,
-    /// After a restore, the assignment is being read back from the disks.
+    /// The datastore has gone back in time, and the assignment is being read back from the disks.
     pub recovering: bool,
     /// Former standby copies, which hold nothing that the primary lacks.
     pub superseded: Vec<Replica>,
@@ -124,6 +129,44 @@ impl State {
             .filter(|_| report.assignment.as_ref() == Some(&self.assignment))
     }
 
+    /// What the node last reported about this very copy.
+    pub fn trust(&self, replica: &Replica) -> Option<Trust> {
+        Some(self.report_of(replica)?.trust)
+    }
+
+    pub fn is_verified(&self, replica: &Replica) -> bool {
+        self.trust(replica)
+            .is_some_and(|trust| trust.verified && !trust.suspect)
+    }
+
+    pub fn is_suspect(&self, replica: &Replica) -> bool {
+        self.trust(replica).is_some_and(|trust| trust.suspect)
+    }
+
+    /// Whether a resync cannot repair the standby, so that it has to be moved aside and built anew.
+    pub fn is_standby_rejected(&self) -> bool {
+        let standby = &self.assignment.standby;
+        self.rejected.as_ref() == Some(standby) || self.is_suspect(standby)
+    }
+
+    /// Whether a kernel knows of blocks that the standby lacks and that no resync is going to bring.
+    pub fn has_difference(&self) -> bool {
+        let [primary, standby] =
+            [&self.assignment.primary, &self.assignment.standby].map(|copy| self.device(copy));
+        primary.is_some_and(|device| device.differs || device.is_stalled())
+            || standby.is_some_and(|device| device.differs)
+    }
+
+    /// Whether both kernels say that they are connected, up to date and without a difference.
+    pub fn do_kernels_agree(&self) -> bool {
+        [&self.assignment.primary, &self.assignment.standby]
+            .into_iter()
+            .all(|copy| {
+                self.device(copy)
+                    .is_some_and(|device| device.is_synchronised() && !device.differs)
+            })
+    }
+
     /// Whether the node has looked, and has no copy.
     pub fn is_missing(&self, node: &str) -> bool {
         self.report(node)
@@ -147,6 +190,7 @@ pub struct Report {
     /// The one on its disk.
     pub assignment: Option<Assignment>,
     pub device: Option<Device>,
+    pub trust: Trust,
     pub endpoint: Option<Endpoint>,
     pub mounted: bool,
     pub file_bytes: u64,
@@ -199,12 +243,15 @@ pub struct Device {
     pub disk: Disk,
     pub peer_disk: Disk,
     pub frozen: bool,
-    /// Attached or resynchronised so recently that the peer may not know, and so may write on without this copy.
+    /// Attached or resynchronised so recently that the peer may not know, and so may write on without this copy. The blocks of
+    /// the resync may not be flushed yet either.
     pub unsettled: bool,
     /// The kernel has refused the peer, because each copy has writes of its own.
     pub diverged: bool,
-    /// A comparison has found blocks that differ.
+    /// Both copies count as up to date, but blocks are marked as different.
     pub differs: bool,
+    /// The disk has requests, and has completed none for a long time.
+    pub hung: bool,
     pub bytes: u64,
 }
 
@@ -219,6 +266,13 @@ impl Device {
 
     pub fn is_synchronised(&self) -> bool {
         self.is_connected() && self.disk == Disk::UpToDate && self.peer_disk == Disk::UpToDate
+    }
+
+    /// Whether the kernel sends the connected peer neither writes nor a resync, as after a state packet that came late.
+    pub fn is_stalled(&self) -> bool {
+        self.link == Link::Connected
+            && self.disk == Disk::UpToDate
+            && self.peer_disk == Disk::Inconsistent
     }
 
     pub fn is_writable(&self) -> bool {

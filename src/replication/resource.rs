@@ -18,6 +18,10 @@ pub const CRD_NAME: &str = "replicatedvolumes.storage.sampan.io";
 pub const NODE_LABEL_PREFIX: &str = "sampan.node-restriction.kubernetes.io/";
 /// Tells the name of a ReplicatedVolume from that of a PersistentVolume.
 pub const NAME_PREFIX: &str = "rv-";
+/// Annotates the CRD with [`SCHEMA_REVISION`]. 0.3.0's has none.
+const SCHEMA_ANNOTATION: &str = "storage.sampan.io/schema-revision";
+/// Raised with each new field, which an earlier schema would prune.
+const SCHEMA_REVISION: u32 = 2;
 pub const MAX_VOLUMES: u16 = 100;
 pub const MIN_BYTES: u64 = 32 << 20;
 /// DRBD's metadata has a fixed size, which covers this much.
@@ -82,7 +86,7 @@ pub struct Status {
     pub moved_at: Option<Time>,
     /// Since when the standby lacks writes.
     pub degraded_at: Option<Time>,
-    /// A comparison has found a difference, and the owner has not promoted a copy since. The kernel forgets that when it reconnects.
+    /// A verified standby has come to differ, so either disk may be failing, and the owner has not promoted a copy since.
     pub differed: bool,
     pub trashed_at: Option<Time>,
     /// It is in the trash because a restore or a conversion has given its claim other data.
@@ -115,13 +119,26 @@ impl ReplicatedVolume {
         }
     }
 
-    pub async fn create(&self, client: &Client) -> Result<(), Error> {
+    /// Whether this CRD, in JSON, is from an earlier version.
+    pub fn is_outdated_definition(crd: &[u8]) -> bool {
+        let crd: Value = serde_json::from_slice(crd).unwrap_or_default();
+        let revision = crd["metadata"]["annotations"][SCHEMA_ANNOTATION].as_str();
+        revision.and_then(|text| text.parse().ok()) < Some(SCHEMA_REVISION)
+    }
+
+    /// Creates or updates the CRD.
+    pub async fn define(client: &Client) -> Result<(), Error> {
         // RBAC can limit an apply to one name, but not a plain create.
         let target = target_of::<CustomResourceDefinition>(None, Some(CRD_NAME));
         client
             .with_field_manager("sampan")
             .patch_raw(&target, &Patch::Apply(definition()))
-            .await?;
+            .await
+            .map(drop)
+    }
+
+    pub async fn create(&self, client: &Client) -> Result<(), Error> {
+        Self::define(client).await?;
 
         let mut polls = ESTABLISH_POLLS;
         loop {
@@ -175,7 +192,8 @@ fn definition() -> Value {
     ];
     let columns = columns.map(|(name, path, priority)| json!({"name": name, "type": "string", "jsonPath": path, "priority": priority}));
     json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": CRD_NAME},
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": CRD_NAME, "annotations": {SCHEMA_ANNOTATION: SCHEMA_REVISION.to_string()}},
         "spec": {
             "group": ReplicatedVolume::GROUP,
             "scope": "Cluster",
@@ -220,15 +238,18 @@ fn schema() -> Value {
     );
     let device = object(json!({
         "link": text, "primary": flag, "peerPrimary": flag, "disk": text, "peerDisk": text, "frozen": flag, "unsettled": flag,
-        "diverged": flag, "differs": flag, "bytes": bytes,
+        "diverged": flag, "differs": flag, "hung": flag, "bytes": bytes,
+    }));
+    let trust = object(json!({
+        "verified": flag, "suspect": flag, "attachments": number, "token": number, "matchedToken": number,
     }));
     let report = object(json!({
         "timeline": number, "assignment": assignment, "device": device, "endpoint": whole(json!({"address": text, "publicKey": text})),
-        "mounted": flag, "fileBytes": bytes, "filesystemBytes": bytes, "comparedAt": number, "diskPressure": flag,
+        "mounted": flag, "fileBytes": bytes, "filesystemBytes": bytes, "comparedAt": number, "diskPressure": flag, "trust": trust,
         "error": {"type": "string", "maxLength": 1024},
     }));
     let replication = object(json!({
-        "assignment": assignment, "inSync": flag, "timeline": number, "recovering": flag,
+        "assignment": assignment, "inSync": flag, "timeline": number, "recovering": flag, "rejected": replica,
         "superseded": {"type": "array", "items": replica}, "reports": {"type": "object", "additionalProperties": report},
     }));
 

@@ -66,6 +66,7 @@ impl Scene {
         let report = json!({
             "timeline": state["timeline"], "assignment": state["assignment"], "mounted": is_primary, "filesystemBytes": 1 << 30,
             "device": {"link": link, "primary": is_primary, "disk": "UpToDate", "peerDisk": peer_disk},
+            "trust": {"verified": true, "attachments": 1},
         });
         self.patch_as(node, &json!({"reports": {node: report}}))
             .unwrap();
@@ -106,11 +107,33 @@ fn a_claim_waits_for_two_nodes_fails_over_and_ends_in_the_trash() {
     scene.node("b", "True");
     scene.shows(ROLES, "Creating/a");
     scene.report("a", "Connected", true);
+    scene.shows("rv", "node b has not responded yet");
+    scene.report("b", "Connected", false);
     scene.shows(ROLES, "Paired/a");
     scene.report("a", "Connected", true);
     scene.report("b", "Connected", false);
     scene.shows("rv", "Healthy");
     scene.shows("pod db-0 -o jsonpath={.spec.nodeName}", "a");
+
+    // 0.3.0 reports no trust, and its CRD would prune that.
+    let crd = "crd replicatedvolumes.storage.sampan.io";
+    scene.kubectl(&format!(
+        "annotate {crd} storage.sampan.io/schema-revision-"
+    ));
+    scene.shows(
+        &format!("{crd} -o jsonpath={{.metadata.annotations}}"),
+        "schema-revision",
+    );
+    scene
+        .patch_as("b", &json!({"reports": {"b": {"trust": null}}}))
+        .unwrap();
+    scene.shows(
+        "rv",
+        "failover waits until the copies have been compared; upgrade node b",
+    );
+    assert_eq!(scene.volume()["status"]["replication"]["inSync"], false);
+    scene.report("b", "Connected", false);
+    scene.shows("rv", "Healthy");
 
     for foreign in [
         json!({"assignment": {"mode": "Alone"}}),

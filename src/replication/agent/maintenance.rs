@@ -10,7 +10,8 @@ pub(super) enum Maintenance {
     GrowImage(u64),
     GrowDevice,
     GrowFilesystem,
-    Compare,
+    /// Holds the standby's token.
+    Compare(u32),
 }
 
 /// `now` is in seconds since 1970.
@@ -44,5 +45,5 @@ pub(super) fn plan(volume: &ReplicatedVolume, own: &Report, now: i64) -> Option<
         .compare_every_seconds
         .unwrap_or(COMPARE_EVERY_SECONDS)
         .into())
-    .then_some(Maintenance::Compare)
+    .then_some(Maintenance::Compare(peer.trust.token))
 }

@@ -25,6 +25,8 @@ const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Longer than DRBD takes to notice a broken link.
 const SETTLE_TIME: Duration = Duration::from_secs(6);
+/// A disk that completes no request for this long has hung. Linux resets a SATA or USB disk after half of it.
+const HUNG_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_INTERVAL: Duration = Duration::from_secs(10);
 const FIREWALL_INTERVAL: Duration = Duration::from_secs(30);
 /// Events expire after an hour.
@@ -98,7 +100,8 @@ pub(super) struct Worker {
     timers: Timers,
     /// When the rest after each recent disk error ends.
     rests: Vec<Instant>,
-    is_comparing: bool,
+    /// The disk's count of completed requests, and since when others have been waiting at that count.
+    last_progress: Option<(u64, Instant)>,
 }
 
 impl Drop for Worker {
@@ -131,7 +134,7 @@ impl Worker {
             failure: None,
             timers: Timers::default(),
             rests: Vec::new(),
-            is_comparing: false,
+            last_progress: None,
         }
     }
 
@@ -140,6 +143,8 @@ impl Worker {
         let mut observed = self.observe();
         let loaded = self.load(volume);
         let mut pause = POLL_INTERVAL;
+        // Before the planner, which would repeat a comparison whose result is not recorded.
+        let tracked = self.track();
         if observed.is_ok() {
             self.collect_job();
             let step = self.plan(volume);
@@ -161,7 +166,7 @@ impl Worker {
 
         let error = observed
             .and(loaded)
-            .and(self.track())
+            .and(tracked)
             .err()
             .map(|error| error.to_string());
         let error = error.or_else(|| Some(self.failure.as_ref()?.message.clone()));
@@ -203,6 +208,14 @@ impl Worker {
             self.slot = Slot::of(&self.name);
         }
         self.device = self.slot.as_ref().map(Slot::observe).transpose()?.flatten();
+
+        let progress = self.slot.as_ref().and_then(Slot::progress_while_busy);
+        if progress != self.last_progress.map(|(count, _)| count) {
+            self.last_progress = progress.map(|count| (count, Instant::now()));
+        }
+        if let (Some(device), Some((_, since))) = (&mut self.device, self.last_progress) {
+            device.hung = since.elapsed() > HUNG_TIMEOUT;
+        }
         Ok(())
     }
 
@@ -264,6 +277,7 @@ impl Worker {
                 .map_or(0, |state| state.timeline),
             assignment: stored.map(|one| one.record.assignment.clone()),
             device: self.device,
+            trust: stored.map(|stored| stored.record.trust).unwrap_or_default(),
             endpoint: stored.map(|one| Endpoint {
                 address: settings.address,
                 public_key: one.public_key.clone(),
@@ -314,6 +328,8 @@ impl Worker {
                 .is_some_and(|(slot, wanted)| slot.has(wanted)),
             may_connect: self.connection.is_some()
                 && is_due(self.timers.connected, CONNECT_INTERVAL),
+            has_skipped_sync: self.slot.as_ref().is_some_and(Slot::has_skipped_sync),
+            has_interrupted_resync: self.slot.as_ref().is_some_and(Slot::has_interrupted_resync),
         });
         action.map(Step::Protocol).or_else(|| {
             maintenance::plan(volume?, &report, jiff::Timestamp::now().as_second())
@@ -324,8 +340,8 @@ impl Worker {
     fn may_take(&self, step: &Step) -> bool {
         let is_allowed = match step {
             Step::Protocol(Action::Attach) => self.job.is_none() && self.has_rested(),
-            Step::Maintenance(Maintenance::Compare) => {
-                !self.is_comparing && !Slot::is_any_comparing()
+            Step::Protocol(Action::Compare(_)) | Step::Maintenance(Maintenance::Compare(_)) => {
+                !Slot::is_any_comparing()
             }
             Step::Protocol(Action::Format | Action::Mount | Action::Release)
             | Step::Maintenance(_) => self.job.is_none(),
@@ -388,9 +404,13 @@ impl Worker {
 
     /// What depends on the passing of time.
     fn track(&mut self) -> Result<(), Error> {
-        let (Some(slot), Some(device)) = (&self.slot, self.device) else {
+        let (Some(slot), Some(device)) = (self.slot.clone(), self.device) else {
             return Ok(());
         };
+        if !slot.is_linked() && self.stored.is_some() {
+            self.prepare_host()?;
+            slot.link(&self.directory)?;
+        }
 
         let since = self.timers.synchronised.unwrap_or_else(Instant::now);
         self.timers.synchronised = (device.unsettled && device.is_synchronised()).then_some(since);
@@ -410,11 +430,16 @@ impl Worker {
             self.timers.restricted = Some(Instant::now());
         }
 
-        if device.link != Link::Comparing
-            && std::mem::take(&mut self.is_comparing)
-            && device.is_synchronised()
-        {
-            self.update(|stored| stored.compared_at = jiff::Timestamp::now().as_second())?;
+        if let Some(token) = slot.comparison().filter(|_| device.link != Link::Comparing) {
+            slot.forget_comparison()?;
+            if device.primary && device.is_synchronised() {
+                self.update(|stored| {
+                    stored.compared_at = jiff::Timestamp::now().as_second();
+                    if !device.differs {
+                        stored.record.trust.note_match(token);
+                    }
+                })?;
+            }
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use sampan_installer::programs::command;
 
-use super::files::{IMAGE, METADATA};
+use super::files::{self, IMAGE, METADATA};
 use super::{
     COMMAND_TIMEOUT, Error, RUNTIME, at, firewall, make_directory, run, run_within, status,
     unless_missing, write,
@@ -113,12 +113,59 @@ impl Slot {
         self.remove("diverged")
     }
 
+    /// A link to the copy's directory, for the kernel's helper and for a shutdown.
+    fn copy(&self) -> PathBuf {
+        self.file("copy")
+    }
+
+    /// False for a device that 0.3.0 has attached.
+    pub(crate) fn is_linked(&self) -> bool {
+        self.copy().is_symlink()
+    }
+
+    pub(crate) fn link(&self, directory: &Path) -> Result<(), Error> {
+        self.remove("copy")?;
+        at(self.copy(), |link| {
+            std::os::unix::fs::symlink(directory, link)
+        })
+    }
+
+    /// Makes the blocks of the last resync durable.
+    fn flush(&self) -> Result<(), Error> {
+        files::flush_image(&self.copy())?;
+        files::end_resync(&self.copy())?;
+        self.remove("interrupted")
+    }
+
     pub(crate) fn settle(&self) -> Result<(), Error> {
+        self.flush()?;
         self.remove("unsettled")
+    }
+
+    pub(crate) fn has_interrupted_resync(&self) -> bool {
+        self.file("interrupted").exists()
+    }
+
+    pub(crate) fn invalidate(&self) -> Result<(), Error> {
+        self.setup("invalidate")?;
+        self.remove("interrupted")
+    }
+
+    /// The requests that the image and the metadata have completed, if some are waiting.
+    pub(crate) fn progress_while_busy(&self) -> Option<u64> {
+        let [image, metadata] = self.loop_devices().map(|device| {
+            let text = fs::read_to_string(format!("/sys/block/{device}/stat"));
+            status::parse_requests(&text.unwrap_or_default())
+        });
+        (image.in_flight + metadata.in_flight > 0).then_some(image.completed + metadata.completed)
     }
 
     pub(crate) fn attach(&self, directory: &Path) -> Result<(), Error> {
         write(self.file("unsettled"), "")?;
+        self.link(directory)?;
+        if files::is_resyncing(directory) {
+            write(self.file("interrupted"), "")?;
+        }
         self.detach_loop_devices()?;
         for (device, file) in self.loop_devices().iter().zip([IMAGE, METADATA]) {
             run_within(
@@ -170,6 +217,9 @@ impl Slot {
     pub(crate) fn connect(&self, connection: &Connection) -> Result<(), Error> {
         // A crash during a promotion leaves the grant behind.
         self.remove("grant")?;
+        for stale in ["comparison", "initialised", "interrupted"] {
+            self.remove(stale)?;
+        }
         firewall::remove(port(self.number))?;
         self.restrict_port(connection.peer)?;
 
@@ -195,14 +245,21 @@ impl Slot {
     }
 
     pub(crate) fn initialise(&self) -> Result<(), Error> {
+        write(self.file("initialised"), "")?;
         self.setup("new-current-uuid --clear-bitmap")
     }
 
+    pub(crate) fn has_skipped_sync(&self) -> bool {
+        self.file("initialised").exists()
+    }
+
     pub(crate) fn promote(&self) -> Result<(), Error> {
+        self.flush()?;
         self.setup("primary")
     }
 
     pub(crate) fn promote_alone(&self, is_forced: bool) -> Result<(), Error> {
+        self.flush()?;
         write(self.file("grant"), "")?;
         let promoted = self.setup(if is_forced {
             "primary --force"
@@ -216,8 +273,21 @@ impl Slot {
         self.setup("resume-io")
     }
 
-    pub(crate) fn compare(&self) -> Result<(), Error> {
-        self.setup("verify --start=0")
+    pub(crate) fn compare(&self, standby_token: u32) -> Result<(), Error> {
+        self.setup("verify --start=0")?;
+        write(self.file("comparison"), &standby_token.to_string())
+    }
+
+    /// The standby's token, if a comparison has begun and the link has held since.
+    pub(crate) fn comparison(&self) -> Option<u32> {
+        fs::read_to_string(self.file("comparison"))
+            .ok()?
+            .parse()
+            .ok()
+    }
+
+    pub(crate) fn forget_comparison(&self) -> Result<(), Error> {
+        self.remove("comparison")
     }
 
     pub(crate) fn is_any_comparing() -> bool {
@@ -253,12 +323,19 @@ impl Slot {
             self.resume()?;
             self.unmount_everywhere()?;
         }
-        self.down()
+        self.down(device)
     }
 
-    pub(super) fn down(&self) -> Result<(), Error> {
+    /// `before` is the device before it was stopped. A copy whose disk had failed is not clean.
+    pub(super) fn down(&self, before: Device) -> Result<(), Error> {
         run(&format!("drbdsetup down sampan-{}", self.number))?;
         self.detach_loop_devices()?;
+        if before.is_attached()
+            && self.is_linked()
+            && let Err(error) = files::mark_clean(&self.copy())
+        {
+            tracing::warn!(volume = self.volume, %error, "this copy will be compared when it is next attached");
+        }
         firewall::remove(port(self.number))?;
         at(self.file(""), |path| fs::remove_dir_all(path))
     }

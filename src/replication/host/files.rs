@@ -23,6 +23,14 @@ pub(super) const METADATA: &str = "drbd.meta";
 pub(crate) const METADATA_BYTES: u64 = 33 << 20;
 /// Both are overwritten in place, one after the other: a volume must be able to fail over on a full disk.
 const RECORDS: [&str; 2] = ["record", "record.copy"];
+/// An empty file that exists while the copy is not attached, if all of its writes were flushed.
+const CLEAN: &str = "clean";
+/// An empty file that exists from the start of a resync until its blocks are flushed. The kernel's helper creates it.
+const RESYNCING: &str = "resyncing";
+/// Begins the extension of a copy that was moved aside.
+const REPLACED: &str = "replaced-";
+/// The offset and the bytes of ext4's magic number.
+const EXT4_MAGIC: (u64, [u8; 2]) = (1080, [0x53, 0xef]);
 const RECORD_BYTES: usize = 4096;
 const FORMAT: u32 = 1;
 
@@ -133,8 +141,8 @@ pub(crate) fn grow_image(directory: &Path, bytes: u64) -> Result<(), Error> {
     at(directory.join(IMAGE), |path| allocate(path, bytes))
 }
 
-fn sync(directory: &Path) -> Result<(), Error> {
-    at(directory, |path| File::open(path)?.sync_all())
+fn sync(path: &Path) -> Result<(), Error> {
+    at(path, |path| File::open(path)?.sync_all())
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), Error> {
@@ -172,6 +180,7 @@ pub(crate) fn create(
             .args(["flex-external", "create-md"]),
     )?;
     record.save(&scratch)?;
+    at(scratch.join(CLEAN), open)?;
     sync(&scratch)?;
     rename(&scratch, directory)
 }
@@ -185,12 +194,65 @@ pub(crate) fn delete(directory: &Path) -> Result<(), Error> {
 }
 
 pub(crate) fn move_aside(directory: &Path) -> Result<PathBuf, Error> {
-    let aside = directory.with_added_extension(
-        jiff::Timestamp::now()
-            .strftime("replaced-%Y%m%d-%H%M%S")
-            .to_string(),
-    );
+    let time = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S");
+    let aside = directory.with_added_extension(format!("{REPLACED}{time}"));
     rename(directory, &aside).map(|()| aside)
+}
+
+/// The oldest copy of this volume that was moved aside.
+pub(crate) fn find_replaced(directory: &Path) -> Option<PathBuf> {
+    let prefix = directory.with_added_extension(REPLACED);
+    let entries = fs::read_dir(directory.parent()?).ok()?.flatten();
+    entries
+        .map(|entry| entry.path())
+        .filter(|path| {
+            path.to_string_lossy()
+                .starts_with(&*prefix.to_string_lossy())
+        })
+        .min()
+}
+
+/// Whether the image can be read, and has no file system.
+pub(crate) fn is_blank(directory: &Path) -> bool {
+    let (offset, magic) = EXT4_MAGIC;
+    let mut found = magic;
+    let read =
+        File::open(directory.join(IMAGE)).and_then(|image| image.read_exact_at(&mut found, offset));
+    read.is_ok() && found != magic
+}
+
+/// DRBD acknowledges the blocks of a resync without a flush.
+pub(super) fn flush_image(directory: &Path) -> Result<(), Error> {
+    sync(&directory.join(IMAGE))
+}
+
+pub(crate) fn is_clean(directory: &Path) -> bool {
+    directory.join(CLEAN).exists()
+}
+
+pub(super) fn mark_clean(directory: &Path) -> Result<(), Error> {
+    flush_image(directory)?;
+    at(directory.join(CLEAN), open)?;
+    sync(directory)
+}
+
+pub(crate) fn mark_in_use(directory: &Path) -> Result<(), Error> {
+    remove_mark(directory, CLEAN)
+}
+
+pub(super) fn is_resyncing(directory: &Path) -> bool {
+    directory.join(RESYNCING).exists()
+}
+
+pub(super) fn end_resync(directory: &Path) -> Result<(), Error> {
+    remove_mark(directory, RESYNCING)
+}
+
+fn remove_mark(directory: &Path, name: &str) -> Result<(), Error> {
+    at(directory.join(name), |path| {
+        unless_missing(fs::remove_file(path))
+    })?;
+    sync(directory)
 }
 
 /// Lets an offline boot find the copy.
@@ -231,6 +293,7 @@ mod tests {
                 ),
                 (7, Mode::Alone, 42)
             );
+            assert!(!stored.record.trust.verified);
         }
         RECORDS.into_iter().for_each(damage);
         assert!(matches!(
@@ -240,6 +303,27 @@ mod tests {
 
         delete(&directory).unwrap();
         assert!(StoredRecord::load(&directory).unwrap().is_none());
+    }
+
+    #[test]
+    fn only_a_readable_image_without_a_superblock_is_blank() {
+        let root = std::env::temp_dir().join(format!("sampan-blank-{}", std::process::id()));
+        let directory = root.join("rv-1");
+        make_directory(&directory).unwrap();
+        assert!(!is_blank(&directory));
+        grow_image(&directory, 4096).unwrap();
+        assert!(is_blank(&directory));
+        let image = open(&directory.join(IMAGE)).unwrap();
+        image
+            .write_all_at(&0xef53_u16.to_le_bytes(), 1024 + 56)
+            .unwrap();
+        assert!(!is_blank(&directory));
+
+        assert_eq!(find_replaced(&directory), None);
+        let aside = move_aside(&directory).unwrap();
+        assert_eq!(find_replaced(&directory), Some(aside));
+        assert_eq!(find_replaced(&root.join("rv-2")), None);
+        fs::remove_dir_all(root).unwrap();
     }
 
     #[test]

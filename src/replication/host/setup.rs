@@ -1,4 +1,4 @@
-//! Prepares a machine for its first volume since the boot: the module, the tools and the runtime directory.
+//! Prepares a machine for its volumes: the module, the tools and the runtime directory.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -21,11 +21,17 @@ const MODULE_OPTIONS: &str = "drbd minor_count=1";
 const MODULE_FILE: &str = "/etc/modprobe.d/sampan-drbd.conf";
 
 /// The kernel passes an event, and a name that ends in the slot. Exit code 4 lets a node write alone; 1 leaves writes frozen.
+/// A lost link or a resync voids a comparison. A resync goes on without its mark, as the comparison after a power cut covers that.
 const HELPER: &str = r#"#!/bin/sh
 slot=${0%/*}/${2##*-}
 case $1 in
-fence-peer) if [ -e "$slot/grant" ]; then exit 4; else exit 1; fi ;;
-before-resync-target) : >"$slot/unsettled" ;;
+fence-peer)
+    rm -f "$slot/comparison"
+    if [ -e "$slot/grant" ]; then exit 4; else exit 1; fi ;;
+before-resync-source) rm -f "$slot/comparison" ;;
+before-resync-target)
+    : >"$slot/unsettled"
+    dd if=/dev/null of="$slot/copy/resyncing" conv=fsync || true ;;
 split-brain) : >"$slot/diverged" ;;
 esac
 "#;
@@ -52,7 +58,19 @@ pub(crate) fn prepare(agent_dir: &Path, journal: &Journal, may_install: bool) ->
             symlink(agent_dir, link)
         })?;
     }
+    write_helper()?;
     write(HELPER_PARAMETER, &format!("{RUNTIME}/helper"))
+}
+
+/// Replaces the helper of an earlier version too. The kernel may be running it.
+fn write_helper() -> Result<(), Error> {
+    let helper = Path::new(RUNTIME).join("helper");
+    let scratch = helper.with_extension("new");
+    write(&scratch, HELPER)?;
+    at(scratch, |path| {
+        fs::set_permissions(path, Permissions::from_mode(0o700))?;
+        fs::rename(path, helper)
+    })
 }
 
 fn install(journal: &Journal) -> Result<(), Error> {
@@ -81,11 +99,6 @@ fn create_runtime_directory() -> Result<(), Error> {
             MountFlags::NOSUID | MountFlags::NODEV,
             c"mode=700,size=16m",
         )
-    })?;
-    let helper = Path::new(RUNTIME).join("helper");
-    write(&helper, HELPER)?;
-    at(helper, |path| {
-        fs::set_permissions(path, Permissions::from_mode(0o700))
     })?;
 
     // A container runtime creates a missing host path. Here that must fail, or an app would start on an empty directory.

@@ -1,4 +1,4 @@
-//! Reads `/proc/drbd`.
+//! Reads `/proc/drbd`, and a block device's statistics.
 
 use super::{Error, at};
 use crate::protocol::{Device, Disk, Link};
@@ -40,6 +40,24 @@ pub(super) fn parse(text: &str, minor: u16) -> Option<Device> {
     Some(device)
 }
 
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Requests {
+    pub(super) completed: u64,
+    pub(super) in_flight: u64,
+}
+
+/// Parses `/sys/block/DEVICE/stat`.
+pub(super) fn parse_requests(text: &str) -> Requests {
+    let field = |index| {
+        let word = text.split_whitespace().nth(index);
+        word.and_then(|word| word.parse().ok()).unwrap_or(0)
+    };
+    Requests {
+        completed: field(0) + field(4),
+        in_flight: field(8),
+    }
+}
+
 fn link(name: &str) -> Link {
     match name {
         "StandAlone" | "Unconfigured" => Link::StandAlone,
@@ -64,6 +82,16 @@ fn disk(name: &str) -> Disk {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reads_and_writes_count_as_completed() {
+        let text = "  120  0  960  31   45  0  360  77   3  80  108  0  0  0  0  9  12\n";
+        let expected = Requests {
+            completed: 165,
+            in_flight: 3,
+        };
+        assert_eq!(parse_requests(text), expected);
+    }
 
     #[test]
     fn each_device_is_read_from_its_own_lines() {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Assignment, Device, Disk, Link, Mode, Replica, State};
+use super::{Assignment, Device, Disk, Link, Mode, Replica, State, Trust};
 
 const NOW: Duration = Duration::ZERO;
 /// Lets a link or a node come back before anything changes.
@@ -54,6 +54,8 @@ pub struct Observed {
     pub primary: Presence,
     pub standby: Presence,
     pub wanted: Option<Move>,
+    /// The owner has yet to respond to an earlier difference, so no further copy is moved aside.
+    pub has_differed: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,6 +64,10 @@ pub enum Decision {
     /// Exchanges the roles as well.
     Swap(Mode),
     ConfirmSync,
+    /// Ends `in_sync`, so that nothing fails over.
+    RevokeSync,
+    /// Gives up a standby that differs.
+    RejectStandby,
     Rebuild(String),
     BeginRecovery {
         timeline: u64,
@@ -75,7 +81,7 @@ pub enum Decision {
 pub type Proposal = Option<(Decision, Duration)>;
 
 pub fn decide(state: &State, observed: &Observed) -> Proposal {
-    if state.timeline != observed.timeline {
+    if state.timeline != observed.timeline || (!state.recovering && is_behind_nodes(state)) {
         return Some((
             Decision::BeginRecovery {
                 timeline: observed.timeline,
@@ -90,20 +96,72 @@ pub fn decide(state: &State, observed: &Observed) -> Proposal {
     let Assignment {
         primary, standby, ..
     } = &state.assignment;
+    if state.in_sync && is_sync_in_doubt(state) {
+        return Some((Decision::RevokeSync, NOW));
+    }
     match state.assignment.mode {
-        Mode::Creating => (state.report_of(primary)?.filesystem_bytes > 0)
-            .then_some((Decision::Enter(Mode::Paired), NOW)),
-        Mode::Paired | Mode::Releasing => {
-            isolate(state, observed).or_else(|| advance(state, observed))
-        }
+        Mode::Creating => (state.report_of(primary)?.filesystem_bytes > 0
+            && state.do_kernels_agree())
+        .then_some((Decision::Enter(Mode::Paired), NOW)),
+        Mode::Paired | Mode::Releasing => reject(state, observed)
+            .or_else(|| isolate(state, observed))
+            .or_else(|| advance(state, observed)),
         Mode::IsolatingPrimary => grant(state, primary, Decision::Enter(Mode::Alone)),
         Mode::IsolatingStandby => grant(state, standby, Decision::Swap(Mode::Alone)),
         Mode::Alone => rejoin(state, observed).map(|decision| (decision, NOW)),
     }
 }
 
+/// Whether a node has recorded an assignment that this datastore never issued, as after the server was put back from an image.
+fn is_behind_nodes(state: &State) -> bool {
+    latest_recorded(state).is_some_and(|latest| supersedes(latest, &state.assignment))
+}
+
+/// The last assignment on the disks of the two nodes. Of two with the same epoch, the datastore's wins.
+fn latest_recorded(state: &State) -> Option<&Assignment> {
+    let known = &state.assignment;
+    let recorded = known.nodes().into_iter();
+    recorded
+        .filter_map(|node| state.report(node)?.assignment.as_ref())
+        .max_by_key(|assignment| (assignment.epoch, *assignment == known))
+}
+
+fn supersedes(recorded: &Assignment, known: &Assignment) -> bool {
+    recorded.epoch >= known.epoch && recorded != known
+}
+
+/// Whether a report speaks against failing over. A primary that has crashed since does not, because the standby stays whole.
+fn is_sync_in_doubt(state: &State) -> bool {
+    let Assignment {
+        primary, standby, ..
+    } = &state.assignment;
+    let is_unverified = state.trust(standby).is_some() && !state.is_verified(standby);
+    let is_primary_old = state.trust(primary) == Some(Trust::default());
+    is_unverified || is_primary_old || state.has_difference()
+}
+
+/// Gives up a standby that differs from a primary that has been checked and mounted.
+fn reject(state: &State, observed: &Observed) -> Proposal {
+    let primary = state.device(&state.assignment.primary)?;
+    let is_due = state.has_difference()
+        && primary.is_writable()
+        && state.is_mounted()
+        && !state.is_standby_rejected()
+        && !observed.has_differed;
+    // Outside a comparison, marked blocks may be those of a resync that is about to begin.
+    let delay = if primary.link == Link::Comparing {
+        NOW
+    } else {
+        GRACE
+    };
+    is_due.then_some((Decision::RejectStandby, delay))
+}
+
 /// Whether this copy has every acknowledged write.
 fn is_current(state: &State, replica: &Replica, device: &Device) -> bool {
+    if device.hung || state.is_suspect(replica) {
+        return false;
+    }
     match (*replica == state.assignment.primary, state.in_sync) {
         (_, true) => device.is_proven(),
         // This survives a reboot only if the copy's metadata says that the standby had yet to catch up.
@@ -121,7 +179,10 @@ fn isolate(state: &State, observed: &Observed) -> Proposal {
     };
     let standby = candidate(&state.assignment.standby, observed.standby);
     // A node whose disk has failed may be unable to say so.
-    let has_lost_disk = standby.is_some_and(|device| device.peer_disk == Disk::Diskless);
+    let is_hung = state
+        .last_device(&state.assignment.primary)
+        .is_some_and(|device| device.hung);
+    let has_lost_disk = standby.is_some_and(|device| is_hung || device.peer_disk == Disk::Diskless);
 
     if let Some(primary) =
         candidate(&state.assignment.primary, observed.primary).filter(|_| !has_lost_disk)
@@ -132,7 +193,8 @@ fn isolate(state: &State, observed: &Observed) -> Proposal {
                 .is_some_and(|one| one.is_attached());
         let is_urgent = primary.frozen
             || primary.peer_disk == Disk::Diskless
-            || observed.standby == Presence::Gone;
+            || observed.standby == Presence::Gone
+            || state.is_standby_rejected();
         let is_stranded = !(primary.is_connected() || primary.primary && can_connect);
         let is_due = is_urgent || is_stranded || matches!(observed.wanted, Some(Move::Rebuild(_)));
         return is_due.then_some((
@@ -191,7 +253,8 @@ fn advance(state: &State, observed: &Observed) -> Proposal {
         return is_releasing.then_some((Decision::Enter(Mode::Paired), RESPONSE_TIMEOUT));
     };
     match (state.in_sync, is_releasing) {
-        (false, _) => Some((Decision::ConfirmSync, NOW)),
+        (false, _) if can_confirm(state) => Some((Decision::ConfirmSync, NOW)),
+        (false, _) => is_releasing.then_some((Decision::Enter(Mode::Paired), NOW)),
         (true, false) => may_switch.then_some((Decision::Enter(Mode::Releasing), NOW)),
         (true, true) if primary.primary => {
             Some((Decision::Enter(Mode::IsolatingStandby), RELEASE_TIMEOUT))
@@ -200,13 +263,25 @@ fn advance(state: &State, observed: &Observed) -> Proposal {
     }
 }
 
+fn can_confirm(state: &State) -> bool {
+    state.do_kernels_agree()
+        && state.is_verified(&state.assignment.primary)
+        && state.is_verified(&state.assignment.standby)
+        && !state.is_standby_rejected()
+}
+
 fn rejoin(state: &State, observed: &Observed) -> Option<Decision> {
-    // Until the primary has really been promoted, the standby's copy may be the last good one.
+    // Until the primary's file system has been checked and mounted, the standby's copy may be the last good one.
     state
         .device(&state.assignment.primary)
-        .filter(|device| device.is_writable() && observed.primary == Presence::Ready)?;
+        .filter(|device| device.is_writable() && state.is_mounted())
+        .filter(|_| observed.primary == Presence::Ready)?;
     if let Some(Move::Rebuild(node)) = &observed.wanted {
         return Some(Decision::Rebuild(node.clone()));
+    }
+    if state.is_standby_rejected() {
+        let node = state.assignment.standby.node.clone();
+        return (observed.standby == Presence::Ready).then_some(Decision::Rebuild(node));
     }
     let standby = state.device(&state.assignment.standby)?;
     (observed.standby == Presence::Ready && standby.is_attached())
@@ -216,11 +291,8 @@ fn rejoin(state: &State, observed: &Observed) -> Option<Decision> {
 /// A role changes only after one of the two nodes has recorded a later assignment, so their disks lead to the last one.
 fn recover(state: &State) -> Option<Decision> {
     let known = &state.assignment;
-    let recorded = known
-        .nodes()
-        .map(|node| state.report(node)?.assignment.as_ref());
-    let latest = recorded.into_iter().flatten().max_by_key(|one| one.epoch)?;
-    if latest.epoch > known.epoch {
+    let latest = latest_recorded(state)?;
+    if supersedes(latest, known) {
         return Some(Decision::Learn(latest.clone()));
     }
 
@@ -246,13 +318,25 @@ impl State {
                 self.enter(mode, 1);
             }
             Decision::ConfirmSync => self.in_sync = true,
+            Decision::RevokeSync => self.in_sync = false,
+            Decision::RejectStandby => self.rejected = Some(assignment.standby.clone()),
             Decision::Rebuild(node) => {
-                self.supersede(self.assignment.standby.clone());
+                if !self.is_standby_rejected() && !self.has_diverged() {
+                    self.supersede(self.assignment.standby.clone());
+                }
+                self.rejected = None;
                 self.enter(Mode::Alone, 1);
                 self.assignment.standby = self.new_replica(&node);
             }
             Decision::BeginRecovery { timeline } => {
-                (self.timeline, self.recovering, self.in_sync) = (timeline, true, false)
+                // A new timeline voids the reports by itself. Without one they are deleted, and the nodes send them again.
+                if timeline == self.timeline {
+                    self.reports
+                        .retain(|node, _| assignment.replica_on(node).is_none());
+                }
+                self.timeline = timeline;
+                self.recovering = true;
+                self.in_sync = false;
             }
             Decision::Learn(later) => *assignment = later,
             Decision::EndRecovery => {
@@ -282,12 +366,23 @@ impl State {
         let recorded = report.assignment.clone()?;
         let other = self.assignment.peer_of(node).node.clone();
 
-        self.assignment.primary = recorded.replica_on(node)?.clone();
         self.assignment.epoch = self.assignment.epoch.max(recorded.epoch);
         self.enter(Mode::Alone, EPOCH_GAP);
-        (self.assignment.standby, self.assignment.forced) = (self.new_replica(&other), true);
+        // A disk that came from another machine has a record that does not name this node.
+        let own = recorded.replica_on(node).cloned();
+        self.assignment.primary = own.unwrap_or_else(|| self.new_replica(node));
+        self.assignment.standby = self.new_replica(&other);
+        self.assignment.forced = true;
+        self.rejected = None;
         self.superseded.clear();
         Some(())
+    }
+
+    /// Whether the kernels have refused each other, because each copy has writes of its own.
+    pub fn has_diverged(&self) -> bool {
+        [&self.assignment.primary, &self.assignment.standby]
+            .into_iter()
+            .any(|copy| self.device(copy).is_some_and(|device| device.diverged))
     }
 
     fn enter(&mut self, mode: Mode, epochs: u64) {

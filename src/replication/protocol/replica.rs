@@ -2,13 +2,16 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Assignment, Device, Disk, Endpoint, Link, Mode, State};
+use super::{Assignment, Device, Disk, Endpoint, Link, Mode, Replica, State, Trust};
 
 /// What a node has recorded beside its copy. It is all that an offline boot goes by.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub assignment: Assignment,
     pub peer: Option<Endpoint>,
+    /// 0.3.0 neither writes nor keeps this, so what it has touched is unverified.
+    #[serde(default)]
+    pub trust: Trust,
 }
 
 pub struct Observed<'a> {
@@ -23,6 +26,10 @@ pub struct Observed<'a> {
     pub is_link_current: bool,
     /// False for a while after each attempt.
     pub may_connect: bool,
+    /// The present connection is the one over which [`Action::Initialise`] ran.
+    pub has_skipped_sync: bool,
+    /// The copy was stopped before the blocks of its last resync were flushed, and has not connected since.
+    pub has_interrupted_resync: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,13 +39,20 @@ pub enum Action {
     Record(Record),
     MoveAside,
     Delete,
+    /// Notes the attachment in the record's [`Trust`] first.
     Attach,
+    /// Does that for a device which 0.3.0 has attached.
+    Track,
     /// Kills the volume's users, fails their writes and removes the device.
     Stop,
     Connect,
     Disconnect,
     /// Declares two blank copies equal.
     Initialise,
+    /// Marks every block, so that the next resync checks all of them by checksum.
+    Invalidate,
+    /// Starts a comparison with the standby that has this token.
+    Compare(u32),
     /// The kernel refuses this unless it knows that the peer is no rival.
     Promote,
     PromoteAlone {
@@ -62,50 +76,93 @@ pub fn plan(observed: &Observed<'_>) -> Option<Action> {
         return is_new.then_some(Action::Create(Record {
             assignment,
             peer: None,
+            trust: Trust::of_new_copy(),
         }));
     };
 
+    if observed.device.is_none() && !record.trust.suspect && has_gone_back(observed, record) {
+        return Some(distrust(record));
+    }
+
+    let is_foreign = record.assignment.replica_on(observed.node).is_none();
     match state {
-        Some(state) if state.assignment.epoch > record.assignment.epoch => {
+        Some(state) if state.assignment.epoch > record.assignment.epoch || is_foreign => {
             adopt(observed, record, state)
         }
         _ => state
             .and_then(|state| learn_peer(observed.node, record, state))
-            .or_else(|| carry_out(observed, record)),
+            .or_else(|| carry_out(observed, record))
+            .or_else(|| verify(observed, record, state?)),
     }
 }
 
+/// Whether the node has reported a later record than it has now: its disk was put back from an image.
+fn has_gone_back(observed: &Observed<'_>, record: &Record) -> bool {
+    let own = record.assignment.replica_on(observed.node);
+    let report = own.and_then(|own| observed.state?.report_of(own));
+    report.is_some_and(|report| {
+        let epoch = report.assignment.as_ref().map_or(0, |last| last.epoch);
+        epoch > record.assignment.epoch
+            || (record.trust.is_tracked() && report.trust.attachments > record.trust.attachments)
+    })
+}
+
+fn distrust(record: &Record) -> Action {
+    let mut record = record.clone();
+    record.trust.suspect = true;
+    Action::Record(record)
+}
+
 fn adopt(observed: &Observed<'_>, record: &Record, state: &State) -> Option<Action> {
-    let (node, new) = (observed.node, &state.assignment);
-    let (own, assigned) = (record.assignment.replica_on(node)?, new.replica_on(node));
-    if assigned != Some(own) {
-        let is_superseded = state.superseded.contains(own);
-        // Until its successor is whole, the owner may have to promote it.
-        let is_spare = is_superseded && !state.in_sync && assigned.is_none();
-        return match observed.device {
-            Some(device) => (!is_spare || device.primary || device.link != Link::StandAlone)
-                .then_some(Action::Stop),
-            None if is_spare => Some(Action::Attach),
-            None if is_superseded => Some(Action::Delete),
-            None => Some(Action::MoveAside),
-        };
+    let node = observed.node;
+    let new = &state.assignment;
+    // The disk of another machine has a record that does not name this node.
+    let own = record.assignment.replica_on(node);
+    let is_chosen = new.forced && new.primary.node == node;
+    let is_assigned = own.map_or(is_chosen, |own| new.replica_on(node) == Some(own));
+    if !is_assigned {
+        return retire(observed, own, state);
     }
 
     // This comes before any write to the disk, which may be what has failed.
     if observed
         .device
-        .is_some_and(|device| device.primary && new.primary != *own)
+        .is_some_and(|device| device.primary && new.primary.node != node)
     {
         return Some(Action::Stop);
     }
     let peer = record
         .peer
         .clone()
-        .filter(|_| new.peer_of(node) == record.assignment.peer_of(node));
+        .filter(|_| own.is_some() && new.peer_of(node) == record.assignment.peer_of(node));
+    let mut trust = record.trust;
+    trust.suspect &= !is_chosen;
     Some(Action::Record(Record {
         assignment: new.clone(),
         peer,
+        trust,
     }))
+}
+
+/// The steps for a copy that is no longer one of the volume's two.
+fn retire(observed: &Observed<'_>, own: Option<&Replica>, state: &State) -> Option<Action> {
+    let is_superseded = own.is_some_and(|own| state.superseded.contains(own));
+    let needs_space = state.assignment.replica_on(observed.node).is_some();
+    // The owner may have to promote it: until the primary is mounted and, if it can stay, until its successor is whole.
+    let is_spare = if needs_space {
+        state.assignment.mode != Mode::Creating && !state.is_mounted()
+    } else {
+        // Only the owner knows why another machine's disk is here.
+        own.is_none() || (!state.in_sync && (is_superseded || !state.is_mounted()))
+    };
+    match observed.device {
+        Some(device) => {
+            (!is_spare || device.primary || device.link != Link::StandAlone).then_some(Action::Stop)
+        }
+        None if is_spare => Some(Action::Attach),
+        None if is_superseded => Some(Action::Delete),
+        None => Some(Action::MoveAside),
+    }
 }
 
 /// A peer's address may change. Its key may not: a new key means a new copy, which needs a new assignment.
@@ -139,6 +196,19 @@ fn carry_out(observed: &Observed<'_>, record: &Record) -> Option<Action> {
         Some(device) => device,
     };
 
+    if record.trust.suspect {
+        return None;
+    }
+    if observed.has_interrupted_resync {
+        if device.disk == Disk::Inconsistent {
+            return Some(Action::Invalidate);
+        }
+        // The resync has ended, but its last blocks may be lost. A standby is compared before it counts; a primary would serve them.
+        if is_primary && assignment.mode != Mode::Alone {
+            return Some(distrust(record));
+        }
+    }
+
     let wants_link = match assignment.mode {
         Mode::Creating | Mode::Paired | Mode::Releasing => true,
         Mode::IsolatingPrimary => !is_primary,
@@ -165,6 +235,13 @@ fn serve(observed: &Observed<'_>, assignment: &Assignment, device: Device) -> Op
     match assignment.mode {
         Mode::Releasing => (device.primary && !device.frozen).then_some(Action::Release),
         Mode::Creating if are_blank => Some(Action::Initialise),
+        // A packet in which the standby still calls itself inconsistent may be on its way, and would end the replication.
+        // Only a new connection is free of it.
+        Mode::Creating if observed.has_skipped_sync => {
+            let standby = observed.state?.device(&assignment.standby)?;
+            (device.is_connected() && standby.disk == Disk::UpToDate).then_some(Action::Disconnect)
+        }
+        Mode::Creating if !device.is_synchronised() => None,
         Mode::Creating | Mode::Paired if !device.primary => {
             (has_standby && device.disk == Disk::UpToDate).then_some(Action::Promote)
         }
@@ -177,4 +254,29 @@ fn serve(observed: &Observed<'_>, assignment: &Assignment, device: Device) -> Op
         Mode::Alone if device.frozen => Some(Action::Resume),
         _ => (device.is_writable() && !observed.is_mounted).then_some(Action::Mount),
     }
+}
+
+/// The steps that make an unverified copy a verified one.
+fn verify(observed: &Observed<'_>, record: &Record, state: &State) -> Option<Action> {
+    let device = observed.device?;
+    let assignment = &record.assignment;
+    if !record.trust.is_tracked() {
+        return Some(Action::Track);
+    }
+
+    let peer = state.trust(assignment.peer_of(observed.node))?;
+    if !record.trust.verified && peer.has_matched(&record.trust) {
+        let mut record = record.clone();
+        record.trust.verified = true;
+        return Some(Action::Record(record));
+    }
+
+    let is_needed = !(record.trust.verified && peer.verified) && !record.trust.has_matched(&peer);
+    let is_possible = assignment.mode == Mode::Paired
+        && observed.is_mounted
+        && peer.is_tracked()
+        && device.link == Link::Connected
+        && device.is_synchronised()
+        && !device.differs;
+    (is_needed && is_possible).then_some(Action::Compare(peer.token))
 }

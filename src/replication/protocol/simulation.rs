@@ -1,4 +1,4 @@
-//! A seeded simulation of crashes, partitions, delayed messages, lost disks and restores. It has to pass with the protocol as it
+//! A seeded simulation of power cuts, partitions, delayed messages, lost disks and restores. It has to pass with the protocol as it
 //! is, and to fail without each of its rules.
 
 #![allow(clippy::unwrap_used)]
@@ -6,9 +6,9 @@
 mod cluster;
 mod kernel;
 
-use super::State;
 use super::arbiter::{Move, has_quorum_without};
 use super::replica::{Action, Record};
+use super::{Mode, State, Trust};
 use cluster::{Cluster, index};
 use kernel::NODES;
 
@@ -32,6 +32,10 @@ enum Removed {
     NoSecondFormat,
     ClaimsMoveTogether,
     ThirdVote,
+    /// A volume is created over a new connection, and is in sync only if both kernels agree. 0.3.0 lacked this.
+    Agreement,
+    /// An interrupted resync is done again in full, and a copy that lost power is compared. 0.3.0 lacked this.
+    DistrustAfterPowerCut,
 }
 
 type Scenario = fn(u64, Option<Removed>) -> Result<(), String>;
@@ -66,20 +70,23 @@ fn safety(seed: u64, removed: Option<Removed>) -> Result<(), String> {
     verdict(&after_storm(seed, removed, seed % 2 == 1), true, "")
 }
 
-/// The volume heals by itself unless state was lost, and then with the owner's command.
+/// The volume heals by itself unless state was lost or the primary's copy is suspect, and then with the owner's command.
 fn safety_and_healing(seed: u64, removed: Option<Removed>) -> Result<(), String> {
     let mut cluster = after_storm(seed, removed, seed % 2 == 1);
     if !cluster.kernels.has_data() {
         return verdict(&cluster, cluster.has_lost_state, "the data is gone");
     }
 
-    if cluster.has_lost_state && !(cluster.write() && cluster.state.in_sync) {
+    let has_suspect_primary = cluster.state.is_suspect(&cluster.state.assignment.primary);
+    if (cluster.has_lost_state || has_suspect_primary)
+        && !(cluster.write() && cluster.state.in_sync)
+    {
         let kernels = &cluster.kernels;
         let is_current = |node: &str| {
             kernels.hosts[index(node)]
                 .files
                 .as_ref()
-                .is_some_and(|files| files.data == kernels.acknowledged)
+                .is_some_and(|files| kernels.is_current(files))
         };
         NODES
             .into_iter()
@@ -89,6 +96,65 @@ fn safety_and_healing(seed: u64, removed: Option<Removed>) -> Result<(), String>
     }
     let has_healed = cluster.write() && cluster.state.in_sync;
     verdict(&cluster, has_healed, "the volume did not heal")
+}
+
+/// Ends the primary, and expects the standby to take over.
+fn fails_over(cluster: &mut Cluster) -> Result<(), String> {
+    let [primary, standby] = cluster.state.assignment.nodes().map(index);
+    cluster.kernels.crash(primary);
+    cluster.faults[primary].is_off = true;
+    cluster.settle();
+    let is_writable = cluster.kernels.write(standby);
+    verdict(cluster, is_writable, "the standby did not take over")
+}
+
+/// A volume of 0.3.0, whose standby may be blank or have holes, heals and then fails over.
+fn upgrade(seed: u64, _: Option<Removed>) -> Result<(), String> {
+    let mut cluster = Cluster::new(seed, Some(Removed::Agreement), ["a", "b"]);
+    if seed % 2 == 1 {
+        cluster.kernels.cut(1);
+        cluster.settle();
+    }
+    cluster.kernels.hosts[1].files.as_mut().unwrap().has_holes |= seed.is_multiple_of(3);
+
+    cluster.upgrade();
+    cluster.settle();
+    fails_over(&mut cluster)
+}
+
+/// The datastore goes back in time without a restore.
+fn server_put_back(seed: u64, _: Option<Removed>) -> Result<(), String> {
+    let mut cluster = Cluster::new(seed, None, ["a", "b"]);
+    let image = cluster.state.clone();
+    let victim = seed as usize % 2;
+    cluster.kernels.crash(victim);
+    cluster.faults[victim].is_off = true;
+    cluster.settle();
+    cluster.faults[victim].is_off = false;
+    cluster.settle();
+
+    cluster.state = image;
+    cluster.settle();
+    fails_over(&mut cluster)
+}
+
+/// Either copy goes back in time, to an image with the same data generation.
+fn copy_put_back(seed: u64, _: Option<Removed>) -> Result<(), String> {
+    let mut cluster = Cluster::new(seed, None, ["a", "b"]);
+    let victim = seed as usize % 2;
+    cluster.kernels.stop(victim);
+    let image = cluster.kernels.hosts[victim].files.clone();
+    cluster.settle();
+
+    cluster.kernels.stop(victim);
+    cluster.kernels.hosts[victim].files = image;
+    cluster.kernels.hosts[victim]
+        .files
+        .as_mut()
+        .unwrap()
+        .has_holes = true;
+    cluster.settle();
+    fails_over(&mut cluster)
 }
 
 /// Two claims of a Pod go through different faults.
@@ -139,6 +205,9 @@ fn no_acknowledged_write_is_lost_and_volumes_heal() {
         (safety_and_healing as Scenario, seeds()),
         (reunion, 30),
         (single_death, 10),
+        (upgrade, 60),
+        (server_put_back, 4),
+        (copy_put_back, 4),
     ] {
         for seed in 0..seeds {
             if let Err(trace) = scenario(seed, None) {
@@ -164,6 +233,71 @@ fn a_ready_node_that_records_nothing_does_not_block_a_switchover() {
     }
 }
 
+#[test]
+fn a_standby_of_0_3_0_takes_over_only_when_the_owner_promotes_it() {
+    let mut cluster = Cluster::new(0, None, ["a", "b"]);
+    cluster.upgrade();
+    assert!(cluster.state.in_sync && fails_over(&mut cluster).is_err());
+
+    cluster.state.force("b").unwrap();
+    cluster.settle();
+    assert!(cluster.kernels.write(1));
+}
+
+#[test]
+fn the_returning_copy_is_left_alone_until_the_surviving_one_is_mounted() {
+    for is_forced in [false, true] {
+        let mut cluster = Cluster::new(0, None, ["a", "b"]);
+        cluster.faults[1].cannot_mount = true;
+        assert!(fails_over(&mut cluster).is_err());
+        if is_forced {
+            cluster.state.force("b").unwrap();
+        }
+        cluster.kernels.hosts[1].files.as_mut().unwrap().has_holes = true;
+
+        cluster.faults[0].is_off = false;
+        cluster.settle();
+        assert_eq!(cluster.state.assignment.mode, Mode::Alone);
+        cluster.state.force("a").unwrap();
+        cluster.settle();
+        assert!(cluster.kernels.write(0) && cluster.state.in_sync);
+        assert_eq!(cluster.kernels.violation, None);
+    }
+}
+
+#[test]
+fn a_standby_that_differs_is_moved_aside() {
+    let mut cluster = Cluster::new(0, None, ["a", "b"]);
+    cluster.kernels.hosts[1].files.as_mut().unwrap().has_holes = true;
+    cluster.upgrade();
+    cluster.settle();
+    assert!(cluster.state.in_sync && cluster.trace.contains(&"b: MoveAside".to_owned()));
+}
+
+#[test]
+fn a_primary_whose_disk_hangs_is_replaced() {
+    let mut cluster = Cluster::new(0, None, ["a", "b"]);
+    cluster.kernels.hosts[0].device.as_mut().unwrap().hung = true;
+    cluster.settle();
+    assert!(cluster.kernels.write(1), "{:#?}", cluster.trace);
+}
+
+#[test]
+fn the_disk_of_a_dead_node_can_be_promoted_in_another_machine() {
+    let mut cluster = Cluster::new(0, None, ["a", "b"]);
+    for node in [0, 1] {
+        cluster.kernels.crash(node);
+        cluster.faults[node].is_off = true;
+    }
+    cluster.kernels.hosts[2].files = cluster.kernels.hosts[0].files.take();
+    cluster.settle();
+
+    cluster.state.force("c").unwrap();
+    cluster.settle();
+    assert!(cluster.kernels.write(2), "{:#?}", cluster.trace);
+    assert_eq!(cluster.kernels.violation, None);
+}
+
 /// Too rare for the seeds of a short run.
 #[test]
 fn a_blank_copy_that_was_created_from_a_restored_state_does_not_end_the_recovery() {
@@ -176,6 +310,7 @@ fn a_blank_copy_that_was_created_from_a_restored_state_does_not_end_the_recovery
         Action::Create(Record {
             assignment: cluster.state.assignment.clone(),
             peer: None,
+            trust: Trust::of_new_copy(),
         }),
     );
     cluster.state.recovering = true;
@@ -201,6 +336,8 @@ fn the_removal_of_each_rule_is_caught() {
         NoSecondFormat,
         ClaimsMoveTogether,
         ThirdVote,
+        Agreement,
+        DistrustAfterPowerCut,
     ];
     let is_missed = |removed: &Removed| {
         let scenario: Scenario = match removed {

@@ -141,12 +141,14 @@ impl Controller {
             .await
             .list(None);
         let own = ListParams::fields(format!("metadata.name={CRD_NAME}"));
-        if api
+        if let Some(crd) = api
             .follow_with::<CustomResourceDefinition>(None, own, |_| true)
             .await
             .get_bytes(&ObjectKey::new("", CRD_NAME))
-            .is_some()
         {
+            if ReplicatedVolume::is_outdated_definition(&crd) {
+                ReplicatedVolume::define(&api.client).await?;
+            }
             api.follow::<ReplicatedVolume>(|_| true).await;
         } else if !claims.iter().any(|claim| is_waiting(claim)) {
             return Ok(None);
@@ -338,6 +340,7 @@ impl Controller {
             primary,
             standby,
             wanted,
+            has_differed: volume.status.differed,
         };
         let due = arbiter::decide(state, &observed).filter(|proposal| {
             self.timers
@@ -353,6 +356,9 @@ impl Controller {
 
         let ((decision, _), state) = (due?, volume.status.replication.as_mut()?);
         let before = state.assignment.primary.node.clone();
+        // After a crash or an upgrade, a difference has a known cause. Otherwise either disk may be the bad one.
+        volume.status.differed |=
+            decision == Decision::RejectStandby && state.is_verified(&state.assignment.standby);
         state.apply(decision.clone());
         if state.assignment.primary.node != before {
             volume.status.moved_at = Some(Time(now));
@@ -363,15 +369,6 @@ impl Controller {
     }
 
     fn explain(&mut self, cluster: &Cluster, volume: &mut ReplicatedVolume) {
-        let primary = volume
-            .state()
-            .and_then(|state| state.device(&state.assignment.primary));
-        if primary.is_some_and(|device| device.differs)
-            && self.timers.has_lasted(volume, "differs", GRACE)
-        {
-            volume.status.differed = true;
-        }
-
         let status = &mut volume.status;
         if let Some(state) = &status.replication {
             let nodes = state.assignment.nodes();
@@ -474,6 +471,11 @@ impl Controller {
                 claim,
                 "VolumeSwitchedOver",
                 format!("the volume is now on node {node}"),
+            ),
+            Decision::RejectStandby => recorder.warning(
+                claim,
+                "ReplicaDiffers",
+                format!("the standby differs from the copy on node {node}, and is built anew; check the app's data"),
             ),
             Decision::Rebuild(node) => recorder.normal(
                 claim,

@@ -37,6 +37,7 @@ impl Worker {
             (Step::Protocol(Action::MoveAside), _) => self.move_aside(),
             (Step::Protocol(Action::Delete), _) => files::delete(&self.directory),
             (Step::Protocol(Action::Attach), _) => self.attach(),
+            (Step::Protocol(Action::Track), _) => self.note_attachment(),
             (_, Some(slot)) => {
                 self.change_device(step, slot, volume.is_some_and(|one| !one.spec.awaits_data))
             }
@@ -56,7 +57,11 @@ impl Worker {
                 Ok(())
             }
             Step::Protocol(Action::Disconnect) => slot.disconnect(),
-            Step::Protocol(Action::Initialise) => slot.initialise(),
+            Step::Protocol(Action::Initialise) => {
+                self.timers.connected = None;
+                slot.initialise()
+            }
+            Step::Protocol(Action::Invalidate) => slot.invalidate(),
             Step::Protocol(Action::Promote) => slot.promote(),
             Step::Protocol(Action::PromoteAlone { forced }) => slot.promote_alone(*forced),
             Step::Protocol(Action::Resume) => slot.resume(),
@@ -70,7 +75,8 @@ impl Worker {
                 | Action::Record(_)
                 | Action::MoveAside
                 | Action::Delete
-                | Action::Attach,
+                | Action::Attach
+                | Action::Track,
             ) => Ok(()),
             Step::Maintenance(Maintenance::GrowImage(wanted)) => {
                 let needed = wanted.saturating_sub(slot.image_bytes());
@@ -86,9 +92,8 @@ impl Worker {
             Step::Maintenance(Maintenance::GrowFilesystem) => {
                 self.start_job(step, bytes, move || slot.grow_filesystem())
             }
-            Step::Maintenance(Maintenance::Compare) => {
-                slot.compare().map(|()| self.is_comparing = true)
-            }
+            Step::Protocol(Action::Compare(token))
+            | Step::Maintenance(Maintenance::Compare(token)) => slot.compare(*token),
         }
     }
 
@@ -104,7 +109,7 @@ impl Worker {
         Ok(())
     }
 
-    fn prepare_host(&self) -> Result<(), Error> {
+    pub(super) fn prepare_host(&self) -> Result<(), Error> {
         let settings = &self.agent.settings;
         setup::prepare(&settings.agent_dir, &settings.journal, settings.may_install)
     }
@@ -131,19 +136,45 @@ impl Worker {
                 .settings
                 .space
                 .check(path, bytes + files::METADATA_BYTES)
-        })?;
+        })
+        .map_err(
+            |error| match (error, files::find_replaced(&self.directory)) {
+                (Error::NoSpace(cause), Some(aside)) => {
+                    Error::NoSpaceBesideReplaced { cause, aside }
+                }
+                (error, _) => error,
+            },
+        )?;
         self.load(Some(volume))
     }
 
     fn attach(&mut self) -> Result<(), Error> {
         self.timers = Timers::default();
         self.prepare_host()?;
+        self.note_attachment()?;
         self.stored
             .iter()
             .try_for_each(|stored| Slot::claim(stored.slot, &self.name)?.attach(&self.directory))
     }
 
+    fn note_attachment(&mut self) -> Result<(), Error> {
+        let is_clean = files::is_clean(&self.directory);
+        self.update(|stored| {
+            stored
+                .record
+                .trust
+                .note_attachment(is_clean, rand::random())
+        })?;
+        files::mark_in_use(&self.directory)
+    }
+
+    /// Only an unverified copy without a file system is deleted instead: 0.3.0 could leave a standby blank.
     fn move_aside(&self) -> Result<(), Error> {
+        let trust = self.stored.as_ref().map(|stored| stored.record.trust);
+        if trust.is_some_and(|trust| !trust.verified) && files::is_blank(&self.directory) {
+            return files::delete(&self.directory);
+        }
+
         let aside = files::move_aside(&self.directory)?;
         self.warn(
             "ReplicaReplaced",

@@ -7,7 +7,7 @@ use super::Removed;
 use super::kernel::{Kernels, NODES};
 use crate::protocol::arbiter::{self, Decision, Move, Presence};
 use crate::protocol::replica::{self, Action};
-use crate::protocol::{Disk, Endpoint, Link, Mode, Report, State};
+use crate::protocol::{Device, Disk, Endpoint, Link, Mode, Report, State, Trust};
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Faults {
@@ -20,6 +20,7 @@ pub(super) struct Faults {
     pub(super) is_stopped: bool,
     /// The leader's verdict on the node is wrong.
     pub(super) is_misjudged: bool,
+    pub(super) cannot_mount: bool,
 }
 
 pub(super) struct Cluster {
@@ -92,6 +93,7 @@ impl Cluster {
             0..=2 => {
                 if kind == 2 {
                     self.kernels.degrade(node, Disk::Outdated);
+                    self.kernels.stop(node);
                 }
                 self.kernels.crash(node);
                 (self.faults[node].is_off, self.views[node]) = (kind == 0, None);
@@ -112,6 +114,20 @@ impl Cluster {
                 (self.kernels.hosts[node].files, self.has_lost_state) = (None, true);
             }
             _ => self.restore(),
+        }
+    }
+
+    /// Turns the volume into one that 0.3.0 has left, and runs the present rules from now on.
+    pub(super) fn upgrade(&mut self) {
+        self.removed = None;
+        self.views = Default::default();
+        for host in &mut self.kernels.hosts {
+            if let Some(files) = &mut host.files {
+                files.record.trust = Trust::default();
+            }
+        }
+        for report in self.state.reports.values_mut() {
+            report.trust = Trust::default();
         }
     }
 
@@ -191,6 +207,10 @@ impl Cluster {
     }
 
     fn run_kernel(&mut self, node: usize, is_heard: bool) {
+        if self.one_in(3) {
+            self.kernels.deliver_late_packet(node);
+        }
+        self.kernels.finish_comparison(node);
         self.kernels.catch_up(node, is_heard);
         let peer = (node + 1) % NODES.len();
         if !self.faults[node].is_cut && !self.faults[peer].is_cut {
@@ -207,6 +227,10 @@ impl Cluster {
             self.views[node] = Some(self.state.clone());
         }
 
+        let trusts_metadata = self.removed == Some(Removed::DistrustAfterPowerCut);
+        if let Some(files) = &mut self.kernels.hosts[node].files {
+            files.is_clean |= trusts_metadata;
+        }
         if let Some(action) = self.plan(node) {
             self.trace.push(format!("{}: {action:?}", NODES[node]));
             self.kernels.act(node, action);
@@ -226,6 +250,8 @@ impl Cluster {
             }),
             filesystem_bytes: files.is_some_and(|files| files.is_formatted).into(),
             device: host.device,
+            mounted: host.is_mounted,
+            trust: files.map(|files| files.record.trust).unwrap_or_default(),
             ..Report::default()
         };
         if view.reports.get(NODES[node]) != Some(&report) {
@@ -240,15 +266,21 @@ impl Cluster {
             node: NODES[node],
             state: self.views[node].as_ref(),
             record,
-            device: host.device,
+            device: host.device.map(|device| self.distorted_device(device)),
             is_mounted: host.is_mounted,
             is_formatted: host.files.as_ref().is_some_and(|files| files.is_formatted),
             is_link_current: host.peer_key.as_ref()
                 == record.and_then(|record| Some(&record.peer.as_ref()?.public_key)),
             may_connect: true,
+            has_skipped_sync: host.has_skipped_sync && self.removed != Some(Removed::Agreement),
+            has_interrupted_resync: host.has_interrupted_resync
+                && self.removed != Some(Removed::DistrustAfterPowerCut),
         };
 
-        replica::plan(&observed).or_else(|| {
+        let planned = replica::plan(&observed);
+        let planned =
+            planned.filter(|action| *action != Action::Mount || !self.faults[node].cannot_mount);
+        planned.or_else(|| {
             let device = host
                 .device
                 .filter(|_| record.is_some_and(|one| one.assignment.primary.node == NODES[node]))?;
@@ -280,6 +312,7 @@ impl Cluster {
             primary,
             standby,
             wanted: self.wanted.clone(),
+            has_differed: false,
         };
         let proposal = arbiter::decide(&self.distorted_state(), &observed);
         let decision = match (self.removed, &self.wanted, proposal) {
@@ -295,7 +328,10 @@ impl Cluster {
             "leader: {decision:?} at epoch {}",
             self.state.assignment.epoch
         ));
-        if !matches!(decision, Decision::Enter(_) | Decision::ConfirmSync) {
+        if !matches!(
+            decision,
+            Decision::Enter(_) | Decision::ConfirmSync | Decision::RevokeSync
+        ) {
             self.wanted = None;
         }
         let was_in_sync = self.state.in_sync;
@@ -310,6 +346,19 @@ impl Cluster {
         self.backups.push(self.state.clone());
     }
 
+    /// The device as 0.3.0 read it: it ignored marked blocks, and created a volume beside any standby that had a disk.
+    fn distorted_device(&self, mut device: Device) -> Device {
+        if self.removed == Some(Removed::Agreement) {
+            device.differs = false;
+            if device.is_stalled() && self.state.assignment.mode == Mode::Creating {
+                device.peer_disk = Disk::UpToDate;
+            } else if device.is_stalled() {
+                device.link = Link::Resyncing;
+            }
+        }
+        device
+    }
+
     /// The state as an arbiter without the removed check would read it.
     fn distorted_state(&self) -> State {
         let mut state = self.state.clone();
@@ -322,6 +371,7 @@ impl Cluster {
             let Some(device) = &mut report.device else {
                 continue;
             };
+            *device = self.distorted_device(*device);
             match self.removed {
                 Some(Removed::Epochs) => report.assignment = Some(state.assignment.clone()),
                 Some(Removed::Proof) if device.disk == Disk::Consistent => {

@@ -1,14 +1,20 @@
 //! `sampan volume promote`.
 
+use std::time::{Duration, Instant};
+
 use anyhow::Context as _;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use sampan_client::ObjectKey;
+use sampan_client::{ObjectKey, Patch};
 use sampan_replication::health::Health;
 use sampan_replication::resource::ReplicatedVolume;
+use serde_json::json;
 
 use super::placed;
 use crate::host;
 use crate::operator::{Operator, RestoredVolume};
+
+/// How long a node gets to find and attach a copy that the cluster does not know of. It may have to install the tools.
+const SEARCH_TIMEOUT: Duration = Duration::from_mins(2);
 
 impl Operator {
     /// Makes a copy the primary although it is not proven to be current.
@@ -27,6 +33,14 @@ impl Operator {
             seen.status.health != Health::Healthy,
             "the volume is healthy; `sampan volume move` changes its node without loss"
         );
+        if seen.status.differed
+            && seen.primary() == Some(node)
+            && seen.state().is_some_and(|state| state.in_sync)
+        {
+            return self.accept(&bound.host(), name).await;
+        }
+
+        let seen = self.search(seen, node).await?;
         let no_copy = || {
             format!(
                 "node {node} has no whole copy of the volume; `sampan volume restore` uses the last snapshot instead"
@@ -74,14 +88,64 @@ impl Operator {
             "the copy that it had".to_owned(),
         )])
     }
+
+    /// Ends the warning about a difference, after which the standby has already been built anew.
+    async fn accept(&self, claim: &str, name: &str) -> anyhow::Result<Vec<RestoredVolume>> {
+        self.confirm("Both copies now hold this node's data. Accept it as right?".to_owned())
+            .await?;
+        let patch = Patch::Merge(json!({"status": {"differed": false}}));
+        let volume: ReplicatedVolume = self.client.patch(None, name, &patch).await?;
+        Ok(vec![placed(
+            claim,
+            &volume,
+            "the copy that it had".to_owned(),
+        )])
+    }
+
+    /// Makes a node that has no part in the volume look for a copy, because it may have got the disk of a dead one.
+    /// An empty report starts its search, and it withdraws that if it finds nothing.
+    async fn search(
+        &self,
+        volume: ReplicatedVolume,
+        node: &str,
+    ) -> anyhow::Result<ReplicatedVolume> {
+        if volume
+            .state()
+            .is_none_or(|state| state.reports.contains_key(node))
+        {
+            return Ok(volume);
+        }
+        let patch = Patch::Merge(json!({"status": {"replication": {"reports": {node: {}}}}}));
+        self.client
+            .patch::<ReplicatedVolume>(None, volume.name(), &patch)
+            .await?;
+
+        let began = Instant::now();
+        self.wait_for(volume.name(), |volume| {
+            let report = volume.state().and_then(|state| state.reports.get(node));
+            let has_responded =
+                report.is_none_or(|report| report.device.is_some() || report.error.is_some());
+            Ok(has_responded || began.elapsed() > SEARCH_TIMEOUT)
+        })
+        .await
+    }
 }
 
 /// What the copy on this node may lack.
 fn loss(volume: &ReplicatedVolume, node: &str) -> String {
     let is_recovering = volume.state().is_some_and(|state| state.recovering);
+    let trust = volume
+        .state()
+        .and_then(|state| Some(state.report(node)?.trust));
     match (volume.primary() == Some(node), &volume.status.degraded_at) {
         _ if is_recovering => format!(
             "The cluster was restored, so it does not know whether another node went on without node {node}. If one did, all that it wrote is LOST."
+        ),
+        _ if trust.is_some_and(|trust| trust.suspect) => format!(
+            "The copy on node {node} is older than it should be, as after its disk was put back from an image. What was written since is LOST."
+        ),
+        (false, _) if trust.is_some_and(|trust| !trust.verified) => format!(
+            "The copy on node {node} has not been compared with the primary's. It may be behind, damaged or blank, and what it lacks is LOST."
         ),
         (true, _) => format!(
             "Node {node} was the primary. Nothing is lost, unless its disk had failed: then the writes since that failure are LOST."

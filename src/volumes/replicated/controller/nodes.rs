@@ -124,7 +124,9 @@ impl Controller {
                 has_failed = true;
             }
         }
-        has_failed
+
+        // A primary of 0.3.0 can begin without its standby, which is no fault of either node.
+        has_failed || (state.has_difference() && self.timers.has_lasted(volume, "blank", 6 * GRACE))
     }
 
     /// Replaces a standby that is lost, or stays away.
@@ -139,10 +141,7 @@ impl Controller {
             cluster.presence(&state.assignment.standby.node),
         );
         let is_new = standby.since == state.assignment.epoch;
-        let has_diverged = [&state.assignment.primary, standby]
-            .iter()
-            .any(|one| state.device(one).is_some_and(|device| device.diverged));
-        let is_lost = !is_new && (state.is_missing(&standby.node) || has_diverged);
+        let is_lost = !is_new && (state.is_missing(&standby.node) || state.has_diverged());
         let is_attached = state
             .last_device(standby)
             .is_some_and(|device| device.is_attached());

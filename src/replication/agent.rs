@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
+use parking_lot::Mutex;
 use sampan_client::{Client, Informers, ListParams, Lister, ObjectKey, Patch, Recorder};
 use sampan_host::Journal;
 use sampan_util::Shutdown;

@@ -1,7 +1,6 @@
 //! The metrics of backups, which the leading server exports.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use sampan_util::metrics::family::{Family, escape};
 
 use super::Volume;
@@ -55,11 +54,11 @@ pub struct Metrics(Mutex<String>);
 
 impl Metrics {
     pub fn render(&self, out: &mut String) {
-        out.push_str(&self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        out.push_str(&self.0.lock());
     }
 
     pub(super) fn clear(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = String::new();
+        *self.0.lock() = String::new();
     }
 
     pub(super) fn update(&self, config: &Config, volumes: &[Volume]) {
@@ -85,6 +84,6 @@ impl Metrics {
                     .for_each(|(labels, status)| family.series(labels, value(status)));
             }
         }
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = text;
+        *self.0.lock() = text;
     }
 }

@@ -10,11 +10,12 @@ mod retry;
 mod trash;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use parking_lot::Mutex;
 use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, ListParams, ObjectKey};
 use sampan_config::Settings;
@@ -101,11 +102,7 @@ impl Operator {
 
     /// After a failure or an interruption: cancels the task, and lets the Pods start unless data was already replaced.
     pub async fn abandon(&self) {
-        let awaited = self
-            .awaited
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let awaited = self.awaited.lock().take();
         if let Some((node, id)) = awaited {
             drop(task::remove(&self.client, &node, &id).await);
         }
@@ -222,8 +219,7 @@ impl Operator {
         self.ready_node(node).await?;
         let is_known = action.is_known_to_all_versions();
         let id = task::submit(&self.client, node, action, false).await?;
-        *self.awaited.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some((node.to_owned(), id.clone()));
+        *self.awaited.lock() = Some((node.to_owned(), id.clone()));
         let outcome = async {
             if !is_known {
                 self.check_is_accepted(node, &id).await?;

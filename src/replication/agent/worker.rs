@@ -4,11 +4,12 @@ mod steps;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ObjectReference;
+use parking_lot::Mutex;
 use sampan_util::Backoff;
 
 use super::Agent;
@@ -106,20 +107,13 @@ pub(super) struct Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        WORKERS
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&self.name);
+        WORKERS.lock().remove(&self.name);
     }
 }
 
 impl Worker {
     pub(super) async fn new(agent: Arc<Agent>, name: &str) -> Self {
-        while !WORKERS
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(name.to_owned())
-        {
+        while !WORKERS.lock().insert(name.to_owned()) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Self {
@@ -447,11 +441,7 @@ impl Worker {
     /// A cluster that is restored from before a volume was replaced puts the claim back on the former one. Returns a message if
     /// that has happened to this volume.
     fn track_orphans(&mut self, volume: Option<&ReplicatedVolume>) -> Option<String> {
-        let mut orphans = self
-            .agent
-            .orphans
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut orphans = self.agent.orphans.lock();
         orphans.remove(&self.name);
         if let Some(stored) = self
             .stored

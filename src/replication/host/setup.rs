@@ -3,8 +3,8 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::mount::{self, MountFlags, MountPropagationFlags, UnmountFlags};
 use sampan_host::{Change, Journal};
 
@@ -38,7 +38,7 @@ esac
 
 pub(crate) fn prepare(agent_dir: &Path, journal: &Journal, may_install: bool) -> Result<(), Error> {
     static PREPARING: Mutex<()> = Mutex::new(());
-    let _preparing = PREPARING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _preparing = PREPARING.lock();
     if !Path::new(status::PATH).exists() {
         run(&format!("modprobe {MODULE_OPTIONS}"))
             .map_err(|error| Error::NoModule(error.to_string()))?;

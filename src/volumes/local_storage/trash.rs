@@ -11,9 +11,9 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
 use sampan_ops::data_dir::VOLUME_TRASH_DIRECTORY as DIRECTORY;
 use sampan_pki::files::{create_private_dir, write_atomic};
 use serde::{Deserialize, Serialize};
@@ -121,7 +121,7 @@ impl Trash {
             found => found.map(drop)?,
         }
 
-        let _renaming = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _renaming = RENAMING.lock();
         create_private_dir(&entry.path().with_file_name("")).map_err(into_io)?;
         if entry.path().exists() {
             let aside = entry
@@ -141,7 +141,7 @@ impl Trash {
         target: &Path,
         vacate: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
-        let _renaming = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _renaming = RENAMING.lock();
         let mut entry = self.get(volume)?;
         if entry.needs_rename(target)? {
             entry.restored_to = Some(target.to_owned());
@@ -154,7 +154,7 @@ impl Trash {
 
     /// Puts a volume's directory back, if it is in the trash. A restore of the cluster can undo the deletion of its claim.
     pub fn put_back(&self, volume: &str) -> io::Result<()> {
-        let _renaming = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _renaming = RENAMING.lock();
         match self.get(volume) {
             Ok(entry) if entry.path().exists() && entry.origin.symlink_metadata().is_err() => {
                 rename(&entry.path(), &entry.origin)?;
@@ -171,7 +171,7 @@ impl Trash {
     /// Needs no free space, and a crash leaves nothing that looks like a whole volume.
     pub fn delete(&self, entry: &TrashedVolume) -> io::Result<()> {
         let condemned = self.record(entry, CONDEMNED);
-        let renaming = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);
+        let renaming = RENAMING.lock();
         unless_missing(rename(&self.record(entry, KEPT), &condemned))?;
         drop(renaming);
 

@@ -3,7 +3,6 @@
 //! No workload is scaled: kubelets do not mount a held volume, so the Pods that replace the deleted ones wait. A ConfigMap records
 //! what would be lost with the command: Pods without a controller, and PersistentVolumes between their deletion and creation.
 
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
@@ -118,7 +117,7 @@ impl Operator {
             config.metadata.labels = Some([(LABEL.to_owned(), "true".to_owned())].into());
             self.client.create(&config).await
         };
-        let remembered = || self.hold.lock().unwrap_or_else(PoisonError::into_inner);
+        let remembered = || self.hold.lock();
         hold.metadata = match written {
             Err(error)
                 if error.is_conflict() || error.is_already_exists() || error.is_not_found() =>
@@ -366,7 +365,7 @@ impl Operator {
                 .delete::<ConfigMap>(Some(NAMESPACE), name, &DeleteOptions::default())
                 .await,
         )?;
-        *self.hold.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.hold.lock() = None;
         Ok(volumes)
     }
 
@@ -411,12 +410,7 @@ impl Operator {
     }
 
     pub(super) async fn abandon_hold(&self) {
-        let Some(mut hold) = self
-            .hold
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
-        else {
+        let Some(mut hold) = self.hold.lock().take() else {
             return;
         };
         match !hold.record.is_committed && self.release(&mut hold).await.is_ok() {

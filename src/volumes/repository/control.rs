@@ -2,9 +2,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use sampan_config::Settings;
 use sampan_kubelet::eviction::{EvictionPolicy, Signal};
 use serde::{Deserialize, Serialize};
@@ -35,16 +36,12 @@ impl Control {
     }
 
     pub fn progress(&self) -> Progress {
-        self.0
-            .1
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.1.lock().clone()
     }
 
     pub fn begin(&self, phase: impl Into<String>, total: u64) {
         let phase = phase.into();
-        *self.0.1.lock().unwrap_or_else(PoisonError::into_inner) = Progress {
+        *self.0.1.lock() = Progress {
             phase,
             done: 0,
             total,
@@ -52,7 +49,7 @@ impl Control {
     }
 
     pub fn advance(&self, done: u64) {
-        self.0.1.lock().unwrap_or_else(PoisonError::into_inner).done = done;
+        self.0.1.lock().done = done;
     }
 }
 

@@ -118,7 +118,7 @@ build_sampan() {
 # in the tests, so that nothing is compiled again there.
 build_quick() {
     say "building with little optimisation (about ten minutes on two cores)"
-    (cd "$here" && CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} cargo build --profile dev --locked --workspace --bin sampan --examples) ||
+    (cd "$here" && cargo build --profile dev --locked --workspace --bin sampan --examples) ||
         fail "the build failed"
     profile=debug
 }

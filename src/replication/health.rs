@@ -115,7 +115,7 @@ pub fn assess(
             format!("no reachable copy is proven to be current: {cause}"),
             whole,
         ),
-        _ if is_serving && has_differed && state.has_difference() => {
+        _ if is_serving && has_differed && state.has_difference() && state.is_verified(standby) => {
             (impaired, DIFFERENT.to_owned(), whole)
         }
         _ if is_serving && is_protected && has_differed => (impaired, REPLACED.to_owned(), whole),
@@ -161,9 +161,6 @@ fn waiting_for(state: &State) -> String {
             copy.node
         );
     }
-    if state.has_difference() {
-        return "the kernels do not agree that the copies are equal".to_owned();
-    }
     if state.assignment.mode == Mode::Creating {
         return format!(
             "node {} is formatting the volume",
@@ -175,6 +172,10 @@ fn waiting_for(state: &State) -> String {
             "failover waits until the copies have been compared; upgrade node {} for that",
             copy.node
         );
+    }
+    if state.has_difference() {
+        return "failover waits, because the kernels do not agree that the copies are equal"
+            .to_owned();
     }
     if let Some(copy) = find(&|copy| !state.is_verified(copy)) {
         let when = if state.in_sync {

@@ -54,7 +54,7 @@ pub struct Observed {
     pub primary: Presence,
     pub standby: Presence,
     pub wanted: Option<Move>,
-    /// The owner has yet to respond to an earlier difference, so no further copy is moved aside.
+    /// The owner has yet to respond to an earlier difference, so no further verified copy is moved aside.
     pub has_differed: bool,
 }
 
@@ -143,11 +143,14 @@ fn is_sync_in_doubt(state: &State) -> bool {
 /// Gives up a standby that differs from a primary that has been checked and mounted.
 fn reject(state: &State, observed: &Observed) -> Proposal {
     let primary = state.device(&state.assignment.primary)?;
+    let standby = state.trust(&state.assignment.standby)?;
+    // A node of 0.3.0 would keep even a blank copy, and may lack the space for that.
     let is_due = state.has_difference()
+        && standby.is_tracked()
         && primary.is_writable()
         && state.is_mounted()
         && !state.is_standby_rejected()
-        && !observed.has_differed;
+        && !(observed.has_differed && standby.verified);
     // Outside a comparison, marked blocks may be those of a resync that is about to begin.
     let delay = if primary.link == Link::Comparing {
         NOW

@@ -271,7 +271,8 @@ fn verify(observed: &Observed<'_>, record: &Record, state: &State) -> Option<Act
         return Some(Action::Record(record));
     }
 
-    let is_needed = !(record.trust.verified && peer.verified) && !record.trust.has_matched(&peer);
+    let are_verified = record.trust.verified && peer.verified;
+    let is_needed = !are_verified && !record.trust.has_matched(&peer);
     let is_possible = assignment.mode == Mode::Paired
         && observed.is_mounted
         && peer.is_tracked()

@@ -35,6 +35,11 @@ impl Trust {
         self.attachments > 0
     }
 
+    /// Whether the copy is as 0.3.0 left it. A later version's copy is verified in its first attachment.
+    pub fn is_inherited(&self) -> bool {
+        !self.verified && self.attachments <= 1
+    }
+
     pub fn note_attachment(&mut self, was_stopped_cleanly: bool, token: u32) {
         self.verified &= was_stopped_cleanly;
         self.attachments = self.attachments.saturating_add(1);

@@ -356,9 +356,12 @@ impl Controller {
 
         let ((decision, _), state) = (due?, volume.status.replication.as_mut()?);
         let before = state.assignment.primary.node.clone();
-        // After a crash or an upgrade, a difference has a known cause. Otherwise either disk may be the bad one.
-        volume.status.differed |=
-            decision == Decision::RejectStandby && state.is_verified(&state.assignment.standby);
+        if decision == Decision::RejectStandby {
+            // After a crash or 0.3.0, a difference has a known cause. Otherwise either disk may be the bad one.
+            let standby = state.trust(&state.assignment.standby).unwrap_or_default();
+            volume.status.differed =
+                standby.verified || (volume.status.differed && !standby.is_inherited());
+        }
         state.apply(decision.clone());
         if state.assignment.primary.node != before {
             volume.status.moved_at = Some(Time(now));

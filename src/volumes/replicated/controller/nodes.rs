@@ -125,8 +125,12 @@ impl Controller {
             }
         }
 
-        // A primary of 0.3.0 can begin without its standby, which is no fault of either node.
-        has_failed || (state.has_difference() && self.timers.has_lasted(volume, "blank", 6 * GRACE))
+        // Copies that cannot become equal are no fault of either node. They hold no data yet, so they are created again.
+        let is_stuck = state.has_difference()
+            || state.has_diverged()
+            || state.is_suspect(&state.assignment.primary)
+            || state.is_suspect(&state.assignment.standby);
+        has_failed || (is_stuck && self.timers.has_lasted(volume, "stuck", 6 * GRACE))
     }
 
     /// Replaces a standby that is lost, or stays away.

@@ -1,4 +1,5 @@
 """SQLite in a StatefulSet. It announces each commit on a serial port, which is heard even while its node is cut off."""
+import random
 import re
 from typing import Any
 
@@ -22,10 +23,20 @@ def create_claim(name: str, storage_class: str = "replicated", size: str = "64Mi
     apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": spec})
 
 
+def check_equal(volume: str, primary: Guest, standby: Guest) -> None:
+    """Reads the images themselves, past DRBD and the page cache, while the file system is frozen."""
+    mount_point = f"/run/sampan-replicas/volumes/{volume}"
+    primary.run(f"fsfreeze --freeze {mount_point}")
+    checksums = {guest.run(f"dd if=/ssd/storage/replicas/{volume}/volume.img iflag=direct bs=1M status=none | cksum") for guest in (primary, standby)}
+    primary.run(f"fsfreeze --unfreeze {mount_point}")
+    assert len(checksums) == 1 and not checksums.pop().endswith(" 0"), f"the copies of {volume} differ"
+
+
 class Database:
     def __init__(self, cluster: Cluster, name: str, storage_class: str = "replicated", more_claims: tuple[str, ...] = (), size: str = "64Mi") -> None:
         self.cluster, self.name, self.claims = cluster, name, (name, *more_claims)
         self.given_up: set[str] = set()
+        self.checksums: dict[str, str] = {}
         for claim in self.claims:
             create_claim(claim, storage_class, size)
 
@@ -80,6 +91,20 @@ class Database:
     def check(self) -> None:
         lost = self.lost()
         assert not lost, f"acknowledged commits are lost: {sorted(lost)}"
+
+    def write_file(self, name: str, mib: int) -> None:
+        """Writes and flushes a file beside the database, which `check_copies` expects from then on."""
+        path = f"{self.path()}/{name}"
+        line = f"yes {random.random()} | dd of={path} bs=1M count={mib} iflag=fullblock conv=fsync status=none && sync -f {path} && cksum <{path}"
+        self.checksums[name] = self.pair()[0].run(line)
+
+    def check_copies(self) -> None:
+        """Both images of each volume are equal, and each file is what was written."""
+        primary, standby = self.pair()
+        for name, checksum in self.checksums.items():
+            assert primary.run(f"cksum <{self.path()}/{name}") == checksum, f"{name} has changed"
+        for volume in self.volumes():
+            check_equal(volume["metadata"]["name"], primary, standby)
 
     def scale(self, replicas: int) -> None:
         shell(f"kubectl scale statefulset {self.name} --replicas={replicas}")

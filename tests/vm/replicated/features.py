@@ -2,6 +2,7 @@
 import json
 import re
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from database import Database, create_claim
 from machines import IMAGE, Cluster, get, say, shell, wait
@@ -77,15 +78,30 @@ def a_comparison_finds_a_changed_block(database: Database) -> None:
     primary, standby = database.pair()
     standby.run(f"dd if=/dev/urandom of={image_of(database)} bs=4k seek=32000 count=1 conv=notrunc,fsync")
     set_spec(database, compareEverySeconds=10)
-    wait("the difference is reported", lambda: "the copies differ" in database.volumes()[0]["status"]["message"])
+    wait("the difference is recorded", lambda: database.volumes()[0]["status"]["differed"])
     set_spec(database, compareEverySeconds=None)
-    wait("it is recorded", lambda: database.volumes()[0]["status"]["differed"])
-    standby.plug(False)
-    wait("the link is down", lambda: "Primary/Unknown" in primary.run("cat /proc/drbd"))
-    standby.plug(True)
-    wait("it outlasts the resync", lambda: "has since overwritten" in database.volumes()[0]["status"]["message"])
+    wait("the standby is built anew", lambda: "then promote this copy" in database.volumes()[0]["status"]["message"])
+    standby.run(f"ls {image_of(database).replace('/volume.img', '.replaced-*/volume.img')}")
     database.cluster.sampan(f"volume promote {database.name} --node {primary.name} --yes")
-    database.await_health("Degraded")
+
+
+def the_disk_of_a_dead_node_goes_into_another_machine(database: Database) -> None:
+    primary, standby = database.pair()
+    third = next(guest for guest in database.cluster.guests.values() if guest not in (primary, standby))
+    for guest in (primary, standby, third):
+        guest.power_off()
+    shell(f"mv {primary.name}.ssd {third.name}.ssd")
+    third.power_on()
+    database.await_health("Unavailable")
+    wait("the third node is back", lambda: third.run("echo up") and shell(f"kubectl get --raw /api/v1/nodes/{third.name}/proxy/healthz || true") == "ok")
+    shell(f"kubectl wait --for=condition=Ready --timeout=5m node/{third.name}")
+    database.cluster.sampan(f"volume promote {database.name} --node {third.name} --yes")
+    database.await_commits(third)
+
+    primary.replace_ssd()
+    primary.power_on()
+    standby.power_on()
+    database.cluster.await_nodes()
 
 
 def a_stale_copy_waits_for_the_owner(database: Database) -> None:
@@ -156,6 +172,26 @@ def it_converts_and_back(database: Database) -> None:
         guest.run(f"[ ! -e /ssd/storage/replicas/{name} ]")
 
 
+def a_conversion_survives_a_loose_cable(database: Database) -> None:
+    cluster = database.cluster
+    database.write_file("converted", 32)
+    cluster.sampan(f"volume convert {database.name} --to local-path --yes")
+
+    def new_standby() -> str | None:
+        states = [volume["status"].get("replication") for volume in get("rv")["items"] if volume.get("status", {}).get("phase") == "Pending"]
+        return next((state["assignment"]["standby"]["node"] for state in states if state and state["assignment"]["mode"] == "Paired"), None)
+
+    with ThreadPoolExecutor() as threads:
+        conversion = threads.submit(cluster.sampan, f"volume convert {database.name} --to replicated --size 160Mi --yes")
+        wait("the new volume is being filled", new_standby, 0.2)
+        standby = cluster.guests[new_standby() or database.pair()[1].name]
+        standby.plug(False)
+        time.sleep(10)
+        standby.plug(True)
+        conversion.result()
+    cluster.sampan("volume trash --empty --yes")
+
+
 def a_snapshot_is_restored(database: Database) -> None:
     cluster = database.cluster
     cluster.sampan(f"backup setup {cluster.serve_repository()}")
@@ -198,22 +234,29 @@ STEPS = [
     it_moves_to_a_third_node,
     a_copy_that_stays_away_is_rebuilt,
     a_comparison_finds_a_changed_block,
+    the_disk_of_a_dead_node_goes_into_another_machine,
     a_stale_copy_waits_for_the_owner,
     a_restored_cluster_takes_the_roles_from_the_disks,
     it_converts_and_back,
+    a_conversion_survives_a_loose_cable,
     a_deleted_claim_returns_from_the_trash,
     a_snapshot_is_restored,
     a_revoked_primary_is_replaced_and_uninstalls,
 ]
 
 
-def run(cluster: Cluster) -> None:
+def run(cluster: Cluster, names: list[str]) -> None:
+    """Runs the named steps, or all."""
+    known = {step.__name__: step for step in STEPS}
+    steps = [known[name] for name in names] or STEPS
     database = Database(cluster, "app")
     database.await_health()
-    for step in STEPS:
+    for step in steps:
         say(step.__name__.replace("_", " "))
         step(database)
         database.await_health()
         database.check()
-    a_snapshot_is_restored_without_a_second_node(database)
-    say(f"{len(STEPS) + 1} steps passed")
+        database.check_copies()
+    if not names:
+        a_snapshot_is_restored_without_a_second_node(database)
+    say("all steps passed")

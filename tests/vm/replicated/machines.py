@@ -57,6 +57,8 @@ class Guest:
 
     NAMES = "ab" if HAS_RAFT else "abc"
     KERNEL_OPTIONS = ""
+    # Whether the SSD loses what was not flushed when the power goes. That makes it slower.
+    HAS_VOLATILE_CACHE = False
 
     @staticmethod
     def make_image() -> Path:
@@ -68,7 +70,7 @@ class Guest:
         shell(f"""set -e; cp -a {image}/root root; cp {HERE}/guest root; mkdir -p bin root/var/lib/sampan/agent/images
             BUSYBOX=root/bin/busybox {REPOSITORY}/packaging/web-image.sh {IMAGE} >root/var/lib/sampan/agent/images/busybox.tar
             cp {shlex.quote(binary)} bin/sampan
-            mke2fs -q -t ext4 -E lazy_itable_init=0 -d root root.disk 3G; mke2fs -q -t ext4 -d bin sampan.disk 600M; rm -r root""")
+            mke2fs -q -t ext4 -E lazy_itable_init=0 -d root root.disk 3G; mke2fs -q -t ext4 -d bin sampan.disk $(($(du -sm bin | cut -f1) + 200))M; rm -r root""")
 
     def __init__(self, name: str, number: int, image: Path) -> None:
         self.name, self.number, self.image = name, number, image
@@ -81,12 +83,34 @@ class Guest:
     def replace_ssd(self) -> None:
         shell(f"rm -f {self.name}.ssd && mke2fs -q -t ext4 -E lazy_itable_init=0 {self.name}.ssd 10G")
 
-    def fail_ssd(self) -> None:
-        """Every request fails, until the next boot."""
+    def monitor(self, command: str) -> None:
         with socket.socket(socket.AF_UNIX) as monitor:
             monitor.connect(f"{self.name}.monitor")
-            monitor.sendall(b"drive_del ssd\n")
+            monitor.sendall(f"{command}\n".encode())
             time.sleep(1)
+
+    def fail_ssd(self) -> None:
+        """Every request fails, until the next boot."""
+        self.monitor("drive_del ssd")
+
+    def hang_ssd(self) -> None:
+        """It does one byte a second, until the next boot."""
+        self.monitor("block_set_io_throttle ssd 1 0 0 0 0 0")
+
+    def slow_link(self, is_slow: bool) -> None:
+        """Packets wait for up to 300 ms in each direction."""
+        self.monitor("object_add filter-buffer,id=slow,netdev=lan,queue=all,interval=300000" if is_slow else "object_del slow")
+
+    def serve_ssd(self) -> str:
+        """Returns the SSD's name for qemu. nbdkit keeps writes to itself until a flush."""
+        self.cache: subprocess.Popen[bytes] | None = None
+        if not self.HAS_VOLATILE_CACHE:
+            return f"{self.name}.ssd"
+        address = Path(f"{self.name}.nbd")
+        address.unlink(missing_ok=True)
+        self.cache = subprocess.Popen(f"nbdkit --exit-with-parent -U {address} --filter=cache file {self.name}.ssd cache=writeback".split())
+        wait("the SSD is served", address.exists, 0.1)
+        return f"nbd:unix:{address}"
 
     def plug(self, is_plugged: bool) -> None:
         shell(f"ip link set tap-{self.name} {'master lan' if is_plugged else 'nomaster'}")
@@ -97,7 +121,7 @@ class Guest:
         command = f"""qemu-system-x86_64 -accel kvm -accel tcg -m 768 -nodefaults -no-reboot -display none
             -kernel {self.image}/kernel -initrd {self.image}/initrd -monitor unix:{name}.monitor,server=on,wait=off
             -drive file={name}.root,format=raw,if=virtio -drive file=sampan.disk,format=raw,if=virtio,readonly=on
-            -drive file={name}.ssd,format=raw,if=virtio,id=ssd -netdev tap,id=lan,ifname=tap-{name},script=no,downscript=no
+            -drive file={self.serve_ssd()},format=raw,if=virtio,id=ssd -netdev tap,id=lan,ifname=tap-{name},script=no,downscript=no
             -device virtio-net-pci,netdev=lan,romfile=,mac=52:54:00:00:00:{self.number} {console} -serial stdio {commits} {log} -append"""
         # The emulator reuses its translation of a library only where that is loaded at the same address.
         options = "console=ttyS0 loglevel=5 panic=-1 no_timer_check mitigations=off cryptomgr.notests init_on_alloc=0 norandmaps"
@@ -107,9 +131,9 @@ class Guest:
         self.commands = 0
 
     def power_off(self) -> None:
-        """This loses the guest's memory, but no disk cache."""
-        self.qemu.kill()
-        self.qemu.wait()
+        for process in filter(None, (self.qemu, self.cache)):
+            process.kill()
+            process.wait()
 
     def read(self, port: str) -> str:
         return Path(f"{self.name}.{port}").read_text(errors="replace")
@@ -126,6 +150,10 @@ class Guest:
         output, code = results()[-2:]
         assert code == "0", f"{self.name}: {line}: {output}"
         return output.strip()
+
+
+class VolatileGuest(Guest):
+    HAS_VOLATILE_CACHE = True
 
 
 class Cluster:
@@ -173,8 +201,8 @@ class Cluster:
 
 def cached_image(name: str, suite: str, script: Path, *inputs: Path) -> Path:
     """Installs what is missing, and returns the directory of the image that the script makes."""
-    if not all(map(shutil.which, ["qemu-system-x86_64", "depmod", "mke2fs", "xz", "mmdebstrap"])):
-        shell("apt-get update -qq && apt-get install -y -qq --no-install-recommends qemu-system-x86 kmod e2fsprogs xz-utils mmdebstrap")
+    if not all(map(shutil.which, ["qemu-system-x86_64", "depmod", "mke2fs", "xz", "mmdebstrap", "nbdkit"])):
+        shell("apt-get update -qq && apt-get install -y -qq --no-install-recommends qemu-system-x86 kmod e2fsprogs xz-utils mmdebstrap nbdkit")
 
     digest = hashlib.sha256(b"".join(file.read_bytes() for file in (script, *inputs))).hexdigest()
     image = Path(os.environ.get("SAMPAN_VM_CACHE", f"{tempfile.gettempdir()}/sampan-vm"), f"{name}-{digest:.12}").resolve()

@@ -29,8 +29,8 @@ const CLEAN: &str = "clean";
 const RESYNCING: &str = "resyncing";
 /// Begins the extension of a copy that was moved aside.
 const REPLACED: &str = "replaced-";
-/// The offset and the bytes of ext4's magic number.
-const EXT4_MAGIC: (u64, [u8; 2]) = (1080, [0x53, 0xef]);
+const SUPERBLOCK_OFFSET: u64 = 1024;
+const SUPERBLOCK_BYTES: usize = 1024;
 const RECORD_BYTES: usize = 4096;
 const FORMAT: u32 = 1;
 
@@ -212,13 +212,12 @@ pub(crate) fn find_replaced(directory: &Path) -> Option<PathBuf> {
         .min()
 }
 
-/// Whether the image can be read, and has no file system.
+/// Whether the image can be read, and has only zeros in place of ext4's superblock. A damaged superblock can be repaired.
 pub(crate) fn is_blank(directory: &Path) -> bool {
-    let (offset, magic) = EXT4_MAGIC;
-    let mut found = magic;
-    let read =
-        File::open(directory.join(IMAGE)).and_then(|image| image.read_exact_at(&mut found, offset));
-    read.is_ok() && found != magic
+    let mut superblock = [0; SUPERBLOCK_BYTES];
+    let read = File::open(directory.join(IMAGE))
+        .and_then(|image| image.read_exact_at(&mut superblock, SUPERBLOCK_OFFSET));
+    read.is_ok() && superblock == [0; SUPERBLOCK_BYTES]
 }
 
 /// DRBD acknowledges the blocks of a resync without a flush.
@@ -314,10 +313,11 @@ mod tests {
         grow_image(&directory, 4096).unwrap();
         assert!(is_blank(&directory));
         let image = open(&directory.join(IMAGE)).unwrap();
-        image
-            .write_all_at(&0xef53_u16.to_le_bytes(), 1024 + 56)
-            .unwrap();
-        assert!(!is_blank(&directory));
+        // ext4's magic number, intact and with a flipped bit.
+        for magic in [0xef53_u16, 0xef52] {
+            image.write_all_at(&magic.to_le_bytes(), 1080).unwrap();
+            assert!(!is_blank(&directory));
+        }
 
         assert_eq!(find_replaced(&directory), None);
         let aside = move_aside(&directory).unwrap();

@@ -100,7 +100,7 @@ pub fn assess(
             format!("it is switching over to node {}", standby.node),
             None,
         ),
-        Mode::Alone if cannot_mount => (
+        Mode::Alone | Mode::Paired if cannot_mount => (
             impaired,
             format!("node {} cannot mount its copy: {cause}", primary.node),
             copies.find(|node| *node != primary.node),

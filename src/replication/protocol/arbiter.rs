@@ -199,7 +199,13 @@ fn isolate(state: &State, observed: &Observed) -> Proposal {
             || observed.standby == Presence::Gone
             || state.is_standby_rejected();
         let is_stranded = !(primary.is_connected() || primary.primary && can_connect);
-        let is_due = is_urgent || is_stranded || matches!(observed.wanted, Some(Move::Rebuild(_)));
+        // Its next resync would overwrite the standby, which may be the good copy.
+        let report = state.report(&state.assignment.primary.node);
+        let cannot_mount = !state.in_sync
+            && primary.is_writable()
+            && report.is_some_and(|report| !report.mounted && report.error.is_some());
+        let is_rebuilding = matches!(observed.wanted, Some(Move::Rebuild(_)));
+        let is_due = is_urgent || is_stranded || cannot_mount || is_rebuilding;
         return is_due.then_some((
             Decision::Enter(Mode::IsolatingPrimary),
             if is_urgent { NOW } else { GRACE },

@@ -275,6 +275,20 @@ fn a_standby_that_differs_is_moved_aside() {
 }
 
 #[test]
+fn a_primary_that_cannot_mount_is_kept_away_from_its_standby() {
+    let mut cluster = Cluster::new(0, None, ["a", "b"]);
+    cluster.faults[0].cannot_mount = true;
+    cluster.kernels.hosts[0].is_mounted = false;
+    cluster.upgrade();
+    cluster.settle();
+    assert_eq!(cluster.state.assignment.mode, Mode::Alone);
+
+    cluster.state.force("b").unwrap();
+    cluster.settle();
+    assert!(cluster.kernels.write(1), "{:#?}", cluster.trace);
+}
+
+#[test]
 fn a_primary_whose_disk_hangs_is_replaced() {
     let mut cluster = Cluster::new(0, None, ["a", "b"]);
     cluster.kernels.hosts[0].device.as_mut().unwrap().hung = true;

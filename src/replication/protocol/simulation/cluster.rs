@@ -256,6 +256,7 @@ impl Cluster {
             device: host.device,
             mounted: host.is_mounted,
             trust: files.map(|files| files.record.trust).unwrap_or_default(),
+            error: faults.cannot_mount.then(|| "e2fsck failed".to_owned()),
             ..Report::default()
         };
         if view.reports.get(NODES[node]) != Some(&report) {

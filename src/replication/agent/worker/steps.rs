@@ -168,10 +168,11 @@ impl Worker {
         files::mark_in_use(&self.directory)
     }
 
-    /// Only an unverified copy without a file system is deleted instead: 0.3.0 could leave a standby blank.
+    /// Only a standby that 0.3.0 left blank is deleted instead: it is unverified, and has never had a file system.
     fn move_aside(&self) -> Result<(), Error> {
-        let trust = self.stored.as_ref().map(|stored| stored.record.trust);
-        if trust.is_some_and(|trust| !trust.verified) && files::is_blank(&self.directory) {
+        let is_unused =
+            |stored: &StoredRecord| !stored.record.trust.verified && stored.filesystem_bytes == 0;
+        if self.stored.as_ref().is_some_and(is_unused) && files::is_blank(&self.directory) {
             return files::delete(&self.directory);
         }
 

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::protocol::arbiter::Presence;
 use crate::protocol::{Assignment, Disk, Link, Mode, Replica, Report, State};
 
-const DIFFERENT: &str = "a comparison found that the copies differ, so a disk may be failing; nothing fails over until you check the app's data and promote the good copy";
 const REPLACED: &str = "a comparison found that the copies differ, so a disk may be failing, and the standby was built anew; check the app's data, then promote this copy to accept it, or restore a snapshot";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,9 +114,6 @@ pub fn assess(
             format!("no reachable copy is proven to be current: {cause}"),
             whole,
         ),
-        _ if is_serving && has_differed && state.has_difference() && state.is_verified(standby) => {
-            (impaired, DIFFERENT.to_owned(), whole)
-        }
         _ if is_serving && is_protected && has_differed => (impaired, REPLACED.to_owned(), whole),
         _ if is_serving && is_protected && faults.is_empty() => {
             (Health::Healthy, String::new(), None)

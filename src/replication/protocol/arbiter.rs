@@ -54,8 +54,6 @@ pub struct Observed {
     pub primary: Presence,
     pub standby: Presence,
     pub wanted: Option<Move>,
-    /// The owner has yet to respond to an earlier difference, so no further verified copy is moved aside.
-    pub has_differed: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,7 +101,7 @@ pub fn decide(state: &State, observed: &Observed) -> Proposal {
         Mode::Creating => (state.report_of(primary)?.filesystem_bytes > 0
             && state.do_kernels_agree())
         .then_some((Decision::Enter(Mode::Paired), NOW)),
-        Mode::Paired | Mode::Releasing => reject(state, observed)
+        Mode::Paired | Mode::Releasing => reject(state)
             .or_else(|| isolate(state, observed))
             .or_else(|| advance(state, observed)),
         Mode::IsolatingPrimary => grant(state, primary, Decision::Enter(Mode::Alone)),
@@ -141,7 +139,7 @@ fn is_sync_in_doubt(state: &State) -> bool {
 }
 
 /// Gives up a standby that differs from a primary that has been checked and mounted.
-fn reject(state: &State, observed: &Observed) -> Proposal {
+fn reject(state: &State) -> Proposal {
     let primary = state.device(&state.assignment.primary)?;
     let standby = state.trust(&state.assignment.standby)?;
     // A node of 0.3.0 would keep even a blank copy, and may lack the space for that.
@@ -149,8 +147,7 @@ fn reject(state: &State, observed: &Observed) -> Proposal {
         && standby.is_tracked()
         && primary.is_writable()
         && state.is_mounted()
-        && !state.is_standby_rejected()
-        && !(observed.has_differed && standby.verified);
+        && !state.is_standby_rejected();
     // Outside a comparison, marked blocks may be those of a resync that is about to begin.
     let delay = if primary.link == Link::Comparing {
         NOW

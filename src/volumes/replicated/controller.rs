@@ -340,7 +340,6 @@ impl Controller {
             primary,
             standby,
             wanted,
-            has_differed: volume.status.differed,
         };
         let due = arbiter::decide(state, &observed).filter(|proposal| {
             self.timers

@@ -35,8 +35,6 @@ pub(super) struct Cluster {
     removed: Option<Removed>,
     random: StdRng,
     timeline: u64,
-    /// 0.3.0 has noted a difference, and the owner has not responded.
-    has_differed: bool,
     backups: Vec<State>,
     /// What each node has read last.
     views: [Option<State>; 3],
@@ -60,7 +58,6 @@ impl Cluster {
             removed,
             random: StdRng::seed_from_u64(seed),
             timeline: 0,
-            has_differed: false,
             backups: Vec::new(),
             views: Default::default(),
             in_flight: Vec::new(),
@@ -123,7 +120,6 @@ impl Cluster {
     /// Turns the volume into one that 0.3.0 has left, and runs the present rules from now on.
     pub(super) fn upgrade(&mut self) {
         self.removed = None;
-        self.has_differed = self.state.has_difference();
         self.views = Default::default();
         for host in &mut self.kernels.hosts {
             if let Some(files) = &mut host.files {
@@ -317,7 +313,6 @@ impl Cluster {
             primary,
             standby,
             wanted: self.wanted.clone(),
-            has_differed: self.has_differed,
         };
         let proposal = arbiter::decide(&self.distorted_state(), &observed);
         let decision = match (self.removed, &self.wanted, proposal) {

@@ -131,7 +131,12 @@ impl State {
 
     /// What the node last reported about this very copy.
     pub fn trust(&self, replica: &Replica) -> Option<Trust> {
-        Some(self.report_of(replica)?.trust)
+        let report = self.report_of(replica)?;
+        if report.assignment.as_ref()?.epoch == report.trust_epoch {
+            Some(report.trust)
+        } else {
+            Some(Trust::default())
+        }
     }
 
     pub fn is_verified(&self, replica: &Replica) -> bool {
@@ -191,6 +196,8 @@ pub struct Report {
     pub assignment: Option<Assignment>,
     pub device: Option<Device>,
     pub trust: Trust,
+    /// The epoch in which `trust` was reported. A report is a merge patch, so a node that goes back to 0.3.0 leaves both behind.
+    pub trust_epoch: u64,
     pub endpoint: Option<Endpoint>,
     pub mounted: bool,
     pub file_bytes: u64,

@@ -245,7 +245,8 @@ fn schema() -> Value {
     }));
     let report = object(json!({
         "timeline": number, "assignment": assignment, "device": device, "endpoint": whole(json!({"address": text, "publicKey": text})),
-        "mounted": flag, "fileBytes": bytes, "filesystemBytes": bytes, "comparedAt": number, "diskPressure": flag, "trust": trust,
+        "mounted": flag, "fileBytes": bytes, "filesystemBytes": bytes, "comparedAt": number, "diskPressure": flag,
+        "trust": trust, "trustEpoch": number,
         "error": {"type": "string", "maxLength": 1024},
     }));
     let replication = object(json!({

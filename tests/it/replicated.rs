@@ -66,7 +66,7 @@ impl Scene {
         let report = json!({
             "timeline": state["timeline"], "assignment": state["assignment"], "mounted": is_primary, "filesystemBytes": 1 << 30,
             "device": {"link": link, "primary": is_primary, "disk": "UpToDate", "peerDisk": peer_disk},
-            "trust": {"verified": true, "attachments": 1},
+            "trust": {"verified": true, "attachments": 1}, "trustEpoch": state["assignment"]["epoch"],
         });
         self.patch_as(node, &json!({"reports": {node: report}}))
             .unwrap();
@@ -125,7 +125,7 @@ fn a_claim_waits_for_two_nodes_fails_over_and_ends_in_the_trash() {
         "schema-revision",
     );
     scene
-        .patch_as("b", &json!({"reports": {"b": {"trust": null}}}))
+        .patch_as("b", &json!({"reports": {"b": {"trustEpoch": null}}}))
         .unwrap();
     scene.shows(
         "rv",

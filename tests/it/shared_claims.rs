@@ -94,7 +94,7 @@ impl Scene {
             if last["assignment"] != state["assignment"] || last["device"]["link"] != link {
                 let report = json!({
                     "timeline": state["timeline"], "assignment": state["assignment"], "mounted": is_primary, "filesystemBytes": 1 << 30,
-                    "device": device, "trust": {"verified": true, "attachments": 1},
+                    "device": device, "trust": {"verified": true, "attachments": 1}, "trustEpoch": state["assignment"]["epoch"],
                 });
                 reports.insert(node.clone(), report);
             }

@@ -272,6 +272,7 @@ impl Worker {
             assignment: stored.map(|one| one.record.assignment.clone()),
             device: self.device,
             trust: stored.map(|stored| stored.record.trust).unwrap_or_default(),
+            trust_epoch: stored.map_or(0, |stored| stored.record.assignment.epoch),
             endpoint: stored.map(|one| Endpoint {
                 address: settings.address,
                 public_key: one.public_key.clone(),

@@ -252,6 +252,7 @@ impl Cluster {
             device: host.device,
             mounted: host.is_mounted,
             trust: files.map(|files| files.record.trust).unwrap_or_default(),
+            trust_epoch: files.map_or(0, |files| files.record.assignment.epoch),
             error: faults.cannot_mount.then(|| "e2fsck failed".to_owned()),
             ..Report::default()
         };
@@ -384,6 +385,8 @@ impl Cluster {
                 }
                 _ => {}
             }
+            // A report that passes for a later epoch does so with its trust.
+            report.trust_epoch = report.assignment.as_ref().map_or(0, |last| last.epoch);
         }
         state
     }

@@ -80,7 +80,9 @@ pub fn plan(observed: &Observed<'_>) -> Option<Action> {
         }));
     };
 
-    if observed.device.is_none() && !record.trust.suspect && has_gone_back(observed, record) {
+    // A node attaches its copy without a server if that takes long to respond.
+    let is_unused = observed.device.is_none_or(|device| !device.primary);
+    if is_unused && !record.trust.suspect && has_gone_back(observed, record) {
         return Some(distrust(record));
     }
 
@@ -102,8 +104,11 @@ fn has_gone_back(observed: &Observed<'_>, record: &Record) -> bool {
     let report = own.and_then(|own| observed.state?.report_of(own));
     report.is_some_and(|report| {
         let epoch = report.assignment.as_ref().map_or(0, |last| last.epoch);
-        epoch > record.assignment.epoch
-            || (record.trust.is_tracked() && report.trust.attachments > record.trust.attachments)
+        // After a rollback to 0.3.0 the count starts again, below the one that the report has kept.
+        let has_fewer_attachments = observed.device.is_none()
+            && record.trust.is_tracked()
+            && report.trust.attachments > record.trust.attachments;
+        epoch > record.assignment.epoch || has_fewer_attachments
     })
 }
 

@@ -289,6 +289,23 @@ fn a_primary_that_cannot_mount_is_kept_away_from_its_standby() {
 }
 
 #[test]
+fn the_only_current_copy_that_is_put_back_and_attached_offline_does_not_serve() {
+    let mut cluster = Cluster::new(0, None, ["a", "b"]);
+    let image = cluster.kernels.hosts[0].files.clone();
+    cluster.kernels.crash(1);
+    cluster.faults[1].is_off = true;
+    cluster.settle();
+    assert!(cluster.kernels.write(0));
+
+    cluster.kernels.crash(0);
+    cluster.kernels.hosts[0].files = image;
+    cluster.kernels.act(0, Action::Attach);
+    cluster.settle();
+    assert!(!cluster.kernels.write(0), "{:#?}", cluster.trace);
+    assert!(cluster.state.is_suspect(&cluster.state.assignment.primary));
+}
+
+#[test]
 fn a_primary_whose_disk_hangs_is_replaced() {
     let mut cluster = Cluster::new(0, None, ["a", "b"]);
     cluster.kernels.hosts[0].device.as_mut().unwrap().hung = true;

@@ -33,10 +33,10 @@ impl Operator {
             seen.status.health != Health::Healthy,
             "the volume is healthy; `sampan volume move` changes its node without loss"
         );
-        if seen.status.differed
+        let is_serving = seen.status.health == Health::Degraded
             && seen.primary() == Some(node)
-            && seen.state().is_some_and(|state| state.in_sync)
-        {
+            && seen.state().is_some_and(|state| !state.recovering);
+        if seen.status.differed && is_serving {
             return self.accept(&bound.host(), name).await;
         }
 
@@ -89,9 +89,9 @@ impl Operator {
         )])
     }
 
-    /// Ends the warning about a difference, after which the standby has already been built anew.
+    /// Ends the warning about a difference, after which the standby is built anew in any case.
     async fn accept(&self, claim: &str, name: &str) -> anyhow::Result<Vec<RestoredVolume>> {
-        self.confirm("Both copies now hold this node's data. Accept it as right?".to_owned())
+        self.confirm("Accept this node's data as right?".to_owned())
             .await?;
         let patch = Patch::Merge(json!({"status": {"differed": false}}));
         let volume: ReplicatedVolume = self.client.patch(None, name, &patch).await?;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Event, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
+use sampan_client::nodes::is_ready;
 use sampan_client::{DeleteOptions, ListParams, ObjectKey};
 use sampan_kubelet::pod;
 use sampan_replication::resource::ReplicatedVolume;
@@ -187,11 +188,27 @@ impl Operator {
         if !self.exists::<PersistentVolume>(None, &name).await? {
             return Ok(());
         }
+        self.abandon_reader_on_dead_node(&name).await?;
         self.delete_and_wait::<Pod>(Some(NAMESPACE), &name).await?;
         self.wait_until_detached(&name).await?;
         self.delete_and_wait::<PersistentVolumeClaim>(Some(NAMESPACE), &name)
             .await?;
         self.delete_and_wait::<PersistentVolume>(None, &name).await
+    }
+
+    /// Such a node confirms no deletion, which would keep the app stopped. The reader writes nothing, so it need not be fenced.
+    async fn abandon_reader_on_dead_node(&self, name: &str) -> anyhow::Result<()> {
+        let reader = unless_gone(self.client.get::<Pod>(Some(NAMESPACE), name).await)?;
+        let Some(node) = reader.and_then(|pod| pod.spec?.node_name) else {
+            return Ok(());
+        };
+        let node = unless_gone(self.client.get::<Node>(None, &node).await)?;
+        if !node.is_some_and(|node| is_ready(&node)) {
+            let options = DeleteOptions::default().grace_period(0);
+            let deleted = self.client.delete::<Pod>(Some(NAMESPACE), name, &options);
+            unless_gone(deleted.await)?;
+        }
+        Ok(())
     }
 
     /// A driver needs the PersistentVolume to detach it.

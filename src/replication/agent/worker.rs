@@ -326,6 +326,9 @@ impl Worker {
             has_skipped_sync: self.slot.as_ref().is_some_and(Slot::has_skipped_sync),
             has_interrupted_resync: self.slot.as_ref().is_some_and(Slot::has_interrupted_resync),
         });
+        // A comparison may wait hours for those of other volumes, and must not hold up growth.
+        let action = action
+            .filter(|action| !matches!(action, Action::Compare(_)) || !Slot::is_any_comparing());
         action.map(Step::Protocol).or_else(|| {
             maintenance::plan(volume?, &report, jiff::Timestamp::now().as_second())
                 .map(Step::Maintenance)

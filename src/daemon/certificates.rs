@@ -285,6 +285,7 @@ mod tests {
         let at = |name: &str, port| Settings {
             data_dir: folder.join(name),
             write_kubeconfig: folder.join("kubeconfig"),
+            write_kubeconfig_mode: 0o600,
             https_listen_port: port,
             ..Settings::default()
         };

@@ -33,6 +33,8 @@ pub(crate) fn leave(data_dir: &Path) {
             "--property=Before=sampan.service",
         ])
         .arg("--property=After=network.target remote-fs.target")
+        // Since drbd-utils 9.26 this unit takes every DRBD device down, and replicated volumes must outlive their Pods.
+        .arg("--property=After=drbd-graceful-shutdown.service")
         .args(
             mount_units()
                 .split_whitespace()

@@ -40,8 +40,12 @@ pub enum Error {
     },
     #[error("the kernel has no drbd module ({0}); on Ubuntu, install linux-modules-extra")]
     NoModule(String),
-    #[error("another program uses DRBD on this node, or the module is not version 8.4")]
+    #[error("another program uses DRBD on this node")]
     Foreign,
+    #[error(
+        "its drbd module is version {0}, and only 8.4 is supported; boot a kernel that has it, or remove drbd-dkms. The copy is kept"
+    )]
+    ModuleVersion(String),
     #[error(
         "its address {0} is public, and DRBD does not encrypt; set --node-ip to an address of a LAN or a VPN"
     )]

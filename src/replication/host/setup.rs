@@ -45,11 +45,7 @@ pub(crate) fn prepare(agent_dir: &Path, journal: &Journal, may_install: bool) ->
     }
 
     if !is_in_use_by(agent_dir) {
-        // The helper is a setting of the whole machine.
-        let devices = status::read()?;
-        if !devices.starts_with("version: 8.4") || devices.contains(" cs:") {
-            return Err(Error::Foreign);
-        }
+        check_module(&status::read()?)?;
         if may_install {
             install(journal)?;
         }
@@ -60,6 +56,21 @@ pub(crate) fn prepare(agent_dir: &Path, journal: &Journal, may_install: bool) ->
     }
     write_helper()?;
     write(HELPER_PARAMETER, &format!("{RUNTIME}/helper"))
+}
+
+/// Checks `/proc/drbd` before the first use of the module.
+///
+/// DRBD 9 is refused in its 8.4 mode too, because one writer is guaranteed only by 8.4's fencing.
+fn check_module(status: &str) -> Result<(), Error> {
+    let version = status.split_whitespace().nth(1).unwrap_or("unknown");
+    if !version.starts_with("8.4.") {
+        return Err(Error::ModuleVersion(version.to_owned()));
+    }
+    // The helper is a setting of the whole machine.
+    if status.contains(" cs:") {
+        return Err(Error::Foreign);
+    }
+    Ok(())
 }
 
 /// Replaces the helper of an earlier version too. The kernel may be running it.
@@ -117,4 +128,23 @@ pub(super) fn undo() -> Result<(), Error> {
     at(RUNTIME, |path| fs::remove_dir(path))?;
     // This resets the helper.
     run("modprobe -r drbd").or_else(|_| write(HELPER_PARAMETER, "/sbin/drbdadm"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unused_module_of_version_8_4_is_accepted() {
+        let unused = "version: 8.4.11 (api:1/proto:86-101)\nsrcversion: 0\n";
+        assert!(check_module(unused).is_ok());
+
+        let used = format!("{unused} 0: cs:Connected ro:Primary/Secondary\n");
+        assert!(matches!(check_module(&used), Err(Error::Foreign)));
+
+        let later = "version: 9.3.3 (api:2/proto:86-123) (compat 8.4)\n";
+        assert!(
+            matches!(check_module(later), Err(Error::ModuleVersion(found)) if found == "9.3.3")
+        );
+    }
 }

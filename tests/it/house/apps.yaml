@@ -27,6 +27,14 @@ spec:
     spec:
       containers: [{name: app, image: registry.test/news:latest, command: [serve, news]}]
 ---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: shared
+  annotations: {sampan.io/read-write-many: "true"}
+provisioner: sampan.io/local-path
+volumeBindingMode: WaitForFirstConsumer
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: db}
@@ -42,7 +50,28 @@ spec:
       containers: [{name: app, image: $IMAGE, command: [database], volumeMounts: [{name: data, mountPath: /data}]}]
   volumeClaimTemplates:
   - metadata: {name: data}
-    spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+    spec: {storageClassName: shared, accessModes: [ReadWriteMany], resources: {requests: {storage: 1Gi}}}
+---
+# Shares the database's claim, and is ready only while it sees the data.
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: reports}
+spec:
+  selector: {matchLabels: {app: reports}}
+  template:
+    metadata: {labels: {app: reports}}
+    spec:
+      affinity:
+        podAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: db}}}
+      containers:
+      - name: app
+        image: $IMAGE
+        command: [serve, reports]
+        readinessProbe: {httpGet: {path: /data/writers, port: 80}, periodSeconds: 2}
+        volumeMounts: [{name: data, mountPath: /www/data, readOnly: true}]
+      volumes: [{name: data, persistentVolumeClaim: {claimName: data-db-0}}]
 ---
 {apiVersion: v1, kind: Service, metadata: {name: lights}, spec: {selector: {app: lights}, ports: [{name: web, port: 80}, {name: private, port: 81}]}}
 ---

@@ -10,7 +10,7 @@ use crate::support::eventually;
 const POLL_INTERVAL: Duration = Duration::from_millis(700);
 /// Longer waits are printed, to show where a run spends its time.
 const NOTABLE_WAIT: Duration = Duration::from_secs(5);
-const APPS: usize = 3;
+const APPS: usize = 4;
 
 /// Like [`eventually`], at a pace that leaves the CPU to four machines.
 pub(super) fn poll<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {

@@ -48,6 +48,8 @@ pub enum Error {
         "the database belongs to a member of an HA cluster, whose log raft.db is missing; run `sampan server --cluster-reset` to go on as a single server"
     )]
     Replicated,
+    #[error("this server has never received the cluster's data; reset another one")]
+    NeverJoined,
     /// The revision has been compacted; `oldest` is the first one that can still be read.
     #[error("the revision has been compacted; the oldest available is {oldest}")]
     Compacted { oldest: Revision },
@@ -121,12 +123,18 @@ impl Error {
         }
     }
 
+    /// Names the file in an error that names none, as SQLite's do not.
     pub(crate) fn at(self, file: &std::path::Path) -> Self {
         match self {
             Self::Corrupt { path, what } if path.is_empty() => Self::Corrupt {
                 path: file.display().to_string(),
                 what,
             },
+            Self::Io { what } if !what.contains(&*file.with_file_name("").to_string_lossy()) => {
+                Self::Io {
+                    what: format!("{}: {what}", file.display()),
+                }
+            }
             error => error,
         }
     }

@@ -3,8 +3,9 @@
 //! A write is forwarded to the leader as a transaction and acknowledged when this member has applied it (`propose`). A
 //! read is served locally after a read barrier (`barrier`). The synced log is in `raft.db` and `raft.journal` (`log`),
 //! the applied state in `state.db` (`machine`). openraft's types stay inside this module; `wire` defines what is
-//! stored and sent. Every message is checked for signs of a bad disk (`integrity`, `recovery`). The reasons are in
-//! docs/decisions/0160-embedded-raft.md and 0195-bad-disks.md.
+//! stored and sent. Every message is checked for signs of a bad disk (`integrity`, `recovery`), and a damaged log
+//! is read for all that is left of it (`salvage`, `repair`). The reasons are in docs/decisions/0160-embedded-raft.md,
+//! 0195-bad-disks.md and 0335-damaged-raft-log.md.
 
 mod barrier;
 mod directory;
@@ -17,6 +18,7 @@ mod journal;
 mod linger;
 mod log;
 mod log_file;
+mod loss;
 mod machine;
 mod marks;
 mod membership;
@@ -24,8 +26,11 @@ mod network;
 mod node;
 mod progress_file;
 mod propose;
+mod rebase;
 mod recovery;
+mod repair;
 mod rpc;
+mod salvage;
 mod scrub;
 mod snapshot;
 #[cfg(test)]
@@ -42,7 +47,9 @@ use futures_util::future::BoxFuture;
 
 pub use directory::{DirectoryContents, bootstrap, inspect, prepare_join, reset};
 pub use handle::RaftStore;
+pub use loss::{LostWrites, WithheldWrite};
 pub use membership::{MemberStatus, RemoveError};
+pub use repair::UnappliedLog;
 
 use crate::SqliteOptions;
 

@@ -31,7 +31,8 @@ pub(crate) use ballast::{Ballast, SpaceLevel};
 pub(crate) use database::{Database, Durability};
 pub(crate) use export::{Digest, Export};
 pub(crate) use file::{
-    RESTORE_SKIP, copy_damaged, damaged_name, has_data, is_replica, remove, sync_directory,
+    RESTORE_SKIP, connect, copy_damaged, copy_state, damaged_name, has_data, is_in_use, is_replica,
+    read_sealed, remove, sync_directory, write_sealed,
 };
 pub use handle::SqliteStore;
 pub(crate) use replica::{LiveSums, Replica};
@@ -81,7 +82,7 @@ impl SqliteOptions {
         }
     }
 
-    fn database(&self) -> PathBuf {
+    pub(crate) fn database(&self) -> PathBuf {
         self.directory.join("state.db")
     }
 

@@ -9,10 +9,12 @@ use openraft::StoredMembership;
 use super::log::Log;
 use super::log_file::{self, LogFile, Tail};
 use super::machine::Machine;
-use super::progress_file::{self, SyncedPosition};
+use super::progress_file::{self, IntegrityState, SyncedPosition};
+use super::repair::{self, Source};
+use super::salvage::{self, Salvage};
 use super::wire::{self, LogHeader};
-use super::{DiskIo, LeaderId, LogId, MemberId, Membership, Position, Server, Vote, journal};
-use crate::sqlite::{self, LiveSums, Replica, wal};
+use super::{DiskIo, LeaderId, LogId, MemberId, Membership, Position, Server, Vote};
+use crate::sqlite::{self, Durability, LiveSums, Replica, wal};
 use crate::{Error, Record, SqliteOptions};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,66 +100,158 @@ fn convert(
     })
 }
 
-/// Opens both files of a member, verifies that they belong together, and records whether they have been rolled back.
+/// Opens both files of a member, verifies that they belong together, and records whether they have been rolled back. A sole
+/// voter rebuilds a damaged log.
 pub(super) fn open(options: &SqliteOptions, disk_io: &DiskIo) -> Result<(Machine, Log), Error> {
-    let mut machine = with_space(options, Machine::open)?;
-    let (synced, mut knowledge) = progress_file::read(options, machine.member);
-    if let Some(verdict) = knowledge.superseded {
-        return Err(verdict.into());
-    }
-    let dropped = wal::preserve_if_damaged(&log_file::path(options));
-    let (mut file, tail) = with_space(options, LogFile::open)?;
-    check_pair(options, &machine, file.header(), tail)?;
+    let mut files = MemberFiles::open(options)?;
+    if let Some(salvage) = files.salvage.take() {
+        let source = repair::source(&files.machine, &salvage, &files.knowledge.marks);
+        if source == Source::OwnFiles && files.knowledge.rollback.is_none() {
+            let what = salvage.damage.join("; ");
+            tracing::error!(what, "rebuilding the damaged log; check this server's disk");
+            drop(files);
+            with_space(options, |options| repair::rebuild(options, &salvage))?;
+            return MemberFiles::open(options)?.start(options, disk_io);
+        }
 
-    let applied = machine.position.last_log_id;
-    let found = SyncedPosition {
-        last: tail.last.max(applied),
-        ..file.synced()
-    };
-    let committed = knowledge.marks.of(machine.member).log;
-    let loss = dropped
-        .or(file.loss.take())
-        .or_else(|| synced.loss(found))
-        .or_else(|| (found.last < committed).then(|| "raft.db lacks committed entries".to_owned()));
-    knowledge.rollback = knowledge.rollback.or(loss);
-    if let Some(why) = &knowledge.rollback {
-        tracing::error!(
-            why,
-            "this server's disk has gone back in time; it neither votes nor serves"
-        );
-    }
-    file.record_progress(knowledge.clone());
-
-    // The state is written rarely, and only applied entries are protected against a leader that has lost them.
-    if let Some(committed) = committed.filter(|id| Some(*id) > applied) {
-        let next = applied.map_or(0, |id| id.index + 1);
-        let mut entries = file.read(&(next..committed.index + 1), usize::MAX)?;
-        // Any entry of the same leader proves that the log is the committed one up to there.
-        let mut leaders = entries.iter().map(|entry| entry.log_id.leader_id);
-        let proven = leaders.rposition(|leader| leader == committed.leader_id);
-        entries.truncate(proven.map_or(0, |at| at + 1));
-        if entries
-            .first()
-            .is_some_and(|first| first.log_id.index == next && Some(first.log_id) > applied)
-        {
-            machine.apply(entries)?;
+        if let Err(error) = with_space(options, |options| salvage.save(options)) {
+            tracing::error!(%error, "cannot save the intact entries of the damaged log");
+        }
+        if let (Source::Learner(name), Some(loss)) = (source, &mut files.loss) {
+            *loss += &format!(
+                ". The server {name} may have the lost entries: stop both, and run `sampan server --cluster-reset` there. \
+                 If it is gone, run that here, which keeps all intact entries"
+            );
         }
     }
-    Ok((machine, Log::new(file, tail, knowledge, disk_io)?))
+    files.start(options, disk_io)
 }
 
-/// Retries `open` without the ballast on a full disk, because opening needs some free space.
+/// A member's files, opened and examined.
+struct MemberFiles {
+    machine: Machine,
+    /// The error is [`Error::Corrupt`].
+    log: Result<(LogFile, Tail), Error>,
+    knowledge: IntegrityState,
+    /// What a log that opens has lost.
+    loss: Option<String>,
+    /// Set if the log has lost something or does not open.
+    salvage: Option<Salvage>,
+}
+
+impl MemberFiles {
+    fn open(options: &SqliteOptions) -> Result<Self, Error> {
+        let machine = with_space(options, Machine::open)?;
+        let (synced, knowledge) = progress_file::read(options, machine.member);
+        if let Some(verdict) = knowledge.superseded {
+            return Err(verdict.into());
+        }
+        let applied = machine.position.last_log_id;
+        let read_salvage = || {
+            let read = |id| {
+                with_space(options, |options| {
+                    Salvage::read(options, machine.member, id)
+                })
+            };
+            applied.map(read).transpose()
+        };
+
+        // First, because opening the log may overwrite what follows a bad frame of its WAL.
+        let path = log_file::path(options);
+        let dropped = wal::preserve_if_damaged(&path);
+        let mut salvage = match wal::has_bad_frame(&path) {
+            true => read_salvage()?,
+            false => None,
+        };
+
+        let mut log = with_space(options, LogFile::open);
+        let loss = match &mut log {
+            Ok((file, tail)) => {
+                check_pair(options, &machine, file.header(), *tail)?;
+                let found = SyncedPosition {
+                    last: tail.last.max(applied),
+                    ..file.synced()
+                };
+                let committed = knowledge.marks.of(machine.member).log;
+                let lacks_committed = || "raft.db lacks committed entries".to_owned();
+                dropped
+                    .or(file.loss.take())
+                    .or_else(|| synced.loss(found))
+                    .or_else(|| (found.last < committed).then(lacks_committed))
+            }
+            Err(Error::Corrupt { .. }) => None,
+            Err(error) => return Err(error.clone()),
+        };
+
+        let cause = log.as_ref().err().map(Error::to_string).or(loss.clone());
+        if cause.is_none() {
+            salvage = None;
+        } else if salvage.is_none() {
+            salvage = read_salvage()?;
+        }
+        if let Some(salvage) = salvage.as_mut().filter(|found| found.damage.is_empty()) {
+            salvage.note(cause);
+        }
+        Ok(Self {
+            machine,
+            log,
+            knowledge,
+            loss,
+            salvage,
+        })
+    }
+
+    fn start(self, options: &SqliteOptions, disk_io: &DiskIo) -> Result<(Machine, Log), Error> {
+        let (mut file, tail) = self.log?;
+        let (mut machine, mut knowledge) = (self.machine, self.knowledge);
+        knowledge.rollback = knowledge.rollback.or(self.loss);
+        match &knowledge.rollback {
+            Some(why) => tracing::error!(
+                why,
+                "this server's disk has gone back in time; it neither votes nor serves"
+            ),
+            None => drop(std::fs::remove_file(salvage::path(options))),
+        }
+        file.record_progress(knowledge.clone());
+        file.ensure_synced()?;
+
+        // The state is written rarely, and only applied entries are protected against a leader that has lost them.
+        let applied = machine.position.last_log_id;
+        let committed = knowledge.marks.of(machine.member).log;
+        if let Some(committed) = committed.filter(|id| Some(*id) > applied) {
+            let next = applied.map_or(0, |id| id.index + 1);
+            let mut entries = file.read(&(next..committed.index + 1), usize::MAX)?;
+            // Any entry of the same leader proves that the log is the committed one up to there.
+            let mut leaders = entries.iter().map(|entry| entry.log_id.leader_id);
+            let proven = leaders.rposition(|leader| leader == committed.leader_id);
+            entries.truncate(proven.map_or(0, |at| at + 1));
+            if entries
+                .first()
+                .is_some_and(|first| first.log_id.index == next && Some(first.log_id) > applied)
+            {
+                machine.apply(entries)?;
+                // openraft does not start before this state is on disk, and it repeats a write that fails.
+                while machine.write(Durability::Synced) == Err(Error::NoSpace)
+                    && file.release_space()
+                {}
+            }
+        }
+        Ok((machine, Log::new(file, tail, knowledge, disk_io)?))
+    }
+}
+
+/// Retries `work` without the ballast on a full disk, because even opening needs some free space.
 fn with_space<T>(
     options: &SqliteOptions,
-    open: fn(&SqliteOptions) -> Result<T, Error>,
+    work: impl Fn(&SqliteOptions) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    match open(options) {
+    match work(options) {
         Err(Error::NoSpace | Error::Io { .. })
             if std::fs::remove_file(options.ballast_file()).is_ok() =>
         {
-            open(options)
+            work(options)
         }
-        opened => opened,
+        result => result,
     }
 }
 
@@ -189,60 +283,39 @@ pub(super) fn lost_records(
     if !progress_file::has_lost_writes(options) {
         return Ok(None);
     }
-    apply_whole_log(options)?
-        .replica
-        .missing_in(cluster)
-        .map(Some)
+    let (mut machine, salvage) = open_salvage(options)?;
+    repair::replay(&mut machine, &salvage)?;
+    machine.replica.missing_in(cluster).map(Some)
 }
 
-/// Applies the member's whole log, committed or not, and makes the result a standalone store with a new cluster id.
+/// Applies the member's whole log, committed or not, and makes the result a standalone store with a new cluster id. Of a
+/// damaged log it applies what is safe, and records the rest as [`LostWrites`](super::LostWrites).
 pub fn reset(options: &SqliteOptions) -> Result<(), Error> {
-    apply_whole_log(options)?.replica.into_standalone()?;
-    LogFile::remove(options)
+    with_space(options, |options| {
+        let (mut machine, salvage) = open_salvage(options)?;
+        let applied = machine.applied_index();
+        if !salvage.damage.is_empty() || salvage.has_loss(applied) {
+            tracing::warn!(what = salvage.damage.join("; "), "the log is damaged");
+            repair::preserve_log(options)?;
+        }
+        if let Some(loss) = repair::replay(&mut machine, &salvage)? {
+            loss.record(options, machine.member, applied)?;
+        }
+        let converted = machine.replica.into_standalone();
+        converted.map_err(|error| error.at(&options.database()))
+    })?;
+    // The reset has taken effect, and a standalone store ignores a log.
+    if let Err(error) = LogFile::remove(options) {
+        tracing::warn!(%error, "cannot remove the old log; remove it before a start with --cluster-init");
+    }
+    Ok(())
 }
 
-fn apply_whole_log(options: &SqliteOptions) -> Result<Machine, Error> {
-    let mut machine = Machine::open(options)?;
+fn open_salvage(options: &SqliteOptions) -> Result<(Machine, Salvage), Error> {
+    let machine = Machine::open(options)?;
     let Some(applied) = machine.position.last_log_id else {
-        return Err(Error::Io {
-            what: "this server has never received the cluster's data; reset another one".to_owned(),
-        });
+        return Err(Error::NeverJoined);
     };
-    if let Some(what) = wal::preserve_if_damaged(&log_file::path(options)) {
-        tracing::error!(what, "the newest writes are lost");
-    }
-    let entries = LogFile::open(options).and_then(|(log, tail)| {
-        check_pair(options, &machine, log.header(), tail)?;
-        if let Some(what) = &log.loss {
-            tracing::error!(what, "the newest writes are lost");
-        }
-        log.read(&(applied.index + 1..u64::MAX), usize::MAX)
-    });
-    match entries {
-        // After a snapshot the log can still hold entries of a leader that was replaced.
-        Ok(entries) if entries.first().is_some_and(|entry| entry.log_id < applied) => {}
-        Ok(entries) => machine.apply(entries)?,
-        Err(error @ Error::Corrupt { .. }) => {
-            // The reset removes these files. A link needs no space, which may be what the disk lacks.
-            let files = [
-                log_file::path(options),
-                log_file::path(options).with_extension("db-wal"),
-                journal::path(options),
-            ];
-            for path in files.iter().filter(|path| path.exists()) {
-                let kept = sqlite::damaged_name(path);
-                std::fs::hard_link(path, &kept)
-                    .or_else(|_| std::fs::copy(path, &kept).map(drop))
-                    .map_err(|error| Error::io(&kept, error))?;
-                tracing::warn!(
-                    "{} is not used; its content is in {}",
-                    path.display(),
-                    kept.display()
-                );
-            }
-            tracing::warn!(%error, "resetting without the log; the writes of the last minutes are lost");
-        }
-        Err(error) => return Err(error),
-    }
-    Ok(machine)
+    let salvage = Salvage::read(options, machine.member, applied)?;
+    Ok((machine, salvage))
 }

@@ -123,7 +123,8 @@ impl Node {
             && self.findings().damage.replace(error.clone()).is_none()
         {
             tracing::error!(%error, "this server takes a fresh copy as soon as the others can spare it; if there are none, \
-                save recent changes with `kubectl get -o yaml` while it runs, and use `sampan restore FILE`");
+                a restart rebuilds a damaged log; for a damaged state.db, save recent changes with `kubectl get -o yaml` while it runs, \
+                and use `sampan restore FILE`");
             self.integrity.changed.notify_one();
         }
     }

@@ -9,14 +9,14 @@ use std::fs::File;
 use std::io::{ErrorKind, Read as _};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
 
-use super::Entry;
 use super::wire::{self, Frame, LogHeader};
+use super::{Entry, MemberId};
 use crate::sqlite::{self, SyncedFile, sum};
 use crate::{Error, SqliteOptions};
 
@@ -53,7 +53,20 @@ pub(super) struct Journal {
     index: JournalIndex,
     /// No frame may be added before the next checkpoint has succeeded.
     is_sealed: bool,
+    /// Why the last frame may exist only in the page cache.
+    pub(super) unsynced: Option<Error>,
     has_warned: bool,
+}
+
+/// What [`salvage`] has found.
+#[derive(Default)]
+pub(super) struct SalvagedFrames {
+    pub(super) frames: Vec<Frame>,
+    /// The pages before the last frame that belong to none.
+    pub(super) remains: Vec<u8>,
+    pub(super) damage: Option<String>,
+    pub(super) is_missing: bool,
+    pub(super) has_bad_sector: bool,
 }
 
 fn encode(frame: &Frame) -> Vec<u8> {
@@ -78,6 +91,65 @@ fn is_later_generation(frame: &LogHeader, stored: &LogHeader) -> bool {
     frame.member == stored.member
         && frame.journal_generation > stored.journal_generation
         && !is_dropped
+}
+
+/// Reads every intact frame that continues `stored`, the header of `raft.db`, or a later header that `raft.db` has lost.
+pub(super) fn salvage(
+    options: &SqliteOptions,
+    member: MemberId,
+    stored: Option<&LogHeader>,
+) -> Result<SalvagedFrames, Error> {
+    let path = path(options);
+    let stored_salt = stored.and_then(|header| header.journal_salt);
+    let mut found = SalvagedFrames::default();
+    let content = match read_pages(&path, &mut found.has_bad_sector) {
+        Ok(content) => content,
+        // In format 1 the file is a leftover.
+        Err(_) if stored.is_some() && stored_salt.is_none() => return Ok(found),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            found.is_missing = stored_salt.is_some();
+            found.damage = stored_salt.map(|_| format!("{} is missing", path.display()));
+            return Ok(found);
+        }
+        Err(error) => return Err(Error::io(&path, error)),
+    };
+
+    let first = decode(&content, 0).map(|(frame, _)| frame.header);
+    let later = first.filter(|first| {
+        first.member == member && stored.is_none_or(|stored| is_later_generation(first, stored))
+    });
+    let salts = [stored_salt, later.and_then(|header| header.journal_salt)];
+    let mut end = 0;
+    for offset in (0..content.len()).step_by(PAGE_BYTES) {
+        let Some((frame, length)) = decode(&content[offset..], offset as u64) else {
+            continue;
+        };
+        let salt = frame.header.journal_salt;
+        if offset < end || salt.is_none() || !salts.contains(&salt) {
+            continue;
+        }
+        if offset > end {
+            found.remains.extend(&content[end..offset]);
+            let describe = || format!("{} is damaged at byte {end}", path.display());
+            found.damage.get_or_insert_with(describe);
+        }
+        end = offset + length.next_multiple_of(PAGE_BYTES);
+        found.frames.push(frame);
+    }
+    Ok(found)
+}
+
+/// Reads the file, with zeros for the pages that the disk cannot read.
+fn read_pages(path: &Path, has_bad_sector: &mut bool) -> std::io::Result<Vec<u8>> {
+    let file = File::open(path)?;
+    let mut content = vec![0; file.metadata()?.len().min(MAX_FILE_BYTES) as usize];
+    for (number, page) in content.chunks_mut(PAGE_BYTES).enumerate() {
+        match file.read_exact_at(page, (number * PAGE_BYTES) as u64) {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => *has_bad_sector = true,
+            other => other?,
+        }
+    }
+    Ok(content)
 }
 
 impl JournalIndex {
@@ -244,13 +316,14 @@ impl Journal {
             file: None,
             index,
             is_sealed: loss.is_some(),
+            unsynced: None,
             has_warned: false,
         };
         // A killed process may not have synced it, and this one is about to report it as durable.
         if let Some(FrameLocation { offset, length, .. }) = last {
-            journal
-                .file()?
-                .write(&content[offset as usize..][..length], offset)?;
+            let frame = &content[offset as usize..][..length];
+            let written = journal.file().and_then(|file| file.write(frame, offset));
+            journal.unsynced = written.err().map(|error| error.at(&path));
         }
         Ok((
             journal,

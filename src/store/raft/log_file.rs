@@ -85,7 +85,11 @@ impl LogFile {
 
     pub(super) fn remove(options: &SqliteOptions) -> Result<(), Error> {
         crate::sqlite::remove(&progress_file::path(options))?;
-        crate::sqlite::remove(&journal::path(options))?;
+        crate::sqlite::remove(&super::salvage::path(options))?;
+        // No later log takes these frames for its own.
+        if let Err(error) = crate::sqlite::remove(&journal::path(options)) {
+            tracing::warn!(%error, "cannot remove the old journal, which is not used any more");
+        }
         crate::sqlite::remove(&path(options))
     }
 
@@ -114,6 +118,26 @@ impl LogFile {
             ballast: Ballast::new(options.ballast_file(), options.ballast),
         };
         Ok((file, tail))
+    }
+
+    /// Moves the journal's entries into `raft.db` if its last frame could not be synced when it was opened.
+    pub(super) fn ensure_synced(&mut self) -> Result<(), Error> {
+        let Some(failure) = self.journal.unsynced.take() else {
+            return Ok(());
+        };
+        tracing::warn!(error = %failure, "cannot write raft.journal; moving its entries to raft.db");
+        let moved = self.checkpoint(self.header, &(0..0), &[], false);
+        moved.map_err(|error| match failure {
+            Error::Io { what } => Error::Io {
+                what: format!("{what}; and raft.db cannot take its entries: {error}"),
+            },
+            _ => error,
+        })
+    }
+
+    /// Releases half of the ballast; returns false if none is left.
+    pub(super) fn release_space(&mut self) -> bool {
+        self.ballast.release()
     }
 
     pub(super) fn header(&self) -> LogHeader {
@@ -273,7 +297,7 @@ fn write_header(connection: &Connection, header: &LogHeader) -> Result<(), rusql
     Ok(())
 }
 
-fn unseal<M: prost::Message + Default>(data: &[u8]) -> Result<M, Error> {
+pub(super) fn unseal<M: prost::Message + Default>(data: &[u8]) -> Result<M, Error> {
     let data = sum::unseal(data).ok_or_else(|| wire::malformed("wrong checksum"))?;
     wire::decode(Bytes::copy_from_slice(data))
 }
@@ -296,14 +320,18 @@ fn scan(
     Ok(())
 }
 
-fn verify(connection: &Connection) -> Result<(LogHeader, Tail), Error> {
+pub(super) fn read_header(connection: &Connection) -> Result<LogHeader, Error> {
     let found: i64 = connection.query_row("PRAGMA user_version", [], |row| row.get(0))?;
     if found > JOURNAL_FORMAT {
         let known = JOURNAL_FORMAT;
         return Err(Error::Format { found, known });
     }
     let data: Vec<u8> = connection.query_row("SELECT data FROM header", [], |row| row.get(0))?;
-    let header: LogHeader = unseal(&data)?;
+    unseal(&data)
+}
+
+fn verify(connection: &Connection) -> Result<(LogHeader, Tail), Error> {
+    let header = read_header(connection)?;
     let mut tail = Tail {
         last: header.purged.map(Into::into),
         membership: None,

@@ -58,7 +58,8 @@ pub(super) struct Machine {
 
 impl Machine {
     pub(super) fn open(options: &SqliteOptions) -> Result<Self, Error> {
-        let (replica, position) = Replica::open(options)?;
+        let (replica, position) =
+            Replica::open(options).map_err(|error| error.at(&options.database()))?;
         let position: wire::Position = wire::decode(position.into())?;
         let (member, terms) = (position.member, position.terms());
         let position: Position = position.try_into()?;
@@ -75,6 +76,11 @@ impl Machine {
         machine.restart_history(terms);
         machine.publish();
         Ok(machine)
+    }
+
+    /// 0 before the first entry.
+    pub(super) fn applied_index(&self) -> u64 {
+        self.position.last_log_id.map_or(0, |id| id.index)
     }
 
     fn restart_history(&self, terms: Vec<LogId>) {
@@ -165,6 +171,7 @@ impl Machine {
     pub(super) fn write_anyway(&mut self, durability: Durability) -> Result<(), Error> {
         let position = wire::encode(&self.stored_position());
         let result = self.replica.write(&position, durability);
+        let result = result.map_err(|error| error.at(&self.replica.database_path()));
         self.progress.health.record("state.db", result)?;
         self.written = (self.position.last_log_id, durability);
         self.publish();

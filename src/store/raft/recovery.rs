@@ -10,7 +10,7 @@ use super::integrity::Dispute;
 use super::marks::Mark;
 use super::node::{Node, QUORUM_TIMEOUT, TICK};
 use super::wire::{self, Request};
-use super::{LogId, MemberId};
+use super::{LogId, MemberId, repair, salvage};
 use crate::{Error, Role};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -162,7 +162,13 @@ impl Node {
                 let reason = format!("its disk has gone back in time: {why}");
                 self.supersede(reason, has_lost_writes).await;
             }
+            RollbackPlan::Resume(_) if self.awaits_learner(&own, &peers) => {
+                if reminds {
+                    tracing::error!(why, "this server waits for one that has no vote");
+                }
+            }
             RollbackPlan::Resume(floor) => {
+                self.record_loss(floor, why.clone()).await;
                 tracing::error!(
                     why,
                     "no majority of the servers has an intact disk; continuing with the longest log among them. The last \
@@ -177,6 +183,29 @@ impl Node {
                  have no vote, run `sampan server --cluster-reset` on the one with the newest data"
             ),
             RollbackPlan::Wait => {}
+        }
+    }
+
+    /// Whether this is a sole voter with a damaged log, and a server that may have the lost entries has not responded.
+    fn awaits_learner(&self, own: &RecoveryView, peers: &[RecoveryView]) -> bool {
+        let membership = self.membership();
+        let mut unseen = membership.nodes().filter(|(id, server)| {
+            **id != self.id && !server.is_witness && !peers.iter().any(|peer| peer.id == **id)
+        });
+        own.voters.len() == 1
+            && unseen.next().is_some()
+            && salvage::path(&self.options.files).exists()
+    }
+
+    /// Saves what this member has or knows of beyond the log that the voters continue with.
+    async fn record_loss(&self, floor: Option<LogId>, why: String) {
+        let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+        let (files, committed) = (self.options.files.clone(), self.log.mark(self.id).log);
+        let recorded = self.machine.run(move |machine| {
+            repair::give_up_after(&files, machine.member, index(floor), index(committed), why)
+        });
+        if let Err(error) = recorded.await {
+            tracing::error!(%error, "cannot record the lost writes");
         }
     }
 

@@ -6,7 +6,7 @@ use super::log_file;
 use super::node::Node;
 use super::worker::Worker;
 use crate::Error;
-use crate::sqlite::Scrubber;
+use crate::sqlite::{Durability, Scrubber};
 
 const MIN_INTERVAL: Duration = Duration::from_secs(120);
 /// The average scrub rate: 100 MB are read every 27 minutes.
@@ -37,6 +37,11 @@ impl Node {
             for error in sizes.iter().filter_map(|size| size.as_ref().err()) {
                 tracing::warn!(%error, "the scrub failed");
                 self.found_damage(error);
+            }
+            // The first result is the state's. Once that has every entry, a damaged log costs nothing.
+            if sizes[0].is_ok() && sizes.iter().any(Result::is_err) {
+                self.machine
+                    .post(|machine| drop(machine.write(Durability::Synced)));
             }
             let bytes: u64 = sizes.into_iter().flatten().sum();
             pause = MIN_INTERVAL.max(Duration::from_secs(bytes / BYTES_PER_SECOND));

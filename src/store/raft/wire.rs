@@ -522,3 +522,40 @@ pub(crate) struct Superseded {
     #[prost(bool, tag = "3")]
     pub(super) has_lost_writes: bool,
 }
+
+/// The content of `raft.salvage`; see [`super::salvage::Salvage`].
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Salvage {
+    #[prost(uint32, tag = "1")]
+    pub(super) format: u32,
+    #[prost(message, repeated, tag = "2")]
+    pub(super) entries: Vec<Entry>,
+    #[prost(uint64, tag = "3")]
+    pub(super) end: u64,
+    #[prost(bool, tag = "4")]
+    pub(super) is_end_unknown: bool,
+    #[prost(bytes = "vec", tag = "5")]
+    pub(super) remains: Vec<u8>,
+    #[prost(string, repeated, tag = "6")]
+    pub(super) damage: Vec<String>,
+}
+
+/// The content of `lost-writes-ID.pending`; see [`super::LostWrites`].
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Loss {
+    #[prost(uint32, tag = "1")]
+    pub(super) format: u32,
+    #[prost(string, tag = "2")]
+    pub(super) summary: String,
+    #[prost(message, repeated, tag = "3")]
+    pub(super) withheld: Vec<WithheldWrite>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct WithheldWrite {
+    #[prost(string, tag = "1")]
+    pub(super) key: String,
+    /// Absent: a deletion.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub(super) value: Option<Bytes>,
+}

@@ -1,6 +1,7 @@
 //! The database file: creation, settings, format, integrity, last good copy.
 
 use std::fs::{self, File, OpenOptions};
+use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -8,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
 
-use super::sum::Sum;
+use super::sum::{self, Sum};
 use super::{SqliteOptions, rows, wal};
 use crate::{Error, Revision};
 
@@ -170,6 +171,30 @@ pub(super) fn lock(directory: &Path) -> Result<File, Error> {
     Ok(file)
 }
 
+/// Whether a store has the directory open.
+pub(crate) fn is_in_use(options: &SqliteOptions) -> bool {
+    let lock = File::open(options.directory.join("lock"));
+    lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
+}
+
+/// Durably replaces a small file with `data` and its checksum.
+pub(crate) fn write_sealed(path: &Path, data: &[u8]) -> Result<(), Error> {
+    let temporary = beside(path, ".tmp");
+    let mut file = private_file(&temporary)?;
+    file.set_len(0)
+        .and_then(|()| file.write_all(&sum::seal(data)))
+        .and_then(|()| file.sync_all())
+        .and_then(|()| fs::rename(&temporary, path))
+        .map_err(|error| Error::io(path, error))?;
+    path.parent().map_or(Ok(()), sync_directory)
+}
+
+pub(crate) fn read_sealed(path: &Path) -> Result<bytes::Bytes, Error> {
+    let sealed = fs::read(path).map_err(|error| Error::io(path, error))?;
+    let data = sum::unseal(&sealed).ok_or_else(|| Error::damaged("wrong checksum").at(path))?;
+    Ok(bytes::Bytes::copy_from_slice(data))
+}
+
 /// Creates the file with mode 0600 where it does not exist yet.
 pub(super) fn private_file(path: &Path) -> Result<File, Error> {
     OpenOptions::new()
@@ -207,7 +232,7 @@ pub(super) fn check(connection: &Connection, path: &Path) -> Result<Meta, Error>
     }
 }
 
-pub(super) fn connect(
+pub(crate) fn connect(
     options: &SqliteOptions,
     path: &Path,
     read_only: bool,
@@ -465,6 +490,11 @@ pub(super) fn copy_to(connection: &Connection, target: &Path) -> Result<(), Erro
         let copy = Connection::open_with_flags(copy, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
         check(&copy, source).map(drop)
     })
+}
+
+/// Copies `state.db` into another directory, beside any process that has it open.
+pub(crate) fn copy_state(from: &SqliteOptions, to: &SqliteOptions) -> Result<(), Error> {
+    copy_to(&connect(from, &from.database(), true)?, &to.database())
 }
 
 /// For a database that is about to vanish: a damaged copy is better than none.

@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 use sampan_util::memory::Shrink as _;
@@ -69,11 +69,7 @@ impl Replica {
             return Err(corrupt("it does not belong to a Raft member"));
         }
         let meta = file::check(connection, &path)?;
-        let query = "SELECT value FROM meta WHERE name='position'";
-        let sealed: Vec<u8> = connection.query_row(query, [], |row| row.get(0))?;
-        let position = sum::unseal(&sealed)
-            .ok_or_else(|| corrupt("the checksum of the log position is wrong"))?
-            .to_vec();
+        let position = read_position(connection).map_err(|error| error.at(&path))?;
         let (ledger, sums) = load(connection, meta.ceiling)?;
         let replica = Self {
             ledger,
@@ -144,6 +140,20 @@ impl Replica {
 
     pub(crate) fn revision(&self) -> Revision {
         self.ledger.revision()
+    }
+
+    /// The revision of a live key.
+    pub(crate) fn revision_of(&self, key: &str) -> Option<Revision> {
+        self.ledger.revision_of(key)
+    }
+
+    /// Continues far above every revision that lost writes can have had.
+    pub(crate) fn skip_revisions(&mut self) {
+        self.ledger.continue_at(self.revision() + RESTORE_SKIP);
+    }
+
+    pub(crate) fn database_path(&self) -> PathBuf {
+        self.options.database()
     }
 
     pub(crate) fn compacted(&self) -> Revision {
@@ -416,6 +426,13 @@ fn load(
     })?;
     ledger.sort_garbage();
     Ok((ledger, sums))
+}
+
+pub(super) fn read_position(connection: &Connection) -> Result<Vec<u8>, Error> {
+    let query = "SELECT value FROM meta WHERE name='position'";
+    let sealed: Vec<u8> = connection.query_row(query, [], |row| row.get(0))?;
+    let position = sum::unseal(&sealed).map(<[u8]>::to_vec);
+    position.ok_or_else(|| Error::damaged("the checksum of the log position is wrong"))
 }
 
 fn write_position(

@@ -40,6 +40,11 @@ impl Snapshot {
         self.format == MEMBER_FORMAT
     }
 
+    /// A member's position in its log.
+    pub(crate) fn position(&self) -> Result<Vec<u8>, Error> {
+        super::replica::read_position(&self.connection)
+    }
+
     /// Verifies every checksum. Returns a revision that no record exceeds.
     pub fn check(&self) -> Result<Revision, Error> {
         let meta = file::check(&self.connection, &self.options.database())?;

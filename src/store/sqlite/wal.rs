@@ -1,4 +1,4 @@
-//! Detects corruption in a WAL before SQLite opens it.
+//! Detects corruption in a WAL before SQLite opens it, and reads past it.
 //!
 //! SQLite silently ignores a WAL from its first bad frame on, because that is what a torn write looks like. But if each
 //! transaction is synced before the next begins, a later transaction after the bad frame proves that the frame was once
@@ -6,26 +6,106 @@
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use super::file;
+use crate::Error;
 
 const HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
 /// All our databases have this page size, so a damaged header does not hide the frames.
 const PAGE_BYTES: usize = 4_096;
+/// Of two fields in a database's header.
+const JOURNAL_MODE_OFFSET: u64 = 18;
+const PAGE_COUNT_OFFSET: u64 = 28;
 
 type Checksum = [u32; 2];
 
-/// If SQLite is about to drop committed transactions of `database`, copies the WAL aside and describes the damage.
-pub(crate) fn preserve_if_damaged(database: &Path) -> Option<String> {
-    let wal = PathBuf::from(format!("{}-wal", database.display()));
+fn path_of(database: &Path) -> PathBuf {
+    PathBuf::from(format!("{}-wal", database.display()))
+}
+
+/// Describes the damage if SQLite is about to drop committed transactions of `database`.
+pub(crate) fn describe_damage(database: &Path) -> Option<String> {
+    let wal = path_of(database);
     let frame = first_bad_frame(BufReader::new(File::open(&wal).ok()?)).ok()??;
-    let saved = file::copy_damaged(&wal);
+    Some(format!("{} is damaged at frame {frame}", wal.display()))
+}
+
+/// As [`describe_damage`], and copies the WAL aside.
+pub(crate) fn preserve_if_damaged(database: &Path) -> Option<String> {
+    let damage = describe_damage(database)?;
+    let saved = file::copy_damaged(&path_of(database));
     Some(format!(
-        "{} is damaged at frame {frame}, which hides the transactions after it; {saved}",
-        wal.display()
+        "{damage}, which hides the transactions after it; {saved}"
     ))
+}
+
+/// Whether SQLite would ignore a frame that was written since the last checkpoint, be it damaged or torn.
+pub(crate) fn has_bad_frame(database: &Path) -> bool {
+    let mut is_any_bad = false;
+    let _ = visit_frames(database, |_, _, is_valid| {
+        is_any_bad |= !is_valid;
+        Ok(())
+    });
+    is_any_bad || describe_damage(database).is_some()
+}
+
+/// Writes `database` to `copy` with all pages of its WAL, also those after a bad frame. The result may be inconsistent, so
+/// only rows with checksums of their own can be taken from it. A bad frame may have a good page, or clobber another.
+pub(crate) fn merge_into_copy(
+    database: &Path,
+    copy: &Path,
+    uses_bad_frames: bool,
+) -> Result<(), Error> {
+    let mut file = file::private_file(copy)?;
+    let mut merge = || {
+        let size = io::copy(&mut File::open(database)?, &mut file)?;
+        let max_size = size + path_of(database).metadata()?.len();
+        visit_frames(database, |number, page, is_valid| {
+            let offset = u64::from(number.wrapping_sub(1)) * PAGE_BYTES as u64;
+            match offset < max_size && (is_valid || uses_bad_frames) {
+                true => file.write_all_at(page, offset),
+                false => Ok(()),
+            }
+        })?;
+        // The copy has no WAL, and its size is that of the file.
+        file.write_all_at(&[1, 1], JOURNAL_MODE_OFFSET)?;
+        file.write_all_at(&[0; 4], PAGE_COUNT_OFFSET)
+    };
+    merge().map_err(|error| Error::io(copy, error))
+}
+
+/// Visits the frames since the last checkpoint: each one's page number, its page, and whether its checksum is right.
+fn visit_frames(
+    database: &Path,
+    mut visit: impl FnMut(u32, &[u8], bool) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut wal = BufReader::new(File::open(path_of(database))?);
+    let mut header = [0; HEADER_BYTES];
+    wal.read_exact(&mut header)?;
+    let mut previous = stored(&header[24..]);
+    let is_header_valid = extend([0, 0], &header[..24]) == previous;
+    let mut salt = is_header_valid.then(|| header[16..24].to_vec());
+
+    let mut frame = vec![0; FRAME_HEADER_BYTES + PAGE_BYTES];
+    let mut follows_current = true;
+    while wal.read_exact(&mut frame).is_ok() {
+        let page = &frame[FRAME_HEADER_BYTES..];
+        let expected = extend(extend(previous, &frame[..8]), page);
+        previous = stored(&frame[16..]);
+        let is_current = *salt.get_or_insert_with(|| frame[8..16].to_vec()) == frame[8..16];
+        // The checksum does not cover the salt, so a right one after a current frame shows that the salt has rotted.
+        let is_valid = expected == previous;
+        if is_current {
+            visit(stored(&frame)[0], page, is_valid)?;
+        } else if is_valid && follows_current {
+            visit(stored(&frame)[0], page, false)?;
+        }
+        follows_current = is_current;
+    }
+    Ok(())
 }
 
 /// The first bad frame (0 is the header), if a later transaction follows the one that it belongs to.

@@ -15,7 +15,7 @@ use super::wire::{self, Request};
 use super::{MemberId, MemberStatus, RaftOptions, RemoveError, Transport, directory};
 use crate::sqlite::{Durability, SpaceLevel};
 use crate::{
-    Error, Range, RangeQuery, Record, Revision, Role, Sink, SqliteOptions, Status, Store,
+    Error, Expect, Range, RangeQuery, Record, Revision, Role, Sink, SqliteOptions, Status, Store,
     StoreFuture, Term, Transaction,
 };
 
@@ -181,7 +181,19 @@ impl Store for RaftStore {
     }
 
     fn transact(&self, transaction: Transaction) -> StoreFuture<Revision> {
-        self.explained(|node| node.progress.proposals.submit(transaction))
+        let mutation = &transaction.mutation;
+        let created = (mutation.expect == Expect::Absent).then(|| mutation.key.clone());
+        let written = self.explained(|node| node.progress.proposals.submit(transaction));
+        let Some(key) = created else {
+            return written;
+        };
+        let node = Arc::clone(&self.node);
+        Box::pin(async move {
+            match written.await {
+                Err(Error::NoSpace) => Err(node.explain_refused_create(key).await),
+                result => result,
+            }
+        })
     }
 
     fn is_replicated(&self) -> bool {

@@ -20,7 +20,7 @@ use super::node::Node;
 use super::wire::{self, Proposal, Propose, Proposed, Request};
 use super::{CallError, Types, Vote};
 use crate::sqlite::SpaceLevel;
-use crate::{Error, Revision, StoreFuture, Term, Transaction};
+use crate::{Error, Key, Revision, StoreFuture, Term, Transaction};
 
 const MAX_QUEUED: usize = 8_192;
 const BATCH_TRANSACTIONS: usize = 1_024;
@@ -255,6 +255,20 @@ impl Node {
                     }
                 }
             }
+        }
+    }
+
+    /// A create of an existing key needs no space, and callers that only ensure an object rely on its usual error.
+    pub(super) async fn explain_refused_create(&self, key: Key) -> Error {
+        if let Err(error) = self.barrier().await {
+            return error;
+        }
+        let existing = self
+            .machine
+            .run(move |machine| Ok(machine.replica.revision_of(&key)));
+        match existing.await {
+            Ok(Some(revision)) => Error::KeyExists { revision },
+            Ok(None) | Err(_) => Error::NoSpace,
         }
     }
 

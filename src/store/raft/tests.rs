@@ -1,6 +1,7 @@
 //! Storage and membership rules. Whole clusters are simulated in tests/it/ha.
 #![allow(clippy::unwrap_used)]
 
+mod damage;
 mod journal;
 
 use std::path::PathBuf;
@@ -20,6 +21,11 @@ struct Scratch(PathBuf);
 impl Scratch {
     fn new() -> Self {
         Self(std::env::temp_dir().join(format!("sampan-raft-{:x}", rand::random::<u64>())))
+    }
+
+    /// For tests that sync thousands of times.
+    fn in_memory() -> Self {
+        Self(format!("/dev/shm/sampan-raft-{:x}", rand::random::<u64>()).into())
     }
 
     fn options(&self) -> SqliteOptions {

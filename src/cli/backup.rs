@@ -232,11 +232,14 @@ pub(crate) async fn flush(settings: &Settings) -> anyhow::Result<Flushed> {
 pub(crate) async fn capture(settings: &Settings) -> anyhow::Result<Capture> {
     let Flushed { sources, problem } = flush(settings).await?;
     let capture = Capture::take(&sources)?;
+    if let Some(why) = capture.omission() {
+        print::warn(format_args!(
+            "sampan: warning: the backup lacks writes of this server's Raft log: {why}"
+        ));
+    }
     // A single server's database has every durable write at all times.
     let risk = match capture.manifest.replicated {
-        true => Some(
-            "the cluster's latest writes (after a crash also this server's last five minutes; start it first to include them)",
-        ),
+        true => Some("the cluster's latest writes"),
         false if sampan_ops::check::stopped(settings).is_some() => None,
         false => Some("the files that the server's options name"),
     };

@@ -74,6 +74,11 @@ impl Capture {
         Ok(capture)
     }
 
+    /// Why it lacks some of what a stopped member has in its Raft log.
+    pub fn omission(&self) -> Option<&str> {
+        self.store.omission.as_deref()
+    }
+
     fn summarize(&self) -> Result<(u64, String), Error> {
         let (mut objects, mut fingerprint) = (0, Checksum::default());
         for file in self.files() {

@@ -3,14 +3,19 @@
 use std::path::Path;
 
 use sampan_etcd::{Marker, transfer};
+use sampan_store::SqliteOptions;
+use sampan_store::raft::UnappliedLog;
 use sampan_store::sqlite::Snapshot;
 
 use super::Scratch;
 
 pub(crate) struct StoreCopy {
     pub(crate) snapshot: Snapshot,
-    /// Holds what was read from etcd.
-    export: Option<Scratch>,
+    /// Why the copy lacks some of what a stopped member has in its Raft log.
+    pub(crate) omission: Option<String>,
+    is_from_etcd: bool,
+    /// Holds what was read from etcd, or a member's state with its log applied.
+    scratch: Option<Scratch>,
 }
 
 impl StoreCopy {
@@ -22,11 +27,38 @@ impl StoreCopy {
             database = super::database(&scratch.path);
             transfer::export(&marker.endpoints, &marker.cluster_id, &database)?;
         }
-        let snapshot = Snapshot::open(&database)?;
-        Ok(Self { snapshot, export })
+        let mut copy = Self {
+            snapshot: Snapshot::open(&database)?,
+            omission: None,
+            is_from_etcd: export.is_some(),
+            scratch: export,
+        };
+
+        // The state alone is still worth a backup.
+        if let Err(error) = copy.apply_log(data_dir, &database) {
+            copy.omission = Some(sampan_util::chain(&*error));
+        }
+        Ok(copy)
     }
 
     pub(crate) fn is_from_etcd(&self) -> bool {
-        self.export.is_some()
+        self.is_from_etcd
+    }
+
+    /// Adds the entries that a crashed member has not written to its state. Its own files stay as they are.
+    fn apply_log(&mut self, data_dir: &Path, database: &SqliteOptions) -> anyhow::Result<()> {
+        let Some(log) = UnappliedLog::read(database, &self.snapshot)? else {
+            return Ok(());
+        };
+        let mut apply_below = |parent: &Path| {
+            let scratch = Scratch::create(parent, "sampan-raft-export")?;
+            let target = SqliteOptions::new(&scratch.path);
+            self.omission = log.apply_to_copy(&target)?;
+            self.snapshot = Snapshot::open(&target)?;
+            self.scratch = Some(scratch);
+            anyhow::Ok(())
+        };
+        // A full or read-only disk may be why the server is down.
+        apply_below(data_dir).or_else(|_| apply_below(&std::env::temp_dir()))
     }
 }

@@ -11,6 +11,9 @@ use crate::report::Layer;
 /// With the value `true` on a workload or a namespace, marks its problems as [`Problem::silenced`].
 pub const SILENCE_ANNOTATION: &str = "sampan.io/silence";
 
+/// The ConfigMap in `kube-system` with a sentence for each loss of acknowledged writes. Deleting it dismisses them.
+pub const LOST_WRITES: &str = "sampan-lost-writes";
+
 /// Checks of a node, by their names in its condition, that the list treats specially.
 pub const DISK_CHECK: &str = "disk space";
 pub const MOUNTS_CHECK: &str = "mounts";
@@ -41,7 +44,7 @@ pub const CLUSTER_RULES: &[&str] = &[
 ];
 /// The same in the namespace `kube-system`.
 pub const KUBE_SYSTEM_RULES: &[&str] =
-    &["get - configmaps sampan-backup,sampan-certificates,sampan-ingress"];
+    &["get - configmaps sampan-backup,sampan-certificates,sampan-ingress,sampan-lost-writes"];
 /// The same in the namespace `kube-node-lease`.
 pub const NODE_LEASE_RULES: &[&str] = &["get,list coordination.k8s.io leases"];
 

@@ -20,6 +20,7 @@ mod ingress;
 mod listening;
 mod load_balancer;
 mod logs;
+mod lost_writes;
 mod mounts;
 mod namespace;
 pub(crate) mod node;

@@ -7,7 +7,9 @@ use sampan_ingress::issuing::{HostStatus, STATUS};
 use sampan_reasons::checks::{OTHER_NODES, Severity};
 use serde_json::Value;
 
-use super::{backup, certificates, cluster, host_data, is_listable, kubectl, node, units};
+use super::{
+    backup, certificates, cluster, host_data, is_listable, kubectl, lost_writes, node, units,
+};
 use crate::backup::{is_opted_out, status_of};
 use crate::json::Json;
 use crate::kind::{Kind, SUBJECTS, Subject};
@@ -44,6 +46,9 @@ pub(super) fn forecasts(
     };
     if namespace.is_empty() {
         outlook.servers();
+        for finding in lost_writes::findings(reader) {
+            outlook.add(None, finding);
+        }
         outlook.node_checks();
         outlook.failing_targets();
         // The cluster's own rule reports only the first.

@@ -322,6 +322,10 @@ async fn what_is_about_to_go_wrong_is_a_warning_and_leaves_the_layer() {
             World::healthy().members(&[("pi", true), ("b", true)]),
             Some(("quorum", "witness")),
         ),
+        (
+            World::healthy().system_map("sampan-lost-writes", json!({"a-7": "Writes are lost"})),
+            Some(("lost-writes/a-7", "Writes are lost")),
+        ),
         (backups(DAY, "0 3 * * *"), None),
         (
             backups(2 * DAY, "0 3 * * *"),

@@ -1,5 +1,6 @@
 //! Opens the server's store: SQLite, or a Raft member after founding, converting or joining as the start requires; or [`etcd`].
 
+mod advice;
 mod etcd;
 
 use std::net::{IpAddr, SocketAddr};
@@ -129,16 +130,23 @@ pub(crate) async fn open(
                 }
                 std::fs::remove_dir_all(&files.directory).with_context(context)?;
             }
-            Err(error) => match error.downcast_ref() {
-                Some(Error::Corrupt { .. }) => {
-                    tracing::error!(%error, "joining the cluster again to get a fresh copy; if no other server has the data, use `sampan restore FILE`");
+            Err(error) => {
+                let situation = advice::Situation::of(settings);
+                match error.downcast_ref() {
+                    Some(cause @ Error::Corrupt { .. }) if situation.can_rejoin => {
+                        let otherwise = situation.without_peers(cause);
+                        tracing::error!(%error, "joining the cluster again to get a fresh copy. If the other servers cannot supply one: {otherwise}");
+                    }
+                    Some(Error::Superseded { servers, .. }) => {
+                        tracing::warn!("{error}");
+                        peers.clone_from(servers);
+                    }
+                    cause => {
+                        let advice = cause.and_then(|cause| situation.for_start(cause));
+                        return Err(advice::append(error, advice).context(context()));
+                    }
                 }
-                Some(Error::Superseded { servers, .. }) => {
-                    tracing::warn!("{error}");
-                    peers.clone_from(servers);
-                }
-                _ => return Err(error.context(context())),
-            },
+            }
         }
     }
     let replaces = join_cluster(settings, &own, node.is_some(), peers).await?;
@@ -401,7 +409,12 @@ pub(crate) fn reset(settings: &Settings) -> anyhow::Result<()> {
         situation(settings).contents == DirectoryContents::Member,
         "this server is no member of an HA cluster, so there is nothing to reset; start it without --cluster-reset"
     );
-    raft::reset(&files(settings)).context("cannot reset the cluster")?;
+    let files = files(settings);
+    if let Err(error) = raft::reset(&files) {
+        let advice = advice::for_reset(&error);
+        let context = format!("cannot reset the cluster in {}", files.directory.display());
+        return Err(advice::append(error.into(), advice).context(context));
+    }
     forget_membership(settings)?;
     tracing::warn!(
         "the cluster has been reset to this one server. Writes that it never received are lost. Stop all other servers \

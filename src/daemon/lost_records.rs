@@ -1,21 +1,28 @@
-//! After a server has resynced its data: reports that, and saves the objects that only its old store held.
+//! Tells the owner of acknowledged writes that were lost with a damaged log or a replaced store, and saves what is left of
+//! them in a form that can be read.
 
+use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use sampan_client::{Client, Recorder};
+use k8s_openapi::api::core::v1::ConfigMap;
+use sampan_client::{Client, Patch, Recorder};
+use sampan_diagnose::problems::LOST_WRITES;
 use sampan_pki::files::{self, PRIVATE};
-use sampan_store::raft::RaftStore;
-use sampan_store::{Record, SqliteOptions};
+use sampan_store::raft::{LostWrites, RaftStore};
+use sampan_store::{SqliteOptions, Store as _};
 use sampan_util::task;
 use serde_json::{Value, json};
 
 const FILE: &str = "lost-records.jsonl";
-/// An empty file in a replaced store, so that its event is recorded once.
+/// An empty file in a replaced store, so that it is reported once.
 const REPORTED: &str = "reported";
 /// These change constantly and would drown out the rest.
 const TRANSIENT: [&str; 2] = ["/events/", "/leases/"];
+const NAMESPACE: &str = "kube-system";
+const RETRY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 enum SaveError {
@@ -25,59 +32,144 @@ enum SaveError {
     File(#[from] sampan_pki::Error),
 }
 
-/// Call it once the store has caught up.
-pub(crate) async fn report(
-    store: Arc<RaftStore>,
-    server_dir: PathBuf,
-    client: Client,
-    node: Option<String>,
-) {
-    let save_all = move || {
-        let entries = std::fs::read_dir(server_dir)
-            .into_iter()
-            .flatten()
-            .flatten();
-        let replaced = entries.filter(|entry| {
-            entry
-                .file_name()
-                .to_string_lossy()
-                .starts_with("db.replaced-")
-        });
-        let unsaved = replaced
-            .map(|entry| entry.path())
-            .filter(|directory| !directory.join(REPORTED).exists());
-        unsaved
-            .map(|directory| notice(&store, &directory))
-            .collect::<Vec<_>>()
-    };
-    for (reason, message) in task::spawn_blocking(save_all).await.unwrap_or_default() {
+pub(crate) struct Reporter {
+    pub(crate) client: Client,
+    pub(crate) event_client: Client,
+    pub(crate) server_dir: PathBuf,
+    /// This server's name.
+    pub(crate) server: String,
+    pub(crate) node: Option<String>,
+}
+
+impl Reporter {
+    /// Call it once the store has caught up. A single server can have a loss to report too, after a reset.
+    pub(crate) async fn run(self, raft: Option<Arc<RaftStore>>) {
+        let role = raft.as_ref().map(|raft| raft.role());
+        self.report_damaged_logs().await;
+        if let Some(raft) = raft {
+            self.report_replaced_stores(&raft).await;
+        }
+
+        // A running member gives up entries only while it has no quorum.
+        if let Some(mut role) = role {
+            while role.changed().await.is_ok() {
+                self.report_damaged_logs().await;
+            }
+        }
+    }
+
+    async fn report_damaged_logs(&self) {
+        let options = SqliteOptions::new(self.server_dir.join("db"));
+        let save_all = move || {
+            let pending = LostWrites::pending(&options);
+            let pending = pending
+                .inspect_err(|error| tracing::warn!(%error, "cannot look for lost writes"))
+                .unwrap_or_default();
+            let save = |loss: LostWrites| (save_withheld(&loss), loss);
+            pending.into_iter().map(save).collect::<Vec<_>>()
+        };
+        for (what, loss) in task::spawn_blocking(save_all).await.unwrap_or_default() {
+            self.report_loss(&loss.id, &what).await;
+            if let Ok(Err(error)) = task::spawn_blocking(move || loss.mark_reported()).await {
+                tracing::warn!(%error, "the lost writes will be reported again at the next start");
+            }
+        }
+    }
+
+    async fn report_replaced_stores(&self, store: &Arc<RaftStore>) {
+        let (store, server_dir) = (Arc::clone(store), self.server_dir.clone());
+        let save_all = move || {
+            let entries = std::fs::read_dir(server_dir).into_iter().flatten();
+            let mut replaced = Vec::new();
+            for entry in entries.flatten() {
+                let name = entry.file_name().to_string_lossy().into_owned();
+                if name.starts_with("db.replaced-") && !entry.path().join(REPORTED).exists() {
+                    replaced.push((name, describe_replaced(&store, &entry.path())));
+                }
+            }
+            replaced
+        };
+        for (name, loss) in task::spawn_blocking(save_all).await.unwrap_or_default() {
+            let directory = self.server_dir.join(&name);
+            match loss {
+                Some(what) => self.report_loss(&name, &what).await,
+                None => self.record_event(
+                    "StoreReplaced",
+                    format!(
+                        "this server has joined again with a fresh copy of the data, and its old store is in {}; unless \
+                         you asked for that, see its log and check its disk",
+                        directory.display()
+                    ),
+                ),
+            }
+            let _ =
+                task::spawn_blocking(move || std::fs::write(directory.join(REPORTED), "")).await;
+        }
+    }
+
+    /// Returns once the loss is in the list of problems, which a full disk or a lost quorum can delay.
+    async fn report_loss(&self, id: &str, what: &str) {
+        let message = format!(
+            "Server {} may have lost acknowledged writes: {what}",
+            self.server
+        );
+        self.record_event("WritesLost", message.clone());
+        let mut has_warned = false;
+        while let Err(error) = self.publish(id, &message).await {
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(%error, "cannot list the lost writes as a problem; retrying");
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    async fn publish(&self, id: &str, message: &str) -> Result<(), sampan_client::Error> {
+        let mut map = ConfigMap {
+            data: Some(BTreeMap::from([(id.to_owned(), message.to_owned())])),
+            ..ConfigMap::default()
+        };
+        map.metadata.namespace = Some(NAMESPACE.to_owned());
+        map.metadata.name = Some(LOST_WRITES.to_owned());
+        match self.client.create(&map).await {
+            Err(error) if error.is_already_exists() => {}
+            created => return created.map(drop),
+        }
+        let patch = Patch::Merge(json!({"data": map.data}));
+        let patched = self
+            .client
+            .patch::<ConfigMap>(Some(NAMESPACE), LOST_WRITES, &patch);
+        patched.await.map(drop)
+    }
+
+    fn record_event(&self, reason: &'static str, message: String) {
         tracing::warn!(reason, "{message}");
-        let recorder = Recorder::new(
-            client.clone(),
-            "sampan",
-            node.as_deref().unwrap_or_default(),
-        );
-        recorder.record(
-            crate::parts::subject(node.as_deref()),
-            true,
-            reason,
-            message,
-        );
+        let node = self.node.as_deref();
+        let client = self.event_client.clone();
+        let recorder = Recorder::new(client, "sampan", node.unwrap_or_default());
+        recorder.record(crate::parts::subject(node), true, reason, message);
     }
 }
 
-fn notice(store: &RaftStore, directory: &Path) -> (&'static str, String) {
-    let saved = save(store, directory);
-    let _ = std::fs::write(directory.join(REPORTED), "");
-    let what = match saved {
-        Ok(None | Some(0)) => {
-            let old = directory.display();
-            let message = format!(
-                "this server has joined again with a fresh copy of the data, and its old store is in {old}; unless you asked \
-                 for that, see its log and check its disk"
-            );
-            return ("StoreReplaced", message);
-        }
+/// Writes the withheld writes beside their record, and describes the loss.
+fn save_withheld(loss: &LostWrites) -> String {
+    if loss.withheld.is_empty() {
+        return loss.summary.clone();
+    }
+    let mut lines = Vec::new();
+    for write in &loss.withheld {
+        let _ = writeln!(lines, "{}", describe(&write.key, write.value.as_deref()));
+    }
+    let path = loss.path.with_extension("jsonl");
+    match files::write_atomic(&path, &lines, PRIVATE) {
+        Ok(()) => format!("{}, which are in {}", loss.summary, path.display()),
+        Err(error) => format!("{}, which cannot be listed: {error}", loss.summary),
+    }
+}
+
+/// Saves the objects that only a replaced store held, and describes the loss if there is one.
+fn describe_replaced(store: &RaftStore, directory: &Path) -> Option<String> {
+    let what = match save(store, directory) {
+        Ok(None | Some(0)) => return None,
         Ok(Some(count)) => format!(
             "{count} objects as it had them are in {}",
             directory.join(FILE).display()
@@ -87,8 +179,7 @@ fn notice(store: &RaftStore, directory: &Path) -> (&'static str, String) {
             directory.display()
         ),
     };
-    let loss = "this server's data differed from the cluster's, so acknowledged writes may be lost";
-    ("WritesLost", format!("{loss}; {what}"))
+    Some(format!("its data differed from the cluster's; {what}"))
 }
 
 fn save(store: &RaftStore, directory: &Path) -> Result<Option<usize>, SaveError> {
@@ -102,7 +193,7 @@ fn save(store: &RaftStore, directory: &Path) -> Result<Option<usize>, SaveError>
     records.retain(|record| !is_transient(&record.key));
     let mut lines = Vec::new();
     for record in &records {
-        let _ = writeln!(lines, "{}", describe(record));
+        let _ = writeln!(lines, "{}", describe(&record.key, Some(&record.value)));
     }
     files::write_atomic(&directory.join(FILE), &lines, PRIVATE)?;
     Ok(Some(records.len()))
@@ -114,10 +205,11 @@ fn is_transient(key: &str) -> bool {
     resource.is_some_and(|rest| TRANSIENT.iter().any(|name| rest.starts_with(name)))
 }
 
-/// Objects that are encrypted at rest stay encrypted, in the old store.
-fn describe(record: &Record) -> Value {
-    match serde_json::from_slice::<Value>(&record.value) {
-        Ok(object) => json!({"key": &*record.key, "object": object}),
-        Err(_) => json!({"key": &*record.key, "encrypted": true}),
+/// A line of a saved file. Objects that are encrypted at rest stay encrypted, in the store's own files.
+fn describe(key: &str, value: Option<&[u8]>) -> Value {
+    match value.map(serde_json::from_slice::<Value>) {
+        Some(Ok(object)) => json!({"key": key, "object": object}),
+        Some(Err(_)) => json!({"key": key, "encrypted": true}),
+        None => json!({"key": key, "deleted": true}),
     }
 }

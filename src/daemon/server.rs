@@ -121,15 +121,16 @@ pub(crate) async fn run(
                 shutdown.clone(),
             )));
         }
-        if let Some(raft) = plane
-            .datastore
-            .member()
-            .and_then(|member| member.store.raft())
-        {
-            let (store, node) = (Arc::clone(raft), host.node_name.clone());
-            let report = crate::lost_records::report(store, settings.server_dir(), reporter, node);
-            drop(task::spawn("lost records", report));
-        }
+        let losses = crate::lost_records::Reporter {
+            client: plane.setup_client(),
+            event_client: reporter,
+            server_dir: settings.server_dir(),
+            server: host.name.clone(),
+            node: host.node_name.clone(),
+        };
+        let raft = plane.datastore.member();
+        let raft = raft.and_then(|member| member.store.raft()).cloned();
+        drop(task::spawn("lost records", losses.run(raft)));
         tracing::info!(url = %plane.local_url, "the API is ready");
         notify::notify("READY=1");
         components::run_server(host, disabled, shutdown.clone()).await

@@ -81,6 +81,8 @@ fn a_server_that_went_back_in_time_joins_again_by_itself() {
     let aside = assert_replaced(&servers, 0, "new");
     let event = "get events -A --field-selector reason=WritesLost -o jsonpath={.items[0].type}";
     servers.wait_for(1, event, "Warning");
+    let problem = "-n kube-system get configmap sampan-lost-writes -o name";
+    servers.wait_for(1, problem, "configmap/sampan-lost-writes");
     let lost = std::fs::read_to_string(aside.join("lost-records.jsonl")).unwrap();
     assert!(lost.contains(r#""v":"written-alone""#), "{lost}");
 
@@ -124,6 +126,65 @@ fn a_server_that_went_back_in_time_joins_again_by_itself() {
     assert_replaced(&servers, 1, "acknowledged");
     servers.wait_for(0, &event.replace("WritesLost", "StoreReplaced"), "Warning");
     assert_eq!(replaced_stores(&servers, 2), Vec::<PathBuf>::new());
+}
+
+#[test]
+fn a_sole_voter_loses_only_its_bad_frame_and_says_so_until_dismissed() {
+    let mut servers = Servers::new("haframe", &["--disable-agent"]);
+    servers.start(0, &["--cluster-init"]);
+    servers.wait_ready(0);
+    servers.kubectl(0, "create configmap word --from-literal=v=old");
+    let path = servers.file(0, "db/raft.journal");
+    let mut round = 0;
+    eventually("the server uses its journal", || {
+        round += 1;
+        put(&servers, 0, &format!("round-{round}"));
+        let is_used = path.metadata().is_ok_and(|file| file.len() > 0);
+        is_used.then_some(()).ok_or("not yet".to_owned())
+    });
+    servers.kubectl(0, "create configmap lost --from-literal=v=in-the-bad-frame");
+    servers.kubectl(0, "label configmap lost depends=on-the-bad-frame");
+    put(&servers, 0, "after");
+    servers.process_mut(0).kill();
+
+    let backup = servers.directory(0).join("backup");
+    run(&mut servers.sampan(0, &format!("backup --output={}", backup.display())));
+    let mut journal = std::fs::read(&path).unwrap();
+    let at = journal
+        .windows(16)
+        .position(|bytes| bytes == b"in-the-bad-frame");
+    journal[at.unwrap()] ^= 1;
+    std::fs::write(&path, journal).unwrap();
+
+    servers.start(0, &[]);
+    servers.wait_ready(0);
+    assert_eq!(servers.kubectl(0, WORD), "after");
+    assert!(servers.try_kubectl(0, "get configmap lost").is_err());
+    let status = |servers: &Servers| {
+        let output = servers.sampan(0, "status").output().unwrap();
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    let said = eventually("the loss is a problem", || {
+        let said = status(&servers);
+        match said.contains("s0 may have lost acknowledged writes") {
+            true => Ok(said),
+            false => Err(said),
+        }
+    });
+    let saved = said.split_whitespace().find(|word| word.contains(".jsonl"));
+    let saved = saved.expect(&said).trim_end_matches(['.', ',', ';', ':']);
+    let saved = std::fs::read_to_string(saved).expect(&said);
+    assert!(saved.contains("on-the-bad-frame"), "{saved}");
+    servers.kubectl(0, "-n kube-system delete configmap sampan-lost-writes");
+    assert!(!status(&servers).contains("acknowledged writes"));
+
+    // The backup of the crashed server has what was only in its log.
+    servers.process_mut(0).terminate();
+    run(&mut servers.sampan(0, &format!("restore {}", backup.display())));
+    servers.start(0, &[]);
+    servers.wait_ready(0);
+    assert_eq!(servers.kubectl(0, WORD), "after");
+    servers.kubectl(0, "get configmap lost");
 }
 
 /// A file system of its own, which can be frozen.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use sampan_store::raft::LostWrites;
 use sampan_store::{Error, RangeQuery, Role, Store};
 use tokio::time::{Instant, sleep};
 
@@ -119,6 +120,58 @@ fn a_member_notices_by_itself_that_its_log_has_lost_its_end() {
             assert_waits_for_the_intact_server(world).await;
         });
     }
+}
+
+/// Three writes go into the journals, and then the power fails and the second rots on the `damaged` machines.
+async fn rot_after_a_power_cut(world: &World, machines: usize, damaged: &[usize]) {
+    // Until the members have agreed on the format.
+    sleep(Duration::from_secs(3)).await;
+    // Without a pause, in which the state would be written.
+    for name in ["first", "second", "third"] {
+        create(world, 0, name).await;
+    }
+    // A write is acknowledged before the last member has it.
+    for machine in 0..machines {
+        barrier(world, machine).await.unwrap();
+    }
+    cut(world, 0..machines);
+    for machine in damaged {
+        let journal = world.files(*machine).directory.join("raft.journal");
+        flip(&journal, b"secondsecond");
+    }
+}
+
+#[test]
+fn a_sole_voter_with_a_bad_frame_waits_for_its_learner() {
+    scenario(async |world| {
+        world.found(FAST_DISK).await;
+        world.join(1).await;
+        rot_after_a_power_cut(world, 2, &[0]).await;
+        for machine in [0, 1] {
+            start(world, [machine]).await;
+            sleep(Duration::from_secs(20)).await;
+            let error = barrier(world, 0).await.unwrap_err().to_string();
+            assert!(error.contains("--cluster-reset` there"), "{error}");
+        }
+    });
+}
+
+#[test]
+fn voters_that_all_have_a_bad_frame_go_on_and_save_the_later_writes() {
+    scenario(async |world| {
+        world.form(FAST_DISK).await;
+        rot_after_a_power_cut(world, 3, &[0, 1, 2]).await;
+        start(world, 0..3).await;
+        world.wait_healthy().await;
+        // A member that sees a leader before it resumes is replaced instead.
+        let losses = (0..3).flat_map(|machine| LostWrites::pending(&world.files(machine)).unwrap());
+        let losses: Vec<LostWrites> = losses.collect();
+        assert!(losses.len() >= 2, "{losses:?}");
+        for loss in losses {
+            let keys = Vec::from_iter(loss.withheld.into_iter().map(|write| write.key));
+            assert_eq!(keys, [format!("{RECORDED}third")]);
+        }
+    });
 }
 
 /// Nothing can tell machines 1 and 2 that a write is missing, so the loss is unavoidable.

@@ -1,0 +1,40 @@
+//! The task that copies a held volume into a new one on the same node.
+
+use super::TaskRun;
+use crate::Volume;
+use crate::fetch::Directory;
+use crate::repository::blocking;
+use crate::repository::control::Reserve;
+use crate::task::{Destination, Outcome};
+
+impl TaskRun<'_> {
+    pub(super) async fn copy(
+        &self,
+        source: Volume,
+        destination: Destination,
+    ) -> anyhow::Result<Outcome> {
+        self.check_is_held(&source).await?;
+        let path = self.new_path(&destination).await?;
+        anyhow::ensure!(path != source.path, "the volume is in that place already");
+        // Filling a replicated volume evicts no Pod.
+        let reserve = if crate::replicated::is_name(&destination.volume) {
+            Reserve::none()
+        } else {
+            Reserve::of(&self.worker.settings)
+        };
+
+        let node = self.worker.name.clone();
+        let control = self.control.clone();
+        let watched = [source.path.clone()];
+        let copy = blocking(move || {
+            let directory = Directory::new(&destination.volume, &path);
+            Ok(Outcome {
+                replaced: directory.copy_from(&source.path, &node, &reserve, &control)?,
+                path: Some(path),
+                ..Outcome::default()
+            })
+        });
+        // The task's end cancels a copy that is given up.
+        crate::deadline::watch(&watched, copy).await?
+    }
+}

@@ -1,0 +1,34 @@
+//! The task that moves aside the directory of a volume that is now elsewhere.
+
+use std::path::PathBuf;
+
+use super::TaskRun;
+use crate::Volume;
+use crate::fetch::Directory;
+use crate::local_storage::directory;
+use crate::repository::blocking;
+use crate::task::Outcome;
+
+impl TaskRun<'_> {
+    pub(super) async fn retire(&self, name: String, path: PathBuf) -> anyhow::Result<Outcome> {
+        anyhow::ensure!(
+            directory::belongs_to(&path, &name),
+            "{} is not the volume's directory",
+            path.display()
+        );
+        let has_left =
+            |volume: &Volume| volume.node != self.worker.name || volume.replicated().is_some();
+        let Some(volume) = Volume::get(&self.client, &name).await?.filter(has_left) else {
+            return Ok(Outcome::default());
+        };
+
+        let replaced = blocking(move || match volume.replicated() {
+            Some(_) => Directory::new(&name, &path).move_aside(),
+            None => Directory::new(&name, &path).retire(&volume.node),
+        });
+        Ok(Outcome {
+            replaced: replaced.await?,
+            ..Outcome::default()
+        })
+    }
+}

@@ -1,0 +1,89 @@
+//! The tasks that list, restore and delete the volumes in the trash.
+
+use serde_json::json;
+
+use super::{TaskRun, Worker};
+use crate::Volume;
+use crate::fetch::Directory;
+use crate::local_storage::trash::Trash;
+use crate::repository::blocking;
+use crate::task::{Destination, Outcome};
+
+/// A report has to fit into an annotation.
+const MAX_TRASH_REPORT_BYTES: usize = 128 << 10;
+
+impl Worker {
+    pub(super) fn trash(&self) -> Trash {
+        Trash::new(&self.settings.agent_dir())
+    }
+
+    /// Reports the volumes of these claims, or else all.
+    pub(super) async fn list_trash(&self, claims: &[String]) -> Outcome {
+        let mut outcome = Outcome::default();
+        let (trash, mut bytes) = (self.trash(), 0);
+        let all = blocking(move || Ok(trash.list())).await.unwrap_or_default();
+        for mut entry in all
+            .into_iter()
+            .rev()
+            .filter(|one| claims.is_empty() || claims.contains(&one.claim))
+        {
+            entry.template.take_if(|template| {
+                claims.is_empty() || json!(template).to_string().len() > MAX_TRASH_REPORT_BYTES / 2
+            });
+            bytes += json!(entry).to_string().len();
+            if bytes > MAX_TRASH_REPORT_BYTES {
+                outcome.error = Some(format!(
+                    "only the newest volumes of node {} are listed",
+                    self.name
+                ));
+                break;
+            }
+            outcome.trash.push(entry);
+        }
+        outcome
+    }
+}
+
+impl TaskRun<'_> {
+    pub(super) async fn delete_trashed(&self, trashed: String) -> anyhow::Result<Outcome> {
+        let trash = self.worker.trash();
+        blocking(move || Ok(trash.delete(&trash.get(&trashed)?)?)).await?;
+        Ok(Outcome::default())
+    }
+
+    pub(super) async fn install_trashed(
+        &self,
+        destination: Destination,
+        trashed: &str,
+        is_dry_run: bool,
+    ) -> anyhow::Result<Outcome> {
+        if !is_dry_run {
+            self.check_is_unused(&destination).await?;
+        }
+        let present = Volume::get(&self.client, &destination.volume).await?;
+        let is_new = present.is_none();
+        anyhow::ensure!(
+            present.is_none_or(|volume| !volume.is_static),
+            "a static volume cannot take data from the trash"
+        );
+        let mut path = self.path_of(&destination).await?;
+        let (trash, trashed) = (self.worker.trash(), trashed.to_owned());
+        blocking(move || {
+            let entry = trash.get(&trashed)?;
+            if is_new {
+                // On the disk that has the data.
+                path = entry
+                    .origin
+                    .with_file_name(path.file_name().unwrap_or_default());
+            }
+            let replaced = Directory::new(&destination.volume, &path)
+                .install_trashed(&trash, &entry, is_dry_run)?;
+            Ok(Outcome {
+                replaced,
+                path: Some(path),
+                ..Outcome::default()
+            })
+        })
+        .await
+    }
+}

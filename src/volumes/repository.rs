@@ -249,6 +249,13 @@ async fn read_secret(client: &Client, name: &str) -> anyhow::Result<BTreeMap<Str
     Ok(secret.data.into_iter().flatten().map(text).collect())
 }
 
+/// In hexadecimal.
+pub(crate) fn sha256(text: &str) -> String {
+    sampan_pki::certificate::hex(
+        ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref(),
+    )
+}
+
 /// Runs restic or disk work off the async workers.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,

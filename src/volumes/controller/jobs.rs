@@ -9,7 +9,6 @@ use sampan_client::{Client, Reconciler};
 use sampan_config::Settings;
 use sampan_ops::backup::{Capture, Sources};
 use sampan_pki::JoinToken;
-use sampan_pki::join::authority_hash;
 use sampan_store::Store;
 use serde_json::json;
 
@@ -19,7 +18,7 @@ use crate::repository::config::{ClusterJob, Config, Policy, SCHEDULE, VOLUMES};
 use crate::repository::control::{Control, Job};
 use crate::repository::restic::{self, Restic};
 use crate::repository::{
-    Repository, blocking, cluster, maintenance, offsite, owner_password, setup,
+    Repository, blocking, cluster, maintenance, offsite, owner_password, setup, sha256,
 };
 use crate::schedule::{Calendar, Frequency, Uploads};
 
@@ -220,7 +219,7 @@ fn digest(volumes: &[Volume]) -> String {
         .filter(|volume| volume.status().last_success.is_some());
     let mut lines = Vec::from_iter(saved.map(|volume| format!("{} {}", volume.name, volume.node)));
     lines.sort();
-    authority_hash(&lines.join("\n"))
+    sha256(&lines.join("\n"))
 }
 
 fn options_digest(settings: &Settings) -> Option<String> {
@@ -240,9 +239,7 @@ fn options_digest(settings: &Settings) -> Option<String> {
         &flags,
     ];
     // Salted with the cluster's token, since more users may read the ConfigMap than the secret key.
-    Some(authority_hash(
-        &json!([parts, token(settings).ok()]).to_string(),
-    ))
+    Some(sha256(&json!([parts, token(settings).ok()]).to_string()))
 }
 
 fn token(settings: &Settings) -> anyhow::Result<String> {

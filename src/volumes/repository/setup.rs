@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::config::{ClusterJob, Config, DAMAGE, POLICY, Policy};
 use super::restic::{Call, Error, Restic, memory_file};
-use super::{NAME, NAMESPACE, PASSWORD_SECRET, Repository, unless_gone};
+use super::{NAME, NAMESPACE, PASSWORD_SECRET, Repository, sha256, unless_gone};
 
 /// A repository that can be read and written.
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
@@ -23,7 +23,7 @@ pub struct PreparedRepository {
 
 /// It does not reveal the owner's, and a repeated setup finds its key again.
 pub(crate) fn node_password(owner_password: &str) -> String {
-    sampan_pki::join::authority_hash(&format!("sampan node key {owner_password} ."))
+    sha256(&format!("sampan node key {owner_password} ."))
 }
 
 /// `restic` has the owner's password. A missing repository is an error unless it `may_create` one. `created` is called as soon as data depends on that password.

@@ -24,7 +24,7 @@ use sampan_util::Shutdown;
 use crate::fetch::Directory;
 use crate::repository::control::Control;
 use crate::repository::restic::{self, Restic};
-use crate::repository::{Repository, blocking};
+use crate::repository::{Repository, blocking, lock};
 use crate::task::{Action, Extent, Outcome, Task};
 use crate::{Volume, freezer};
 use queue::Queue;
@@ -60,6 +60,13 @@ impl Worker {
         let mut outcome = match action {
             Action::Ping => Outcome::default(),
             Action::ListTrash { claims } => self.list_trash(claims).await,
+            Action::ListEnded { holders } => {
+                let has_ended = |holder: &&String| lock::has_ended(&self.settings.data_dir, holder);
+                Outcome {
+                    ended: holders.iter().filter(has_ended).cloned().collect(),
+                    ..Outcome::default()
+                }
+            }
             _ => return None,
         };
         outcome.finished = Timestamp::now();
@@ -99,7 +106,9 @@ impl TaskRun<'_> {
     async fn perform(&self, action: Action) -> anyhow::Result<Outcome> {
         let node = self.worker.name.clone();
         match action {
-            Action::Ping | Action::ListTrash { .. } => Ok(Outcome::default()),
+            Action::Ping | Action::ListTrash { .. } | Action::ListEnded { .. } => {
+                Ok(Outcome::default())
+            }
             Action::Probe => self.probe().await,
             Action::Backup {
                 volumes,

@@ -1,6 +1,7 @@
 //! The decisions that can lose data, as pure functions of what was observed. The operator and the controller carry them out.
 
 pub(crate) mod deleted;
+pub(crate) mod lock;
 pub(crate) mod namespace;
 pub(crate) mod protection;
 pub(crate) mod relocate;

@@ -6,6 +6,7 @@
 pub mod cluster;
 pub mod config;
 pub mod control;
+pub(crate) mod lock;
 pub mod maintenance;
 pub mod offsite;
 pub(crate) mod receipt;

@@ -63,6 +63,10 @@ pub enum Action {
     Ping,
     /// Opens the repository, and reports its ID.
     Probe,
+    /// Reports which of these holders of the repository's locks ran on the node, and have ended.
+    ListEnded {
+        holders: Vec<String>,
+    },
     /// Snapshots of one instant.
     Backup {
         volumes: Vec<String>,
@@ -133,7 +137,7 @@ pub enum Action {
 impl Action {
     pub(super) fn first_phase(&self) -> &'static str {
         match self {
-            Self::Ping | Self::Probe => "testing the repository",
+            Self::Ping | Self::Probe | Self::ListEnded { .. } => "testing the repository",
             Self::Backup { .. } => "starting the backup",
             Self::Fetch { .. } | Self::FetchPart { .. } | Self::Recover { .. } => {
                 "starting the download"
@@ -159,7 +163,11 @@ impl Action {
 
     pub(super) fn volumes(&self) -> &[String] {
         match self {
-            Self::Ping | Self::Probe | Self::ListTrash { .. } | Self::DeleteTrashed { .. } => &[],
+            Self::Ping
+            | Self::Probe
+            | Self::ListEnded { .. }
+            | Self::ListTrash { .. }
+            | Self::DeleteTrashed { .. } => &[],
             Self::Backup { volumes, .. } => volumes,
             Self::Fetch { destination, .. }
             | Self::Install { destination, .. }
@@ -195,6 +203,9 @@ pub struct Outcome {
     pub damage: Option<Damage>,
     pub trash: Vec<TrashedVolume>,
     pub repository_id: Option<String>,
+    /// The response to [`Action::ListEnded`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ended: Vec<String>,
 }
 
 impl Outcome {

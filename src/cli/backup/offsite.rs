@@ -4,8 +4,8 @@ use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
 use sampan_config::Settings;
 use sampan_volumes::repository::config::{ClusterJob, Config};
 use sampan_volumes::repository::control::Control;
+use sampan_volumes::repository::offsite;
 use sampan_volumes::repository::restic::Restic;
-use sampan_volumes::repository::{Repository, offsite};
 
 use super::Action;
 use super::repository::{access_arguments, client, without_password};
@@ -38,11 +38,7 @@ pub(super) fn cli() -> Command {
 
 pub(super) async fn run(matches: &ArgMatches, settings: &Settings) -> anyhow::Result<()> {
     let client = client(settings)?;
-    let first = Restic::new(
-        Repository::load(&client).await?,
-        settings,
-        Control::default(),
-    );
+    let first = Restic::on_server(&client, settings, Control::default()).await?;
     if let Some(address) = matches.get_one::<String>(REPOSITORY) {
         let repository = without_password(address, matches)?;
         let second = Restic::new(repository.clone(), settings, Control::default());

@@ -295,11 +295,7 @@ pub(super) async fn maintain(
     settings: &Settings,
 ) -> anyhow::Result<()> {
     let client = client(settings)?;
-    let restic = Restic::new(
-        Repository::load(&client).await?,
-        settings,
-        Control::default(),
-    );
+    let restic = Restic::on_server(&client, settings, Control::default()).await?;
     let result = match job {
         ClusterJob::Prune => maintenance::prune(&client, restic).await,
         _ if matches.get_flag(QUICK) => {
@@ -335,11 +331,7 @@ pub(super) async fn address(settings: &Settings) -> Option<String> {
 
 pub(crate) async fn upload(settings: &Settings, capture: Capture) -> anyhow::Result<()> {
     let client = client(settings)?;
-    let restic = Restic::new(
-        Repository::load(&client).await?,
-        settings,
-        Control::default(),
-    );
+    let restic = Restic::on_server(&client, settings, Control::default()).await?;
     let password = owner_password(&client).await?;
     let result = blocking(move || cluster::upload(&restic, &capture, &password)).await;
     Config::record(&client, ClusterJob::Backup, &result).await?;

@@ -256,15 +256,16 @@ async fn execute(
     policy: Policy,
     control: Control,
 ) -> anyhow::Result<()> {
-    let repository = match job {
+    let mut restic = if job == ClusterJob::Setup {
         // As in k3s, the token is what a restore needs.
-        ClusterJob::Setup => Repository {
+        let repository = Repository {
             password: token(&settings)?,
             ..Repository::of_s3_options(&settings.backups.s3)?
-        },
-        _ => Repository::load(client).await?,
+        };
+        Restic::new(repository, &settings, control)
+    } else {
+        Restic::on_server(client, &settings, control).await?
     };
-    let mut restic = Restic::new(repository, &settings, control);
     restic.lock_timeout = LOCK_TIMEOUT;
     let restic =
         blocking(move || restic::ensure_installed(&restic.data_dir).map(|()| restic)).await?;

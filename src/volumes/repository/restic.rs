@@ -12,11 +12,13 @@ use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal};
+use sampan_client::Client;
 use sampan_config::Settings;
 use serde_json::Value;
 
 use super::Repository;
 use super::control::{Control, NoSpace, Reserve};
+use super::lock::{self, ClusterNodes, LockHolder, LockWatcher};
 
 const INHERITED: [&str; 12] = [
     "PATH",
@@ -37,6 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 const STALL_TIMEOUT: Duration = Duration::from_mins(30);
 const LOCK_RETRY: Duration = Duration::from_secs(3);
+const ID_LENGTH: usize = 64;
 const MAX_MESSAGE_LINES: usize = 4;
 const MAX_MESSAGE_CHARS: usize = 600;
 /// The exit code of a backup that lacks files.
@@ -57,7 +60,7 @@ pub enum Error {
     #[error("cannot open the repository {address}: {reason}")]
     Unreachable { address: String, reason: String },
     #[error(
-        "the repository is locked; the lock of a process that died on another machine expires after 30 minutes: {0}"
+        "the repository is locked; a lock is removed once its node confirms that its process has ended, or this machine has seen it unchanged for 30 minutes: {0}"
     )]
     Locked(String),
     #[error("restic could not read all files: {message}")]
@@ -101,6 +104,8 @@ pub struct Restic {
     pub lock_timeout: Duration,
     pub has_cache: bool,
     pub(crate) data_dir: PathBuf,
+    /// Set on a server, which can query them about their locks.
+    pub(crate) nodes: Option<ClusterNodes>,
 }
 
 /// One run of restic.
@@ -148,10 +153,24 @@ impl Restic {
             control,
             reserve: Reserve::of(settings),
             has_cache: true,
+            nodes: None,
             lock_timeout: Duration::from_secs(60),
             data_dir: std::path::absolute(&settings.data_dir)
                 .unwrap_or_else(|_| settings.data_dir.clone()),
         }
+    }
+
+    /// The cluster's repository, for a job or a command of a server that writes to it.
+    pub async fn on_server(
+        client: &Client,
+        settings: &Settings,
+        control: Control,
+    ) -> anyhow::Result<Self> {
+        let repository = Repository::load(client).await?;
+        Ok(Self {
+            nodes: Some(ClusterNodes::new(client)),
+            ..Self::new(repository, settings, control)
+        })
     }
 
     pub(crate) fn run(&self, arguments: &[&str]) -> Result<String, Error> {
@@ -161,28 +180,54 @@ impl Restic {
         })
     }
 
-    /// Returns the standard output. Removes stale locks, and waits for others.
+    /// Like [`Self::run`], but waits for no lock.
+    pub(super) fn run_once(&self, arguments: &[&str]) -> Result<String, Error> {
+        self.call_once(&Call {
+            arguments,
+            ..Call::default()
+        })
+    }
+
+    /// The sorted IDs of the repository's `locks` or `snapshots`. Every version of restic fails if it cannot list them.
+    pub(super) fn list_files(&self, kind: &str) -> Result<Vec<String>, Error> {
+        let output = self.run_once(&["list", kind, "--quiet", "--no-lock"])?;
+        let is_id = |line: &&str| {
+            line.len() == ID_LENGTH && line.bytes().all(|byte| byte.is_ascii_hexdigit())
+        };
+        let ids = BTreeSet::from_iter(output.lines().filter(is_id));
+        Ok(ids.into_iter().map(str::to_owned).collect())
+    }
+
+    /// Returns the standard output. Removes dead locks, and waits for others.
     pub(crate) fn call(&self, call: &Call<'_>) -> Result<String, Error> {
-        let (began, mut has_unlocked) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut watcher = None;
         loop {
-            match self.call_once(call) {
-                Err(Error::Locked(_)) if !has_unlocked || began.elapsed() < self.lock_timeout => {
-                    if std::mem::replace(&mut has_unlocked, true) {
-                        std::thread::sleep(
-                            LOCK_RETRY.max(began.elapsed() / 4).min(OPEN_TIMEOUT / 8),
-                        );
-                    }
-                    self.call_once(&Call {
-                        arguments: &["unlock"],
-                        ..Call::default()
-                    })?;
-                }
-                result => return result,
+            let result = self.call_once(call);
+            if !matches!(result, Err(Error::Locked(_))) {
+                return result;
             }
+
+            let is_first = watcher.is_none();
+            let is_free = watcher
+                .get_or_insert_with(|| LockWatcher::new(self))
+                .clear()?;
+            if is_free && is_first {
+                continue;
+            }
+            if began.elapsed() >= self.lock_timeout {
+                return if is_free {
+                    self.call_once(call)
+                } else {
+                    result
+                };
+            }
+            std::thread::sleep(LOCK_RETRY.max(began.elapsed() / 4).min(OPEN_TIMEOUT / 8));
         }
     }
 
-    fn call_once(&self, call: &Call<'_>) -> Result<String, Error> {
+    /// Also returns the file of CAs, which has to stay open while restic runs.
+    fn command(&self, call: &Call<'_>) -> Result<(Command, Option<File>), Error> {
         let repository = &self.repository;
         let program =
             sampan_installer::programs::find("restic", None).ok_or(Error::NotInstalled)?;
@@ -243,6 +288,19 @@ impl Restic {
             .stderr(Stdio::piped());
         // SAFETY: `in_background` makes system calls only.
         unsafe { command.pre_exec(in_background) };
+        Ok((command, ca.map(|(file, _)| file)))
+    }
+
+    fn call_once(&self, call: &Call<'_>) -> Result<String, Error> {
+        let (mut command, _ca) = self.command(call)?;
+        // A copy locks its destination in spite of that option.
+        let may_lock = call.source.is_some() || !call.arguments.contains(&"--no-lock");
+        let holder = may_lock.then(|| LockHolder::new(&self.data_dir));
+        if let Some(holder) = &holder {
+            let name = holder.host_name.clone();
+            // SAFETY: `take_host_name` makes system calls only.
+            unsafe { command.pre_exec(move || lock::take_host_name(&name)) };
+        }
         let mut child = command.spawn()?;
         // It would inherit our own exemption.
         drop(std::fs::write(

@@ -355,22 +355,17 @@ fn a_stale_lock_is_removed(lab: &Lab) {
             .any(|lock| lock.file_name().len() == 64)
     };
     eventually("an exclusive lock is left behind", || {
-        run(restic(&lab.repository).arg("unlock"));
+        // This also removes the locks of the killed node.
+        succeed(lab.server(), "backup prune");
         if has_lock() {
             return Err("the repository is in use".to_owned());
         }
-        let mut check = Ended(
-            restic(&lab.repository)
-                .args(["check", "--read-data"])
-                .stdout(Stdio::null())
-                .spawn()
-                .unwrap(),
-        );
+        let mut check = lab.spawn("backup check");
         while !has_lock() && check.0.try_wait().unwrap().is_none() {}
         drop(check);
         has_lock().then_some(()).ok_or(String::new())
     });
-    for command in ["volume backup files", "backup prune", "backup check"] {
+    for command in ["backup prune", "volume backup files", "backup check"] {
         run(&mut sampan(lab.server(), command));
     }
     // restic alone gets the files.

@@ -30,7 +30,6 @@ pub const NAMESPACE: &str = "kube-system";
 pub const NAME: &str = "sampan-backup";
 /// The Secret with the owner's password.
 const PASSWORD_SECRET: &str = "sampan-backup-password";
-const NOT_SET_UP: &str = "no backup repository is set up; run `sampan backup setup REPOSITORY`";
 /// The variables that restic reads for S3.
 const S3_VARIABLES: [&str; 4] = [
     "AWS_ACCESS_KEY_ID",
@@ -40,6 +39,11 @@ const S3_VARIABLES: [&str; 4] = [
 ];
 /// In the Secret, before the name of a variable. Each value has a key of its own, so `sampan inspect` redacts it.
 const VARIABLE_PREFIX: &str = "env.";
+
+/// The API server has responded that the repository's Secret or policy does not exist.
+#[derive(Debug, thiserror::Error)]
+#[error("no backup repository is set up; run `sampan backup setup REPOSITORY`")]
+struct NotSetUp;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
@@ -238,12 +242,12 @@ pub async fn owner_password(client: &Client) -> anyhow::Result<String> {
     read_secret(client, PASSWORD_SECRET)
         .await?
         .remove("password")
-        .context(NOT_SET_UP)
+        .context(NotSetUp)
 }
 
 async fn read_secret(client: &Client, name: &str) -> anyhow::Result<BTreeMap<String, String>> {
     let secret = match client.get::<Secret>(Some(NAMESPACE), name).await {
-        Err(error) if error.is_not_found() => anyhow::bail!(NOT_SET_UP),
+        Err(error) if error.is_not_found() => anyhow::bail!(NotSetUp),
         secret => secret.context("cannot read the repository's credentials")?,
     };
     let text = |(key, ByteString(value))| (key, String::from_utf8_lossy(&value).into_owned());
@@ -262,6 +266,14 @@ pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
     tokio::task::spawn_blocking(work).await?
+}
+
+/// Tells stored credentials that are absent from those that could not be read, and must not be overwritten.
+pub fn if_set_up<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    match result {
+        Err(error) if error.is::<NotSetUp>() => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 pub(crate) fn unless_gone<T>(

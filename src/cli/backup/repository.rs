@@ -12,13 +12,13 @@ use sampan_duration::Syntax;
 use sampan_ops::backup::Capture;
 use sampan_volumes::Volume;
 use sampan_volumes::operator::Operator;
-use sampan_volumes::repository::config::{ClusterJob, Config};
+use sampan_volumes::repository::config::{ClusterJob, Config, Policy};
 use sampan_volumes::repository::control::Control;
 use sampan_volumes::repository::maintenance::CheckScope;
 use sampan_volumes::repository::restic::{self, Restic};
 use sampan_volumes::repository::snapshot::CLUSTER;
 use sampan_volumes::repository::{
-    Repository, blocking, cluster, maintenance, owner_password, setup,
+    Repository, blocking, cluster, if_set_up, maintenance, owner_password, setup,
 };
 
 use super::{Action, first_line, path_argument, relative, size};
@@ -147,24 +147,13 @@ pub(crate) fn client(settings: &Settings) -> anyhow::Result<Client> {
 
 pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::Result<()> {
     let client = client(settings)?;
-    let (before, stored_password) = (
-        Config::load(&client).await?.policy(),
-        owner_password(&client).await,
-    );
     let config = Config::load(&client).await?;
+    let stored_password = if_set_up(owner_password(&client).await)?;
     if matches.get_flag(OFF) {
-        if let Some(address) = config.offsite() {
-            print::say(format_args!(
-                "The off-site copies to {address}, which has the same password, stop too."
-            ));
-        }
-        let policy = before.context("no backup repository is set up")?;
-        print::say(format_args!(
-            "Backups to {} stop. Its password is\n\n    {}\n",
-            policy.repository, stored_password?
-        ));
-        return setup::deactivate(&client).await;
+        return turn_off(&client, &config, stored_password).await;
     }
+
+    let before = config.policy();
     let mut policy = before.clone().unwrap_or_default();
     let address = matches
         .get_one::<String>(REPOSITORY)
@@ -177,7 +166,7 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     let is_current = Path::new(&repository.address) == Path::new(&policy.repository);
     if is_current {
         repository.address.clone_from(&policy.repository);
-        let stored = Repository::load(&client).await.unwrap_or_default();
+        let stored = if_set_up(Repository::load(&client).await)?.unwrap_or_default();
         repository.skips_tls_verification = stored.skips_tls_verification;
         repository.variables = stored
             .variables
@@ -197,27 +186,15 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         );
         anyhow::ensure!(
             repository.password.is_empty()
-                || stored_password.as_ref().ok() == Some(&repository.password),
+                || stored_password.as_ref() == Some(&repository.password),
             "the off-site repository needs the present password; keep that, or run `sampan backup offsite --off` first"
         );
     }
-    let (is_given, is_stored) = (!repository.password.is_empty(), stored_password.is_ok());
+    let (is_given, is_stored) = (!repository.password.is_empty(), stored_password.is_some());
     if !is_given {
-        repository.password = stored_password.or_else(|_| sampan_pki::join::random_password())?;
+        repository.password = stored_password.map_or_else(sampan_pki::join::random_password, Ok)?;
     }
-    if let Some(limit) = matches.get_one::<Duration>(MAX_PAUSE) {
-        policy.max_pause_millis = limit.as_millis().try_into()?;
-    }
-    for ((name, _), count) in KEEP.iter().zip([
-        &mut policy.keep_daily,
-        &mut policy.keep_weekly,
-        &mut policy.keep_monthly,
-    ]) {
-        *count = matches.get_one(name).copied().unwrap_or(*count);
-    }
-    if let Some(days) = matches.get_one(KEEP_DELETED) {
-        policy.keep_deleted_days = *days;
-    }
+    apply_options(&mut policy, matches)?;
     restic::ensure_installed(&settings.data_dir)?;
     let password = match is_given {
         true => "Keep the password away from this cluster: nothing can be restored without it."
@@ -256,25 +233,7 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
 _ => error,
     })?;
     setup::activate(&client, &prepared, policy).await?;
-    print::say(
-        "The cluster and all local-path and replicated volumes are now backed up on the schedule; `sampan volume backup` does it at once.\n\
-         Every node can read and delete the snapshots of all volumes. Only servers can decrypt the cluster's backup.",
-    );
-    match restic.repository.directory() {
-        Some(path) => print::say(format_args!(
-            "Every node needs this same directory mounted at {}.",
-            path.display()
-        )),
-        None if prepared.repository.address.starts_with("sftp:") => print::say(
-            "On every node, root must be able to log in there by SSH without a question.",
-        ),
-        None => {}
-    }
-    if restic.shared_disk(&settings.data_dir).is_some() {
-        print::warn(
-            "sampan: warning: the repository is on the same disk as the data directory, and is lost with it",
-        );
-    }
+    announce(&restic, settings);
 
     let terminal = Arc::new(Terminal::new(false));
     let operator = Operator::new(client, settings.clone(), terminal.clone());
@@ -286,6 +245,67 @@ _ => error,
         }
     }
     warn_of_uncovered(&operator, None).await
+}
+
+async fn turn_off(
+    client: &Client,
+    config: &Config,
+    password: Option<String>,
+) -> anyhow::Result<()> {
+    if let Some(address) = config.offsite() {
+        print::say(format_args!(
+            "The off-site copies to {address}, which has the same password, stop too."
+        ));
+    }
+    let (policy, password) = config
+        .policy()
+        .zip(password)
+        .context("no backup repository is set up")?;
+    print::say(format_args!(
+        "Backups to {} stop. Its password is\n\n    {password}\n",
+        policy.repository
+    ));
+    setup::deactivate(client).await
+}
+
+fn apply_options(policy: &mut Policy, matches: &ArgMatches) -> anyhow::Result<()> {
+    if let Some(limit) = matches.get_one::<Duration>(MAX_PAUSE) {
+        policy.max_pause_millis = limit.as_millis().try_into()?;
+    }
+    for ((name, _), count) in KEEP.iter().zip([
+        &mut policy.keep_daily,
+        &mut policy.keep_weekly,
+        &mut policy.keep_monthly,
+    ]) {
+        *count = matches.get_one(name).copied().unwrap_or(*count);
+    }
+    if let Some(days) = matches.get_one(KEEP_DELETED) {
+        policy.keep_deleted_days = *days;
+    }
+    Ok(())
+}
+
+/// Says what is backed up from now on, and what the nodes need for that.
+fn announce(restic: &Restic, settings: &Settings) {
+    print::say(
+        "The cluster and all local-path and replicated volumes are now backed up on the schedule; `sampan volume backup` does it at once.\n\
+         Every node can read and delete the snapshots of all volumes. Only servers can decrypt the cluster's backup.",
+    );
+    match restic.repository.directory() {
+        Some(path) => print::say(format_args!(
+            "Every node needs this same directory mounted at {}.",
+            path.display()
+        )),
+        None if restic.repository.address.starts_with("sftp:") => print::say(
+            "On every node, root must be able to log in there by SSH without a question.",
+        ),
+        None => {}
+    }
+    if restic.shared_disk(&settings.data_dir).is_some() {
+        print::warn(
+            "sampan: warning: the repository is on the same disk as the data directory, and is lost with it",
+        );
+    }
 }
 
 /// `check` or `prune`.

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::config::{CHECKED_PART, Config, DAMAGE, DELETED, Policy};
 use super::restic::{Call, Error, Restic};
 use super::snapshot::Snapshot;
-use super::{NOT_SET_UP, blocking, owner_password};
+use super::{NotSetUp, blocking, owner_password};
 use crate::plan::retention;
 
 pub(super) const MAX_IDS_PER_CALL: usize = 1000;
@@ -28,7 +28,7 @@ pub async fn prune(client: &Client, restic: Restic) -> anyhow::Result<()> {
         .collect();
 
     let config = Config::load(client).await?;
-    let (policy, mut deleted) = (config.policy().context(NOT_SET_UP)?, config.deleted());
+    let (policy, mut deleted) = (config.policy().context(NotSetUp)?, config.deleted());
     deleted.count(
         &all,
         &existing,

@@ -16,7 +16,8 @@ use super::maintenance::{self, CHECK_PARTS, MAX_IDS_PER_CALL};
 use super::restic::{self, Call, Restic};
 use super::snapshot::{CLUSTER, Snapshot};
 use super::{
-    NAMESPACE, NOT_SET_UP, Repository, blocking, owner_password, read_secret, setup, unless_gone,
+    NAMESPACE, NotSetUp, Repository, blocking, if_set_up, owner_password, read_secret, setup,
+    unless_gone,
 };
 use crate::plan::retention;
 
@@ -93,8 +94,8 @@ pub async fn activate(
     // A change of credentials keeps the other settings.
     let is_append_only = is_append_only || (!is_new && !config.text(APPEND_ONLY).is_empty());
     if !is_new && repository.ca.is_empty() {
-        repository.ca =
-            Repository::from_data(read_secret(client, SECRET).await.unwrap_or_default()).ca;
+        let stored = if_set_up(read_secret(client, SECRET).await)?;
+        repository.ca = Repository::from_data(stored.unwrap_or_default()).ca;
     }
     let stored = repository.to_data();
 
@@ -286,7 +287,7 @@ pub async fn maintain(client: &Client, first: Restic) -> anyhow::Result<()> {
     config.offsite().ok_or(OffsiteError::NotSetUp)?;
     let (second, policy) = (
         open(client, &first).await?,
-        config.policy().context(NOT_SET_UP)?,
+        config.policy().context(NotSetUp)?,
     );
     let part = maintenance::next_part(config.text(CHECKED_PART));
     blocking(move || {

@@ -87,6 +87,17 @@ pub enum Error {
     Io(#[from] io::Error),
 }
 
+impl Error {
+    /// Whether the backend has responded that there is no repository. A backend that does not respond proves nothing.
+    pub(super) fn proves_absence(&self) -> bool {
+        match self {
+            Self::NoDirectory(_) => true,
+            Self::Unreachable { reason, .. } => reason.contains("does not exist"),
+            _ => false,
+        }
+    }
+}
+
 /// Installs restic if it is missing and this node was set up by `sampan install`.
 pub fn ensure_installed(data_dir: &Path) -> anyhow::Result<()> {
     if sampan_ops::uninstall::installed_data_dir().as_deref() == Some(data_dir) {
@@ -446,7 +457,7 @@ impl Restic {
         let lacks_config = self
             .repository
             .directory()
-            .is_some_and(|path| !path.join("config").exists());
+            .is_some_and(|path| matches!(path.join("config").try_exists(), Ok(false)));
         if says("wrong password") {
             Error::WrongPassword(address)
         } else if says("already locked") {
@@ -689,6 +700,35 @@ mod tests {
         ] {
             let text = restic.failure(&transcript(errors)).to_string();
             assert!(text.starts_with(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_response_proves_that_there_is_no_repository() {
+        let restic = Restic::new(
+            Repository::default(),
+            &Settings::default(),
+            Control::default(),
+        );
+        for (reason, is_absent) in [
+            ("<config/> does not exist", true),
+            ("Stat: The specified key does not exist.", true),
+            ("Lstat: file does not exist", true),
+            (
+                "unexpected HTTP response (503): 503 Service Unavailable",
+                false,
+            ),
+            (
+                "dial tcp 192.0.2.1:8000: connect: connection refused",
+                false,
+            ),
+        ] {
+            let errors = transcript(&format!("Fatal: unable to open config file: {reason}"));
+            assert_eq!(
+                restic.failure(&errors).proves_absence(),
+                is_absent,
+                "{reason}"
+            );
         }
     }
 

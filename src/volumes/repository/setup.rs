@@ -36,8 +36,8 @@ pub fn prepare(
 ) -> anyhow::Result<PreparedRepository> {
     match restic.run(&["cat", "config", "--no-lock"]) {
         Ok(_) => {}
-        // Backends word a missing repository differently, and `init` never overwrites one.
-        Err(Error::NoDirectory(_) | Error::Unreachable { .. }) if may_create => {
+        // If its own check for a repository fails too, `init` may overwrite one.
+        Err(error) if may_create && error.proves_absence() => {
             restic
                 .repository
                 .directory()

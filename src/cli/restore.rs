@@ -42,6 +42,7 @@ pub(crate) fn cli() -> Command {
             file_argument().required(false).required_unless_present_any([FROM, NAMESPACE]),
             Arg::new(FROM).long(FROM).value_name("REPOSITORY").conflicts_with(FILE).help("Restore the cluster and its volumes from the repository of `sampan backup setup`"),
             at_argument().conflicts_with(FILE),
+            repository::branch_argument().conflicts_with_all([FILE, NAMESPACE]),
             passphrase_argument(),
             Arg::new(AS_SERVER).long(AS_SERVER).value_name("NODE").help("Become this server of the cluster, with its volumes [default: the one that took the backup]"),
             Arg::new(NAMESPACE).long(NAMESPACE).short('n').value_name("NAMESPACE").conflicts_with_all([FROM, AS_SERVER, SKIP_CONFIG, FORCE, NO_START, repository::PASSWORD_FILE])
@@ -118,7 +119,9 @@ impl Remote {
         let at = matches.get_one(AT).copied();
         let mut restic = Restic::new(repository, settings, Control::default());
         restic.has_cache = false;
-        let all = restic.snapshots()?;
+        let all = restic.list()?.candidates(at.is_some(), repository::warn)?;
+        let branch = matches.get_one::<String>(repository::BRANCH);
+        let all = cluster::of_one_lineage(all, at, branch.map(String::as_str))?;
         let download = cluster::download(&restic, &all, at, &scratch_parent())?;
         let claims = std::collections::BTreeSet::from_iter(
             all.iter()

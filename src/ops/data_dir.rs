@@ -17,6 +17,8 @@ use sampan_pki::CertificateInfo;
 pub const VOLUME_WORK_DIRECTORY: &str = ".sampan-backup";
 /// In the server directory, from `sampan restore --from` until the controller has marked all volumes.
 pub const RECOVERY_FILE: &str = "recover-volumes.json";
+/// In the server directory, from any restore until the cluster has started a branch of its own in the backup repository.
+pub const NEW_BRANCH_FILE: &str = "new-backup-branch";
 /// The reclaimed volumes, beside the directories of the others.
 pub const VOLUME_TRASH_DIRECTORY: &str = ".sampan-trash";
 /// In the data directory: one line for each failing component, with the reason.

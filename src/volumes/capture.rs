@@ -17,9 +17,10 @@ use super::stage::{self, Pass, SETTLE_TIME, Stage, changed_since, in_private_mou
 use super::task::{Captured, random_id};
 use super::{DATA, Volume, WORK_DIRECTORY};
 use crate::local_storage::claim::ClaimTemplate;
+use crate::plan::history;
 use crate::repository::receipt;
 use crate::repository::restic::{self, Call, Restic};
-use crate::repository::snapshot::{Consistency, Snapshot};
+use crate::repository::snapshot::{Consistency, Order, Snapshot};
 use crate::static_volume::excludes::Excludes;
 
 /// In the agent directory: a file for each run whose snapshots may claim a consistency that was not verified.
@@ -40,6 +41,8 @@ pub(super) struct Request {
     pub(super) lacks_freezer: bool,
     pub(super) max_pause: Duration,
     pub(super) agent_dir: PathBuf,
+    /// A revision of the datastore from after the task was posted.
+    pub(super) revision: u64,
 }
 
 /// Which files are copied. Each is tried if files that the one before took for quiet have changed.
@@ -70,19 +73,18 @@ impl From<io::Error> for Error {
 struct Capture<'a> {
     request: &'a Request,
     restic: &'a Restic,
+    order: Order,
     /// For each volume: its directory, and the one in which restic runs.
     directories: Vec<(PathBuf, PathBuf)>,
 }
 
 pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<Captured>> {
-    // So that no Pod is paused again and again for a repository that is down.
-    if request
-        .volumes
-        .iter()
-        .any(|volume| volume.status().failures > 0)
-    {
-        restic.run(&["cat", "config", "--no-lock"])?;
-    }
+    // This also keeps Pods from being paused for a repository that is down.
+    let order = history::next(
+        &restic.list()?.snapshots,
+        &restic.repository.cluster,
+        request.revision,
+    );
     let locate = |volume: &Volume| {
         // It may be a link to another disk.
         let source = volume
@@ -118,6 +120,7 @@ pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<
     let capture = Capture {
         request,
         restic,
+        order,
         directories,
     };
     let (mut copying, mut live_because) = (CopyPolicy::InUse, None);
@@ -260,16 +263,29 @@ impl Capture<'_> {
             consistency,
             run: random_id(),
             cluster: self.restic.repository.cluster.clone(),
+            order: self.order.clone(),
             ..Snapshot::default()
         };
+        self.upload_all(&stages, &common, pause, live_because)
+    }
+
+    /// Uploads each stage, and then the receipt.
+    fn upload_all(
+        &self,
+        stages: &[Stage],
+        common: &Snapshot,
+        pause: Duration,
+        live_because: Option<String>,
+    ) -> Result<Vec<Captured>, Error> {
+        let request = self.request;
         let marker = self.mark_unverified(&common.run);
         let mut captured = Vec::new();
         for ((volume, stage), (_, work)) in
-            request.volumes.iter().zip(&stages).zip(&self.directories)
+            request.volumes.iter().zip(stages).zip(&self.directories)
         {
             let uploaded = self.upload(volume, stage, work, common.clone());
             if matches!(uploaded, Err(restic::Error::Incomplete { .. })) && live_because.is_none() {
-                verify(&stages)?;
+                verify(stages)?;
             }
             let pause_millis = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
             captured.push(Captured {
@@ -279,7 +295,7 @@ impl Capture<'_> {
             });
         }
         if live_because.is_none() {
-            verify(&stages)?;
+            verify(stages)?;
         }
         receipt::write(self.restic, &common.run, request.claims.clone())?;
         // If it came back after a power cut, a good snapshot would be disowned.
@@ -456,7 +472,7 @@ impl Capture<'_> {
             return Ok(());
         }
         let mislabelled = || {
-            let mut all = self.restic.all_snapshots()?;
+            let mut all = self.restic.list()?.snapshots;
             all.retain(|one| {
                 !one.is_disowned && markers.iter().any(|marker| marker.file_name() == *one.run)
             });

@@ -23,9 +23,10 @@ use super::metrics::Metrics;
 use super::schedule::{Calendar, Frequency, Uploads};
 use super::task::{self, Action, Outcome, Task};
 use super::{RECOVER_ANNOTATION, STATUS_ANNOTATION, Volume, annotate, group_of, names, record};
+use crate::plan::presence::Presence;
 use crate::repository::cluster::Recovery;
 use crate::repository::config::{Config, Policy};
-use crate::repository::{NAME, NAMESPACE, setup};
+use crate::repository::{NAME, NAMESPACE, lineage, setup};
 
 /// The cache shows our own write within this time.
 const SETTLE: Duration = Duration::from_secs(30);
@@ -85,7 +86,7 @@ impl Drop for Controller {
 
 impl Reconcile for Controller {
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
-        self.begin_recovery(&api.client)
+        self.follow_restore(&api.client)
             .await
             .map_err(|error| Error::Malformed(format!("{error:#}")))?;
         let own = ListParams::fields(format!("metadata.name={NAME}"));
@@ -123,11 +124,6 @@ impl Reconcile for Controller {
             let (frequency, problem) = Frequency::of(&claim);
             let status = volume.status();
             let is_wanted = frequency != Frequency::Never;
-            let reason = if volume.awaits_recovery() {
-                "VolumeRestoreFailed"
-            } else {
-                "VolumeBackupFailed"
-            };
             let running = nodes
                 .get(None, &volume.node)
                 .and_then(|node| backup_age(&node, &volume));
@@ -136,35 +132,8 @@ impl Reconcile for Controller {
                 None if is_wanted && status.failures > 0 => Uploads::Interrupted,
                 None => Uploads::Finished,
             });
-            let problems = [
-                (
-                    "VolumeBackupSlow",
-                    running.filter(|age| *age > SLOW_BACKUP).map(|_| {
-                        format!(
-                            "the backup on node {} has not finished within 24 hours, and continues",
-                            volume.node
-                        )
-                    }),
-                ),
-                ("InvalidBackupAnnotation", problem),
-                (
-                    reason,
-                    status
-                        .error
-                        .filter(|_| is_wanted || volume.awaits_recovery()),
-                ),
-                (
-                    "VolumeBackupLive",
-                    status
-                        .warning
-                        .filter(|_| is_wanted)
-                        .map(|why| format!("the last snapshot is live, not of one instant: {why}")),
-                ),
-            ];
-            for (reason, message) in problems {
-                message
-                    .into_iter()
-                    .for_each(|message| self.warnings(api).raise(&*claim, reason, message));
+            for (reason, message) in problems(&volume, is_wanted, running, problem) {
+                self.warnings(api).raise(&*claim, reason, message);
             }
             frequencies.insert(volume.name.clone(), frequency);
             volumes.push(volume);
@@ -202,10 +171,16 @@ impl Controller {
         })
     }
 
+    /// Does what a restore of this server has left to do. The branch comes first, so that nothing is written before it.
+    async fn follow_restore(&self, client: &Client) -> anyhow::Result<()> {
+        lineage::branch_if_restored(client, &self.settings).await?;
+        self.begin_recovery(client).await
+    }
+
     /// Marks all volumes, and drops what was under way when the cluster's backup was taken.
     async fn begin_recovery(&self, client: &Client) -> anyhow::Result<()> {
         let path = self.settings.server_dir().join(RECOVERY_FILE);
-        let Ok(text) = std::fs::read(&path) else {
+        let Some(text) = Presence::on_disk(&path, std::fs::read(&path)).known()? else {
             return Ok(());
         };
         let Recovery { access, at } = serde_json::from_slice(&text)?;
@@ -424,6 +399,49 @@ impl Controller {
         }
         Ok(())
     }
+}
+
+/// The reasons and messages of the Warnings on a volume's claim. `running` is the age of its open backup.
+fn problems(
+    volume: &Volume,
+    is_wanted: bool,
+    running: Option<SignedDuration>,
+    invalid_annotation: Option<String>,
+) -> impl Iterator<Item = (&'static str, String)> {
+    let status = volume.status();
+    let reason = if volume.awaits_recovery() {
+        "VolumeRestoreFailed"
+    } else {
+        "VolumeBackupFailed"
+    };
+    let problems = [
+        (
+            "VolumeBackupSlow",
+            running.filter(|age| *age > SLOW_BACKUP).map(|_| {
+                format!(
+                    "the backup on node {} has not finished within 24 hours, and continues",
+                    volume.node
+                )
+            }),
+        ),
+        ("InvalidBackupAnnotation", invalid_annotation),
+        (
+            reason,
+            status
+                .error
+                .filter(|_| is_wanted || volume.awaits_recovery()),
+        ),
+        (
+            "VolumeBackupLive",
+            status
+                .warning
+                .filter(|_| is_wanted)
+                .map(|why| format!("the last snapshot is live, not of one instant: {why}")),
+        ),
+    ];
+    problems
+        .into_iter()
+        .filter_map(|(reason, message)| Some((reason, message?)))
 }
 
 /// How long the volume's open backup has taken so far.

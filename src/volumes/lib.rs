@@ -155,8 +155,14 @@ async fn annotate(client: &Client, volume: &str, annotations: Value) -> Result<(
 
 pub(crate) async fn forget_statuses(client: &Client) -> Result<(), Error> {
     for volume in Volume::list(client).await? {
-        if volume.status() != Status::default() {
-            annotate(client, &volume.name, json!({STATUS_ANNOTATION: null})).await?;
+        // A volume that waits for its data must not start empty because another repository lacks that.
+        let kept = Status {
+            had_snapshot: volume.awaits_recovery() && volume.status().expects_snapshot(),
+            ..Status::default()
+        };
+        if volume.status() != kept {
+            let text = kept.had_snapshot.then(|| json!(kept).to_string());
+            annotate(client, &volume.name, json!({STATUS_ANNOTATION: text})).await?;
         }
     }
     Ok(())
@@ -192,6 +198,7 @@ async fn record(
                 warning: warning.clone(),
                 bytes: Some(snapshot.allocated_bytes),
                 pause_millis: Some(*pause_millis),
+                position: snapshot.is_numbered().then(|| snapshot.position()),
                 ..Status::succeeded(now)
             },
             None => volume

@@ -73,7 +73,12 @@ impl Worker {
         Some(outcome)
     }
 
-    async fn execute(&self, task: Task, control: Control) -> anyhow::Result<Outcome> {
+    async fn execute(
+        &self,
+        task: Task,
+        revision: u64,
+        control: Control,
+    ) -> anyhow::Result<Outcome> {
         let _running = RUNNING.lock().await;
         anyhow::ensure!(!control.is_cancelled(), "cancelled");
         let client = (self.client)().await?;
@@ -84,6 +89,7 @@ impl Worker {
             client,
             control,
             is_background: task.is_background,
+            revision,
         };
         let outcome = run.perform(task.action).await?;
         if let Some(path) = &outcome.replaced {
@@ -100,6 +106,8 @@ struct TaskRun<'a> {
     client: Client,
     control: Control,
     is_background: bool,
+    /// The resource version of the Node, with the task on it.
+    revision: u64,
 }
 
 impl TaskRun<'_> {

@@ -27,9 +27,10 @@ use super::task::{self, Action, Captured, Damage, Destination, Extent, Outcome};
 use super::{Volume, group_of, host, names, record};
 pub use crate::plan::namespace::SavedNamespace;
 pub use crate::plan::selection::Selection;
-use crate::plan::source::Source;
+use crate::plan::source::{Copies, Source};
 use crate::repository::config::Config;
 use crate::repository::control::{Control, Progress};
+use crate::repository::listing::Listing;
 use crate::repository::restic::Restic;
 use crate::repository::snapshot::Snapshot;
 use crate::repository::{Repository, blocking, unless_gone};
@@ -120,7 +121,26 @@ impl Operator {
     /// Of all claims, oldest first.
     pub async fn snapshots(&self) -> anyhow::Result<Vec<Snapshot>> {
         let restic = self.restic().await?;
-        blocking(move || restic.snapshots()).await
+        let listing = blocking(move || restic.list()).await?;
+        if let Some(warning) = listing.warning() {
+            self.console.note(&format!("warning: {warning}"));
+        }
+        Ok(listing.restorable())
+    }
+
+    /// Adds the repository's snapshots to what is in the trash.
+    async fn with_snapshots(
+        &self,
+        copies: Copies,
+        list: fn(&Restic) -> anyhow::Result<Listing>,
+    ) -> anyhow::Result<Copies> {
+        let restic = self.restic().await?;
+        let cluster = restic.repository.cluster.clone();
+        let listing = blocking(move || list(&restic)).await?;
+        if let Some(warning) = listing.warning() {
+            self.console.note(&format!("warning: {warning}"));
+        }
+        Ok(copies.with(&cluster, listing))
     }
 
     /// The volumes that are bound, and how often each is backed up.
@@ -256,7 +276,8 @@ impl Operator {
     pub async fn probe_repository(&self) -> anyhow::Result<Vec<String>> {
         let restic = self.restic().await?;
         let cluster = restic.repository.cluster.clone();
-        let (id, all) = blocking(move || Ok((restic.probe()?, restic.snapshots()?))).await?;
+        let (id, all) =
+            blocking(move || Ok((restic.probe()?, restic.list()?.restorable()))).await?;
         let nodes = self.node_names().await?;
 
         let is_foreign = |one: &&Snapshot| {

@@ -1,8 +1,10 @@
 //! The decisions that can lose data, as pure functions of what was observed. The operator and the controller carry them out.
 
 pub(crate) mod deleted;
+pub(crate) mod history;
 pub(crate) mod lock;
 pub(crate) mod namespace;
+pub(crate) mod presence;
 pub(crate) mod protection;
 pub(crate) mod relocate;
 pub(crate) mod restore;
@@ -22,6 +24,35 @@ pub(crate) enum PlanError {
         claim: String,
         hint: String,
     },
+    #[error(
+        "{count} of the repository's snapshots cannot be read ({ids}), and may be the newest. A restore with --at or --snapshot uses the others; if the damage lasts, move these files out of the repository's directory `snapshots`"
+    )]
+    Unreadable { count: usize, ids: String },
+    #[error(
+        "the repository lists no backup of this cluster, so it may not be the right one or not all there; check it, or run `sampan backup` if it is new"
+    )]
+    ClusterNotListed,
+    #[error(
+        "the repository does not list the last snapshot of claim {claim}; check that it is the right one and all there, or restore another with --at or --snapshot. If that snapshot is lost for good, run `kubectl annotate pv {volume} {annotation}-`",
+        annotation = crate::STATUS_ANNOTATION
+    )]
+    SnapshotNotListed { claim: String, volume: String },
+    #[error("cannot tell whether {path} exists: {reason}")]
+    UnreadablePath { path: String, reason: String },
+    #[error("the volume's data is in {0}, without a readable record; move that directory back")]
+    UnrecordedTrash(String),
+    #[error(
+        "node {0} does not report its trash, which may hold the data; start it, or `kubectl delete node {0}` if it is gone"
+    )]
+    SilentNode(String),
+    #[error("the repository holds several clusters; choose the last backup of one:{0}")]
+    SeveralClusters(String),
+    #[error(
+        "this cluster was restored, and more than one copy of it has taken backups since; choose one:{0}"
+    )]
+    SeveralBranches(String),
+    #[error("the repository holds no branch {0}; it has:{1}")]
+    NoBranch(String, String),
     #[error("the trash holds no volume {volume} of claim {claim}; see `sampan volume trash`")]
     NotInTrash { volume: String, claim: String },
     #[error("snapshot {0} is incomplete: its backup failed. Add --partial to restore what it has")]
@@ -57,7 +88,7 @@ pub(crate) enum PlanError {
     )]
     StaticFromTrash(String),
     #[error(
-        "the claim has only snapshots that are later, incomplete or of an earlier volume; run `sampan volume restore {arguments}`, or `mkdir -p -m 777 {directory}` on that node to start empty"
+        "the claim has only snapshots that are later, incomplete, or of an earlier volume or another branch; run `sampan volume restore {arguments}`, or `mkdir -p -m 777 {directory}` on that node to start empty"
     )]
     NeedsChoice {
         arguments: String,

@@ -6,6 +6,8 @@
 pub mod cluster;
 pub mod config;
 pub mod control;
+pub(crate) mod lineage;
+pub mod listing;
 pub(crate) mod lock;
 pub mod maintenance;
 pub mod offsite;
@@ -19,7 +21,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{Namespace, Secret};
+use k8s_openapi::api::core::v1::Secret;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use sampan_client::Client;
 use sampan_config::settings::S3;
@@ -70,7 +72,7 @@ pub struct Repository {
     /// PEM.
     pub ca: String,
     pub skips_tls_verification: bool,
-    /// The identity of the cluster that uses it, which a restore keeps.
+    /// The lineage of the cluster that uses it.
     #[serde(skip)]
     pub cluster: String,
 }
@@ -192,10 +194,7 @@ impl Repository {
     /// With the nodes' key.
     pub async fn load(client: &Client) -> anyhow::Result<Self> {
         let mut repository = Self::from_data(read_secret(client, NAME).await?);
-        let system = unless_forbidden(client.get::<Namespace>(None, NAMESPACE).await)?;
-        repository.cluster = system
-            .and_then(|system| system.metadata.uid)
-            .unwrap_or_default();
+        repository.cluster = lineage::load(client).await?;
         Ok(repository)
     }
 

@@ -13,7 +13,9 @@ use sampan_volumes::repository::snapshot::{self, CLUSTER};
 use sampan_volumes::repository::{Repository, cluster, owner_password};
 use sampan_volumes::schedule::Frequency;
 
-use super::repository::{PASSWORD_FILE, access_arguments, client, given, prompt_password};
+use super::repository::{
+    BRANCH, PASSWORD_FILE, access_arguments, branch_argument, client, given, prompt_password,
+};
 use super::{Action, describe, scratch_parent};
 use crate::connection::SERVER_OPTIONS;
 use crate::options::local_command;
@@ -36,6 +38,7 @@ pub(super) fn cli() -> Command {
                 .help("Read this repository, which needs no cluster [default: the cluster's]"),
         )
         .arg(at_argument())
+        .arg(branch_argument())
         .args(access_arguments("the stored one"))
 }
 
@@ -56,8 +59,16 @@ pub(super) async fn run(matches: &ArgMatches, settings: &Settings) -> anyhow::Re
     let mut restic = Restic::new(repository, settings, Control::default());
     restic.has_cache = false;
 
-    let (mut all, at) = (restic.all_snapshots()?, matches.get_one(AT).copied());
-    all.retain(|one| volumes.is_none() || !one.is_foreign(&restic.repository.cluster));
+    let at = matches.get_one(AT).copied();
+    let listing = restic.list()?;
+    let unreadable = listing.warning();
+    let mut all = listing.snapshots;
+    if volumes.is_some() {
+        all.retain(|snapshot| !snapshot.is_foreign(&restic.repository.cluster));
+    } else {
+        let branch = matches.get_one::<String>(BRANCH);
+        all = cluster::of_one_lineage(all, at, branch.map(String::as_str))?;
+    }
     let volumes = volumes.unwrap_or_else(|| {
         let stored = all
             .iter()
@@ -96,10 +107,17 @@ pub(super) async fn run(matches: &ArgMatches, settings: &Settings) -> anyhow::Re
         );
     }
 
+    if let Some(warning) = &unreadable {
+        print::say(format_args!("FAILED: {warning}"));
+    }
     anyhow::ensure!(
         failures == 0,
         "{failures} of {} backups cannot be restored",
         volumes.len() + 1
+    );
+    anyhow::ensure!(
+        unreadable.is_none(),
+        "the snapshots above may not be the newest"
     );
     print::say("the cluster and each of these volumes can be restored");
     Ok(())

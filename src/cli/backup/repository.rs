@@ -18,7 +18,7 @@ use sampan_volumes::repository::maintenance::CheckScope;
 use sampan_volumes::repository::restic::{self, Restic};
 use sampan_volumes::repository::snapshot::CLUSTER;
 use sampan_volumes::repository::{
-    Repository, blocking, cluster, if_set_up, maintenance, owner_password, setup,
+    Repository, cluster, if_set_up, maintenance, owner_password, setup,
 };
 
 use super::{Action, first_line, path_argument, relative, size};
@@ -30,6 +30,7 @@ use crate::volume::warn_of_uncovered;
 
 const REPOSITORY: &str = "REPOSITORY";
 pub(crate) const PASSWORD_FILE: &str = "password-file";
+pub(crate) const BRANCH: &str = "branch";
 const CACERT: &str = "cacert";
 const MAX_PAUSE: &str = "max-pause";
 const KEEP_DELETED: &str = "keep-deleted";
@@ -92,6 +93,19 @@ pub(crate) fn access_arguments(default_password: &str) -> [Arg; 2] {
         path_argument(PASSWORD_FILE).long(PASSWORD_FILE).help(format!("File or pipe whose first line is the repository's password [default: RESTIC_PASSWORD, or {default_password}]")),
         path_argument(CACERT).long(CACERT).help("CA certificate of the repository's server"),
     ]
+}
+
+/// Chooses among the branches of the repository that `--from` names.
+pub(crate) fn branch_argument() -> Arg {
+    Arg::new(BRANCH)
+        .long(BRANCH)
+        .value_name("NAME")
+        .requires("from")
+        .help("Use this branch of a cluster that was restored more than once, or while it ran")
+}
+
+pub(crate) fn warn(text: &str) {
+    print::warn(format_args!("sampan: warning: {text}"));
 }
 
 /// The repository at `address`, with the password if one is given.
@@ -352,8 +366,7 @@ pub(super) async fn address(settings: &Settings) -> Option<String> {
 pub(crate) async fn upload(settings: &Settings, capture: Capture) -> anyhow::Result<()> {
     let client = client(settings)?;
     let restic = Restic::on_server(&client, settings, Control::default()).await?;
-    let password = owner_password(&client).await?;
-    let result = blocking(move || cluster::upload(&restic, &capture, &password)).await;
+    let result = cluster::upload(&client, restic, capture).await;
     Config::record(&client, ClusterJob::Backup, &result).await?;
     result.context("cannot upload the cluster's backup")
 }
@@ -367,7 +380,15 @@ pub(super) async fn list(settings: &Settings) -> anyhow::Result<()> {
         settings,
         Control::default(),
     );
-    for one in restic.snapshots()?.iter().filter(|one| one.host == CLUSTER) {
+    let listing = restic.list()?;
+    if let Some(warning) = listing.warning() {
+        warn(&warning);
+    }
+    for one in listing
+        .restorable()
+        .iter()
+        .filter(|one| one.host == CLUSTER)
+    {
         print::say(format_args!(
             "{address} snapshot {}  {}, {:.0} ({})",
             one.short_id(),

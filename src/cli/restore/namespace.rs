@@ -39,7 +39,10 @@ pub(super) async fn run(
             .restic()
             .await
             .context("without a repository, name a file of `sampan backup list`")?;
-        let (password, mut all) = (owner_password(&client).await?, restic.snapshots()?);
+        let password = owner_password(&client).await?;
+        let mut all = restic
+            .list()?
+            .candidates(matches.contains_id(AT), repository::warn)?;
         all.retain(|one| one.host == CLUSTER && !one.is_foreign(&restic.repository.cluster));
         // The deletion of a volume is itself followed by a backup.
         loop {

@@ -48,7 +48,7 @@ pub(super) const CONTROLLER: Component = Component {
                 "get,list,watch,patch - persistentvolumes,nodes",
                 "list,watch - persistentvolumeclaims",
                 "list - pods",
-                CLUSTER_IDENTITY,
+                "get,patch - namespaces kube-system",
                 EVENTS,
             ],
         },

@@ -74,6 +74,7 @@ impl Restore {
         let verified = stage::unpack(file, passphrase, &staged, seen)?;
         let server_dir = staged.join(DATA).join("server");
         fs::write(server_dir.join(crate::data_dir::RESTORED_STORE), "")?;
+        fs::write(server_dir.join(crate::data_dir::NEW_BRANCH_FILE), "")?;
         if verified.manifest.replicated {
             fs::write(server_dir.join(crate::data_dir::RESTORED_MEMBER), "")?;
         }

@@ -29,6 +29,7 @@ const TRANSIENT: &[&str] = &[
     "waiting",
     "manifest-errors",
     crate::data_dir::RECOVERY_FILE,
+    crate::data_dir::NEW_BRANCH_FILE,
 ];
 /// Symbolic links are followed, and may form a cycle.
 const MAX_DEPTH: usize = 16;

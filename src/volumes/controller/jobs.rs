@@ -17,9 +17,7 @@ use crate::Volume;
 use crate::repository::config::{ClusterJob, Config, Policy, SCHEDULE, VOLUMES};
 use crate::repository::control::{Control, Job};
 use crate::repository::restic::{self, Restic};
-use crate::repository::{
-    Repository, blocking, cluster, maintenance, offsite, owner_password, setup, sha256,
-};
+use crate::repository::{Repository, blocking, cluster, maintenance, offsite, setup, sha256};
 use crate::schedule::{Calendar, Frequency, Uploads};
 
 const DAY: SignedDuration = SignedDuration::from_hours(24);
@@ -288,14 +286,11 @@ async fn execute(
             Ok(())
         }
         ClusterJob::Backup => {
-            let password = owner_password(client).await?;
             if let Err(error) = sampan_ops::backup::flush(store).await {
                 tracing::warn!(%error, "the backup may lack the latest writes");
             }
-            blocking(move || {
-                cluster::upload(&restic, &Capture::take(&Sources::of(&settings))?, &password)
-            })
-            .await
+            let capture = blocking(move || Capture::take(&Sources::of(&settings))).await?;
+            cluster::upload(client, restic, capture).await
         }
         ClusterJob::Offsite => offsite::copy(client, restic, policy).await,
         ClusterJob::OffsiteCheck => offsite::maintain(client, restic).await,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::TaskRun;
 use crate::capture::{self, Request};
 use crate::local_storage::claim::ClaimTemplate;
-use crate::repository::{blocking, unless_forbidden};
+use crate::repository::{blocking, lineage, unless_forbidden};
 use crate::task::Outcome;
 use crate::{deadline, static_volume};
 
@@ -16,6 +16,7 @@ impl TaskRun<'_> {
         names: &[String],
         max_pause: Duration,
     ) -> anyhow::Result<Outcome> {
+        lineage::await_branch(&self.worker.settings).await?;
         let restic = self.restic().await?;
         let mut volumes = Vec::new();
         let mut claims = BTreeMap::new();
@@ -45,6 +46,7 @@ impl TaskRun<'_> {
             pods,
             lacks_freezer,
             max_pause,
+            revision: self.revision,
             agent_dir: self.worker.settings.agent_dir(),
         };
         let capture = blocking(move || {

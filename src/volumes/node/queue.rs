@@ -49,7 +49,12 @@ impl Reconcile for Queue {
             }
         }
         self.collect();
-        self.start_next(&tasks, api);
+        let revision = node
+            .metadata
+            .resource_version
+            .as_deref()
+            .unwrap_or_default();
+        self.start_next(&tasks, revision.parse().unwrap_or(0), api);
 
         let mut changes = Map::new();
         let annotations = node.metadata.annotations.iter().flatten();
@@ -108,7 +113,7 @@ impl Queue {
         self.running = None;
     }
 
-    fn start_next(&mut self, tasks: &[(String, Task)], api: &Reconciler) {
+    fn start_next(&mut self, tasks: &[(String, Task)], revision: u64, api: &Reconciler) {
         let mut open = tasks.iter().filter(|(id, _)| {
             self.reports
                 .get(id)
@@ -132,7 +137,7 @@ impl Queue {
             let phase = format!("{} on node {}", task.action.first_phase(), self.node.name);
             let (worker, task) = (Arc::clone(&self.worker), task.clone());
             let job = Job::spawn(api.waker(), |control| async move {
-                worker.execute(task, control).await
+                worker.execute(task, revision, control).await
             });
             job.control.begin(phase, 0);
             self.running = Some((id.clone(), job));

@@ -1,11 +1,16 @@
 //! The task that brings a missing volume back after the restore of its cluster.
 
+use std::path::Path;
+
 use k8s_openapi::jiff::Timestamp;
+use sampan_ops::data_dir::VOLUME_TRASH_DIRECTORY;
 
 use super::TaskRun;
 use crate::fetch::Directory;
 use crate::local_storage::directory;
-use crate::plan::restore;
+use crate::plan::presence::Presence;
+use crate::plan::source::Copies;
+use crate::plan::{PlanError, restore};
 use crate::repository::blocking;
 use crate::repository::restic::Restic;
 use crate::task::{self, Extent, Outcome};
@@ -40,16 +45,41 @@ fn recover(
     at: Option<Timestamp>,
     may_be_empty: bool,
 ) -> anyhow::Result<Vec<task::Captured>> {
+    let copies = || {
+        restic
+            .list_verified()
+            .map(|listing| Copies::of(restic, listing))
+    };
     if volume.is_static {
-        return static_volume::check_has_survived(volume, &restic.snapshots()?)
-            .map(|()| Vec::new());
-    }
-    let directory = Directory::new(&volume.name, &volume.path);
-    if directory.exists() {
+        let copies = copies()?;
+        if restore::has_snapshot(volume, &copies).known()?.is_some() {
+            static_volume::check_has_survived(
+                volume,
+                &Vec::from_iter(copies.of_lineage().cloned()),
+            )?;
+        }
         return Ok(Vec::new());
     }
-    let all = restic.all_snapshots()?;
-    let Some(snapshot) = restore::recovery(volume, &all, at, may_be_empty)?.cloned() else {
+    if exists(&volume.path)? {
+        return Ok(Vec::new());
+    }
+    // The directory may be on a disk that is not mounted yet.
+    sampan_util::fstab::check_volume(&volume.path)?;
+
+    let copies = copies()?;
+    let Some(snapshot) = restore::recovery(volume, &copies, at, may_be_empty)
+        .known()?
+        .cloned()
+    else {
+        let name = volume.path.file_name().unwrap_or_default();
+        let trashed = volume
+            .path
+            .with_file_name(VOLUME_TRASH_DIRECTORY)
+            .join(name);
+        anyhow::ensure!(
+            !exists(&trashed)?,
+            PlanError::UnrecordedTrash(trashed.display().to_string())
+        );
         directory::create(&volume.path)?;
         let warning = Some(
             "the repository holds no snapshot of the claim, so its volume starts empty".to_owned(),
@@ -59,10 +89,18 @@ fn recover(
             ..task::Captured::default()
         }]);
     };
+
+    let directory = Directory::new(&volume.name, &volume.path);
     directory.fetch(restic, &snapshot, &Extent::default())?;
     directory.install(&snapshot.id, &volume.node)?;
     Ok(vec![task::Captured {
         snapshot,
         ..task::Captured::default()
     }])
+}
+
+fn exists(path: &Path) -> Result<bool, PlanError> {
+    Ok(Presence::on_disk(path, path.symlink_metadata())
+        .known()?
+        .is_some())
 }

@@ -9,10 +9,11 @@ use sampan_client::{Error, ObjectKey, Patch};
 use serde_json::{Value, json};
 
 use super::{Operator, RestoredVolume};
+use crate::local_storage::SELECTED_NODE;
 use crate::plan::namespace::{Phase, SavedNamespace, SavedObject};
-use crate::plan::source::Copies;
 use crate::repository::config::Config;
-use crate::repository::{blocking, unless_gone};
+use crate::repository::restic::Restic;
+use crate::repository::unless_gone;
 
 /// The present UIDs, by those in the backup.
 type Uids = BTreeMap<String, Value>;
@@ -190,30 +191,30 @@ impl Operator {
 
         // A repository that is down is an error here, or a claim that has snapshots would start empty.
         let keys = Vec::from_iter(lost.iter().map(|(key, _)| key.clone()));
-        let mut copies = Copies {
-            trash: self.trash(&keys).await?,
-            ..Copies::default()
-        };
+        let mut copies = self.copies_in_trash(&keys).await?;
         if Config::load(&self.client).await?.policy().is_some() {
-            let restic = self.restic().await?;
-            copies.cluster.clone_from(&restic.repository.cluster);
-            copies.snapshots = blocking(move || restic.all_snapshots()).await?;
+            copies = self.with_snapshots(copies, Restic::list_verified).await?;
         }
 
         // The trash comes first, because a download can make it give way.
-        let mut sources = Vec::from_iter(lost.iter().map(|(key, claim)| {
-            (
-                key,
-                claim,
-                copies.choose_volume(key, text(&claim.saved, &["spec", "volumeName"])),
-            )
-        }));
+        let mut errors = Vec::new();
+        let mut sources = Vec::new();
+        for (key, claim) in &lost {
+            let volume = text(&claim.saved, &["spec", "volumeName"]);
+            let node = claim.saved["metadata"]["annotations"][SELECTED_NODE].as_str();
+            match copies.find_volume(key, volume, node).known() {
+                Ok(source) => sources.push((key, claim, source)),
+                Err(reason) => errors.push(format!(
+                    "claim {} was not created: {reason}. `sampan volume restore` restores it by itself; a claim that you create starts empty",
+                    key.name
+                )),
+            }
+        }
         sources.sort_by_key(|(.., source)| {
             source
                 .as_ref()
                 .is_some_and(|source| source.snapshot().is_some())
         });
-        let mut errors = Vec::new();
         for (key, claim, source) in sources {
             for line in copies.alternatives(key, source.as_ref()) {
                 self.console

@@ -16,6 +16,7 @@ use crate::local_storage::{
 };
 use crate::plan::relocate::{self, MovePlan};
 use crate::plan::source::{Copies, Source};
+use crate::repository::restic::Restic;
 use crate::repository::snapshot::Consistency;
 use crate::repository::unless_gone;
 use crate::task::{self, Action};
@@ -77,11 +78,12 @@ impl Operator {
             }
         }
         // This also finds a repository that is down before any Pod is stopped.
-        let copies = Copies {
-            snapshots: self.snapshots().await?,
-            trash: Vec::new(),
-            cluster: self.restic().await?.repository.cluster,
+        let list = if dead.is_empty() {
+            Restic::list
+        } else {
+            Restic::list_verified
         };
+        let copies = self.with_snapshots(Copies::default(), list).await?;
         let MovePlan {
             present,
             lost: mut moving,

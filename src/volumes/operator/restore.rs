@@ -19,6 +19,7 @@ use crate::plan::restore::{self, check_node};
 use crate::plan::source::{Copies, Source};
 use crate::replicated;
 use crate::repository::config::Config;
+use crate::repository::restic::Restic;
 use crate::repository::snapshot::Snapshot;
 use crate::repository::{blocking, receipt, unless_gone};
 use crate::schedule::Frequency;
@@ -125,10 +126,8 @@ impl Operator {
             return Ok(copies);
         }
 
-        let restic = self.restic().await?;
-        copies.cluster.clone_from(&restic.repository.cluster);
         match (
-            blocking(move || restic.all_snapshots()).await,
+            self.with_snapshots(copies.clone(), Restic::list).await,
             copies.trash.last(),
         ) {
             (Err(error), Some(entry)) => {
@@ -143,7 +142,7 @@ impl Operator {
                 self.console
                     .note(&format!("warning: only the trash is searched: {error:#}"));
             }
-            (snapshots, _) => copies.snapshots = snapshots?,
+            (listed, _) => return listed,
         }
         Ok(copies)
     }

@@ -6,6 +6,7 @@ use sampan_client::ObjectKey;
 
 use super::{Operator, POLL_INTERVAL};
 use crate::local_storage::trash::TrashedVolume;
+use crate::plan::source::Copies;
 use crate::task::{Action, Outcome};
 use crate::{Volume, host};
 
@@ -14,7 +15,13 @@ const RECLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 impl Operator {
     /// The deleted volumes of these claims, or else all; oldest first.
     pub async fn trash(&self, claims: &[ObjectKey]) -> anyhow::Result<Vec<TrashedVolume>> {
+        Ok(self.copies_in_trash(claims).await?.trash)
+    }
+
+    /// Like [`Self::trash`], with the nodes that may have more.
+    pub(super) async fn copies_in_trash(&self, claims: &[ObjectKey]) -> anyhow::Result<Copies> {
         self.wait_for_reclaim(claims).await?;
+        let mut silent_nodes = Vec::new();
         let mut all = self.replicated_trash().await?;
         all.retain(|entry| {
             claims.is_empty() || claims.iter().any(|claim| host(claim) == entry.claim)
@@ -30,6 +37,7 @@ impl Operator {
             if let Some(error) = outcome.error {
                 self.console
                     .note(&format!("warning: the trash may hold more: {error}"));
+                silent_nodes.push(node.clone());
             }
             // A node speaks only for itself.
             all.extend(outcome.trash.into_iter().map(|entry| TrashedVolume {
@@ -38,7 +46,11 @@ impl Operator {
             }));
         }
         all.sort_by_key(|entry| entry.deleted);
-        Ok(all)
+        Ok(Copies {
+            trash: all,
+            silent_nodes,
+            ..Copies::default()
+        })
     }
 
     pub async fn empty_trash(&self, entries: &[TrashedVolume]) -> anyhow::Result<()> {

@@ -29,8 +29,7 @@ pub(crate) fn plan(
         return Err(PlanError::TimeOfLiveMove);
     }
 
-    let mut stored = copies.snapshots.clone();
-    stored.retain(|one| one.is_complete() && !one.is_foreign(&copies.cluster));
+    let stored = Vec::from_iter(copies.of_lineage().cloned());
     let has_snapshot = |volume: &Volume| {
         copies.snapshots.iter().any(|one| {
             one.is_complete() && (one.volume == volume.name || one.host == volume.host())
@@ -38,6 +37,10 @@ pub(crate) fn plan(
     };
     let has_data_to_move = !present.is_empty() || lost.iter().any(has_snapshot);
     let with_source = |volume: Volume| {
+        if selection.is_newest() || !has_snapshot(&volume) {
+            let listed = copies.check_lists(&volume);
+            listed.map_err(|reason| PlanError::NodeLost(volume.node.clone(), Box::new(reason)))?;
+        }
         // A Pod needs all of its claims, so a cache that opted out would keep its database on the dead node.
         if has_data_to_move && !has_snapshot(&volume) {
             let empty = Source::Empty(volume.host());

@@ -4,10 +4,11 @@ use jiff::Timestamp;
 use sampan_client::ObjectKey;
 
 use super::PlanError;
+use super::presence::Presence;
 use super::selection::Selection;
 use super::source::{Copies, Source};
 use crate::Volume;
-use crate::repository::snapshot::{self, Snapshot};
+use crate::repository::snapshot::Snapshot;
 
 #[derive(Default)]
 pub(crate) struct RestorePlan {
@@ -27,7 +28,14 @@ pub(crate) fn plan(
 ) -> Result<RestorePlan, PlanError> {
     let (mut plan, is_alone) = (RestorePlan::default(), claims.len() == 1);
     for (claim, volume) in claims {
-        match (copies.choose(&claim, selection), volume) {
+        let listed = match &volume {
+            Some(volume) if selection.is_newest() => copies.check_lists(volume),
+            _ => Ok(()),
+        };
+        match (
+            listed.and_then(|()| copies.choose(&claim, selection)),
+            volume,
+        ) {
             (Err(error), _) if is_alone => return Err(error),
             (Err(error), _) => plan.skipped.push((claim, error)),
             (Ok(_), None) if selection.extent.path.is_some() => {
@@ -83,21 +91,29 @@ pub(crate) fn check_node(source: &Source, node: &str) -> Result<(), PlanError> {
 }
 
 /// What a missing volume gets after the restore of its cluster. It starts empty, and so lets its Pod use the other claims, only
-/// if it opted out or the repository has nothing that the owner could choose instead.
+/// if the listing is known to be whole, and it opted out or the repository has nothing that the owner could choose instead.
 pub(crate) fn recovery<'a>(
     volume: &Volume,
-    all: &'a [Snapshot],
+    copies: &'a Copies,
     at: Option<Timestamp>,
     has_opted_out: bool,
-) -> Result<Option<&'a Snapshot>, PlanError> {
-    let own = snapshot::latest(all, at, |one| {
-        one.volume == volume.name && one.is_complete()
-    });
-    let other = all
-        .iter()
-        .rfind(|one| one.volume == volume.name || one.host == volume.host());
-    match other {
-        Some(other) if own.is_none() && !has_opted_out => Err(PlanError::NeedsChoice {
+) -> Presence<&'a Snapshot> {
+    let is_wanted =
+        |snapshot: &&Snapshot| snapshot.volume == volume.name && snapshot.is_taken_by(at);
+    if let Some(own) = copies.of_lineage().rfind(is_wanted) {
+        return match copies.check_lists(volume) {
+            Err(reason) if at.is_none() => Presence::Unknown(reason),
+            _ => Presence::Present(own),
+        };
+    }
+    if has_opted_out {
+        return Presence::absent_if(copies.check_lists_cluster());
+    }
+
+    let is_related =
+        |snapshot: &&Snapshot| snapshot.volume == volume.name || snapshot.host == volume.host();
+    match copies.snapshots.iter().rfind(is_related) {
+        Some(other) => Presence::Unknown(PlanError::NeedsChoice {
             arguments: format!(
                 "{} -n {} --snapshot {}",
                 volume.claim.name,
@@ -106,6 +122,17 @@ pub(crate) fn recovery<'a>(
             ),
             directory: volume.path.display().to_string(),
         }),
-        _ => Ok(own),
+        None => Presence::absent_if(copies.check_lists_cluster().and(copies.check_lists(volume))),
     }
+}
+
+/// Whether the cluster or an ancestor has taken a snapshot of this very volume.
+pub(crate) fn has_snapshot(volume: &Volume, copies: &Copies) -> Presence<()> {
+    if copies
+        .of_lineage()
+        .any(|snapshot| snapshot.volume == volume.name)
+    {
+        return Presence::Present(());
+    }
+    Presence::absent_if(copies.check_lists_cluster().and(copies.check_lists(volume)))
 }

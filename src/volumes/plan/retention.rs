@@ -6,13 +6,16 @@
 #[cfg(test)]
 mod tests;
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::jiff::civil::Date;
 use k8s_openapi::jiff::{SignedDuration, Zoned};
 
+use super::PlanError;
+use super::source::Copies;
+use crate::Volume;
 use crate::repository::config::Policy;
+use crate::repository::listing::check_readable;
 use crate::repository::snapshot::{CLUSTER, Consistency, Snapshot};
 
 const KEEP_LAST: usize = 3;
@@ -28,7 +31,23 @@ pub(crate) struct RetentionPlan<'a> {
     pub(crate) receipts: BTreeSet<&'a str>,
 }
 
-/// Snapshots of other clusters, and those that a wrong clock dated in the future, neither expire nor displace any.
+/// Passes if nothing shows that the listing is partial. restic would delete the data of each snapshot that is not listed.
+pub(crate) fn check_listing(
+    copies: &Copies,
+    volumes: &[Volume],
+    has_cluster_backup: bool,
+) -> Result<(), PlanError> {
+    check_readable(&copies.unreadable)?;
+    if has_cluster_backup {
+        copies.check_lists_cluster()?;
+    }
+    volumes
+        .iter()
+        .try_for_each(|volume| copies.check_lists(volume))
+}
+
+/// `all` are in their order, oldest first; their times only assign them to periods. Snapshots of other clusters and branches, and
+/// those that a wrong clock dated in the future, neither expire nor displace any.
 pub(crate) fn plan<'a>(
     all: &'a [Snapshot],
     policy: &Policy,
@@ -39,7 +58,7 @@ pub(crate) fn plan<'a>(
     let mut histories = BTreeMap::<_, Vec<&Snapshot>>::new();
     for one in all
         .iter()
-        .filter(|one| !one.is_foreign(cluster) && one.uploaded <= now.timestamp())
+        .filter(|one| one.is_owned_by(cluster) && one.uploaded <= now.timestamp())
     {
         histories
             .entry((&one.host, identity(one), &one.static_uid))
@@ -49,7 +68,7 @@ pub(crate) fn plan<'a>(
 
     let mut plan = RetentionPlan::default();
     for mut history in histories.into_values() {
-        history.sort_by_key(|one| Reverse(one.uploaded));
+        history.reverse();
         let mut kept = kept_attempts(&history, now);
         // Separately, so that a live snapshot never displaces a consistent one.
         let complete = history.iter().copied().filter(|one| one.is_complete());

@@ -24,6 +24,11 @@ impl Selection {
         self.at.is_some() || self.id.is_some() || self.extent != Extent::default()
     }
 
+    /// Whether the owner has left the choice of the copy to us.
+    pub(crate) fn is_newest(&self) -> bool {
+        self.at.is_none() && self.id.is_none() && self.trashed.is_none()
+    }
+
     /// For the command that continues an interrupted one, which must not fall back on the last snapshot.
     pub(crate) fn options(&self) -> String {
         let at = self.at.map(|at| format!(" --at {at}"));

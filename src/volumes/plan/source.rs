@@ -1,13 +1,17 @@
 //! Which copy of a claim's data a restore uses. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_client::ObjectKey;
 
 use super::PlanError;
+use super::presence::Presence;
 use super::selection::Selection;
 use crate::host;
 use crate::local_storage::trash::TrashedVolume;
+use crate::repository::lineage;
+use crate::repository::listing::{Listing, check_readable};
+use crate::repository::restic::Restic;
 use crate::repository::snapshot::Snapshot;
 use crate::task::{Action, Destination, Extent};
 
@@ -96,10 +100,29 @@ pub(crate) struct Copies {
     /// Incomplete ones too.
     pub(crate) snapshots: Vec<Snapshot>,
     pub(crate) trash: Vec<TrashedVolume>,
+    /// This cluster's lineage. Empty if no repository was listed.
     pub(crate) cluster: String,
+    /// See [`Listing::unreadable`].
+    pub(crate) unreadable: BTreeSet<String>,
+    /// The nodes whose trash is not known in full.
+    pub(crate) silent_nodes: Vec<String>,
 }
 
 impl Copies {
+    /// Those in a repository.
+    pub(crate) fn of(restic: &Restic, listing: Listing) -> Self {
+        Self::default().with(&restic.repository.cluster, listing)
+    }
+
+    pub(crate) fn with(self, cluster: &str, listing: Listing) -> Self {
+        Self {
+            snapshots: listing.snapshots,
+            unreadable: listing.unreadable,
+            cluster: cluster.to_owned(),
+            ..self
+        }
+    }
+
     /// The newest whole copy, unless `selection` names another.
     pub(crate) fn choose(
         &self,
@@ -131,16 +154,59 @@ impl Copies {
         candidates.retain(|one| !one.is_foreign(&self.cluster));
         let own = selection.find(&candidates, claim, None).ok();
         let is_newest =
-            |entry: &&TrashedVolume| own.as_ref().is_none_or(|own| own.time < entry.deleted);
+            |entry: &&TrashedVolume| own.as_ref().is_none_or(|own| self.is_later(entry, own));
         if let Some(entry) = trashed.rfind(|one| !one.is_replaced).filter(is_newest) {
             return Ok(Source::Trash(entry.clone()));
         }
 
+        if selection.is_newest() {
+            check_readable(&self.unreadable)?;
+        }
         let snapshot = own.map_or(found, Ok)?;
         if !snapshot.is_complete() && !selection.extent.allows_damage {
             return Err(PlanError::Incomplete(snapshot.short_id().to_owned()));
         }
         Ok(Source::Snapshot(snapshot, selection.extent.clone()))
+    }
+
+    /// Whether a volume in the trash is newer than the last snapshot of its claim.
+    fn is_later(&self, entry: &TrashedVolume, last: &Snapshot) -> bool {
+        // A claim has one volume after another, so their snapshots give their order. That does not hold for a replicated volume,
+        // which may be in the trash several times, nor for one that was later used on another node.
+        let own = self
+            .of_lineage()
+            .rfind(|snapshot| snapshot.volume == entry.volume);
+        if entry.persistent_volume.is_none() && own.is_some_and(|own| own.node == entry.node) {
+            return last.volume == entry.volume;
+        }
+        last.time < entry.deleted
+    }
+
+    /// What a claim gets that is created again from a backup of the cluster, in which it had `volume` on `node`.
+    pub(crate) fn find_volume(
+        &self,
+        claim: &ObjectKey,
+        volume: &str,
+        node: Option<&str>,
+    ) -> Presence<Source> {
+        if let Some(source) = self.choose_volume(claim, volume) {
+            return Presence::Present(source);
+        }
+        let may_have_it = |silent: &&String| node.is_none_or(|node| node == *silent);
+        if let Some(silent) = self.silent_nodes.iter().find(may_have_it) {
+            return Presence::Unknown(PlanError::SilentNode(silent.clone()));
+        }
+        if let Some(failed) = self
+            .snapshots
+            .iter()
+            .rfind(|snapshot| snapshot.volume == volume && !snapshot.is_complete())
+        {
+            return Presence::Unknown(PlanError::Incomplete(failed.short_id().to_owned()));
+        }
+        if self.cluster.is_empty() {
+            return Presence::Absent;
+        }
+        Presence::absent_if(self.check_lists_cluster())
     }
 
     /// The newest copy of this very volume, or else of the claim. A later claim of the same name may have been an empty one.
@@ -186,15 +252,36 @@ impl Copies {
             by_volume.remove(volume);
         }
 
+        // Clocks decide nothing here: the owner knows which branch is the real cluster.
+        let chosen_snapshot = chosen.and_then(Source::snapshot);
+        let is_rival = |other: &&Snapshot| {
+            other.is_complete()
+                && chosen_snapshot.is_some_and(|chosen| {
+                    other.volume == chosen.volume
+                        && other.cluster != chosen.cluster
+                        && other.time > chosen.time
+                        && !other.cluster.is_empty()
+                })
+        };
+        let rival = snapshots.clone().rfind(is_rival).map(|other| {
+            format!(
+                "branch {} of this cluster has a snapshot of {host} with a later time ({:.0}); to use that instead, add --snapshot {}",
+                lineage::branch_name(&other.cluster),
+                other.time,
+                other.short_id()
+            )
+        });
+
         let failed = snapshots
             .next_back()
-            .filter(|last| !last.is_complete() && chosen.and_then(Source::snapshot) != Some(*last));
+            .filter(|last| !last.is_complete() && chosen_snapshot != Some(*last));
         let failed = failed.map(|last| format!("the last snapshot of {host} is incomplete, and is skipped; for what it has: --snapshot {} --partial", last.short_id()));
         by_volume
             .values()
             .map(|copy| {
                 format!("claim {host} was created more than once, and has another copy {copy}")
             })
+            .chain(rival)
             .chain(failed)
             .collect()
     }
@@ -242,6 +329,7 @@ mod tests {
                 snapshots: snapshots.to_vec(),
                 trash: vec![trashed],
                 cluster: "ours".into(),
+                ..Copies::default()
             };
             let selection = Selection {
                 id: id.map(str::to_owned),

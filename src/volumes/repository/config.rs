@@ -6,7 +6,7 @@ use sampan_client::{Client, Error, Patch};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::snapshot::Consistency;
+use super::snapshot::{Consistency, Position};
 use super::{NAME, NAMESPACE, unless_gone};
 use crate::plan::deleted::DeletedVolumes;
 
@@ -111,9 +111,19 @@ pub struct Status {
     pub warning: Option<String>,
     pub bytes: Option<u64>,
     pub pause_millis: Option<u64>,
+    /// Of the volume's last snapshot. A listing that has none as recent is partial.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub position: Option<Position>,
+    /// The volume waits to be restored, and had a snapshot in the repository that the cluster used before.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub had_snapshot: bool,
 }
 
 impl Status {
+    pub(crate) fn expects_snapshot(&self) -> bool {
+        self.last_success.is_some() || self.had_snapshot
+    }
+
     pub(crate) fn succeeded(now: Timestamp) -> Self {
         Self {
             last_success: Some(now),

@@ -8,19 +8,30 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_client::{Client, ListParams};
 use serde_json::json;
 
-use super::config::{CHECKED_PART, Config, DAMAGE, DELETED, Policy};
+use super::config::{CHECKED_PART, ClusterJob, Config, DAMAGE, DELETED, Policy};
 use super::restic::{Call, Error, Restic};
 use super::snapshot::Snapshot;
 use super::{NotSetUp, blocking, owner_password};
+use crate::Volume;
 use crate::plan::retention;
+use crate::plan::source::Copies;
 
 pub(super) const MAX_IDS_PER_CALL: usize = 1000;
 pub(super) const CHECK_PARTS: u32 = 20;
 
 /// Applies the retention policy to each volume and to the cluster, and frees the space.
 pub async fn prune(client: &Client, restic: Restic) -> anyhow::Result<()> {
+    // What the cluster records before the listing has to be in it.
+    let recorded = Volume::list(client).await?;
+    let has_backup = Config::load(client)
+        .await?
+        .status(ClusterJob::Backup)
+        .expects_snapshot();
     let lister = restic.clone();
-    let all = blocking(move || lister.all_snapshots_strictly()).await?;
+    let copies = Copies::of(&restic, blocking(move || lister.list_verified()).await?);
+    retention::check_listing(&copies, &recorded, has_backup).context("nothing was pruned")?;
+
+    let all = copies.snapshots;
     let volumes: Vec<PersistentVolume> = client.list(None, &ListParams::default()).await?;
     let existing = volumes
         .into_iter()
@@ -63,7 +74,7 @@ pub(super) fn expire(
     if !plan.snapshots.is_empty() {
         forget(&plan.snapshots)?;
         // restic may exit with 0 although it could not.
-        let left = restic.all_snapshots()?;
+        let left = restic.list()?.whole()?;
         anyhow::ensure!(
             left.iter()
                 .all(|one| !plan.snapshots.contains(one.id.as_str())),

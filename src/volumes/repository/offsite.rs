@@ -2,7 +2,7 @@
 //!
 //! It has a retention of its own, so what is deleted from the first repository stays in this one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -185,20 +185,37 @@ async fn open(client: &Client, first: &Restic) -> anyhow::Result<Restic> {
     })
 }
 
+/// The cluster's own snapshots that have not expired. Its ancestors copy theirs, so of those it takes only what it still
+/// depends on: the last of a volume that has no later one.
+fn worth_copying(all: &[Snapshot], cluster: &str, expired: &BTreeSet<&str>) -> Vec<Snapshot> {
+    let visible = all.iter().filter(|snapshot| !snapshot.is_foreign(cluster));
+    let last = BTreeMap::from_iter(
+        visible
+            .clone()
+            .map(|snapshot| (&snapshot.volume, &snapshot.id)),
+    );
+    let is_wanted = |snapshot: &&Snapshot| {
+        if snapshot.is_owned_by(cluster) {
+            !expired.contains(snapshot.id.as_str())
+        } else {
+            *last[&snapshot.volume] == snapshot.id
+        }
+    };
+    visible.filter(is_wanted).cloned().collect()
+}
+
 /// Those of `wanted` that have no complete copy. A copy has an ID of its own.
 fn missing<'a>(wanted: &'a [Snapshot], copies: &[Snapshot]) -> Vec<&'a Snapshot> {
     let copied = BTreeSet::from_iter(
         copies
             .iter()
             .filter(|one| one.is_complete())
-            .map(|one| (&one.host, one.time)),
+            .map(|one| (&one.host, &one.cluster, one.order.sequence, one.time)),
     );
-    let mut missing = Vec::from_iter(
-        wanted
-            .iter()
-            .rev()
-            .filter(|one| !copied.contains(&(&one.host, one.time))),
-    );
+    let mut missing =
+        Vec::from_iter(wanted.iter().rev().filter(|one| {
+            !copied.contains(&(&one.host, &one.cluster, one.order.sequence, one.time))
+        }));
     // The small ones must not wait for days behind the photos.
     missing.sort_by_key(|one| (one.host != CLUSTER, one.bytes.checked_ilog10()));
     missing
@@ -229,7 +246,10 @@ pub(crate) async fn copy(client: &Client, first: Restic, policy: Policy) -> anyh
     index_leftovers(client, second.clone()).await?;
 
     let copying = blocking(move || {
-        let (all, copies) = (first.snapshots()?, second.all_snapshots()?);
+        let listing = first.list()?;
+        let all = listing.clone().restorable();
+        // An unreadable copy is made again.
+        let copies = second.list()?.snapshots;
         anyhow::ensure!(
             !all.iter()
                 .any(|one| copies.iter().any(|copy| copy.id == one.id)),
@@ -242,15 +262,14 @@ pub(crate) async fn copy(client: &Client, first: Restic, policy: Policy) -> anyh
             began.to_zoned(sampan_ops::backup::schedule::local_zone()),
         );
         let expired = retention::plan(&all, &policy, cluster, &BTreeSet::new(), &now).snapshots;
-        let mut wanted = all.clone();
-        wanted.retain(|one| !one.is_foreign(cluster) && !expired.contains(one.id.as_str()));
+        let wanted = worth_copying(&all, cluster, &expired);
         let mut seen = BTreeSet::new();
         let ids = missing(&wanted, &copies)
             .into_iter()
             .flat_map(|one| one.receipt.iter().chain([&one.id]));
         let ids = Vec::from_iter(ids.map(String::as_str).filter(|id| seen.insert(*id)));
         if ids.is_empty() {
-            return Ok(());
+            return listing.whole().map(drop);
         }
 
         for ids in ids.chunks(MAX_IDS_PER_CALL) {
@@ -264,9 +283,9 @@ pub(crate) async fn copy(client: &Client, first: Restic, policy: Policy) -> anyh
             })?;
         }
         // restic skips a snapshot that it cannot load, and exits with 0.
-        let left = missing(&wanted, &second.all_snapshots()?).len();
+        let left = missing(&wanted, &second.list()?.snapshots).len();
         anyhow::ensure!(left == 0, OffsiteError::Incomplete(left));
-        Ok(())
+        listing.whole().map(drop)
     });
 
     let mut copying = std::pin::pin!(copying);
@@ -302,13 +321,41 @@ pub async fn maintain(client: &Client, first: Restic) -> anyhow::Result<()> {
         if !config.text(APPEND_ONLY).is_empty() {
             return Ok(());
         }
-        maintenance::expire(
-            &second,
-            &second.all_snapshots_strictly()?,
-            &policy,
-            &config.deleted().expired(&policy),
-        )
+        let all = second.list_verified()?.whole()?;
+        // If that is wrong, a prune deletes all data.
+        if all.is_empty() {
+            return Ok(());
+        }
+        maintenance::expire(&second, &all, &policy, &config.deleted().expired(&policy))
     })
     .await?;
     Ok(Config::write(client, json!({CHECKED_PART: part.to_string()})).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_branch_copies_of_its_ancestor_only_what_it_depends_on() {
+        let stored = [
+            ("1", "a", "db"),
+            ("2", "a", "photos"),
+            ("3", "a", "photos"),
+            ("4", "a/b", "db"),
+            ("5", "a/b", "db"),
+            ("6", "a/c", "photos"),
+        ];
+        let all = stored.map(|(id, cluster, volume)| Snapshot {
+            id: id.into(),
+            cluster: cluster.into(),
+            volume: volume.into(),
+            ..Snapshot::default()
+        });
+        let wanted = worth_copying(&all, "a/b", &["4"].into());
+        assert_eq!(
+            Vec::from_iter(wanted.iter().map(Snapshot::short_id)),
+            ["3", "5"]
+        );
+    }
 }

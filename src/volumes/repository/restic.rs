@@ -16,9 +16,10 @@ use sampan_client::Client;
 use sampan_config::Settings;
 use serde_json::Value;
 
-use super::Repository;
 use super::control::{Control, NoSpace, Reserve};
+use super::listing::ListingGap;
 use super::lock::{self, ClusterNodes, LockHolder, LockWatcher};
+use super::{Repository, lineage};
 
 const INHERITED: [&str; 12] = [
     "PATH",
@@ -132,8 +133,13 @@ pub(crate) struct Call<'a> {
     pub(crate) writes_to: Option<&'a Path>,
     /// It may work for long without a transfer.
     pub(crate) is_long: bool,
-    /// A snapshot that cannot be loaded is an error, where restic only warns.
-    pub(crate) needs_all_snapshots: bool,
+}
+
+/// What a successful run has printed.
+pub(super) struct Output {
+    pub(super) text: String,
+    /// The short IDs of the snapshots that it could not load.
+    pub(super) skipped_snapshots: BTreeSet<String>,
 }
 
 enum Line {
@@ -154,7 +160,8 @@ struct Transcript {
     is_disk_full: bool,
     has_unreadable_file: bool,
     damaged_files: BTreeSet<String>,
-    has_skipped_snapshot: bool,
+    skipped_snapshots: BTreeSet<String>,
+    has_failed_listing: bool,
 }
 
 impl Restic {
@@ -177,6 +184,7 @@ impl Restic {
         settings: &Settings,
         control: Control,
     ) -> anyhow::Result<Self> {
+        lineage::await_branch(settings).await?;
         let repository = Repository::load(client).await?;
         Ok(Self {
             nodes: Some(ClusterNodes::new(client)),
@@ -193,10 +201,11 @@ impl Restic {
 
     /// Like [`Self::run`], but waits for no lock.
     pub(super) fn run_once(&self, arguments: &[&str]) -> Result<String, Error> {
-        self.call_once(&Call {
+        let call = Call {
             arguments,
             ..Call::default()
-        })
+        };
+        Ok(self.call_once(&call)?.text)
     }
 
     /// The sorted IDs of the repository's `locks` or `snapshots`. Every version of restic fails if it cannot list them.
@@ -212,9 +221,10 @@ impl Restic {
     /// Returns the standard output. Removes dead locks, and waits for others.
     pub(crate) fn call(&self, call: &Call<'_>) -> Result<String, Error> {
         let began = Instant::now();
+        let attempt = || self.call_once(call).map(|output| output.text);
         let mut watcher = None;
         loop {
-            let result = self.call_once(call);
+            let result = attempt();
             if !matches!(result, Err(Error::Locked(_))) {
                 return result;
             }
@@ -227,11 +237,7 @@ impl Restic {
                 continue;
             }
             if began.elapsed() >= self.lock_timeout {
-                return if is_free {
-                    self.call_once(call)
-                } else {
-                    result
-                };
+                return if is_free { attempt() } else { result };
             }
             std::thread::sleep(LOCK_RETRY.max(began.elapsed() / 4).min(OPEN_TIMEOUT / 8));
         }
@@ -302,7 +308,7 @@ impl Restic {
         Ok((command, ca.map(|(file, _)| file)))
     }
 
-    fn call_once(&self, call: &Call<'_>) -> Result<String, Error> {
+    pub(super) fn call_once(&self, call: &Call<'_>) -> Result<Output, Error> {
         let (mut command, _ca) = self.command(call)?;
         // A copy locks its destination in spite of that option.
         let may_lock = call.source.is_some() || !call.arguments.contains(&"--no-lock");
@@ -345,10 +351,16 @@ impl Restic {
             transcript.add(line, &self.control);
         }
         match status.code() {
-            Some(0) if call.needs_all_snapshots && transcript.has_skipped_snapshot => {
+            Some(0)
+                if transcript.has_failed_listing
+                    && call.arguments.first() == Some(&"snapshots") =>
+            {
                 Err(self.failure(&transcript))
             }
-            Some(0) if transcript.damaged_files.is_empty() => Ok(transcript.output),
+            Some(0) if transcript.damaged_files.is_empty() => Ok(Output {
+                text: transcript.output,
+                skipped_snapshots: transcript.skipped_snapshots,
+            }),
             Some(INCOMPLETE) if call.arguments.first() == Some(&"backup") => {
                 Err(Error::Incomplete {
                     message: self.message(&transcript),
@@ -531,7 +543,11 @@ impl Transcript {
             self.damaged_files
                 .insert(rest.split(": ").next().unwrap_or(rest).to_owned());
         }
-        self.has_skipped_snapshot |= text.contains("load snapshot");
+        match ListingGap::parse(&text) {
+            Some(ListingGap::Snapshot(id)) => _ = self.skipped_snapshots.insert(id),
+            Some(ListingGap::Unknown) => self.has_failed_listing = true,
+            None => {}
+        }
         let is_noise = |line: &&str| {
             line.is_empty()
                 || line.starts_with("Is there a repository")

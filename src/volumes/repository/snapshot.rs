@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::receipt;
 use super::restic::{Call, Restic};
+use super::{lineage, receipt};
+use crate::plan::history;
 
 /// On all of our snapshots. No other snapshot of the repository is read or forgotten.
 pub(crate) const OURS: &str = "sampan";
-const LIST: [&str; 5] = ["snapshots", "--json", "--no-lock", "--tag", OURS];
 /// Nodes refuse a repository with a format that they do not know, but ignore unknown tags.
 const FORMAT: &str = "1";
+/// Numbers the tags within the format. Those of schema 2 hold an [`Order`]; version 0.3 and older wrote no such number.
+const SCHEMA: &str = "2";
+const OLDER_VOLUMES_TAG: &str = "has-older-volumes";
 /// The host of the cluster's backups. A volume's is `NAMESPACE/CLAIM`.
 pub const CLUSTER: &str = "cluster";
 
@@ -44,6 +46,54 @@ impl Consistency {
     }
 }
 
+/// Where a snapshot is in the history of its lineage. All of it is zero or empty before schema 2.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Order {
+    /// Greater than that of each earlier snapshot of its branch, but not consecutive.
+    pub sequence: u64,
+    /// The latest time on a snapshot without a sequence number that came before this one, or before its branch.
+    pub after: Option<Timestamp>,
+    /// For each ancestor of its branch, the root first: the last sequence number before the branch began.
+    pub fork: Vec<u64>,
+}
+
+impl Order {
+    fn tags(&self) -> Vec<String> {
+        if self.sequence == 0 {
+            return Vec::new();
+        }
+        let mut tags = vec![
+            format!("schema={SCHEMA}"),
+            format!("sequence={}", self.sequence),
+        ];
+        tags.extend(self.after.map(|time| format!("after={time}")));
+        if !self.fork.is_empty() {
+            let numbers = Vec::from_iter(self.fork.iter().map(u64::to_string));
+            tags.push(format!("fork={}", numbers.join("/")));
+        }
+        tags
+    }
+
+    fn of_tags(text: impl Fn(&str) -> String) -> Self {
+        Self {
+            sequence: text("sequence").parse().unwrap_or(0),
+            after: text("after").parse().ok(),
+            fork: text("fork")
+                .split('/')
+                .map_while(|number| number.parse().ok())
+                .collect(),
+        }
+    }
+}
+
+/// Compares two snapshots of one lineage: the later one is the greater.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Position {
+    pub generation: usize,
+    pub sequence: u64,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Snapshot {
@@ -68,8 +118,12 @@ pub struct Snapshot {
     pub allocated_bytes: u64,
     /// Some file is sparse.
     pub has_holes: bool,
-    /// The UID of the cluster's namespace `kube-system`. Version 0.2 recorded none.
+    /// The lineage of the cluster that took it. Version 0.2 recorded none, and version 0.3 takes a branch for another cluster.
     pub cluster: String,
+    pub order: Order,
+    /// On a cluster's backup: the cluster has volumes of which version 0.2 took snapshots.
+    #[serde(skip)]
+    pub has_older_volumes: bool,
     /// The ID of its run's receipt.
     #[serde(skip)]
     pub receipt: Option<String>,
@@ -82,8 +136,8 @@ pub struct Snapshot {
 }
 
 #[derive(Deserialize)]
-struct ResticSnapshot {
-    id: String,
+pub(super) struct ResticSnapshot {
+    pub(super) id: String,
     #[serde(default)]
     hostname: String,
     tags: Option<Vec<String>>,
@@ -109,20 +163,22 @@ impl Snapshot {
         let known = [("cluster", &self.cluster), ("static", &self.static_uid)]
             .into_iter()
             .filter(|(_, id)| !id.is_empty());
-        let identities = String::from_iter(known.map(|(key, id)| format!(",{key}={id}")));
+        let mut optional = Vec::from_iter(known.map(|(key, id)| format!("{key}={id}")));
+        optional.extend(self.order.tags());
+        optional.extend(self.has_older_volumes.then(|| OLDER_VOLUMES_TAG.to_owned()));
+        let optional = String::from_iter(optional.iter().map(|tag| format!(",{tag}")));
         [
             format!("--host={}", self.host),
             format!(
                 "--tag={OURS},{consistency},format={FORMAT},taken={time},run={run},volume={volume},node={node},\
-                 class={storage_class},capacity={capacity},bytes={bytes},allocated={allocated_bytes},sparse={has_holes}{identities}"
+                 class={storage_class},capacity={capacity},bytes={bytes},allocated={allocated_bytes},sparse={has_holes}{optional}"
             ),
         ]
     }
 
-    fn parse_all(json: &str) -> anyhow::Result<Vec<Self>> {
-        let stored: Option<Vec<ResticSnapshot>> =
-            serde_json::from_str(json).context("cannot understand restic's list of snapshots")?;
-        let stored = stored.unwrap_or_default();
+    /// Those that are ours, oldest first.
+    pub(super) fn of_restic(mut stored: Vec<ResticSnapshot>) -> anyhow::Result<Vec<Self>> {
+        stored.retain(|snapshot| snapshot.tags.iter().flatten().any(|tag| tag == OURS));
         let receipts = BTreeMap::from_iter(stored.iter().filter_map(|one| {
             let run = one
                 .tags
@@ -174,18 +230,44 @@ impl Snapshot {
                 allocated_bytes: text("allocated").parse().unwrap_or(0),
                 has_holes: text("sparse") == "true",
                 cluster: text("cluster"),
+                order: Order::of_tags(text),
+                has_older_volumes: values.contains_key(OLDER_VOLUMES_TAG),
                 receipt,
                 is_disowned: values.contains_key(Consistency::Incomplete.name()),
                 uploaded: uploaded.unwrap_or(time),
             });
         }
-        all.sort_by_key(|one| one.time);
+        history::sort(&mut all);
         Ok(all)
     }
 
-    /// Whether it is known to be of another cluster than this one.
+    /// Whether it is known to be neither of this cluster nor of one from which that was restored.
     pub fn is_foreign(&self, cluster: &str) -> bool {
-        !self.cluster.is_empty() && self.cluster != cluster
+        !self.cluster.is_empty() && !lineage::includes(cluster, &self.cluster)
+    }
+
+    /// Whether this cluster may prune it. What version 0.2 wrote belongs to no branch.
+    pub(crate) fn is_owned_by(&self, cluster: &str) -> bool {
+        self.cluster == cluster || (self.cluster.is_empty() && lineage::generation(cluster) == 0)
+    }
+
+    pub(crate) fn is_numbered(&self) -> bool {
+        self.order.sequence > 0
+    }
+
+    pub(crate) fn position(&self) -> Position {
+        Position {
+            generation: lineage::generation(&self.cluster),
+            sequence: self.order.sequence,
+        }
+    }
+
+    /// Times are shown in seconds, so all of that second counts.
+    pub(crate) fn is_taken_by(&self, at: Option<Timestamp>) -> bool {
+        at.is_none_or(|at| {
+            self.time <= at
+                || (at.subsec_nanosecond() == 0 && self.time.as_second() == at.as_second())
+        })
     }
 
     pub fn is_complete(&self) -> bool {
@@ -198,26 +280,6 @@ impl Snapshot {
 }
 
 impl Restic {
-    /// Oldest first. Takes no lock, so that a dead cluster's stale lock does not block its restore.
-    pub fn all_snapshots(&self) -> anyhow::Result<Vec<Snapshot>> {
-        Snapshot::parse_all(&self.run(&LIST)?)
-    }
-
-    /// For decisions to delete: reads the repository itself, and fails where restic would skip an unreadable snapshot.
-    pub(crate) fn all_snapshots_strictly(&self) -> anyhow::Result<Vec<Snapshot>> {
-        let uncached = Self {
-            has_cache: false,
-            ..self.clone()
-        };
-        let call = Call {
-            arguments: &LIST,
-            is_long: true,
-            needs_all_snapshots: true,
-            ..Call::default()
-        };
-        Snapshot::parse_all(&uncached.call(&call)?)
-    }
-
     /// Downloads, decrypts and verifies every file of a snapshot, and writes nothing.
     pub fn read_through(&self, snapshot: &Snapshot) -> anyhow::Result<()> {
         self.call(&Call {
@@ -228,28 +290,16 @@ impl Restic {
         })?;
         Ok(())
     }
-
-    /// Those that can be restored, oldest first.
-    pub fn snapshots(&self) -> anyhow::Result<Vec<Snapshot>> {
-        let mut all = self.all_snapshots()?;
-        all.retain(Snapshot::is_complete);
-        Ok(all)
-    }
 }
 
-/// The last of `all` that `is_wanted` and was taken by `at`. Times are shown in seconds, so all of that second counts.
+/// The last of `all` that `is_wanted` and was taken by `at`.
 pub fn latest(
     all: &[Snapshot],
     at: Option<Timestamp>,
     is_wanted: impl Fn(&Snapshot) -> bool,
 ) -> Option<&Snapshot> {
-    let is_in_time = |one: &Snapshot| {
-        at.is_none_or(|at| {
-            one.time <= at
-                || (at.subsec_nanosecond() == 0 && one.time.as_second() == at.as_second())
-        })
-    };
-    all.iter().rfind(|one| is_in_time(one) && is_wanted(one))
+    all.iter()
+        .rfind(|snapshot| snapshot.is_taken_by(at) && is_wanted(snapshot))
 }
 
 #[cfg(test)]
@@ -263,9 +313,40 @@ mod tests {
             "volume=pvc-1","node=pi","class=local-path","capacity=1Gi","bytes=7","allocated=4096","sparse=true"]},
         {"id":"cc","hostname":"laptop","tags":["sampan"]}]"#;
 
+    fn parse_all(json: &str) -> anyhow::Result<Vec<Snapshot>> {
+        Snapshot::of_restic(serde_json::from_str(json)?)
+    }
+
+    #[test]
+    fn schema_2_is_read_and_written() {
+        let tags = "sampan,frozen,format=1,taken=2026-07-01T00:00:00Z,run=,volume=,node=pi,class=,capacity=,bytes=7,allocated=0,\
+            sparse=false,cluster=uid/0a1b2c3d/4e5f6a7b,schema=2,sequence=90,after=2026-06-01T00:00:00Z,fork=0/41,has-older-volumes";
+        let stored = serde_json::json!([{"id": "aa", "hostname": "cluster", "tags": Vec::from_iter(tags.split(','))}]);
+        let snapshot = &parse_all(&stored.to_string()).unwrap()[0];
+        assert_eq!(snapshot.arguments()[1], format!("--tag={tags}"));
+        assert_eq!(
+            snapshot.position(),
+            Position {
+                generation: 2,
+                sequence: 90
+            }
+        );
+        assert_eq!(snapshot.order.fork, [0, 41]);
+
+        for (cluster, is_foreign, is_owned) in [
+            ("uid/0a1b2c3d/4e5f6a7b", false, true),
+            ("uid/0a1b2c3d/4e5f6a7b/ffffffff", false, false),
+            ("uid/0a1b2c3d/4e5f6a7bff", true, false),
+            ("uid/0a1b2c3d", true, false),
+        ] {
+            assert_eq!(snapshot.is_foreign(cluster), is_foreign, "{cluster}");
+            assert_eq!(snapshot.is_owned_by(cluster), is_owned, "{cluster}");
+        }
+    }
+
     #[test]
     fn format_1_is_read_and_written() {
-        let all = Snapshot::parse_all(FORMAT_1).unwrap();
+        let all = parse_all(FORMAT_1).unwrap();
         assert_eq!(
             Vec::from_iter(all.iter().map(|one| one.consistency)),
             [Consistency::Frozen, Consistency::Live]
@@ -275,8 +356,7 @@ mod tests {
             "--host=home/photos --tag=sampan,frozen,format=1,taken=2026-07-01T00:00:00.5Z,run=r,volume=pvc-1,node=pi,\
              class=local-path,capacity=1Gi,bytes=7,allocated=4096,sparse=true"
         );
-        assert!(Snapshot::parse_all(&FORMAT_1.replace("format=1", "format=2")).is_err());
-        assert_eq!(Snapshot::parse_all("null").unwrap(), []);
+        assert!(parse_all(&FORMAT_1.replace("format=1", "format=2")).is_err());
     }
 
     #[test]
@@ -285,7 +365,7 @@ mod tests {
             {"id":"aa","tags":["sampan","frozen","format=1","taken=2026-07-01T00:00:00Z","run=1","cluster=c","needs-receipt"]},
             {"id":"bb","tags":["sampan","frozen","format=1","taken=2026-07-02T00:00:00Z","run=2","cluster=c","needs-receipt"]},
             {"id":"cc","tags":["sampan","receipt=1"],"time":"2026-07-01T02:00:01.5+02:00"}]"#;
-        let all = Snapshot::parse_all(stored).unwrap();
+        let all = parse_all(stored).unwrap();
         let found = Vec::from_iter(
             all.iter()
                 .map(|one| (one.is_complete(), one.receipt.as_deref())),
@@ -296,7 +376,7 @@ mod tests {
 
     #[test]
     fn a_time_selects_the_last_snapshot_up_to_it() {
-        let all = Snapshot::parse_all(FORMAT_1).unwrap();
+        let all = parse_all(FORMAT_1).unwrap();
         for (at, expected) in [
             ("2026-06-30T23:59:59Z", None),
             ("2026-07-01T00:00:00Z", Some("aa")),

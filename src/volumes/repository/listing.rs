@@ -1,0 +1,176 @@
+//! Lists a repository's snapshots, and what of them could not be read.
+//!
+//! restic only warns of a snapshot that it cannot load, and up to version 0.16 also of a listing that fails altogether.
+
+use std::collections::BTreeSet;
+
+use anyhow::Context as _;
+
+use super::restic::{Call, Restic};
+use super::snapshot::{ResticSnapshot, Snapshot};
+use crate::plan::PlanError;
+
+const LIST: [&str; 3] = ["snapshots", "--json", "--no-lock"];
+const SHORT_ID_LENGTH: usize = 8;
+
+#[derive(Debug, Clone, Default)]
+pub struct Listing {
+    /// Incomplete ones too, in the order of [`crate::plan::history::sort`].
+    pub snapshots: Vec<Snapshot>,
+    /// The short IDs of the snapshots that could not be read. Any of them may be the newest of any claim.
+    pub unreadable: BTreeSet<String>,
+}
+
+impl Listing {
+    /// What the owner has to know if only the readable snapshots are used.
+    pub fn warning(&self) -> Option<String> {
+        Some(check_readable(&self.unreadable).err()?.to_string())
+    }
+
+    /// All snapshots. Fails if one cannot be read.
+    pub fn whole(self) -> anyhow::Result<Vec<Snapshot>> {
+        check_readable(&self.unreadable)?;
+        Ok(self.snapshots)
+    }
+
+    /// The readable snapshots that can be restored.
+    pub fn restorable(mut self) -> Vec<Snapshot> {
+        self.snapshots.retain(Snapshot::is_complete);
+        self.snapshots
+    }
+
+    /// Like [`Self::restorable`], but fails where an unreadable one could be the right choice: if the owner has named no time.
+    pub fn candidates(
+        self,
+        has_time: bool,
+        warn: impl FnOnce(&str),
+    ) -> anyhow::Result<Vec<Snapshot>> {
+        if !has_time {
+            check_readable(&self.unreadable)?;
+        }
+        if let Some(warning) = self.warning() {
+            warn(&warning);
+        }
+        Ok(self.restorable())
+    }
+}
+
+pub(crate) fn check_readable(unreadable: &BTreeSet<String>) -> Result<(), PlanError> {
+    if unreadable.is_empty() {
+        return Ok(());
+    }
+    let first = Vec::from_iter(unreadable.iter().take(5).map(String::as_str));
+    Err(PlanError::Unreadable {
+        count: unreadable.len(),
+        ids: first.join(", "),
+    })
+}
+
+/// What a warning of restic means for a listing.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum ListingGap {
+    /// The snapshot with this short ID is left out.
+    Snapshot(String),
+    /// Any number of them are.
+    Unknown,
+}
+
+impl ListingGap {
+    pub(super) fn parse(line: &str) -> Option<Self> {
+        if !line.contains("load snapshot") && !line.starts_with("Ignoring ") {
+            return None;
+        }
+        let named = ["could not load snapshot ", "Ignoring \""]
+            .iter()
+            .find_map(|start| line.strip_prefix(start));
+        let id = named.and_then(|rest| rest.get(..SHORT_ID_LENGTH));
+        Some(
+            match id.filter(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit())) {
+                Some(id) => Self::Snapshot(id.to_owned()),
+                None => Self::Unknown,
+            },
+        )
+    }
+}
+
+impl Restic {
+    /// Takes no lock, so that a dead cluster's stale lock does not block its restore.
+    pub fn list(&self) -> anyhow::Result<Listing> {
+        let listing = self.list_expecting(&[])?;
+        if self.has_cache && !listing.unreadable.is_empty() {
+            // The damage may be in the cache.
+            return self.uncached().list_expecting(&[]);
+        }
+        Ok(listing)
+    }
+
+    /// For decisions to delete or to start empty. Reads the repository itself, and compares with a second listing, so that it
+    /// does not depend on the wording of restic's warnings.
+    pub(crate) fn list_verified(&self) -> anyhow::Result<Listing> {
+        let restic = self.uncached();
+        restic.list_expecting(&restic.list_files("snapshots")?)
+    }
+
+    fn uncached(&self) -> Self {
+        Self {
+            has_cache: false,
+            ..self.clone()
+        }
+    }
+
+    fn list_expecting(&self, ids: &[String]) -> anyhow::Result<Listing> {
+        let output = self.call_once(&Call {
+            arguments: &LIST,
+            // Without the cache, each snapshot is a small request.
+            is_long: !ids.is_empty(),
+            ..Call::default()
+        })?;
+        let stored: Option<Vec<ResticSnapshot>> = serde_json::from_str(&output.text)
+            .context("cannot understand restic's list of snapshots")?;
+        let stored = stored.unwrap_or_default();
+
+        let loaded = BTreeSet::from_iter(stored.iter().map(|snapshot| &snapshot.id));
+        let missing = ids.iter().filter(|id| !loaded.contains(id));
+        let mut unreadable = output.skipped_snapshots;
+        unreadable.extend(missing.map(|id| id[..SHORT_ID_LENGTH].to_owned()));
+        Ok(Listing {
+            snapshots: Snapshot::of_restic(stored)?,
+            unreadable,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_warnings_of_each_version_are_gaps() {
+        let snapshot = || Some(ListingGap::Snapshot("0123abcd".to_owned()));
+        for (line, expected) in [
+            (
+                "could not load snapshots: List failed, server response: 503",
+                Some(ListingGap::Unknown),
+            ),
+            (
+                "could not load snapshot 0123abcd: load <snapshot/0123abcd99>: invalid data returned",
+                snapshot(),
+            ),
+            (
+                r#"Ignoring "0123abcd99": failed to load snapshot 0123abcd: invalid data returned"#,
+                snapshot(),
+            ),
+            (
+                r#"Ignoring "": context canceled"#,
+                Some(ListingGap::Unknown),
+            ),
+            (
+                "List(snapshot) returned error, retrying after 1s: 503",
+                None,
+            ),
+            ("subprocess ssh: Welcome", None),
+        ] {
+            assert_eq!(ListingGap::parse(line), expected, "{line}");
+        }
+    }
+}

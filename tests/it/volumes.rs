@@ -3,6 +3,7 @@
 mod accidents;
 mod databases;
 mod failures;
+mod history;
 mod home;
 mod namespace;
 mod offsite;

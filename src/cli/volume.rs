@@ -17,7 +17,7 @@ use sampan_volumes::operator::{Console as _, Operator, RestoredVolume, Selection
 use sampan_volumes::repository::config::Config;
 use sampan_volumes::repository::snapshot::CLUSTER;
 use sampan_volumes::task::Extent;
-use sampan_volumes::{host, local_storage, relative_path, replicated};
+use sampan_volumes::{claim_name, local_storage, relative_path, replicated};
 use serde_json::{Value, json};
 
 use crate::action::actions;
@@ -341,7 +341,7 @@ impl Invocation<'_> {
             [] => self
                 .text(NAMESPACE)
                 .is_none_or(|namespace| claim.split('/').next() == Some(namespace)),
-            claims => claims.iter().any(|one| host(one) == claim),
+            claims => claims.iter().any(|one| claim_name(one) == claim),
         }
     }
 
@@ -370,7 +370,7 @@ impl Invocation<'_> {
 
     async fn list(&self) -> anyhow::Result<()> {
         let mut volumes = self.operator.volumes().await?;
-        volumes.retain(|(volume, _)| self.selects(&volume.host()));
+        volumes.retain(|(volume, _)| self.selects(&volume.claim_name()));
         if volumes.is_empty() {
             print::warn(
                 "note: `sampan volume trash` and `sampan volume snapshots` list the data of deleted claims",
@@ -383,7 +383,7 @@ impl Invocation<'_> {
         {
             anyhow::bail!(
                 "there is no claim {} with a local-path volume",
-                host(missing)
+                claim_name(missing)
             );
         }
         if Config::load(&self.client).await?.policy().is_none() {
@@ -509,18 +509,20 @@ impl Invocation<'_> {
             return Ok(());
         };
         let mut volumes = self.operator.volumes().await?;
-        volumes.retain(|(volume, _)| volume.node == from && self.selects(&volume.host()));
+        volumes.retain(|(volume, _)| volume.node == from && self.selects(&volume.claim_name()));
         anyhow::ensure!(!volumes.is_empty(), "node {from} has no local-path volumes");
         let (mut placed, mut result) = (Vec::<RestoredVolume>::new(), Ok(()));
         for (volume, _) in volumes {
-            if placed.iter().any(|one| one.claim == volume.host()) {
+            if placed.iter().any(|one| one.claim == volume.claim_name()) {
                 continue;
             }
             match self.operator.relocate(&volume.claim, to, &selection).await {
                 Ok(more) => placed.extend(more),
                 Err(error) => {
-                    self.terminal
-                        .note(&format!("sampan: cannot move {}: {error:#}", volume.host()));
+                    self.terminal.note(&format!(
+                        "sampan: cannot move {}: {error:#}",
+                        volume.claim_name()
+                    ));
                     self.operator.abandon().await;
                     result = Err(Reported.into());
                 }

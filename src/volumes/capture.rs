@@ -386,7 +386,7 @@ impl Capture<'_> {
     ) -> Result<Snapshot, restic::Error> {
         let spec = volume.object.spec.clone().unwrap_or_default();
         let mut snapshot = Snapshot {
-            host: volume.host(),
+            host: volume.claim_name(),
             volume: volume.name.clone(),
             node: volume.node.clone(),
             static_uid: volume

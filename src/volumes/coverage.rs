@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use sampan_client::ObjectKey;
 use sampan_kubelet::pod;
 
-use super::host;
+use super::claim_name;
 use super::schedule::Frequency;
 use crate::local_storage::is_ours;
 use crate::static_volume::{self, NotCovered};
@@ -54,7 +54,10 @@ pub(super) fn uncovered(
             None => NotCovered::NoDirectory,
         };
         (Frequency::of(claim).0 != Frequency::Never).then(|| UncoveredData {
-            description: format!("claim {} is not backed up: {name} {reason}", host(&key)),
+            description: format!(
+                "claim {} is not backed up: {name} {reason}",
+                claim_name(&key)
+            ),
             namespace: key.namespace,
         })
     });

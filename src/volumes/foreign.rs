@@ -20,7 +20,7 @@ use serde_json::json;
 
 use crate::local_storage::{NODE_ANNOTATION, PROVISIONED_BY, is_ours};
 use crate::repository::NAMESPACE;
-use crate::{Volume, claim_of, claims_of, host, replicated};
+use crate::{Volume, claim_name, claim_of, claims_of, replicated};
 
 pub(crate) const RETAIN: &str = "Retain";
 /// Follows the name of a retained PersistentVolume, and that of the claim for which it is reserved.
@@ -126,7 +126,7 @@ fn is_in_reach(spec: &PersistentVolumeSpec, node: &Node) -> bool {
 
 /// The name of the reader's Pod, claim and PersistentVolume.
 pub(crate) fn reader_name(claim: &ObjectKey) -> String {
-    let digest = sampan_pki::join::authority_hash(&host(claim));
+    let digest = sampan_pki::join::authority_hash(&claim_name(claim));
     format!("sampan-convert-{digest:.16}")
 }
 

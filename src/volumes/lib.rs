@@ -86,7 +86,7 @@ impl Volume {
     pub async fn list(client: &Client) -> Result<Vec<Self>, Error> {
         let all: Vec<PersistentVolume> = client.list(None, &ListParams::default()).await?;
         let mut all = Vec::from_iter(all.iter().filter_map(Self::of));
-        all.sort_by_key(Self::host);
+        all.sort_by_key(Self::claim_name);
         Ok(all)
     }
 
@@ -96,9 +96,9 @@ impl Volume {
             .and_then(Self::of))
     }
 
-    /// `NAMESPACE/CLAIM`, which is its host in the repository.
-    pub fn host(&self) -> String {
-        host(&self.claim)
+    /// The name of its claim, as `NAMESPACE/CLAIM`.
+    pub fn claim_name(&self) -> String {
+        claim_name(&self.claim)
     }
 
     /// The name of its ReplicatedVolume. Its node is then the primary.
@@ -138,7 +138,8 @@ fn claim_of(object: &PersistentVolume) -> Option<ObjectKey> {
     ))
 }
 
-pub fn host(claim: &ObjectKey) -> String {
+/// `NAMESPACE/CLAIM`.
+pub fn claim_name(claim: &ObjectKey) -> String {
     format!("{}/{}", claim.namespace, claim.name)
 }
 

@@ -24,7 +24,7 @@ use serde::Serialize;
 use super::coverage::{self, UncoveredData};
 use super::schedule::Frequency;
 use super::task::{self, Action, Captured, Damage, Destination, Extent, Outcome};
-use super::{Volume, group_of, host, names, record};
+use super::{Volume, claim_name, group_of, names, record};
 pub use crate::plan::namespace::SavedNamespace;
 pub use crate::plan::selection::Selection;
 use crate::plan::source::{Copies, Source};
@@ -195,7 +195,7 @@ impl Operator {
                 match self.capture(&group).await {
                     Ok(more) => captured.extend(more),
                     Err(error) => {
-                        errors.push(format!("cannot back up {}: {error:#}", volume.host()))
+                        errors.push(format!("cannot back up {}: {error:#}", volume.claim_name()))
                     }
                 }
             }
@@ -372,11 +372,11 @@ impl Operator {
             .spec
             .and_then(|spec| spec.volume_name)
             .filter(|name| !name.is_empty());
-        let name = name.with_context(|| format!("claim {} has no volume yet", host(key)))?;
+        let name = name.with_context(|| format!("claim {} has no volume yet", claim_name(key)))?;
         let volume = Volume::get(&self.client, &name)
             .await?
             .filter(|volume| volume.claim == *key);
-        volume.with_context(|| format!("claim {} has no local-path volume, nor a replicated one, nor a static one that is backed up; see `sampan volume list`", host(key)))
+        volume.with_context(|| format!("claim {} has no local-path volume, nor a replicated one, nor a static one that is backed up; see `sampan volume list`", claim_name(key)))
     }
 
     /// Does all that can be done while the Pods run.

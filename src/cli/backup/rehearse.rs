@@ -152,7 +152,7 @@ async fn of_cluster(
     Ok((
         repository,
         volumes
-            .map(|(volume, _)| (volume.host(), volume.name))
+            .map(|(volume, _)| (volume.claim_name(), volume.name))
             .collect(),
     ))
 }

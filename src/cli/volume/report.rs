@@ -197,7 +197,7 @@ pub(crate) fn status_lines(config: &Config, volumes: &[(Volume, Frequency)]) -> 
         let status = volume.status();
         format!(
             "volume {}: size {}, last snapshot {}, {}",
-            volume.host(),
+            volume.claim_name(),
             size_of(&status),
             last_success(&status),
             state(volume, *frequency)

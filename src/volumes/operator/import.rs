@@ -142,7 +142,7 @@ impl Operator {
             "run `sampan backup` now, because earlier backups of the cluster refer to the original",
         );
         Ok(vec![RestoredVolume {
-            claim: source.host(),
+            claim: source.claim_name(),
             node: source.node.clone(),
             path,
             source: format!("a verified copy of its data in a {kind} volume"),

@@ -116,7 +116,7 @@ impl Operator {
                     one.volume == volume.name && one.consistency == Consistency::Stopped
                 });
                 let snapshot = snapshot.with_context(|| {
-                    format!("something still writes to claim {}", volume.host())
+                    format!("something still writes to claim {}", volume.claim_name())
                 })?;
                 moving.push((volume, Source::whole(snapshot.clone())));
             }

@@ -21,7 +21,7 @@ use crate::local_storage::trash::TrashedVolume;
 use crate::plan::source::Source;
 use crate::replicated::{self, storage_in};
 use crate::task::{Destination, random_id};
-use crate::{RECOVER_ANNOTATION, Volume, host};
+use crate::{RECOVER_ANNOTATION, Volume, claim_name};
 
 /// Longer than the controller waits before it tries another node.
 const MOUNT_TIMEOUT: Duration = Duration::from_mins(7);
@@ -94,7 +94,7 @@ impl Operator {
     ) -> anyhow::Result<Option<(ReplicatedVolume, RestoredVolume)>> {
         if let Some(name) = source.replicated() {
             let volume = self.client.get(None, name).await?;
-            let placed = placed(&host(claim), &volume, self.describe(source));
+            let placed = placed(&claim_name(claim), &volume, self.describe(source));
             return Ok(Some((volume, placed)));
         }
 
@@ -122,7 +122,7 @@ impl Operator {
         let placed = RestoredVolume {
             snapshot,
             damage,
-            ..placed(&host(claim), &volume, self.describe(source))
+            ..placed(&claim_name(claim), &volume, self.describe(source))
         };
         Ok(Some((volume, placed)))
     }
@@ -287,7 +287,7 @@ impl Operator {
 pub(super) fn spec_for(volume: &Volume) -> Spec {
     let spec = volume.object.spec.clone().unwrap_or_default();
     Spec {
-        claim: volume.host(),
+        claim: volume.claim_name(),
         persistent_volume: volume.name.clone(),
         storage_class: spec.storage_class_name.unwrap_or_default(),
         bytes: storage_in(spec.capacity.as_ref()),

@@ -24,7 +24,7 @@ use crate::repository::snapshot::Snapshot;
 use crate::repository::{blocking, receipt, unless_gone};
 use crate::schedule::Frequency;
 use crate::task::{Destination, Extent, random_id};
-use crate::{RECOVER_ANNOTATION, Volume, annotate, host};
+use crate::{RECOVER_ANNOTATION, Volume, annotate, claim_name};
 
 /// On a claim that a restore has created: the claim whose snapshot it got.
 const RESTORED_FROM: &str = "sampan.io/restored-from";
@@ -54,8 +54,10 @@ impl Operator {
         }
         let plan = restore::plan(observed, &copies, selection, node)?;
         for (claim, error) in plan.skipped {
-            self.console
-                .note(&format!("warning: claim {} is left as it is", host(&claim)));
+            self.console.note(&format!(
+                "warning: claim {} is left as it is",
+                claim_name(&claim)
+            ));
             errors.push(error.to_string());
         }
 
@@ -99,7 +101,7 @@ impl Operator {
         anyhow::ensure!(
             self.is_free(new).await?,
             "claim {} exists; choose another name",
-            host(new)
+            claim_name(new)
         );
         let mut copies = self.copies(std::slice::from_ref(source), selection).await?;
         // The trash has only the original, which goes to another claim only on request.
@@ -300,7 +302,8 @@ impl Operator {
     async fn back_up_restored(&self, restored: &[RestoredVolume]) -> anyhow::Result<()> {
         let mut volumes = self.volumes().await?;
         volumes.retain(|(volume, frequency)| {
-            *frequency != Frequency::Never && restored.iter().any(|one| one.claim == volume.host())
+            *frequency != Frequency::Never
+                && restored.iter().any(|one| one.claim == volume.claim_name())
         });
         if volumes.is_empty() || Config::load(&self.client).await?.policy().is_none() {
             return Ok(());
@@ -342,8 +345,8 @@ impl Operator {
     /// A copy under another name gets no labels, or the original's release would take it for its own.
     async fn template(&self, copies: &Copies, source: &Source, key: &ObjectKey) -> ClaimTemplate {
         let snapshot = match source {
-            Source::Snapshot(snapshot, _) if snapshot.host == host(key) => Some(snapshot),
-            Source::Trash(entry) if entry.claim == host(key) => match &entry.template {
+            Source::Snapshot(snapshot, _) if snapshot.host == claim_name(key) => Some(snapshot),
+            Source::Trash(entry) if entry.claim == claim_name(key) => match &entry.template {
                 Some(template) => return template.clone(),
                 None => copies
                     .snapshots
@@ -404,7 +407,7 @@ impl Operator {
             ..
         })) = &source
         else {
-            anyhow::bail!("there is no copy of claim {}", host(key));
+            anyhow::bail!("there is no copy of claim {}", claim_name(key));
         };
         let is_static = source
             .snapshot()
@@ -455,7 +458,7 @@ impl Operator {
         let pending = || {
             format!(
                 "claim {} stays Pending until this command is run again",
-                host(key)
+                claim_name(key)
             )
         };
         let class = unless_gone(self.client.get(None, storage_class).await)?;

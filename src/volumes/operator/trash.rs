@@ -8,7 +8,7 @@ use super::{Operator, POLL_INTERVAL};
 use crate::local_storage::trash::TrashedVolume;
 use crate::plan::source::Copies;
 use crate::task::{Action, Outcome};
-use crate::{Volume, host};
+use crate::{Volume, claim_name};
 
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -24,11 +24,11 @@ impl Operator {
         let mut silent_nodes = Vec::new();
         let mut all = self.replicated_trash().await?;
         all.retain(|entry| {
-            claims.is_empty() || claims.iter().any(|claim| host(claim) == entry.claim)
+            claims.is_empty() || claims.iter().any(|claim| claim_name(claim) == entry.claim)
         });
         for node in self.node_names().await? {
             let action = Action::ListTrash {
-                claims: claims.iter().map(host).collect(),
+                claims: claims.iter().map(claim_name).collect(),
             };
             let outcome = self
                 .outcome_of(&node, action)
@@ -102,7 +102,7 @@ impl Operator {
                     self.console.note(&format!(
                         "note: the released volume {} of {} still has its data in {}:{}",
                         volume.name,
-                        volume.host(),
+                        volume.claim_name(),
                         volume.node,
                         volume.path.display()
                     ));

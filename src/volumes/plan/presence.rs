@@ -70,7 +70,7 @@ impl Copies {
     pub(crate) fn check_lists(&self, volume: &Volume) -> Result<(), PlanError> {
         check_readable(&self.unreadable)?;
         let status = volume.status();
-        let claim = volume.host();
+        let claim = volume.claim_name();
         let is_recent = |snapshot: &Snapshot| {
             (snapshot.volume == volume.name || snapshot.host == claim)
                 && status

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use sampan_client::ObjectKey;
 
-use crate::host;
+use crate::claim_name;
 use crate::schedule::is_ephemeral;
 
 /// Why a claim would not outlive its Pods.
@@ -27,7 +27,7 @@ pub(crate) fn check_survives(
     if is_ephemeral(claim) && !is_held {
         Ok(())
     } else if owners.any(|owner| owner.kind == "Pod") {
-        Err(ClaimAtRisk::Ephemeral(host(&key)))
+        Err(ClaimAtRisk::Ephemeral(claim_name(&key)))
     } else if claim.metadata.deletion_timestamp.is_some() {
         Err(ClaimAtRisk::Terminating {
             namespace: key.namespace,

@@ -19,7 +19,7 @@ pub(crate) fn plan(
     selection: &Selection,
 ) -> Result<MovePlan, PlanError> {
     if let Some(volume) = volumes.iter().find(|volume| volume.is_static) {
-        return Err(PlanError::StaticMove(volume.host()));
+        return Err(PlanError::StaticMove(volume.claim_name()));
     }
     let (lost, present): (Vec<_>, Vec<_>) = volumes
         .iter()
@@ -32,7 +32,7 @@ pub(crate) fn plan(
     let stored = Vec::from_iter(copies.of_lineage().cloned());
     let has_snapshot = |volume: &Volume| {
         copies.snapshots.iter().any(|one| {
-            one.is_complete() && (one.volume == volume.name || one.host == volume.host())
+            one.is_complete() && (one.volume == volume.name || one.host == volume.claim_name())
         })
     };
     let has_data_to_move = !present.is_empty() || lost.iter().any(has_snapshot);
@@ -43,7 +43,7 @@ pub(crate) fn plan(
         }
         // A Pod needs all of its claims, so a cache that opted out would keep its database on the dead node.
         if has_data_to_move && !has_snapshot(&volume) {
-            let empty = Source::Empty(volume.host());
+            let empty = Source::Empty(volume.claim_name());
             return Ok((volume, empty));
         }
         // A claim that was just restored may have snapshots only of its former volume.

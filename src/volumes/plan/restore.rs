@@ -43,7 +43,7 @@ pub(crate) fn plan(
             }
             (Ok(_), Some(_)) if node.is_some() => return Err(PlanError::NodeOfExistingClaim),
             (Ok(Source::Trash(_)), Some(volume)) if volume.is_static => {
-                return Err(PlanError::StaticFromTrash(volume.host()));
+                return Err(PlanError::StaticFromTrash(volume.claim_name()));
             }
             (Ok(source), None) => plan.create.push((claim, source, node.map(str::to_owned))),
             (Ok(source), Some(volume)) => {
@@ -64,7 +64,7 @@ pub(crate) fn plan(
         .iter()
         .find(|(_, source)| downloads && !is_download(source))
     {
-        return Err(PlanError::TrashAtRisk(volume.host()));
+        return Err(PlanError::TrashAtRisk(volume.claim_name()));
     }
 
     // A Pod needs all of its claims on one node.
@@ -110,8 +110,9 @@ pub(crate) fn recovery<'a>(
         return Presence::absent_if(copies.check_lists_cluster());
     }
 
-    let is_related =
-        |snapshot: &&Snapshot| snapshot.volume == volume.name || snapshot.host == volume.host();
+    let is_related = |snapshot: &&Snapshot| {
+        snapshot.volume == volume.name || snapshot.host == volume.claim_name()
+    };
     match copies.snapshots.iter().rfind(is_related) {
         Some(other) => Presence::Unknown(PlanError::NeedsChoice {
             arguments: format!(

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use sampan_client::ObjectKey;
 
 use super::PlanError;
-use crate::host;
+use crate::claim_name;
 use crate::repository::snapshot::{self, Snapshot};
 use crate::task::Extent;
 
@@ -55,7 +55,7 @@ impl Selection {
         claim: &ObjectKey,
         volume: Option<&str>,
     ) -> Result<Snapshot, PlanError> {
-        let host = host(claim);
+        let host = claim_name(claim);
         let is_wanted = |one: &Snapshot| {
             one.host == host
                 && volume.is_none_or(|volume| volume == one.volume)

@@ -7,7 +7,7 @@ use sampan_client::ObjectKey;
 use super::PlanError;
 use super::presence::Presence;
 use super::selection::Selection;
-use crate::host;
+use crate::claim_name;
 use crate::local_storage::trash::TrashedVolume;
 use crate::repository::lineage;
 use crate::repository::listing::{Listing, check_readable};
@@ -129,7 +129,7 @@ impl Copies {
         claim: &ObjectKey,
         selection: &Selection,
     ) -> Result<Source, PlanError> {
-        let host = host(claim);
+        let host = claim_name(claim);
         let mut trashed = self
             .trash
             .iter()
@@ -222,7 +222,7 @@ impl Copies {
 
     /// The copies that the owner may have meant instead: the newest is an empty one if the claim was created again.
     pub(crate) fn alternatives(&self, claim: &ObjectKey, chosen: Option<&Source>) -> Vec<String> {
-        let (host, mut by_volume) = (host(claim), BTreeMap::new());
+        let (host, mut by_volume) = (claim_name(claim), BTreeMap::new());
         let mut snapshots = self.snapshots.iter().filter(|one| one.host == host);
         for one in snapshots.clone().filter(|one| one.is_complete()) {
             by_volume.insert(
@@ -304,7 +304,7 @@ mod tests {
         ]
         .map(|(id, cluster, consistency, second)| Snapshot {
             id: id.into(),
-            host: host(&claim),
+            host: claim_name(&claim),
             volume: cluster.into(),
             cluster: cluster.into(),
             consistency,
@@ -321,7 +321,7 @@ mod tests {
         ] {
             let trashed = TrashedVolume {
                 volume: "old".into(),
-                claim: host(&claim),
+                claim: claim_name(&claim),
                 deleted: Timestamp::constant(deleted, 0),
                 ..TrashedVolume::default()
             };

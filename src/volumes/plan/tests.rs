@@ -22,7 +22,7 @@ use super::{PlanError, history, protection, relocate, restore, retention};
 use crate::repository::config::{Policy, Status};
 use crate::repository::snapshot::{CLUSTER, Consistency, Snapshot};
 use crate::tests::volume;
-use crate::{STATUS_ANNOTATION, TrashedVolume, Volume};
+use crate::{STATUS_ANNOTATION, TrashedVolume, Volume, claim_name};
 
 const CLAIMS: [&str; 2] = ["photos", "db"];
 const OURS: &str = "ours";
@@ -106,7 +106,7 @@ impl World {
         let volume = self.bound.remove(claim).unwrap();
         self.terminating.remove(claim);
         self.copies.trash.push(TrashedVolume {
-            claim: volume.host(),
+            claim: volume.claim_name(),
             volume: volume.name,
             node: volume.node,
             deleted: self.now,
@@ -132,7 +132,7 @@ impl World {
         };
         let snapshot = Snapshot {
             id: id.to_string(),
-            host: volume.host(),
+            host: volume.claim_name(),
             time: self.now + self.skew,
             uploaded: self.now + self.skew,
             consistency,
@@ -201,7 +201,7 @@ impl World {
 
     /// Only the clock orders a snapshot and a trashed volume that has none of its own on its node.
     fn is_ambiguous(&self, claim: &str) -> bool {
-        let host = volume(claim).host();
+        let host = volume(claim).claim_name();
         let trashed = self.copies.trash.iter().rfind(|entry| entry.claim == host);
         let last = self
             .copies
@@ -218,7 +218,7 @@ impl World {
 
     /// The content of the claim's newest good copy.
     fn newest(&self, claim: &str, with_trash: bool) -> Option<u64> {
-        let host = volume(claim).host();
+        let host = volume(claim).claim_name();
         let trashed = self
             .copies
             .trash
@@ -278,16 +278,11 @@ impl World {
             // The owner is told of the other copy.
             let key = volume(claim).claim;
             let chosen = self.copies.choose(&key, &Selection::default()).unwrap();
-            let is_one_volume = self
-                .copies
-                .trash
-                .iter()
-                .any(|entry| self.last_good.contains_key(&entry.volume));
-            assert!(
-                is_one_volume || !self.copies.alternatives(&key, Some(&chosen)).is_empty(),
-                "seed {}",
-                self.seed
-            );
+            let is_claims = |entry: &&TrashedVolume| entry.claim == claim_name(&key);
+            let trashed = &self.copies.trash.iter().rfind(is_claims).unwrap().volume;
+            let is_one_volume = self.last_good.contains_key(trashed);
+            let others = self.copies.alternatives(&key, Some(&chosen));
+            assert!(is_one_volume || !others.is_empty(), "seed {}", self.seed);
             return;
         }
         let expected = BTreeMap::from_iter(
@@ -508,7 +503,7 @@ impl World {
                 let is_listed = listed
                     .snapshots
                     .iter()
-                    .any(|snapshot| snapshot.host == volume.host());
+                    .any(|snapshot| snapshot.host == volume.claim_name());
                 match own {
                     Some(own) => Presence::Present(own),
                     None if is_listed => continue,

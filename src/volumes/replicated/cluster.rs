@@ -13,7 +13,7 @@ use sampan_replication::resource::{Phase, ReplicatedVolume};
 
 use super::name_in;
 use crate::local_storage::volume_name;
-use crate::{claims_of, has_controller, host};
+use crate::{claim_name, claims_of, has_controller};
 
 #[derive(Default)]
 pub(super) struct Cluster {
@@ -37,7 +37,7 @@ pub(super) fn node_of(pod: &Pod) -> Option<&str> {
 pub(super) fn uses(pod: &Pod, volume: &ReplicatedVolume) -> bool {
     claims_of(pod)
         .iter()
-        .any(|claim| host(claim) == volume.spec.claim)
+        .any(|claim| claim_name(claim) == volume.spec.claim)
 }
 
 /// Whether the Pod is to be replaced, because the volume has moved away. A later Pod is pinned to its node, and one without a
@@ -73,7 +73,7 @@ impl Cluster {
         let claim = self
             .claims
             .iter()
-            .find(|one| host(&ObjectKey::of(&one.metadata)) == volume.spec.claim)?;
+            .find(|one| claim_name(&ObjectKey::of(&one.metadata)) == volume.spec.claim)?;
         let bound = claim
             .spec
             .as_ref()?

@@ -27,7 +27,7 @@ use super::placement::Obstacle;
 use super::{FINALIZER, PROVISIONER, advice, lifecycle, name_in, new_volume, publish};
 use crate::local_storage::{self, awaited_provisioner, volume_name};
 use crate::repository::unless_gone;
-use crate::{claims_of, host};
+use crate::{claim_name, claims_of};
 
 /// For a fault that is unlikely to pass by itself.
 const GRACE: Duration = Duration::from_secs(5);
@@ -208,7 +208,7 @@ impl Controller {
         }
 
         let (claim_name, storage_class) = (
-            host(&ObjectKey::of(&claim.metadata)),
+            claim_name(&ObjectKey::of(&claim.metadata)),
             ObjectKey::of(&class.metadata).name,
         );
         if cluster

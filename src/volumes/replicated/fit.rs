@@ -83,7 +83,7 @@ impl MovingPod {
         let mut volumes = cluster.persistent_volumes.iter().filter_map(Volume::of);
         let local = volumes.find(|other| {
             other.replicated().is_none()
-                && other.host() != volume.spec.claim
+                && other.claim_name() != volume.spec.claim
                 && claims.contains(&other.claim)
         });
         Self {

@@ -107,7 +107,7 @@ pub(super) fn follow(
 
     let persistent = cluster.persistent_volume(volume);
     if let Some(bound) = persistent.and_then(Volume::of) {
-        (volume.spec.claim, volume.spec.persistent_volume) = (bound.host(), bound.name);
+        (volume.spec.claim, volume.spec.persistent_volume) = (bound.claim_name(), bound.name);
     }
     let claim = cluster.claim(volume);
     if let (Some(claim), Some(persistent)) = (claim, persistent) {

@@ -102,7 +102,7 @@ impl Operator {
         Ok(vec![RestoredVolume {
             replaced,
             ..placed(
-                &volume.host(),
+                &volume.claim_name(),
                 &new,
                 "its data in a replicated volume".to_owned(),
             )
@@ -192,7 +192,7 @@ impl Operator {
         self.note_trashed(name);
         let source = "its data in a local-path volume".to_owned();
         Ok(vec![RestoredVolume {
-            claim: volume.host(),
+            claim: volume.claim_name(),
             node: volume.node,
             path,
             source,
@@ -209,7 +209,7 @@ impl Operator {
         self.check_can_hold(std::slice::from_ref(volume)).await?;
         self.confirm(format!(
             "This stops the Pods of claim {} while it copies the data into {target}. Continue?",
-            volume.host()
+            volume.claim_name()
         ))
         .await
     }

@@ -10,7 +10,7 @@ use sampan_replication::resource::ReplicatedVolume;
 use serde_json::json;
 
 use super::placed;
-use crate::host;
+use crate::claim_name;
 use crate::operator::{Operator, RestoredVolume};
 
 /// How long a node gets to find and attach a copy that the cluster does not know of. It may have to install the tools.
@@ -26,7 +26,7 @@ impl Operator {
         let bound = self.volume_of(claim).await?;
         let name = bound
             .replicated()
-            .with_context(|| format!("claim {} is not replicated", host(claim)))?;
+            .with_context(|| format!("claim {} is not replicated", claim_name(claim)))?;
         self.ready_node(node).await?;
         let seen: ReplicatedVolume = self.client.get(None, name).await?;
         anyhow::ensure!(
@@ -37,7 +37,7 @@ impl Operator {
             && seen.primary() == Some(node)
             && seen.state().is_some_and(|state| !state.recovering);
         if seen.status.differed && is_serving {
-            return self.accept(&bound.host(), name).await;
+            return self.accept(&bound.claim_name(), name).await;
         }
 
         let seen = self.search(seen, node).await?;
@@ -83,7 +83,7 @@ impl Operator {
             }
         }
         Ok(vec![placed(
-            &bound.host(),
+            &bound.claim_name(),
             &self.mounted(name).await?,
             "the copy that it had".to_owned(),
         )])

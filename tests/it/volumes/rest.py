@@ -7,8 +7,9 @@ import sys
 import time
 
 ADDRESS, DOWN = sys.argv[1:]
-CHUNK_BYTES = 32 << 10
-BYTES_PER_SECOND = 1 << 20
+CHUNK_BYTES = 256 << 10
+# restic cannot resume a file, so a pack of 16 MiB has to fit between two drops.
+BYTES_PER_SECOND = 4 << 20
 files = {}
 
 

@@ -1,6 +1,8 @@
 //! Restores a snapshot into a volume's directory. The directory appears atomically, and the one that it replaces is
 //! kept.
 
+mod space;
+
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,6 +23,7 @@ use crate::repository::restic::{self, Call, Restic};
 use crate::repository::snapshot::Snapshot;
 use crate::static_volume::excludes::Excludes;
 use crate::static_volume::{self, Exchange};
+use space::{Headroom, Situation};
 
 /// Beside the directories of volumes.
 pub(super) const REPLACED: &str = "replaced";
@@ -33,17 +36,22 @@ const MAX_REPORTED_FILES: usize = 30;
 pub(super) struct Directory {
     volume: String,
     path: PathBuf,
+    /// The last part of the path that the PersistentVolume has. It names the claim, which the target of a link may not.
+    name: String,
     /// Set for a static volume, which is restored in place.
     excludes: Option<Excludes>,
 }
 
 impl Directory {
     pub(super) fn new(volume: &str, path: &Path) -> Self {
+        let name = path.file_name().unwrap_or_default();
+        let name = name.to_string_lossy().into_owned();
         // It may be a link to another disk.
         let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         Self {
             volume: volume.to_owned(),
             path,
+            name,
             excludes: None,
         }
     }
@@ -102,7 +110,8 @@ impl Directory {
         unless_gone(fs::remove_dir_all(&incoming))?;
         let partial = incoming.join("partial");
         create_private_dir(&partial)?;
-        let downloaded = download(restic, snapshot, extent, &partial);
+        let headroom = Situation::observe(self, &partial, restic, snapshot).headroom();
+        let downloaded = download(restic, snapshot, extent, &partial, headroom);
         let damaged = downloaded.inspect_err(|_| drop(fs::remove_dir_all(&incoming)))?;
         fs::rename(partial, complete)?;
         File::open(incoming)?.sync_all()?;
@@ -259,7 +268,7 @@ impl Directory {
 
     /// A new name in `replaced`.
     fn aside(&self) -> PathBuf {
-        let name = self.path.file_name().unwrap_or_default().to_string_lossy();
+        let name = &self.name;
         let time = sampan_ops::backup::timestamp(Timestamp::now());
         self.path.with_file_name(REPLACED).join(format!(
             "{name:.MAX_NAME_CHARS$}-{time}-{:04x}",
@@ -318,17 +327,15 @@ fn download(
     snapshot: &Snapshot,
     extent: &Extent,
     directory: &Path,
+    headroom: Headroom,
 ) -> anyhow::Result<Vec<String>> {
     let mut restic = restic.clone();
     // The disk is past the reserve already, and that must not withhold a single file.
-    if extent.path.is_some() && restic.reserve.check(directory, 0).is_err() {
+    let is_urgent = extent.path.is_some() && restic.reserve.check(directory, 0).is_err();
+    if is_urgent || headroom != Headroom::Reserve {
         restic.reserve = Reserve::none();
     }
 
-    // Filling a replicated volume evicts no Pod.
-    if directory.starts_with(sampan_replication::host::VOLUMES) {
-        restic.reserve = Reserve::none();
-    }
     let has_holes = snapshot.has_holes;
     let is_native = has_holes && restic.restores_sparse_files()?;
     let needed = if extent.path.is_some() {
@@ -339,7 +346,13 @@ fn download(
     } else {
         snapshot.bytes.max(snapshot.allocated_bytes)
     };
-    restic.reserve.check(directory, needed)?;
+    let fills_disk = headroom == Headroom::None && restic.reserve.check(directory, needed).is_err();
+    if fills_disk {
+        space::check_fits(directory, needed)?;
+        restic.has_cache = false;
+    } else {
+        restic.reserve.check(directory, needed)?;
+    }
     restic
         .control
         .begin(format!("downloading {}", snapshot.host), needed);
@@ -357,7 +370,7 @@ fn download(
     let restored = restic.call(&Call {
         arguments: &arguments,
         directory: Some(directory),
-        writes_to: Some(directory),
+        writes_to: (headroom != Headroom::None).then_some(directory),
         is_long: true,
         ..Call::default()
     });

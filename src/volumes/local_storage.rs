@@ -6,8 +6,10 @@
 pub mod claim;
 pub mod controller;
 pub mod directory;
+pub mod inventory;
 mod k3s;
 pub mod node;
+mod roots;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]

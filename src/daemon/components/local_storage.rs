@@ -32,6 +32,7 @@ pub(super) const COMPONENT: Component = Component {
     disable: Disable::ByName {
         aliases: &[],
         cleanup: Cleanup::OnEveryNode(|node| {
+            addon::remove_report(node, local_storage::inventory::ANNOTATION)?;
             addon::remove_report(node, local_storage::REPORT_ANNOTATION)
         }),
     },
@@ -90,6 +91,7 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         node_client: host.membership.kubelet.clone(),
         path: host.settings.local_storage_path.clone(),
         default_path: host.settings.storage_dir(),
+        agent_dir: host.settings.agent_dir(),
         trash: Trash::new(&host.settings.agent_dir()),
         is_disk_tight: Arc::new(move |path| reserve.is_near(path)),
     };

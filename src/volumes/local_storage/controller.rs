@@ -124,7 +124,7 @@ impl Controller {
         let node_name = annotation(&volume.metadata, NODE_ANNOTATION).unwrap_or_default();
         let Some(node) = nodes.get(None, node_name) else {
             let message = format!(
-                "the data of volume {name} is on node {node_name}, which is gone: join that machine again under the same name, bring its last snapshot to another node with `sampan volume move`, or give the workload a new claim to start empty"
+                "the data of volume {name} is on node {node_name}, which is gone: join that machine again under the same name, or bring its last snapshot to another node with `sampan volume move`"
             );
             if let Some(claim) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) {
                 self.warnings

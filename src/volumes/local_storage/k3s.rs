@@ -100,6 +100,21 @@ impl K3sConfig {
         Ok(own)
     }
 
+    /// Every directory that a volume of these classes can get on the node.
+    pub(super) fn roots(&self, classes: &[StorageClass], node: &str) -> Vec<PathBuf> {
+        let mut roots = Vec::new();
+        for class in classes {
+            let paths = self.paths(class).unwrap_or_default();
+            let entries = paths.node_path_map.into_iter().flatten();
+            let entries =
+                entries.filter(|entry| [node, OTHER_NODES].contains(&entry.node.as_str()));
+            roots.extend(entries.flat_map(|entry| entry.paths.unwrap_or_default()));
+            roots.push(paths.shared_file_system_path);
+            roots.extend(node_path(class).cloned());
+        }
+        roots.into_iter().map(PathBuf::from).collect()
+    }
+
     fn has_own_script(&self, name: &str) -> bool {
         let is_stock = |line: &str| {
             let line = line.replace([' ', '\t', '"', '{', '}'], "");

@@ -6,21 +6,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_addons::warnings::Warnings;
 use sampan_client::nodes::{OwnNode, annotation};
-use sampan_client::{Client, Error, ObjectKey, Reconcile, Reconciler, Recorder};
+use sampan_client::{Client, Error, Lister, ObjectKey, Reconcile, Reconciler, Recorder};
 use sampan_util::Shutdown;
 use tokio::sync::Notify;
 
 use super::SYSTEM_NAMESPACE;
 use super::claim::ClaimTemplate;
+use super::inventory::{self, Inventory, KnownVolume, Reason, Survey};
 use super::k3s::{self, K3sConfig};
+use super::roots::Roots;
 use super::trash::{self, Trash, TrashedVolume};
 use super::{
     CONFIG, CONFIG_KEY, NODE_ANNOTATION, REPORT_ANNOTATION, Report, UnprovisionedClaim, directory,
-    is_to_be_deleted, observe,
+    is_ours, is_to_be_deleted, observe,
 };
 
 const DISK_RETRY: Duration = Duration::from_secs(30);
@@ -36,17 +38,21 @@ pub struct Settings {
     /// This node's own option, which comes before the cluster's.
     pub path: Option<PathBuf>,
     pub default_path: PathBuf,
+    pub agent_dir: PathBuf,
     pub trash: Trash,
     pub is_disk_tight: IsDiskTight,
 }
 
 pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
     let api = Reconciler::new(client.clone(), stop);
+    let as_node = api.with_client(settings.node_client.clone());
+    let inventory = inventory::publish(
+        OwnNode::new(&settings.node_name, as_node.clone()),
+        settings.trash.clone(),
+    );
     let mut provisioner = Provisioner {
-        node: OwnNode::new(
-            &settings.node_name,
-            api.with_client(settings.node_client.clone()),
-        ),
+        node: OwnNode::new(&settings.node_name, as_node),
+        roots: None,
         warnings: Warnings::new(Recorder::new(client, "local-storage", &settings.node_name)),
         claims: BTreeMap::new(),
         trashed: Arc::default(),
@@ -61,6 +67,7 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
     tokio::select! {
         () = api.run("local-storage", &mut provisioner) => {}
         () = expiry => {}
+        () = inventory => {}
     }
 }
 
@@ -71,25 +78,32 @@ struct Provisioner {
     /// The claims of this node's volumes as last seen, by volume: a claim is gone by the time that its volume is reclaimed.
     claims: BTreeMap<String, Arc<PersistentVolumeClaim>>,
     trashed: Arc<Notify>,
+    /// `None` until the first reconcile.
+    roots: Option<Roots>,
 }
 
 impl Reconcile for Provisioner {
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
         let claims = api.follow::<PersistentVolumeClaim>(|_| true).await;
-        let (pending, volumes) = observe(api).await;
+        let (pending, mut volumes) = observe(api).await;
         let Some(node) = self.node.get().await else {
             return Ok(());
         };
         let (mut before, mut report) = (Report::of(&node), Report::default());
         let name = self.node.name.clone();
-        for pending in pending.iter().filter(|one| one.node() == Ok(&name)) {
+        self.survey(api, &pending).await?;
+
+        for pending in pending.iter().filter(|pending| pending.node() == Ok(&name)) {
             let volume = pending.volume_name();
             if let Some(created) = before.created.remove_entry(&volume) {
                 report.created.extend([created]);
                 continue;
             }
             match self.create(pending, &api.client).await? {
-                Ok(path) => report.created.extend([(volume, path)]),
+                Ok(path) => {
+                    self.warn_of_earlier_data(&node, &pending.claim);
+                    report.created.extend([(volume, path)]);
+                }
                 Err(message) => {
                     self.warnings
                         .raise(&*pending.claim, "ProvisioningFailed", message);
@@ -97,43 +111,13 @@ impl Reconcile for Provisioner {
                 }
             }
         }
-        let is_here = |volume: &PersistentVolume| {
-            annotation(&volume.metadata, NODE_ANNOTATION) == Some(&name)
-        };
-        let remembered = volumes
-            .iter()
-            .filter(|one| is_here(one))
-            .filter_map(|volume| {
-                let (name, bound) = (
-                    volume.metadata.name.clone()?,
-                    volume.spec.as_ref()?.claim_ref.as_ref()?,
-                );
-                let present = claims.get(bound.namespace.as_deref(), bound.name.as_deref()?);
-                let claim = present
-                    .filter(|claim| claim.metadata.uid == bound.uid)
-                    .or_else(|| self.claims.get(&name).cloned())?;
-                Some((name, claim))
-            });
-        self.claims = remembered.collect();
 
-        for volume in volumes.iter().filter(|one| is_here(one) && is_bound(one)) {
-            let (trash, name) = (
-                self.settings.trash.clone(),
-                volume.metadata.name.clone().unwrap_or_default(),
-            );
-            let put_back = tokio::task::spawn_blocking(move || trash.put_back(&name)).await;
-            if let Ok(Err(error)) = put_back {
-                let message = format!("cannot take the volume out of the trash: {error}");
-                self.warnings
-                    .raise(&**volume, "ProvisioningFailed", message);
-                api.again_after(DISK_RETRY);
-            }
+        volumes.retain(|volume| annotation(&volume.metadata, NODE_ANNOTATION) == Some(&name));
+        self.remember_claims(&volumes, &claims);
+        for volume in volumes.iter().filter(|volume| is_bound(volume)) {
+            self.put_back(api, volume).await;
         }
-
-        for volume in volumes
-            .iter()
-            .filter(|one| is_here(one) && is_to_be_deleted(one))
-        {
+        for volume in volumes.iter().filter(|volume| is_to_be_deleted(volume)) {
             match self
                 .reclaim(api, volume, &K3sConfig::get(&api.client).await?)
                 .await
@@ -148,6 +132,7 @@ impl Reconcile for Provisioner {
                 }
             }
         }
+
         self.warnings.finish(api);
         let text = serde_json::to_string(&report)
             .ok()
@@ -157,6 +142,81 @@ impl Reconcile for Provisioner {
 }
 
 impl Provisioner {
+    /// Tells the inventory what the cluster expects on this node. Each task of `sampan volume` changes the Node, and so leads here.
+    async fn survey(
+        &mut self,
+        api: &Reconciler,
+        pending: &[UnprovisionedClaim],
+    ) -> Result<(), Error> {
+        let roots = match &mut self.roots {
+            Some(roots) => roots,
+            empty => empty.insert(Roots::load(&api.client, &self.settings).await?),
+        };
+        let all = api.follow(is_ours).await.list(None);
+        let volumes = Vec::from_iter(all.iter().map(|volume| KnownVolume::of(volume)));
+        let own = volumes.iter().filter(|volume| {
+            volume.node.as_ref() == Some(&self.node.name)
+                && directory::belongs_to(&volume.path, &volume.name)
+        });
+        roots.record(own.filter_map(|volume| Some(volume.path.parent()?.to_owned())));
+
+        inventory::submit(Survey {
+            node: self.node.name.clone(),
+            roots: roots.all.clone(),
+            default_root: roots.default.clone(),
+            volumes,
+            pending: pending
+                .iter()
+                .map(UnprovisionedClaim::volume_name)
+                .collect(),
+        });
+        Ok(())
+    }
+
+    /// A claim that was deleted and applied again looks healthy, although its app has lost its data.
+    fn warn_of_earlier_data(&self, node: &Node, claim: &PersistentVolumeClaim) {
+        let name = crate::host(&ObjectKey::of(&claim.metadata));
+        let mut unused = Inventory::of(node).volumes.into_iter();
+        if let Some(earlier) =
+            unused.find(|volume| volume.claim == name && volume.reason != Reason::Replaced)
+        {
+            let message = format!(
+                "earlier {}. This claim starts without it",
+                earlier.describe()
+            );
+            self.warnings
+                .recorder
+                .warning(claim, "VolumeInTrash", message);
+        }
+    }
+
+    fn remember_claims(
+        &mut self,
+        volumes: &[Arc<PersistentVolume>],
+        claims: &Lister<PersistentVolumeClaim>,
+    ) {
+        let remembered = volumes.iter().filter_map(|volume| {
+            let name = volume.metadata.name.clone()?;
+            let bound = volume.spec.as_ref()?.claim_ref.as_ref()?;
+            let present = claims.get(bound.namespace.as_deref(), bound.name.as_deref()?);
+            let claim = present
+                .filter(|claim| claim.metadata.uid == bound.uid)
+                .or_else(|| self.claims.get(&name).cloned())?;
+            Some((name, claim))
+        });
+        self.claims = remembered.collect();
+    }
+
+    async fn put_back(&mut self, api: &Reconciler, volume: &PersistentVolume) {
+        let trash = self.settings.trash.clone();
+        let name = volume.metadata.name.clone().unwrap_or_default();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || trash.put_back(&name)).await {
+            let message = format!("cannot take the volume out of the trash: {error}");
+            self.warnings.raise(volume, "ProvisioningFailed", message);
+            api.again_after(DISK_RETRY);
+        }
+    }
+
     async fn reclaim(
         &self,
         api: &Reconciler,
@@ -199,10 +259,7 @@ impl Provisioner {
                 .unwrap_or_default()
                 .0,
             template: claim.map(|claim| ClaimTemplate::of(claim)),
-            restored_to: None,
-            persistent_volume: None,
-            is_replaced: false,
-            is_kept: false,
+            ..TrashedVolume::default()
         };
         let what = format!("the data of claim {}", entry.claim);
         let (settings, recorder) = (self.settings.clone(), &self.warnings.recorder);

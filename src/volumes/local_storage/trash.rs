@@ -19,7 +19,7 @@ use sampan_pki::files::{create_private_dir, write_atomic};
 use serde::{Deserialize, Serialize};
 
 use super::claim::ClaimTemplate;
-use super::directory;
+use super::{directory, inventory};
 
 /// On a StorageClass or a PersistentVolume: `false` deletes the data at once.
 pub(super) const ENABLED_ANNOTATION: &str = "sampan.io/trash";
@@ -57,10 +57,16 @@ pub struct TrashedVolume {
     /// It neither expires nor gives way to a full disk.
     #[serde(skip)]
     pub is_kept: bool,
+    /// Set if `volume` is the ID of an unclaimed directory, which has no record and is never deleted.
+    #[serde(skip)]
+    pub unclaimed_path: Option<PathBuf>,
 }
 
 impl TrashedVolume {
     pub fn path(&self) -> PathBuf {
+        if let Some(path) = &self.unclaimed_path {
+            return path.clone();
+        }
         if self.persistent_volume.is_some() {
             return self.origin.clone();
         }
@@ -75,6 +81,10 @@ impl TrashedVolume {
 
     /// Whether the directory has yet to be renamed to `target`. Fails if it cannot be.
     pub fn needs_rename(&self, target: &Path) -> io::Result<bool> {
+        // Only its PersistentVolume was missing.
+        if self.path() == target {
+            return Ok(false);
+        }
         let device = match self.path().symlink_metadata() {
             Err(_) if self.restored_to.as_deref() == Some(target) && target.exists() => {
                 return Ok(false);
@@ -107,8 +117,20 @@ impl Trash {
         self.read(KEPT)
     }
 
+    /// The directories whose deletion has begun.
+    pub(super) fn condemned(&self) -> Vec<PathBuf> {
+        self.read(CONDEMNED)
+            .iter()
+            .map(TrashedVolume::path)
+            .collect()
+    }
+
+    /// A volume of the trash by its name, or an unclaimed directory by its ID.
     pub fn get(&self, volume: &str) -> io::Result<TrashedVolume> {
-        let found = self.list().into_iter().find(|one| one.volume == volume);
+        let mut found = self.list().into_iter().find(|entry| entry.volume == volume);
+        if found.is_none() && volume.starts_with(inventory::UNCLAIMED_PREFIX) {
+            found = inventory::find_unclaimed(volume, self);
+        }
         found.ok_or_else(|| io::Error::other(format!("volume {volume} is no longer in the trash")))
     }
 
@@ -144,8 +166,10 @@ impl Trash {
         let _renaming = RENAMING.lock();
         let mut entry = self.get(volume)?;
         if entry.needs_rename(target)? {
-            entry.restored_to = Some(target.to_owned());
-            self.write(&entry)?;
+            if entry.unclaimed_path.is_none() {
+                entry.restored_to = Some(target.to_owned());
+                self.write(&entry)?;
+            }
             vacate()?;
             rename(&entry.path(), target)?;
         }
@@ -170,6 +194,11 @@ impl Trash {
 
     /// Needs no free space, and a crash leaves nothing that looks like a whole volume.
     pub fn delete(&self, entry: &TrashedVolume) -> io::Result<()> {
+        if entry.unclaimed_path.is_some() {
+            return Err(io::Error::other(
+                "an unclaimed directory is not in the trash",
+            ));
+        }
         let condemned = self.record(entry, CONDEMNED);
         let renaming = RENAMING.lock();
         unless_missing(rename(&self.record(entry, KEPT), &condemned))?;

@@ -9,6 +9,7 @@ pub mod encryption;
 pub mod host_facts;
 pub mod inspect;
 pub mod mounts;
+pub mod trial;
 pub mod uninstall;
 pub mod upgrade;
 

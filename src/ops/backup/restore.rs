@@ -15,6 +15,7 @@ use sampan_store::sqlite::Snapshot;
 
 use super::credentials::{self, NODES, RestoredRevocations};
 use super::stage::{self, Scratch, Verified};
+use crate::trial::TrialRecord;
 
 /// Proves to the cluster that this machine owns its node's name.
 const NODE_NAME_KEY: &str = "tls/node-name.key";
@@ -122,6 +123,43 @@ impl Restore {
         write_atomic(&staged.join(&record), name.as_bytes(), 0o600)?;
         self.verified.files.push(record);
         Ok(())
+    }
+
+    /// The backup's objects with these keys.
+    pub fn objects(
+        &self,
+        is_wanted: &dyn Fn(&str) -> bool,
+    ) -> anyhow::Result<Vec<(String, serde_json::Value)>> {
+        let staged = self.scratch.path.join("backup");
+        stage::unpacked_objects(&staged, &self.verified.manifest, is_wanted)
+    }
+
+    /// The keys of the objects that this server has and the backup lacks.
+    pub fn keys_that_go(&self) -> anyhow::Result<BTreeSet<String>> {
+        let keys_in = |data_dir: &Path| {
+            let mut keys = BTreeSet::new();
+            Snapshot::open(&super::database(&data_dir.join("server")))?.scan(|record| {
+                keys.insert(record.key.to_string());
+                anyhow::Ok(())
+            })?;
+            anyhow::Ok(keys)
+        };
+        let database = super::database(&self.data_dir.join("server"));
+        anyhow::ensure!(
+            !sampan_etcd::Marker::path(&database.directory).exists(),
+            "they are in etcd"
+        );
+        let staged = self.scratch.path.join("backup").join(DATA);
+        Ok(&keys_in(&self.data_dir)? - &keys_in(&staged)?)
+    }
+
+    /// Makes the restored server a trial, which is a single server whatever the backup's was.
+    pub fn make_trial(&self, record: &TrialRecord) -> anyhow::Result<()> {
+        let staged = self.scratch.path.join("backup").join(DATA);
+        if self.verified.manifest.replicated {
+            fs::remove_file(staged.join("server").join(crate::data_dir::RESTORED_MEMBER))?;
+        }
+        record.write(&staged)
     }
 
     /// Has the restored server bring back the volumes too.

@@ -69,6 +69,7 @@
 //! | a kind | – | its row in `src/api/registry/builtin.rs`, its fields as a paragraph of `src/api/data/types.txt`, its texts for `kubectl explain` by its name in `src/apiserver/build.rs`; tests ask for a sample in `tests/it/data/objects.json` |
 //! | what a kind does differently | see the next table | |
 //! | a subresource or virtual resource with behaviour of its own | `src/apiserver/subresources/<name>.rs` | the lists in `src/apiserver/subresources.rs` |
+//! | a component or an option that a trial restore needs | – | `IN_TRIAL` in `src/daemon/components.rs`; `settings_of_trial` in `src/ops/trial.rs` |
 //! | a controller | `src/controllers/<name>.rs` | `CONTROLLERS` in `src/controllers/lib.rs`; its permissions, a block of `src/apiserver/auth/bootstrap/policy.txt` |
 //! | a flag | – | its row in `src/config/options.rs` (flag, environment, file key and help follow; `cluster_wide` if servers must agree on it) and its field in `src/config/settings.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
 //! | an argument of the API server | – | its row and field in `src/config/apiserver/<area>.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |

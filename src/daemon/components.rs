@@ -96,6 +96,9 @@ static COMPONENTS: &[Component] = &[
     helm::COMPONENT,
 ];
 
+/// The components that run in a trial restore. Each other one acts on the cluster's behalf, which only the real one may do.
+const IN_TRIAL: &[&str] = &[certificates::COMPONENT.name];
+
 pub(crate) struct Component {
     /// In logs, events, metrics, `/readyz` and `--disable`.
     name: &'static str,
@@ -217,10 +220,11 @@ pub(crate) fn node_users() -> impl Iterator<Item = String> {
     on_nodes.filter_map(Component::user)
 }
 
-fn enabled(disabled: &Disabled) -> impl Iterator<Item = &'static Component> {
-    COMPONENTS
-        .iter()
-        .filter(|component| !disabled.contains(component.name))
+fn enabled(disabled: &Disabled, settings: &Settings) -> impl Iterator<Item = &'static Component> {
+    let is_trial = sampan_ops::trial::is_active(&settings.data_dir);
+    COMPONENTS.iter().filter(move |component| {
+        !disabled.contains(component.name) && (!is_trial || IN_TRIAL.contains(&component.name))
+    })
 }
 
 fn cleanups(disabled: &Disabled) -> Vec<(&'static str, &'static Cleanup)> {
@@ -245,7 +249,7 @@ fn warn_not_cleaned(component: &str, error: &anyhow::Error) {
 /// Creates the API objects of the enabled components, and removes what disabled ones left behind.
 pub(crate) async fn bootstrap(client: &Client, settings: &Settings) -> anyhow::Result<()> {
     let disabled = Disabled::of(settings)?;
-    let hooks: Vec<Bootstrap> = enabled(&disabled)
+    let hooks: Vec<Bootstrap> = enabled(&disabled, settings)
         .filter_map(|component| component.bootstrap)
         .collect();
     for hook in hooks {

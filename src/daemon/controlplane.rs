@@ -47,8 +47,8 @@ use sampan_config::Settings;
 use sampan_controllers::noderole::IsServer;
 use sampan_dashboard::published::Backend as Dashboard;
 use sampan_failover::broker::ImageBroker;
+use sampan_net::ServerIdentity;
 use sampan_net::health::{Check, CheckScope, Health};
-use sampan_net::{Dialer, ServerIdentity};
 use sampan_ops::host_facts;
 use sampan_pki::server::ServerPki;
 use sampan_store::Store;
@@ -64,6 +64,7 @@ use crate::ca_rotation;
 use crate::certificates::{self, ApiKeys, Certificates};
 use crate::components::{self, Disabled, Gate};
 use crate::datastore::{self, Datastore};
+use crate::egress;
 use crate::encryption;
 use crate::ha;
 use crate::identity;
@@ -154,7 +155,12 @@ impl ControlPlane {
         let of_tunnels = Arc::clone(&revocations);
         tunnels.check_revocations(Box::new(move |peer| of_tunnels.admit_certificate(peer)));
         let is_server = is_server(&datastore, own_node.clone());
-        let relay = Arc::new(relay(&core, &pki, own_node, &tunnels)?);
+        let relay = Arc::new(relay(
+            &core,
+            &pki,
+            own_node,
+            egress::of(settings, &tunnels),
+        )?);
         let given = FrontInputs {
             pki: &pki,
             keys: &api_keys,
@@ -490,7 +496,7 @@ impl Front {
         let health = Health::new();
         let own = settings.local_address();
         let own = Address::new(&own.ip().to_string(), own.port());
-        let egress = Arc::new(TunnelEgress(given.tunnels.clone()));
+        let egress = egress::of(settings, given.tunnels);
         let services = Arc::new(Services::new(core.clone(), own, egress));
         let identity = given.pki.front_proxy_client.clone();
         let aggregation = Aggregation::follow(&core, services.clone(), identity);
@@ -670,30 +676,18 @@ fn store_check(store: Arc<dyn Store>) -> Check {
     })
 }
 
-struct TunnelEgress(Tunnels);
-
-impl Egress for TunnelEgress {
-    fn kubelet_dialer(&self, node: &str) -> Arc<dyn Dialer> {
-        self.0.kubelet_dialer(node)
-    }
-
-    fn pod_dialer(&self, node: &str) -> Arc<dyn Dialer> {
-        self.0.pod_dialer(node)
-    }
-}
-
 fn relay(
     core: &Arc<Core>,
     pki: &ServerPki,
     own_node: Option<String>,
-    tunnels: &Tunnels,
+    egress: Arc<dyn Egress>,
 ) -> anyhow::Result<Relay> {
     Ok(Relay::new(RelayConfig {
         objects: core.clone(),
         kubelet_client: pki.kubelet_client.clone(),
         kubelet_authorities: pki.kubelet_authorities(sampan_util::clock::plausible_now())?,
         own_node,
-        egress: Arc::new(TunnelEgress(tunnels.clone())),
+        egress,
     })?)
 }
 

@@ -14,6 +14,7 @@ pub mod components;
 mod controlplane;
 mod cron_zone;
 mod datastore;
+mod egress;
 mod encryption;
 mod exposure;
 mod faults;
@@ -42,7 +43,7 @@ pub use node::notices as node_notices;
 pub use sampan_addons::manifests::errors as manifest_errors;
 use sampan_cluster::token;
 use sampan_config::Settings;
-use sampan_ops::{check, data_dir, host_facts, uninstall, upgrade};
+use sampan_ops::{check, data_dir, host_facts, trial, uninstall, upgrade};
 
 pub use crate::datastore::prepare_rejoin;
 
@@ -101,7 +102,7 @@ pub fn check_agent(settings: Settings) -> anyhow::Result<()> {
 
 /// Makes paths absolute and reads the token files, which may be pipes and so are read only once.
 fn prepared(settings: Settings) -> anyhow::Result<Settings> {
-    let mut settings = process::with_absolute_paths(settings)?;
+    let mut settings = trial::confine(process::with_absolute_paths(settings)?);
     // Owners delete or empty a token file once the machine has joined, and power cuts do the latter.
     let has_joined = preflight::has_joined(&settings) || settings.server_dir().join("db").exists();
     settings.token = token::take(
@@ -165,6 +166,12 @@ where
     if sampan_installer::runtime::PrivateRuntime::of(&settings.data_dir).recover()? {
         tracing::warn!(
             "an upgrade of the container runtime was interrupted; the previous runtime is back"
+        );
+    }
+    if trial::is_active(&settings.data_dir) {
+        tracing::warn!(
+            "this server is a trial restore, and ignores most of its options; {}",
+            trial::WAY_OUT
         );
     }
     let node = preflight(&settings)?;

@@ -150,7 +150,7 @@ async fn run_all<H: Host>(
         }
     }
     let mut running = JoinSet::new();
-    for component in enabled(disabled) {
+    for component in enabled(disabled, host.settings()) {
         if let Some(start) = select(&component.role) {
             running.spawn(task::boxed(launch(
                 component,

@@ -1,13 +1,17 @@
 //! What `sampan volume` does, as the administrator. Each command waits for its tasks, and can be run again after an interruption.
 
+mod create;
 mod hold;
 mod import;
 mod namespace;
 mod relocate;
+mod replace;
 mod replicated;
 mod restore;
 mod retry;
 mod trash;
+pub mod trial;
+mod unclaimed;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,6 +38,7 @@ use crate::repository::listing::Listing;
 use crate::repository::restic::Restic;
 use crate::repository::snapshot::Snapshot;
 use crate::repository::{Repository, blocking, unless_gone};
+pub use namespace::RestoredNamespace;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Longer than it takes to find that a node is not ready.
@@ -401,6 +406,12 @@ impl Operator {
                 },
             ) => format!("{path} from {}", self.console.describe(snapshot)),
             Source::Snapshot(snapshot, _) => self.console.describe(snapshot),
+            Source::Trash(entry) if entry.unclaimed_path.is_some() => format!(
+                "the unclaimed data of {} from {}:{}",
+                entry.claim,
+                entry.node,
+                entry.path().display()
+            ),
             Source::Trash(entry) => format!(
                 "the data of {} from the trash, deleted at {:.0}",
                 entry.claim, entry.deleted

@@ -175,7 +175,7 @@ impl Provisioner {
 
     /// A claim that was deleted and applied again looks healthy, although its app has lost its data.
     fn warn_of_earlier_data(&self, node: &Node, claim: &PersistentVolumeClaim) {
-        let name = crate::host(&ObjectKey::of(&claim.metadata));
+        let name = crate::claim_name(&ObjectKey::of(&claim.metadata));
         let mut unused = Inventory::of(node).volumes.into_iter();
         if let Some(earlier) =
             unused.find(|volume| volume.claim == name && volume.reason != Reason::Replaced)

@@ -1,30 +1,138 @@
 //! `sampan restore --namespace`: creates what a namespace has lost, and leaves what exists as it is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_api::meta::{self, items, text};
+use sampan_client::nodes::annotation;
 use sampan_client::{Error, ObjectKey, Patch};
 use serde_json::{Value, json};
 
+use super::create::RESTORED_FROM;
 use super::{Operator, RestoredVolume};
 use crate::local_storage::SELECTED_NODE;
+use crate::local_storage::inventory::{Reason, UnusedVolume};
 use crate::plan::namespace::{Phase, SavedNamespace, SavedObject};
+use crate::plan::presence::Presence;
+use crate::plan::source::Source;
 use crate::repository::config::Config;
 use crate::repository::restic::Restic;
 use crate::repository::unless_gone;
+use crate::{Volume, claim_name};
 
 /// The present UIDs, by those in the backup.
 type Uids = BTreeMap<String, Value>;
 
+pub struct RestoredNamespace {
+    /// The number of objects that were missing.
+    pub objects: usize,
+    /// One line for each copy of a claim's data that the claim does not have, with the command that brings it back.
+    pub earlier_data: Vec<String>,
+}
+
 impl Operator {
-    /// Returns the number of objects that were missing. `origin` describes the backup.
+    /// `origin` describes the backup.
     pub async fn restore_namespace(
         &self,
         saved: &SavedNamespace,
         origin: &str,
-    ) -> anyhow::Result<usize> {
+    ) -> anyhow::Result<RestoredNamespace> {
+        let mut earlier_data = Vec::new();
+        for (claim, line) in self.earlier_data(&saved.name).await? {
+            let key = ObjectKey::new(&saved.name, &claim[saved.name.len() + 1..]);
+            let mut objects = saved.objects.iter();
+            let is_saved =
+                objects.any(|object| object.phase == Phase::Claim && object.name() == key.name);
+            // A claim that is missing gets its data below.
+            if !is_saved || !self.is_free(&key).await? {
+                earlier_data.push(line);
+            }
+        }
+        let objects = self.create_missing(saved, origin).await?;
+        Ok(RestoredNamespace {
+            objects,
+            earlier_data,
+        })
+    }
+
+    /// A namespace that was deleted and applied again has all of its objects, and none of its data. Returns each copy's
+    /// claim, and a line about it.
+    async fn earlier_data(&self, namespace: &str) -> anyhow::Result<Vec<(String, String)>> {
+        let prefix = format!("{namespace}/");
+        // Only this has the replicated volumes, and those of older nodes.
+        let mut trash = self.trash(&[]).await?;
+        trash.retain(|entry| entry.claim.starts_with(&prefix) && !entry.is_replaced);
+        let mut unused = self.unused().await?;
+        unused.retain(|volume| {
+            volume.claim.starts_with(&prefix) && volume.reason != Reason::Replaced
+        });
+
+        let mut lines = Vec::from_iter(
+            unused
+                .iter()
+                .map(|volume| (volume.claim.clone(), volume.describe())),
+        );
+        let command = |claim: &str| {
+            format!(
+                "sampan volume restore {} -n {namespace}",
+                &claim[prefix.len()..]
+            )
+        };
+        let mut named = BTreeSet::from_iter(unused.iter().map(|volume| volume.volume.clone()));
+        for entry in trash {
+            if named.insert(entry.persistent_volume.unwrap_or(entry.volume.clone())) {
+                let line = format!(
+                    "data of claim {} is in the trash; `{} --from-trash {}` brings it back",
+                    entry.claim,
+                    command(&entry.claim),
+                    entry.volume
+                );
+                lines.push((entry.claim, line));
+            }
+        }
+
+        if Config::load(&self.client).await?.policy().is_none() {
+            return Ok(lines);
+        }
+        named.extend(
+            Volume::list(&self.client)
+                .await?
+                .into_iter()
+                .map(|volume| volume.name),
+        );
+        let snapshots = self.snapshots().await.unwrap_or_else(|error| {
+            self.console.note(&format!(
+                "warning: the repository may hold earlier data: {error:#}"
+            ));
+            Vec::new()
+        });
+        for snapshot in snapshots
+            .iter()
+            .rev()
+            .filter(|snapshot| snapshot.host.starts_with(&prefix))
+        {
+            let key = ObjectKey::new(namespace, &snapshot.host[prefix.len()..]);
+            if named.insert(snapshot.volume.clone()) && !self.was_restored(&key).await? {
+                let line = format!(
+                    "an earlier volume's data is in {}; `{} --snapshot {}` brings it back",
+                    self.console.describe(snapshot),
+                    command(&snapshot.host),
+                    snapshot.short_id()
+                );
+                lines.push((snapshot.host.clone(), line));
+            }
+        }
+        Ok(lines)
+    }
+
+    async fn was_restored(&self, key: &ObjectKey) -> Result<bool, Error> {
+        let claim = self.claim(key).await?;
+        Ok(claim.is_some_and(|claim| annotation(&claim.metadata, RESTORED_FROM).is_some()))
+    }
+
+    /// Returns the number of objects that were missing.
+    async fn create_missing(&self, saved: &SavedNamespace, origin: &str) -> anyhow::Result<usize> {
         let (missing, mut uids) = self.missing_objects(saved).await?;
         if missing.is_empty() {
             return Ok(0);
@@ -197,12 +305,15 @@ impl Operator {
         }
 
         // The trash comes first, because a download can make it give way.
+        let unused = self.unused().await?;
         let mut errors = Vec::new();
         let mut sources = Vec::new();
         for (key, claim) in &lost {
             let volume = text(&claim.saved, &["spec", "volumeName"]);
             let node = claim.saved["metadata"]["annotations"][SELECTED_NODE].as_str();
-            match copies.find_volume(key, volume, node).known() {
+            let found = own_directory(&unused, volume)
+                .map_or_else(|| copies.find_volume(key, volume, node), Presence::Present);
+            match found.known() {
                 Ok(source) => sources.push((key, claim, source)),
                 Err(reason) => errors.push(format!(
                     "claim {} was not created: {reason}. `sampan volume restore` restores it by itself; a claim that you create starts empty",
@@ -222,6 +333,11 @@ impl Operator {
             }
             let mut manifest = claim.manifest();
             let Some(source) = source else {
+                // It is in a directory that only the owner can choose, or in the trash of a node that is down.
+                if let Some(volume) = unused.iter().find(|volume| volume.claim == claim_name(key)) {
+                    errors.push(volume.describe());
+                    continue;
+                }
                 self.console.note(&format!(
                     "warning: claim {} starts EMPTY, because no copy of its data was found",
                     key.name
@@ -278,4 +394,12 @@ impl Operator {
         ));
         Ok(true)
     }
+}
+
+/// The directory of this very volume, which is newer than any snapshot of it.
+fn own_directory(unused: &[UnusedVolume], volume: &str) -> Option<Source> {
+    let is_own = |found: &&UnusedVolume| {
+        found.reason == Reason::Orphaned && found.volume == volume && found.is_in_place()
+    };
+    Some(Source::Trash(unused.iter().find(is_own)?.as_source()))
 }

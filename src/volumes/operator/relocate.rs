@@ -8,7 +8,7 @@ use sampan_client::ObjectKey;
 use sampan_kubelet::pod;
 use sampan_kubelet::volumes::hold::MOVED_TO_ANNOTATION;
 
-use super::hold::authored;
+use super::hold::{Hold, authored};
 use super::{Operator, RestoredVolume, Selection, destination};
 use crate::fetch::REPLACED;
 use crate::local_storage::{
@@ -33,14 +33,8 @@ impl Operator {
         let target = unless_gone(self.client.get::<Node>(None, to).await)?
             .with_context(|| format!("there is no node {to}"))?;
         let mut hold = self.resume(std::slice::from_ref(claim)).await?;
-        let all = Vec::from_iter(self.volumes().await?.into_iter().map(|(volume, _)| volume));
         let pods = self.pods(&claim.namespace).await?;
-        let mut volumes = group_of(&self.volume_of(claim).await?, &all, &pods);
-        let is_resumed = |volume: &&Volume| {
-            hold.claims().any(|claim| claim == volume.claim)
-                && volumes.iter().all(|other| other.name != volume.name)
-        };
-        volumes.extend(Vec::from_iter(all.iter().filter(is_resumed).cloned()));
+        let mut volumes = self.group(claim, &hold, &pods).await?;
         volumes.retain(|volume| volume.node != to);
         if volumes.is_empty() {
             self.console
@@ -88,69 +82,113 @@ impl Operator {
             present,
             lost: mut moving,
         } = relocate::plan(&volumes, &dead, &copies, selection)?;
-        if let Some((first, _)) = moving.first() {
-            let lines = String::from_iter(
-                moving
-                    .iter()
-                    .map(|(_, source)| format!("\n  {}", self.describe(source))),
-            );
-            let question = format!(
-                "Node {} cannot provide the data. What was written there after this is left behind:{lines}\nStart on node {to} with that?",
-                first.node
-            );
-            self.confirm(question).await?;
-        }
+        self.confirm_loss(&moving, to).await?;
 
         self.cancel_stale_tasks(to, &volumes).await?;
         self.stop_pods(&mut hold, &volumes, &command, &dead).await?;
-        for node in BTreeSet::from_iter(present.iter().map(|volume| &volume.node)) {
+        moving.extend(self.capture_stopped(&present).await?);
+        let placed = self.transfer(&mut hold, &moving, &target).await?;
+        self.start_pods(hold).await?;
+        Ok(placed)
+    }
+
+    /// The claim's volume, the others of its Pods, and those of an interrupted command.
+    async fn group(
+        &self,
+        claim: &ObjectKey,
+        hold: &Hold,
+        pods: &[Pod],
+    ) -> anyhow::Result<Vec<Volume>> {
+        let all = Vec::from_iter(self.volumes().await?.into_iter().map(|(volume, _)| volume));
+        let mut volumes = group_of(&self.volume_of(claim).await?, &all, pods);
+        let is_resumed = |volume: &&Volume| {
+            hold.claims().any(|claim| claim == volume.claim)
+                && volumes.iter().all(|other| other.name != volume.name)
+        };
+        volumes.extend(Vec::from_iter(all.iter().filter(is_resumed).cloned()));
+        Ok(volumes)
+    }
+
+    /// Asks before the volumes of a dead node are given up for their snapshots.
+    async fn confirm_loss(&self, lost: &[(Volume, Source)], to: &str) -> anyhow::Result<()> {
+        let Some((first, _)) = lost.first() else {
+            return Ok(());
+        };
+        let lines = lost
+            .iter()
+            .map(|(_, source)| format!("\n  {}", self.describe(source)));
+        self.confirm(format!(
+            "Node {} cannot provide the data. What was written there after this is left behind:{}\nStart on node {to} with that?",
+            first.node,
+            String::from_iter(lines)
+        ))
+        .await
+    }
+
+    /// Takes the last snapshots of volumes whose Pods have ended.
+    async fn capture_stopped(&self, volumes: &[Volume]) -> anyhow::Result<Vec<(Volume, Source)>> {
+        let mut sources = Vec::new();
+        for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
             let group = Vec::from_iter(
-                present
+                volumes
                     .iter()
                     .filter(|volume| volume.node == *node)
                     .cloned(),
             );
             let captured = self.capture(&group).await?;
             for volume in group {
-                let snapshot = captured.iter().map(|one| &one.snapshot).find(|one| {
-                    one.volume == volume.name && one.consistency == Consistency::Stopped
+                let mut snapshots = captured.iter().map(|captured| &captured.snapshot);
+                let snapshot = snapshots.find(|snapshot| {
+                    snapshot.volume == volume.name && snapshot.consistency == Consistency::Stopped
                 });
                 let snapshot = snapshot.with_context(|| {
                     format!("something still writes to claim {}", volume.claim_name())
                 })?;
-                moving.push((volume, Source::whole(snapshot.clone())));
+                sources.push((volume, Source::whole(snapshot.clone())));
             }
         }
-        for (volume, source) in &moving {
+        Ok(sources)
+    }
+
+    /// Restores the volumes on the target, and makes their PersistentVolumes refer to it.
+    async fn transfer(
+        &self,
+        hold: &mut Hold,
+        moving: &[(Volume, Source)],
+        target: &Node,
+    ) -> anyhow::Result<Vec<RestoredVolume>> {
+        let to = target.metadata.name.as_deref().unwrap_or_default();
+        for (volume, source) in moving {
             self.fetch(to, &destination(volume), source).await?;
         }
-        let (mut placed, mut replacements) = (Vec::new(), Vec::new());
-        for (volume, source) in &moving {
-            let mut one = self.install(to, &destination(volume), source).await?;
-            one.replaced = Some(format!(
-                "{}:{}",
-                volume.node,
-                volume.path.with_file_name(REPLACED).display()
-            ));
+        let mut placed = Vec::new();
+        let mut replacements = Vec::new();
+        for (volume, source) in moving {
+            let installed = self.install(to, &destination(volume), source).await?;
             // Anew, for its hold and its latest status.
-            replacements.push(moved(
-                &self.volume_of(&volume.claim).await?.object,
-                &target,
-                &one.path,
-            )?);
-            placed.push(one);
+            let present = self.volume_of(&volume.claim).await?;
+            replacements.push(moved(&present.object, target, &installed.path)?);
+            placed.push(installed);
         }
-        self.commit(&mut hold, replacements).await?;
-        for (volume, _) in moving {
-            // It waits on the Node until the machine returns.
-            let retire = Action::Retire {
-                volume: volume.name,
-                path: volume.path,
-            };
-            unless_gone(task::submit(&self.client, &volume.node, retire, true).await)?;
+        self.commit(hold, replacements).await?;
+        for ((volume, _), installed) in moving.iter().zip(&mut placed) {
+            installed.replaced = Some(self.retire(&volume.node, volume).await?);
         }
-        self.start_pods(hold).await?;
         Ok(placed)
+    }
+
+    /// Has the node that a volume has left move its directory aside, and returns where to.
+    pub(super) async fn retire(&self, node: &str, volume: &Volume) -> anyhow::Result<String> {
+        // It waits on the Node until the machine returns.
+        let retire = Action::Retire {
+            volume: volume.name.clone(),
+            path: volume.path.clone(),
+        };
+        unless_gone(task::submit(&self.client, node, retire, true).await)?;
+        Ok(format!(
+            "{node}:{}",
+            volume.path.with_file_name(REPLACED).display()
+        ))
     }
 }
 

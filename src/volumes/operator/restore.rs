@@ -1,33 +1,21 @@
 //! `sampan volume restore`.
 
 use anyhow::Context as _;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::storage::v1::StorageClass;
-use sampan_client::client::target_of;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use sampan_client::nodes::{annotation, is_ready};
 use sampan_client::{ListParams, ObjectKey};
-use serde_json::json;
 
-use super::hold::Hold;
-use super::relocate::moved;
-use super::replicated::spec_for;
-use super::{Operator, RestoredVolume, Selection, destination};
+use super::create::RESTORED_FROM;
+use super::{Operator, RestoredVolume, Selection};
 use crate::local_storage::claim::ClaimTemplate;
-use crate::local_storage::controller::persistent_volume;
-use crate::local_storage::trash::TrashedVolume;
-use crate::plan::restore::{self, check_node};
+use crate::plan::restore;
 use crate::plan::source::{Copies, Source};
-use crate::replicated;
 use crate::repository::config::Config;
 use crate::repository::restic::Restic;
-use crate::repository::snapshot::Snapshot;
 use crate::repository::{blocking, receipt, unless_gone};
 use crate::schedule::Frequency;
-use crate::task::{Destination, Extent, random_id};
-use crate::{RECOVER_ANNOTATION, Volume, annotate, claim_name};
-
-/// On a claim that a restore has created: the claim whose snapshot it got.
-const RESTORED_FROM: &str = "sampan.io/restored-from";
+use crate::task::Extent;
+use crate::{Volume, claim_name};
 
 impl Operator {
     /// Replaces the data of claims of one namespace, whose Pods stop once, and creates those again that were deleted. Also
@@ -38,17 +26,21 @@ impl Operator {
         selection: &Selection,
         node: Option<&str>,
     ) -> anyhow::Result<(Vec<RestoredVolume>, Vec<String>)> {
+        self.name_unclaimed(claims, selection).await?;
         let copies = self.copies(claims, selection).await?;
         let hold = self.resume(claims).await?;
         let (mut observed, mut errors) = (Vec::new(), Vec::new());
         for claim in claims {
             self.name_alternatives(&copies, claim, selection);
-            if self.is_free(claim).await? {
+            if self.lacks_volume(claim).await? {
                 observed.push((claim.clone(), None));
                 continue;
             }
             match self.volume_of(claim).await {
-                Ok(volume) => observed.push((claim.clone(), Some(volume))),
+                Ok(volume) => {
+                    let volume = beside_named_copy(volume, &copies, selection);
+                    observed.push((claim.clone(), Some(volume)));
+                }
                 Err(error) => errors.push(format!("{error:#}")),
             }
         }
@@ -122,6 +114,7 @@ impl Operator {
         let mut copies = Copies::default();
         if !selection.needs_snapshot() {
             copies.trash = self.trash(claims).await?;
+            copies.trash.extend(self.named_unclaimed(selection).await?);
         }
         let is_set_up = Config::load(&self.client).await?.policy().is_some();
         if selection.trashed.is_some() || !(is_set_up || copies.trash.is_empty()) {
@@ -159,137 +152,6 @@ impl Operator {
         }
     }
 
-    async fn replace(
-        &self,
-        mut hold: Hold,
-        plan: &[(Volume, Source)],
-        selection: &Selection,
-    ) -> anyhow::Result<Vec<RestoredVolume>> {
-        let volumes = Vec::from_iter(plan.iter().map(|(volume, _)| volume.clone()));
-        let (rebound, in_place): (Vec<_>, Vec<_>) = plan
-            .iter()
-            .partition(|(volume, source)| source.rebinds(volume));
-        let mut dead = Vec::new();
-        for (Volume { node, .. }, _) in &rebound {
-            if !self.is_alive(node).await? {
-                dead.push(node.clone());
-            }
-        }
-        for (Volume { node, claim, .. }, _) in &in_place {
-            anyhow::ensure!(
-                self.is_alive(node).await?,
-                "node {node} is not ready; if it is dead, use `sampan volume move {} -n {} --to NODE`",
-                claim.name,
-                claim.namespace
-            );
-        }
-        self.check_can_hold(&volumes).await?;
-        let lines = String::from_iter(
-            plan.iter()
-                .map(|(_, source)| format!("\n  {}", self.describe(source))),
-        );
-        self.confirm(format!(
-            "This stops the Pods, moves the present data aside, and restores:{lines}\nContinue?"
-        ))
-        .await?;
-
-        let names =
-            Vec::from_iter(volumes.iter().map(|volume| volume.claim.name.as_str())).join(" ");
-        let namespace = &volumes.first().context("no claim")?.claim.namespace;
-        let command = format!(
-            "sampan volume restore {names} -n {namespace}{}",
-            selection.options()
-        );
-
-        // A static volume's download goes into the volume, where no Pod may tamper with it.
-        let stops_first = volumes.iter().any(|volume| volume.is_static);
-        if stops_first {
-            self.stop_pods(&mut hold, &volumes, &command, &dead).await?;
-        }
-        let (mut filled, mut in_place) = (
-            Vec::new(),
-            Vec::from_iter(
-                in_place
-                    .into_iter()
-                    .map(|(volume, source)| (volume.clone(), source)),
-            ),
-        );
-        for (volume, source) in rebound {
-            match self
-                .fill_replicated(spec_for(volume), &volume.claim, source)
-                .await?
-            {
-                Some(new) => filled.push((volume, new)),
-                None => in_place.push((
-                    Volume {
-                        node: self
-                            .choose_node(&volume.node, None)
-                            .await?
-                            .metadata
-                            .name
-                            .unwrap_or_default(),
-                        ..volume.clone()
-                    },
-                    source,
-                )),
-            }
-        }
-        let mut damages = Vec::new();
-        for (volume, source) in &in_place {
-            self.cancel_stale_tasks(&volume.node, std::slice::from_ref(volume))
-                .await?;
-            damages.push(
-                self.fetch(&volume.node, &destination(volume), source)
-                    .await?,
-            );
-        }
-        if !stops_first {
-            self.stop_pods(&mut hold, &volumes, &command, &dead).await?;
-        }
-
-        let (mut placed, mut replacements) = (Vec::new(), Vec::new());
-        for (volume, (new, one)) in filled {
-            replacements.push(self.referring_to(volume, &new).await?);
-            volume.replicated().inspect(|name| self.note_trashed(name));
-            let replaced = volume
-                .replicated()
-                .is_none()
-                .then(|| format!("{}:{}", volume.node, volume.path.display()));
-            placed.push(RestoredVolume { replaced, ..one });
-        }
-        self.commit(&mut hold, replacements).await?;
-
-        for ((volume, source), damage) in in_place.into_iter().zip(damages) {
-            let installed = self
-                .install(&volume.node, &destination(&volume), source)
-                .await?;
-            if volume.replicated().is_some() && volume.path.as_os_str() != installed.path.as_str() {
-                let local = moved(
-                    &self.volume_of(&volume.claim).await?.object,
-                    &self.ready_node(&volume.node).await?,
-                    &installed.path,
-                )?;
-                self.commit(&mut hold, vec![local]).await?;
-            }
-            placed.push(RestoredVolume {
-                damage,
-                ..installed
-            });
-            annotate(
-                &self.client,
-                &volume.name,
-                json!({RECOVER_ANNOTATION: null}),
-            )
-            .await?;
-        }
-        self.start_pods(hold).await?;
-
-        for (_, source) in plan {
-            self.forget_trashed(source).await;
-        }
-        Ok(placed)
-    }
-
     /// Otherwise the loss of the node would bring back the state that the restore has just undone.
     pub(super) async fn snapshot_restored(&self, restored: &[RestoredVolume]) {
         if let Err(error) = self.back_up_restored(restored).await {
@@ -316,17 +178,35 @@ impl Operator {
         Ok(())
     }
 
-    /// Removes the record of a volume that has left the trash.
-    async fn forget_trashed(&self, source: &Source) {
-        if let Source::Trash(entry) = source
-            && source.replicated().is_none()
-            && let Err(error) = self.delete_trashed(entry).await
-        {
+    /// Removes the record of a volume that has left the trash, or the PersistentVolume that an unclaimed directory had.
+    pub(super) async fn forget_source(&self, source: &Source) {
+        let Source::Trash(entry) = source else { return };
+        let forgotten = match entry.unclaimed_path {
+            Some(_) => self.delete_released(entry).await,
+            None if source.replicated().is_some() => Ok(()),
+            None => self.delete_trashed(entry).await,
+        };
+        if let Err(error) = forgotten {
             self.console.note(&format!(
-                "warning: the trash still lists {}: {error:#}",
+                "warning: {} is restored, but its old record remains: {error:#}",
                 entry.volume
             ));
         }
+    }
+
+    /// Whether the claim is missing, waits for its first Pod, or has lost its PersistentVolume.
+    async fn lacks_volume(&self, key: &ObjectKey) -> anyhow::Result<bool> {
+        let Some(claim) = self.claim(key).await? else {
+            return Ok(true);
+        };
+        if claim.metadata.deletion_timestamp.is_some() {
+            return Ok(false);
+        }
+        let name = claim.spec.and_then(|spec| spec.volume_name);
+        let Some(name) = name.filter(|name| !name.is_empty()) else {
+            return Ok(true);
+        };
+        Ok(unless_gone(self.client.get::<PersistentVolume>(None, &name).await)?.is_none())
     }
 
     /// Whether there is no such claim, or only one whose restore was interrupted.
@@ -343,7 +223,12 @@ impl Operator {
     }
 
     /// A copy under another name gets no labels, or the original's release would take it for its own.
-    async fn template(&self, copies: &Copies, source: &Source, key: &ObjectKey) -> ClaimTemplate {
+    pub(super) async fn template(
+        &self,
+        copies: &Copies,
+        source: &Source,
+        key: &ObjectKey,
+    ) -> ClaimTemplate {
         let snapshot = match source {
             Source::Snapshot(snapshot, _) if snapshot.host == claim_name(key) => Some(snapshot),
             Source::Trash(entry) if entry.claim == claim_name(key) => match &entry.template {
@@ -369,7 +254,11 @@ impl Operator {
     }
 
     /// A ready node: `node` if that is given, and preferably `last_node`.
-    async fn choose_node(&self, last_node: &str, node: Option<&str>) -> anyhow::Result<Node> {
+    pub(super) async fn choose_node(
+        &self,
+        last_node: &str,
+        node: Option<&str>,
+    ) -> anyhow::Result<Node> {
         let mut nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
         let is = |one: &Node, name: &str| one.metadata.name.as_deref() == Some(name);
         nodes.retain(|one| is_ready(one) && node.is_none_or(|name| is(one, name)));
@@ -381,138 +270,21 @@ impl Operator {
             .cloned()
             .with_context(|| format!("there is no ready node {}", node.unwrap_or("at all")))
     }
+}
 
-    pub(super) async fn create_from(
-        &self,
-        copies: &Copies,
-        source: Source,
-        key: &ObjectKey,
-        node: Option<&str>,
-    ) -> anyhow::Result<RestoredVolume> {
-        let (Source::Snapshot(
-            Snapshot {
-                host: origin,
-                node: last_node,
-                storage_class,
-                capacity,
-                ..
-            },
-            _,
-        )
-        | Source::Trash(TrashedVolume {
-            claim: origin,
-            node: last_node,
-            storage_class,
-            capacity,
-            ..
-        })) = &source
-        else {
-            anyhow::bail!("there is no copy of claim {}", claim_name(key));
-        };
-        let is_static = source
-            .snapshot()
-            .is_some_and(|one| !one.static_uid.is_empty());
-        // A converted volume may have had no class.
-        let storage_class = if is_static || storage_class.is_empty() {
-            crate::local_storage::CLASS
-        } else {
-            storage_class
-        };
-        let chosen = &self.choose_node(last_node, node).await?;
-        let node = chosen.metadata.name.as_deref().unwrap_or_default();
-        check_node(&source, node)?;
-        self.console
-            .note(&format!("restoring {}", self.describe(&source)));
-        // The claim comes first and names its volume, so that no empty one is provisioned for it meanwhile.
-        let claim = match self.claim(key).await? {
-            Some(claim) => claim,
-            None => {
-                let mut template = self.template(copies, &source, key).await;
-                template
-                    .annotations
-                    .insert(RESTORED_FROM.to_owned(), origin.clone());
-                let modes = template
-                    .access_modes
-                    .unwrap_or_else(|| vec!["ReadWriteOnce".to_owned()]);
-                let request = template.request.unwrap_or_else(|| capacity.clone());
-                let claim: PersistentVolumeClaim = serde_json::from_value(json!({
-                    "metadata": {"namespace": key.namespace, "name": key.name, "labels": template.labels, "annotations": template.annotations},
-                    "spec": {
-                        "accessModes": modes, "storageClassName": storage_class,
-                        "resources": {"requests": {"storage": request}}, "volumeName": format!("pvc-{}", random_id()),
-                    },
-                }))?;
-                self.client.create(&claim).await?
-            }
-        };
-        let volume = claim
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.volume_name.clone())
-            .unwrap_or_default();
-        let destination = Destination {
-            volume,
-            namespace: key.namespace.clone(),
-            claim: key.name.clone(),
-        };
-        let pending = || {
-            format!(
-                "claim {} stays Pending until this command is run again",
-                claim_name(key)
-            )
-        };
-        let class = unless_gone(self.client.get(None, storage_class).await)?;
-        let class: StorageClass = class.map_or_else(|| serde_json::from_value(json!({"metadata": {"name": storage_class}, "provisioner": "", "reclaimPolicy": "Retain"})), Ok)?;
-        if source.replicated().is_some()
-            || (class.provisioner == replicated::PROVISIONER && source.snapshot().is_some())
-        {
-            let mut persistent = serde_json::from_value(persistent_volume(
-                &destination.volume,
-                &claim,
-                &class,
-                chosen,
-                "".as_ref(),
-            ))?;
-            let mut spec = spec_for(&Volume::of(&persistent).context("the claim has no name")?);
-            spec.bytes = spec
-                .bytes
-                .max(replicated::parse_size(capacity).unwrap_or(0));
-            if let Some((volume, placed)) = self
-                .fill_replicated(spec, key, &source)
-                .await
-                .with_context(pending)?
-            {
-                replicated::refer(&mut persistent, &volume);
-                self.client.create(&persistent).await?;
-                return Ok(placed);
-            }
-        }
-
-        let damage = self
-            .fetch(node, &destination, &source)
-            .await
-            .with_context(pending)?;
-        // Whatever was fetched is all of the new volume.
-        let whole = source.snapshot().cloned().map(Source::whole);
-        let placed = self
-            .install(node, &destination, whole.as_ref().unwrap_or(&source))
-            .await
-            .with_context(pending)?;
-        let volume = persistent_volume(
-            &destination.volume,
-            &claim,
-            &class,
-            chosen,
-            placed.path.as_ref(),
-        );
-        self.client
-            .create_raw(&target_of::<PersistentVolume>(None, None), volume)
-            .await?;
-        self.forget_trashed(&source).await;
-        Ok(RestoredVolume {
-            damage,
-            source: self.describe(&source),
-            ..placed
-        })
+/// A directory leaves its node only through the repository, so the volume goes to the node of the copy that the owner has named.
+fn beside_named_copy(volume: Volume, copies: &Copies, selection: &Selection) -> Volume {
+    let is_local = !volume.is_static && volume.replicated().is_none();
+    let named = copies.trash.iter().find(|entry| {
+        selection.trashed.as_ref() == Some(&entry.volume)
+            && entry.claim == volume.claim_name()
+            && entry.persistent_volume.is_none()
+    });
+    match named {
+        Some(entry) if is_local => Volume {
+            node: entry.node.clone(),
+            ..volume
+        },
+        _ => volume,
     }
 }

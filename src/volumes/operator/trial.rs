@@ -1,0 +1,151 @@
+//! The volumes of `sampan restore --trial`. The command downloads them itself, so that the trial's server never opens the repository.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use sampan_client::ObjectKey;
+use sampan_ops::backup::Restore;
+use sampan_ops::trial::TrialResult;
+use serde::de::DeserializeOwned;
+
+use crate::fetch::Directory;
+use crate::local_storage::directory;
+use crate::plan::restore;
+use crate::repository::restic::Restic;
+use crate::repository::snapshot::Snapshot;
+use crate::schedule::Frequency;
+use crate::task::Extent;
+use crate::{Volume, claim_name};
+
+/// A claim of the backup that had a volume.
+pub struct SavedClaim {
+    /// `NAMESPACE/NAME`.
+    pub name: String,
+    /// `None` if it is of a kind that is not backed up.
+    volume: Option<Volume>,
+    has_opted_out: bool,
+}
+
+pub fn saved_claims(restore: &Restore) -> anyhow::Result<Vec<SavedClaim>> {
+    let volumes: Vec<PersistentVolume> = objects(restore, "/registry/core/persistentvolumes/")?;
+    let claims: Vec<PersistentVolumeClaim> =
+        objects(restore, "/registry/core/persistentvolumeclaims/")?;
+    let saved = claims.iter().filter_map(|claim| {
+        let name = claim.spec.as_ref()?.volume_name.as_ref()?;
+        let mut volumes = volumes.iter();
+        let volume = volumes.find(|volume| volume.metadata.name.as_ref() == Some(name));
+        Some(SavedClaim {
+            name: claim_name(&ObjectKey::of(&claim.metadata)),
+            volume: volume.and_then(Volume::of),
+            has_opted_out: Frequency::of(claim).0 == Frequency::Never,
+        })
+    });
+    Ok(saved.collect())
+}
+
+fn objects<K: DeserializeOwned>(restore: &Restore, prefix: &str) -> anyhow::Result<Vec<K>> {
+    let stored = restore.objects(&|key| key.starts_with(prefix))?;
+    let parse =
+        |(key, value)| serde_json::from_value(value).with_context(|| format!("cannot read {key}"));
+    stored.into_iter().map(parse).collect()
+}
+
+/// Restores the snapshots that a real restore would choose.
+pub struct VolumeTrial<'a> {
+    restic: &'a Restic,
+    snapshots: Vec<Snapshot>,
+    at: Option<Timestamp>,
+    /// Gets all volumes. Their own paths may be on a disk that the real cluster uses.
+    storage_dir: PathBuf,
+}
+
+impl<'a> VolumeTrial<'a> {
+    pub fn new(
+        restic: &'a Restic,
+        at: Option<Timestamp>,
+        storage_dir: PathBuf,
+    ) -> anyhow::Result<Self> {
+        sampan_pki::files::create_private_dir(&storage_dir)?;
+        Ok(Self {
+            snapshots: restic.all_snapshots()?,
+            restic,
+            at,
+            storage_dir,
+        })
+    }
+
+    pub fn run(&self, claim: &SavedClaim) -> TrialResult {
+        self.restore(claim)
+            .unwrap_or_else(|error| TrialResult::Failed {
+                error: format!("{error:#}").replace(char::is_control, " "),
+            })
+    }
+
+    fn restore(&self, claim: &SavedClaim) -> anyhow::Result<TrialResult> {
+        let skipped = |reason: &str| TrialResult::Skipped {
+            reason: reason.to_owned(),
+        };
+        let Some(volume) = &claim.volume else {
+            return Ok(skipped("its kind of volume is not backed up"));
+        };
+        let chosen = restore::recovery(volume, &self.snapshots, self.at, claim.has_opted_out)?;
+        let Some(snapshot) = chosen else {
+            anyhow::ensure!(
+                claim.has_opted_out,
+                "the repository holds no snapshot of it"
+            );
+            return Ok(skipped("it has opted out of backups"));
+        };
+
+        let title = format!("snapshot {} of {:.0}", snapshot.short_id(), snapshot.time);
+        let needed = snapshot.bytes.max(snapshot.allocated_bytes);
+        if self
+            .restic
+            .reserve
+            .check(&self.storage_dir, needed)
+            .is_err()
+        {
+            self.restic.read_through(snapshot)?;
+            return Ok(TrialResult::Verified { snapshot: title });
+        }
+        let path = self
+            .storage_dir
+            .join(directory::name(&volume.name, &volume.claim));
+        let directory = Directory::new(&volume.name, &path);
+        directory.fetch(self.restic, snapshot, &Extent::default())?;
+        directory.install(&snapshot.id, &volume.node)?;
+        Ok(TrialResult::Restored {
+            snapshot: title,
+            path,
+        })
+    }
+}
+
+/// The volumes directly in a storage directory.
+pub fn volume_directories(storage_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(storage_dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut found = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_name().as_encoded_bytes().starts_with(b"pvc-") {
+            found.push(entry.path());
+        }
+    }
+    Ok(found)
+}
+
+/// Moves a trial's volumes aside, and returns where they are. A real restore would keep them in place of newer snapshots.
+pub fn set_aside(storage_dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let mut aside = Vec::new();
+    for path in volume_directories(storage_dir)? {
+        aside.extend(Directory::new("", &path).move_aside()?);
+    }
+    Ok(aside)
+}

@@ -1,0 +1,106 @@
+//! `sampan volume unclaimed`, and unclaimed directories as the source of a restore.
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use sampan_client::{DeleteOptions, ListParams, ObjectKey};
+
+use super::{Operator, Selection};
+use crate::claim_name;
+use crate::local_storage::inventory::{Inventory, KnownVolume, Reason, UnusedVolume};
+use crate::local_storage::trash::TrashedVolume;
+use crate::repository::unless_gone;
+
+/// Each restore adds one, so a claim may have many.
+const MAX_NOTED: usize = 3;
+
+impl Operator {
+    /// The trash and the unclaimed directories of all nodes, as each has last reported them.
+    pub(super) async fn unused(&self) -> anyhow::Result<Vec<UnusedVolume>> {
+        let nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
+        let mut all = Vec::new();
+        for node in &nodes {
+            let name = node.metadata.name.as_deref().unwrap_or_default();
+            let inventory = Inventory::of(node);
+            if inventory.omitted > 0 {
+                self.console.note(&format!(
+                    "warning: node {name} has {} more unused volume directories than it can report",
+                    inventory.omitted
+                ));
+            }
+            for root in &inventory.unreadable {
+                self.console.note(&format!(
+                    "warning: node {name} cannot read {root:?}, which may hold more volumes"
+                ));
+            }
+            all.extend(inventory.volumes);
+        }
+        Ok(all)
+    }
+
+    /// The volume directories that are neither in use nor in the trash.
+    pub async fn unclaimed(&self) -> anyhow::Result<Vec<UnusedVolume>> {
+        let mut all = self.unused().await?;
+        all.retain(|volume| volume.reason != Reason::Trashed);
+        Ok(all)
+    }
+
+    /// A restore never chooses an unclaimed directory by itself, so the owner has to hear of it.
+    pub(super) async fn name_unclaimed(
+        &self,
+        claims: &[ObjectKey],
+        selection: &Selection,
+    ) -> anyhow::Result<()> {
+        if selection.trashed.is_some() || selection.needs_snapshot() {
+            return Ok(());
+        }
+        let all = self.unclaimed().await?;
+        for claim in claims.iter().map(claim_name) {
+            let own = all.iter().filter(|volume| volume.claim == claim);
+            for volume in own.take(MAX_NOTED) {
+                self.console.note(&format!("note: {}", volume.describe()));
+            }
+        }
+        Ok(())
+    }
+
+    /// The unclaimed directory that `--from-trash` names.
+    pub(super) async fn named_unclaimed(
+        &self,
+        selection: &Selection,
+    ) -> anyhow::Result<Option<TrashedVolume>> {
+        let Some(id) = &selection.trashed else {
+            return Ok(None);
+        };
+        let all = self.unclaimed().await?;
+        let named = all.iter().find(|volume| volume.id == *id);
+        Ok(named.map(UnusedVolume::as_source))
+    }
+
+    /// The PersistentVolume without a claim that names an unclaimed directory.
+    pub(super) async fn released_volume(
+        &self,
+        entry: &TrashedVolume,
+    ) -> anyhow::Result<Option<PersistentVolume>> {
+        let Some(path) = &entry.unclaimed_path else {
+            return Ok(None);
+        };
+        let all: Vec<PersistentVolume> = self.client.list(None, &ListParams::default()).await?;
+        Ok(all.into_iter().find(|volume| {
+            let known = KnownVolume::of(volume);
+            known.path == *path && known.node.as_ref() == Some(&entry.node) && known.claim.is_none()
+        }))
+    }
+
+    /// Its directory is another volume's now.
+    pub(super) async fn delete_released(&self, entry: &TrashedVolume) -> anyhow::Result<()> {
+        if let Some(volume) = self.released_volume(entry).await? {
+            let name = volume.metadata.name.unwrap_or_default();
+            let options = DeleteOptions::uid(volume.metadata.uid.unwrap_or_default());
+            unless_gone(
+                self.client
+                    .delete::<PersistentVolume>(None, &name, &options)
+                    .await,
+            )?;
+        }
+        Ok(())
+    }
+}

@@ -6,6 +6,7 @@ mod certificates;
 mod claim;
 pub(crate) mod cluster;
 mod container;
+mod copies;
 mod cronjob;
 mod dns;
 mod entry_points;
@@ -129,9 +130,16 @@ pub(crate) fn diagnose(facts: &Facts, pending: &Pending, subject: &Subject) -> D
         } = subject;
         match reader.get(*kind, namespace, name).ok()? {
             Some(object) => examine(&reader, *kind, object),
-            None => Some(
-                absent_namespace(&reader, namespace).unwrap_or_else(|| absent(&reader, subject)),
-            ),
+            None => {
+                let finding = absent_namespace(&reader, namespace)
+                    .unwrap_or_else(|| absent(&reader, subject));
+                Some(match kind {
+                    Kind::PersistentVolumeClaim => {
+                        copies::for_missing_claim(&reader, namespace, name, finding)
+                    }
+                    _ => finding,
+                })
+            }
         }
     });
     conclude(reader, subject.clone(), finding)

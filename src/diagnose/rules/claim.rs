@@ -3,7 +3,7 @@
 use sampan_reasons::scheduling::{Rejection, Unschedulable};
 use serde_json::{Value, json};
 
-use super::{cluster, finalizers, kubectl, node, pod, replication, scheduling, volume};
+use super::{cluster, copies, finalizers, kubectl, node, pod, replication, scheduling, volume};
 use crate::json::{Json, join, selects};
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Need, Outcome, Reader, Rule};
@@ -18,6 +18,7 @@ pub(super) const RULES: &[Rule] = &[
         Layer::None,
         |reader, claim| Ok(reader.apply(BINDING, claim)),
     ),
+    (Layer::None, copies::of_claim),
     (Layer::None, volume_node),
     (Layer::None, first_consumer),
     (Layer::Storage, super::backup::unavailable),
@@ -53,7 +54,7 @@ pub(super) fn claim_of(pod: &Value, volume: &Value) -> Option<(String, bool)> {
     }
 }
 
-fn claim_names(pod: &Value) -> impl Iterator<Item = (String, bool)> {
+pub(super) fn claim_names(pod: &Value) -> impl Iterator<Item = (String, bool)> {
     pod.list("spec.volumes")
         .iter()
         .filter_map(|volume| claim_of(pod, volume))
@@ -104,18 +105,20 @@ fn deleted(reader: &Reader<'_>, claim: &Value) -> Outcome {
 
 fn lost(reader: &Reader<'_>, claim: &Value) -> Outcome {
     let (name, volume) = (claim.name(), claim.text("spec.volumeName"));
-    if claim.text("status.phase") == "Lost" {
+    let finding = if claim.text("status.phase") == "Lost" {
         let cause = format!("Claim {name} has lost its volume {volume}");
-        return Ok(Some(
-            storage(claim, cause).event(reader.event(claim, &["ClaimLost", "ClaimMisbound"])),
-        ));
-    }
-    if volume.is_empty() || reader.get(Kind::PersistentVolume, "", volume)?.is_some() {
+        storage(claim, cause).event(reader.event(claim, &["ClaimLost", "ClaimMisbound"]))
+    } else if volume.is_empty() || reader.get(Kind::PersistentVolume, "", volume)?.is_some() {
         return Ok(None);
-    }
-    Ok(Some(storage(
-        claim,
-        format!("Claim {name} names the volume {volume}, which does not exist"),
+    } else {
+        let cause = format!("Claim {name} names the volume {volume}, which does not exist");
+        storage(claim, cause)
+    };
+    Ok(Some(copies::for_missing_claim(
+        reader,
+        claim.namespace(),
+        name,
+        finding,
     )))
 }
 
@@ -337,6 +340,7 @@ pub(super) fn of_pod(reader: &Reader<'_>, pod: &Value) -> Outcome {
                 cause,
                 format!("kubectl get pvc -n {}", pod.namespace()),
             );
+            let finding = copies::for_missing_claim(reader, pod.namespace(), &name, finding);
             let stopped = is_ephemeral
                 .then(|| cluster::missing(reader, cluster::CONTROLLERS))
                 .flatten();

@@ -6,7 +6,9 @@ use sampan_reasons::kubelet::{
 };
 use serde_json::Value;
 
-use super::{claim, container, dns, finalizers, kubectl, logs, node, policy, scheduling, suspects};
+use super::{
+    claim, container, copies, dns, finalizers, kubectl, logs, node, policy, scheduling, suspects,
+};
 use crate::foreign::Sign;
 use crate::json::{Json, event_time, join};
 use crate::kind::Kind;
@@ -37,7 +39,7 @@ pub(super) const RUNNING: &[Rule] = &[(Layer::None, |reader, pod| {
         reader.note(format!("Pod {} has completed", pod.name()));
         return Ok(None);
     }
-    Ok(reader.apply(UNFINISHED, pod))
+    Ok(copies::for_pod(reader, pod, reader.apply(UNFINISHED, pod)))
 })];
 
 const UNFINISHED: &[Rule] = &[
@@ -278,7 +280,7 @@ fn setup_failure<'a>(reader: &Reader<'a>, pod: &Value, reasons: &[&str]) -> Opti
 }
 
 fn mount(reader: &Reader<'_>, pod: &Value) -> Outcome {
-    Ok(setup_failure(reader, pod, &MOUNT_FAILURES).map(|event| unmountable(pod, event)))
+    Ok(setup_failure(reader, pod, &MOUNT_FAILURES).map(|event| unmountable(reader, pod, event)))
 }
 
 /// Why a Pod cannot mount the volume with one of these names.
@@ -297,7 +299,7 @@ pub(super) fn mount_of(reader: &Reader<'_>, pod: &Value, names: &[&str]) -> Opti
             && newest - event_time(event) <= MOUNT_RETRY_SECONDS
             && names.iter().any(is_named)
     });
-    Some(unmountable(pod, event?))
+    Some(unmountable(reader, pod, event?))
 }
 
 /// The directory of a local or hostPath volume that a failed mount did not find.
@@ -314,7 +316,7 @@ fn missing_directory(message: &str) -> Option<&str> {
         .or_else(of_host_path)
 }
 
-fn unmountable(pod: &Value, event: &Value) -> Finding {
+fn unmountable(reader: &Reader<'_>, pod: &Value, event: &Value) -> Finding {
     let message = event.text("message");
     let error = MOUNT_FAILED.find(message).map_or("", |[_, error]| error);
     let is_configuration = matches!(
@@ -331,16 +333,17 @@ fn unmountable(pod: &Value, event: &Value) -> Finding {
         "A volume of Pod {} cannot be mounted: {message}",
         pod.name()
     );
-    // The command only lists it: an empty directory would hide a disk that is merely not mounted.
-    let next = match missing_directory(message) {
-        Some(path) => format!(
-            "sudo ls -ld '{}'   # on node {}: restore this directory, or recreate it to start empty",
-            path.replace('\'', r"'\''"),
-            pod.text("spec.nodeName")
-        ),
-        None => describe(pod),
+    let Some(path) = missing_directory(message) else {
+        return Finding::new(layer, cause, describe(pod)).event(Some(event));
     };
-    Finding::new(layer, cause, next).event(Some(event))
+    // The command only lists it: an empty directory would hide a disk that is merely not mounted.
+    let next = format!(
+        "sudo ls -ld '{}'   # on node {}: restore this directory, or mount its disk",
+        path.replace('\'', r"'\''"),
+        pod.text("spec.nodeName")
+    );
+    let finding = Finding::new(layer, cause, next).event(Some(event));
+    copies::for_missing_directory(reader, pod, path, finding)
 }
 
 fn outdated_runtime(reader: &Reader<'_>, pod: &Value) -> Outcome {

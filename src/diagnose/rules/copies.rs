@@ -1,0 +1,236 @@
+//! Where a claim's data is, if the claim does not have it: in a trash, in an unclaimed directory, or in the repository.
+
+use serde_json::Value;
+
+use super::backup::{self, volume_of};
+use super::claim::claim_names;
+use crate::backup::status_of;
+use crate::facts::Query;
+use crate::json::Json;
+use crate::kind::{Kind, check_name};
+use crate::reader::{Need, Outcome, Reader};
+use crate::report::Finding;
+
+/// On a Node: the volume directories that no claim uses.
+const INVENTORY: &str = "sampan.io/unused-volumes";
+const MAX_SHOWN: usize = 4;
+
+/// In the order in which an owner would want them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Standing {
+    /// The claim has lost it, perhaps by accident.
+    Lost,
+    Snapshot,
+    /// The claim was given other data on purpose.
+    Replaced,
+}
+
+struct DataCopy {
+    standing: Standing,
+    /// RFC 3339, or empty.
+    time: String,
+    /// Completes "the data is".
+    place: String,
+    command: String,
+}
+
+impl DataCopy {
+    fn line(&self, claim: &str) -> String {
+        let Self { place, command, .. } = self;
+        format!("earlier data of claim {claim} is {place}; `{command}` brings it back")
+    }
+}
+
+/// Not a gap if it cannot be read: a user who is confined to a namespace could not restore anything either.
+fn list<'a>(reader: &Reader<'a>, kind: Kind) -> &'a [Value] {
+    let fact = reader.fact(&Query::List(kind, String::new()), Need::Detail);
+    let list = fact.ok().and_then(|fact| fact.as_ref().ok());
+    list.map_or(&[], |list| list.list("items"))
+}
+
+fn restore_command(namespace: &str, name: &str) -> String {
+    format!("sampan volume restore {name} -n {namespace}")
+}
+
+/// The best first.
+fn copies(reader: &Reader<'_>, namespace: &str, name: &str) -> Vec<DataCopy> {
+    let claim = format!("{namespace}/{name}");
+    let restore = restore_command(namespace, name);
+    let mut all = Vec::new();
+    for node in list(reader, Kind::Node) {
+        let inventory: Value = serde_json::from_str(node.annotation(INVENTORY).unwrap_or_default())
+            .unwrap_or_default();
+        let own = inventory
+            .list("volumes")
+            .iter()
+            .filter(|volume| volume.text("claim") == claim);
+        all.extend(own.filter_map(|volume| on_node(node, volume, &restore)));
+    }
+    for volume in list(reader, Kind::ReplicatedVolume) {
+        if volume.text("spec.claim") == claim && volume.text("status.phase") == "Trashed" {
+            let is_replaced = volume.at("status.replaced") == true;
+            all.push(DataCopy {
+                standing: if is_replaced {
+                    Standing::Replaced
+                } else {
+                    Standing::Lost
+                },
+                time: volume.text("status.trashedAt").to_owned(),
+                place: format!("in the trash, as the replicated volume {}", volume.name()),
+                command: format!("{restore} --from-trash {}", volume.name()),
+            });
+        }
+    }
+    all.sort_by(|a, b| (a.standing, &b.time).cmp(&(b.standing, &a.time)));
+    all
+}
+
+/// `None` if the node's report would put anything but names into the command.
+fn on_node(node: &Value, volume: &Value, restore: &str) -> Option<DataCopy> {
+    let mut command = format!(
+        "{restore} --from-trash {}",
+        check_name(volume.text("id")).ok()?
+    );
+    if volume.has("toClaim") {
+        command += &format!(" --to-claim {}", check_name(volume.text("toClaim")).ok()?);
+    }
+    let (standing, state) = match volume.text("reason") {
+        "trashed" => (Standing::Lost, "in the trash"),
+        "replaced" => (Standing::Replaced, "set aside"),
+        _ => (Standing::Lost, "unclaimed"),
+    };
+    Some(DataCopy {
+        standing,
+        time: volume.text("since").to_owned(),
+        place: format!(
+            "{state} on node {}, in {}",
+            node.name(),
+            volume.text("path")
+        ),
+        command,
+    })
+}
+
+/// Only the repository knows its snapshots, but the daily prune records the deleted volumes that have some.
+fn of_deleted_volume(reader: &Reader<'_>, namespace: &str, name: &str) -> Option<DataCopy> {
+    let deleted = backup::config(reader)?["data"]["deleted-volumes"].as_str()?;
+    let deleted: serde_json::Map<String, Value> = serde_json::from_str(deleted).ok()?;
+    let claim = format!("{namespace}/{name}");
+    let (volume, _) = deleted
+        .iter()
+        .find(|(_, volume)| volume.text("claim") == claim)?;
+    Some(DataCopy {
+        standing: Standing::Snapshot,
+        time: String::new(),
+        place: format!("in the repository, in the snapshots of volume {volume}"),
+        command: restore_command(namespace, name),
+    })
+}
+
+/// Makes the best copy the remedy of a finding about missing data.
+fn advise(mut finding: Finding, name: &str, mut copies: Vec<DataCopy>) -> Finding {
+    copies.sort_by_key(|copy| copy.standing);
+    if let Some(best) = copies.first() {
+        let cause = finding.cause.trim_end_matches('.');
+        finding.cause = format!("{cause}. A copy of the claim's data is {}", best.place);
+        finding.next.clone_from(&best.command);
+    }
+    let others = copies.iter().take(MAX_SHOWN).skip(1);
+    finding.all(others.map(|copy| copy.line(name)))
+}
+
+/// For a finding about a claim that does not exist, or has lost its PersistentVolume.
+pub(super) fn for_missing_claim(
+    reader: &Reader<'_>,
+    namespace: &str,
+    name: &str,
+    finding: Finding,
+) -> Finding {
+    let mut all = copies(reader, namespace, name);
+    all.extend(of_deleted_volume(reader, namespace, name));
+    if all.is_empty() && backup::config(reader).is_some() {
+        return finding.with(format!(
+            "the repository may have its data: `sampan volume snapshots {name} -n {namespace}`"
+        ));
+    }
+    advise(finding, name, all)
+}
+
+/// For a finding about a Pod that cannot mount `path`, which does not exist.
+pub(super) fn for_missing_directory(
+    reader: &Reader<'_>,
+    pod: &Value,
+    path: &str,
+    finding: Finding,
+) -> Finding {
+    let with_path = |(name, _): (String, bool)| {
+        let key = (Kind::PersistentVolumeClaim, pod.namespace(), name.as_str());
+        let claim = reader.lookup(key, Need::Detail).ok()??;
+        let volume = volume_of(reader, claim).ok()??;
+        let paths = ["spec.local.path", "spec.hostPath.path"].map(|field| volume.text(field));
+        paths.contains(&path).then_some((claim, volume))
+    };
+    let Some((claim, volume)) = claim_names(pod).find_map(with_path) else {
+        return finding;
+    };
+
+    let mut all = copies(reader, claim.namespace(), claim.name());
+    let status = status_of(claim, volume);
+    all.extend(status["lastSuccess"].as_str().map(|time| DataCopy {
+        standing: Standing::Snapshot,
+        time: time.to_owned(),
+        place: format!("in the repository, in the snapshot of {time}"),
+        command: restore_command(claim.namespace(), claim.name()),
+    }));
+    if all.is_empty() {
+        return finding;
+    }
+    let mut finding = advise(finding, claim.name(), all);
+    finding.next += "   # unless the volume's disk is only not mounted";
+    finding
+}
+
+/// A claim that was created again is healthy, and empty. That is no problem of the list, because the owner may have meant it, but the
+/// owner who asks is told. Returns the lines for a finding, which hides doubts.
+fn mention_earlier_data(reader: &Reader<'_>, namespace: &str, name: &str) -> Vec<String> {
+    if !reader.has_target() {
+        return Vec::new();
+    }
+    let all = copies(reader, namespace, name);
+    let mut lost = Vec::new();
+    for copy in all.iter().take(MAX_SHOWN) {
+        if copy.standing == Standing::Lost {
+            reader.doubt(copy.line(name));
+            lost.push(copy.line(name));
+        } else {
+            reader.note(copy.line(name));
+        }
+    }
+    if let Some(copy) = of_deleted_volume(reader, namespace, name) {
+        reader.note(format!(
+            "earlier data of claim {name} is {}; see `sampan volume snapshots {name} -n {namespace}`",
+            copy.place
+        ));
+    }
+    lost
+}
+
+pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    mention_earlier_data(reader, claim.namespace(), claim.name());
+    Ok(None)
+}
+
+/// An app may run without its data, or fail for the lack of it.
+pub(super) fn for_pod(
+    reader: &Reader<'_>,
+    pod: &Value,
+    finding: Option<Finding>,
+) -> Option<Finding> {
+    let kept = claim_names(pod).filter(|(_, is_ephemeral)| !is_ephemeral);
+    let lines = Vec::from_iter(
+        kept.flat_map(|(name, _)| mention_earlier_data(reader, pod.namespace(), &name)),
+    );
+    let finding = finding?;
+    let is_advised = finding.next.starts_with("sampan volume restore");
+    Some(finding.all(lines.into_iter().filter(|_| !is_advised)))
+}

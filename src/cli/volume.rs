@@ -13,6 +13,7 @@ use sampan_client::{Client, ObjectKey};
 use sampan_config::Settings;
 use sampan_diagnose::kind::check_name;
 use sampan_duration::Syntax;
+use sampan_volumes::local_storage::inventory::UnusedVolume;
 use sampan_volumes::operator::{Console as _, Operator, RestoredVolume, Selection};
 use sampan_volumes::repository::config::Config;
 use sampan_volumes::repository::snapshot::CLUSTER;
@@ -42,6 +43,7 @@ const NODE: &str = "node";
 const TO: &str = "to";
 const SIZE: &str = "size";
 const ALL_FROM: &str = "all-from";
+const MAX_NOTED: usize = 5;
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 
 actions! {
@@ -51,6 +53,7 @@ actions! {
         Snapshots = "snapshots",
         Restore = "restore",
         Trash = "trash",
+        Unclaimed = "unclaimed",
         Move = "move",
         Convert = "convert",
         Promote = "promote",
@@ -72,6 +75,9 @@ pub(crate) fn cli() -> Command {
         .arg(claims_argument())
         .arg(flag(EMPTY).help("Delete them now"))
         .arg(yes_argument());
+    let unclaimed = subcommand(Action::Unclaimed)
+        .about("List the volume directories that no claim uses, each with the command that brings it back")
+        .arg(claims_argument());
     Command::new("volume")
         .about("List, back up, restore, move and convert volumes")
         .subcommand_required(true)
@@ -82,6 +88,7 @@ pub(crate) fn cli() -> Command {
             snapshots,
             restore_command(),
             trash,
+            unclaimed,
             move_command(),
             convert_command(),
             promote_command(),
@@ -103,7 +110,7 @@ fn restore_command() -> Command {
     let from_trash = name_option(FROM_TRASH, "VOLUME")
         .conflicts_with_all([AT, SNAPSHOT, PATH, PARTIAL])
         .help(
-            "Use this volume of the trash [default: the newest copy, there or in the repository]",
+            "Use this volume of the trash, or this unclaimed one [default: the newest copy in the trash or the repository]",
         );
     let path = Arg::new(PATH)
         .long(PATH)
@@ -261,7 +268,10 @@ fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, 
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let (action, matches) = Action::of(matches)?;
-    let settings = connection::settings(matches)?;
+    let settings = match action {
+        Action::List | Action::Snapshots => connection::settings_for_trial_too(matches)?,
+        _ => connection::settings(matches)?,
+    };
     let terminal = Arc::new(Terminal::new(
         matches.try_get_one(YES).is_ok_and(|yes| yes == Some(&true)),
     ));
@@ -310,6 +320,7 @@ impl Invocation<'_> {
             Action::Backup => self.back_up().await,
             Action::Snapshots => self.snapshots().await,
             Action::Trash => self.trash().await,
+            Action::Unclaimed => self.unclaimed().await,
             Action::Restore => self.restore().await,
             Action::Convert => self.convert().await,
             Action::Promote => self.promote().await,
@@ -368,7 +379,36 @@ impl Invocation<'_> {
         }
     }
 
+    async fn selected_unclaimed(&self) -> anyhow::Result<Vec<UnusedVolume>> {
+        let mut all = self.operator.unclaimed().await?;
+        all.retain(|volume| self.selects(&volume.claim));
+        Ok(all)
+    }
+
+    /// On standard error, beside a list whose format has no place for them.
+    async fn note_unclaimed(&self) -> anyhow::Result<()> {
+        let all = self.selected_unclaimed().await?;
+        for volume in all.iter().take(MAX_NOTED) {
+            self.terminal.note(&format!("note: {}", volume.describe()));
+        }
+        if all.len() > MAX_NOTED {
+            self.terminal
+                .note("note: `sampan volume unclaimed` lists more");
+        }
+        Ok(())
+    }
+
+    async fn unclaimed(&self) -> anyhow::Result<()> {
+        let all = self.selected_unclaimed().await?;
+        self.show(
+            all.iter().map(report::unclaimed_json).collect(),
+            report::unclaimed_table(&all),
+        );
+        Ok(())
+    }
+
     async fn list(&self) -> anyhow::Result<()> {
+        self.note_unclaimed().await?;
         let mut volumes = self.operator.volumes().await?;
         volumes.retain(|(volume, _)| self.selects(&volume.claim_name()));
         if volumes.is_empty() {
@@ -491,6 +531,9 @@ impl Invocation<'_> {
     async fn trash(&self) -> anyhow::Result<()> {
         let mut entries = self.operator.trash(&self.claims()).await?;
         entries.retain(|entry| self.selects(&entry.claim));
+        if !self.matches.get_flag(EMPTY) {
+            self.note_unclaimed().await?;
+        }
         self.show(
             entries.iter().map(report::trashed_json).collect(),
             report::trash_table(&entries),
@@ -572,6 +615,12 @@ pub(crate) async fn status(client: Client, settings: &Settings) -> anyhow::Resul
                 .iter()
                 .map(|one| format!("backup: {}", one.description)),
         );
+    }
+    let unclaimed = operator.unclaimed().await?.len();
+    if unclaimed > 0 {
+        lines.push(format!(
+            "unclaimed volume directories: {unclaimed}; see `sampan volume unclaimed`"
+        ));
     }
     Ok(lines)
 }

@@ -66,11 +66,21 @@ pub(super) async fn run(
 
     let restored = operator.restore_namespace(&saved, &origin).await;
     terminal.clear();
-    match restored? {
+    let restored = restored?;
+    match restored.objects {
+        0 if !restored.earlier_data.is_empty() => print::say(format_args!(
+            "namespace {name} has every object of {origin}"
+        )),
         0 => print::say(format_args!(
             "namespace {name} lacks nothing of {origin}. For what was deleted before, choose an earlier backup of `sampan backup list`, with --at or as a file"
         )),
         count => print::say(format_args!("restored {count} objects of namespace {name}")),
+    }
+    if !restored.earlier_data.is_empty() {
+        print::say("Its claims do NOT have this earlier data:");
+        for line in &restored.earlier_data {
+            print::say(format_args!("  {line}"));
+        }
     }
     Ok(())
 }

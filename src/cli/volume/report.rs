@@ -1,6 +1,7 @@
 //! How volumes and their backups are shown.
 
 use jiff::Timestamp;
+use sampan_volumes::local_storage::inventory::UnusedVolume;
 use sampan_volumes::operator::RestoredVolume;
 use sampan_volumes::repository::config::{ClusterJob, Config, Status};
 use sampan_volumes::repository::snapshot::{Consistency, Snapshot};
@@ -132,6 +133,36 @@ pub(super) fn trash_table(entries: &[TrashedVolume]) -> Vec<String> {
 pub(super) fn trashed_json(one: &TrashedVolume) -> Value {
     let expires = (!one.is_kept).then(|| one.expires());
     json!({"claim": one.claim, "volume": one.volume, "node": one.node, "path": one.path(), "deleted": one.deleted, "expires": expires})
+}
+
+/// The path and the command are too long for columns, and get a line each.
+pub(super) fn unclaimed_table(volumes: &[UnusedVolume]) -> Vec<String> {
+    let row = |volume: &UnusedVolume| {
+        [
+            volume.claim.clone(),
+            volume.node.clone(),
+            volume.reason.name().to_owned(),
+            relative(volume.since, Timestamp::now()),
+        ]
+    };
+    let header = ["FORMER CLAIM", "NODE", "REASON", "CHANGED"].map(str::to_owned);
+    let rows = Vec::from_iter([header].into_iter().chain(volumes.iter().map(row)));
+    let mut rows = print::table(&rows).into_iter();
+
+    let mut lines = Vec::from_iter(rows.next());
+    for (row, volume) in rows.zip(volumes) {
+        lines.push(row);
+        lines.push(format!("  path:    {}", volume.path.display()).replace(char::is_control, " "));
+        lines.push(format!("  restore: {}", volume.command()));
+    }
+    lines
+}
+
+pub(super) fn unclaimed_json(volume: &UnusedVolume) -> Value {
+    json!({
+        "id": volume.id, "claim": volume.claim, "volume": volume.volume, "node": volume.node, "path": volume.path,
+        "reason": volume.reason, "since": volume.since, "command": volume.command(),
+    })
 }
 
 pub(super) fn restored_lines(one: &RestoredVolume) -> Vec<String> {

@@ -7,6 +7,7 @@ mod certificate;
 mod check;
 mod cluster_access;
 mod completion;
+mod confirm;
 mod connection;
 mod dashboard;
 mod examples;

@@ -3,10 +3,11 @@
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use sampan_ops::uninstall::{self, Request};
 
-use crate::print;
+use crate::{confirm, print};
 
 const DRY_RUN: &str = "dry-run";
 const PURGE: &str = "purge";
+const YES: &str = "yes";
 const DATA_DIR: &str = "data-dir";
 
 pub(crate) fn cli() -> Command {
@@ -24,6 +25,7 @@ pub(crate) fn cli() -> Command {
             PURGE,
             "Remove the data directory too: the cluster's objects, images, volumes",
         ))
+        .arg(switch(YES, "Do not ask for confirmation, which --purge does on a terminal").short('y'))
         .arg(
             Arg::new(DATA_DIR)
                 .long(DATA_DIR)
@@ -41,5 +43,14 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         dry_run: matches.get_flag(DRY_RUN),
         purge: matches.get_flag(PURGE),
     };
-    uninstall::run(&request, &mut |line| print::say(line))
+    let confirm = |destroyed: &[String]| {
+        if matches.get_flag(YES) || !confirm::is_interactive() {
+            return Ok(());
+        }
+        confirm::ask(
+            "This stops all containers, and deletes for good:",
+            destroyed,
+        )
+    };
+    uninstall::run(&request, &confirm, &mut |line| print::say(line))
 }

@@ -80,7 +80,13 @@ pub fn clean_up_previous_locations(data_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Uninstalls, and reports each step to `say`. After an error something is left, and another run continues.
-pub fn run(request: &Request, say: &mut dyn FnMut(String)) -> anyhow::Result<()> {
+///
+/// Before a purge, `confirm` gets the list of what that destroys. If it fails, nothing is changed.
+pub fn run(
+    request: &Request,
+    confirm: &dyn Fn(&[String]) -> anyhow::Result<()>,
+    say: &mut dyn FnMut(String),
+) -> anyhow::Result<()> {
     if !rustix::process::geteuid().is_root() {
         anyhow::bail!("uninstalling needs root: run it with sudo");
     }
@@ -106,6 +112,9 @@ pub fn run(request: &Request, say: &mut dyn FnMut(String)) -> anyhow::Result<()>
     if request.dry_run {
         act::preview(&found, &steps, say);
         return Ok(());
+    }
+    if request.purge && found.data {
+        confirm(&plan::destroyed(&found))?;
     }
     let stopped = act::execute(&found, &plan::stop(&found), 0, say)?;
     // sampan may have changed the host until it exited. Take the lock, and inspect the host again.

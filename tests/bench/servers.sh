@@ -17,7 +17,7 @@ finish() {
     for n in "${!machine[@]}"; do stop "$n" & done 2>/dev/null
     for n in "${!machine[@]}"; do
         tail --pid="${pid[$n]}" -f /dev/null
-        on "$n" "$sampan" uninstall --purge --data-dir "$work/s$n/data" >/dev/null || return
+        on "$n" "$sampan" uninstall --purge --data-dir "$work/s$n/data" </dev/null >/dev/null || return
         ! mountpoint -q "s$n" || umount "s$n"
         kill "${machine[$n]}"
     done

@@ -85,12 +85,7 @@ impl Console for Terminal {
         drop(write!(std::io::stderr(), "{question} [y/N] "));
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer)?;
-        if !answer.ends_with('\n') {
-            print::warn("");
-        }
-        let is_yes = ["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str());
-        anyhow::ensure!(is_yes, "nothing was changed; answer yes, or add --yes");
-        Ok(())
+        crate::confirm::check_answer(&answer)
     }
 
     fn describe(&self, snapshot: &Snapshot) -> String {

@@ -1,6 +1,6 @@
 //! Plans the steps in order: processes, their changes to the host, the data, and the installed files.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use sampan_host::Change;
 use sampan_installer::Manager;
@@ -76,17 +76,8 @@ pub(super) fn remove(found: &Footprint, purge: bool) -> Vec<Step> {
     let unknown = found.cgroups.iter().filter(|path| !known(path)).cloned();
     steps.extend(unknown.map(|path| Step::Undo(Change::Cgroup { path })));
     let volumes = found.volumes.iter().filter(|_| purge);
-    steps.extend(volumes.map(|path| {
-        let what = match path.file_name().and_then(|name| name.to_str()) {
-            Some(crate::data_dir::VOLUME_TRASH_DIRECTORY) => "the trash of deleted volumes in",
-            Some("replaced") => "the data that restores and moves set aside in",
-            Some(sampan_replication::host::REPLICAS) => {
-                "this node's copies of replicated volumes in"
-            }
-            _ => "the volume",
-        };
-        Step::Print(format!("--purge destroys {what} {}", path.display()))
-    }));
+    steps
+        .extend(volumes.map(|path| Step::Print(format!("--purge destroys {}", volume_data(path)))));
     steps.extend(data(found, purge));
     if let Some(list) = list {
         // The executable was installed first, so it is removed after the other files, followed by the manifest. An
@@ -102,6 +93,27 @@ pub(super) fn remove(found: &Footprint, purge: bool) -> Vec<Step> {
         }
     }
     steps
+}
+
+/// Describes an entry of the storage directory.
+fn volume_data(path: &Path) -> String {
+    let what = match path.file_name().and_then(|name| name.to_str()) {
+        Some(crate::data_dir::VOLUME_TRASH_DIRECTORY) => "the trash of deleted volumes in",
+        Some("replaced") => "the data that restores and moves set aside in",
+        Some(sampan_replication::host::REPLICAS) => "this node's copies of replicated volumes in",
+        _ => "the volume",
+    };
+    format!("{what} {}", path.display())
+}
+
+/// What a purge destroys, for the owner who is asked.
+pub(super) fn destroyed(found: &Footprint) -> Vec<String> {
+    let everything = format!(
+        "all of {}: this node's identity and images, and on a server the cluster's objects, its keys and the backups in there",
+        found.data_dir.display()
+    );
+    let volumes = found.volumes.iter().map(|path| volume_data(path));
+    [everything].into_iter().chain(volumes).collect()
 }
 
 /// Stops the containers, and removes their mounts and leftovers.

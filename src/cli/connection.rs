@@ -3,6 +3,7 @@
 use clap::ArgMatches;
 use sampan_client::HttpsTransport;
 use sampan_config::Settings;
+use sampan_ops::trial;
 
 use crate::options::Installation;
 use crate::print;
@@ -12,7 +13,25 @@ use crate::status::ClientConfig;
 pub(crate) const SERVER_OPTIONS: &[&str] = &["data-dir", "bind-address", "https-listen-port"];
 
 /// The settings of this machine. Configuration errors are printed as warnings.
+///
+/// Fails on a trial restore, which holds the real cluster's credentials for its repositories and notification targets.
 pub(crate) fn settings(matches: &ArgMatches) -> anyhow::Result<Settings> {
+    let settings = settings_for_trial_too(matches)?;
+    refuse_trial(&settings)?;
+    Ok(settings)
+}
+
+pub(crate) fn refuse_trial(settings: &Settings) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !trial::is_active(&settings.data_dir),
+        "nothing was changed: this machine holds a trial restore, which only reads. {}",
+        trial::WAY_OUT
+    );
+    Ok(())
+}
+
+/// Like [`settings`], for a command that neither sends anything nor writes to a repository.
+pub(crate) fn settings_for_trial_too(matches: &ArgMatches) -> anyhow::Result<Settings> {
     let Installation { settings, problems } = Installation::of(matches)?;
     for problem in problems {
         print::warn(format_args!("sampan: warning: {problem}"));

@@ -125,6 +125,8 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "sudo sampan restore /mnt/usb/cluster.age --passphrase-file /root/pass",
         "# From a repository, with the volumes, as of three hours ago",
         "sudo sampan restore --from /mnt/nas/sampan --at 3h",
+        "# Try it on a spare machine, while the cluster runs",
+        "sudo sampan restore --from /mnt/nas/sampan --trial",
         "# One namespace, into the running cluster",
         "sudo sampan restore --namespace home",
     ]),
@@ -144,6 +146,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "sudo sampan volume restore photos -n home --to-claim photos-old",
     ]),
     ("volume trash", &["sudo sampan volume trash", "sudo sampan volume trash photos -n home --empty"]),
+    ("volume unclaimed", &["sudo sampan volume unclaimed", "sudo sampan volume unclaimed photos -n home -o json"]),
     ("volume move", &[
         "sudo sampan volume move photos -n home --to pi2",
         "# All volumes of a node, which may be dead",

@@ -53,7 +53,7 @@ pub(crate) fn cli() -> Command {
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let settings = connection::settings(matches)?;
+    let settings = connection::settings_for_trial_too(matches)?;
     let (sources, mut entries) = connection::block_on(async {
         let flushed = crate::backup::flush(&settings).await;
         let sources = flushed.map_or_else(|_| Sources::of(&settings), |it| it.sources);

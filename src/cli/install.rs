@@ -87,6 +87,7 @@ pub(crate) fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> 
     adopt_environment(&config.environment);
     let matches = parse(role, &config.arguments.words()[1..])?;
     let settings = options::settings(&matches, role)
+        .map(sampan_ops::trial::confine)
         .map_err(|error| Refusal::InvalidOptions(sampan_util::chain(&*error)))?;
     for name in &removed {
         let Some(path) = options::file_that_sets(&matches, name) else {
@@ -208,6 +209,10 @@ fn flag(argument: &Arg, value: &str) -> Flag {
 fn next_steps(role: Role, settings: &Settings) -> String {
     if role == Role::Agent {
         return "ready: the agent runs and has joined. On the server: sudo sampan kubectl get nodes".to_owned();
+    }
+    if sampan_ops::trial::is_active(&settings.data_dir) {
+        return "ready: the trial runs. See: sudo sampan status; sudo sampan kubectl get all -A"
+            .to_owned();
     }
     if settings.witness {
         return "ready: the witness runs and has joined. See: sudo sampan member list".to_owned();

@@ -21,6 +21,9 @@ pub(crate) async fn fetch(settings: &Settings) -> Result<ProblemList, String> {
     if check::stopped(settings).is_some() {
         return Err("sampan does not run".to_owned());
     }
+    if sampan_ops::trial::is_active(&settings.data_dir) {
+        return Err("nothing runs in a trial restore".to_owned());
+    }
     let config = ClientConfig::of(settings).ok();
     let config = config.filter(|config| !config.is_agent() && !settings.witness);
     let transport = config.ok_or(elsewhere)?.transport("sampan-status");

@@ -1,15 +1,19 @@
 //! `sampan restore`: brings a server back from a backup.
 
+mod living;
+mod losses;
 mod namespace;
+pub(crate) mod trial;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use jiff::Timestamp;
 use sampan_cluster::backup::Manifest;
 use sampan_config::Settings;
 use sampan_installer::arguments::ARGUMENTS_FILE;
-use sampan_ops::backup::{self, Restore, RestoredRevocations};
+use sampan_ops::backup::{self, Restore, Restored, RestoredRevocations};
 use sampan_ops::uninstall::DEFAULT_DATA_DIR;
 use sampan_pki::rotation::RestoredKeys;
 use sampan_volumes::repository::cluster::{self, Download, Recovery};
@@ -23,7 +27,8 @@ use crate::backup::{
 };
 use crate::options::local_command;
 use crate::volume::{AT, at_argument};
-use crate::{connection, print};
+use crate::{confirm, connection, print};
+use trial::Trial;
 
 const FROM: &str = "from";
 const NO_START: &str = "no-start";
@@ -31,6 +36,7 @@ const AS_SERVER: &str = "as-server";
 const NAMESPACE: &str = "namespace";
 const YES: &str = "yes";
 const FORCE: &str = "force";
+const TRIAL: &str = "trial";
 const SKIP_CONFIG: &str = "skip-config";
 
 pub(crate) fn cli() -> Command {
@@ -45,20 +51,22 @@ pub(crate) fn cli() -> Command {
             repository::branch_argument().conflicts_with_all([FILE, NAMESPACE]),
             passphrase_argument(),
             Arg::new(AS_SERVER).long(AS_SERVER).value_name("NODE").help("Become this server of the cluster, with its volumes [default: the one that took the backup]"),
-            Arg::new(NAMESPACE).long(NAMESPACE).short('n').value_name("NAMESPACE").conflicts_with_all([FROM, AS_SERVER, SKIP_CONFIG, FORCE, NO_START, repository::PASSWORD_FILE])
+            Arg::new(NAMESPACE).long(NAMESPACE).short('n').value_name("NAMESPACE").conflicts_with_all([FROM, AS_SERVER, SKIP_CONFIG, FORCE, NO_START, TRIAL, repository::PASSWORD_FILE])
                 .help("Only create the objects and claims that this namespace of the running cluster has lost, from FILE or the cluster's repository"),
-            switch(YES).short('y').requires(NAMESPACE).help("Do not ask for confirmation"),
+            switch(TRIAL).help("Try the restore on a spare machine: only read the repository, start no Pod, accept no node and send nothing"),
+            switch(YES).short('y').help("Do not ask for confirmation"),
             switch(SKIP_CONFIG).help("Leave the files outside the data directory as they are"),
-            switch(FORCE).help("Restore although other servers of the cluster respond, which makes this a second cluster"),
+            switch(FORCE).help("Restore a FILE although other servers of the cluster respond, which makes this a second cluster"),
             switch(NO_START).help("Do not install or start the service"),
         ]).args(repository::access_arguments("a prompt").map(|argument| argument.conflicts_with(FILE)))
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let settings = connection::settings(matches)?;
     if let Some(name) = matches.get_one::<String>(NAMESPACE) {
+        let settings = connection::settings(matches)?;
         return connection::block_on(namespace::run(name, matches, &settings));
     }
+    let settings = connection::settings_for_trial_too(matches)?;
     let remote = matches
         .get_one::<String>(FROM)
         .map(|address| Remote::fetch(address, matches, &settings));
@@ -72,21 +80,23 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let request = Request {
         file,
         passphrase: match &remote {
-            Some(remote) => Some(remote.password.clone()),
+            Some(remote) => Some(remote.restic.repository.password.clone()),
             None => passphrase(matches)?,
         },
-        recovery: remote.as_ref().map(|remote| &remote.recovery),
+        remote: remote.as_ref(),
         server: matches.get_one(AS_SERVER),
         is_data_dir_named: is_named,
         with_config: !matches.get_flag(SKIP_CONFIG),
         force: matches.get_flag(FORCE),
         start: !matches.get_flag(NO_START),
+        is_trial: matches.get_flag(TRIAL),
+        asks: !matches.get_flag(YES) && confirm::is_interactive(),
     };
     restore(&settings, &request)?;
     if let Some(Remote {
         claims: claims @ 1..,
         ..
-    }) = remote
+    }) = request.remote.filter(|_| !request.is_trial)
     {
         print::say(format_args!(
             "The repository has snapshots of {claims} claims. Each volume is restored on its node before its Pods start, unless its \
@@ -100,9 +110,13 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 /// The cluster's backup, fetched from a repository.
 struct Remote {
     download: Download,
-    password: String,
+    /// With the owner's password.
+    restic: Restic,
+    at: Option<Timestamp>,
     recovery: Recovery,
     claims: usize,
+    /// The latest time of the cluster's snapshots.
+    last_write: Option<Timestamp>,
 }
 
 impl Remote {
@@ -129,10 +143,15 @@ impl Remote {
                 .filter(|host| *host != CLUSTER),
         )
         .len();
+        let own = all
+            .iter()
+            .filter(|snapshot| snapshot.cluster == download.snapshot.cluster);
         Ok(Self {
+            last_write: own.map(|snapshot| snapshot.time).max(),
             download,
             recovery: Recovery::new(&restic, at),
-            password: restic.repository.password,
+            restic,
+            at,
             claims,
         })
     }
@@ -147,12 +166,14 @@ pub(crate) fn at_reset(settings: &Settings, file: &Path) -> anyhow::Result<()> {
     let request = Request {
         file,
         passphrase: None,
-        recovery: None,
+        remote: None,
         server: None,
         is_data_dir_named: true,
         with_config: false,
         force: false,
         start: false,
+        is_trial: false,
+        asks: false,
     };
     restore(settings, &request)
 }
@@ -160,12 +181,15 @@ pub(crate) fn at_reset(settings: &Settings, file: &Path) -> anyhow::Result<()> {
 struct Request<'a> {
     file: &'a Path,
     passphrase: Option<String>,
-    recovery: Option<&'a Recovery>,
+    remote: Option<&'a Remote>,
     server: Option<&'a String>,
     is_data_dir_named: bool,
     with_config: bool,
     force: bool,
     start: bool,
+    is_trial: bool,
+    /// Whether to list what goes, and wait for the answer.
+    asks: bool,
 }
 
 fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
@@ -173,6 +197,8 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
     let refused = || format!("nothing was changed: cannot restore {}", file.display());
     let manifest = backup::verify_checksums(file, passphrase).with_context(refused)?;
     if !request.force
+        && !request.is_trial
+        && request.remote.is_none()
         && let Some(peer) = backup::running_peers(settings, &manifest).first()
     {
         anyhow::bail!(
@@ -186,32 +212,94 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
         true => std::path::absolute(&settings.data_dir)?,
         false => unnamed_data_dir(settings, &manifest),
     };
+    if request.is_trial {
+        trial::check_is_spare(&data_dir)?;
+    }
     let mut restore = Restore::prepare(file, passphrase, &data_dir).with_context(refused)?;
     describe(&restore.verified);
     let is_other_server =
         choose_server(settings, &mut restore, request.server).with_context(refused)?;
-    match request.recovery {
-        Some(recovery) => restore.recover_volumes(recovery)?,
-        None => print::say(NO_VOLUMES),
+    let trial = stage(settings, &restore, request).with_context(refused)?;
+    if request.asks && data_dir.join("server").exists() {
+        losses::confirm(&restore, &data_dir, request.with_config)?;
     }
-    let revision = restore.verified.revision;
 
     let service = installed.as_ref().filter(|it| it.data_dir == data_dir);
     if let Some(service) = service {
         print::say("stopping the service; containers keep running");
         service.manager.stop()?;
     }
+    trial::leave(&data_dir)?;
     // The configuration of a service with another data directory is not ours to replace.
     let with_config =
         request.with_config && !is_other_server && (service.is_some() || installed.is_none());
+    let revision = restore.verified.revision;
     let restored = restore.apply(with_config)?;
     print::say(format_args!(
         "restored {} at revision {revision}",
         data_dir.display()
     ));
+    report_files(&restored);
+
+    let mut tried = Ok(());
+    match trial {
+        Some(trial) => tried = trial.run(request.remote, &data_dir),
+        None => report_consequences(&restored, &manifest, settings),
+    }
+    let has_arguments = restored.config.iter().any(|path| path == ARGUMENTS_FILE);
+    if service.is_none() && !has_arguments {
+        print::say(format_args!(
+            "Start the server with its usual options and --data-dir={}",
+            data_dir.display()
+        ));
+    } else if request.start {
+        let started = crate::install::install(None, &[]);
+        started.context("the backup is restored, but `sampan install` failed")?;
+    } else {
+        print::say("Start the server with `sampan install`.");
+    }
+    tried
+}
+
+/// Decides what the restored server does about its volumes.
+fn stage(
+    settings: &Settings,
+    restore: &Restore,
+    request: &Request<'_>,
+) -> anyhow::Result<Option<Trial>> {
+    if request.remote.is_none() {
+        print::say(NO_VOLUMES);
+    }
+    if request.is_trial {
+        return Trial::stage(restore, request.remote.is_some()).map(Some);
+    }
+    if let Some(remote) = request.remote {
+        living::warn(settings, restore, remote.last_write);
+        restore.recover_volumes(&remote.recovery)?;
+    }
+    Ok(None)
+}
+
+fn report_files(restored: &Restored) {
     for path in &restored.config {
         print::say(format_args!("restored {}", path.display()));
     }
+    if let Some(path) = &restored.replaced {
+        print::say(format_args!(
+            "what was replaced is kept in {}",
+            path.display()
+        ));
+    }
+    if let Some(path) = &restored.skipped_config {
+        print::say(format_args!(
+            "the backup's configuration files were not restored; they are in {}",
+            path.display()
+        ));
+    }
+}
+
+/// What the owner has to check or do, now that the cluster is back in time.
+fn report_consequences(restored: &Restored, manifest: &Manifest, settings: &Settings) {
     match restored.keys {
         RestoredKeys::OfBackup => {}
         RestoredKeys::OfLaterRotation => print::say(
@@ -227,18 +315,6 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
             print::say(notice);
         }
     }
-    if let Some(path) = &restored.replaced {
-        print::say(format_args!(
-            "what was replaced is kept in {}",
-            path.display()
-        ));
-    }
-    if let Some(path) = &restored.skipped_config {
-        print::say(format_args!(
-            "the backup's configuration files were not restored; they are in {}",
-            path.display()
-        ));
-    }
     if manifest.etcd || settings.etcd.is_set() {
         print::say(
             "With --datastore-endpoint, the next start copies the restored objects to etcd, in place of the cluster there; without \
@@ -250,20 +326,6 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
              data, stop sampan and run `sampan member rejoin` first.",
         );
     }
-    let has_arguments = restored.config.iter().any(|path| path == ARGUMENTS_FILE);
-    if service.is_none() && !has_arguments {
-        print::say(format_args!(
-            "Start the server with its usual options and --data-dir={}",
-            data_dir.display()
-        ));
-        return Ok(());
-    }
-    if !request.start {
-        print::say("Start the server with `sampan install`.");
-        return Ok(());
-    }
-    let started = crate::install::install(None, &[]);
-    started.context("the backup is restored, but `sampan install` failed")
 }
 
 /// Returns whether the machine becomes another server than the backup's, whose configuration then does not fit.

@@ -44,6 +44,10 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     for problem in problems.iter().filter(|_| !is_quiet) {
         print::warn(format_args!("sampan: warning: {problem}"));
     }
+    if !is_quiet {
+        let lines = crate::restore::trial::status(&settings.data_dir);
+        lines.iter().for_each(print::say);
+    }
     if let Some(problem) = check::stopped(&settings) {
         anyhow::bail!(problem);
     }
@@ -120,6 +124,11 @@ async fn show_readiness(settings: &Settings, ready_word: Option<&str>) -> anyhow
         tunnel_status(settings).iter().for_each(print::say);
     }
     let (health, nodes) = fetch_health(&client_config).await?;
+    if sampan_ops::trial::is_active(&settings.data_dir) {
+        // Its nodes and backups are the real cluster's.
+        ready_word.inspect(|word| print::say(format_args!("server: {word}")));
+        return Ok(());
+    }
     if let Some(why) = (health.lines()).find_map(|line| line.strip_prefix("[-]etcd-quota failed: "))
     {
         anyhow::bail!("the store does not accept writes: {why}");

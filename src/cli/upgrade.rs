@@ -113,6 +113,8 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 fn settings(upgrade: &Upgrade) -> anyhow::Result<Settings> {
     let mut settings = crate::tools::node_settings()?;
     settings.data_dir = upgrade.data_dir().to_owned();
+    // A rollback restores a backup, which would be a real server.
+    crate::connection::refuse_trial(&settings)?;
     Ok(settings)
 }
 

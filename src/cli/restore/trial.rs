@@ -1,0 +1,116 @@
+//! `sampan restore --trial`.
+
+use std::path::Path;
+
+use sampan_ops::backup::Restore;
+use sampan_ops::trial::{self, TrialClaim, TrialRecord, TrialResult, WAY_OUT};
+use sampan_volumes::operator::trial::{self as volumes, SavedClaim, VolumeTrial};
+
+use super::Remote;
+use crate::print;
+
+const STORAGE: &str = "storage";
+const LIMITS: &str = "this server is a TRIAL restore: it starts no Pod, accepts no node and sends nothing; objects show their state at the backup";
+
+/// A trial in the place of a server would stop that server's cluster.
+pub(super) fn check_is_spare(data_dir: &Path) -> anyhow::Result<()> {
+    if trial::is_active(data_dir) {
+        return Ok(());
+    }
+    anyhow::ensure!(
+        !data_dir.join("server").exists()
+            && volumes::volume_directories(&data_dir.join(STORAGE))?.is_empty(),
+        "nothing was changed: {} holds a server or its volumes; run the trial on a spare machine. `sampan backup rehearse` tests the \
+         backups from here",
+        data_dir.display()
+    );
+    Ok(())
+}
+
+/// Before a restore replaces a trial.
+pub(super) fn leave(data_dir: &Path) -> anyhow::Result<()> {
+    if trial::is_active(data_dir) {
+        for path in volumes::set_aside(&data_dir.join(STORAGE))? {
+            print::say(format_args!(
+                "a volume of the trial is kept in {} until you remove it",
+                path.display()
+            ));
+        }
+    }
+    Ok(())
+}
+
+pub(super) struct Trial {
+    record: TrialRecord,
+    /// In the order of the record.
+    claims: Vec<SavedClaim>,
+}
+
+impl Trial {
+    /// Marks the unpacked backup, so that no start of it is ever a real one.
+    pub(super) fn stage(restore: &Restore, has_repository: bool) -> anyhow::Result<Self> {
+        let manifest = &restore.verified.manifest;
+        let origin = format!(
+            "{} objects from the backup of server {}, taken {}",
+            manifest.objects,
+            manifest.server,
+            jiff::Timestamp::from_second(manifest.created).unwrap_or_default()
+        );
+        let result = if has_repository {
+            TrialResult::Pending
+        } else {
+            TrialResult::Skipped {
+                reason: "a backup file holds no volume data".to_owned(),
+            }
+        };
+        let claims = volumes::saved_claims(restore)?;
+        let entries = claims.iter().map(|claim| TrialClaim {
+            claim: claim.name.clone(),
+            result: result.clone(),
+        });
+        let record = TrialRecord::new(origin, entries.collect());
+        restore.make_trial(&record)?;
+        Ok(Self { record, claims })
+    }
+
+    /// Restores the volumes. Fails if one cannot be.
+    pub(super) fn run(mut self, remote: Option<&Remote>, data_dir: &Path) -> anyhow::Result<()> {
+        print::say(LIMITS);
+        if let Some(remote) = remote {
+            let volumes = VolumeTrial::new(&remote.restic, remote.at, data_dir.join(STORAGE))?;
+            for (index, claim) in self.claims.iter().enumerate() {
+                print::warn(format_args!("reading the data of claim {}", claim.name));
+                self.record.claims[index].result = volumes.run(claim);
+                self.record.write(data_dir)?;
+                print::say(&self.record.claims[index]);
+            }
+        }
+        print::say(WAY_OUT);
+
+        let has_failed = |claim: &&TrialClaim| matches!(claim.result, TrialResult::Failed { .. });
+        let failures = self.record.claims.iter().filter(has_failed).count();
+        anyhow::ensure!(
+            failures == 0,
+            "{failures} of {} volumes cannot be restored",
+            self.claims.len()
+        );
+        Ok(())
+    }
+}
+
+/// For `sampan status`.
+pub(crate) fn status(data_dir: &Path) -> Vec<String> {
+    if !trial::is_active(data_dir) {
+        return Vec::new();
+    }
+    let mut lines = vec![LIMITS.to_owned()];
+    match TrialRecord::read(data_dir) {
+        Ok(record) => {
+            lines.push(record.origin);
+            lines.extend(record.claims.iter().map(ToString::to_string));
+        }
+        Err(error) => lines.push(format!("its results are unknown: {error:#}")),
+    }
+    lines.push(WAY_OUT.to_owned());
+    lines.iter().map(|line| format!("trial: {line}")).collect()
+}

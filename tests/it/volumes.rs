@@ -8,6 +8,8 @@ mod home;
 mod namespace;
 mod offsite;
 mod s3;
+mod trial;
+mod unclaimed;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

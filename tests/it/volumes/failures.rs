@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::home::SmallDisk;
 use super::{
     exec, json_of, path_of, restic, sampan, set_up, start_files_pod, succeed, wait_for_text,
 };
@@ -442,24 +443,6 @@ fn a_returning_node_gives_up_its_copy(lab: &mut Lab) {
         (!old.exists()).then_some(()).ok_or(String::new())
     });
     assert!(replaced_notes(&lab.cluster.agent).contains(&"never-saved".to_owned()));
-}
-
-struct SmallDisk(PathBuf);
-
-impl SmallDisk {
-    fn mount(path: PathBuf, size: &str) -> Self {
-        std::fs::create_dir(&path).unwrap();
-        run(Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"])
-            .arg(&path));
-        Self(path)
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        drop(Command::new("umount").arg("--lazy").arg(&self.0).status());
-    }
 }
 
 fn full_disks_are_left_alone(lab: &Lab) {

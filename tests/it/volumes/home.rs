@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{PASSWORD, claim, path_of, sampan};
 use crate::support::cluster::{IMAGE, wait_ready};
 use crate::support::process::{ANY_DISK, Sampan};
-use crate::support::{Scratch, attempt, eventually, image, netns};
+use crate::support::{Scratch, attempt, eventually, image, netns, run};
 
 pub(super) struct Home {
     pub(super) machines: [netns::Namespace; 2],
@@ -82,6 +82,24 @@ impl Home {
             attempt(&mut self.command(server, arguments))
                 .inspect_err(|error| println!("{arguments}: {error}"))
         })
+    }
+}
+
+pub(super) struct SmallDisk(pub(super) PathBuf);
+
+impl SmallDisk {
+    pub(super) fn mount(path: PathBuf, size: &str) -> Self {
+        fs::create_dir(&path).unwrap();
+        run(Command::new("mount")
+            .args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"])
+            .arg(&path));
+        Self(path)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        drop(Command::new("umount").arg("--lazy").arg(&self.0).status());
     }
 }
 

@@ -271,7 +271,7 @@ fn stage(
         print::say(NO_VOLUMES);
     }
     if request.is_trial {
-        return Trial::stage(restore, request.remote.is_some()).map(Some);
+        return Trial::stage(restore, request.remote).map(Some);
     }
     if let Some(remote) = request.remote {
         living::warn(settings, restore, remote.last_write);

@@ -48,7 +48,7 @@ pub(super) struct Trial {
 
 impl Trial {
     /// Marks the unpacked backup, so that no start of it is ever a real one.
-    pub(super) fn stage(restore: &Restore, has_repository: bool) -> anyhow::Result<Self> {
+    pub(super) fn stage(restore: &Restore, remote: Option<&Remote>) -> anyhow::Result<Self> {
         let manifest = &restore.verified.manifest;
         let origin = format!(
             "{} objects from the backup of server {}, taken {}",
@@ -56,14 +56,15 @@ impl Trial {
             manifest.server,
             jiff::Timestamp::from_second(manifest.created).unwrap_or_default()
         );
-        let result = if has_repository {
+        let result = if remote.is_some() {
             TrialResult::Pending
         } else {
             TrialResult::Skipped {
                 reason: "a backup file holds no volume data".to_owned(),
             }
         };
-        let claims = volumes::saved_claims(restore)?;
+        let address = remote.map(|remote| remote.restic.repository.address.as_str());
+        let claims = volumes::saved_claims(restore, address)?;
         let entries = claims.iter().map(|claim| TrialClaim {
             claim: claim.name.clone(),
             result: result.clone(),
@@ -77,7 +78,9 @@ impl Trial {
     pub(super) fn run(mut self, remote: Option<&Remote>, data_dir: &Path) -> anyhow::Result<()> {
         print::say(LIMITS);
         if let Some(remote) = remote {
-            let volumes = VolumeTrial::new(&remote.restic, remote.at, data_dir.join(STORAGE))?;
+            let lineage = &remote.download.snapshot.cluster;
+            let volumes =
+                VolumeTrial::new(&remote.restic, lineage, remote.at, data_dir.join(STORAGE))?;
             for (index, claim) in self.claims.iter().enumerate() {
                 print::warn(format_args!("reading the data of claim {}", claim.name));
                 self.record.claims[index].result = volumes.run(claim);

@@ -15,7 +15,7 @@ use crate::plan::restore::check_node;
 use crate::plan::source::{Copies, Source};
 use crate::repository::unless_gone;
 use crate::task::{Destination, random_id};
-use crate::{Volume, foreign, claim_name, local_storage, replicated};
+use crate::{Volume, claim_name, foreign, local_storage, replicated};
 
 /// On a claim that a restore has created: the claim whose snapshot it got.
 pub(super) const RESTORED_FROM: &str = "sampan.io/restored-from";

@@ -6,20 +6,23 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim};
 use sampan_client::ObjectKey;
 use sampan_ops::backup::Restore;
 use sampan_ops::trial::TrialResult;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use crate::fetch::Directory;
 use crate::local_storage::directory;
 use crate::plan::restore;
+use crate::plan::source::Copies;
+use crate::repository::config::{Config, Status};
 use crate::repository::restic::Restic;
-use crate::repository::snapshot::Snapshot;
+use crate::repository::{NAME, NAMESPACE};
 use crate::schedule::Frequency;
 use crate::task::Extent;
-use crate::{Volume, claim_name};
+use crate::{STATUS_ANNOTATION, Volume, claim_name};
 
 /// A claim of the backup that had a volume.
 pub struct SavedClaim {
@@ -30,8 +33,15 @@ pub struct SavedClaim {
     has_opted_out: bool,
 }
 
-pub fn saved_claims(restore: &Restore) -> anyhow::Result<Vec<SavedClaim>> {
-    let volumes: Vec<PersistentVolume> = objects(restore, "/registry/core/persistentvolumes/")?;
+/// `repository` is the address of the one that the trial reads.
+pub fn saved_claims(
+    restore: &Restore,
+    repository: Option<&str>,
+) -> anyhow::Result<Vec<SavedClaim>> {
+    let mut volumes: Vec<PersistentVolume> = objects(restore, "/registry/core/persistentvolumes/")?;
+    if saved_repository(restore)?.as_deref() != repository {
+        volumes.iter_mut().for_each(forget_status);
+    }
     let claims: Vec<PersistentVolumeClaim> =
         objects(restore, "/registry/core/persistentvolumeclaims/")?;
     let saved = claims.iter().filter_map(|claim| {
@@ -47,6 +57,27 @@ pub fn saved_claims(restore: &Restore) -> anyhow::Result<Vec<SavedClaim>> {
     Ok(saved.collect())
 }
 
+fn saved_repository(restore: &Restore) -> anyhow::Result<Option<String>> {
+    let prefix = format!("/registry/core/configmaps/{NAMESPACE}/{NAME}");
+    let maps: Vec<ConfigMap> = objects(restore, &prefix)?;
+    let config = maps
+        .into_iter()
+        .find(|map| map.metadata.name.as_deref() == Some(NAME));
+    Ok(config
+        .and_then(|map| Config(map).policy())
+        .map(|policy| policy.repository))
+}
+
+/// As a real restore does, because another repository, such as the off-site copy, may be behind.
+fn forget_status(object: &mut PersistentVolume) {
+    let kept = Status {
+        had_snapshot: Volume::of(object).is_some_and(|volume| volume.status().expects_snapshot()),
+        ..Status::default()
+    };
+    let annotations = object.metadata.annotations.get_or_insert_default();
+    annotations.insert(STATUS_ANNOTATION.to_owned(), json!(kept).to_string());
+}
+
 fn objects<K: DeserializeOwned>(restore: &Restore, prefix: &str) -> anyhow::Result<Vec<K>> {
     let stored = restore.objects(&|key| key.starts_with(prefix))?;
     let parse =
@@ -57,21 +88,23 @@ fn objects<K: DeserializeOwned>(restore: &Restore, prefix: &str) -> anyhow::Resu
 /// Restores the snapshots that a real restore would choose.
 pub struct VolumeTrial<'a> {
     restic: &'a Restic,
-    snapshots: Vec<Snapshot>,
+    copies: Copies,
     at: Option<Timestamp>,
     /// Gets all volumes. Their own paths may be on a disk that the real cluster uses.
     storage_dir: PathBuf,
 }
 
 impl<'a> VolumeTrial<'a> {
+    /// `lineage` is that of the cluster's backup.
     pub fn new(
         restic: &'a Restic,
+        lineage: &str,
         at: Option<Timestamp>,
         storage_dir: PathBuf,
     ) -> anyhow::Result<Self> {
         sampan_pki::files::create_private_dir(&storage_dir)?;
         Ok(Self {
-            snapshots: restic.all_snapshots()?,
+            copies: Copies::default().with(lineage, restic.list_verified()?),
             restic,
             at,
             storage_dir,
@@ -92,7 +125,8 @@ impl<'a> VolumeTrial<'a> {
         let Some(volume) = &claim.volume else {
             return Ok(skipped("its kind of volume is not backed up"));
         };
-        let chosen = restore::recovery(volume, &self.snapshots, self.at, claim.has_opted_out)?;
+        let chosen =
+            restore::recovery(volume, &self.copies, self.at, claim.has_opted_out).known()?;
         let Some(snapshot) = chosen else {
             anyhow::ensure!(
                 claim.has_opted_out,

@@ -55,7 +55,7 @@ impl KnownVolume {
             name: volume.metadata.name.clone().unwrap_or_default(),
             path: path.map(PathBuf::from).unwrap_or_default(),
             node: node.map(str::to_owned),
-            claim: claim.as_ref().map(crate::host),
+            claim: claim.as_ref().map(crate::claim_name),
             is_reclaimed: is_reclaimed(volume),
         }
     }

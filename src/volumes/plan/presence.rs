@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use jiff::Timestamp;
+
 use super::PlanError;
 use super::source::Copies;
 use crate::Volume;
@@ -73,9 +75,10 @@ impl Copies {
         let claim = volume.claim_name();
         let is_recent = |snapshot: &Snapshot| {
             (snapshot.volume == volume.name || snapshot.host == claim)
-                && status
-                    .position
-                    .is_none_or(|recorded| snapshot.position() >= recorded)
+                && status.position.map_or_else(
+                    || is_as_late(snapshot, status.last_success),
+                    |recorded| snapshot.position() >= recorded,
+                )
         };
         if !status.expects_snapshot() || self.of_lineage().any(is_recent) {
             return Ok(());
@@ -85,13 +88,82 @@ impl Copies {
             volume: volume.name.clone(),
         })
     }
+
+    /// The volume's newest snapshot, given the last one in the order of the repository.
+    ///
+    /// A node of version 0.3 in a restored cluster writes to the original's history, which comes first in that order. Only
+    /// the volume's status tells its snapshots from those of an original that still runs.
+    pub(crate) fn newest<'a>(&'a self, volume: &Volume, last: &'a Snapshot) -> &'a Snapshot {
+        let status = volume.status();
+        if status.position.is_some() || is_as_late(last, status.last_success) {
+            return last;
+        }
+        let is_recorded = |snapshot: &&Snapshot| {
+            snapshot.volume == volume.name && Some(snapshot.time) == status.last_success
+        };
+        self.of_lineage().rfind(is_recorded).unwrap_or(last)
+    }
+}
+
+/// Whether `snapshot` is the unnumbered one that was taken at `time`, or follows it.
+fn is_as_late(snapshot: &Snapshot, time: Option<Timestamp>) -> bool {
+    Some(snapshot.time).max(snapshot.order.after) >= time
 }
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use std::io::ErrorKind;
 
+    use serde_json::json;
+
     use super::*;
+    use crate::STATUS_ANNOTATION;
+    use crate::plan::selection::Selection;
+    use crate::plan::{history, relocate, restore};
+    use crate::repository::config::Status;
+    use crate::repository::snapshot::Consistency;
+
+    #[test]
+    fn the_last_snapshot_by_an_older_node_of_a_branch_is_the_newest() {
+        let mut volume = crate::tests::volume("db");
+        let status = Status::succeeded(Timestamp::constant(30, 0));
+        volume.object.metadata.annotations =
+            Some([(STATUS_ANNOTATION.to_owned(), json!(status).to_string())].into());
+        let snapshot = |id: &str, cluster: &str, second| Snapshot {
+            id: id.to_owned(),
+            host: volume.claim_name(),
+            volume: volume.name.clone(),
+            cluster: cluster.to_owned(),
+            time: Timestamp::constant(second, 0),
+            consistency: Consistency::Frozen,
+            ..Snapshot::default()
+        };
+        let mut stale = snapshot("stale", "a/b", 20);
+        stale.order.sequence = 1;
+        let mut copies = Copies {
+            snapshots: vec![stale],
+            cluster: "a/b".to_owned(),
+            ..Copies::default()
+        };
+        assert!(copies.check_lists(&volume).is_err());
+
+        copies.snapshots.push(snapshot("newest", "a", 30));
+        history::sort(&mut copies.snapshots);
+        let (volumes, newest) = ([volume.clone()], Selection::default());
+        let claims = vec![(volume.claim.clone(), Some(volume.clone()))];
+        let dead = [volume.node.clone()];
+        let moved = relocate::plan(&volumes, &dead, &copies, &newest).unwrap();
+        let restored = restore::plan(claims, &copies, &newest, None).unwrap();
+        let recovered = restore::recovery(&volume, &copies, None, false);
+        for chosen in [
+            moved.lost[0].1.snapshot(),
+            restored.replace[0].1.snapshot(),
+            recovered.known().unwrap(),
+        ] {
+            assert_eq!(chosen.unwrap().id, "newest");
+        }
+    }
 
     #[test]
     fn a_disk_that_fails_proves_nothing() {

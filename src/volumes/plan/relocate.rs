@@ -50,6 +50,10 @@ pub(crate) fn plan(
         let own =
             Some(volume.name.as_str()).filter(|name| stored.iter().any(|one| one.volume == *name));
         match selection.find(&stored, &volume.claim, own) {
+            Ok(last) if selection.is_newest() => {
+                let newest = copies.newest(&volume, &last).clone();
+                Ok((volume, Source::whole(newest)))
+            }
             Ok(snapshot) => Ok((volume, Source::whole(snapshot))),
             Err(error) => Err(PlanError::NodeLost(volume.node, Box::new(error))),
         }

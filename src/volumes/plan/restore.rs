@@ -46,6 +46,11 @@ pub(crate) fn plan(
                 return Err(PlanError::StaticFromTrash(volume.claim_name()));
             }
             (Ok(source), None) => plan.create.push((claim, source, node.map(str::to_owned))),
+            (Ok(Source::Snapshot(last, extent)), Some(volume)) if selection.is_newest() => {
+                let newest = copies.newest(&volume, &last).clone();
+                plan.replace
+                    .push((volume, Source::Snapshot(newest, extent)));
+            }
             (Ok(source), Some(volume)) => {
                 check_node(&source, &volume.node)?;
                 plan.replace.push((volume, source));
@@ -102,8 +107,9 @@ pub(crate) fn recovery<'a>(
         |snapshot: &&Snapshot| snapshot.volume == volume.name && snapshot.is_taken_by(at);
     if let Some(own) = copies.of_lineage().rfind(is_wanted) {
         return match copies.check_lists(volume) {
-            Err(reason) if at.is_none() => Presence::Unknown(reason),
-            _ => Presence::Present(own),
+            _ if at.is_some() => Presence::Present(own),
+            Ok(()) => Presence::Present(copies.newest(volume, own)),
+            Err(reason) => Presence::Unknown(reason),
         };
     }
     if has_opted_out {

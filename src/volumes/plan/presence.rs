@@ -61,6 +61,10 @@ impl Copies {
     /// Passes if all snapshots could be read, and a backup of the cluster is among them.
     pub(crate) fn check_lists_cluster(&self) -> Result<(), PlanError> {
         check_readable(&self.unreadable)?;
+        self.check_has_cluster()
+    }
+
+    pub(crate) fn check_has_cluster(&self) -> Result<(), PlanError> {
         if self.of_lineage().any(|snapshot| snapshot.host == CLUSTER) {
             Ok(())
         } else {
@@ -163,6 +167,24 @@ mod tests {
         ] {
             assert_eq!(chosen.unwrap().id, "newest");
         }
+    }
+
+    #[test]
+    fn an_unreadable_snapshot_holds_up_a_cache_only_until_a_time_is_named() {
+        let backup = Snapshot {
+            host: CLUSTER.to_owned(),
+            consistency: Consistency::Frozen,
+            ..Snapshot::default()
+        };
+        let copies = Copies {
+            snapshots: vec![backup],
+            unreadable: ["0123abcd".to_owned()].into(),
+            ..Copies::default()
+        };
+        let cache = crate::tests::volume("cache");
+        let recover = |at| restore::recovery(&cache, &copies, at, true).known();
+        assert!(recover(None).is_err());
+        assert_eq!(recover(Some(Timestamp::constant(1, 0))), Ok(None));
     }
 
     #[test]

@@ -112,6 +112,10 @@ pub(crate) fn recovery<'a>(
             Err(reason) => Presence::Unknown(reason),
         };
     }
+    // By naming a time, the owner has accepted that some snapshots cannot be read.
+    if has_opted_out && at.is_some() {
+        return Presence::absent_if(copies.check_has_cluster());
+    }
     if has_opted_out {
         return Presence::absent_if(copies.check_lists_cluster());
     }

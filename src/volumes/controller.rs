@@ -86,9 +86,11 @@ impl Drop for Controller {
 
 impl Reconcile for Controller {
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
-        self.follow_restore(&api.client)
-            .await
-            .map_err(|error| Error::Malformed(format!("{error:#}")))?;
+        let as_error = |error: anyhow::Error| Error::Malformed(format!("{error:#}"));
+        // A webhook can refuse the branch until its own volume is restored, so only backups wait for that.
+        let branched = lineage::branch_if_restored(&api.client, &self.settings).await;
+        let branched = branched.map_err(as_error);
+        self.begin_recovery(&api.client).await.map_err(as_error)?;
         let own = ListParams::fields(format!("metadata.name={NAME}"));
         let configs = api
             .follow_with::<ConfigMap>(Some(NAMESPACE), own, |_| true)
@@ -102,7 +104,7 @@ impl Reconcile for Controller {
             for jobs in &mut self.jobs {
                 jobs.reconcile(api, &config, &self.calendar, &[], Uploads::Finished);
             }
-            return Ok(());
+            return branched;
         };
         let claims = api.follow::<PersistentVolumeClaim>(|_| true).await;
         let nodes = api
@@ -149,6 +151,7 @@ impl Reconcile for Controller {
         self.resting.retain(|_, until| *until > Instant::now());
         let followed = self.follow_tasks(api, &nodes).await;
         let recovered = self.recover(api, &nodes, &volumes, &frequencies).await;
+        branched?;
         for jobs in &mut self.jobs {
             jobs.reconcile(api, &config, &self.calendar, &volumes, uploads);
         }
@@ -169,12 +172,6 @@ impl Controller {
         self.warnings.get_or_insert_with(|| {
             Warnings::new(Recorder::new(api.client.clone(), "volume-backup", ""))
         })
-    }
-
-    /// Does what a restore of this server has left to do. The branch comes first, so that nothing is written before it.
-    async fn follow_restore(&self, client: &Client) -> anyhow::Result<()> {
-        lineage::branch_if_restored(client, &self.settings).await?;
-        self.begin_recovery(client).await
     }
 
     /// Marks all volumes, and drops what was under way when the cluster's backup was taken.

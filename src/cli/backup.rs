@@ -16,6 +16,7 @@ use sampan_cluster::backup::{Error, Manifest, read_manifest};
 use sampan_config::Settings;
 use sampan_ops::backup::{self, Capture, FLUSH_PATH, Flushed, Sources, Verified};
 use sampan_volumes::repository::config::ClusterJob;
+use sampan_volumes::repository::lineage;
 
 use crate::action::actions;
 use crate::connection::{self, SERVER_OPTIONS};
@@ -173,7 +174,16 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 
 fn save(matches: &ArgMatches) -> anyhow::Result<()> {
     let (settings, passphrase) = (connection::settings(matches)?, new_passphrase(matches)?);
-    let capture = connection::block_on(capture(&settings))?;
+    let (address, capture) = connection::block_on(async {
+        let address = repository::address(&settings).await;
+        // An upload is labelled with the branch, so it must hold that. The file is worth having either way.
+        if address.is_some()
+            && let Err(error) = lineage::await_branch(&settings).await
+        {
+            print::warn(format_args!("sampan: warning: {error:#}"));
+        }
+        Ok((address, capture(&settings).await?))
+    })?;
     let path = output(matches)?.unwrap_or_else(|| {
         let path = backup::default_path(&settings, "manual", &capture.manifest.server);
         match passphrase {
@@ -193,7 +203,7 @@ fn save(matches: &ArgMatches) -> anyhow::Result<()> {
         );
     }
     connection::block_on(async {
-        if let Some(address) = repository::address(&settings).await {
+        if let Some(address) = address {
             repository::upload(&settings, capture).await?;
             print::say(format_args!(
                 "uploaded it to {address}; `sampan volume backup` uploads the volumes too"

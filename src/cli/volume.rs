@@ -453,6 +453,7 @@ impl Invocation<'_> {
         let (captured, mut errors) = self.operator.back_up(&claims).await?;
         if claims.is_empty() {
             self.terminal.note("uploading the cluster's backup");
+            sampan_volumes::repository::lineage::await_branch(self.settings).await?;
             let capture = crate::backup::capture(self.settings).await?;
             errors.extend(
                 crate::backup::repository::upload(self.settings, capture)

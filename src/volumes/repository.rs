@@ -6,7 +6,7 @@
 pub mod cluster;
 pub mod config;
 pub mod control;
-pub(crate) mod lineage;
+pub mod lineage;
 pub mod listing;
 pub(crate) mod lock;
 pub mod maintenance;

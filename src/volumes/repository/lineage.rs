@@ -100,7 +100,7 @@ pub(crate) async fn branch_if_restored(client: &Client, settings: &Settings) -> 
 }
 
 /// Keeps a server that has just been restored from writing under the lineage of its backup.
-pub(crate) async fn await_branch(settings: &Settings) -> anyhow::Result<()> {
+pub async fn await_branch(settings: &Settings) -> anyhow::Result<()> {
     let began = Instant::now();
     while marker(settings).try_exists()? {
         anyhow::ensure!(

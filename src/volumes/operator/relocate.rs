@@ -82,6 +82,12 @@ impl Operator {
             present,
             lost: mut moving,
         } = relocate::plan(&volumes, &dead, &copies, selection)?;
+        for (volume, source) in &moving {
+            for line in copies.alternatives(&volume.claim, Some(source)) {
+                self.console
+                    .note(&format!("note: {line} to `sampan volume restore`"));
+            }
+        }
         self.confirm_loss(&moving, to).await?;
 
         self.cancel_stale_tasks(to, &volumes).await?;

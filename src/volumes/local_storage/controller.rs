@@ -13,6 +13,7 @@ use sampan_client::{
 use sampan_util::Shutdown;
 use serde_json::{Value, json};
 
+use super::inventory::{Inventory, Reason};
 use super::k3s::{self, K3sConfig};
 use super::unless_gone;
 use super::{
@@ -103,6 +104,7 @@ impl Controller {
                     .normal(claim, "ProvisioningSucceeded", message);
                 let node = node.metadata.name.as_deref().unwrap_or_default();
                 sharing::announce(&self.warnings.recorder, claim, node);
+                self.warn_of_earlier_data(claim, nodes);
                 Ok(())
             }
             Err(error) if error.is_already_exists() => Ok(()),
@@ -111,6 +113,24 @@ impl Controller {
                     .raise(claim, "ProvisioningFailed", error.to_string());
                 Err(error)
             }
+        }
+    }
+
+    /// A claim that was deleted and applied again looks healthy, although its app has lost its data.
+    fn warn_of_earlier_data(&self, claim: &PersistentVolumeClaim, nodes: &Lister<Node>) {
+        let name = crate::claim_name(&ObjectKey::of(&claim.metadata));
+        let nodes = nodes.list(None);
+        let unused = nodes.iter().flat_map(|node| Inventory::of(node).volumes);
+        let lost =
+            unused.filter(|volume| volume.claim == name && volume.reason != Reason::Replaced);
+        if let Some(earlier) = lost.max_by_key(|volume| volume.since) {
+            let message = format!(
+                "earlier {}. This claim starts without it",
+                earlier.describe()
+            );
+            self.warnings
+                .recorder
+                .warning(claim, "VolumeInTrash", message);
         }
     }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_addons::warnings::Warnings;
 use sampan_client::nodes::{OwnNode, annotation};
@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 use super::SYSTEM_NAMESPACE;
 use super::claim::ClaimTemplate;
-use super::inventory::{self, Inventory, KnownVolume, Reason, Survey};
+use super::inventory::{self, KnownVolume, Survey};
 use super::k3s::{self, K3sConfig};
 use super::roots::Roots;
 use super::trash::{self, Trash, TrashedVolume};
@@ -100,10 +100,7 @@ impl Reconcile for Provisioner {
                 continue;
             }
             match self.create(pending, &api.client).await? {
-                Ok(path) => {
-                    self.warn_of_earlier_data(&node, &pending.claim);
-                    report.created.extend([(volume, path)]);
-                }
+                Ok(path) => report.created.extend([(volume, path)]),
                 Err(message) => {
                     self.warnings
                         .raise(&*pending.claim, "ProvisioningFailed", message);
@@ -171,23 +168,6 @@ impl Provisioner {
                 .collect(),
         });
         Ok(())
-    }
-
-    /// A claim that was deleted and applied again looks healthy, although its app has lost its data.
-    fn warn_of_earlier_data(&self, node: &Node, claim: &PersistentVolumeClaim) {
-        let name = crate::claim_name(&ObjectKey::of(&claim.metadata));
-        let mut unused = Inventory::of(node).volumes.into_iter();
-        if let Some(earlier) =
-            unused.find(|volume| volume.claim == name && volume.reason != Reason::Replaced)
-        {
-            let message = format!(
-                "earlier {}. This claim starts without it",
-                earlier.describe()
-            );
-            self.warnings
-                .recorder
-                .warning(claim, "VolumeInTrash", message);
-        }
     }
 
     fn remember_claims(

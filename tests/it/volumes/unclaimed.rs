@@ -204,6 +204,9 @@ fn a_claim_follows_its_earlier_data_to_another_node() {
     start_files_pod(server, "sleep 9999");
     cluster.kubectl("uncordon b");
     exec(server, "files", "printf second >/files/note").unwrap();
+    wait_for_text("the event", "VolumeInTrash", || {
+        server.kubectl("get events")
+    });
     let read = || eventually("the Pod runs", || exec(server, "files", "cat /files/note"));
     run(&mut sampan(
         server,

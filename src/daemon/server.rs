@@ -70,10 +70,10 @@ pub(crate) async fn run(
     let serving = Shutdown::new();
     let parts = ComponentSupervisor::default();
     parts::follow(&parts, &settings.data_dir, &shutdown)?;
-    let journal = match &node {
-        Some(_) => Some(crate::agent::open_journal(&settings)?),
-        None => None,
-    };
+    // The kubeconfig of a trial opens the real cluster too, so an uninstall has to find it.
+    let has_journal = node.is_some() || crate::trial::is_active(&settings.data_dir);
+    let journal = has_journal.then(|| crate::agent::open_journal(&settings));
+    let journal = journal.transpose()?;
     let started =
         ControlPlane::start(&settings, node.as_ref(), &parts, &serving, &shutdown).await?;
     let Some((plane, pending)) = started else {

@@ -74,6 +74,9 @@ fn a_trial_touches_nothing_and_a_full_disk_comes_back() {
         "{said}"
     );
     assert!(!spare.data_dir.join("server/trial").exists() && !tried.exists());
+    assert!(spare.kubeconfig().exists());
+    run(&mut sampan(&spare, "uninstall --purge"));
+    assert!(!spare.kubeconfig().exists(), "the admin's key stays behind");
 
     fs::remove_dir_all(&volume).unwrap();
     run(&mut home.command(&server, "volume restore files --yes"));

@@ -99,6 +99,8 @@ fn the_trial_only_shows(home: &Home, spare: &Sampan) {
         status.contains("TRIAL") && status.contains("claim default/files: restored snapshot"),
         "{status}"
     );
+    let why = output(&mut sampan(spare, "why"));
+    assert!(String::from_utf8_lossy(&why.stderr).contains("holds a trial restore"));
     run(&mut spare.kubectl("get pod/web pvc/files node/a"));
     let said = fails(&mut spare.kubectl("get --raw /api/v1/nodes/a/proxy/healthz"));
     assert!(said.contains("connects to nothing"), "{said}");

@@ -53,6 +53,9 @@ impl Operator {
             errors.push(error.to_string());
         }
 
+        for (claim, source, _) in &plan.create {
+            self.confirm_over_orphan(claim, source).await?;
+        }
         let mut placed = Vec::new();
         for (claim, source, node) in plan.create {
             match self

@@ -7,6 +7,7 @@ use super::{Operator, Selection};
 use crate::claim_name;
 use crate::local_storage::inventory::{Inventory, KnownVolume, Reason, UnusedVolume};
 use crate::local_storage::trash::TrashedVolume;
+use crate::plan::source::Source;
 use crate::repository::unless_gone;
 
 /// Each restore adds one, so a claim may have many.
@@ -60,6 +61,36 @@ impl Operator {
             }
         }
         Ok(())
+    }
+
+    /// Asks before a claim that has lost only its PersistentVolume gets another copy than its own directory.
+    pub(super) async fn confirm_over_orphan(
+        &self,
+        key: &ObjectKey,
+        source: &Source,
+    ) -> anyhow::Result<()> {
+        let is_named = matches!(source, Source::Trash(entry) if entry.unclaimed_path.is_some());
+        let Some(claim) = self.claim(key).await?.filter(|_| !is_named) else {
+            return Ok(());
+        };
+        let phase = claim.status.and_then(|status| status.phase);
+        if phase.as_deref() == Some("Pending") {
+            return Ok(());
+        }
+        let volume = claim.spec.and_then(|spec| spec.volume_name);
+        let all = self.unclaimed().await?;
+        let is_own = |found: &&UnusedVolume| {
+            found.reason == Reason::Orphaned && Some(&found.volume) == volume.as_ref()
+        };
+        let Some(own) = all.iter().find(is_own) else {
+            return Ok(());
+        };
+        self.confirm(format!(
+            "The latest {}.\nMove that aside, and restore {} instead?",
+            own.describe(),
+            self.describe(source)
+        ))
+        .await
     }
 
     /// The unclaimed directory that `--from-trash` names.

@@ -81,6 +81,18 @@ fn a_trial_touches_nothing_and_a_full_disk_comes_back() {
     fs::remove_dir_all(&volume).unwrap();
     run(&mut home.command(&server, "volume restore files --yes"));
     assert!(fs::read(volume.join("film")).unwrap() == filling);
+
+    // The claim's own directory is newer than any snapshot, so a restore asks although the claim has no volume.
+    let name = run(&mut server.kubectl("get pvc files -o jsonpath={.spec.volumeName}"));
+    run(&mut server.kubectl(&format!("delete pv {name} --wait=false")));
+    run(&mut server.kubectl(&format!(
+        r#"patch pv {name} -p {{"metadata":{{"finalizers":null}}}}"#
+    )));
+    wait_for_text("the directory", "orphaned", || {
+        sampan(&server, "volume unclaimed")
+    });
+    let said = fails(&mut home.command(&server, "volume restore files"));
+    assert!(said.contains("Move that aside"), "{said}");
 }
 
 /// With options of the real cluster that would reach it.

@@ -53,7 +53,9 @@ pub(crate) enum PlanError {
     SeveralBranches(String),
     #[error("the repository holds no branch {0}; it has:{1}")]
     NoBranch(String, String),
-    #[error("the trash holds no volume {volume} of claim {claim}; see `sampan volume trash`")]
+    #[error(
+        "the trash holds no volume {volume} of claim {claim}; see `sampan volume trash` and `sampan volume unclaimed`"
+    )]
     NotInTrash { volume: String, claim: String },
     #[error("snapshot {0} is incomplete: its backup failed. Add --partial to restore what it has")]
     Incomplete(String),

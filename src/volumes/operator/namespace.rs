@@ -138,7 +138,7 @@ impl Operator {
             return Ok(0);
         }
         let lines = String::from_iter(missing.iter().map(|one| format!("\n  {}", one.title())));
-        self.confirm(format!("From {origin}, this creates:{lines}\nEach claim gets the last data of the volume that it had then, even if it was restored or created again since. Continue?")).await?;
+        self.confirm(format!("From {origin}, this creates:{lines}\nEach of these claims gets the last data of the volume that it had then, even if it had another one later. Continue?")).await?;
 
         let (mut placed, mut errors) = (Vec::new(), Vec::new());
         for objects in missing.chunk_by(|one, next| one.phase == next.phase) {

@@ -46,7 +46,13 @@ fn a_trial_touches_nothing_and_a_full_disk_comes_back() {
 
     // The trial gets a copy, to which the real cluster does not write meanwhile.
     let copy = home.path("copy");
-    run(Command::new("cp").arg("-a").args([&repository, &copy]));
+    // In the reverse order of a backup, which may be under way, and again if one of its temporary files has gone.
+    let script = "rm -rf $0; mkdir -p $0/locks; cp -a config keys snapshots index data $0";
+    eventually("the repository is copied", || {
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).arg(&copy);
+        crate::support::attempt(command.current_dir(&repository))
+    });
     let before = fingerprint(&copy);
     let trial = format!("restore --from {} --trial", copy.display());
     let said = fails(&mut home.command(&server, &trial));

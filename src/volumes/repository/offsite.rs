@@ -105,6 +105,7 @@ pub async fn activate(
             first.probe()?,
             Restic {
                 repository,
+                has_succeeded: Default::default(),
                 ..first.clone()
             },
         );
@@ -181,6 +182,7 @@ async fn open(client: &Client, first: &Restic) -> anyhow::Result<Restic> {
     };
     Ok(Restic {
         repository,
+        has_succeeded: Default::default(),
         ..first.clone()
     })
 }

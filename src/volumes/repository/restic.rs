@@ -8,6 +8,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
@@ -40,6 +42,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 const STALL_TIMEOUT: Duration = Duration::from_mins(30);
 const LOCK_RETRY: Duration = Duration::from_secs(3);
+/// How long a repository that has been open before may be unreachable, and the time between two attempts.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(20);
+const REOPEN_INTERVAL: Duration = Duration::from_secs(2);
 const ID_LENGTH: usize = 64;
 const MAX_MESSAGE_LINES: usize = 4;
 const MAX_MESSAGE_CHARS: usize = 600;
@@ -97,6 +102,10 @@ impl Error {
             _ => false,
         }
     }
+
+    fn is_outage(&self) -> bool {
+        matches!(self, Self::Unreachable { .. }) && !self.proves_absence()
+    }
 }
 
 /// Installs restic if it is missing and this node was set up by `sampan install`.
@@ -118,6 +127,8 @@ pub struct Restic {
     pub(crate) data_dir: PathBuf,
     /// Set on a server, which can query them about their locks.
     pub(crate) nodes: Option<ClusterNodes>,
+    /// Whether a run has succeeded. A repository that is unreachable from the start is reported at once.
+    pub(crate) has_succeeded: Arc<AtomicBool>,
 }
 
 /// One run of restic.
@@ -172,6 +183,7 @@ impl Restic {
             reserve: Reserve::of(settings),
             has_cache: true,
             nodes: None,
+            has_succeeded: Arc::default(),
             lock_timeout: Duration::from_secs(60),
             data_dir: std::path::absolute(&settings.data_dir)
                 .unwrap_or_else(|_| settings.data_dir.clone()),
@@ -308,7 +320,23 @@ impl Restic {
         Ok((command, ca.map(|(file, _)| file)))
     }
 
+    /// Waits for no lock, but for the end of a short outage: a task takes many runs, and each opens the repository anew.
     pub(super) fn call_once(&self, call: &Call<'_>) -> Result<Output, Error> {
+        let began = Instant::now();
+        loop {
+            let result = self.execute(call);
+            let has_succeeded = self
+                .has_succeeded
+                .fetch_or(result.is_ok(), Ordering::Relaxed);
+            let is_outage = result.as_ref().is_err_and(Error::is_outage);
+            if !is_outage || !has_succeeded || began.elapsed() >= REOPEN_TIMEOUT {
+                return result;
+            }
+            std::thread::sleep(REOPEN_INTERVAL);
+        }
+    }
+
+    fn execute(&self, call: &Call<'_>) -> Result<Output, Error> {
         let (mut command, _ca) = self.command(call)?;
         // A copy locks its destination in spite of that option.
         let may_lock = call.source.is_some() || !call.arguments.contains(&"--no-lock");
@@ -740,11 +768,9 @@ mod tests {
             ),
         ] {
             let errors = transcript(&format!("Fatal: unable to open config file: {reason}"));
-            assert_eq!(
-                restic.failure(&errors).proves_absence(),
-                is_absent,
-                "{reason}"
-            );
+            let error = restic.failure(&errors);
+            assert_eq!(error.proves_absence(), is_absent, "{reason}");
+            assert_eq!(error.is_outage(), !is_absent, "{reason}");
         }
     }
 

@@ -16,7 +16,7 @@ use sampan_config::Settings;
 use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
 use sampan_ops::data_dir::RECOVERY_FILE;
 use sampan_store::Store;
-use sampan_util::Shutdown;
+use sampan_util::{Backoff, Shutdown};
 use serde_json::json;
 
 use super::metrics::Metrics;
@@ -32,8 +32,10 @@ use crate::repository::{NAME, NAMESPACE, lineage, setup};
 const SETTLE: Duration = Duration::from_secs(30);
 /// Timers do not follow a clock that is set.
 const MAX_SLEEP: Duration = Duration::from_hours(1);
-/// Between checks on open tasks, and between tries of a recovery.
+/// Between checks on open tasks.
 const RECHECK: Duration = Duration::from_secs(60);
+/// After a failed task. Without jitter, every attempt could meet the same moment of a link that drops regularly.
+const RETRY: Backoff = Backoff::new(RECHECK, RECHECK);
 const RESPONSE_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
 /// A backup that takes longer gets a Warning, but goes on: a first upload can take days.
 const SLOW_BACKUP: SignedDuration = SignedDuration::from_hours(24);
@@ -160,8 +162,8 @@ impl Reconcile for Controller {
         let scheduled = self
             .schedule(api, &nodes, &volumes, &frequencies, &policy)
             .await;
-        if !self.resting.is_empty() {
-            api.again_after(SETTLE);
+        if let Some(until) = self.resting.values().min() {
+            api.again_after(until.saturating_duration_since(Instant::now()));
         }
         followed.and(recovered).and(scheduled)
     }
@@ -253,7 +255,7 @@ impl Controller {
                 self.rest(
                     task.action.volumes(),
                     if outcome.error.is_some() {
-                        RECHECK
+                        RETRY.delay(0)
                     } else {
                         SETTLE
                     },

@@ -11,6 +11,7 @@ use sampan_pki::files::write_atomic;
 
 use super::k3s::K3sConfig;
 use super::node::{Settings, root};
+use crate::plan::presence::Presence;
 
 /// In the agent directory: one path on each line.
 const FILE: &str = "volume-roots";
@@ -20,7 +21,8 @@ pub(super) struct Roots {
     /// The one for a volume without a class of its own.
     pub(super) default: PathBuf,
     recorded: BTreeSet<PathBuf>,
-    file: PathBuf,
+    /// `None` if it could not be read: writing it would lose what it holds.
+    file: Option<PathBuf>,
 }
 
 impl Roots {
@@ -29,20 +31,33 @@ impl Roots {
         let default = root(client, settings.path.as_deref(), &settings.default_path).await?;
         let classes: Vec<StorageClass> = client.list(None, &ListParams::default()).await?;
         let config = K3sConfig::get(client).await?;
-        let file = settings.agent_dir.join(FILE);
-        let recorded = std::fs::read_to_string(&file).unwrap_or_default();
-        let recorded = BTreeSet::from_iter(recorded.lines().map(PathBuf::from));
+        let mut configured = BTreeSet::from([settings.default_path.clone()]);
+        configured.extend(config.roots(&classes, &settings.node_name));
+        Ok(Self::read(
+            settings.agent_dir.join(FILE),
+            default,
+            configured,
+        ))
+    }
 
-        let mut all = BTreeSet::from([default.clone(), settings.default_path.clone()]);
-        all.extend(config.roots(&classes, &settings.node_name));
+    fn read(file: PathBuf, default: PathBuf, mut all: BTreeSet<PathBuf>) -> Self {
+        let text = Presence::on_disk(&file, std::fs::read_to_string(&file)).known();
+        if let Err(error) = &text {
+            tracing::warn!(%error, "cannot look for unclaimed volumes in former directories");
+        }
+        let file = text.is_ok().then_some(file);
+        let text = text.ok().flatten().unwrap_or_default();
+        let recorded = BTreeSet::from_iter(text.lines().map(PathBuf::from));
+
+        all.insert(default.clone());
         all.extend(recorded.iter().cloned());
         all.retain(|path| path.is_absolute());
-        Ok(Self {
+        Self {
             all,
             default,
             recorded,
             file,
-        })
+        }
     }
 
     /// Records these roots, which hold a volume now.
@@ -53,13 +68,40 @@ impl Roots {
             return;
         }
         self.all.extend(self.recorded.iter().cloned());
+        let Some(file) = &self.file else {
+            return;
+        };
         let lines = self
             .recorded
             .iter()
             .map(|root| format!("{}\n", root.display()));
         let text = String::from_iter(lines);
-        if let Err(error) = write_atomic(&self.file, text.as_bytes(), 0o600) {
+        if let Err(error) = write_atomic(file, text.as_bytes(), 0o600) {
             tracing::warn!(%error, "cannot record the directories of volumes");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::local_storage::testing::scratch;
+
+    #[test]
+    fn a_record_that_cannot_be_read_is_not_replaced() {
+        let scratch = scratch("roots");
+        let file = scratch.path.join(FILE);
+        let record = |root: &str| {
+            let mut roots = Roots::read(file.clone(), "/default".into(), BTreeSet::new());
+            roots.record([root.into()].into_iter());
+            assert!(roots.all.contains(&PathBuf::from(root)));
+            std::fs::read(&file).unwrap()
+        };
+        assert_eq!(record("/a"), b"/a\n");
+        assert_eq!(record("/b"), b"/a\n/b\n");
+
+        std::fs::write(&file, b"/a\n/\xff\n").unwrap();
+        assert_eq!(record("/c"), b"/a\n/\xff\n");
     }
 }

@@ -91,7 +91,7 @@ impl Reconcile for Provisioner {
         };
         let (mut before, mut report) = (Report::of(&node), Report::default());
         let name = self.node.name.clone();
-        self.survey(api, &pending).await?;
+        let surveyed = self.survey(api, &pending).await;
 
         for pending in pending.iter().filter(|pending| pending.node() == Ok(&name)) {
             let volume = pending.volume_name();
@@ -134,7 +134,10 @@ impl Reconcile for Provisioner {
         let text = serde_json::to_string(&report)
             .ok()
             .filter(|_| report != Report::default());
-        self.node.annotate(REPORT_ANNOTATION, text.as_deref()).await
+        self.node
+            .annotate(REPORT_ANNOTATION, text.as_deref())
+            .await?;
+        surveyed
     }
 }
 

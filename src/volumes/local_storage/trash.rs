@@ -117,6 +117,19 @@ impl Trash {
         self.read(KEPT)
     }
 
+    /// Fails if [`Self::list`] may lack a volume, because the disk does not yield its record.
+    pub fn check_readable(&self) -> io::Result<()> {
+        let read_all = || {
+            for file in fs::read_dir(&self.records)? {
+                unless_missing(fs::read(file?.path()).map(drop))?;
+            }
+            Ok(())
+        };
+        let records = self.records.display();
+        unless_missing(read_all())
+            .map_err(|error| io::Error::other(format!("cannot read {records}: {error}")))
+    }
+
     /// The directories whose deletion has begun.
     pub(super) fn condemned(&self) -> Vec<PathBuf> {
         self.read(CONDEMNED)

@@ -21,7 +21,14 @@ impl Worker {
     pub(super) async fn list_trash(&self, claims: &[String]) -> Outcome {
         let mut outcome = Outcome::default();
         let (trash, mut bytes) = (self.trash(), 0);
-        let all = blocking(move || Ok(trash.list())).await.unwrap_or_default();
+        let listed = blocking(move || Ok((trash.list(), trash.check_readable()))).await;
+        let (all, readable) = match listed {
+            Ok(listed) => listed,
+            Err(error) => return Outcome::failed(format!("node {}: {error:#}", self.name)),
+        };
+        outcome.error = readable
+            .err()
+            .map(|error| format!("node {}: {error}", self.name));
         for mut entry in all
             .into_iter()
             .rev()

@@ -80,3 +80,15 @@ fn two_copies_of_a_volume_never_replace_each_other() {
     let aside = fs::read_dir(scratch.path.join(DIRECTORY)).unwrap().next();
     assert!(aside.unwrap().unwrap().path().join("photos").exists());
 }
+
+#[test]
+fn records_that_cannot_be_read_are_not_an_empty_trash() {
+    let scratch = scratch("unreadable-records");
+    let trash = Trash::new(&scratch.path);
+    trash.check_readable().unwrap();
+
+    fs::write(&trash.records, "").unwrap();
+    assert!(trash.list().is_empty());
+    let error = trash.check_readable().unwrap_err().to_string();
+    assert!(error.contains("volume-trash"), "{error}");
+}

@@ -9,7 +9,7 @@ Install or upgrade Sampan and start it as a service.
   curl -fsSL BASE/install.sh | sh -s - [server|agent] [OPTIONS]    from a release
   ./install.sh [--quick] [server|agent] [OPTIONS]                 from a clone: builds first
 
---quick builds in minutes instead of half an hour, but the executable is larger and slower. Run
+--quick builds in a third of the time, but the executable is larger and slower. Run
 ./install.sh without it later to swap in the optimised one; containers keep running.
 
 OPTIONS are those of `sampan server` or `sampan agent`. The options of the previous run are kept
@@ -117,14 +117,14 @@ build_sampan() {
 # The build that tests/run uses. There are no examples: asking for them gives the dependencies the features that they have
 # in the tests, so that nothing is compiled again there.
 build_quick() {
-    say "building with little optimisation (about ten minutes on two cores)"
+    say "building with little optimisation (under 15 minutes on two cores)"
     (cd "$here" && cargo build --profile dev --locked --workspace --bin sampan --examples) ||
         fail "the build failed"
     profile=debug
 }
 
 build_optimised() {
-    say "building (half an hour or more on two cores; with --quick, about ten minutes)"
+    say "building (40 minutes or more on two cores; with --quick, under 15)"
     # Link-time optimisation makes the executable a third smaller, but takes one process of 5.5 GB.
     profile=release
     if awk '$1 == "MemAvailable:" { enough = $2 >= 7 * 1024 * 1024 } END { exit !enough }' /proc/meminfo; then

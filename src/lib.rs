@@ -58,7 +58,8 @@
 //! - The generic path (store, client, verbs, watch cache, discovery) takes what differs between kinds from the resource
 //!   table. A few upstream quirks, such as the wording of errors and warnings, still name their kinds in place.
 //! - `api` and every planner are pure: time and seeds are arguments.
-//! - Everything that acts is observe → plan → execute; nothing sleeps for luck or polls where an event exists.
+//! - An intricate decision is observe → plan → execute, with a pure planner; simple reconcilers write directly.
+//! - Nothing sleeps for luck or polls where an event exists.
 //! - All state of a node derives from its `--data-dir`; every change to the host is recorded in the journal first.
 //!
 //! ## Where do I add …

@@ -76,7 +76,9 @@ fn failures_stale_rows_and_an_exceeded_budget_fail_the_run() {
         ]
     );
 
-    assert!(succeeds(table, "report", &[]));
+    assert!(!succeeds(table, "report", &[]), "two tests have no row");
+    let table = format!("{table}all waits 1 0 exits_early\nall waits 1 0 shared::scenario::\n");
+    assert!(succeeds(&table, "report", &[]));
     let recorded = std::fs::read_to_string(all.path().join("schedule.txt")).unwrap();
     assert!(recorded.contains("  shared::scenario::\n"), "{recorded}");
     let over_budget = table.replace("budget 10", "budget 9");

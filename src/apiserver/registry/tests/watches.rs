@@ -181,6 +181,24 @@ async fn positions_that_are_gone_are_expired() {
 }
 
 #[tokio::test]
+async fn a_position_from_a_lost_history_is_expired() {
+    let bed = bed();
+    let current = revision(&bed.config("old", json!({})).await);
+    let from = |position: u64| Options {
+        resource_version: Some(position.to_string()),
+        ..Options::default()
+    };
+    let mut known = bed.watch(from(current)).await;
+    let mut lost = bed.watch(from(current + 1)).await;
+
+    bed.config("new", json!({})).await;
+    bed.config("newer", json!({})).await;
+    assert_eq!(known.next().await.unwrap().unwrap().kind, EventKind::Added);
+    assert!(lost.next().await.unwrap().unwrap_err().is_expired());
+    assert!(lost.next().await.is_none());
+}
+
+#[tokio::test]
 async fn history_has_one_budget_and_an_age_limit() {
     use crate::registry::history::{BUDGET, MAX_AGE};
     let bed = bed();

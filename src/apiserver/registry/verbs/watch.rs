@@ -46,15 +46,17 @@ pub async fn run(call: Call) -> Result<Reply, Status> {
         && position > 0
         && let Err(status) = super::list::wait_for(&call, position).await
     {
-        // Upstream has begun the stream by now, so this is its only event.
-        return Ok(Reply::Watch(Box::pin(stream::iter([Err(Error::Api(
-            status,
-        ))]))));
+        return Ok(failed(status));
     }
     let initial = asked.unwrap_or(position == 0);
     // Subscribe before taking the snapshot, so that no change is missed.
     let subscription = bucket.follow(filter.subject(&call));
     let snapshot = cache.snapshot(&bucket);
+    // A request sees every acknowledged write, so a later position is from a history that the store has lost. Waiting for it would
+    // leave the client with objects that no longer exist in that form.
+    if position > snapshot.revision {
+        return Ok(failed(too_new(position, snapshot.revision)));
+    }
     let from = if initial || position == 0 {
         snapshot.revision
     } else {
@@ -93,6 +95,11 @@ pub async fn run(call: Call) -> Result<Reply, Status> {
             Some((item, watch))
         },
     ))))
+}
+
+/// Upstream has begun the stream before it checks the position, so the error is the only event.
+fn failed(status: Status) -> Reply {
+    Reply::Watch(Box::pin(stream::iter([Err(Error::Api(status))])))
 }
 
 /// Whether the resource definition that the request resolved to is still current.
@@ -306,6 +313,15 @@ fn too_old(asked: Revision, oldest: Revision) -> Status {
     Status::new(
         Reason::Expired,
         format!("too old resource version: {asked} ({oldest})"),
+    )
+}
+
+fn too_new(asked: Revision, current: Revision) -> Status {
+    Status::new(
+        Reason::Expired,
+        format!(
+            "resource version {asked} is unknown: the datastore is at {current}, and may have been restored"
+        ),
     )
 }
 

@@ -1,5 +1,4 @@
 """SQLite in a StatefulSet. It announces each commit on a serial port, which is heard even while its node is cut off."""
-import random
 import re
 from typing import Any
 
@@ -95,7 +94,7 @@ class Database:
     def write_file(self, name: str, mib: int) -> None:
         """Writes and flushes a file beside the database, which `check_copies` expects from then on."""
         path = f"{self.path()}/{name}"
-        line = f"yes {random.random()} | dd of={path} bs=1M count={mib} iflag=fullblock conv=fsync status=none && sync -f {path} && cksum <{path}"
+        line = f"dd if=/dev/urandom of={path} bs=1M count={mib} iflag=fullblock conv=fsync status=none && sync -f {path} && cksum <{path}"
         self.checksums[name] = self.pair()[0].run(line)
 
     def check_copies(self) -> None:

@@ -259,6 +259,9 @@ impl Operator {
     ) -> anyhow::Result<()> {
         (hold.record.is_committed, hold.record.replacements) = (true, replacements);
         self.save(hold).await?;
+        if !hold.record.replacements.is_empty() {
+            self.console.note("note: the PersistentVolume is replaced, so its claim may get the event ClaimLost; no data is lost");
+        }
         self.replace_volumes(hold).await
     }
 

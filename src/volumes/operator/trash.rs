@@ -100,7 +100,7 @@ impl Operator {
                     || self.ready_node(&volume.node).await.is_err()
                 {
                     self.console.note(&format!(
-                        "note: the released volume {} of {} still has its data in {}:{}",
+                        "note: the released volume {} of {} still has its data in {}:{}; to use it, create the claim again and run `sampan why` on it",
                         volume.name,
                         volume.claim_name(),
                         volume.node,

@@ -167,7 +167,10 @@ impl Operator {
         let volume = self.volume_of(claim).await?;
         let Some(name) = volume.replicated() else {
             return self
-                .finish_unchanged(hold, &format!("claim {} is not replicated", claim.name))
+                .finish_unchanged(
+                    hold,
+                    &format!("claim {} has a local-path volume already", claim.name),
+                )
                 .await;
         };
         self.confirm_conversion(&volume, &format!("a directory on node {}", volume.node))

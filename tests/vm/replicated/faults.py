@@ -134,9 +134,10 @@ def power_of_standby_in_resync(database: Database, primary: Guest, standby: Gues
 
 
 def cut_of_primary_in_resync(database: Database, primary: Guest, standby: Guest) -> None:
+    """The smaller resync may be over. That claim then fails over, and the other follows it once it is in sync."""
     begin_resync(database, primary, standby)
     cut(primary)
-    database.await_commits(primary)
+    database.await_commits()
 
 
 def cut_in_growth(database: Database, primary: Guest, standby: Guest) -> None:

@@ -308,6 +308,7 @@ impl ScaleDecision {
         let known = conditions.iter().find(|it| it.type_ == kind);
         let since = known.filter(|it| it.status == status);
         let condition = HorizontalPodAutoscalerCondition {
+            observed_generation: None,
             type_: kind.to_owned(),
             status: status.to_owned(),
             reason: Some(reason.to_owned()),

@@ -104,7 +104,7 @@ impl Controller for DaemonSetController {
             return None;
         }
         let uid = owner::uid(&set.metadata);
-        let selector = selector_of(&set.spec.as_ref()?.selector);
+        let selector = selector_of(&set.spec.selector);
         let mine = |labels: &_| !selector.is_everything() && selector.matches(labels);
         let pods = self.pods.claimable(uid, key.namespace(), mine);
         let now = Timestamp::try_from(self.clock.now()).unwrap_or(Timestamp::UNIX_EPOCH);
@@ -132,7 +132,7 @@ impl Controller for DaemonSetController {
     fn reconcile(observed: &Observed, now: Timestamp) -> Plan {
         let set = &*observed.set;
         let mut plan = Plan::default();
-        let Some(spec) = &set.spec else { return plan };
+        let spec = &set.spec;
         if observed.selector.is_everything() {
             let message =
                 "This daemon set is selecting all pods. A non-empty selector is required.";
@@ -174,7 +174,7 @@ fn keys_of_pod(change: &Change<Pod>, sets: &Lister<DaemonSet>) -> Vec<ObjectKey>
         return keys;
     }
     let takes = |set: &&Arc<DaemonSet>| {
-        let Some(spec) = &set.spec else { return false };
+        let spec = &set.spec;
         let selector = selector_of(&spec.selector);
         !selector.is_everything() && selector.matches(&new.metadata.labels)
     };

@@ -66,7 +66,7 @@ impl Controller for DeploymentController {
 
     fn observe(&self, key: &ObjectKey) -> Option<Observed> {
         let deployment = self.deployments.get_key(key)?;
-        let selector = selector_of(&deployment.spec.as_ref()?.selector);
+        let selector = selector_of(&deployment.spec.selector);
         let uid = owner::uid(&deployment.metadata);
         let unowned = |labels: &_| !selector.is_everything() && selector.matches(labels);
         let candidates = self.sets.claimable(uid, key.namespace(), unowned);
@@ -161,10 +161,7 @@ fn keys_of_set(change: &Change<ReplicaSet>, deployments: &Lister<Deployment>) ->
         return keys;
     }
     let takes = |deployment: &&Arc<Deployment>| {
-        let Some(spec) = &deployment.spec else {
-            return false;
-        };
-        let selector = selector_of(&spec.selector);
+        let selector = selector_of(&deployment.spec.selector);
         !selector.is_everything() && selector.matches(&new.metadata.labels)
     };
     let candidates = deployments.list(new.metadata.namespace.as_deref());

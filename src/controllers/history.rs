@@ -22,7 +22,7 @@ pub(crate) fn data_of(template: Value) -> Value {
 }
 
 fn holds(revision: &ControllerRevision, data: &Value) -> bool {
-    revision.data.as_ref().is_some_and(|own| own.0 == *data)
+    revision.data.0 == *data
 }
 
 /// The revisions relevant to an owner.
@@ -136,10 +136,10 @@ impl<O: Resource> RevisionRequest<'_, O> {
         candidates: &RevisionCandidates,
     ) -> CurrentRevision {
         let others = revisions.iter().filter(|one| !holds(one, &self.data));
-        let next = others.map(|one| one.revision).max().unwrap_or(0) + 1;
+        let next = others.filter_map(|other| other.revision).max().unwrap_or(0) + 1;
         let same = revisions.iter().rev().find(|one| holds(one, &self.data));
         if let Some(revision) = same {
-            let renumber = (revision.revision < next).then(|| {
+            let renumber = (revision.revision < Some(next)).then(|| {
                 let key = ObjectKey::of(&revision.metadata);
                 Action::write::<ControllerRevision>(
                     &key,
@@ -176,8 +176,8 @@ impl<O: Resource> RevisionRequest<'_, O> {
                 owner_references: Some(vec![owner::controller_reference(self.owner)]),
                 ..ObjectMeta::default()
             },
-            data: Some(RawExtension(self.data)),
-            revision: next,
+            data: RawExtension(self.data),
+            revision: Some(next),
         }))
     }
 }
@@ -229,14 +229,14 @@ mod tests {
         let CurrentRevision::New(first) = find("a", &[], &[]) else {
             panic!("there is none yet");
         };
-        assert_eq!(first.revision, 1);
+        assert_eq!(first.revision, Some(1));
         let mut other = (*first).clone();
         let found = find("a", &[], std::slice::from_ref(&other));
         assert!(
             matches!(found, CurrentRevision::Known { .. }),
             "it says the same"
         );
-        other.data = None;
+        other.data = RawExtension::default();
         assert_eq!(find("a", &[], &[other]), CurrentRevision::Collision);
         let first = Arc::new(*first);
         let CurrentRevision::New(second) = find("b", std::slice::from_ref(&first), &[]) else {
@@ -249,7 +249,7 @@ mod tests {
             panic!("it is known");
         };
         assert!(renumber.unwrap().to_string().contains("{\"revision\":3}"));
-        let gone = truncate(&[first, second], 0, |one| one.revision == 2);
+        let gone = truncate(&[first, second], 0, |one| one.revision == Some(2));
         assert_eq!(gone.len(), 1);
     }
 }

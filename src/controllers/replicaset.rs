@@ -248,7 +248,7 @@ fn calculate_status<S: PodSet>(
     let mut conditions = set.status().conditions.unwrap_or_default();
     let known = conditions
         .iter()
-        .any(|condition| condition.type_ == FAILURE);
+        .any(|condition| condition.type_.as_deref() == Some(FAILURE));
     match error {
         Some(error) if !known => {
             let reason = if replicas < set.replicas() {
@@ -259,7 +259,7 @@ fn calculate_status<S: PodSet>(
             conditions.push(failure_condition(reason, error, now));
         }
         Some(_) => {}
-        None => conditions.retain(|condition| condition.type_ != FAILURE),
+        None => conditions.retain(|condition| condition.type_.as_deref() != Some(FAILURE)),
     }
     ReplicaSetStatus {
         replicas,
@@ -278,8 +278,8 @@ const FAILURE: &str = "ReplicaFailure";
 
 fn failure_condition(reason: &str, message: &str, now: Timestamp) -> ReplicaSetCondition {
     ReplicaSetCondition {
-        type_: FAILURE.to_owned(),
-        status: "True".to_owned(),
+        type_: Some(FAILURE.to_owned()),
+        status: Some("True".to_owned()),
         reason: Some(reason.to_owned()),
         message: Some(message.to_owned()),
         last_transition_time: Some(Time(now)),

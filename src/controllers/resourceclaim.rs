@@ -247,7 +247,8 @@ fn generate_name(pod: &str, claim: &str) -> String {
 }
 
 fn make(pod: &Pod, entry: &str, template: &ResourceClaimTemplate) -> Step {
-    let metadata = template.spec.metadata.clone().unwrap_or_default();
+    let template = template.spec.clone().unwrap_or_default();
+    let metadata = template.metadata.unwrap_or_default();
     let mut annotations = metadata.annotations.unwrap_or_default();
     annotations.insert(POD_CLAIM.to_owned(), entry.to_owned());
     let claim = ResourceClaim {
@@ -262,7 +263,7 @@ fn make(pod: &Pod, entry: &str, template: &ResourceClaimTemplate) -> Step {
             }]),
             ..ObjectMeta::default()
         },
-        spec: template.spec.spec.clone(),
+        spec: template.spec,
         status: None,
     };
     let failed = format!("PodResourceClaim {entry}: create ResourceClaim : {{}}");

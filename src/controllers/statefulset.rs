@@ -62,7 +62,7 @@ impl Controller for StatefulSetController {
 
     fn observe(&self, key: &ObjectKey) -> Option<Observed> {
         let set = self.sets.get_key(key)?;
-        let spec = set.spec.as_ref()?;
+        let spec = &set.spec;
         let uid = owner::uid(&set.metadata);
         let selector = selector_of(&spec.selector);
         let mine = |labels: &_| selector.matches(labels);
@@ -90,7 +90,7 @@ impl Controller for StatefulSetController {
     fn reconcile(observed: &Observed, now: Timestamp) -> Plan {
         let set = &*observed.set;
         let mut plan = Plan::default();
-        let Some(spec) = &set.spec else { return plan };
+        let spec = &set.spec;
         let claims =
             owner::claim::<StatefulSet, Pod, _>(set, &observed.selector, observed.pods.clone());
         plan.actions.extend(claims.steps);

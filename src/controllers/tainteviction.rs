@@ -165,15 +165,9 @@ fn is_pinned_and_unstarted(pod: &Pod) -> bool {
 fn extend_legacy_tolerations(pod: &mut Pod, set: &ReplicaSet) {
     let written = set
         .spec
+        .template
         .as_ref()
-        .and_then(|spec| {
-            spec.template
-                .as_ref()?
-                .spec
-                .as_ref()?
-                .tolerations
-                .as_deref()
-        })
+        .and_then(|template| template.spec.as_ref()?.tolerations.as_deref())
         .unwrap_or_default();
     for toleration in pod
         .spec

@@ -52,13 +52,14 @@ pub(crate) fn owners_allow(
 ) -> bool {
     let Some(template) = set
         .spec
+        .template
         .as_ref()
-        .and_then(|spec| spec.template.as_ref()?.spec.as_ref())
+        .and_then(|template| template.spec.as_ref())
     else {
         return false;
     };
     let strategy =
-        deployment.and_then(|one| one.spec.as_ref()?.strategy.as_ref()?.type_.as_deref());
+        deployment.and_then(|deployment| deployment.spec.strategy.as_ref()?.type_.as_deref());
     let applies = |toleration: &Toleration| {
         ["", taint].contains(&toleration.key.as_deref().unwrap_or_default())
             && ["", "NoExecute"].contains(&toleration.effect.as_deref().unwrap_or_default())

@@ -191,7 +191,7 @@ pub async fn survey(client: &Client) -> Result<Survey, Error> {
     // Its chart leaves the CRDs and Certificates behind, so they do not show that it runs.
     let by_label = ListParams::labels("app.kubernetes.io/name=cert-manager");
     let controllers = client.list::<Deployment>(None, &by_label).await?;
-    let mut specs = controllers.iter().filter_map(|one| one.spec.as_ref());
+    let mut specs = controllers.iter().map(|deployment| &deployment.spec);
     let is_running = specs.any(|spec| spec.replicas != Some(0));
 
     let candidate = |secret: Secret| {

@@ -86,7 +86,7 @@ impl Claim {
     fn new(source: Arc<ResourceClaim>, before: Option<&Self>) -> Self {
         let before = before.filter(|before| before.source.spec == source.spec);
         let wish = before.map_or_else(
-            || ClaimRequests::new(&source.spec),
+            || ClaimRequests::new(&source.spec.clone().unwrap_or_default()),
             |before| Arc::clone(&before.wish),
         );
         let selector = allocation(&source).and_then(|it| it.node_selector.as_ref());
@@ -211,14 +211,15 @@ impl Devices {
 
     fn set_class(&mut self, class: &DeviceClass) -> bool {
         let name = name_of(class.metadata.name.as_ref());
+        let spec = class.spec.clone().unwrap_or_default();
         if let Some(known) = self.classes.get(&name)
-            && known.spec == class.spec
+            && known.spec == spec
         {
             return false;
         }
         let class = Class {
-            rules: DeviceSelectors::new(&class.spec.selectors),
-            spec: class.spec.clone(),
+            rules: DeviceSelectors::new(&spec.selectors),
+            spec,
         };
         self.classes.insert(name, Arc::new(class));
         true
@@ -444,7 +445,13 @@ impl DeviceNeeds<'_> {
             let classes = &self.devices.classes;
             ClaimAssignment {
                 claim: Arc::clone(&claim.source),
-                allocation: Some(result::render(spec, picks, classes, &node.name, share_id)),
+                allocation: Some(result::render(
+                    &spec.clone().unwrap_or_default(),
+                    picks,
+                    classes,
+                    &node.name,
+                    share_id,
+                )),
             }
         });
         let others = self.served.iter();

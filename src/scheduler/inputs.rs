@@ -146,15 +146,11 @@ impl Owners {
         match owner.kind.as_str() {
             "ReplicaSet" => {
                 let found = self.replica_sets.get(namespace, name)?;
-                Some(Selector::new(
-                    found.spec.as_ref().map(|spec| &spec.selector),
-                ))
+                Some(Selector::new(Some(&found.spec.selector)))
             }
             "StatefulSet" => {
                 let found = self.stateful_sets.get(namespace, name)?;
-                Some(Selector::new(
-                    found.spec.as_ref().map(|spec| &spec.selector),
-                ))
+                Some(Selector::new(Some(&found.spec.selector)))
             }
             "ReplicationController" => {
                 let found = self.replication_controllers.get(namespace, name)?;

@@ -264,10 +264,7 @@ async fn at_rest(client: &Client) -> Result<(), String> {
         }
     };
     for one in &deployments {
-        let (spec, status) = (
-            one.spec.as_ref().unwrap(),
-            one.status.clone().unwrap_or_default(),
-        );
+        let (spec, status) = (&one.spec, one.status.clone().unwrap_or_default());
         let counts = [
             status.replicas,
             status.updated_replicas,
@@ -280,10 +277,7 @@ async fn at_rest(client: &Client) -> Result<(), String> {
         check(&one.metadata, spec.replicas, &spec.template, told)?;
     }
     for one in &stateful {
-        let (spec, status) = (
-            one.spec.as_ref().unwrap(),
-            one.status.clone().unwrap_or_default(),
-        );
+        let (spec, status) = (&one.spec, one.status.clone().unwrap_or_default());
         let counts = [
             Some(status.replicas),
             status.updated_replicas,

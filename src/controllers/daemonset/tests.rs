@@ -26,7 +26,7 @@ fn node(name: &str, taints: Value) -> Arc<Node> {
 }
 
 fn observed(set: DaemonSet, nodes: &[&str], pods: Vec<Pod>) -> Observed {
-    let selector = selector_of(&set.spec.as_ref().unwrap().selector);
+    let selector = selector_of(&set.spec.selector);
     Observed {
         set: Arc::new(set),
         selector,
@@ -135,7 +135,7 @@ fn surging_creates_before_it_deletes() {
         let mut set = set(image);
         let strategy = json!({"type": "RollingUpdate",
             "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}});
-        set.spec.as_mut().unwrap().update_strategy = object(strategy);
+        set.spec.update_strategy = object(strategy);
         set
     };
     let mut pods = created(&plan(&observed(surging("a"), &["n1", "n2"], Vec::new())));
@@ -172,7 +172,7 @@ fn a_node_whose_pod_keeps_failing_gets_no_second_one() {
     let mut surging = set("a");
     let strategy = json!({"type": "RollingUpdate",
         "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}});
-    surging.spec.as_mut().unwrap().update_strategy = object(strategy);
+    surging.spec.update_strategy = object(strategy);
     let mut pods = created(&plan(&observed(surging.clone(), &["n1"], Vec::new())));
     pods[0].status.as_mut().unwrap().phase = Some("Failed".to_owned());
     let labels = pods[0].metadata.labels.as_mut().unwrap();
@@ -203,7 +203,7 @@ fn pods_meant_for_no_node_are_left_to_the_scheduler() {
 #[test]
 fn daemons_are_not_evicted_after_a_time_the_template_names() {
     let mut impatient = set("a");
-    let template = &mut impatient.spec.as_mut().unwrap().template;
+    let template = &mut impatient.spec.template;
     template.spec.as_mut().unwrap().tolerations = object(json!([{"operator": "Exists",
         "key": "node.kubernetes.io/not-ready", "effect": "NoExecute", "tolerationSeconds": 5}]));
     let pods = created(&plan(&observed(impatient, &["n1"], Vec::new())));
@@ -254,7 +254,7 @@ fn failures_are_answered_ever_more_slowly() {
 fn on_delete_replaces_only_what_somebody_deletes() {
     let pods = created(&plan(&observed(set("a"), &["n1", "n2"], Vec::new())));
     let mut waiting = set("b");
-    waiting.spec.as_mut().unwrap().update_strategy = Some(object(json!({"type": "OnDelete"})));
+    waiting.spec.update_strategy = Some(object(json!({"type": "OnDelete"})));
     let whole = plan(&observed(waiting.clone(), &["n1", "n2"], pods.clone()));
     assert!(pod_lines(&whole).is_empty(), "{whole}");
     let next = plan(&observed(waiting, &["n1", "n2"], pods[1..].to_vec()));

@@ -82,8 +82,8 @@ pub(super) fn by_revision(a: &PlannedSet, b: &PlannedSet) -> std::cmp::Ordering 
 }
 
 /// The ReplicaSet for the current template, with zero replicas.
-pub(super) fn new_set(deployment: &Deployment) -> Option<PlannedSet> {
-    let spec = deployment.spec.as_ref()?;
+pub(super) fn new_set(deployment: &Deployment) -> PlannedSet {
+    let spec = &deployment.spec;
     let hash = template_hash(deployment);
     let mut template = spec.template.clone();
     let metadata = template.metadata.get_or_insert_default();
@@ -93,7 +93,7 @@ pub(super) fn new_set(deployment: &Deployment) -> Option<PlannedSet> {
     let mut selector = spec.selector.clone();
     let terms: &mut BTreeMap<_, _> = selector.match_labels.get_or_insert_default();
     terms.insert(HASH_LABEL.to_owned(), hash);
-    Some(PlannedSet::created(ReplicaSet {
+    PlannedSet::created(ReplicaSet {
         metadata: ObjectMeta {
             name: Some(set_name(deployment)),
             namespace: deployment.metadata.namespace.clone(),
@@ -101,14 +101,14 @@ pub(super) fn new_set(deployment: &Deployment) -> Option<PlannedSet> {
             owner_references: Some(vec![owner::controller_reference(deployment)]),
             ..ObjectMeta::default()
         },
-        spec: Some(ReplicaSetSpec {
+        spec: ReplicaSetSpec {
             replicas: Some(0),
             min_ready_seconds: spec.min_ready_seconds,
             selector,
             template: Some(template),
-        }),
+        },
         status: None,
-    }))
+    })
 }
 
 /// Sets the newest set's revision and copies the Deployment's annotations. A reused set records its earlier revisions

@@ -42,8 +42,7 @@ impl<'a> Rollout<'a> {
 
     /// Plans the ReplicaSet changes and the status.
     pub(super) fn decide(&mut self) {
-        let spec = self.deployment.spec.as_ref();
-        let paused = spec.and_then(|spec| spec.paused).unwrap_or(false);
+        let paused = self.deployment.spec.paused.unwrap_or(false);
         if owner::is_deleting(&self.deployment.metadata) {
             self.renew_newest();
             self.status = status::calculate(self);
@@ -91,16 +90,10 @@ impl<'a> Rollout<'a> {
     fn renew_newest(&mut self) {
         let Some(index) = self.sets.new else { return };
         let next = revision::next_revision(&self.sets);
-        let min_ready = self
-            .deployment
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.min_ready_seconds);
+        let min_ready = self.deployment.spec.min_ready_seconds;
         let set = &mut self.sets.all[index];
         revision::annotate(set, self.deployment, next);
-        if let Some(spec) = &mut set.planned.spec {
-            spec.min_ready_seconds = min_ready;
-        }
+        set.planned.spec.min_ready_seconds = min_ready;
         self.revision = set.annotation(revision::REVISION).map(str::to_owned);
         let name = set.name().to_owned();
         status::note_found(self, &name);
@@ -118,9 +111,7 @@ impl<'a> Rollout<'a> {
             return false;
         }
         let next = revision::next_revision(&self.sets);
-        let Some(mut set) = revision::new_set(self.deployment) else {
-            return false;
-        };
+        let mut set = revision::new_set(self.deployment);
         revision::annotate(&mut set, self.deployment, next);
         self.revision = Some(next.to_string());
         let name = set.name().to_owned();
@@ -140,10 +131,7 @@ impl<'a> Rollout<'a> {
         };
         let ours =
             owner::is_controlled_by(&namesake.metadata, owner::uid(&self.deployment.metadata));
-        let template = namesake
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.template.as_ref());
+        let template = namesake.spec.template.as_ref();
         !(ours && same_template(template_of(self.deployment), template))
     }
 
@@ -270,11 +258,7 @@ impl<'a> Rollout<'a> {
 
     /// Deletes old, empty sets beyond `revisionHistoryLimit`.
     fn clean_up(&mut self) {
-        let limit = self
-            .deployment
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.revision_history_limit);
+        let limit = self.deployment.spec.revision_history_limit;
         let Some(limit) = limit.filter(|limit| *limit != i32::MAX) else {
             return;
         };

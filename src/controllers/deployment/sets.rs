@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, ReplicaSet};
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use sampan_client::ObjectKey;
@@ -42,8 +42,7 @@ impl PlannedSet {
 
     /// Desired replicas.
     pub(super) fn replicas(&self) -> i32 {
-        let spec = self.planned.spec.as_ref();
-        spec.and_then(|spec| spec.replicas).unwrap_or(1)
+        self.planned.spec.replicas.unwrap_or(1)
     }
 
     pub(super) fn actual(&self) -> i32 {
@@ -112,9 +111,7 @@ impl PlannedSet {
 
     /// Sets the desired replicas, and annotates the set with the Deployment's desired and max replicas.
     pub(super) fn scale(&mut self, deployment: &Deployment, replicas: i32) {
-        if let Some(spec) = &mut self.planned.spec {
-            spec.replicas = Some(replicas);
-        }
+        self.planned.spec.replicas = Some(replicas);
         let desired = replicas_of(deployment);
         let most = desired.saturating_add(max_surge(deployment));
         self.annotate(revision::DESIRED_REPLICAS, desired.to_string());
@@ -145,8 +142,8 @@ impl PlannedSet {
         if let Some(difference) = json::difference(&old, &new) {
             change["metadata"]["annotations"] = difference;
         }
-        let old_spec = original.spec.as_ref()?;
-        let new_spec = self.planned.spec.as_ref()?;
+        let old_spec = &original.spec;
+        let new_spec = &self.planned.spec;
         if old_spec.replicas != new_spec.replicas {
             change["spec"]["replicas"] = json!(new_spec.replicas);
         }
@@ -207,11 +204,7 @@ impl PlannedSets {
         all.sort_by(PlannedSet::by_age);
         let template = template_of(deployment);
         let new = all.iter().position(|set| {
-            let own = set
-                .planned
-                .spec
-                .as_ref()
-                .and_then(|spec| spec.template.as_ref());
+            let own = set.planned.spec.template.as_ref();
             same_template(template, own)
         });
         Self { all, new }
@@ -257,12 +250,8 @@ pub(super) fn by_age(a: &ReplicaSet, b: &ReplicaSet) -> Ordering {
         .then_with(|| a.metadata.name.cmp(&b.metadata.name))
 }
 
-pub(super) fn spec_of(deployment: &Deployment) -> Option<&DeploymentSpec> {
-    deployment.spec.as_ref()
-}
-
 pub(super) fn template_of(deployment: &Deployment) -> Option<&PodTemplateSpec> {
-    spec_of(deployment).map(|spec| &spec.template)
+    Some(&deployment.spec.template)
 }
 
 /// Compares templates, ignoring the hash label and treating an absent map as empty.
@@ -286,13 +275,11 @@ fn plain(template: &PodTemplateSpec) -> PodTemplateSpec {
 }
 
 pub(super) fn replicas_of(deployment: &Deployment) -> i32 {
-    spec_of(deployment)
-        .and_then(|spec| spec.replicas)
-        .unwrap_or(1)
+    deployment.spec.replicas.unwrap_or(1)
 }
 
 fn strategy_type(deployment: &Deployment) -> &str {
-    let strategy = spec_of(deployment).and_then(|spec| spec.strategy.as_ref());
+    let strategy = deployment.spec.strategy.as_ref();
     let kind = strategy.and_then(|strategy| strategy.type_.as_deref());
     kind.unwrap_or("RollingUpdate")
 }
@@ -323,7 +310,7 @@ fn limits(deployment: &Deployment) -> (i32, i32) {
     if is_recreate(deployment) {
         return (0, 0);
     }
-    let strategy = spec_of(deployment).and_then(|spec| spec.strategy.as_ref());
+    let strategy = deployment.spec.strategy.as_ref();
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
     let quarter = IntOrString::String("25%".to_owned());
     let surge = rolling.and_then(|rolling| rolling.max_surge.as_ref());

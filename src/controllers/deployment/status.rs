@@ -20,12 +20,14 @@ const PAUSED: &str = "DeploymentPaused";
 
 fn find<'a>(status: &'a DeploymentStatus, kind: &str) -> Option<&'a DeploymentCondition> {
     let conditions = status.conditions.as_ref()?;
-    conditions.iter().find(|condition| condition.type_ == kind)
+    conditions
+        .iter()
+        .find(|condition| condition.type_.as_deref() == Some(kind))
 }
 
 fn remove(status: &mut DeploymentStatus, kind: &str) {
     if let Some(conditions) = &mut status.conditions {
-        conditions.retain(|condition| condition.type_ != kind);
+        conditions.retain(|condition| condition.type_.as_deref() != Some(kind));
     }
     status.conditions = status.conditions.take().filter(|list| !list.is_empty());
 }
@@ -33,7 +35,8 @@ fn remove(status: &mut DeploymentStatus, kind: &str) {
 /// Sets a condition. Does nothing if status and reason are unchanged; preserves the transition time if only the reason
 /// changes.
 fn set(status: &mut DeploymentStatus, mut condition: DeploymentCondition) {
-    if let Some(current) = find(status, &condition.type_)
+    let kind = condition.type_.as_deref().unwrap_or_default();
+    if let Some(current) = find(status, kind)
         && current.status == condition.status
     {
         if current.reason == condition.reason {
@@ -41,7 +44,7 @@ fn set(status: &mut DeploymentStatus, mut condition: DeploymentCondition) {
         }
         condition.last_transition_time = current.last_transition_time.clone();
     }
-    remove(status, &condition.type_.clone());
+    remove(status, kind);
     status.conditions.get_or_insert_default().push(condition);
 }
 
@@ -53,8 +56,8 @@ fn condition(
     now: Timestamp,
 ) -> DeploymentCondition {
     DeploymentCondition {
-        type_: kind.to_owned(),
-        status: value.to_owned(),
+        type_: Some(kind.to_owned()),
+        status: Some(value.to_owned()),
         reason: Some(reason.to_owned()),
         message: Some(message.into()),
         last_update_time: Some(Time(now)),
@@ -63,7 +66,7 @@ fn condition(
 }
 
 fn deadline(deployment: &Deployment) -> Option<i32> {
-    let seconds = deployment.spec.as_ref()?.progress_deadline_seconds?;
+    let seconds = deployment.spec.progress_deadline_seconds?;
     (seconds != i32::MAX).then_some(seconds)
 }
 
@@ -234,7 +237,7 @@ fn report_progress(
         let message = format!("{subject} is progressing.");
         let mut new = condition(PROGRESSING, "True", "ReplicaSetUpdated", message, now);
         if let Some(current) = current {
-            if current.status == "True" {
+            if current.status.as_deref() == Some("True") {
                 new.last_transition_time = current.last_transition_time;
             }
             // The update time has to move even if the reason is the same.
@@ -283,7 +286,7 @@ fn take_over_failures(rollout: &Rollout<'_>, status: &mut DeploymentStatus) {
         .chain(&rollout.sets.all)
         .filter_map(|set| set.planned.status.as_ref()?.conditions.as_ref())
         .flatten();
-    match conditions.find(|condition| condition.type_ == REPLICA_FAILURE) {
+    match conditions.find(|condition| condition.type_.as_deref() == Some(REPLICA_FAILURE)) {
         Some(failure) => set(
             status,
             DeploymentCondition {

@@ -25,7 +25,7 @@ fn deployment(replicas: i32, image: &str) -> Deployment {
 
 /// A set of the deployment with all its pods available.
 fn set(deployment: &Deployment, revision: i64, replicas: i32) -> ReplicaSet {
-    let mut set = revision::new_set(deployment).unwrap();
+    let mut set = revision::new_set(deployment);
     set.scale(deployment, replicas);
     set.annotate(revision::REVISION, revision.to_string());
     let mut set = set.planned;
@@ -41,7 +41,7 @@ fn set(deployment: &Deployment, revision: i64, replicas: i32) -> ReplicaSet {
 }
 
 fn observed(deployment: Deployment, sets: Vec<ReplicaSet>) -> Observed {
-    let selector = selector_of(&deployment.spec.as_ref().unwrap().selector);
+    let selector = selector_of(&deployment.spec.selector);
     Observed {
         deployment: Arc::new(deployment),
         selector,
@@ -99,13 +99,13 @@ fn a_new_template_is_rolled_out_within_the_limits() {
     let mut new = set(&deployment(4, "b"), 2, 1);
     new.status.as_mut().unwrap().available_replicas = None;
     let mut old_3 = old.clone();
-    old_3.spec.as_mut().unwrap().replicas = Some(3);
+    old_3.spec.replicas = Some(3);
     let plan_2 = plan(&observed(
         deployment(4, "b"),
         vec![old_3.clone(), new.clone()],
     ));
     assert_eq!(sizes(&plan_2), [2], "the surge is used, nothing old goes");
-    new.spec.as_mut().unwrap().replicas = Some(2);
+    new.spec.replicas = Some(2);
     let plan_3 = plan(&observed(deployment(4, "b"), vec![old_3, new]));
     assert!(sizes(&plan_3).is_empty());
 }
@@ -179,13 +179,13 @@ fn recreate_waits_until_old_pods_are_gone() {
     let recreate = |image: &str| {
         let mut deployment = deployment(2, image);
         let strategy = object(json!({"type": "Recreate"}));
-        deployment.spec.as_mut().unwrap().strategy = Some(strategy);
+        deployment.spec.strategy = Some(strategy);
         deployment
     };
     let mut old = set(&recreate("a"), 1, 2);
     let step_1 = plan(&observed(recreate("b"), vec![old.clone()]));
     assert_eq!(sizes(&step_1), [0]);
-    old.spec.as_mut().unwrap().replicas = Some(0);
+    old.spec.replicas = Some(0);
     old.status.as_mut().unwrap().replicas = 0;
     let mut waiting = observed(recreate("b"), vec![old.clone()]);
     waiting.running = vec!["uid-1".to_owned()];
@@ -197,7 +197,7 @@ fn recreate_waits_until_old_pods_are_gone() {
 #[test]
 fn a_paused_deployment_scales_but_does_not_roll() {
     let mut paused = deployment(5, "b");
-    paused.spec.as_mut().unwrap().paused = Some(true);
+    paused.spec.paused = Some(true);
     let plan = plan(&observed(paused, vec![set(&deployment(3, "a"), 1, 3)]));
     assert_eq!(sizes(&plan), [5]);
     assert!(plan.lines().last().unwrap().contains("DeploymentPaused"));
@@ -261,7 +261,7 @@ fn shares_are_rounded_for_the_rollout() {
 fn with_limits(mut deployment: Deployment, surge: i32, unavailable: i32) -> Deployment {
     let limits = json!({"type": "RollingUpdate",
         "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}});
-    deployment.spec.as_mut().unwrap().strategy = Some(object(limits));
+    deployment.spec.strategy = Some(object(limits));
     deployment
 }
 
@@ -315,7 +315,7 @@ fn a_set_that_has_the_new_size_by_chance_does_not_hold_up_the_rollout() {
     assert!(lines[0].contains(r#"desired-replicas":"1""#), "{lines:?}");
 
     let mut recreated = deployment(3, "b");
-    recreated.spec.as_mut().unwrap().strategy = object(json!({"type": "Recreate"}));
+    recreated.spec.strategy = object(json!({"type": "Recreate"}));
     let new = set(&deployment(2, "b"), 2, 1);
     assert_eq!(sizes(&plan(&observed(recreated, vec![old, new]))), [0]);
 }

@@ -94,13 +94,13 @@ impl Scales {
             let set = set.filter(|set| is_it(&set.metadata))?;
             let parent = owner::controller_of(&set.metadata);
             let Some(parent) = parent.filter(|one| owner::refers_to::<Deployment>(one)) else {
-                return size(set.spec.as_ref()?.replicas);
+                return size(set.spec.replicas);
             };
             let deployment = self.deployments.get(namespace, &parent.name)?;
             if deployment.metadata.uid.as_ref() != Some(&parent.uid) {
                 return None;
             }
-            let replicas = deployment.spec.as_ref()?.replicas.unwrap_or(1);
+            let replicas = deployment.spec.replicas.unwrap_or(1);
             return Some((parent.uid.clone(), replicas));
         }
         if owner::refers_to::<ReplicationController>(reference) {
@@ -111,7 +111,7 @@ impl Scales {
         if owner::refers_to::<StatefulSet>(reference) {
             let set = self.stateful_sets.get(namespace, name);
             let set = set.filter(|set| is_it(&set.metadata))?;
-            return size(set.spec.as_ref()?.replicas);
+            return size(set.spec.replicas);
         }
         None
     }

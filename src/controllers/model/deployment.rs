@@ -95,12 +95,7 @@ fn judge(
     };
     let new = replicas(change)?;
     let sets = server.all::<ReplicaSet>();
-    let size = |set: &ReplicaSet| {
-        set.spec
-            .as_ref()
-            .and_then(|spec| spec.replicas)
-            .unwrap_or(1)
-    };
+    let size = |set: &ReplicaSet| set.spec.replicas.unwrap_or(1);
     let is_meant = |set: &&ReplicaSet| target.name.is_some() && set.metadata.name == target.name;
     let old = sets.iter().find(is_meant).map_or(0, size);
     let sum = sets.iter().map(size).sum::<i32>() - old + new;
@@ -120,11 +115,11 @@ fn picture(server: &Cluster) -> String {
         let available = set.status.and_then(|status| status.available_replicas);
         format!(
             " {}/{}/{serving}",
-            set.spec.unwrap().replicas.unwrap_or(1),
+            set.spec.replicas.unwrap_or(1),
             available.unwrap_or(0)
         )
     });
-    let spec = server.all::<Deployment>().pop().unwrap().spec.unwrap();
+    let spec = server.all::<Deployment>().pop().unwrap().spec;
     format!("{:?}:{}", spec.replicas, sets.collect::<String>())
 }
 

@@ -17,24 +17,19 @@ impl PodSet for ReplicaSet {
     const REPORTS_TERMINATING: bool = true;
 
     fn replicas(&self) -> i32 {
-        let spec = self.spec.as_ref();
-        spec.and_then(|spec| spec.replicas).unwrap_or(1)
+        self.spec.replicas.unwrap_or(1)
     }
 
     fn min_ready_seconds(&self) -> i32 {
-        let spec = self.spec.as_ref();
-        spec.and_then(|spec| spec.min_ready_seconds).unwrap_or(0)
+        self.spec.min_ready_seconds.unwrap_or(0)
     }
 
     fn selector(&self) -> Selector {
-        match &self.spec {
-            Some(spec) => selector_of(&spec.selector),
-            None => Selector::nothing(),
-        }
+        selector_of(&self.spec.selector)
     }
 
     fn template(&self) -> Option<&PodTemplateSpec> {
-        self.spec.as_ref()?.template.as_ref()
+        self.spec.template.as_ref()
     }
 
     fn status(&self) -> ReplicaSetStatus {
@@ -73,8 +68,8 @@ impl PodSet for ReplicationController {
         let conditions = status.conditions.unwrap_or_default();
         let conditions = conditions.into_iter().map(|condition| {
             k8s_openapi::api::apps::v1::ReplicaSetCondition {
-                type_: condition.type_,
-                status: condition.status,
+                type_: Some(condition.type_),
+                status: Some(condition.status),
                 reason: condition.reason,
                 message: condition.message,
                 last_transition_time: condition.last_transition_time,
@@ -95,8 +90,8 @@ impl PodSet for ReplicationController {
         let conditions = new.conditions.map(|conditions| {
             let convert = |condition: k8s_openapi::api::apps::v1::ReplicaSetCondition| {
                 ReplicationControllerCondition {
-                    type_: condition.type_,
-                    status: condition.status,
+                    type_: condition.type_.unwrap_or_default(),
+                    status: condition.status.unwrap_or_default(),
                     reason: condition.reason,
                     message: condition.message,
                     last_transition_time: condition.last_transition_time,

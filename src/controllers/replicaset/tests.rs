@@ -118,7 +118,7 @@ fn a_set_being_deleted_leaves_its_pods_alone() {
 #[test]
 fn availability_is_looked_at_again_in_time() {
     let mut set = set(1);
-    set.spec.as_mut().unwrap().min_ready_seconds = Some(30);
+    set.spec.min_ready_seconds = Some(30);
     let mut ready = owned(&set, "ready");
     make_ready(&mut ready, at(990));
     let plan = plan(&observed(set, vec![ready]));
@@ -184,7 +184,7 @@ fn pods_that_fail_at_once_are_replaced_ever_more_slowly() {
 #[test]
 fn large_pods_are_planned_a_few_at_a_time() {
     let mut set = set(500);
-    let template = set.spec.as_mut().unwrap().template.as_mut().unwrap();
+    let template = set.spec.template.as_mut().unwrap();
     template.spec.as_mut().unwrap().hostname = Some("a".repeat(300_000));
     assert_eq!(plan(&observed(set, Vec::new())).actions.len(), 3);
 }

@@ -32,7 +32,7 @@ fn claim_name(template: &PersistentVolumeClaim, pod: &str) -> String {
 
 /// The template stored in a revision.
 fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
-    let mut template = revision.data.as_ref()?.0["spec"]["template"].clone();
+    let mut template = revision.data.0["spec"]["template"].clone();
     template.as_object_mut()?.remove("$patch");
     // A template has the fields of a Pod, whose decoder is compiled already.
     let pod = <Pod as sampan_client::Resource>::from_tree(&template).ok()?;

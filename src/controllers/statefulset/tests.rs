@@ -38,7 +38,7 @@ fn change_one<K: serde::Serialize + serde::de::DeserializeOwned>(one: &mut K, ch
 impl World {
     fn plan(&self, set: &StatefulSet) -> Plan {
         let observed = Observed {
-            selector: selector_of(&set.spec.as_ref().unwrap().selector),
+            selector: selector_of(&set.spec.selector),
             set: Arc::new(set.clone()),
             pods: self.pods.iter().cloned().map(Arc::new).collect(),
             claims: self
@@ -122,7 +122,7 @@ fn pods_come_one_after_the_other_with_their_claims() {
 #[test]
 fn any_number_of_replicas_is_planned_in_bursts() {
     let (mut world, mut many) = (World::default(), set(i32::MAX, "a"));
-    let spec = many.spec.as_mut().unwrap();
+    let spec = &mut many.spec;
     spec.pod_management_policy = Some("Parallel".to_owned());
     spec.volume_claim_templates = None;
     spec.ordinals = Some(object(json!({"start": 7})));
@@ -142,7 +142,7 @@ fn scaling_down_takes_the_highest_first() {
     for _ in 0..3 {
         world.run(&mut three);
     }
-    three.spec.as_mut().unwrap().replicas = Some(1);
+    three.spec.replicas = Some(1);
     assert_eq!(world.run(&mut three), ["delete pods ns/web-2"]);
     assert_eq!(world.run(&mut three), ["delete pods ns/web-1"]);
     assert!(world.run(&mut three).is_empty());
@@ -152,7 +152,7 @@ fn scaling_down_takes_the_highest_first() {
 #[test]
 fn in_parallel_all_come_at_once() {
     let (mut world, mut set) = (World::default(), set(2, "a"));
-    set.spec.as_mut().unwrap().pod_management_policy = Some("Parallel".to_owned());
+    set.spec.pod_management_policy = Some("Parallel".to_owned());
     assert_eq!(world.run(&mut set).len(), 2);
 }
 
@@ -165,7 +165,7 @@ fn updates_go_from_the_highest_down_to_the_partition() {
     let mut second = set(3, "b");
     second.status = first.status.clone();
     let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 1}});
-    second.spec.as_mut().unwrap().update_strategy = object(strategy);
+    second.spec.update_strategy = object(strategy);
     assert_eq!(world.run(&mut second), ["delete pods ns/web-2"]);
     assert_eq!(world.run(&mut second), ["create pods ns/web-2"]);
     assert_eq!(world.run(&mut second), ["delete pods ns/web-1"]);
@@ -180,7 +180,7 @@ fn updates_go_from_the_highest_down_to_the_partition() {
         (Some(1), Some(2))
     );
     assert_ne!(status.current_revision, status.update_revision);
-    second.spec.as_mut().unwrap().update_strategy = None;
+    second.spec.update_strategy = None;
     assert_eq!(world.run(&mut second), ["delete pods ns/web-0"]);
     world.run(&mut second);
     world.run(&mut second);
@@ -201,7 +201,7 @@ fn a_failed_pod_is_made_anew() {
 fn retaining(scaled: &str, deleted: &str) -> (World, StatefulSet) {
     let (mut world, mut set) = (World::default(), set(2, "a"));
     let policy = json!({"whenScaled": scaled, "whenDeleted": deleted});
-    let spec = set.spec.as_mut().unwrap();
+    let spec = &mut set.spec;
     spec.persistent_volume_claim_retention_policy = object(policy);
     world.run(&mut set);
     world.run(&mut set);
@@ -219,11 +219,11 @@ fn owners(claim: &PersistentVolumeClaim) -> Vec<(String, Option<bool>)> {
 fn claims_can_be_made_to_go_with_pods() {
     let (mut world, mut set) = retaining("Delete", "Retain");
     assert!(owners(&world.claims[1]).is_empty());
-    set.spec.as_mut().unwrap().replicas = Some(1);
+    set.spec.replicas = Some(1);
     assert_eq!(world.run(&mut set), ["delete pods ns/web-1"]);
     assert_eq!(owners(&world.claims[1]), [("web-1".to_owned(), Some(true))]);
     // The next pod does not get what the garbage collector is about to delete.
-    set.spec.as_mut().unwrap().replicas = Some(2);
+    set.spec.replicas = Some(2);
     assert!(world.run(&mut set).is_empty());
     world.claims.remove(1);
     assert_eq!(world.run(&mut set), ["create pods ns/web-1"]);
@@ -275,7 +275,7 @@ fn a_lost_pod_below_the_partition_comes_back_as_it_was() {
     let mut second = set(2, "b");
     second.status = first.status.clone();
     let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 1}});
-    second.spec.as_mut().unwrap().update_strategy = object(strategy);
+    second.spec.update_strategy = object(strategy);
     for _ in 0..3 {
         world.run(&mut second);
     }

@@ -133,8 +133,8 @@ impl SiteHolds {
         };
         let key = ObjectKey::new(ObjectKey::of(&pod.metadata).namespace, &controller.name);
         let template = || match controller.kind.as_str() {
-            "ReplicaSet" => self.replica_sets.get_key(&key)?.spec.clone()?.template,
-            "StatefulSet" => Some(self.stateful_sets.get_key(&key)?.spec.clone()?.template),
+            "ReplicaSet" => self.replica_sets.get_key(&key)?.spec.template.clone(),
+            "StatefulSet" => Some(self.stateful_sets.get_key(&key)?.spec.template.clone()),
             "Job" => Some(self.jobs.get_key(&key)?.spec.clone()?.template),
             "ReplicationController" => {
                 let owner = self.replication_controllers.get_key(&key)?;

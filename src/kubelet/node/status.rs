@@ -212,6 +212,7 @@ fn node_info(facts: &NodeStatusInputs<'_>) -> NodeSystemInfo {
     NodeSystemInfo {
         architecture: machine.architecture.to_owned(),
         boot_id: machine.boot_id.clone(),
+        running_in_user_namespace: None,
         container_runtime_version: facts.runtime_version.to_owned(),
         kernel_version: machine.kernel_version.clone(),
         kube_proxy_version: String::new(),

@@ -381,6 +381,7 @@ mod tests {
             json!({"containers": [{"name": "a", "resources": {"limits": {"memory": "64Mi"}}}]}),
         );
         let source = |limit: Option<&str>| EmptyDirVolumeSource {
+            mode: None,
             medium: Some("Memory".into()),
             size_limit: limit
                 .map(|l| k8s_openapi::apimachinery::pkg::api::resource::Quantity(l.into())),

@@ -131,6 +131,7 @@ async fn request(
     let audiences = (!audience.is_empty()).then(|| vec![audience.to_owned()]);
     let body = TokenRequest {
         spec: Some(TokenRequestSpec {
+            attestations: None,
             audiences: Some(audiences.unwrap_or_default()),
             expiration_seconds: Some(seconds),
             bound_object_ref: Some(BoundObjectReference {

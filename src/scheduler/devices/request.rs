@@ -185,6 +185,7 @@ fn choices(request: &api::DeviceRequest) -> Vec<SubRequest> {
     let all = request.first_available.iter().flatten();
     let all = all.map(|one| {
         let exactly = api::ExactDeviceRequest {
+            derived_attributes: None,
             admin_access: None,
             allocation_mode: one.allocation_mode.clone(),
             capacity: one.capacity.clone(),

@@ -30,6 +30,7 @@ pub(super) fn render(
             admin_access: pick.choice.admin.then_some(true),
             binding_conditions: None,
             binding_failure_conditions: None,
+            skip_node_operations: None,
             consumed_capacity: (!pick.share.is_empty()).then(|| consumed.collect()),
             device: pick.id.device.to_owned(),
             driver: pick.id.driver.to_owned(),

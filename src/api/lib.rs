@@ -16,6 +16,7 @@ pub mod link;
 pub mod managed;
 pub mod meta;
 pub mod names;
+pub mod node_features;
 pub mod options;
 pub mod patch;
 pub mod policy;

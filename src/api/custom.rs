@@ -2,25 +2,30 @@
 //!
 //! [`resource_def`] builds it; [`CustomStrategy`] is the strategy of all custom kinds. [`structural`] prunes and
 //! defaults values, and [`values`] validates them. [`names`] decides which names are accepted, and so whether the
-//! resource is served.
+//! resource is served. A [`LazySchema`] is compiled only while its version is in use.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use serde_json::Value;
 
 use crate::field::{ErrorKind, ErrorList, FieldError};
 use crate::meta::{self, at, boolean, get, items, text};
-use crate::registry::{ResourceDef, Scope, ServedVersion, SubresourceDef};
+use crate::registry::{ResourceDef, Scope, ServedVersion, Snapshot, SubresourceDef};
 use crate::resource::{GroupVersionKind, Name, Verb};
 use crate::schema::{CustomSchema, CustomVersion, DecodeError, Origin};
 use crate::strategy::{self, Context, Strategy};
+pub use lazy::LazySchema;
+pub use node::SchemaNode;
 pub use structural::Nulls;
 
 pub mod columns;
 mod cost;
 pub(crate) mod definition;
 pub(crate) mod formats;
+mod lazy;
 pub mod names;
+mod node;
 pub(crate) mod pattern;
 mod replicas;
 pub mod rules;
@@ -165,9 +170,7 @@ fn custom_schema(definition: &Value, versions: &[&Value], group: &str, kind: &st
             let schema = at(version, &["schema", "openAPIV3Schema"]);
             CustomVersion {
                 name: text(version, &["name"]).to_owned(),
-                schema: typed::of_root(schema),
-                raw: schema.clone(),
-                rules: rules::Rules::of_root(schema),
+                schema: LazySchema::new(schema),
                 deprecation: deprecation(version, versions, group, kind),
                 columns: columns::of_version(version),
                 scale: get(get(version, "subresources"), "scale").clone(),
@@ -187,6 +190,15 @@ fn custom_schema(definition: &Value, versions: &[&Value], group: &str, kind: &st
         },
         versions,
     }
+}
+
+/// Drops the compiled schemas and patterns that have not been used lately. To be called periodically.
+pub fn drop_idle(registry: &Snapshot, now: Instant) {
+    let definitions = registry.resources().iter().flat_map(|def| &def.custom);
+    for version in definitions.flat_map(|custom| &custom.versions) {
+        version.schema.drop_if_idle(now);
+    }
+    pattern::drop_idle(now);
 }
 
 /// The warning for clients of a deprecated version.
@@ -218,12 +230,13 @@ pub fn decode(
     let Some(version) = custom.of(version) else {
         return Ok(Vec::new());
     };
-    let unknown = structural::decode(&version.raw, object)?;
+    let schema = version.schema.compiled();
+    let unknown = structural::decode(&schema.root, object)?;
     let nulls = match origin {
         Origin::Merge => Nulls::Keep,
         Origin::Store | Origin::Text => Nulls::Drop,
     };
-    structural::default(&version.raw, object, nulls);
+    structural::default(&schema.root, object, nulls);
     Ok(unknown)
 }
 
@@ -240,14 +253,14 @@ pub fn convert(custom: &CustomSchema, group: &str, version: &str, object: &mut V
 /// Prunes the fields that a version does not declare.
 pub fn prune(custom: &CustomSchema, version: &str, object: &mut Value) {
     if let Some(version) = custom.of(version) {
-        structural::prune(&version.raw, object, true);
+        structural::prune(&version.schema.compiled().root, object, true);
     }
 }
 
 /// Applies a version's defaults.
 pub fn apply_defaults(custom: &CustomSchema, version: &str, object: &mut Value, nulls: Nulls) {
     if let Some(version) = custom.of(version) {
-        structural::default(&version.raw, object, nulls);
+        structural::default(&version.schema.compiled().root, object, nulls);
     }
 }
 
@@ -285,13 +298,14 @@ impl CustomStrategy {
         let Some(version) = self.custom.of(&self.version) else {
             return ErrorList::new();
         };
+        let schema = version.schema.compiled();
         let mut errors = if of_status {
-            values::check_status(&version.raw, object, old)
+            values::check_status(&schema.root, object, old)
         } else {
-            values::check(&version.raw, object, old)
+            values::check(&schema.root, object, old)
         };
         replicas::check(&version.scale, object, of_status, &mut errors);
-        if let Some(rules) = &version.rules {
+        if let Some(rules) = &schema.rules {
             if errors.0.iter().any(keeps_rules_from_running) {
                 errors.0.push(FieldError {
                     kind: ErrorKind::Invalid,

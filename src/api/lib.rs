@@ -8,6 +8,7 @@ pub mod convert;
 pub mod cron;
 pub mod custom;
 pub mod defaults;
+pub mod deflated;
 pub mod delegated;
 pub mod devices;
 pub mod field;

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
 
 use crate::resource::{GroupVersionKind, GroupVersionResource, Name, Verb, api_version};
-use crate::schema::{self, CustomSchema, DecodeError, Origin, Schema};
+use crate::schema::{self, CustomSchema, DecodeError, Origin, Schema, SchemaRef};
 use crate::strategy::Strategy;
 use crate::{convert, defaults};
 
@@ -164,15 +164,23 @@ impl ResourceDef {
     }
 
     /// The schema of a served version; `None` for a custom version that preserves all fields.
-    pub fn schema(&self, version: &ServedVersion) -> Option<&Schema> {
+    /// This compiles a CRD's schema, which reads and watches should not need.
+    pub fn schema(&self, version: &ServedVersion) -> Option<SchemaRef> {
         match &self.custom {
-            Some(custom) => custom.version(&version.version),
-            None => schema::of_kind(&version.group, &version.version, &self.kind),
+            Some(custom) => custom.of(&version.version)?.schema.typed(),
+            None => {
+                schema::of_kind(&version.group, &version.version, &self.kind).map(SchemaRef::Static)
+            }
         }
     }
 
-    pub fn storage_schema(&self) -> Option<&Schema> {
-        self.schema(self.storage_version())
+    /// The schema of a built-in kind's storage version; `None` for a custom resource.
+    pub fn storage_schema(&self) -> Option<&'static Schema> {
+        if self.is_custom() {
+            return None;
+        }
+        let version = self.storage_version();
+        schema::of_kind(&version.group, &version.version, &self.kind)
     }
 
     /// Decodes, defaults and converts an object from a client of `version` to the storage version. Returns the paths of
@@ -191,7 +199,7 @@ impl ResourceDef {
             return Ok(Vec::new());
         };
         let unknown = schema.decode(object)?;
-        defaults::apply(schema, object);
+        defaults::apply(&schema, object);
         convert::to_storage(self, version, object);
         Ok(unknown)
     }
@@ -204,7 +212,7 @@ impl ResourceDef {
     /// Defaults an object in the storage version again after hooks have changed it, and normalises empty fields for
     /// storage.
     pub fn normalise(&self, object: &mut Value) -> Result<(), DecodeError> {
-        let Some(schema) = self.storage_schema().filter(|_| self.custom.is_none()) else {
+        let Some(schema) = self.storage_schema() else {
             return Ok(());
         };
         defaults::apply(schema, object);
@@ -213,7 +221,7 @@ impl ResourceDef {
 
     /// Treats the empty lists and maps that a client sent as unset, once they have been recorded.
     pub fn forget_empty(&self, object: &mut Value) {
-        if let Some(schema) = self.storage_schema().filter(|_| self.custom.is_none()) {
+        if let Some(schema) = self.storage_schema() {
             schema.forget_empty(object);
         }
     }

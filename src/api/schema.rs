@@ -5,8 +5,8 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use crate::custom::LazySchema;
 use crate::custom::columns::CustomColumn;
-use crate::custom::rules::Rules;
 use crate::resource::Name;
 
 mod absent;
@@ -266,12 +266,7 @@ pub struct CustomSchema {
 #[derive(Debug)]
 pub struct CustomVersion {
     pub name: String,
-    /// `None` if all fields are preserved.
-    pub schema: Option<SchemaRef>,
-    /// The schema as written in the CRD.
-    pub raw: serde_json::Value,
-    /// Rules in CEL.
-    pub rules: Option<Rules>,
+    pub schema: LazySchema,
     /// The deprecation warning, if the version is deprecated.
     pub deprecation: Option<String>,
     pub columns: Vec<CustomColumn>,
@@ -280,11 +275,6 @@ pub struct CustomVersion {
 }
 
 impl CustomSchema {
-    /// The schema of a version; `None` if all fields are preserved.
-    pub fn version(&self, name: &str) -> Option<&Schema> {
-        self.of(name)?.schema.as_deref()
-    }
-
     pub fn of(&self, name: &str) -> Option<&CustomVersion> {
         self.versions.iter().find(|version| version.name == name)
     }

@@ -15,6 +15,7 @@ use sampan_api::{Options, Reason, ResourceDef, Status, UserInfo, Verb};
 use sampan_client::{Body, Request};
 use sampan_util::shutdown::Shutdown;
 use sampan_util::task;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -101,6 +102,26 @@ fn stands_for(row: &ResourceDef, definition: &Value) -> bool {
         && all("categories", &row.categories)
 }
 
+/// Parses a CRD without its versions. Their schemas are most of its text, and take several times that when parsed.
+fn outline(definition: &[u8]) -> Option<Value> {
+    #[derive(Default, Deserialize, Serialize)]
+    #[serde(default)]
+    struct Outline {
+        metadata: Value,
+        spec: Spec,
+        status: Value,
+    }
+
+    #[derive(Default, Deserialize, Serialize)]
+    #[serde(default)]
+    struct Spec {
+        group: Value,
+        names: Value,
+    }
+
+    serde_json::to_value(serde_json::from_slice::<Outline>(definition).ok()?).ok()
+}
+
 fn is_dying(definition: &Value) -> bool {
     !at(definition, &["metadata", "deletionTimestamp"]).is_null()
 }
@@ -179,7 +200,7 @@ struct CrdController {
 impl CrdController {
     /// Reconciles one CRD. Returns the names of the CRDs whose status update failed.
     async fn reconcile(self: &Arc<Self>, name: &str) -> Vec<String> {
-        let definitions = match self.definition(name) {
+        let definitions = match self.outline(name) {
             Some(definition) if is_dying(&definition) => {
                 if is_held(&definition) {
                     self.begin_emptying(name);
@@ -224,7 +245,18 @@ impl CrdController {
         serde_json::from_slice(&object.bytes).ok()
     }
 
-    /// All CRDs of a group.
+    fn outline(&self, name: &str) -> Option<Value> {
+        outline(
+            &self
+                .server
+                .core()
+                .cache
+                .get(&*self.row()?, None, name)?
+                .bytes,
+        )
+    }
+
+    /// The outlines of all CRDs of a group.
     fn of_group(&self, group: &str) -> Vec<Value> {
         let Some(row) = self.row() else {
             return Vec::new();
@@ -236,12 +268,12 @@ impl CrdController {
             .map
             .iter_from("")
             .filter(|object| object.name().ends_with(&suffix));
-        all.filter_map(|object| serde_json::from_slice::<Value>(&object.bytes).ok())
+        all.filter_map(|object| outline(&object.bytes))
             .filter(|other| text(other, &["spec", "group"]) == group)
             .collect()
     }
 
-    /// Updates a CRD's accepted names and conditions.
+    /// Updates a CRD's accepted names and conditions, given its outline.
     async fn name(&self, definition: &Value) -> Result<(), Status> {
         let name = text(definition, &["metadata", "name"]);
         let mut others = self.of_group(text(definition, &["spec", "group"]));
@@ -249,7 +281,13 @@ impl CrdController {
         let Some(status) = names::status(definition, &others, self.server.core().now()) else {
             return Ok(());
         };
-        let mut changed = definition.clone();
+
+        // A concurrent change triggers another reconciliation.
+        let revision = ["metadata", "resourceVersion"];
+        let is_unchanged = |whole: &Value| at(whole, &revision) == at(definition, &revision);
+        let Some(mut changed) = self.definition(name).filter(is_unchanged) else {
+            return Ok(());
+        };
         changed["status"] = status;
         self.write(changed, Some("status")).await
     }
@@ -428,6 +466,7 @@ mod tests {
     use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
     use crate::registry::tests::bed_with;
     use serde_json::json;
+    use std::time::{Duration, Instant};
 
     /// Denies the deletion of `held`.
     struct Holder;
@@ -468,6 +507,41 @@ mod tests {
         let left = core.cache.snapshot(&core.cache.bucket(&row));
         let left: Vec<&str> = left.map.iter_from("").map(|one| one.name()).collect();
         assert_eq!(left, ["held"]);
+    }
+
+    #[tokio::test]
+    async fn only_a_write_compiles_a_schema_and_it_applies_again_after_an_idle_hour() {
+        let schema = json!({"type": "object", "properties": {"oars": {"type": "integer", "default": 2,
+            "x-kubernetes-validations": [{"rule": "self % 2 == 0", "message": "odd"}]}}});
+        let definition = json!({
+            "spec": {"group": "sea.example", "scope": "Cluster",
+                "versions": [{"name": "v1", "served": true, "storage": true,
+                    "selectableFields": [{"jsonPath": ".oars"}], "schema": {"openAPIV3Schema": schema}}]},
+            "status": {"acceptedNames": {"plural": "boats", "kind": "Boat"},
+                "conditions": [{"type": "Established", "status": "True"}]},
+        });
+        let def = Arc::new(custom::resource_def(&definition).unwrap());
+        let schema = &def.custom.as_ref().unwrap().versions[0].schema;
+        let bed = bed_with(Vec::new());
+        let core = bed.server.core();
+        core.add_resource(def.clone());
+
+        let boats = "sea.example/v1/boats";
+        for name in ["first", "second"] {
+            assert!(!schema.is_compiled());
+            let mut boat =
+                json!({"apiVersion": "sea.example/v1", "kind": "Boat", "metadata": {"name": name}});
+            bed.create(boats, "-", boat.clone()).await.unwrap();
+            boat["oars"] = json!(3);
+            let refused = bed.create(boats, "-", boat).await.unwrap_err();
+            assert!(refused.message.contains("odd"), "{refused}");
+            assert!(schema.is_compiled());
+
+            let now = Instant::now();
+            custom::drop_idle(&core.registry.snapshot(), now);
+            custom::drop_idle(&core.registry.snapshot(), now + Duration::from_secs(3600));
+            assert_eq!(bed.get(boats, "-", name).await.unwrap()["oars"], 2);
+        }
     }
 
     #[test]

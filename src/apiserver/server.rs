@@ -77,6 +77,7 @@ async fn sweep_cache(core: Arc<Core>, shutdown: Shutdown) {
         .is_err()
     {
         core.cache.sweep(Instant::now());
+        sampan_api::custom::drop_idle(&core.registry.snapshot(), Instant::now());
     }
 }
 

@@ -7,7 +7,7 @@ mod laws;
 use bytes::Bytes;
 use sampan_api::cel::{self, Program, Scope, Type};
 use sampan_api::custom::rules::Rules;
-use sampan_api::custom::structural;
+use sampan_api::custom::{SchemaNode, structural};
 use sampan_api::policy::{Environment, ExpectedType};
 use sampan_api::protobuf::{self, Envelope};
 use sampan_api::strategy::Context;
@@ -153,6 +153,7 @@ fn custom_object(data: &[u8]) {
         return;
     };
     let before = object.clone();
+    let schema = SchemaNode::new(&schema);
     if structural::decode(&schema, &mut object).is_ok() {
         structural::default(&schema, &mut object, structural::Nulls::Drop);
         if let Some(rules) = Rules::of_root(&schema) {

@@ -6,9 +6,10 @@ use std::cell::{Cell, RefCell};
 
 use serde_json::Value;
 
+use super::node::SchemaNode;
 use super::rules::{is_implicit, named, type_of};
 use crate::cel::Sizes;
-use crate::meta::{boolean, get, integer, items, text};
+use crate::meta::{get, text};
 
 /// The maximum request size, in bytes.
 const REQUEST: u64 = 3 << 20;
@@ -22,7 +23,7 @@ const NAMED: usize = 4;
 /// Size bounds derived from a schema.
 #[derive(Clone, Copy)]
 pub(super) enum Bounds<'s> {
-    Schema(&'s Value, bool),
+    Schema(&'s SchemaNode, bool),
     /// The metadata that all objects have.
     Metadata,
     /// A leaf with this maximum size.
@@ -34,9 +35,11 @@ const TEXT: Bounds<'static> = Bounds::Other(REQUEST - 2);
 /// Upstream estimates map keys at length zero.
 const KEY: Bounds<'static> = Bounds::Other(0);
 
-/// The maximum that a schema declares under `key`, if any.
-fn said(schema: &Value, key: &str) -> Option<u64> {
-    integer(schema, &[key]).map(|most| u64::try_from(most).unwrap_or(0))
+/// The value of a keyword such as `maxItems`, if it is declared.
+fn maximum(keyword: &Value) -> Option<u64> {
+    keyword
+        .as_i64()
+        .map(|most| u64::try_from(most).unwrap_or(0))
 }
 
 impl Sizes for Bounds<'_> {
@@ -45,7 +48,7 @@ impl Sizes for Bounds<'_> {
             let known = matches!(self, Self::Metadata) && ["name", "generateName"].contains(&name);
             return known.then_some(TEXT);
         };
-        if text(schema, &["type"]) != "object" || get(schema, "additionalProperties").is_object() {
+        if schema.text("type") != "object" || schema.additional().is_some() {
             return None;
         }
         if is_implicit(schema, *root, name) {
@@ -54,7 +57,7 @@ impl Sizes for Bounds<'_> {
                 _ => TEXT,
             });
         }
-        let (_, property) = named(schema, name)?;
+        let property = named(schema, name)?;
         type_of(property, false)?;
         Some(Self::Schema(property, false))
     }
@@ -63,18 +66,17 @@ impl Sizes for Bounds<'_> {
         let Self::Schema(schema, _) = self else {
             return None;
         };
-        let element = match text(schema, &["type"]) {
-            "array" => get(schema, "items"),
-            "object" => get(schema, "additionalProperties"),
+        let element = match schema.text("type") {
+            "array" => schema.child("items"),
+            "object" => schema.additional(),
             _ => return None,
         };
-        element.is_object().then_some(Self::Schema(element, false))
+        Some(Self::Schema(element?, false))
     }
 
     fn key(&self) -> Option<Self> {
-        let is_map = |schema: &Value| {
-            text(schema, &["type"]) == "object" && get(schema, "additionalProperties").is_object()
-        };
+        let is_map =
+            |schema: &SchemaNode| schema.text("type") == "object" && schema.additional().is_some();
         matches!(self, Self::Schema(schema, _) if is_map(schema)).then_some(KEY)
     }
 
@@ -87,28 +89,27 @@ impl Sizes for Bounds<'_> {
     }
 }
 
-fn most(schema: &Value) -> u64 {
+fn most(schema: &SchemaNode) -> u64 {
     let room = |each: u64| (REQUEST - 2) / each;
     // Characters may take four bytes.
-    let characters = || said(schema, "maxLength").map(|most| most.saturating_mul(4));
-    if boolean(schema, &["x-kubernetes-int-or-string"]) {
+    let characters = || maximum(schema.get("maxLength")).map(|most| most.saturating_mul(4));
+    if schema.boolean("x-kubernetes-int-or-string") {
         return characters().unwrap_or(REQUEST - 2);
     }
-    match (text(schema, &["type"]), text(schema, &["format"])) {
-        ("array", _) => said(schema, "maxItems")
-            .unwrap_or_else(|| room(smallest(get(schema, "items"), false) + 1)),
-        ("object", _) => match get(schema, "additionalProperties") {
-            values @ Value::Object(_) => {
-                said(schema, "maxProperties").unwrap_or_else(|| room(smallest(values, false) + 6))
-            }
+    match (schema.text("type"), schema.text("format")) {
+        ("array", _) => maximum(schema.get("maxItems"))
+            .unwrap_or_else(|| room(smallest(schema.items(), false) + 1)),
+        ("object", _) => match schema.additional() {
+            Some(values) => maximum(schema.get("maxProperties"))
+                .unwrap_or_else(|| room(smallest(values, false) + 6)),
             _ => 0,
         },
-        ("string", "byte") => said(schema, "maxLength").unwrap_or(REQUEST - 2),
+        ("string", "byte") => maximum(schema.get("maxLength")).unwrap_or(REQUEST - 2),
         ("string", "date") => 12,
         ("string", "duration" | "date-time") => 32,
         ("string", _) => characters().unwrap_or_else(|| {
-            let values = items(schema, &["enum"]).iter().filter_map(Value::as_str);
-            match items(schema, &["enum"]) {
+            let values = schema.list("enum").iter().filter_map(Value::as_str);
+            match schema.list("enum") {
                 [] => REQUEST - 2,
                 _ => values.map(str::len).max().unwrap_or(0) as u64,
             }
@@ -118,25 +119,25 @@ fn most(schema: &Value) -> u64 {
 }
 
 /// The minimum serialized size of a value of this schema, in bytes.
-fn smallest(schema: &Value, root: bool) -> u64 {
-    if boolean(schema, &["x-kubernetes-int-or-string"]) {
+fn smallest(schema: &SchemaNode, root: bool) -> u64 {
+    if schema.boolean("x-kubernetes-int-or-string") {
         return 1;
     }
-    match (text(schema, &["type"]), text(schema, &["format"])) {
+    match (schema.text("type"), schema.text("format")) {
         ("boolean", _) => 4,
         ("number" | "integer", _) => 1,
         ("string", "duration") => 3,
         ("string", "date") => 12,
         ("string", "date-time") => 21,
-        ("object", _) if !get(schema, "additionalProperties").is_object() => {
-            let needed = items(schema, &["required"]).iter();
+        ("object", _) if schema.additional().is_none() => {
+            let needed = schema.list("required").iter();
             let needed = needed.filter_map(Value::as_str).filter_map(|name| {
                 let own = name.len() as u64 + 4;
                 if is_implicit(schema, root, name) {
                     return Some(own + 2);
                 }
-                let property = get(get(schema, "properties"), name);
-                let counts = get(property, "default").is_null() && is_seen(property);
+                let property = schema.property(name)?;
+                let counts = property.get("default").is_null() && is_seen(property);
                 counts.then(|| own + smallest(property, false))
             });
             needed.fold(2, u64::saturating_add)
@@ -146,15 +147,13 @@ fn smallest(schema: &Value, root: bool) -> u64 {
 }
 
 /// Whether values of this schema are visible to CEL.
-fn is_seen(schema: &Value) -> bool {
-    let inner = match text(schema, &["type"]) {
-        "array" => get(schema, "items"),
-        "object" if get(schema, "additionalProperties").is_object() => {
-            get(schema, "additionalProperties")
-        }
-        kind => return !kind.is_empty() || boolean(schema, &["x-kubernetes-int-or-string"]),
+fn is_seen(schema: &SchemaNode) -> bool {
+    let inner = match schema.text("type") {
+        "array" => schema.child("items"),
+        "object" if schema.additional().is_some() => schema.additional(),
+        kind => return !kind.is_empty() || schema.boolean("x-kubernetes-int-or-string"),
     };
-    is_seen(inner)
+    inner.is_some_and(is_seen)
 }
 
 /// How often a schema's values can occur in an object; `None` if only the request size limits that.
@@ -163,15 +162,17 @@ pub(super) type Cardinality = Option<u64>;
 /// The cardinality of a schema's children.
 pub(super) fn child_cardinality(schema: &Value, places: Cardinality) -> Cardinality {
     let elements = match text(schema, &["type"]) {
-        "array" => said(schema, "maxItems"),
-        "object" if !get(schema, "additionalProperties").is_null() => said(schema, "maxProperties"),
+        "array" => maximum(get(schema, "maxItems")),
+        "object" if !get(schema, "additionalProperties").is_null() => {
+            maximum(get(schema, "maxProperties"))
+        }
         _ => Some(1),
     };
     Some(places?.saturating_mul(elements?))
 }
 
 /// The cost of one evaluation, multiplied by the cardinality.
-pub(super) fn total_cost(schema: &Value, root: bool, places: Cardinality, cost: u64) -> u64 {
+pub(super) fn total_cost(schema: &SchemaNode, root: bool, places: Cardinality, cost: u64) -> u64 {
     let places = places.unwrap_or_else(|| REQUEST / (smallest(schema, root) + 1));
     cost.saturating_mul(places)
 }

@@ -2,9 +2,12 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use regex_automata::meta::Regex;
+
+use super::lazy::IdleTimer;
 
 /// The memory limit of the cache; evicted patterns are compiled again.
 const KEPT: usize = 8 << 20;
@@ -31,6 +34,7 @@ struct CachedPattern {
     regex: Option<Arc<Regex>>,
     size: usize,
     used: u64,
+    idle: IdleTimer,
 }
 
 impl Cache {
@@ -47,6 +51,7 @@ impl Cache {
         self.clock += 1;
         let found = self.kept.get_mut(key)?;
         found.used = self.clock;
+        found.idle.reset();
         Some(found.regex.clone())
     }
 
@@ -66,7 +71,21 @@ impl Cache {
         }
         self.size += size;
         let used = self.clock;
-        self.kept.insert(key, CachedPattern { regex, size, used });
+        self.kept.insert(
+            key,
+            CachedPattern {
+                regex,
+                size,
+                used,
+                idle: IdleTimer::default(),
+            },
+        );
+    }
+
+    fn drop_idle(&mut self, now: Instant) {
+        self.kept
+            .retain(|_, pattern| !pattern.idle.has_expired(now));
+        self.size = self.kept.values().map(|pattern| pattern.size).sum();
     }
 
     fn remove(&mut self, key: &(usize, String)) {
@@ -74,6 +93,11 @@ impl Cache {
             self.size -= gone.size;
         }
     }
+}
+
+/// Drops the compiled patterns that have not been used lately.
+pub(super) fn drop_idle(now: Instant) {
+    COMPILED.lock().drop_idle(now);
 }
 
 fn compile(pattern: &str, size: usize) -> Option<Arc<Regex>> {
@@ -244,6 +268,21 @@ mod tests {
         ] {
             assert_eq!(matches(pattern, text), Some(found), "{pattern} {text}");
         }
+    }
+
+    #[test]
+    fn idle_patterns_are_dropped() {
+        let mut cache = Cache::new(KEPT);
+        let [used, idle] = ["a", "b"].map(|pattern| (SIZE, pattern.to_owned()));
+        cache.put(used.clone(), None);
+        cache.put(idle, None);
+
+        let start = Instant::now();
+        cache.drop_idle(start);
+        cache.get(&used);
+        cache.drop_idle(start + std::time::Duration::from_secs(3600));
+        assert_eq!(Vec::from_iter(cache.kept.keys()), [&used]);
+        assert_eq!(cache.size, EACH + 1);
     }
 
     #[test]

@@ -6,9 +6,10 @@ use std::sync::OnceLock;
 use serde_json::{Map, Value};
 
 use super::cost::Bounds;
+use super::node::SchemaNode;
 use crate::cel::{self, Failure, Program, Scope, Type};
 use crate::field::{ErrorKind, ErrorList, FieldError};
-use crate::meta::{boolean, get, items, text};
+use crate::meta::{boolean, text};
 
 #[cfg(test)]
 mod costs;
@@ -27,7 +28,7 @@ const LONGEST_MESSAGE: usize = 5 * 1024;
 #[derive(Debug)]
 pub struct Rules {
     /// The schema, if it has rules of its own; needed to compile and evaluate them.
-    schema: Option<Value>,
+    schema: Option<SchemaNode>,
     /// Compiled on first use.
     own: OnceLock<Vec<Rule>>,
     /// The declared properties, with or without rules, to which `additional` does not apply.
@@ -55,27 +56,22 @@ struct Rule {
 }
 
 impl Rules {
-    pub fn of_root(schema: &Value) -> Option<Self> {
+    pub fn of_root(schema: &SchemaNode) -> Option<Self> {
         Self::of(schema, true)
     }
 
-    fn of(schema: &Value, root: bool) -> Option<Self> {
-        let inner = |key: &str| {
-            let inner = get(schema, key);
-            inner
-                .is_object()
-                .then(|| Self::of(inner, false).map(Box::new))
-                .flatten()
-        };
-        let properties = get(schema, "properties").as_object().into_iter().flatten();
+    fn of(schema: &SchemaNode, root: bool) -> Option<Self> {
+        let inner = |key| Self::of(schema.child(key)?, false).map(Box::new);
+        let properties = schema.properties().iter();
         let found = Self {
             own: OnceLock::new(),
-            known: get(schema, "properties")
-                .as_object()
-                .filter(|_| get(schema, "additionalProperties").is_object())
-                .map(|known| known.keys().cloned().collect())
-                .unwrap_or_default(),
-            keys: items(schema, &["x-kubernetes-list-map-keys"])
+            known: properties
+                .clone()
+                .filter(|_| schema.additional().is_some())
+                .map(|(name, _)| name.clone())
+                .collect(),
+            keys: schema
+                .list("x-kubernetes-list-map-keys")
                 .iter()
                 .filter_map(|key| key.as_str().map(str::to_owned))
                 .collect(),
@@ -84,8 +80,8 @@ impl Rules {
                 .collect(),
             additional: inner("additionalProperties"),
             items: inner("items"),
-            all_of: items(schema, &["allOf"])
-                .iter()
+            all_of: schema
+                .children("allOf")
                 .filter_map(|part| Self::of(part, root))
                 .collect(),
             schema: has_own(schema).then(|| schema.clone()),
@@ -114,14 +110,14 @@ impl Rules {
     }
 }
 
-fn has_own(schema: &Value) -> bool {
-    let list = items(schema, &["x-kubernetes-validations"]);
+fn has_own(schema: &SchemaNode) -> bool {
+    let list = schema.list("x-kubernetes-validations");
     list.iter()
         .any(|rule| !text(rule, &["rule"]).trim().is_empty())
 }
 
-fn own(schema: &Value, root: bool) -> Vec<Rule> {
-    let list = items(schema, &["x-kubernetes-validations"]);
+fn own(schema: &SchemaNode, root: bool) -> Vec<Rule> {
+    let list = schema.list("x-kubernetes-validations");
     // A schema that is invisible to CEL cannot have accepted rules.
     let kind = schema::type_of(schema, root).unwrap_or(Type::Dyn);
     list.iter()
@@ -177,7 +173,7 @@ fn compile(rule: &Value, kind: &Type) -> Rule {
 }
 
 /// Evaluates the rules on a default value, both as an unchanged value and as a new one.
-pub(super) fn validate_default(schema: &Value, default: &Value, place: &str) -> ErrorList {
+pub(super) fn validate_default(schema: &SchemaNode, default: &Value, place: &str) -> ErrorList {
     let Some(rules) = Rules::of(schema, false) else {
         return ErrorList::new();
     };
@@ -213,7 +209,7 @@ pub(super) struct RuleAnalysis {
 }
 
 /// Compiles one rule of a CRD and estimates its cost; `kind` is the schema's CEL type.
-pub(super) fn analyze(rule: &Value, schema: &Value, root: bool, kind: &Type) -> RuleAnalysis {
+pub(super) fn analyze(rule: &Value, schema: &SchemaNode, root: bool, kind: &Type) -> RuleAnalysis {
     let source = text(rule, &["rule"]).trim();
     let compiled = program(source, rule, kind, &Type::Bool);
     let uses_old = compiled.as_ref().is_ok_and(|one| one.uses("oldSelf"));
@@ -389,7 +385,7 @@ impl Checker {
         let kind = rules
             .schema
             .as_ref()
-            .map_or("", |schema| text(schema, &["type"]));
+            .map_or("", |schema| schema.text("type"));
         let program = match &rule.program {
             Ok(program) => program,
             Err(why) => {
@@ -497,7 +493,7 @@ mod tests {
     use serde_json::json;
 
     fn faults(schema: &Value, object: &Value, old: Option<&Value>) -> Vec<String> {
-        let rules = Rules::of_root(schema).unwrap();
+        let rules = Rules::of_root(&SchemaNode::new(schema)).unwrap();
         let errors = rules.check(object, old).0;
         errors.iter().map(ToString::to_string).collect()
     }
@@ -532,7 +528,7 @@ mod tests {
             ],
             "what was wrong before and stays as it was is let be"
         );
-        assert!(Rules::of_root(&json!({"type": "object"})).is_none());
+        assert!(Rules::of_root(&SchemaNode::new(&json!({"type": "object"}))).is_none());
     }
 
     #[test]
@@ -552,7 +548,7 @@ mod tests {
     fn schemas_are_kept_where_rules_stand() {
         let schema = json!({"type": "object", "properties": {"a": {"type": "string",
             "x-kubernetes-validations": [{"rule": "self != ''"}]}}});
-        let rules = Rules::of_root(&schema).unwrap();
+        let rules = Rules::of_root(&SchemaNode::new(&schema)).unwrap();
         assert!(rules.schema.is_none());
         assert!(rules.properties["a"].schema.is_some());
         assert!(rules.properties["a"].own.get().is_none(), "not yet needed");
@@ -586,7 +582,13 @@ mod tests {
             json!({"type": "object", "properties": {"n": {"type": "integer"}},
             "x-kubernetes-validations": [{"rule": rule, "message": "odd"}]})
         };
-        let faults = |rule: &str| validate_default(&schema(rule), &json!({"n": 3}), "a.default");
+        let faults = |rule: &str| {
+            validate_default(
+                &SchemaNode::new(&schema(rule)),
+                &json!({"n": 3}),
+                "a.default",
+            )
+        };
         assert!(faults("self.n > 2").is_empty() && faults("self.n == oldSelf.n").is_empty());
         assert_eq!(faults("self.n < oldSelf.n").len(), 1, "as if it was there");
         assert!(faults("self.nope > 2").is_empty(), "told at the rule");
@@ -594,7 +596,7 @@ mod tests {
         assert_eq!((found.len(), found.0[0].field.as_str()), (1, "a.default"));
         let inner = json!({"type": "array", "items": {"type": "integer",
             "x-kubernetes-validations": [{"rule": "self > 1"}]}});
-        let found = validate_default(&inner, &json!([2, 1]), "a.default");
+        let found = validate_default(&SchemaNode::new(&inner), &json!([2, 1]), "a.default");
         assert_eq!(found.0[0].field, "a.default[1]");
     }
 }

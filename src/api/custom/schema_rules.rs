@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use serde_json::Value;
 
 use super::cost::{self, Cardinality, Costs};
+use super::node::SchemaNode;
 use super::rules::{RuleAnalysis, type_of};
 use super::{rules, shape, structural, values};
 use crate::cel::Type;
@@ -130,6 +131,7 @@ fn node(schema: &Value, path: &Path<'_>, place: &SchemaContext<'_>, faults: &mut
     let rules = items(schema, &["x-kubernetes-validations"]);
     if let (false, true, Some(costs)) = (rules.is_empty(), errors.len() == before, place.costs) {
         let list = path.child("x-kubernetes-validations");
+        let schema = &SchemaNode::new(schema);
         let Some(kind) = type_of(schema, place.root) else {
             let why = "internal error: failed to construct type information for x-kubernetes-validations rules: unable to convert structural schema to CEL declarations";
             faults.rules.internal(&list, why);
@@ -423,6 +425,7 @@ fn default(schema: &Value, path: &Path<'_>, errors: &mut ErrorList) {
         return;
     };
     let place = path.child("default");
+    let schema = &SchemaNode::new(schema);
     let mut pruned = default.clone();
     if !structural::prune(schema, &mut pruned, false).is_empty() {
         errors.invalid(&place, default.clone(), "must not have unknown fields");
@@ -481,7 +484,7 @@ fn rule_texts(schema: &Value, path: &Path<'_>, errors: &mut ErrorList) {
 
 fn compiled(
     rule: &Value,
-    (schema, kind): (&Value, &Type),
+    (schema, kind): (&SchemaNode, &Type),
     at_place: (&SchemaContext<'_>, &Costs),
     place: &Path<'_>,
     errors: &mut ErrorList,

@@ -1,11 +1,11 @@
 //! Pruning and defaulting by a structural schema.
 //!
-//! Schemas are the JSON of `openAPIV3Schema`, validated when the CRD was accepted.
+//! The schemas were validated when their CRD was accepted.
 
 use serde_json::{Map, Value};
 
+use super::node::SchemaNode;
 use crate::field::{ErrorList, Path};
-use crate::meta::{boolean, get};
 use crate::schema::{self, DecodeError};
 
 const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
@@ -19,17 +19,17 @@ const OBJECT: &[&str] = &["apiVersion", "kind", "metadata"];
 
 /// Prunes unknown fields and returns their paths. A `root` has metadata regardless of its schema; malformed metadata is
 /// left unchanged.
-pub fn prune(schema: &Value, value: &mut Value, root: bool) -> Vec<String> {
+pub fn prune(schema: &SchemaNode, value: &mut Value, root: bool) -> Vec<String> {
     pruned(schema, value, root).unknown
 }
 
 /// Like [`prune`], but rejects malformed metadata.
-pub fn decode(schema: &Value, value: &mut Value) -> Result<Vec<String>, DecodeError> {
+pub fn decode(schema: &SchemaNode, value: &mut Value) -> Result<Vec<String>, DecodeError> {
     let pruner = pruned(schema, value, true);
     pruner.fault.map_or(Ok(pruner.unknown), Err)
 }
 
-fn pruned(schema: &Value, value: &mut Value, root: bool) -> Pruner {
+fn pruned(schema: &SchemaNode, value: &mut Value, root: bool) -> Pruner {
     let mut pruner = Pruner {
         path: String::new(),
         unknown: Vec::new(),
@@ -47,17 +47,17 @@ struct Pruner {
 
 impl Pruner {
     /// A list's `x-kubernetes-preserve-unknown-fields` applies to its elements.
-    fn value(&mut self, schema: &Value, value: &mut Value, root: bool, preserve: bool) {
-        let preserve = preserve || boolean(schema, &[PRESERVE]);
+    fn value(&mut self, schema: &SchemaNode, value: &mut Value, root: bool, preserve: bool) {
+        let preserve = preserve || schema.boolean(PRESERVE);
         match value {
             Value::Object(map) => {
-                self.object(schema, map, root || boolean(schema, &[EMBEDDED]), preserve)
+                self.object(schema, map, root || schema.boolean(EMBEDDED), preserve)
             }
             Value::Array(items) => {
                 let length = self.path.len();
                 for (index, item) in items.iter_mut().enumerate() {
                     self.path.push_str(&format!("[{index}]"));
-                    self.value(get(schema, "items"), item, false, preserve);
+                    self.value(schema.items(), item, false, preserve);
                     self.path.truncate(length);
                 }
             }
@@ -66,7 +66,7 @@ impl Pruner {
                 let whole = number
                     .as_f64()
                     .filter(|one| one.fract() == 0.0 && one.abs() < 2_f64.powi(53));
-                if let Some(whole) = whole.filter(|_| get(schema, "type") == "integer") {
+                if let Some(whole) = whole.filter(|_| schema.get("type") == "integer") {
                     *number = (whole as i64).into();
                 }
             }
@@ -76,13 +76,11 @@ impl Pruner {
 
     fn object(
         &mut self,
-        schema: &Value,
+        schema: &SchemaNode,
         map: &mut Map<String, Value>,
         object: bool,
         preserve: bool,
     ) {
-        let properties = get(schema, "properties");
-        let additional = get(schema, "additionalProperties");
         let length = self.path.len();
         map.retain(|key, member| {
             if length > 0 {
@@ -96,11 +94,11 @@ impl Pruner {
                 } else if !member.is_string() {
                     self.refuse(member, "must be a string");
                 }
-            } else if let Some(known) = properties.get(key.as_str()) {
+            } else if let Some(known) = schema.property(key).or(schema.additional()) {
                 self.value(known, member, false, false);
-            } else if !additional.is_null() {
+            } else if !schema.get("additionalProperties").is_null() {
                 // Also for `false`: validation rejects the field later.
-                self.value(additional, member, false, false);
+                self.value(SchemaNode::empty(), member, false, false);
             } else if !preserve {
                 if self.unknown.len() < MAX_REPORTED {
                     self.unknown.push(self.path.clone());
@@ -159,23 +157,23 @@ pub enum Nulls {
 
 impl Nulls {
     /// Whether to drop a null. Without a type, validation would not reject it, and it must not be stored.
-    fn go_from(self, schema: &Value) -> bool {
+    fn go_from(self, schema: &SchemaNode) -> bool {
         let has_type =
-            schema.get("type").is_some() || boolean(schema, &["x-kubernetes-int-or-string"]);
+            schema.keyword("type").is_some() || schema.boolean("x-kubernetes-int-or-string");
         self == Self::Drop || !has_type
     }
 }
 
 /// Applies defaults, also in place of nulls that are not nullable.
-pub fn default(schema: &Value, value: &mut Value, nulls: Nulls) {
+pub fn default(schema: &SchemaNode, value: &mut Value, nulls: Nulls) {
     match value {
         Value::Object(map) => {
-            for (key, property) in get(schema, "properties").as_object().into_iter().flatten() {
-                let nullable = boolean(property, &["nullable"]);
+            for (key, property) in schema.properties() {
+                let nullable = property.boolean("nullable");
                 let null = map
                     .get(key)
                     .is_some_and(|value| value.is_null() && !nullable);
-                match property.get("default") {
+                match property.keyword("default") {
                     Some(default) if null || !map.contains_key(key) => {
                         map.insert(key.clone(), default.clone());
                     }
@@ -188,12 +186,11 @@ pub fn default(schema: &Value, value: &mut Value, nulls: Nulls) {
                     self::default(property, member, nulls);
                 }
             }
-            let additional = get(schema, "additionalProperties");
-            if additional.is_object() {
-                let known = get(schema, "properties");
-                let unknown = |key: &str| known.get(key).is_none();
-                let nullable = boolean(additional, &["nullable"]);
-                if nulls.go_from(additional) && !nullable && additional.get("default").is_none() {
+            if let Some(additional) = schema.additional() {
+                let unknown = |key: &str| schema.property(key).is_none();
+                let nullable = additional.boolean("nullable");
+                if nulls.go_from(additional) && !nullable && additional.keyword("default").is_none()
+                {
                     map.retain(|key, member| !(member.is_null() && unknown(key)));
                 }
                 let others = map.iter_mut().filter(|(key, _)| unknown(key));
@@ -201,7 +198,7 @@ pub fn default(schema: &Value, value: &mut Value, nulls: Nulls) {
             }
         }
         Value::Array(list) => {
-            let item = get(schema, "items");
+            let item = schema.items();
             list.iter_mut()
                 .for_each(|member| element(item, member, nulls));
         }
@@ -210,11 +207,11 @@ pub fn default(schema: &Value, value: &mut Value, nulls: Nulls) {
 }
 
 /// Defaults an element of a list or map.
-fn element(schema: &Value, member: &mut Value, nulls: Nulls) {
+fn element(schema: &SchemaNode, member: &mut Value, nulls: Nulls) {
     if let (true, false, Some(value)) = (
         member.is_null(),
-        boolean(schema, &["nullable"]),
-        schema.get("default"),
+        schema.boolean("nullable"),
+        schema.keyword("default"),
     ) {
         *member = value.clone();
     }
@@ -234,7 +231,7 @@ mod tests {
             "map": {"type": "object", "additionalProperties": {"type": "object"}}}}}});
         let mut value = json!({"apiVersion": "x/v1", "kind": "X", "metadata": {"name": "n", "odd": 1},
             "spec": {"a": "1", "b": 2, "any": {"x": 1}, "list": [{"k": "v", "z": 1}], "map": {"m": {"q": 1}}}});
-        let unknown = prune(&schema, &mut value, true);
+        let unknown = prune(&SchemaNode::new(&schema), &mut value, true);
         assert_eq!(
             unknown,
             ["metadata.odd", "spec.b", "spec.list[0].z", "spec.map.m.q"]
@@ -251,13 +248,13 @@ mod tests {
             "n": {"type": "integer", "default": 3}, "nul": {"nullable": true, "default": "x"},
             "plain": {"type": "string"}, "nested": {"properties": {"deep": {"default": "d"}}}}}}});
         let mut value = json!({"spec": {"nul": null, "plain": null, "nested": {}}});
-        default(&schema, &mut value, Nulls::Drop);
+        default(&SchemaNode::new(&schema), &mut value, Nulls::Drop);
         assert_eq!(
             value,
             json!({"spec": {"n": 3, "nul": null, "nested": {"deep": "d"}}})
         );
         let mut empty = json!({});
-        default(&schema, &mut empty, Nulls::Drop);
+        default(&SchemaNode::new(&schema), &mut empty, Nulls::Drop);
         assert_eq!(empty, json!({}));
     }
 
@@ -266,7 +263,7 @@ mod tests {
         let schema = json!({"properties": {"typed": {"type": "string"}, "any": {PRESERVE: true},
             "filled": {"type": "integer", "default": 3}}});
         let mut value = json!({"typed": null, "any": null, "filled": null});
-        default(&schema, &mut value, Nulls::Keep);
+        default(&SchemaNode::new(&schema), &mut value, Nulls::Keep);
         assert_eq!(value, json!({"typed": null, "filled": 3}));
     }
 
@@ -276,7 +273,10 @@ mod tests {
             "list": {"type": "array", PRESERVE: true, "items": {"properties": {"known": {}}}}}});
         let mut value =
             json!({"any": [[{"a": 1}]], "n": 3.0, "list": [{"a": 1, "known": {"b": 2}}]});
-        assert_eq!(prune(&schema, &mut value, true), ["list[0].known.b"]);
+        assert_eq!(
+            prune(&SchemaNode::new(&schema), &mut value, true),
+            ["list[0].known.b"]
+        );
         assert_eq!(
             value,
             json!({"any": [[{"a": 1}]], "n": 3, "list": [{"a": 1, "known": {}}]})
@@ -287,7 +287,10 @@ mod tests {
     fn any_further_member_may_stay_but_nothing_within_it() {
         let schema = json!({"properties": {"spec": {"additionalProperties": true}}});
         let mut value = json!({"spec": {"a": 1, "b": {"c": 2}}});
-        assert_eq!(prune(&schema, &mut value, true), ["spec.b.c"]);
+        assert_eq!(
+            prune(&SchemaNode::new(&schema), &mut value, true),
+            ["spec.b.c"]
+        );
         assert_eq!(value["spec"], json!({"a": 1, "b": {}}));
     }
 }

@@ -1,23 +1,25 @@
-//! Converts a CRD's schema to the representation that server-side apply and OpenAPI use.
+//! Converts a CRD's schema to the representation that server-side apply uses.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::meta::{boolean, get, items, text};
+use super::node::SchemaNode;
 use crate::resource::Name;
 use crate::schema::{
     self, Field, FieldDefault, List, ListKind, Map, Schema, SchemaRef, Shape, Slice, Struct,
 };
 
+/// The nodes converted so far: what the source shares, the result shares too.
+type Converted = HashMap<SchemaNode, SchemaRef>;
+
 /// The schema of the root object; `None` if it preserves all fields.
-pub fn of_root(schema: &Value) -> Option<SchemaRef> {
-    if !get(schema, "properties").is_object()
-        && boolean(schema, &["x-kubernetes-preserve-unknown-fields"])
-    {
+pub fn of_root(schema: &SchemaNode) -> Option<SchemaRef> {
+    if !schema.declares_properties() && schema.boolean("x-kubernetes-preserve-unknown-fields") {
         return None;
     }
-    let structure = structure(schema, true);
+    let structure = structure(schema, true, &mut Converted::new());
     Some(shared(Shape::Struct(structure), false))
 }
 
@@ -29,54 +31,61 @@ fn shared(shape: Shape, nullable: bool) -> SchemaRef {
     }))
 }
 
-fn of(schema: &Value) -> SchemaRef {
-    let nullable = boolean(schema, &["nullable"]);
-    let shape = if boolean(schema, &["x-kubernetes-int-or-string"]) {
+fn of(schema: &SchemaNode, converted: &mut Converted) -> SchemaRef {
+    if let Some(known) = converted.get(schema) {
+        return known.clone();
+    }
+
+    let nullable = schema.boolean("nullable");
+    let shape = if schema.boolean("x-kubernetes-int-or-string") {
         Shape::IntOrString
     } else {
-        match text(schema, &["type"]) {
+        match schema.text("type") {
             "string" => Shape::String,
             "integer" => Shape::Int64,
             "number" => Shape::Double,
             "boolean" => Shape::Boolean,
-            "array" => Shape::List(list(schema)),
-            "object" => object(schema),
+            "array" => Shape::List(list(schema, converted)),
+            "object" => object(schema, converted),
             _ => Shape::Any,
         }
     };
-    shared(shape, nullable)
+    let result = shared(shape, nullable);
+    converted.insert(schema.clone(), result.clone());
+    result
 }
 
-fn is_atomic(schema: &Value) -> bool {
-    text(schema, &["x-kubernetes-map-type"]) == "atomic"
+fn is_atomic(schema: &SchemaNode) -> bool {
+    schema.text("x-kubernetes-map-type") == "atomic"
 }
 
-fn object(schema: &Value) -> Shape {
-    let additional = get(schema, "additionalProperties");
-    if additional.is_object() && !get(schema, "properties").is_object() {
+fn object(schema: &SchemaNode, converted: &mut Converted) -> Shape {
+    if let Some(additional) = schema.additional()
+        && !schema.declares_properties()
+    {
         return Shape::Map(Map {
-            value: of(additional),
+            value: of(additional, converted),
             atomic: is_atomic(schema),
         });
     }
     Shape::Struct(structure(
         schema,
-        boolean(schema, &["x-kubernetes-embedded-resource"]),
+        schema.boolean("x-kubernetes-embedded-resource"),
+        converted,
     ))
 }
 
-fn structure(schema: &Value, embedded: bool) -> Struct {
-    let properties = get(schema, "properties").as_object();
-    let required = items(schema, &["required"]);
-    let mut fields: Vec<Field> = properties
-        .into_iter()
-        .flatten()
+fn structure(schema: &SchemaNode, embedded: bool, converted: &mut Converted) -> Struct {
+    let required = schema.list("required");
+    let mut fields: Vec<Field> = schema
+        .properties()
+        .iter()
         .filter(|(name, _)| {
             !(embedded && ["apiVersion", "kind", "metadata"].contains(&name.as_str()))
         })
         .map(|(name, property)| Field {
             required: required.iter().any(|one| one == name),
-            ..field(name, of(property), property.get("default"))
+            ..field(name, of(property, converted), property.keyword("default"))
         })
         .collect();
     if embedded {
@@ -87,14 +96,16 @@ fn structure(schema: &Value, embedded: bool) -> Struct {
         fields.push(field("metadata", metadata, None));
     }
     fields.sort_by(|a, b| a.name.cmp(&b.name));
-    let additional = get(schema, "additionalProperties");
+    fields.shrink_to_fit();
     Struct {
         fields: Slice::Owned(fields),
         atomic: is_atomic(schema),
         union: None,
-        preserve_unknown: boolean(schema, &["x-kubernetes-preserve-unknown-fields"])
-            || additional == &Value::Bool(true),
-        additional: additional.is_object().then(|| of(additional)),
+        preserve_unknown: schema.boolean("x-kubernetes-preserve-unknown-fields")
+            || schema.boolean("additionalProperties"),
+        additional: schema
+            .additional()
+            .map(|additional| of(additional, converted)),
         embedded,
     }
 }
@@ -116,14 +127,14 @@ fn field(name: &str, schema: SchemaRef, default: Option<&Value>) -> Field {
     }
 }
 
-fn list(schema: &Value) -> List {
-    let keys = items(schema, &["x-kubernetes-list-map-keys"]).iter();
+fn list(schema: &SchemaNode, converted: &mut Converted) -> List {
+    let keys = schema.list("x-kubernetes-list-map-keys").iter();
     let keys = keys
         .filter_map(|key| Some(Name::Owned(key.as_str()?.to_owned())))
         .collect();
     List {
-        item: of(get(schema, "items")),
-        kind: match text(schema, &["x-kubernetes-list-type"]) {
+        item: of(schema.items(), converted),
+        kind: match schema.text("x-kubernetes-list-type") {
             "set" => ListKind::Set,
             "map" => ListKind::Map,
             _ => ListKind::Atomic,

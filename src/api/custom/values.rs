@@ -6,12 +6,13 @@ use std::collections::HashSet;
 use serde_json::Value;
 
 use super::formats;
+use super::node::SchemaNode;
 use crate::field::{ErrorKind, ErrorList, FieldError, Path, go_quote};
-use crate::meta::{at, boolean, get, items, text};
+use crate::meta::get;
 use crate::names;
 
 /// Validates a custom resource. Errors in values that an update leaves unchanged are ignored (ratcheting).
-pub fn check(schema: &Value, object: &Value, old: Option<&Value>) -> ErrorList {
+pub fn check(schema: &SchemaNode, object: &Value, old: Option<&Value>) -> ErrorList {
     let mut checker = Checker::new("");
     checker.value(schema, object, &ValuePath::default());
     let faults = checker.faults.into_iter();
@@ -39,7 +40,7 @@ const MAX_COLLECTED: usize = 20_000;
 
 /// The new and old values at `pointer`. Elements of a map list are correlated by key, not by index.
 fn both<'v>(
-    mut schema: &Value,
+    mut schema: &SchemaNode,
     mut new: &'v Value,
     mut old: &'v Value,
     pointer: &str,
@@ -47,29 +48,31 @@ fn both<'v>(
     for step in pointer.split('/').skip(1) {
         let (step, is_list) = (format!("/{step}"), new.is_array());
         new = new.pointer(&step)?;
-        old = match items(schema, &["x-kubernetes-list-map-keys"]) {
+        old = match schema.list("x-kubernetes-list-map-keys") {
             [] => old.pointer(&step)?,
             keys => old.as_array()?.iter().find(|one| {
                 let mut names = keys.iter().filter_map(Value::as_str);
                 names.all(|name| one.get(name) == new.get(name))
             })?,
         };
-        let other = get(
-            schema,
-            if is_list {
-                "items"
-            } else {
-                "additionalProperties"
-            },
-        );
-        schema = get(schema, "properties").pointer(&step).unwrap_or(other);
+        let other = if is_list {
+            schema.child("items")
+        } else {
+            schema.additional()
+        };
+        let name = step[1..].replace("~1", "/").replace("~0", "~");
+        schema = schema
+            .property(&name)
+            .or(other)
+            .unwrap_or(SchemaNode::empty());
     }
     Some((new, old))
 }
 
 /// Validates the status of a custom resource; paths in the messages are relative to the status.
-pub fn check_status(schema: &Value, object: &Value, old: Option<&Value>) -> ErrorList {
-    let (schema, status) = (at(schema, &["properties", "status"]), get(object, "status"));
+pub fn check_status(schema: &SchemaNode, object: &Value, old: Option<&Value>) -> ErrorList {
+    let schema = schema.property("status").unwrap_or(SchemaNode::empty());
+    let status = get(object, "status");
     if status.is_null() {
         return ErrorList::new();
     }
@@ -85,7 +88,7 @@ pub fn check_status(schema: &Value, object: &Value, old: Option<&Value>) -> Erro
 }
 
 /// Validates a default value; its own path is empty.
-pub fn check_default(schema: &Value, value: &Value, path: &Path<'_>) -> ErrorList {
+pub fn check_default(schema: &SchemaNode, value: &Value, path: &Path<'_>) -> ErrorList {
     let mut checker = Checker::new(&path.to_string());
     checker.value(schema, value, &ValuePath::default());
     let faults = checker.faults.into_iter();
@@ -159,9 +162,9 @@ fn type_of(value: &Value) -> &'static str {
 }
 
 /// The schema's format, if it is a supported one.
-fn known_format(schema: &Value) -> &str {
-    let format = text(schema, &["format"]);
-    if formats::is_known(text(schema, &["type"]), format) {
+fn known_format(schema: &SchemaNode) -> &str {
+    let format = schema.text("format");
+    if formats::is_known(schema.text("type"), format) {
         format
     } else {
         ""
@@ -235,8 +238,8 @@ impl Checker {
         self.add(place, ErrorKind::Invalid, Some(value.clone()), detail);
     }
 
-    fn value(&mut self, schema: &Value, value: &Value, place: &ValuePath) {
-        if !(value.is_null() && boolean(schema, &["nullable"])) {
+    fn value(&mut self, schema: &SchemaNode, value: &Value, place: &ValuePath) {
+        if !(value.is_null() && schema.boolean("nullable")) {
             self.kind(schema, value, place);
         }
         self.enumeration(schema, value, place);
@@ -256,14 +259,14 @@ impl Checker {
     }
 
     /// Checks the value's type; the later checks run even if it is wrong.
-    fn kind(&mut self, schema: &Value, value: &Value, place: &ValuePath) {
-        let (wanted, fits) = if boolean(schema, &["x-kubernetes-int-or-string"]) {
+    fn kind(&mut self, schema: &SchemaNode, value: &Value, place: &ValuePath) {
+        let (wanted, fits) = if schema.boolean("x-kubernetes-int-or-string") {
             (
                 "integer,string",
                 has_type("integer", value) || has_type("string", value),
             )
         } else {
-            let wanted = text(schema, &["type"]);
+            let wanted = schema.text("type");
             (wanted, wanted.is_empty() || has_type(wanted, value))
         };
         if fits {
@@ -287,8 +290,8 @@ impl Checker {
         self.add(place, ErrorKind::TypeInvalid, Some(found.into()), detail);
     }
 
-    fn enumeration(&mut self, schema: &Value, value: &Value, place: &ValuePath) {
-        let allowed = items(schema, &["enum"]);
+    fn enumeration(&mut self, schema: &SchemaNode, value: &Value, place: &ValuePath) {
+        let allowed = schema.list("enum");
         if allowed.is_empty() || allowed.contains(value) {
             return;
         }
@@ -300,11 +303,11 @@ impl Checker {
         self.add(place, ErrorKind::NotSupported, Some(value.clone()), detail);
     }
 
-    fn string(&mut self, schema: &Value, string: &str, value: &Value, place: &ValuePath) {
+    fn string(&mut self, schema: &SchemaNode, string: &str, value: &Value, place: &ValuePath) {
         // Only the first violated constraint is reported.
         let length = string.chars().count() as u64;
-        let bound = |key: &str| get(schema, key).as_u64();
-        let pattern = text(schema, &["pattern"]);
+        let bound = |key: &str| schema.get(key).as_u64();
+        let pattern = schema.text("pattern");
         if let Some(most) = bound("maxLength").filter(|most| length > *most) {
             let unit = if most == 1 { "byte" } else { "bytes" };
             let detail = format!("may not be more than {most} {unit}");
@@ -328,9 +331,9 @@ impl Checker {
         }
     }
 
-    fn number(&mut self, schema: &Value, number: f64, value: &Value, place: &ValuePath) {
-        let kind = text(schema, &["type"]);
-        let is_unfit = match (kind, text(schema, &["format"])) {
+    fn number(&mut self, schema: &SchemaNode, number: f64, value: &Value, place: &ValuePath) {
+        let kind = schema.text("type");
+        let is_unfit = match (kind, schema.text("format")) {
             ("integer", _) if number.fract() != 0.0 => true,
             ("integer", "int32") => !(f64::from(i32::MIN)..=f64::from(i32::MAX)).contains(&number),
             ("integer", _) => !value.is_i64() && number.abs() >= 2_f64.powi(63),
@@ -356,9 +359,9 @@ impl Checker {
                 },
             });
         }
-        let bound = |key: &str| get(schema, key).as_f64();
+        let bound = |key: &str| schema.get(key).as_f64();
         if let Some(most) = bound("maximum") {
-            let exclusive = boolean(schema, &["exclusiveMaximum"]);
+            let exclusive = schema.boolean("exclusiveMaximum");
             if number > most || (exclusive && number >= most) {
                 let or_equal = if exclusive { "" } else { " or equal to" };
                 self.invalid(
@@ -369,7 +372,7 @@ impl Checker {
             }
         }
         if let Some(least) = bound("minimum") {
-            let exclusive = boolean(schema, &["exclusiveMinimum"]);
+            let exclusive = schema.boolean("exclusiveMinimum");
             if number < least || (exclusive && number <= least) {
                 let or_equal = if exclusive { "" } else { " or equal to" };
                 self.invalid(
@@ -387,10 +390,11 @@ impl Checker {
         }
     }
 
-    fn list(&mut self, schema: &Value, list: &[Value], place: &ValuePath) {
+    fn list(&mut self, schema: &SchemaNode, list: &[Value], place: &ValuePath) {
         let length = list.len() as u64;
-        self.at_most(get(schema, "maxItems"), length, place);
-        if let Some(least) = get(schema, "minItems")
+        self.at_most(schema.get("maxItems"), length, place);
+        if let Some(least) = schema
+            .get("minItems")
             .as_u64()
             .filter(|least| length < *least)
         {
@@ -398,7 +402,7 @@ impl Checker {
             self.invalid(place, &length.into(), &what);
         }
         for (index, item) in list.iter().enumerate() {
-            self.value(get(schema, "items"), item, &place.index(index));
+            self.value(schema.items(), item, &place.index(index));
         }
         self.doubles(schema, list, place);
     }
@@ -412,9 +416,9 @@ impl Checker {
     }
 
     /// Reports duplicate elements of sets and duplicate keys of map lists.
-    fn doubles(&mut self, schema: &Value, list: &[Value], place: &ValuePath) {
-        let keys = items(schema, &["x-kubernetes-list-map-keys"]);
-        let kind = text(schema, &["x-kubernetes-list-type"]);
+    fn doubles(&mut self, schema: &SchemaNode, list: &[Value], place: &ValuePath) {
+        let keys = schema.list("x-kubernetes-list-map-keys");
+        let kind = schema.text("x-kubernetes-list-type");
         let key_of = |item: &Value| -> Value {
             if kind == "set" {
                 return item.clone();
@@ -489,43 +493,35 @@ impl Checker {
 
     fn object(
         &mut self,
-        schema: &Value,
+        schema: &SchemaNode,
         map: &serde_json::Map<String, Value>,
         value: &Value,
         place: &ValuePath,
     ) {
-        if boolean(schema, &["x-kubernetes-embedded-resource"]) {
+        if schema.boolean("x-kubernetes-embedded-resource") {
             self.embedded(value, place);
         }
         let length = map.len() as u64;
-        self.at_most(get(schema, "maxProperties"), length, place);
-        if let Some(least) = get(schema, "minProperties")
+        self.at_most(schema.get("maxProperties"), length, place);
+        if let Some(least) = schema
+            .get("minProperties")
             .as_u64()
             .filter(|least| length < *least)
         {
             let what = format!("should have at least {least} properties");
             self.invalid(place, &length.into(), &what);
         }
-        for name in items(schema, &["required"])
-            .iter()
-            .filter_map(Value::as_str)
-        {
+        for name in schema.list("required").iter().filter_map(Value::as_str) {
             if !map.contains_key(name) {
                 let mut at = place.child(name);
                 at.pointer.clone_from(&place.pointer);
                 self.add(&at, ErrorKind::Required, None, "");
             }
         }
-        let (properties, additional) = (
-            get(schema, "properties"),
-            get(schema, "additionalProperties"),
-        );
         for (key, member) in map {
-            if let Some(known) = properties.get(key.as_str()) {
+            if let Some(known) = schema.property(key).or(schema.additional()) {
                 self.value(known, member, &place.child(key));
-            } else if additional.is_object() {
-                self.value(additional, member, &place.child(key));
-            } else if additional == &Value::Bool(false) {
+            } else if schema.get("additionalProperties") == &Value::Bool(false) {
                 let detail = format!("{}.{key} in body is a forbidden property", place.name);
                 self.add(place, ErrorKind::Invalid, Some(key.as_str().into()), detail);
             }
@@ -546,19 +542,20 @@ impl Checker {
     }
 
     /// The errors of a value under a subschema.
-    fn misfits(&self, schema: &Value, value: &Value, place: &ValuePath) -> Vec<LocatedError> {
+    fn misfits(&self, schema: &SchemaNode, value: &Value, place: &ValuePath) -> Vec<LocatedError> {
         let mut checker = Self::new(&self.base);
         checker.value(schema, value, place);
         checker.faults
     }
 
-    fn combinations(&mut self, schema: &Value, value: &Value, place: &ValuePath) {
+    fn combinations(&mut self, schema: &SchemaNode, value: &Value, place: &ValuePath) {
         for (key, wanted) in [
             ("anyOf", "at least one schema (anyOf)"),
             ("oneOf", "one and only one schema (oneOf). Found none valid"),
         ] {
-            let list = items(schema, &[key]);
-            let mut tried = list.iter().map(|one| self.misfits(one, value, place));
+            let mut tried = schema
+                .children(key)
+                .map(|one| self.misfits(one, value, place));
             let (mut fitting, mut first) = (0, None);
             for faults in tried.by_ref() {
                 if faults.is_empty() {
@@ -568,7 +565,7 @@ impl Checker {
                 }
             }
             drop(tried);
-            if fitting == 0 && !list.is_empty() {
+            if fitting == 0 && first.is_some() {
                 self.combination(place, &format!("must validate {wanted}"));
                 for fault in first.into_iter().flatten() {
                     self.keep(fault);
@@ -581,24 +578,24 @@ impl Checker {
                 );
             }
         }
-        let all = items(schema, &["allOf"]);
         let mut fitting = 0;
-        for part in all {
+        for part in schema.children("allOf") {
             let faults = self.misfits(part, value, place);
             fitting += usize::from(faults.is_empty());
             for fault in faults {
                 self.keep(fault);
             }
         }
-        if fitting < all.len() {
+        if fitting < schema.children("allOf").count() {
             let none = if fitting == 0 { ". None validated" } else { "" };
             self.combination(
                 place,
                 &format!("must validate all the schemas (allOf){none}"),
             );
         }
-        let not = at(schema, &["not"]);
-        if not.is_object() && self.misfits(not, value, place).is_empty() {
+        if let Some(not) = schema.child("not")
+            && self.misfits(not, value, place).is_empty()
+        {
             self.combination(place, "must not validate the schema (not)");
         }
     }
@@ -608,6 +605,10 @@ impl Checker {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    fn check(schema: &Value, object: &Value, old: Option<&Value>) -> ErrorList {
+        super::check(&SchemaNode::new(schema), object, old)
+    }
 
     fn schema() -> Value {
         json!({"type": "object", "properties": {"spec": {"type": "object", "required": ["must"], "properties": {

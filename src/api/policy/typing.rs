@@ -90,7 +90,7 @@ fn kinds(spec: &Value, rows: &Snapshot) -> Vec<(String, Type)> {
             let row = rows.by_resource(group, version, resource)?;
             let schema = row.schema(row.version(group, version)?)?;
             let name = format!("{group}/{version}, Kind={}", row.kind);
-            Some((name, type_of(schema, DEPTH)))
+            Some((name, type_of(&schema, DEPTH)))
         });
         for (name, kind) in known.take(TYPES) {
             if !found.iter().any(|(one, _)| *one == name) {
@@ -107,7 +107,7 @@ fn params(spec: &Value, rows: &Snapshot) -> Option<Type> {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     let row = rows.by_kind(group, version, text(spec, &["paramKind", "kind"]))?;
     let schema = row.schema(row.version(group, version)?)?;
-    Some(type_of(schema, DEPTH))
+    Some(type_of(&schema, DEPTH))
 }
 
 /// The CEL type of a schema; `Dyn` where the schema is not specific.

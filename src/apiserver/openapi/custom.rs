@@ -10,15 +10,15 @@ const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
 const EMBEDDED: &str = "x-kubernetes-embedded-resource";
 
 /// The schema of whole objects; `common` are the fields that every object has.
-pub(super) fn root(schema: &Value, common: &Map<String, Value>, flavor: Flavor) -> Value {
+pub(super) fn root(mut schema: Value, common: &Map<String, Value>, flavor: Flavor) -> Value {
     let v2 = flavor == Flavor::V2;
     // V2 clients reject unlisted fields, so publish no properties if unknown fields are preserved.
-    if !schema.is_object() || (v2 && boolean(schema, &[PRESERVE])) {
+    if !schema.is_object() || (v2 && boolean(&schema, &[PRESERVE])) {
         return json!({"type": "object"});
     }
-    let mut out = node(schema, common, v2);
-    add_object(&mut out, common);
-    out
+    adapt(&mut schema, common, v2);
+    add_object(&mut schema, common);
+    schema
 }
 
 fn add_object(schema: &mut Value, common: &Map<String, Value>) {
@@ -27,25 +27,25 @@ fn add_object(schema: &mut Value, common: &Map<String, Value>) {
     }
 }
 
-fn node(schema: &Value, common: &Map<String, Value>, v2: bool) -> Value {
-    let mut out = schema.clone();
+/// Rewrites a schema and its children to the form in which they are published.
+fn adapt(schema: &mut Value, common: &Map<String, Value>, v2: bool) {
     if v2 {
-        simplify(&mut out);
+        simplify(schema);
     }
-    if let Some(properties) = out.get_mut("properties").and_then(Value::as_object_mut) {
+    if let Some(properties) = schema.get_mut("properties").and_then(Value::as_object_mut) {
         for property in properties.values_mut() {
-            *property = node(property, common, v2);
+            adapt(property, common, v2);
         }
     }
     for key in ["items", "additionalProperties"] {
-        if let Some(inner) = out.get_mut(key).filter(|inner| inner.is_object()) {
-            *inner = node(inner, common, v2);
+        if let Some(inner) = schema.get_mut(key).filter(|inner| inner.is_object()) {
+            adapt(inner, common, v2);
         }
     }
     let keeps_all = v2 && boolean(schema, &[PRESERVE]);
     if boolean(schema, &[EMBEDDED]) && !keeps_all {
-        add_object(&mut out, common);
-        let mut required = get(&out, "required")
+        add_object(schema, common);
+        let mut required = get(schema, "required")
             .as_array()
             .cloned()
             .unwrap_or_default();
@@ -54,9 +54,8 @@ fn node(schema: &Value, common: &Map<String, Value>, v2: bool) -> Value {
                 required.push(name.into());
             }
         }
-        out["required"] = required.into();
+        schema["required"] = required.into();
     }
-    out
 }
 
 /// Removes what OpenAPI v2 cannot express.

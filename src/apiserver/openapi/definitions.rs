@@ -92,7 +92,7 @@ impl Definitions {
             .as_ref()
             .and_then(|custom| custom.of(&served.version));
         let common = self.common();
-        let raw = version.map_or(&Value::Null, |version| &version.raw);
+        let raw = version.map_or(Value::Null, |version| version.schema.to_json());
         let mut definition = custom::root(raw, &common, self.flavor);
         definition[GVK] =
             json!([{"group": served.group, "kind": row.kind, "version": served.version}]);

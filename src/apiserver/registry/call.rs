@@ -1,11 +1,11 @@
 //! The state of one request in the registry: user, target, resource definition, version and time.
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard};
 use sampan_api::registry::ServedVersion;
-use sampan_api::schema::EmptyFields;
+use sampan_api::schema::{EmptyFields, Schema, SchemaRef};
 use sampan_api::strategy::Context;
 use sampan_api::{FieldSelector, Options, ResourceDef, Status, Target, UserInfo, Verb};
 use sampan_client::Body;
@@ -32,6 +32,8 @@ pub struct Call {
     pub def: Arc<ResourceDef>,
     /// The API version of the request.
     pub version: ServedVersion,
+    /// The schema of that version, once it is needed.
+    schema: OnceLock<Option<SchemaRef>>,
     pub now: jiff::Timestamp,
     /// When the request times out.
     pub deadline: Instant,
@@ -94,6 +96,7 @@ impl Call {
             fence: request.fence,
             def,
             version,
+            schema: OnceLock::new(),
             warnings: Warnings::default(),
             riders: Vec::new(),
             empties: EmptyFields::default(),
@@ -116,6 +119,7 @@ impl Call {
             fence: self.fence,
             def: self.def.clone(),
             version: self.version.clone(),
+            schema: self.schema.clone(),
             now: self.now,
             deadline: self.deadline,
             warnings: self.warnings.clone(),
@@ -123,6 +127,13 @@ impl Call {
             empties: self.empties.clone(),
             admitted: self.admitted,
         }
+    }
+
+    /// The schema of the request's version; `None` if it preserves all fields.
+    pub fn schema(&self) -> Option<&Schema> {
+        self.schema
+            .get_or_init(|| self.def.schema(&self.version))
+            .as_deref()
     }
 
     pub fn bucket(&self) -> Arc<Bucket> {

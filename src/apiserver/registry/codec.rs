@@ -4,7 +4,7 @@ use bytes::Bytes;
 use sampan_api::field::{ErrorList, Path};
 use sampan_api::registry::ServedVersion;
 use sampan_api::resource::api_version;
-use sampan_api::schema::{self, CustomSchema, DecodeError, Origin, SchemaRef};
+use sampan_api::schema::{CustomSchema, DecodeError, Origin, SchemaRef};
 use sampan_api::{ResourceDef, Status, convert, custom, defaults, meta};
 use sampan_client::Body;
 use serde_json::Value;
@@ -100,10 +100,7 @@ pub fn fill(def: &ResourceDef, object: &mut Value) {
 }
 
 pub fn schema_of(def: &ResourceDef, version: &ServedVersion) -> Option<SchemaRef> {
-    match &def.custom {
-        Some(custom) => custom.of(&version.version)?.schema.clone(),
-        None => schema::of_kind(&version.group, &version.version, &def.kind).map(SchemaRef::Static),
-    }
+    def.schema(version)
 }
 
 /// `kind` and `apiVersion` are filled in or must be those of the request.

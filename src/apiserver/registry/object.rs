@@ -40,15 +40,14 @@ const SUBSTITUTES: &[(&str, &str)] = &[("source", "reportingComponent")];
 impl Field {
     /// The selectable fields of a resource, in its order.
     pub fn of(def: &ResourceDef) -> Arc<[Self]> {
-        let schema = super::codec::schema_of(def, def.storage_version());
+        let schema = def.storage_schema().map(SchemaRef::Static);
         def.selectable
             .iter()
             .map(|name| {
                 let alias = ALIASES.iter().find(|(alias, _)| alias == name);
                 let path = alias.map_or_else(|| name.clone(), |(_, path)| Name::Borrowed(path));
                 // A missing field of a custom resource is the empty string, whatever its type.
-                let known = schema.as_ref().filter(|_| !def.is_custom());
-                let zero = known.map_or("", |schema| zero(schema, &path));
+                let zero = schema.as_ref().map_or("", |schema| zero(schema, &path));
                 let other = SUBSTITUTES.iter().find(|(field, _)| field == name);
                 let substitute =
                     other.and_then(|(_, other)| def.selectable.iter().position(|one| one == other));

@@ -7,6 +7,7 @@ use sampan_api::managed::versions::{self, Release};
 use sampan_api::managed::{ApplyError, Write};
 use sampan_api::meta::items;
 use sampan_api::registry::ServedVersion;
+use sampan_api::schema::Schema;
 use serde_json::Value;
 
 use super::call::Call;
@@ -57,7 +58,7 @@ impl Call {
                 object,
                 &before,
                 &after,
-                &self.seen_in(version, &name),
+                &self.seen_in(self.def.schema(version).as_deref(), &name),
             ));
         }
         if insists || conflicts.is_empty() {
@@ -81,7 +82,8 @@ impl Call {
         let Some(last) = all().find(|version| version.api_version() == release.version) else {
             return Ok(None);
         };
-        let as_before = self.seen_in(last, &release.version);
+        let last_schema = self.def.schema(last);
+        let as_before = self.seen_in(last_schema.as_deref(), &release.version);
         let convert = |to, object| self.server.converter().convert_one(&self.def, to, object);
         let whole = convert(last, release.merged.clone()).await?;
         let mut rest = release.strip(&whole, &as_before);
@@ -94,7 +96,7 @@ impl Call {
                 rest = release.restore(
                     &whole,
                     &part,
-                    &self.seen_in(version, &version.api_version()),
+                    &self.seen_in(self.def.schema(version).as_deref(), &version.api_version()),
                 );
             }
         }
@@ -116,9 +118,9 @@ impl Call {
         Ok(converted.try_into().unwrap_or_default())
     }
 
-    fn seen_in<'w>(&'w self, version: &ServedVersion, name: &'w str) -> Write<'w> {
+    fn seen_in<'w>(&'w self, schema: Option<&'w Schema>, name: &'w str) -> Write<'w> {
         Write {
-            schema: self.def.schema(version),
+            schema,
             ..self.field_write(name, "")
         }
     }

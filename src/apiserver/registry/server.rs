@@ -406,7 +406,7 @@ impl ApiServer {
         })
     }
 
-    /// Whether the request could delay others: its body or the stored object is large, or CEL rules apply.
+    /// Whether the request could delay others: its body or the stored object is large, or its schema is expensive.
     fn is_heavy(&self, request: &Request) -> bool {
         const MOST: usize = LARGE_BYTES / meta::SCALAR_BYTES;
         if let Body::Object(tree) | Body::Patch(_, tree) = &request.body
@@ -424,9 +424,10 @@ impl ApiServer {
         let (cache, namespace) = (&self.core().cache, target.namespace.as_deref());
         let name = target.name.as_ref();
         let stored = name.and_then(|name| cache.get(&row, namespace, name));
-        let mut versions = row.custom.iter().flat_map(|custom| &custom.versions);
+        let custom = row.custom.as_ref();
+        let version = custom.and_then(|custom| custom.of(&target.resource.version));
         stored.is_some_and(|object| object.bytes.len() >= LARGE_BYTES)
-            || versions.any(|version| version.rules.is_some())
+            || version.is_some_and(|version| version.schema.is_expensive())
     }
 
     fn virtual_of(&self, def: &ResourceDef) -> Option<Arc<dyn Virtual>> {

@@ -592,7 +592,7 @@ impl Call {
     /// This write's parameters for field management.
     pub fn field_write<'w>(&'w self, api_version: &'w str, time: &'w str) -> managed::Write<'w> {
         managed::Write {
-            schema: self.def.schema(&self.version),
+            schema: self.schema(),
             manager: self.manager(),
             api_version,
             subresource: self.subresource(),

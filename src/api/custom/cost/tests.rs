@@ -1,13 +1,14 @@
 #![allow(clippy::unwrap_used)]
 
 use super::super::{rules, schema_rules};
-use super::Bounds;
+use super::{Bounds, SchemaNode};
 use crate::cel::max_cost;
 use crate::field::{ErrorList, Path};
 use serde_json::{Value, json};
 
 /// What one run of a rule may cost at most.
 fn cost(schema: &Value, rule: &str) -> u64 {
+    let schema = &SchemaNode::new(schema);
     let kind = rules::type_of(schema, false).unwrap();
     let variables = [("self", kind.clone()), ("oldSelf", kind)];
     let root = |_: &str| Some(Bounds::Schema(schema, false));

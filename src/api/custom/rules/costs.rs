@@ -2,14 +2,14 @@
 
 use serde_json::{Value, json};
 
-use super::{Checker, PER_REQUEST, Rules};
+use super::{Checker, PER_REQUEST, Rules, SchemaNode};
 
 /// The cost of a rule for an object, which must satisfy it.
 fn spent(schema: &Value, object: &Value, rule: &str) -> u64 {
     let mut schema = schema.clone();
     schema["x-kubernetes-validations"] = json!([{"rule": rule}]);
     let mut checker = Checker::new();
-    if let Some(rules) = Rules::of(&schema, true) {
+    if let Some(rules) = Rules::of(&SchemaNode::new(&schema), true) {
         checker.value(&rules, object, None, "", false);
     }
     assert!(checker.errors.is_empty(), "{rule}: {:?}", checker.errors);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::cel::{self, Items, Key, ListIdentity, Type};
-use crate::meta::{boolean, get, items, text};
+use crate::custom::node::SchemaNode;
 use crate::time;
 
 const EMBEDDED: &str = "x-kubernetes-embedded-resource";
@@ -43,20 +43,24 @@ const OBJECT: [&str; 3] = ["apiVersion", "kind", "metadata"];
 const NAMES: [&str; 2] = ["name", "generateName"];
 
 /// Whether a resource's schema declares the implicit fields itself.
-fn is_complete(schema: &Value) -> bool {
-    let is = |path: &[&str], kind: &str| text(schema, path) == kind;
-    is(&["properties", "apiVersion", "type"], "string")
-        && is(&["properties", "kind", "type"], "string")
-        && is(&["properties", "metadata", "type"], "object")
-        && NAMES.iter().all(|name| {
-            let path = ["properties", "metadata", "properties", name, "type"];
-            is(&path, "string")
-        })
+fn is_complete(schema: &SchemaNode) -> bool {
+    let declares = |parent: &SchemaNode, name, kind| {
+        parent
+            .property(name)
+            .is_some_and(|field| field.text("type") == kind)
+    };
+    let metadata = schema.property("metadata").unwrap_or(SchemaNode::empty());
+    declares(schema, "apiVersion", "string")
+        && declares(schema, "kind", "string")
+        && declares(schema, "metadata", "object")
+        && NAMES
+            .into_iter()
+            .all(|name| declares(metadata, name, "string"))
 }
 
 /// Whether a field is implicit, and so needs no schema.
-pub(in crate::custom) fn is_implicit(schema: &Value, root: bool, field: &str) -> bool {
-    (root || boolean(schema, &[EMBEDDED])) && OBJECT.contains(&field) && !is_complete(schema)
+pub(in crate::custom) fn is_implicit(schema: &SchemaNode, root: bool, field: &str) -> bool {
+    (root || schema.boolean(EMBEDDED)) && OBJECT.contains(&field) && !is_complete(schema)
 }
 
 fn given() -> Vec<(String, Type)> {
@@ -67,40 +71,36 @@ fn given() -> Vec<(String, Type)> {
 }
 
 /// The field with this escaped CEL name.
-pub(in crate::custom) fn named<'s>(schema: &'s Value, name: &str) -> Option<(&'s str, &'s Value)> {
-    let properties = get(schema, "properties").as_object()?;
+pub(in crate::custom) fn named<'s>(schema: &'s SchemaNode, name: &str) -> Option<&'s SchemaNode> {
     let is_it = |field: &str| name_of(field).as_deref() == Some(name);
-    let mut all = properties.iter();
-    let found = match properties.get_key_value(name) {
-        Some(found) if is_it(name) => Some(found),
-        _ => all.find(|(field, _)| is_it(field)),
-    };
-    found.map(|(field, schema)| (field.as_str(), schema))
+    let unescaped = schema.property(name).filter(|_| is_it(name));
+    let mut all = schema.properties().iter();
+    unescaped.or_else(|| all.find_map(|(field, schema)| is_it(field).then_some(schema)))
 }
 
 /// The CEL type of a schema; `None` if the schema is untyped, and so invisible to CEL.
-pub(in crate::custom) fn type_of(schema: &Value, root: bool) -> Option<Type> {
-    if boolean(schema, &["x-kubernetes-int-or-string"]) {
+pub(in crate::custom) fn type_of(schema: &SchemaNode, root: bool) -> Option<Type> {
+    if schema.boolean("x-kubernetes-int-or-string") {
         return Some(Type::Dyn);
     }
-    Some(match text(schema, &["type"]) {
+    Some(match schema.text("type") {
         "boolean" => Type::Bool,
         "integer" => Type::Int,
         "number" => Type::Double,
-        "string" => match text(schema, &["format"]) {
+        "string" => match schema.text("format") {
             "byte" => Type::Bytes,
             "duration" => Type::Duration,
             "date" | "date-time" => Type::Time,
             _ => Type::Text,
         },
-        "array" => Type::list(type_of(get(schema, "items"), false)?),
-        "object" if get(schema, "additionalProperties").is_object() => {
-            Type::map(type_of(get(schema, "additionalProperties"), false)?)
+        "array" => Type::list(type_of(schema.items(), false)?),
+        "object" if schema.additional().is_some() => {
+            Type::map(type_of(schema.additional()?, false)?)
         }
         "object" => {
             let whole = is_implicit(schema, root, "metadata");
             let mut fields = if whole { given() } else { Vec::new() };
-            for (name, property) in get(schema, "properties").as_object().into_iter().flatten() {
+            for (name, property) in schema.properties() {
                 if whole && OBJECT.contains(&name.as_str()) {
                     continue;
                 }
@@ -115,22 +115,22 @@ pub(in crate::custom) fn type_of(schema: &Value, root: bool) -> Option<Type> {
 }
 
 /// Converts a value to the CEL types of its schema, such as timestamps and doubles. Undeclared fields are omitted.
-pub(super) fn value_of(schema: &Value, value: &Value, root: bool) -> cel::Value {
-    if text(schema, &["type"]).is_empty() {
+pub(super) fn value_of(schema: &SchemaNode, value: &Value, root: bool) -> cel::Value {
+    if schema.text("type").is_empty() {
         return cel::Value::of(value);
     }
     match value {
         Value::Null => cel::Value::Null,
         Value::Bool(value) => cel::Value::Bool(*value),
-        Value::Number(number) if text(schema, &["type"]) == "number" => {
+        Value::Number(number) if schema.text("type") == "number" => {
             cel::Value::Double(number.as_f64().unwrap_or_default())
         }
         Value::Number(_) => cel::Value::of(value),
-        Value::String(string) => scalar(text(schema, &["format"]), string),
+        Value::String(string) => scalar(schema.text("format"), string),
         Value::Array(list) => {
-            let item = get(schema, "items");
+            let item = schema.items();
             let list = list.iter().map(|one| value_of(item, one, false));
-            let told = match text(schema, &["x-kubernetes-list-type"]) {
+            let told = match schema.text("x-kubernetes-list-type") {
                 "set" => ListIdentity::ByValue,
                 "map" => ListIdentity::ByFields(keys(schema)),
                 _ => ListIdentity::ByIndex,
@@ -138,19 +138,18 @@ pub(super) fn value_of(schema: &Value, value: &Value, root: bool) -> cel::Value 
             cel::Value::List(Arc::new(Items::new(list.collect(), told)))
         }
         Value::Object(map) => {
-            let additional = get(schema, "additionalProperties");
-            let properties = get(schema, "properties");
+            let additional = schema.additional();
             let whole = is_implicit(schema, root, "metadata");
             let mut all = BTreeMap::new();
             for (key, member) in map {
                 let (name, made) = if whole && OBJECT.contains(&&**key) {
                     (Some(key.clone()), cel::Value::of(member))
-                } else if member.is_null() && !additional.is_object() {
+                } else if member.is_null() && additional.is_none() {
                     // A null field counts as absent.
                     continue;
-                } else if let Some(known) = properties.get(key) {
+                } else if let Some(known) = schema.property(key) {
                     (name_of(key), value_of(known, member, false))
-                } else if additional.is_object() {
+                } else if let Some(additional) = additional {
                     (Some(key.clone()), value_of(additional, member, false))
                 } else {
                     continue;
@@ -165,8 +164,8 @@ pub(super) fn value_of(schema: &Value, value: &Value, root: bool) -> cel::Value 
 }
 
 /// The key fields of a map list.
-fn keys(schema: &Value) -> Arc<[Key]> {
-    let keys = items(schema, &["x-kubernetes-list-map-keys"]).iter();
+fn keys(schema: &SchemaNode) -> Arc<[Key]> {
+    let keys = schema.list("x-kubernetes-list-map-keys").iter();
     let keys = keys.filter_map(|key| name_of(key.as_str()?));
     keys.map(|key| Key::text(&key)).collect()
 }

@@ -70,7 +70,7 @@ impl Ledger {
         meta::set(&mut changed, &["status", "used"], format_amounts(&used));
         let time = timestamp(self.core.now());
         let write = managed::Write {
-            schema: row.schema(row.storage_version()),
+            schema: row.storage_schema(),
             manager: "kube-apiserver",
             api_version: "v1",
             subresource: "status",

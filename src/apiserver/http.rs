@@ -104,6 +104,7 @@ pub struct ApiFront(Arc<Front>);
 pub(crate) struct Front {
     pub(crate) config: FrontConfig,
     pub(crate) documents: discovery::Documents,
+    openapi: openapi::Documents,
     routes: Routes,
     recent: Arc<wire::RecentDocuments>,
     coalescer: Arc<watch::Coalescer>,
@@ -183,6 +184,7 @@ impl ApiFront {
         config.metrics.follow(Arc::clone(&config.registry));
         Self(Arc::new(Front {
             documents: discovery::Documents::default(),
+            openapi: openapi::Documents::default(),
             routes: Routes::new(&config),
             recent: Arc::default(),
             coalescer: Arc::default(),

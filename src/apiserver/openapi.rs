@@ -1,12 +1,12 @@
 //! OpenAPI documents, generated on request from the resource definitions and their schemas.
 //!
 //! Version 3 has one document per group version and version 2 a single one, each as JSON and as the protobuf that
-//! client-go prefers. Nothing is cached: clients cache by the hash in the index, and few of them request the documents
-//! at all. The documents of extension API servers are proxied (version 3) or merged in (version 2).
+//! client-go prefers. A document exists only while it is being read, and only compressed: clients cache by the hash in
+//! the index, and few of them request the documents at all. The documents of extension API servers are proxied
+//! (version 3) or merged in (version 2).
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use sampan_api::registry::{ServedVersion, Snapshot};
 use serde_json::{Value, json};
 
@@ -16,19 +16,23 @@ use crate::discovery;
 use crate::url::root;
 
 mod binary;
+mod blocks;
 mod custom;
 mod definitions;
 mod descriptions;
 mod document;
+mod downloads;
 mod information;
 mod operation;
 mod others;
 mod parameters;
 mod paths;
 
+use blocks::Blocks;
 use definitions::Definitions;
 pub(crate) use document::DocumentFormat;
 use document::Section;
+pub(crate) use downloads::{DocumentId, Download, Downloads};
 
 /// Which version of OpenAPI a document is written in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,7 +115,7 @@ pub(crate) fn hash(text: &str) -> String {
 }
 
 /// The v3 document for a key of the index.
-pub(crate) fn document_v3(rows: &Snapshot, key: &str, form: DocumentFormat) -> Option<Bytes> {
+pub(crate) fn document_v3(rows: &Snapshot, key: &str, form: DocumentFormat) -> Option<Blocks> {
     let parts: Vec<&str> = key.split('/').collect();
     let served = match parts.as_slice() {
         ["api", version] => Some(("", *version)),
@@ -143,7 +147,7 @@ pub(crate) fn document_v3(rows: &Snapshot, key: &str, form: DocumentFormat) -> O
     Some(document::assemble(Flavor::V3, all, definitions.finish()))
 }
 
-pub(crate) fn document_v2(rows: &Snapshot, form: DocumentFormat, others: &[Swagger]) -> Bytes {
+pub(crate) fn document_v2(rows: &Snapshot, form: DocumentFormat, others: &[Swagger]) -> Blocks {
     let served = versions(rows);
     let names = served.iter();
     let names = names.map(|one| (one.group.to_string(), one.version.to_string()));

@@ -128,7 +128,7 @@ pub fn put_bytes(out: &mut Vec<u8>, tag: u32, bytes: &[u8]) {
 }
 
 /// Writes the key and the length of a length-delimited field.
-pub(super) fn put_length(out: &mut Vec<u8>, tag: u32, length: usize) {
+pub fn put_length(out: &mut Vec<u8>, tag: u32, length: usize) {
     put_key(out, tag, 2);
     put_number(out, length as u64);
 }

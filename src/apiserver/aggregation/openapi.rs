@@ -29,6 +29,16 @@ pub(crate) struct Swagger {
 pub(super) struct SwaggerCache(Mutex<BTreeMap<String, Bytes>>);
 
 impl SwaggerCache {
+    /// Stores a document and returns the stored copy, so that waiting requests share one that has not changed.
+    fn update(&self, name: &str, text: Bytes) -> Bytes {
+        let mut documents = self.0.lock();
+        let stored = documents.entry(name.to_owned()).or_default();
+        if *stored != text {
+            *stored = text;
+        }
+        stored.clone()
+    }
+
     pub(super) fn forget(&self, name: &str) {
         self.0.lock().remove(name);
     }
@@ -66,10 +76,7 @@ impl Aggregation {
         let work = all.map(|(one, backend)| async {
             let answer = fetch(self, backend, "/openapi/v2").await;
             let text = match answer {
-                Ok((StatusCode::OK, text)) => {
-                    self.openapi.0.lock().insert(one.name.clone(), text.clone());
-                    text
-                }
+                Ok((StatusCode::OK, text)) => self.openapi.update(&one.name, text),
                 _ => self.openapi.0.lock().get(&one.name).cloned()?,
             };
             let digest = ring::digest::digest(&ring::digest::SHA256, &text);

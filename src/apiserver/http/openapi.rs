@@ -2,16 +2,20 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, EXPIRES, IF_NONE_MATCH, LOCATION, VARY};
+use futures_util::stream;
+use http::header::{
+    CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, EXPIRES, IF_NONE_MATCH, LOCATION, VARY,
+};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use sampan_api::Status;
 use sampan_api::registry::Snapshot;
-use sampan_net::{Body, empty, full};
-use sampan_util::task;
+use sampan_net::{Body, empty, full, stream_body};
 
 use super::{Context, Front, negotiate, respond};
-use crate::openapi::{DocumentFormat, Flavor, document_v2, document_v3, hash, index, tags, url};
+use crate::openapi::{
+    DocumentFormat, DocumentId, Download, Downloads, Flavor, document_v2, document_v3, hash, index,
+    tags, url,
+};
 
 /// The protobuf media types. The first of each pair is used in responses.
 const BINARY: [[&str; 2]; 2] = [
@@ -29,6 +33,13 @@ const JSON: &str = "application/json";
 /// How long clients may cache a document requested by its hash.
 const A_YEAR: jiff::SignedDuration = jiff::SignedDuration::from_hours(365 * 24);
 
+/// The downloads by version, so that the small v3 documents do not wait while the large v2 document is generated.
+#[derive(Default)]
+pub(super) struct Documents {
+    v2: Downloads,
+    v3: Downloads,
+}
+
 /// Serves a path below `/openapi`.
 pub(super) async fn answer(
     front: &Front,
@@ -44,10 +55,10 @@ pub(super) async fn answer(
             let tag = hash(&index);
             Ok(match is_known(headers, &tag) {
                 true => not_modified(&tag),
-                false => tagged(index.into(), JSON, &tag),
+                false => tagged(full(index), JSON, &tag),
             })
         }
-        ["v3", key @ ..] => of_key(&rows, &key.join("/"), headers, context).await,
+        ["v3", key @ ..] => of_key(front, &rows, &key.join("/"), headers, context).await,
         _ => Ok(respond::page_not_found()),
     }
 }
@@ -77,14 +88,6 @@ fn not_acceptable() -> Response<Body> {
     response
 }
 
-/// Builds a document on a blocking thread, since it takes long enough to delay other requests.
-async fn make(
-    work: impl FnOnce() -> Option<Bytes> + Send + 'static,
-) -> Result<Option<Bytes>, Status> {
-    let made = task::spawn_blocking(work).await;
-    made.map_err(|_| Status::internal("failed to build the OpenAPI document"))
-}
-
 async fn whole(
     front: &Front,
     rows: Arc<Snapshot>,
@@ -103,11 +106,19 @@ async fn whole(
     if is_known(headers, &tag) {
         return Ok(not_modified(&tag));
     }
-    let document = make(move || Some(document_v2(&rows, form, &others))).await?;
-    Ok(tagged(document.unwrap_or_default(), media, &tag))
+
+    let id = DocumentId {
+        key: String::new(),
+        tag: tag.clone(),
+        format: form,
+    };
+    let generate = move || document_v2(&rows, form, &others);
+    let download = front.openapi.v2.start(id, generate).await?;
+    Ok(streamed(download, media, &tag))
 }
 
 async fn of_key(
+    front: &Front,
     rows: &Arc<Snapshot>,
     key: &str,
     headers: &HeaderMap,
@@ -126,9 +137,16 @@ async fn of_key(
     if is_known(headers, &tag) {
         return Ok(not_modified(&tag));
     }
+
+    let id = DocumentId {
+        key: key.to_owned(),
+        tag: tag.clone(),
+        format: form,
+    };
     let (rows, key) = (Arc::clone(rows), key.to_owned());
-    let document = make(move || document_v3(&rows, &key, form)).await?;
-    let mut response = tagged(document.unwrap_or_default(), media, &tag);
+    let generate = move || document_v3(&rows, &key, form).unwrap_or_default();
+    let download = front.openapi.v3.start(id, generate).await?;
+    let mut response = streamed(download, media, &tag);
     if asked.is_some() {
         respond::set(&mut response, CACHE_CONTROL, "public, immutable");
         let end = (jiff::Timestamp::now() + A_YEAR).strftime("%a, %d %b %Y %H:%M:%S GMT");
@@ -168,8 +186,15 @@ fn moved(to: &str) -> Response<Body> {
     response
 }
 
-fn tagged(document: Bytes, media: &'static str, tag: &str) -> Response<Body> {
-    let mut response = Response::new(full(document));
+fn streamed(download: Download, media: &'static str, tag: &str) -> Response<Body> {
+    let length = HeaderValue::from(download.remaining);
+    let mut response = tagged(stream_body(stream::iter(download)), media, tag);
+    response.headers_mut().insert(CONTENT_LENGTH, length);
+    response
+}
+
+fn tagged(document: Body, media: &'static str, tag: &str) -> Response<Body> {
+    let mut response = Response::new(document);
     respond::set(&mut response, CONTENT_TYPE, media);
     respond::set(&mut response, VARY, "Accept");
     set_tag(&mut response, tag);

@@ -3,10 +3,11 @@
 //! A document is walked once, guided by tables of the messages. Members that a table omits are dropped, except
 //! extensions (`x-…`), which are encoded as text.
 
-use sampan_api::protobuf::wire::{put_bytes, put_double, put_varint};
+use sampan_api::protobuf::wire::{put_bytes, put_double, put_length, put_varint};
 use serde_json::Value;
 
 use super::Flavor;
+use super::blocks::Blocks;
 
 /// How a value is written.
 #[derive(Clone, Copy)]
@@ -132,28 +133,33 @@ fn encode(message: &Message, value: &Value) -> Vec<u8> {
     out
 }
 
-/// The whole document but its paths and types, which are written one by one.
-pub(super) fn document(flavor: Flavor, head: &Value, paths: &[u8], types: &[u8]) -> Vec<u8> {
-    let mut out = encode(
-        match flavor {
-            Flavor::V2 => &v2::DOCUMENT,
-            Flavor::V3 => &v3::DOCUMENT,
-        },
-        head,
-    );
+/// The whole document, from its head and its encoded paths and types.
+pub(super) fn document(flavor: Flavor, head: &Value, paths: Blocks, types: Blocks) -> Blocks {
+    let mut out = Blocks::default();
     match flavor {
         Flavor::V2 => {
-            put_bytes(&mut out, 8, paths);
-            put_bytes(&mut out, 9, types);
+            out.write(&encode(&v2::DOCUMENT, head));
+            put_blocks(&mut out, 8, paths);
+            put_blocks(&mut out, 9, types);
         }
         Flavor::V3 => {
-            put_bytes(&mut out, 4, paths);
-            let mut components = encode(&v3::COMPONENTS, &head["components"]);
-            put_bytes(&mut components, 1, types);
-            put_bytes(&mut out, 5, &components);
+            out.write(&encode(&v3::DOCUMENT, head));
+            put_blocks(&mut out, 4, paths);
+            let mut components = Blocks::default();
+            components.write(&encode(&v3::COMPONENTS, &head["components"]));
+            put_blocks(&mut components, 1, types);
+            put_blocks(&mut out, 5, components);
         }
     }
     out
+}
+
+/// Writes an encoded message as a field.
+fn put_blocks(out: &mut Blocks, number: u32, message: Blocks) {
+    let mut prefix = Vec::new();
+    put_length(&mut prefix, number, message.len());
+    out.write(&prefix);
+    out.append(message);
 }
 
 /// The field number and kind of a path entry.

@@ -1,10 +1,10 @@
 //! Assembles a document from its sections. Paths and types are serialized as they are generated: as JSON values they
 //! would take tens of megabytes in total.
 
-use bytes::Bytes;
 use serde_json::{Value, json};
 
 use super::binary::{self, Kind};
+use super::blocks::Blocks;
 use super::{Flavor, parameters};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub(crate) enum DocumentFormat {
 pub(super) struct Section {
     form: DocumentFormat,
     field: (u32, Kind),
-    out: Vec<u8>,
+    out: Blocks,
 }
 
 impl Section {
@@ -33,22 +33,24 @@ impl Section {
         Self {
             form,
             field,
-            out: Vec::new(),
+            out: Blocks::default(),
         }
     }
 
     pub(super) fn add(&mut self, name: &str, value: &Value) {
         match self.form {
             DocumentFormat::Json => {
-                if !self.out.is_empty() {
-                    self.out.push(b',');
+                if self.out.len() > 0 {
+                    self.out.write(b",");
                 }
                 let member = format!("{}:{value}", Value::from(name));
-                self.out.extend_from_slice(member.as_bytes());
+                self.out.write(member.as_bytes());
             }
             DocumentFormat::Binary => {
                 let (number, kind) = self.field;
-                binary::put_named(&mut self.out, number, kind, name, value);
+                let mut member = Vec::new();
+                binary::put_named(&mut member, number, kind, name, value);
+                self.out.write(&member);
             }
         }
     }
@@ -79,31 +81,33 @@ fn head(flavor: Flavor) -> Value {
     }
 }
 
-pub(super) fn assemble(flavor: Flavor, paths: Section, types: Section) -> Bytes {
+pub(super) fn assemble(flavor: Flavor, paths: Section, types: Section) -> Blocks {
     let head = head(flavor);
     if paths.form == DocumentFormat::Binary {
-        return binary::document(flavor, &head, &paths.out, &types.out).into();
+        return binary::document(flavor, &head, paths.out, types.out);
     }
-    let mut out = b"{".to_vec();
-    out.reserve(paths.out.len() + types.out.len() + 8192);
+
+    let mut out = Blocks::default();
+    out.write(b"{");
     let members = head.as_object().into_iter().flatten();
     for (name, value) in members.filter(|(name, _)| *name != "components") {
-        out.extend_from_slice(format!("{}:{value},", Value::from(name.as_str())).as_bytes());
+        out.write(format!("{}:{value},", Value::from(name.as_str())).as_bytes());
     }
-    let mut add = |parts: &[&[u8]]| parts.iter().for_each(|part| out.extend_from_slice(part));
-    add(&[b"\"paths\":{", &paths.out, b"},"]);
+    out.write(b"\"paths\":{");
+    out.append(paths.out);
     match flavor {
-        Flavor::V2 => add(&[b"\"definitions\":{", &types.out, b"}}"]),
+        Flavor::V2 => {
+            out.write(b"},\"definitions\":{");
+            out.append(types.out);
+            out.write(b"}}");
+        }
         Flavor::V3 => {
-            let schemes = head["components"]["securitySchemes"].to_string();
-            let schemes = schemes.as_bytes();
-            add(&[
-                b"\"components\":{\"securitySchemes\":",
-                schemes,
-                b",\"schemas\":{",
-            ]);
-            add(&[&types.out, b"}}}"]);
+            out.write(b"},\"components\":{\"securitySchemes\":");
+            out.write(head["components"]["securitySchemes"].to_string().as_bytes());
+            out.write(b",\"schemas\":{");
+            out.append(types.out);
+            out.write(b"}}}");
         }
     }
-    out.into()
+    out
 }

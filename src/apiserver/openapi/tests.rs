@@ -1,6 +1,8 @@
 #![allow(clippy::unwrap_used)]
 
 use sampan_api::Registry;
+use sampan_api::deflated::Deflated;
+use sampan_api::protobuf::wire::put_bytes;
 
 use std::sync::Arc;
 
@@ -26,9 +28,13 @@ fn check_references(document: &Value, root: &Value, prefix: &str) {
     }
 }
 
+fn inflate(document: Blocks) -> Vec<u8> {
+    Vec::from_iter(document.finish().iter().map(Deflated::inflate)).concat()
+}
+
 fn version_3(rows: &Snapshot, key: &str) -> Value {
     let document = document_v3(rows, key, DocumentFormat::Json).unwrap();
-    let document: Value = serde_json::from_slice(&document).unwrap();
+    let document: Value = serde_json::from_slice(&inflate(document)).unwrap();
     let schemas = &document["components"]["schemas"];
     check_references(&document, schemas, "#/components/schemas/");
     document
@@ -36,7 +42,7 @@ fn version_3(rows: &Snapshot, key: &str) -> Value {
 
 fn version_2(rows: &Snapshot, others: &[Swagger]) -> Value {
     let document = document_v2(rows, DocumentFormat::Json, others);
-    let document: Value = serde_json::from_slice(&document).unwrap();
+    let document: Value = serde_json::from_slice(&inflate(document)).unwrap();
     check_references(&document, &document["definitions"], "#/definitions/");
     document
 }
@@ -146,6 +152,32 @@ fn custom_resources() {
     let document = version_2(&rows, &[]);
     let boat = &document["definitions"]["example.sea.v1.Boat"];
     assert_eq!(spec(boat)["any"], json!({}));
+
+    let boats = rows.by_kind("sea.example", "v1", "Boat").unwrap();
+    let schema = &boats.custom.as_ref().unwrap().versions[0].schema;
+    assert!(!schema.is_compiled(), "publishing is not a use");
+}
+
+#[test]
+fn protobuf_in_blocks_equals_protobuf_in_one_piece() {
+    let paths = b"path".repeat(20_000);
+    let types = b"types".repeat(20_000);
+    let blocks = |bytes: &[u8]| {
+        let mut blocks = Blocks::default();
+        blocks.write(bytes);
+        blocks
+    };
+    let document = |flavor| binary::document(flavor, &json!({}), blocks(&paths), blocks(&types));
+    let field = |number, bytes: &[u8]| {
+        let mut out = Vec::new();
+        put_bytes(&mut out, number, bytes);
+        out
+    };
+
+    let v2 = [field(8, &paths), field(9, &types)];
+    assert_eq!(inflate(document(Flavor::V2)), v2.concat());
+    let v3 = [field(4, &paths), field(5, &field(1, &types))];
+    assert_eq!(inflate(document(Flavor::V3)), v3.concat());
 }
 
 #[test]

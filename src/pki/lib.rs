@@ -22,6 +22,7 @@ pub mod request;
 pub mod rotation;
 pub mod server;
 pub mod usage;
+pub mod validation;
 
 pub use authority::{Authority, Identity, LeafSpec};
 pub use certificate::CertificateInfo;

@@ -29,9 +29,13 @@ const CONFIGURATIONS: &[&str] = &[
     "MutatingAdmissionPolicyBinding",
 ];
 
-/// Whether the request is for an admission configuration object.
+/// Authentication and authorization must not depend on policies or webhooks.
+const REVIEWS: &[&str] = &["authentication.k8s.io", "authorization.k8s.io"];
+
+/// Whether the request is for an admission configuration or a review, which no policy or webhook sees.
 pub fn is_exempt(request: &AdmissionRequest<'_>) -> bool {
-    request.version.group == GROUP && CONFIGURATIONS.contains(&&*request.def.kind)
+    (request.version.group == GROUP && CONFIGURATIONS.contains(&&*request.def.kind))
+        || (REVIEWS.contains(&request.def.group()) && !request.def.is_stored())
 }
 
 type NamespaceGetter<'a> = Box<dyn Fn(&str) -> Option<Value> + Send + Sync + 'a>;

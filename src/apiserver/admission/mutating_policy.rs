@@ -8,9 +8,10 @@ use sampan_api::{Reason, Status, meta};
 use serde_json::Value;
 
 use super::expression::{Expression, VariableValues};
+use super::matching::is_exempt;
 use super::policy::{
     Binding, BoundPolicies, Invocation, Policies, PolicyCommon, PolicyConfigError, PolicyMetrics,
-    environment, error_type, is_exempt, with_cause,
+    environment, error_type, with_cause,
 };
 use super::versioned::{self, VersionedObjects, convert_back, has_own_kind};
 use super::{PluginDependencies, forbidden};

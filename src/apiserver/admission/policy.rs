@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::PluginDependencies;
 use super::expression::{MatchConditions, RequestActivation, Variables};
-use super::matching::{self, DerivedCache, GROUP, MatchCriteria, NamespaceLookup, namespace_of};
+use super::matching::{DerivedCache, GROUP, MatchCriteria, NamespaceLookup, namespace_of};
 use super::versioned::VersionedObjects;
 use crate::conversion::Converter;
 use crate::registry::hooks::AdmissionRequest;
@@ -22,15 +22,6 @@ use crate::request::Authorizer;
 mod checks;
 
 pub use checks::{PolicyMetrics, error_type};
-
-/// Reviews are exempt: authentication and authorization must not depend on policies.
-const REVIEWS: &[&str] = &["authentication.k8s.io", "authorization.k8s.io"];
-
-/// Whether the request is exempt from all policies.
-pub fn is_exempt(request: &AdmissionRequest<'_>) -> bool {
-    matching::is_exempt(request)
-        || (REVIEWS.contains(&request.def.group()) && !request.def.is_stored())
-}
 
 /// The fields common to both kinds of policy.
 #[derive(Debug)]

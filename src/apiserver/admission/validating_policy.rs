@@ -8,9 +8,10 @@ use sampan_api::{Reason, Status};
 use serde_json::{Value, json};
 
 use super::expression::{BUDGET, EvaluationError, Expression, RequestActivation, VariableValues};
+use super::matching::is_exempt;
 use super::policy::{
     BoundPolicies, Invocation, Policies, PolicyCommon, PolicyConfigError, PolicyMetrics,
-    environment, error_type, is_exempt, with_cause,
+    environment, error_type, with_cause,
 };
 use super::versioned::VersionedObjects;
 use super::{PluginDependencies, forbidden};

@@ -167,6 +167,8 @@ fn selectors_look_at_namespaces_and_objects() {
 fn configurations_of_admission_are_exempt() {
     let webhooks = bed(GROUP, "v1", "validatingwebhookconfigurations");
     assert!(is_exempt(&webhooks.request(Operation::Delete, "")));
+    let reviews = bed("authentication.k8s.io", "v1", "tokenreviews");
+    assert!(is_exempt(&reviews.request(Operation::Create, "")));
     let pods = bed("", "v1", "pods");
     assert!(!is_exempt(&pods.request(Operation::Delete, "prod")));
 }

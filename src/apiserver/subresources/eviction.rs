@@ -227,16 +227,13 @@ fn check_and_decrement(budget: &mut Value, pod: &str, now: &str) -> Result<(), S
     }
     let allowed = count("disruptionsAllowed");
     if allowed < 0 {
-        return Err(Status::forbidden(
-            GROUP,
-            BUDGETS,
-            &name,
-            "pdb disruptions allowed is negative",
-        ));
+        let why = "pdb disruptions allowed is negative";
+        return Err(unusable(&name, why, why));
     }
     if entries(budget, &["status", "disruptedPods"]).count() > MAX_DISRUPTED_PODS {
         let why = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
-        return Err(Status::forbidden(GROUP, BUDGETS, &name, why));
+        let cause = "too many pending evictions not confirmed by PDB controller";
+        return Err(unusable(&name, why, cause));
     }
     if allowed == 0 {
         return Err(too_many(refusal(budget, &name), 0));
@@ -244,6 +241,19 @@ fn check_and_decrement(budget: &mut Value, pod: &str, now: &str) -> Result<(), S
     meta::set(budget, &["status", "disruptionsAllowed"], allowed - 1);
     meta::set(budget, &["status", "disruptedPods", pod], now);
     Ok(())
+}
+
+/// The refusal for a budget whose status is out of bounds. Its cause tells it from a lack of permission.
+fn unusable(name: &str, why: &str, cause: &str) -> Status {
+    let mut status = Status::forbidden(GROUP, BUDGETS, name, why);
+    status.details.get_or_insert_default().causes.push(Cause {
+        reason: "DisruptionBudget".to_owned(),
+        message: format!(
+            "The disruption budget {name} does not allow evicting pods currently: {cause}"
+        ),
+        ..Cause::default()
+    });
+    status
 }
 
 /// The maximum number of unconfirmed evictions in `disruptedPods`.

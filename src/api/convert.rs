@@ -1,7 +1,7 @@
 //! Conversions between the served versions of a resource and its storage version.
 //!
-//! Two built-in resources are served in two versions: events (core/v1 and events.k8s.io/v1) and horizontal pod
-//! autoscalers (v1 and v2). All others have one.
+//! The versions of events (core/v1 and events.k8s.io/v1) and of horizontal pod autoscalers (v1 and v2) differ in shape.
+//! Those of the other built-in resources differ at most in a deprecated field.
 
 use serde_json::Value;
 
@@ -27,6 +27,11 @@ pub fn to_storage(def: &ResourceDef, version: &ServedVersion, object: &mut Value
     match (&*version.group, &*def.kind) {
         ("events.k8s.io", "Event") => event::to_core(object),
         ("autoscaling", "HorizontalPodAutoscaler") => autoscaler::to_v2(object),
+        // v1 has only `stubPKCS10Request`, which validation then asks for.
+        ("certificates.k8s.io", "PodCertificateRequest") => {
+            meta::remove(object, &["spec", "pkixPublicKey"]);
+            meta::remove(object, &["spec", "proofOfPossession"]);
+        }
         _ => {}
     }
     set_version(object, def.storage_version());

@@ -18,6 +18,7 @@ mod various;
 mod volume;
 mod workload;
 
+pub use pod::pod_level_resources;
 pub(crate) use scaling::cpu_metric as default_metric;
 
 /// The defaulting function of a type.

@@ -22,6 +22,7 @@ mod namespace;
 pub mod node;
 pub mod pod;
 pub mod service;
+pub mod skew;
 mod storage;
 mod workload;
 
@@ -84,6 +85,24 @@ impl Kind {
         prepare_update: |context, slice, old| {
             date_taints(context, slice);
             prepare_update(context, slice, old);
+        },
+        ..Self::SHOWS_DELETED
+    };
+
+    /// Tolerations count from `timeAdded`, so a new effect starts the time again.
+    const TAINT_RULE: Self = Self {
+        prepare_create: |context, rule| {
+            date_taint(context, meta::entry(rule, &["spec", "taint"]));
+            prepare_create(context, rule);
+        },
+        prepare_update: |context, rule, old| {
+            let taint = meta::entry(rule, &["spec", "taint"]);
+            let before = meta::at(old, &["spec", "taint"]);
+            if taint["effect"] != before["effect"] && taint["timeAdded"] == before["timeAdded"] {
+                meta::remove(taint, &["timeAdded"]);
+            }
+            date_taint(context, taint);
+            prepare_update(context, rule, old);
         },
         ..Self::SHOWS_DELETED
     };
@@ -163,10 +182,14 @@ fn prepare_update(context: &Context<'_>, object: &mut Value, old: &Value) {
     strategy::count_generation(context, object, old);
 }
 
+fn date_taint(context: &Context<'_>, taint: &mut Value) {
+    meta::default(taint, "timeAdded", crate::time::format(context.now));
+}
+
 fn date_taints(context: &Context<'_>, slice: &mut Value) {
     for device in meta::items_mut(slice, &["spec", "devices"]) {
         for taint in meta::items_mut(device, &["taints"]) {
-            meta::default(taint, "timeAdded", crate::time::format(context.now));
+            date_taint(context, taint);
         }
     }
 }
@@ -223,6 +246,13 @@ const RESET_FIELDS: &[(&str, &str, &ResetFields)] = &[
     ("networking.k8s.io", "ServiceCIDR", &STATUS_ONLY),
     ("resource.k8s.io", "ResourceClaim", &STATUS_ONLY),
     ("storage.k8s.io", "VolumeAttachment", &STATUS_ONLY),
+    ("certificates.k8s.io", "PodCertificateRequest", &STATUS_ONLY),
+    ("resource.k8s.io", "DeviceTaintRule", &STATUS_ONLY),
+    (
+        "storagemigration.k8s.io",
+        "StorageVersionMigration",
+        &STATUS_ONLY,
+    ),
     (
         "",
         "Pod",
@@ -455,6 +485,16 @@ const KINDS: &[(&str, &str, &Kind)] = &[
         "CertificateSigningRequest",
         &certificates::REQUEST,
     ),
+    (
+        "certificates.k8s.io",
+        "ClusterTrustBundle",
+        &Kind::OWN_NAME_NEEDS_VERSION,
+    ),
+    (
+        "certificates.k8s.io",
+        "PodCertificateRequest",
+        &Kind::NEEDS_VERSION,
+    ),
     ("coordination.k8s.io", "Lease", &lease::LEASE),
     (
         "networking.k8s.io",
@@ -518,6 +558,12 @@ const KINDS: &[(&str, &str, &Kind)] = &[
         &Kind::SHOWS_DELETED,
     ),
     ("resource.k8s.io", "ResourceSlice", &Kind::DEVICES),
+    ("resource.k8s.io", "DeviceTaintRule", &Kind::TAINT_RULE),
+    (
+        "storagemigration.k8s.io",
+        "StorageVersionMigration",
+        &Kind::NEEDS_VERSION,
+    ),
 ];
 
 /// The strategy of a built-in kind.

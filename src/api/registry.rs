@@ -356,9 +356,14 @@ fn find(index: &Index, key: (&str, &str, &str)) -> Option<Arc<ResourceDef>> {
 impl Registry {
     /// A registry of the built-in resources.
     pub fn builtin() -> Self {
+        Self::with_beta_apis(&[])
+    }
+
+    /// As [`Self::builtin`], and serves these beta versions too, each given as `GROUP/VERSION`.
+    pub fn with_beta_apis(beta_apis: &[&str]) -> Self {
         let rows = BUILTIN_RESOURCES
             .iter()
-            .map(|row| Arc::new(row.build()))
+            .map(|row| Arc::new(row.build(beta_apis)))
             .collect();
         let snapshot = Snapshot::new(rows, Delegated::default());
         Self {

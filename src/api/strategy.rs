@@ -33,8 +33,6 @@ pub struct Context<'a> {
     pub now: jiff::Timestamp,
     /// The empty lists and maps that the client sent.
     pub empties: &'a EmptyFields,
-    /// Feature gates that are enabled although they are off by default.
-    pub features: &'a [&'static str],
 }
 
 /// Kinds for which an empty list differs from an absent one. Storage does not preserve the difference, so every update

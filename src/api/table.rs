@@ -69,6 +69,10 @@ const fn boolean(name: &'static str) -> Column {
 }
 
 const AGE: Column = text("Age");
+const CREATED_AT: Column = Column {
+    kind: "date",
+    ..text("Created At")
+};
 
 /// How one kind is shown.
 pub struct Printer {
@@ -101,13 +105,7 @@ fn plain_name(object: &Value) -> String {
 }
 
 /// For kinds without a printer.
-static CREATED: Printer = printer_of(
-    &[Column {
-        kind: "date",
-        ..text("Created At")
-    }],
-    |item| vec![meta::at(item.object, &["metadata", "creationTimestamp"]).clone()],
-);
+static CREATED: Printer = printer_of(&[CREATED_AT], |item| vec![item.created_at()]);
 
 /// For custom resources without printer columns.
 static CUSTOM: Printer = printer_of(
@@ -229,6 +227,16 @@ impl Item<'_> {
 
     fn is_deleting(&self) -> bool {
         !meta::at(self.object, &["metadata", "deletionTimestamp"]).is_null()
+    }
+
+    fn created_at(&self) -> Value {
+        meta::at(self.object, &["metadata", "creationTimestamp"]).clone()
+    }
+
+    /// The first of these conditions that is true, or else `otherwise`.
+    fn state(&self, conditions: &[&str], otherwise: &str) -> Value {
+        let found = conditions.iter().find(|kind| self.has_condition(kind));
+        found.copied().unwrap_or(otherwise).into()
     }
 
     fn age(&self) -> Value {

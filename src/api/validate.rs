@@ -23,10 +23,12 @@ pub(crate) mod flow;
 mod internal;
 pub(crate) mod job;
 mod job_status;
+mod migration;
 pub(crate) mod network;
 mod node;
 pub mod owners;
 pub(crate) mod pod;
+mod pod_certificate;
 mod pod_resources;
 mod pod_status;
 pub(crate) mod pod_update;
@@ -40,6 +42,7 @@ pub(crate) mod slices;
 mod sources;
 mod statuses;
 pub(crate) mod storage;
+mod trust_bundle;
 pub(crate) mod various;
 pub(crate) mod volume;
 pub(crate) mod warning;
@@ -224,6 +227,16 @@ pub(crate) fn immutable(new: &Value, old: &Value, path: &Path<'_>, errors: &mut 
     if new != old {
         errors.invalid(path, new.clone(), IMMUTABLE);
     }
+}
+
+/// The spec must not change.
+fn same_spec(new: &Value, old: &Value, errors: &mut ErrorList) {
+    immutable(
+        get(new, "spec"),
+        get(old, "spec"),
+        &Path::new("spec"),
+        errors,
+    );
 }
 
 /// An IP address in a legacy field: it need not be canonical, but must be unambiguous.

@@ -4,7 +4,7 @@
 #[macro_export]
 macro_rules! kubernetes_version {
     (minor) => {
-        36
+        37
     };
     (patch) => {
         2

@@ -30,6 +30,7 @@ mod node_names;
 mod node_ownership;
 mod node_restriction;
 mod node_taint;
+mod pod_certificate;
 mod pod_resize;
 mod pod_security;
 mod pod_topology;
@@ -42,6 +43,7 @@ mod role_escalation;
 mod runtime_class;
 mod service_account;
 mod storage;
+mod trust_bundle;
 mod validating_policy;
 mod validating_webhook;
 mod versioned;
@@ -101,6 +103,9 @@ pub fn chain(parts: &PluginDependencies<'_>) -> Chain {
         Arc::new(certificate::CertificateContent),
         Arc::new(certificate::CertificateApproval(authorizer.clone())),
         Arc::new(certificate::CertificateSigning(authorizer.clone())),
+        Arc::new(pod_certificate::PodCertificateContent(authorizer.clone())),
+        Arc::new(trust_bundle::TrustBundleContent),
+        Arc::new(trust_bundle::ClusterTrustBundleAttest(authorizer.clone())),
         Arc::new(certificate::CertificateSubjectRestriction),
         Arc::new(default_class::DefaultIngressClass(core.clone())),
         Arc::new(pod_resize::PodResizeValidator(core.clone())),

@@ -30,7 +30,7 @@ fn definitions() -> Vec<(String, Value)> {
         api::autoscaling::v1: HorizontalPodAutoscaler Scale;
         api::autoscaling::v2: HorizontalPodAutoscaler;
         api::batch::v1: CronJob Job;
-        api::certificates::v1: CertificateSigningRequest;
+        api::certificates::v1: CertificateSigningRequest ClusterTrustBundle PodCertificateRequest;
         api::coordination::v1: Lease;
         api::core::v1: Binding ComponentStatus ConfigMap Endpoints Event LimitRange Namespace Node PersistentVolume
             PersistentVolumeClaim Pod PodTemplate ReplicationController ResourceQuota Secret Service ServiceAccount;
@@ -41,9 +41,10 @@ fn definitions() -> Vec<(String, Value)> {
         api::node::v1: RuntimeClass;
         api::policy::v1: Eviction PodDisruptionBudget;
         api::rbac::v1: ClusterRole ClusterRoleBinding Role RoleBinding;
-        api::resource::v1: DeviceClass ResourceClaim ResourceClaimTemplate ResourceSlice;
+        api::resource::v1: DeviceClass DeviceTaintRule ResourceClaim ResourceClaimTemplate ResourceSlice;
         api::scheduling::v1: PriorityClass;
         api::storage::v1: CSIDriver CSINode CSIStorageCapacity StorageClass VolumeAttachment VolumeAttributesClass;
+        api::storagemigration::v1: StorageVersionMigration;
         apiextensions_apiserver::pkg::apis::apiextensions::v1: CustomResourceDefinition;
         apimachinery::pkg::apis::meta::v1: APIGroupList APIResourceList APIVersions DeleteOptions Patch Status;
         apimachinery::pkg::version: Info;
@@ -65,15 +66,15 @@ const OTHERS: &[(&str, &str)] = &[
         "A span of time, such as 1m30s.",
     ),
     (
-        "io.k8s.metrics.pkg.apis.metrics.v1beta1.ContainerMetrics",
+        "io.k8s.metrics.pkg.apis.metrics.v1.ContainerMetrics",
         "What a container uses.",
     ),
     (
-        "io.k8s.metrics.pkg.apis.metrics.v1beta1.NodeMetrics",
+        "io.k8s.metrics.pkg.apis.metrics.v1.NodeMetrics",
         "What a node uses, all that runs on it together.",
     ),
     (
-        "io.k8s.metrics.pkg.apis.metrics.v1beta1.PodMetrics",
+        "io.k8s.metrics.pkg.apis.metrics.v1.PodMetrics",
         "What the containers of a pod use.",
     ),
 ];

@@ -30,8 +30,8 @@ pub struct Arguments {
     pub admission: Admission,
     pub audit: Audit,
     pub encryption: Encryption,
-    /// The enabled feature gates.
-    pub features: Vec<&'static str>,
+    /// The enabled beta versions, each as `GROUP/VERSION`.
+    pub beta_apis: Vec<&'static str>,
     pub identity: Identity,
     pub limits: Limits,
 }

@@ -155,7 +155,7 @@ pub(crate) fn api_server(settings: &mut Settings, text: &str) -> Result<(), Stri
     };
     for item in list.split(',').map(str::trim) {
         match item.split_once('=') {
-            Some((gate, _)) if !crate::apiserver::features::KNOWN.contains(&gate) => {
+            Some((gate, value)) if !crate::apiserver::features::is_in_effect(gate, value) => {
                 settings.note(format!("ignoring feature gate {gate}: it cannot be set"));
             }
             _ => api_server_argument(settings, &format!("feature-gates={item}"))?,

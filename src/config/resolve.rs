@@ -663,7 +663,6 @@ mod tests {
         assert_eq!(format!("{:?}", settings.node_ips), "[192.0.2.2]");
         assert_eq!(settings.pause_image.as_deref(), Some("pause.test/pause:1"));
         assert_eq!(settings.node_monitor_grace_period.unwrap().as_secs(), 20);
-        assert_eq!(settings.apiserver.features, ["MaxUnavailableStatefulSet"]);
         assert!(matches!(&settings.notices[..], [one] if one.contains("ImageVolume")));
 
         for (option, argument) in [

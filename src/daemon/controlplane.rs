@@ -145,8 +145,9 @@ impl ControlPlane {
         ca_rotation::warn_if_unfinished(&pki);
         let passwords = sampan_cluster::token::ensure(settings, pki.server_ca.certificate_pem())?;
         let keys = encryption::keys(settings)?;
-        let core = Core::open(store.clone(), Arc::new(Registry::builtin()), keys)
-            .context("cannot load the store")?;
+        let registry = Registry::with_beta_apis(&settings.apiserver.beta_apis);
+        let core =
+            Core::open(store.clone(), Arc::new(registry), keys).context("cannot load the store")?;
         let rotation = encryption::rotation(&core, &datastore);
         encryption::follow(settings, &rotation, shutdown)?;
         let legacy = Arc::new(LegacyTokens::new(
@@ -516,7 +517,6 @@ impl Front {
         let converter = Arc::new(Converter::new(Some(webhooks.clone())));
         let auditor = audit::auditor(settings)?;
         let hooks = Hooks {
-            features: settings.apiserver.features.clone(),
             admission: admission::chain(&admission::PluginDependencies {
                 core: &core,
                 authorizer: &authorizer,

@@ -53,7 +53,7 @@ fn settings_of_trial(given: Settings) -> Settings {
         ..defaults()
     };
     settings.apiserver.encryption = given.apiserver.encryption;
-    settings.apiserver.features = given.apiserver.features;
+    settings.apiserver.beta_apis = given.apiserver.beta_apis;
     // No authorizer is asked about `system:masters`. Join tokens and the certificates of nodes get nothing.
     settings.apiserver.access.modes = vec!["AlwaysDeny".to_owned()];
     settings.apiserver.admission.disabled_plugins =

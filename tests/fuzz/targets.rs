@@ -475,7 +475,6 @@ fn is_taken(def: &ResourceDef, mut sent: Value) -> bool {
         user: None,
         now: Default::default(),
         empties: &Default::default(),
-        features: &[],
     };
     let (strategy, mut object) = (&def.strategy, sent.clone());
     strategy.prepare_for_create(&context, &mut object);

@@ -5,9 +5,6 @@ use std::path::Path;
 
 use crate::support::cargo_metadata;
 
-/// Only kinds of beta versions use it.
-const UNUSED: &str = "meta.v1.GroupResource.";
-
 /// Each field as `group.version.Type.field`.
 fn fields_in_table() -> BTreeSet<String> {
     let (mut fields, mut owner) = (BTreeSet::new(), "");
@@ -69,7 +66,6 @@ fn the_table_has_every_stable_field_of_the_served_version() {
         "the source of k8s-openapi has another layout"
     );
 
-    let mut missing = &upstream - &fields_in_table();
-    missing.retain(|field| !field.starts_with(UNUSED));
+    let missing = &upstream - &fields_in_table();
     assert!(missing.is_empty(), "types.txt lacks {missing:#?}");
 }

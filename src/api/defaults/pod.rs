@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::Rule;
 use crate::meta::{
-    at, at_mut, boolean, default, default_text, entries, get, integer, items_mut, set, text,
+    at, at_mut, boolean, default, default_text, entries, get, integer, items, items_mut, set, text,
 };
 use crate::quantity::Quantity;
 use crate::quota;
@@ -43,7 +43,6 @@ fn pod(pod: &mut Value) {
             requests_from_limits(container);
         }
     }
-    pod_level_resources(spec);
     default(spec, "enableServiceLinks", true);
     if boolean(spec, &["hostNetwork"]) {
         for list in ["containers", "initContainers"] {
@@ -85,7 +84,8 @@ fn requests_from_limits(container: &mut Value) {
 }
 
 /// Defaults omitted pod-level resources from those of the containers, or else from the pod's limits.
-fn pod_level_resources(spec: &mut Value) {
+/// Runs after admission, which may add containers.
+pub fn pod_level_resources(spec: &mut Value) {
     let says = |own: &Value, list| entries(own, &[list]).next().is_some();
     let own = get(spec, "resources");
     if !says(own, "limits") && !says(own, "requests") {
@@ -104,9 +104,6 @@ fn pod_level_resources(spec: &mut Value) {
             fill(own, ["limits", &name], sum.to_string().into());
         }
     }
-    if !says(own, "limits") {
-        return;
-    }
     for (name, sum) in quota::requests(&parts) {
         if is_basic(&name) {
             fill(own, ["requests", &name], sum.to_string().into());
@@ -115,6 +112,17 @@ fn pod_level_resources(spec: &mut Value) {
     for (name, limit) in entries(&own.clone(), &["limits"]) {
         if is_basic(name) || is_hugepages(name) {
             fill(own, ["requests", name], limit.clone());
+        }
+    }
+
+    // The pod has a limit if all its containers have one.
+    for (name, sum) in quota::limits(&parts) {
+        let lists = ["containers", "initContainers"].into_iter();
+        let mut containers = lists.flat_map(|list| items(&parts, &["spec", list]));
+        if containers.all(|container| !at(container, &["resources", "limits", &name]).is_null())
+            && let Ok(request) = text(own, &["requests", &name]).parse::<Quantity>()
+        {
+            fill(own, ["limits", &name], request.max(sum).to_string().into());
         }
     }
 }

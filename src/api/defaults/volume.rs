@@ -85,4 +85,5 @@ fn csi_driver(spec: &mut Value) {
     }
     default(spec, "requiresRepublish", false);
     default(spec, "seLinuxMount", false);
+    default(spec, "preventPodSchedulingIfMissing", false);
 }

@@ -11,25 +11,22 @@ use crate::strategy::Context;
 type Group = &'static [&'static [&'static str]];
 
 /// Fields of a pod's spec.
+#[rustfmt::skip]
 const POD: &[Group] = &[
     &[&["schedulingGroup"]],
+    &[&["evictionResponders"]],
     SIGNALS,
-    &[&[
-        "volumes",
-        "*",
-        "projected",
-        "sources",
-        "*",
-        "clusterTrustBundle",
-    ]],
-    &[&[
-        "volumes",
-        "*",
-        "projected",
-        "sources",
-        "*",
-        "podCertificate",
-    ]],
+    &[&["volumes", "*", "emptyDir", "mode"]],
+    &[
+        &["volumes", "*", "*", "defaultUser"],
+        &["volumes", "*", "*", "items", "*", "user"],
+        &["volumes", "*", "projected", "sources", "*", "*", "user"],
+        &["volumes", "*", "projected", "sources", "*", "*", "items", "*", "user"],
+    ],
+    // These begin with any container of any of the three lists.
+    &[&["*", "*", "volumeMounts", "*", "bindMountOptions"]],
+    &[&["*", "*", "*", "grpc", "mode"]],
+    &[&["*", "*", "*", "httpGet", "protocol"], &["*", "*", "lifecycle", "*", "httpGet", "protocol"]],
 ];
 const SIGNALS: Group = &[
     &["containers", "*", "lifecycle", "stopSignal"],
@@ -38,7 +35,7 @@ const SIGNALS: Group = &[
 ];
 
 /// The path of the pod spec in each kind.
-const PODS: &[(&str, &str, &[&str])] = &[
+pub(super) const PODS: &[(&str, &str, &[&str])] = &[
     ("", "Pod", &["spec"]),
     ("", "PodTemplate", &["template", "spec"]),
     ("", "ReplicationController", TEMPLATE),
@@ -55,57 +52,41 @@ const PODS: &[(&str, &str, &[&str])] = &[
 ];
 const TEMPLATE: &[&str] = &["spec", "template", "spec"];
 
-/// Fields whose feature gate can be enabled: gate, group, kind, fields.
-const SWITCHED: &[(&str, &str, &str, Group)] = &[(
-    "MaxUnavailableStatefulSet",
-    "apps",
-    "StatefulSet",
-    &[&["spec", "updateStrategy", "rollingUpdate", "maxUnavailable"]],
-)];
+const RESOURCE: &str = "resource.k8s.io";
 
 /// Fields of other kinds.
+#[rustfmt::skip]
 const OTHERS: &[(&str, &str, Group)] = &[
-    (
-        "",
-        "Pod",
-        &[&["status", "nodeAllocatableResourceClaimStatuses"]],
-    ),
-    (
-        "",
-        "Pod",
-        &[&["status", "*", "*", "volumeMounts", "*", "volumeStatus"]],
-    ),
-    (
-        "discovery.k8s.io",
-        "EndpointSlice",
-        &[&["endpoints", "*", "deprecatedTopology"]],
-    ),
+    ("", "Node", &[&["spec", "podPreemptionPolicy"]]),
+    ("", "PersistentVolumeClaim", &[&["status", "healthStatus"]]),
+    ("", "Pod", &[&["status", "nodeAllocatableResourceClaimStatuses"]]),
+    ("", "Pod", &[&["status", "volumeHealth"]]),
+    ("", "Pod", &[&["status", "*", "*", "volumeMounts", "*", "volumeStatus"]]),
+    ("batch", "CronJob", &[&["spec", "jobTemplate", "spec", "scheduling"]]),
+    ("batch", "Job", &[&["spec", "scheduling"]]),
+    ("discovery.k8s.io", "EndpointSlice", &[&["endpoints", "*", "deprecatedTopology"]]),
     ("coordination.k8s.io", "Lease", &[&["spec", "strategy"]]),
-    (
-        "coordination.k8s.io",
-        "Lease",
-        &[&["spec", "preferredHolder"]],
-    ),
-    (
-        "resource.k8s.io",
-        "ResourceSlice",
-        &[&["spec", "devices", "*", "nodeAllocatableResourceMappings"]],
-    ),
-    (
-        "resource.k8s.io",
-        "ResourceSlice",
-        &[
-            &["spec", "devices", "*", "attributes", "*", "bools"],
-            &["spec", "devices", "*", "attributes", "*", "ints"],
-            &["spec", "devices", "*", "attributes", "*", "strings"],
-            &["spec", "devices", "*", "attributes", "*", "versions"],
-        ],
-    ),
-    (
-        "storage.k8s.io",
-        "CSIDriver",
-        &[&["spec", "preventPodSchedulingIfMissing"]],
-    ),
+    ("coordination.k8s.io", "Lease", &[&["spec", "preferredHolder"]]),
+    (RESOURCE, "ResourceClaim", &[&["status", "allocation", "devices", "results", "*", "skipNodeOperations"]]),
+    (RESOURCE, "ResourceClaim", &[
+        &["spec", "devices", "requests", "*", "exactly", "derivedAttributes"],
+        &["spec", "devices", "requests", "*", "firstAvailable", "*", "derivedAttributes"],
+    ]),
+    (RESOURCE, "ResourceClaimTemplate", &[
+        &["spec", "spec", "devices", "requests", "*", "exactly", "derivedAttributes"],
+        &["spec", "spec", "devices", "requests", "*", "firstAvailable", "*", "derivedAttributes"],
+    ]),
+    (RESOURCE, "ResourceSlice", &[&["spec", "partitionTypeAttribute"]]),
+    (RESOURCE, "ResourceSlice", &[&["spec", "skipNodeOperations"]]),
+    (RESOURCE, "ResourceSlice", &[&["spec", "devices", "*", "nodeAllocatableResources"]]),
+    (RESOURCE, "ResourceSlice", &[&["spec", "devices", "*", "consumesCounters", "*", "compatibilityGroups"]]),
+    (RESOURCE, "ResourceSlice", &[
+        &["spec", "devices", "*", "attributes", "*", "bools"],
+        &["spec", "devices", "*", "attributes", "*", "ints"],
+        &["spec", "devices", "*", "attributes", "*", "strings"],
+        &["spec", "devices", "*", "attributes", "*", "versions"],
+    ]),
+    ("storage.k8s.io", "CSINode", &[&["status", "storageHealth"]]),
 ];
 
 /// Calls `act` with all parents of the field that the path names.
@@ -139,7 +120,7 @@ fn parents_mut(value: &mut Value, path: &[&str], act: &mut dyn FnMut(&mut Value)
     }
 }
 
-fn has(value: &Value, path: &[&str]) -> bool {
+pub(super) fn has(value: &Value, path: &[&str]) -> bool {
     let mut found = false;
     if let Some(field) = path.last() {
         parents(value, path, &mut |parent| {
@@ -162,7 +143,7 @@ fn remove(value: &mut Value, path: &[&str]) {
 
 /// Returns whether any field was dropped.
 fn drop_group(object: &mut Value, old: &Value, group: Group) -> bool {
-    if group.iter().any(|path| has(old, path)) || !group.iter().any(|path| has(object, path)) {
+    if !group.iter().any(|path| has(object, path)) || group.iter().any(|path| has(old, path)) {
         return false;
     }
     for path in group {
@@ -186,16 +167,7 @@ fn drop_empty_lifecycles(spec: &mut Value) {
 
 /// Drops the gated fields from an object that a client sent; `old` is null for a create.
 pub(super) fn apply(context: &Context<'_>, object: &mut Value, old: &Value) {
-    let (group, kind) = (context.def.group(), &*context.def.kind);
-    drop_fields(group, kind, object, old);
-    for (gate, _, _, fields) in SWITCHED
-        .iter()
-        .filter(|row| (row.1, row.2) == (group, kind))
-    {
-        if !context.features.contains(gate) {
-            drop_group(object, old, fields);
-        }
-    }
+    drop_fields(context.def.group(), &context.def.kind, object, old);
 }
 
 fn drop_fields(group: &str, kind: &str, object: &mut Value, old: &Value) {
@@ -222,6 +194,18 @@ fn drop_fields(group: &str, kind: &str, object: &mut Value, old: &Value) {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn wildcards_spare_stable_fields_of_the_same_name() {
+        let mut pod = json!({"spec": {
+            "initContainers": [{"startupProbe": {"httpGet": {"protocol": "HTTP2"}}, "ports": [{"protocol": "UDP"}]}],
+            "volumes": [{"secret": {"defaultUser": 1, "items": [{"user": 1, "mode": 1}]}}, {"rbd": {"user": "u"}}]}});
+        drop_fields("", "Pod", &mut pod, &Value::Null);
+        let expected = json!({"spec": {
+            "initContainers": [{"startupProbe": {"httpGet": {}}, "ports": [{"protocol": "UDP"}]}],
+            "volumes": [{"secret": {"items": [{"mode": 1}]}}, {"rbd": {"user": "u"}}]}});
+        assert_eq!(pod, expected);
+    }
 
     #[test]
     fn fields_go_unless_they_were_there() {

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::Kind;
+use crate::defaults::pod_level_resources;
 use crate::meta::{self, at, get, integer, items, items_mut, text};
 use crate::quantity::Quantity;
 use crate::strategy::{self, Context, Grace, copy_member};
@@ -20,6 +21,7 @@ pub(super) const POD: Kind = Kind {
 
 fn prepare_create(context: &Context<'_>, pod: &mut Value) {
     strategy::start_generation(context, pod);
+    pod_level_resources(&mut pod["spec"]);
     pod["status"] = json!({"phase": "Pending", "qosClass": qos_class(pod)});
     if !items(pod, &["spec", "schedulingGates"]).is_empty() {
         pod["status"]["conditions"] = json!([{
@@ -48,9 +50,16 @@ fn adopt_app_armor(pod: &mut Value) {
 }
 
 fn prepare_update(context: &Context<'_>, pod: &mut Value, old: &Value) {
+    // A client that predates pod-level resources omits them.
+    if at(pod, &["spec", "resources"]).is_null() {
+        copy_member(&mut pod["spec"], &old["spec"], "resources");
+    }
     match context.subresource {
         "ephemeralcontainers" => only_spec_member(pod, old, "ephemeralContainers"),
-        "resize" => only_resources(pod, old),
+        "resize" => {
+            only_resources(pod, old);
+            pod_level_resources(&mut pod["spec"]);
+        }
         _ => {}
     }
     copy_member(pod, old, "status");
@@ -73,6 +82,10 @@ fn prepare_status(context: &Context<'_>, pod: &mut Value, old: &Value) {
     }
     keep_empty(pod, old, "qosClass");
     keep_empty(pod, old, "observedGeneration");
+    keep_empty(pod, old, "extendedResourceClaimStatus");
+    if context.empties.at("status.resourceClaimStatuses").is_none() {
+        keep_empty(pod, old, "resourceClaimStatuses");
+    }
     keep_condition_generations(pod, old);
 }
 
@@ -191,7 +204,8 @@ pub fn qos_class(pod: &Value) -> &'static str {
     let mut guaranteed = true;
     let spec = get(pod, "spec");
     let pod_level = get(spec, "resources");
-    if pod_level.is_object() {
+    let is_set = |list| meta::entries(pod_level, &[list]).next().is_some();
+    if is_set("requests") || is_set("limits") {
         rate(pod_level, &mut any, &mut guaranteed);
     } else {
         for list in ["containers", "initContainers"] {

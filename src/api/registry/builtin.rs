@@ -53,6 +53,7 @@ pub struct BuiltinResource {
     kind: &'static str,
     plural: &'static str,
     also: Option<(&'static str, &'static str)>,
+    beta: Option<&'static str>,
     cluster: bool,
     short: &'static [&'static str],
     categories: &'static [&'static str],
@@ -76,6 +77,7 @@ const fn row(
         kind,
         plural,
         also: None,
+        beta: None,
         cluster: false,
         short: &[],
         categories: &[],
@@ -102,6 +104,12 @@ impl BuiltinResource {
     /// Served under a second group or version, stored once.
     const fn also(mut self, group: &'static str, version: &'static str) -> Self {
         self.also = Some((group, version));
+        self
+    }
+
+    /// Also served in this version, if it is enabled.
+    const fn beta(mut self, version: &'static str) -> Self {
+        self.beta = Some(version);
         self
     }
 
@@ -145,7 +153,8 @@ impl BuiltinResource {
         self
     }
 
-    pub fn build(&self) -> ResourceDef {
+    /// `beta_apis` lists the enabled beta versions, each as `GROUP/VERSION`.
+    pub fn build(&self, beta_apis: &[&str]) -> ResourceDef {
         let served = |group: &'static str, version: &'static str| ServedVersion {
             group: Name::Borrowed(group),
             version: Name::Borrowed(version),
@@ -153,6 +162,9 @@ impl BuiltinResource {
         };
         let mut versions = vec![served(self.group, self.version)];
         versions.extend(self.also.map(|(group, version)| served(group, version)));
+        let beta = self.beta.map(|version| served(self.group, version));
+        versions.extend(beta.filter(|beta| beta_apis.contains(&&*beta.api_version())));
+
         ResourceDef {
             plural: Name::Borrowed(self.plural),
             singular: Name::Owned(self.kind.to_lowercase()),
@@ -239,12 +251,14 @@ pub const BUILTIN_RESOURCES: &[BuiltinResource] = &[
     row("authorization.k8s.io", "v1", "SelfSubjectRulesReview", "selfsubjectrulesreviews").cluster().verbs(CREATE),
     row("authorization.k8s.io", "v1", "SubjectAccessReview", "subjectaccessreviews").cluster().verbs(CREATE),
     // autoscaling
-    row("autoscaling", "v2", "HorizontalPodAutoscaler", "horizontalpodautoscalers").also("autoscaling", "v1").short(&["hpa"]).categories(&["all"]).subresources(&[own("status")]),
+    row("autoscaling", "v2", "HorizontalPodAutoscaler", "horizontalpodautoscalers").also("autoscaling", "v1").short(&["hpa"]).categories(&["all"]).subresources(&[own("status")]).generations(),
     // batch
     row("batch", "v1", "CronJob", "cronjobs").short(&["cj"]).categories(&["all"]).subresources(&[own("status")]).generations(),
     row("batch", "v1", "Job", "jobs").categories(&["all"]).subresources(&[own("status")]).generations().selectable(&["status.successful"]),
     // certificates.k8s.io
     row("certificates.k8s.io", "v1", "CertificateSigningRequest", "certificatesigningrequests").cluster().short(&["csr"]).subresources(&[own("approval"), own("status")]).selectable(&["spec.signerName"]),
+    row("certificates.k8s.io", "v1", "ClusterTrustBundle", "clustertrustbundles").beta("v1beta1").cluster().selectable(&["spec.signerName"]),
+    row("certificates.k8s.io", "v1", "PodCertificateRequest", "podcertificaterequests").beta("v1beta1").subresources(&[own("status")]).selectable(&["spec.signerName", "spec.podName", "spec.nodeName"]),
     // networking.k8s.io
     row("networking.k8s.io", "v1", "IngressClass", "ingressclasses").cluster().generations(),
     row("networking.k8s.io", "v1", "Ingress", "ingresses").short(&["ing"]).subresources(&[own("status")]).generations(),
@@ -284,12 +298,15 @@ pub const BUILTIN_RESOURCES: &[BuiltinResource] = &[
     row("discovery.k8s.io", "v1", "EndpointSlice", "endpointslices").generations(),
     // resource.k8s.io
     row("resource.k8s.io", "v1", "DeviceClass", "deviceclasses").cluster().generations(),
+    row("resource.k8s.io", "v1", "DeviceTaintRule", "devicetaintrules").cluster().subresources(&[own("status")]).generations(),
     row("resource.k8s.io", "v1", "ResourceClaim", "resourceclaims").subresources(&[own("status")]),
     row("resource.k8s.io", "v1", "ResourceClaimTemplate", "resourceclaimtemplates"),
-    row("resource.k8s.io", "v1", "ResourceSlice", "resourceslices").cluster().generations().selectable(&["spec.nodeName", "spec.driver"]),
+    row("resource.k8s.io", "v1", "ResourceSlice", "resourceslices").cluster().generations().selectable(&["spec.nodeName", "spec.driver", "spec.pool.name"]),
+    // storagemigration.k8s.io
+    row("storagemigration.k8s.io", "v1", "StorageVersionMigration", "storageversionmigrations").cluster().subresources(&[own("status")]),
     // metrics.k8s.io: computed on request, never stored
-    row("metrics.k8s.io", "v1beta1", "NodeMetrics", "nodes").cluster().verbs(READ),
-    row("metrics.k8s.io", "v1beta1", "PodMetrics", "pods").verbs(READ),
+    row("metrics.k8s.io", "v1", "NodeMetrics", "nodes").also("metrics.k8s.io", "v1beta1").cluster().verbs(READ),
+    row("metrics.k8s.io", "v1", "PodMetrics", "pods").also("metrics.k8s.io", "v1beta1").verbs(READ),
     // flowcontrol.apiserver.k8s.io
     row("flowcontrol.apiserver.k8s.io", "v1", "FlowSchema", "flowschemas").cluster().subresources(&[own("status")]).generations(),
     row("flowcontrol.apiserver.k8s.io", "v1", "PriorityLevelConfiguration", "prioritylevelconfigurations").cluster().subresources(&[own("status")]).generations(),

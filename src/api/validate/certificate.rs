@@ -79,7 +79,7 @@ pub(crate) fn request(request: &Value, errors: &mut ErrorList) {
 }
 
 /// `example.com/signer-name`.
-fn signer_name(name: &str, path: &Path<'_>, errors: &mut ErrorList) {
+pub(super) fn signer_name(name: &str, path: &Path<'_>, errors: &mut ErrorList) {
     const FORM: &str =
         "must be a fully qualified domain and path of the form 'example.com/signer-name'";
     if name.is_empty() {

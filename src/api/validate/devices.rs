@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::volume::csi_driver_name;
-use super::{dns_label, dns_subdomain, immutable, label_name, one_of};
+use super::{dns_label, dns_subdomain, label_name, one_of, same_spec};
 use crate::devices::{Selector, is_too_complex};
 use crate::field::{ErrorList, Path};
 use crate::meta::{at, get, integer, items, text};
@@ -305,10 +305,6 @@ pub(crate) fn claim(claim: &Value, errors: &mut ErrorList) {
     claim_spec(get(claim, "spec"), &SPEC, errors);
 }
 
-pub(crate) fn claim_update(new: &Value, old: &Value, errors: &mut ErrorList) {
-    immutable(get(new, "spec"), get(old, "spec"), &SPEC, errors);
-}
-
 /// Metadata fields that a template must not set, with upstream's names.
 const NOT_IN_TEMPLATE: &[(&str, &str)] = &[
     ("name", "name"),
@@ -354,7 +350,7 @@ pub(crate) fn claim_template(template: &Value, errors: &mut ErrorList) {
 
 pub(crate) fn claim_template_update(new: &Value, old: &Value, errors: &mut ErrorList) {
     claim_template(new, errors);
-    claim_update(new, old, errors);
+    same_spec(new, old, errors);
 }
 
 pub(crate) fn class(class: &Value, errors: &mut ErrorList) {

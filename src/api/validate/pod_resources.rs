@@ -138,10 +138,6 @@ fn of_pod(new: &Value, old: &Value, errors: &mut ErrorList) {
         at(old, &["spec", "resources"]),
     );
     let path = SPEC.child("resources");
-    if !then.is_null() && now.is_null() {
-        errors.forbidden(&path, "pod-level resources cannot be removed");
-        return;
-    }
     for list in ["requests", "limits"] {
         if removed(now, then, list) {
             let why = format!("pod-level resource {list} cannot be removed");

@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use super::{
     access, admission, allocation, certificate, core, devices, drivers, flow, job, job_status,
-    network, node, pod, pod_status, pod_update, scaling, service, slices, statuses, storage,
-    various, warning, workload,
+    migration, network, node, pod, pod_certificate, pod_status, pod_update, same_spec, scaling,
+    service, slices, statuses, storage, trust_bundle, various, warning, workload,
 };
 use crate::custom::definition;
 use crate::field::ErrorList;
@@ -406,6 +406,16 @@ const RULES: &[(&str, &str, &Rules)] = &[
     ("batch", "CronJob", &CRON_JOB),
     ("batch", "Job", &JOB),
     ("certificates.k8s.io", "CertificateSigningRequest", &REQUEST),
+    (
+        "certificates.k8s.io",
+        "ClusterTrustBundle",
+        &Rules::with(trust_bundle::create, trust_bundle::update),
+    ),
+    (
+        "certificates.k8s.io",
+        "PodCertificateRequest",
+        &Rules::all(pod_certificate::create, same_spec, pod_certificate::status),
+    ),
     ("coordination.k8s.io", "Lease", &Rules::of(various::lease)),
     (
         "discovery.k8s.io",
@@ -464,8 +474,16 @@ const RULES: &[(&str, &str, &Rules)] = &[
     (RESOURCE, "DeviceClass", &Rules::of(devices::class)),
     (
         RESOURCE,
+        "DeviceTaintRule",
+        &Rules {
+            status: |new, _, errors| slices::taint_rule_status(new, errors),
+            ..Rules::of(slices::taint_rule)
+        },
+    ),
+    (
+        RESOURCE,
         "ResourceClaim",
-        &Rules::all(devices::claim, devices::claim_update, allocation::status),
+        &Rules::all(devices::claim, same_spec, allocation::status),
     ),
     (
         RESOURCE,
@@ -522,6 +540,11 @@ const RULES: &[(&str, &str, &Rules)] = &[
         STORAGE,
         "VolumeAttributesClass",
         &Rules::with(storage::attributes, storage::attributes_update),
+    ),
+    (
+        "storagemigration.k8s.io",
+        "StorageVersionMigration",
+        &Rules::all(migration::create, same_spec, migration::status),
     ),
 ];
 

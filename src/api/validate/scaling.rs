@@ -62,8 +62,8 @@ pub(crate) fn autoscaler(autoscaler: &Value, errors: &mut ErrorList) {
     let least = integer(spec, &["minReplicas"]);
     let most = integer(spec, &["maxReplicas"]).unwrap_or(0);
     let most_path = SPEC.child("maxReplicas");
-    if let Some(least) = least.filter(|least| *least < 1) {
-        let why = "must be greater than or equal to 1";
+    if let Some(least) = least.filter(|least| *least < 0) {
+        let why = "must be greater than or equal to 0";
         errors.invalid(&SPEC.child("minReplicas"), least, why);
     }
     if most == 0 {

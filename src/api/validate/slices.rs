@@ -1,4 +1,4 @@
-//! Devices that drivers publish: `ResourceSlice`.
+//! Devices that drivers publish: `ResourceSlice`, and the `DeviceTaintRule` that taints them.
 
 use serde_json::Value;
 
@@ -218,6 +218,31 @@ fn taint(taint: &Value, path: &Path<'_>, errors: &mut ErrorList) {
             &path.child("effect"),
             errors,
         ),
+    }
+}
+
+pub(super) fn taint_rule(rule: &Value, errors: &mut ErrorList) {
+    let path = SPEC.child("deviceSelector");
+    let selected = |field| at(rule, &["spec", "deviceSelector", field]).as_str();
+    if let Some(driver) = selected("driver") {
+        super::volume::csi_driver_name(driver, &path.child("driver"), errors);
+    }
+    if let Some(pool) = selected("pool") {
+        pool_name(pool, &path.child("pool"), errors);
+    }
+    if let Some(device) = selected("device") {
+        dns_label(device, &path.child("device"), errors);
+    }
+    taint(at(rule, &["spec", "taint"]), &SPEC.child("taint"), errors);
+}
+
+pub(super) fn taint_rule_status(rule: &Value, errors: &mut ErrorList) {
+    const MAX_CONDITIONS: usize = 8;
+    let path = Path::new("status.conditions");
+    let conditions = items(rule, &["status", "conditions"]);
+    super::condition::all(conditions, &path, errors);
+    if conditions.len() > MAX_CONDITIONS {
+        errors.too_many(&path, conditions.len(), MAX_CONDITIONS);
     }
 }
 

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
+use super::certificate::signer_name;
 use super::container::{field_reference, resource_reference};
-use super::sources;
+use super::trust_bundle::name_errors;
 use super::{dns_label, label_selector, one_of, required_text};
+use super::{pod_certificate, sources};
 use crate::field::{ErrorList, Path};
 use crate::meta::{get, items, text};
 use crate::names;
@@ -390,8 +392,36 @@ fn projection<'v>(
         let target = text(bundle, &["path"]);
         taken.take(target, target, volume, errors);
     }
+    let certificate = get(part, "podCertificate");
+    if !certificate.is_null() {
+        count += 1;
+        let at = path.child("podCertificate");
+        pod_certificate::projection(certificate, &at, errors);
+        certificate_paths(certificate, volume, &at, taken, errors);
+    }
     if count > 1 {
         errors.forbidden(path, "may not specify more than 1 volume type per source");
+    }
+}
+
+fn certificate_paths<'v>(
+    source: &'v Value,
+    volume: &Path<'_>,
+    path: &Path<'_>,
+    taken: &mut ProjectedPaths<'v>,
+    errors: &mut ErrorList,
+) {
+    let fields = ["credentialBundlePath", "keyPath", "certificateChainPath"];
+    if fields.iter().all(|field| text(source, &[field]).is_empty()) {
+        let why = "specify at least one of credentialBundlePath, keyPath, and certificateChainPath";
+        errors.required(path, why);
+    }
+    for field in fields {
+        let target = text(source, &[field]);
+        if !target.is_empty() {
+            local_path(target, &path.child(field), errors);
+            taken.take(target, target, volume, errors);
+        }
     }
 }
 
@@ -433,6 +463,11 @@ fn trust_bundle(bundle: &Value, path: &Path<'_>, errors: &mut ErrorList) {
             if name.is_empty() {
                 errors.required(&path.child("name"), "must be a valid object name");
             }
+            let signer = name.rsplit_once(':').map_or("", |(signer, _)| signer);
+            for why in name_errors(name, signer) {
+                let why = format!("not a valid clustertrustbundlename: {why}");
+                errors.invalid(&path.child("name"), name, why);
+            }
             if !selector.is_null() {
                 let why = "labelSelector must be unset if name is specified";
                 errors.invalid(&path.child("labelSelector"), selector.clone(), why);
@@ -442,6 +477,7 @@ fn trust_bundle(bundle: &Value, path: &Path<'_>, errors: &mut ErrorList) {
             if signer.is_empty() {
                 errors.required(&path.child("signerName"), "must be a valid signer name");
             }
+            signer_name(signer, &path.child("signerName"), errors);
             label_selector(selector, &path.child("labelSelector"), errors);
         }
         (None, None) => errors.required(path, "either name or signerName must be specified"),

@@ -11,7 +11,7 @@ use super::{forbidden, permitted};
 use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
 use crate::request::{Authorizer, ResourceAttributes};
 
-const GROUP: &str = "certificates.k8s.io";
+pub(super) const GROUP: &str = "certificates.k8s.io";
 const PLURAL: &str = "certificatesigningrequests";
 
 fn is_request(request: &AdmissionRequest<'_>, subresource: &str) -> bool {
@@ -21,7 +21,7 @@ fn is_request(request: &AdmissionRequest<'_>, subresource: &str) -> bool {
 }
 
 /// Whether the user is allowed `verb` on a signer, by its full name or its domain.
-fn may(
+pub(super) fn may(
     authorizer: &dyn Authorizer,
     request: &AdmissionRequest<'_>,
     verb: &str,

@@ -16,6 +16,7 @@ use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
 use crate::registry::server::Core;
 use crate::request::{Authorizer, ResourceAttributes};
 
+mod pod_certificate;
 mod references;
 
 const MIRROR: &str = "kubernetes.io/config.mirror";
@@ -92,6 +93,9 @@ impl NodeRestriction {
             ("storage.k8s.io", "csinodes") => csi_node(node, request),
             ("resource.k8s.io", "resourceslices") => resource_slice(node, request),
             ("certificates.k8s.io", "certificatesigningrequests") => signing_request(node, request),
+            ("certificates.k8s.io", "podcertificaterequests") => {
+                self.pod_certificate(node, request)
+            }
             _ => Ok(()),
         }
     }

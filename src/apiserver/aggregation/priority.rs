@@ -43,6 +43,7 @@ pub fn version_priority(group: &str, version: &str) -> i32 {
     match (group, version) {
         ("", _) => 1,
         ("autoscaling", "v2") => 30,
+        ("certificates.k8s.io", "v1beta1") => 9,
         ("flowcontrol.apiserver.k8s.io" | "resource.k8s.io", "v1") => 21,
         _ if group_priority(group) == OTHERS => 100,
         _ => 15,

@@ -37,7 +37,7 @@ impl NodeAuthorizer {
             rules,
         });
         type Apply = fn(&Graph, &super::ObjectChange);
-        let followed: [(&str, &str, Apply); 5] = [
+        let followed: [(&str, &str, Apply); 6] = [
             ("", "pods", Graph::pod_changed),
             ("", "persistentvolumes", Graph::volume_changed),
             (
@@ -46,6 +46,11 @@ impl NodeAuthorizer {
                 Graph::attachment_changed,
             ),
             ("resource.k8s.io", "resourceslices", Graph::slice_changed),
+            (
+                "certificates.k8s.io",
+                "podcertificaterequests",
+                Graph::certificate_request_changed,
+            ),
             ("resource.k8s.io", "resourceclaims", |_, _| {}),
         ];
         for (group, resource, apply) in followed {
@@ -83,6 +88,9 @@ impl NodeAuthorizer {
             ("coordination.k8s.io", "leases") => lease(node, verb, resource),
             ("storage.k8s.io", "csinodes") => csi_node(node, verb, resource),
             ("resource.k8s.io", "resourceslices") => self.slice(node, verb, resource),
+            ("certificates.k8s.io", "podcertificaterequests") => {
+                self.certificate_request(node, verb, resource)
+            }
             ("", "nodes") => own_node(node, verb, resource),
             ("", "pods") => self.pod(node, verb, resource),
             _ => self.by_rules(attributes),
@@ -183,6 +191,27 @@ impl NodeAuthorizer {
             _ => deny(
                 "only the following verbs are allowed for a ResourceSlice: get, watch, list, create, update, patch, delete, deletecollection",
             ),
+        }
+    }
+
+    fn certificate_request(
+        &self,
+        node: &str,
+        verb: &str,
+        resource: &ResourceAttributes<'_>,
+    ) -> Verdict {
+        if !resource.subresource.is_empty() {
+            return deny("nodes may not access the status subresource of PodCertificateRequests");
+        }
+        match verb {
+            // NodeRestriction checks the content.
+            "create" => Ok(()),
+            "get" => self.related(node, ObjectKind::PodCertificateRequest, resource),
+            "list" | "watch" if selects(resource, "spec.nodeName", node) => Ok(()),
+            "list" | "watch" => {
+                deny("can only list/watch podcertificaterequests with nodeName field selector")
+            }
+            _ => Err(format!("nodes may not {verb} podcertificaterequests")),
         }
     }
 

@@ -37,11 +37,13 @@ impl Descriptions {
 
     /// The descriptions of a type; empty if it is unknown.
     pub(super) fn of(&self, name: &str) -> Type<'_> {
+        // The beta types that are served equal their stable ones.
+        let name = name.replace(".v1beta1.", ".v1.");
         let lines = |range: &Range<usize>| &self.text[range.clone()];
         let name_of = |range: &Range<usize>| lines(range).split('\t').next().unwrap_or_default();
         let found = self
             .types
-            .binary_search_by(|range| name_of(range).cmp(name));
+            .binary_search_by(|range| name_of(range).cmp(name.as_str()));
         Type(found.map_or("", |index| lines(&self.types[index])))
     }
 }

@@ -174,7 +174,6 @@ impl Call {
             user: Some(&self.user),
             now: self.now,
             empties: &self.empties,
-            features: self.server.features(),
         }
     }
 

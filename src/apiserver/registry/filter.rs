@@ -202,6 +202,8 @@ fn unsupported(def: &ResourceDef, field: &str) -> String {
             def.storage_gvk()
         ),
         "CertificateSigningRequest"
+        | "ClusterTrustBundle"
+        | "PodCertificateRequest"
         | "Event"
         | "Namespace"
         | "Node"

@@ -306,8 +306,6 @@ pub trait Delegate: Send + Sync + 'static {
 #[derive(Default)]
 pub struct Hooks {
     pub admission: Chain,
-    /// Feature gates that are switched on against their default.
-    pub features: Vec<&'static str>,
     pub subresources: Vec<Arc<dyn Subresource>>,
     pub virtuals: Vec<Arc<dyn Virtual>>,
     pub reserves: Vec<Arc<dyn Reserve>>,

@@ -223,7 +223,6 @@ struct Inner {
     core: Arc<Core>,
     authorizer: Arc<dyn Authorizer>,
     admission: Chain,
-    features: Vec<&'static str>,
     subresources: HashMap<SubresourceKey, Arc<dyn Subresource>>,
     virtuals: HashMap<(String, String), Arc<dyn Virtual>>,
     reserves: HashMap<(String, String), Arc<dyn Reserve>>,
@@ -268,7 +267,6 @@ impl ApiServer {
                 core,
                 authorizer,
                 admission: hooks.admission,
-                features: hooks.features,
                 subresources,
                 virtuals,
                 reserves,
@@ -288,10 +286,6 @@ impl ApiServer {
 
     pub fn admission(&self) -> &Chain {
         &self.inner.admission
-    }
-
-    pub fn features(&self) -> &[&'static str] {
-        &self.inner.features
     }
 
     /// The converter for custom resources.

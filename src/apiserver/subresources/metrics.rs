@@ -25,7 +25,6 @@ use crate::streams::Relay;
 use scraper::{NodeScraper, Usage};
 
 const GROUP: &str = "metrics.k8s.io";
-const API_VERSION: &str = "metrics.k8s.io/v1beta1";
 
 pub(super) struct ResourceMetrics(Arc<NodeScraper>);
 
@@ -52,16 +51,22 @@ impl Virtual for ResourceMetrics {
             let is_of_pods = def.is_namespaced();
             let plain = HandlerCall::new(server, def, request)?.only(&[Verb::Get, Verb::List])?;
             let objects = subjects(&plain).await?;
-            let found = match is_of_pods {
-                true => of_pods(&looks, &objects).await,
-                false => of_nodes(&looks, &objects).await,
+            let mut found = if is_of_pods {
+                of_pods(&looks, &objects).await
+            } else {
+                of_nodes(&looks, &objects).await
             };
+            let api_version = plain.call.version.api_version();
+            for item in &mut found {
+                item["apiVersion"] = api_version.as_str().into();
+            }
+
             if plain.call.verb == Verb::List {
                 let items = found.iter().map(|item| Bytes::from(item.to_string()));
                 return Ok(Reply::List {
                     warnings: Vec::new(),
                     kind: list_kind,
-                    api_version: API_VERSION.to_owned(),
+                    api_version,
                     list: List {
                         items: items.collect(),
                         ..List::default()
@@ -169,7 +174,6 @@ fn document(kind: &str, of: &Value, usage: &Usage) -> Value {
     }
     json!({
         "kind": kind,
-        "apiVersion": API_VERSION,
         "metadata": metadata,
         "timestamp": at,
         "window": format!("{}s", usage.window.as_millis() as f64 / 1000.0),

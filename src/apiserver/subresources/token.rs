@@ -64,6 +64,8 @@ async fn issue(tokens: &ServiceAccountTokens, mut plain: HandlerCall) -> Result<
         }
         meta::set(&mut request, &["metadata", key], own.to_owned());
     }
+    // An alpha field.
+    meta::remove(&mut request, &["spec", "attestations"]);
     // Admission sees the request before defaulting: an omitted audience means the server's own.
     plain.admit(&mut request, None).await?;
     complete(&mut request, tokens);

@@ -76,7 +76,7 @@ const NODE_RESTRICTION: &str = "NodeRestriction";
 /// Upstream's plugins that are implemented and can be turned off. All but the last are on by default.
 #[rustfmt::skip]
 const OPTIONAL_PLUGINS: &[&str] = &[
-    "CertificateApproval", "CertificateSigning", "CertificateSubjectRestriction", "DefaultIngressClass", "DefaultStorageClass",
+    "CertificateApproval", "CertificateSigning", "CertificateSubjectRestriction", "ClusterTrustBundleAttest", "DefaultIngressClass", "DefaultStorageClass",
     "DefaultTolerationSeconds", "LimitRanger", "MutatingAdmissionPolicy", "MutatingAdmissionWebhook", "NamespaceLifecycle",
     "PersistentVolumeClaimResize", "PodResizeValidator", "PodSecurity", "PodTopologyLabels", "Priority", "ResourceQuota",
     "RuntimeClass", "ServiceAccount", "StorageObjectInUseProtection", "TaintNodesByCondition", "ValidatingAdmissionPolicy",
@@ -86,7 +86,7 @@ const OPTIONAL_PLUGINS: &[&str] = &[
 /// Upstream's plugins that are not implemented, and so are off in any case.
 #[rustfmt::skip]
 const MISSING_PLUGINS: &[&str] = &[
-    "AlwaysAdmit", "AlwaysDeny", "AlwaysPullImages", "ClusterTrustBundleAttest", "DenyServiceExternalIPs",
+    "AlwaysAdmit", "AlwaysDeny", "AlwaysPullImages", "DenyServiceExternalIPs",
     "ExtendedResourceToleration", "ImagePolicyWebhook", "LimitPodHardAntiAffinityTopology", "NamespaceAutoProvision",
     "NamespaceExists", "NodeDeclaredFeatureValidator", "OwnerReferencesPermissionEnforcement", "PodNodeSelector", "PodTolerationRestriction",
 ];

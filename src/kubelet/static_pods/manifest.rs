@@ -51,6 +51,9 @@ fn complete(value: &mut Value, now: Timestamp) -> Result<(), String> {
         tracing::warn!(field = %first, "a static pod manifest has unknown fields");
     }
     def.strategy.default(value);
+    if let Some(spec) = value.get_mut("spec") {
+        sampan_api::defaults::pod_level_resources(spec);
+    }
     let name = value.pointer("/metadata/name").and_then(Value::as_str);
     let name = name.unwrap_or_default();
     if name.is_empty() {
@@ -60,7 +63,6 @@ fn complete(value: &mut Value, now: Timestamp) -> Result<(), String> {
         return Err(format!("metadata.name: Invalid value: {name:?}: {problem}"));
     }
     let context = Context {
-        features: &[],
         def: &def,
         group: "",
         subresource: "",

@@ -70,6 +70,7 @@ const BASELINE: &[Check] = &[
             (27, |pod| sysctls(pod, 6)),
             (29, |pod| sysctls(pod, 10)),
             (32, |pod| sysctls(pod, 12)),
+            (37, |pod| sysctls(pod, 14)),
         ],
     ),
     check("windowsHostProcess", &[(0, host_process)]),
@@ -660,6 +661,8 @@ const SYSCTLS: &[&str] = &[
     "net.ipv4.tcp_keepalive_probes",
     "net.ipv4.tcp_rmem",
     "net.ipv4.tcp_wmem",
+    "net.ipv4.tcp_slow_start_after_idle",
+    "net.ipv4.tcp_notsent_lowat",
 ];
 
 fn sysctls(pod: &Value, allowed: usize) -> Option<Finding> {

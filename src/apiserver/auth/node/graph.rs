@@ -22,6 +22,7 @@ pub enum ObjectKind {
     ResourceClaim,
     Attachment,
     ResourceSlice,
+    PodCertificateRequest,
 }
 
 /// Kind, namespace (empty for cluster-scoped ones) and name.
@@ -135,9 +136,13 @@ impl Graph {
         self.own_changed(ObjectKind::ResourceSlice, change);
     }
 
+    pub fn certificate_request_changed(&self, change: &ObjectChange) {
+        self.own_changed(ObjectKind::PodCertificateRequest, change);
+    }
+
     /// Updates an object that references its node directly, in `spec.nodeName`.
     fn own_changed(&self, kind: ObjectKind, change: &ObjectChange) {
-        let id = (kind, String::new(), change.name.clone());
+        let id = (kind, change.namespace.clone(), change.name.clone());
         let mut inner = self.0.write();
         inner.nodes_of.remove(&id);
         if let Some(node) = change.new.as_deref().and_then(node_in) {
@@ -200,6 +205,8 @@ struct Mirror {
 struct Claims {
     #[serde(default, rename = "resourceClaimStatuses")]
     claims: Value,
+    #[serde(default, rename = "extendedResourceClaimStatus")]
+    extended: Value,
 }
 
 impl<'a> ScheduledPod<'a> {
@@ -217,6 +224,7 @@ impl<'a> ScheduledPod<'a> {
 
 fn pod_entry(key: &(String, String), placed: &ScheduledPod<'_>) -> Option<PodEntry> {
     let pod = &mut json!({"status": {"resourceClaimStatuses": placed.status.claims}});
+    pod["status"]["extendedResourceClaimStatus"] = placed.status.extended.clone();
     pod["spec"] = serde_json::from_slice(placed.spec).ok()?;
     let node = meta::text(pod, &["spec", "nodeName"]);
     if node.is_empty() {

@@ -43,7 +43,9 @@ pub fn of_pod(pod_name: &str, pod: &Value) -> Vec<Reference> {
             meta::text(claim, &["resourceClaimName"]),
         );
     }
-    for claim in meta::items(pod, &["status", "resourceClaimStatuses"]) {
+    let generated = meta::items(pod, &["status", "resourceClaimStatuses"]);
+    let extended = meta::at(pod, &["status", "extendedResourceClaimStatus"]);
+    for claim in generated.iter().chain([extended]) {
         add(
             ObjectKind::ResourceClaim,
             meta::text(claim, &["resourceClaimName"]),

@@ -60,6 +60,7 @@ mod streams;
 pub mod table;
 pub mod warning;
 pub mod watch;
+mod watch_gzip;
 mod wire;
 
 #[cfg(test)]

@@ -205,6 +205,7 @@ async fn call(
     let view = NodeView::of(&context.user, &place.def, &request.options);
     let compresses =
         view.is_some() && upgrade.is_none() && request.options.other(NODE_VIEW) == Some(COMPRESSED);
+    let is_watch_list = verb == Verb::Watch && request.options.send_initial_events == Some(true);
     let reply = front
         .config
         .pipeline
@@ -232,6 +233,8 @@ async fn call(
             let response = render(front, reply, &form, place, &watching)?;
             if compresses {
                 node_view::compressed(response)
+            } else if is_watch_list && form.gzip && upgrade.is_none() {
+                super::watch_gzip::compressed(response)
             } else {
                 response
             }
@@ -324,7 +327,7 @@ fn form(
         .is_some_and(|value| value.split(',').any(|one| one.trim().starts_with("gzip")));
     Ok(ResponseFormat {
         negotiated,
-        gzip: accepts_gzip && matches!(verb, Verb::Get | Verb::List),
+        gzip: accepts_gzip && matches!(verb, Verb::Get | Verb::List | Verb::Watch),
         include_object,
         bare_items: !place.def.is_custom(),
     })

@@ -8,6 +8,7 @@ mod quorum;
 mod runtime;
 mod source;
 mod staged;
+mod unserved;
 mod waiting;
 
 use std::path::Path;
@@ -314,6 +315,15 @@ fn replace(
                 "nothing was done: this node fails the health gate before the upgrade. To install an executable without \
                  the gate, run its `install` subcommand",
             )?;
+            if let Some(version) = &changes.version
+                && !gate.is_agent
+                && !settings.witness
+            {
+                unserved::warnings(&transport, version)
+                    .await
+                    .into_iter()
+                    .for_each(say);
+            }
             if matches.get_flag(CHECK) {
                 say("ready to upgrade; nothing was changed".to_owned());
                 return Ok(());

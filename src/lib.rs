@@ -95,6 +95,7 @@
 //! | validation | `RULES` in `src/api/validate/rules.rs` |
 //! | columns of `kubectl get` | `src/api/table/<area>.rs` |
 //! | a second served version | `src/api/convert.rs` |
+//! | fields of features that are off; what older servers do not serve | `src/api/kinds/gated.rs`; `src/api/kinds/skew.rs` |
 //! | priority of a new group in discovery | `src/apiserver/aggregation/priority.rs` |
 //!
 //! Decision records are in `docs/decisions/`.

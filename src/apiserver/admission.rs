@@ -46,11 +46,13 @@ mod storage;
 mod trust_bundle;
 mod validating_policy;
 mod validating_webhook;
+mod version_skew;
 mod versioned;
 mod webhook;
 
 pub use configuration::Configuration;
 pub use default_toleration::DefaultTolerationSeconds;
+pub use version_skew::OlderServers;
 
 /// The dependencies of the admission plugins.
 pub struct PluginDependencies<'a> {
@@ -60,6 +62,8 @@ pub struct PluginDependencies<'a> {
     pub webhooks: &'a Arc<Webhooks>,
     pub converter: &'a Arc<Converter>,
     pub configuration: Configuration,
+    /// `None` on a server that runs alone.
+    pub older_servers: Option<OlderServers>,
 }
 
 /// All plugins, in the order in which they run.
@@ -83,6 +87,7 @@ pub fn chain(parts: &PluginDependencies<'_>) -> Chain {
         }),
         // Sampan's own plugins.
         Arc::new(node_names::NodeNames),
+        Arc::new(version_skew::VersionSkew(parts.older_servers.clone())),
         Arc::new(node_ownership::NodeOwnership(core.clone())),
         Arc::new(replica_protection::ReplicaProtection(core.clone())),
         Arc::new(node_taint::TaintNodesByCondition),

@@ -74,6 +74,7 @@ use crate::lease_timing::LeaseTiming;
 use crate::node::NodeIdentity;
 use crate::parts;
 use crate::preflight;
+use crate::server_versions;
 use crate::started;
 
 /// The server's user for bootstrapping the cluster; request handlers never act as it.
@@ -382,6 +383,13 @@ impl ControlPlane {
         ca_rotation::publish_for_extensions(&self.setup_client(), &self.certificates.current())
             .await?;
         components::bootstrap(&self.setup_client(), settings).await?;
+        if let Some(member) = self.datastore.member()
+            && let Err(error) =
+                server_versions::record_own(&self.setup_client(), member.store.id()).await
+        {
+            // A quota or a full datastore must not keep the server from starting.
+            tracing::warn!(%error, "cannot record this server's Kubernetes version");
+        }
         // A rotation may have advanced meanwhile.
         let mut info = self.cluster_info(settings)?;
         let cached = sampan_cluster::info::read_cache(&cluster_file(settings));
@@ -524,6 +532,10 @@ impl Front {
                 webhooks: &webhooks,
                 converter: &converter,
                 configuration: crate::admission::configuration(settings)?,
+                older_servers: given
+                    .datastore
+                    .member()
+                    .map(|own| server_versions::older_servers(own.clone(), core.clone())),
             }),
             converter: converter.clone(),
             subresources: subresources::subresources(authenticator.service_accounts().cloned()),

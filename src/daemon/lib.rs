@@ -36,6 +36,7 @@ mod preflight;
 mod problems;
 mod process;
 mod server;
+mod server_versions;
 pub mod shutdown_unit;
 mod started;
 pub mod witness;

@@ -61,6 +61,10 @@ pub enum Service {
 
 /// The first byte of a request for the [`Silences`], which the network layer handles itself.
 const SILENCES: u8 = 0x80;
+/// The same for the Kubernetes minor that a server serves.
+const MINOR: u8 = 0x81;
+/// The response to any other first byte. Released versions send it too, so it must not change.
+const UNKNOWN_REQUEST: &str = "unknown request; upgrade this server";
 
 /// The first byte of a response; anything else is followed by an error message.
 const OK: u8 = 0;
@@ -254,6 +258,16 @@ impl PeerNetwork {
         limit: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
         self.exchange(SILENCES, to, Bytes::new(), limit)
+    }
+
+    /// The Kubernetes minor that another server serves; `None` if it does not respond.
+    pub async fn kubernetes_minor(&self, to: (MemberId, &str), limit: Duration) -> Option<u32> {
+        match self.exchange(MINOR, to, Bytes::new(), limit).await {
+            Ok(minor) => str::from_utf8(&minor).ok()?.parse().ok(),
+            // All releases without this request serve 1.36.
+            Err(CallError::Failed(why)) if why == UNKNOWN_REQUEST => Some(36),
+            Err(_) => None,
+        }
     }
 
     pub fn request(
@@ -483,7 +497,8 @@ async fn respond(
         {
             Some(service) => handler(service, member, request).await,
             None if kind == SILENCES => network.own_silences(),
-            None => Err("unknown request; upgrade this server".to_owned()),
+            None if kind == MINOR => Ok(sampan_api::kubernetes_version!(minor).to_string().into()),
+            None => Err(UNKNOWN_REQUEST.to_owned()),
         };
         let (kind, payload) = match &response {
             Ok(response) => (OK, &response[..]),

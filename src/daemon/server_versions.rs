@@ -1,0 +1,93 @@
+//! Finds the servers that serve an older Kubernetes minor, when a write depends on it. See decision record 420.
+//!
+//! A server that responds is believed. For one that is down, the Lease that it wrote when it last started counts: Pod
+//! certificates must still be renewed then.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use k8s_openapi::api::coordination::v1::Lease;
+use sampan_api::kinds::skew;
+use sampan_apiserver::admission::OlderServers;
+use sampan_apiserver::auth::ObjectSource;
+use sampan_client::{Client, Error, Patch, Resource as _};
+use sampan_store::raft::{MemberId, MemberStatus};
+use serde_json::json;
+
+use crate::datastore::Member;
+
+const NAMESPACE: &str = "kube-system";
+const MINOR_LABEL: &str = "sampan.io/kubernetes-minor";
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// By id, so that a server that joins under a former one's name does not inherit its record.
+fn lease_name(member: MemberId) -> String {
+    format!("sampan-member-{member:016x}")
+}
+
+/// Records the minor that this server serves.
+pub(crate) async fn record_own(client: &Client, member: MemberId) -> Result<(), Error> {
+    let name = lease_name(member);
+    let minor = sampan_api::kubernetes_version!(minor).to_string();
+    let mut lease = Lease::default();
+    lease.metadata.name = Some(name.clone());
+    lease.metadata.namespace = Some(NAMESPACE.to_owned());
+    lease.metadata.labels = Some([(MINOR_LABEL.to_owned(), minor)].into());
+
+    match client
+        .patch::<Lease>(Some(NAMESPACE), &name, &Patch::Merge(json!(lease)))
+        .await
+    {
+        Err(error) if error.is_not_found() => client.create(&lease).await.map(drop),
+        patched => patched.map(drop),
+    }
+}
+
+fn recorded_minor(objects: &dyn ObjectSource, member: MemberId) -> Option<u32> {
+    let bytes = objects.object(
+        "coordination.k8s.io",
+        "leases",
+        NAMESPACE,
+        &lease_name(member),
+    )?;
+    let labels = Lease::from_bytes(&bytes).ok()?.metadata.labels?;
+    labels.get(MINOR_LABEL)?.parse().ok()
+}
+
+/// The lookup for admission.
+pub(crate) fn older_servers(own: Member, objects: Arc<dyn ObjectSource>) -> OlderServers {
+    Arc::new(move || Box::pin(find_older(own.clone(), Arc::clone(&objects))))
+}
+
+async fn find_older(own: Member, objects: Arc<dyn ObjectSource>) -> Vec<String> {
+    let mut others = own.store.all_members().await;
+    // A witness serves no API.
+    others.retain(|other| other.id != own.store.id() && !other.server.is_witness);
+    let checks = others
+        .into_iter()
+        .map(|other| name_if_older(&own, &*objects, other));
+    join_all(checks).await.into_iter().flatten().collect()
+}
+
+async fn name_if_older(
+    own: &Member,
+    objects: &dyn ObjectSource,
+    other: MemberStatus,
+) -> Option<String> {
+    let reported = if other.is_responsive == Some(false) {
+        None
+    } else {
+        own.network
+            .kubernetes_minor((other.id, &other.server.address), TIMEOUT)
+            .await
+    };
+
+    let name = other.server.name;
+    match reported.or_else(|| recorded_minor(objects, other.id)) {
+        Some(minor) => (minor < skew::MINOR).then_some(name),
+        None => Some(format!(
+            "{name} (it does not respond; if it is gone for good, run `sampan member remove {name}`)"
+        )),
+    }
+}

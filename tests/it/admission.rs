@@ -1,5 +1,7 @@
 //! The default admission plugins through the whole pipeline, and the ways around them that must stay shut.
 
+mod workload_certificates;
+
 use std::cell::Cell;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -364,7 +366,7 @@ fn plugins_admit_and_refuse() {
         "--disable=local-storage,ingress",
         "--disable-scheduler",
         "--disable-controller-manager",
-        "--kube-apiserver-arg=feature-gates=MaxUnavailableStatefulSet=true",
+        "--kube-apiserver-arg=runtime-config=certificates.k8s.io/v1beta1=true",
     ]);
     plane.sampan.apply(&format!("---{THERE}"));
     let api = Api {
@@ -375,6 +377,8 @@ fn plugins_admit_and_refuse() {
     nodes_keep_to_their_own(&api);
     nobody_gains_rights(&api);
     certificates(&api);
+    workload_certificates::trust_bundles(&api);
+    workload_certificates::pod_certificates(&api);
     classes_and_sizes(&api);
     forms(&api);
     hostile_texts(&api);

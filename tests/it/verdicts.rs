@@ -1,4 +1,5 @@
 //! What is taken and what is refused with which words, beside the answers of a kube-apiserver 1.36.
+//! The lines for what 1.37 adds or changes were not recorded, but written from upstream's source.
 //!
 //! A line of `data/verdicts.jsonl` with a `kind` creates the sample of that kind with `patch` merged into it; a line with a
 //! `door` patches the object made last. `causes` are those of the refusal; `shows` are parts of the answer, by pointer.

@@ -311,7 +311,7 @@ const ROWS: &[(&str, &str)] = &[
     // A proxy, which takes any HTTP client.
     (
         "(k proxy --unix-socket=s & echo $! >pid) >/dev/null; while [ ! -e s ]; do sleep 0.05; done; curl -sS --unix-socket s http://localhost/version; kill $(cat pid)",
-        "\n  \"gitVersion\": \"v1.36",
+        "\n  \"gitVersion\": \"v1.37",
     ),
     // Deletion with and without what belongs to it.
     (

@@ -56,7 +56,7 @@ pub fn in_a_browser(scene: &Scene<'_>) {
     browser.wait_for("#nodes", "GiB");
     browser.wait_for("#apps", "blog");
     browser.wait_for("#nodes .disk", "free of");
-    browser.wait_for("#nodes .facts", "v1.36");
+    browser.wait_for("#nodes .facts", "v1.37");
     browser.wait_for("#volumes", "photos");
     // The shop's Deployment, Service and Ingress share one cause. Its row comes first, whatever its name.
     eventually("each cause is one problem", || {

@@ -196,6 +196,7 @@ where
     let result = runtime.block_on(async {
         let shutdown = sampan_util::Shutdown::new();
         process::shut_down_on_signals(&shutdown)?;
+        sampan_util::task::spawn_plain(process::code_pages::release_periodically());
         main(settings, node, shutdown).await
     });
     // Tasks that are still running hold no important state: everything durable is on disk.

@@ -1,5 +1,6 @@
 //! Process-wide setup: paths, threads, signals.
 
+pub(crate) mod code_pages;
 mod huge_pages;
 
 use std::io;

@@ -26,7 +26,8 @@ fn disable_around(maps: &str, address: usize) -> io::Result<()> {
     }
 }
 
-fn range_of(line: &str) -> Option<Range<usize>> {
+/// The addresses of the mapping that a line of `/proc/self/maps` describes.
+pub(super) fn range_of(line: &str) -> Option<Range<usize>> {
     let (start, end) = line.split(' ').next()?.split_once('-')?;
     Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
 }

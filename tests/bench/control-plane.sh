@@ -1,7 +1,8 @@
 #!/bin/bash
 # Sourced by measurements of one Sampan server and of upstream's control plane, in turn, on the loopback of a network
 # namespace of their own. The arguments of the script are the executable and sampan-bench. Needs root, and kube-apiserver,
-# etcd, curl and openssl on PATH. Use etcd 3.5 or later: on 3.4.23 the watch measurement of kube-apiserver 1.34 does not finish.
+# etcd or kine, curl and openssl on PATH.
+# Use etcd 3.5 or later: on 3.4.23 the watch measurement of kube-apiserver 1.34 does not finish.
 set -euo pipefail
 [ $# = 2 ] || { echo "usage: $0 SAMPAN SAMPAN-BENCH" >&2; exit 2; }
 [ -n "${BENCH_ISOLATED:-}" ] || BENCH_ISOLATED=1 exec unshare --net "$0" "$@"
@@ -35,10 +36,15 @@ start_sampan() {
     ready
 }
 
+# start_upstream STORE: etcd, or kine, which is k3s's default. kine uses SQLite, and does not sync each commit.
 start_upstream() {
-    echo "== $(kube-apiserver --version), $(etcd --version | sed -n 1p)"
+    echo "== $(kube-apiserver --version), $("$1" --version | sed -n 1p)"
     openssl genrsa -out service.key 2048 2>/dev/null
-    etcd --data-dir e --listen-client-urls http://127.0.0.1:2379 --advertise-client-urls http://127.0.0.1:2379 >e.log 2>&1 &
+    if [ "$1" = kine ]; then
+        kine --listen-address 127.0.0.1:2379 --metrics-bind-address 0 >e.log 2>&1 &
+    else
+        etcd --data-dir e --listen-client-urls http://127.0.0.1:2379 --advertise-client-urls http://127.0.0.1:2379 >e.log 2>&1 &
+    fi
     ca=k/apiserver.crt pids=$!
     kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address 127.0.0.1 --advertise-address 192.0.2.1 --cert-dir k \
         --token-auth-file tokens.csv --authorization-mode Node,RBAC --service-cluster-ip-range 10.43.0.0/16 \

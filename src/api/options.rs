@@ -22,6 +22,8 @@ pub struct Options {
     pub grace_period_seconds: Option<i64>,
     pub propagation_policy: Option<String>,
     pub orphan_dependents: Option<bool>,
+    /// The caller of a list reads only the metadata of its items, so the rest may be incomplete. Never sent over HTTP.
+    pub metadata_only: bool,
     /// Everything else, in order: `pretty`, `includeObject`, and the options of subresources
     /// (`container`, `follow`, `command` …).
     pub other: Vec<(String, String)>,

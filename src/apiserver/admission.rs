@@ -185,7 +185,7 @@ fn cached(
     name: &str,
 ) -> Option<Value> {
     let object = core.get(group, plural, namespace, name)?;
-    serde_json::from_slice(&object.bytes).ok()
+    serde_json::from_slice(&object.bytes()).ok()
 }
 
 /// All objects of a resource, as JSON values.
@@ -208,7 +208,7 @@ fn under(core: &Core, group: &str, plural: &str, namespace: Option<&str>) -> Vec
         .map
         .iter_from(&prefix)
         .take_while(|object| object.key.starts_with(prefix.as_str()))
-        .filter_map(|object| serde_json::from_slice(&object.bytes).ok())
+        .filter_map(|object| serde_json::from_slice(&object.bytes()).ok())
         .collect()
 }
 

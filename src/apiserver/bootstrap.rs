@@ -200,7 +200,7 @@ impl Author {
             target.name.as_deref().unwrap_or_default(),
         );
         found
-            .map(|object| serde_json::from_slice(&object.bytes).map_err(Status::internal))
+            .map(|object| serde_json::from_slice(&object.bytes()).map_err(Status::internal))
             .transpose()
     }
 

@@ -176,7 +176,7 @@ async fn reconcile(
         Some(name) => core
             .cache
             .get(&row, None, &name)
-            .map(|object| object.bytes.clone())
+            .map(|object| object.bytes())
             .into_iter()
             .collect(),
         None => {
@@ -184,7 +184,7 @@ async fn reconcile(
             snapshot
                 .map
                 .iter_from("")
-                .map(|object| object.bytes.clone())
+                .map(|object| object.bytes())
                 .collect()
         }
     };

@@ -242,18 +242,12 @@ impl CrdController {
 
     fn definition(&self, name: &str) -> Option<Value> {
         let object = self.server.core().cache.get(&*self.row()?, None, name)?;
-        serde_json::from_slice(&object.bytes).ok()
+        serde_json::from_slice(&object.bytes()).ok()
     }
 
     fn outline(&self, name: &str) -> Option<Value> {
-        outline(
-            &self
-                .server
-                .core()
-                .cache
-                .get(&*self.row()?, None, name)?
-                .bytes,
-        )
+        let object = self.server.core().cache.get(&*self.row()?, None, name)?;
+        outline(&object.bytes())
     }
 
     /// The outlines of all CRDs of a group.
@@ -268,7 +262,7 @@ impl CrdController {
             .map
             .iter_from("")
             .filter(|object| object.name().ends_with(&suffix));
-        all.filter_map(|object| outline(&object.bytes))
+        all.filter_map(|object| outline(&object.bytes()))
             .filter(|other| text(other, &["spec", "group"]) == group)
             .collect()
     }
@@ -403,7 +397,7 @@ impl CrdController {
         let mut result = Ok(());
         for object in objects {
             let target = Target {
-                resource: stored_gvr(row, &object.bytes),
+                resource: stored_gvr(row, &object.bytes()),
                 namespace: row.is_namespaced().then(|| object.namespace().to_owned()),
                 name: Some(object.name().to_owned()),
                 subresource: None,

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use crate::audit::Auditor;
 use crate::audit::policy::Level;
+use crate::registry::content::Content;
 use crate::request::{ApiRequest, Pipeline, Reply, require_resource_version, store_failed};
 
 mod audit;
@@ -135,10 +136,14 @@ impl<P: Pipeline> Transport for InProcess<P> {
     }
 
     fn list(&self, request: Request) -> BoxFuture<'static, Result<List, Error>> {
+        let metadata_only = request.options.metadata_only;
         let answer = self.ask(request);
         Box::pin(async move {
             match answer.await? {
-                Reply::List { list, .. } => Ok(list),
+                Reply::List { list, .. } if metadata_only => {
+                    Ok(list.map(|item| item.outline().clone()))
+                }
+                Reply::List { list, .. } => Ok(list.map(Content::into_bytes)),
                 _ => Err(unexpected()),
             }
         })
@@ -156,7 +161,7 @@ impl<P: Pipeline> Transport for InProcess<P> {
 }
 
 /// A list as one document (the response to a deletecollection).
-fn render(kind: &str, api_version: &str, list: &List) -> Bytes {
+fn render(kind: &str, api_version: &str, list: &List<Content>) -> Bytes {
     let mut text = format!(
         "{{\"kind\":{kind:?},\"apiVersion\":{api_version:?},\"metadata\":{{\"resourceVersion\":{:?}}},\"items\":[",
         list.resource_version
@@ -166,7 +171,7 @@ fn render(kind: &str, api_version: &str, list: &List) -> Bytes {
         if index > 0 {
             text.push(b',');
         }
-        text.extend_from_slice(item);
+        text.extend_from_slice(&item.bytes());
     }
     text.extend_from_slice(b"]}");
     Bytes::from(text)

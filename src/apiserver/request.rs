@@ -3,15 +3,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
 use sampan_api::{Reason, Status, Target, UserInfo, Verb, meta};
-use sampan_client::{Body, List, Request, WatchStream};
+use sampan_client::{Body, EventKind, List, Request, WatchStream};
 use sampan_store::{Error as StoreError, Term};
 use serde_json::Value;
 
 use crate::audit::Record;
 pub(crate) use crate::auth::authorizer::enforced;
 pub use crate::auth::authorizer::{Attributes, Authorizer, Decision, ResourceAttributes, decide};
+use crate::registry::content::Content;
 
 pub(crate) mod permit;
 pub(crate) mod wait_time;
@@ -86,13 +88,35 @@ pub enum Reply {
         /// `kind` of the list, for example `PodList`.
         kind: String,
         api_version: String,
-        list: List,
+        list: List<Content>,
         warnings: Vec<String>,
     },
     Watch(WatchStream),
 }
 
 impl Reply {
+    /// Replaces the object, each item of the list, or the object of each event other than a bookmark.
+    #[must_use]
+    pub fn map_objects(mut self, convert: impl Fn(&Bytes) -> Bytes + Send + 'static) -> Self {
+        match self {
+            Self::Object { ref mut object, .. } => *object = convert(object),
+            Self::List { ref mut list, .. } => {
+                for item in &mut list.items {
+                    *item = convert(&item.bytes()).into();
+                }
+            }
+            Self::Watch(events) => {
+                return Self::Watch(Box::pin(events.map_ok(move |mut event| {
+                    if event.kind != EventKind::Bookmark {
+                        event.object = convert(&event.object);
+                    }
+                    event
+                })));
+            }
+        }
+        self
+    }
+
     /// A clone of the reply; `None` for a watch.
     pub fn copy(&self) -> Option<Self> {
         match self {

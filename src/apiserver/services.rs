@@ -66,7 +66,7 @@ impl Services {
             .core
             .get("", "services", Some(namespace), name)
             .ok_or_else(|| Status::not_found("", "service", name))?;
-        let service = serde_json::from_slice(&service.bytes).map_err(Status::internal)?;
+        let service = serde_json::from_slice(&service.bytes()).map_err(Status::internal)?;
         let slices = self.slices(namespace, name);
         endpoint(&service, &slices, port, rand::random_range(0..usize::MAX))
     }
@@ -86,7 +86,7 @@ impl Services {
                 let owner = slice.selectable.labels.get(SERVICE_NAME);
                 owner.is_some_and(|owner| owner == name)
             })
-            .filter_map(|slice| serde_json::from_slice(&slice.bytes).ok())
+            .filter_map(|slice| serde_json::from_slice(&slice.bytes()).ok())
             .collect()
     }
 }

@@ -197,7 +197,7 @@ impl HandlerCall {
             .bucket()
             .get(&key)
             .ok_or_else(|| self.call.not_found(self.call.name()))?;
-        self.call.read(&object.bytes).await
+        self.call.read(&object.bytes()).await
     }
 
     /// Applies the server's own `change` to the request's object, bypassing admission and validation. Retries on
@@ -214,7 +214,7 @@ impl HandlerCall {
                 .bucket()
                 .get(&key)
                 .ok_or_else(|| self.call.not_found(name))?;
-            let mut object = crate::registry::codec::parse(&current.bytes)?;
+            let mut object = crate::registry::codec::parse(&current.bytes())?;
             change(&mut object)?;
             if self.call.options.is_dry_run() {
                 return Ok(object);

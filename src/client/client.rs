@@ -35,20 +35,30 @@ pub fn target_of<K: Resource>(namespace: Option<&str>, name: Option<&str>) -> Ta
 pub struct ListParams {
     pub label_selector: Option<String>,
     pub field_selector: Option<String>,
+    /// See [`Options::metadata_only`].
+    pub metadata_only: bool,
 }
 
 impl ListParams {
     pub fn labels(selector: impl Into<String>) -> Self {
         Self {
             label_selector: Some(selector.into()),
-            field_selector: None,
+            ..Self::default()
         }
     }
 
     pub fn fields(selector: impl Into<String>) -> Self {
         Self {
-            label_selector: None,
             field_selector: Some(selector.into()),
+            ..Self::default()
+        }
+    }
+
+    /// All objects, for a caller that reads only their metadata. This spares the server unpacking large ones.
+    pub fn metadata_only() -> Self {
+        Self {
+            metadata_only: true,
+            ..Self::default()
         }
     }
 
@@ -56,6 +66,7 @@ impl ListParams {
         Options {
             label_selector: self.label_selector.clone(),
             field_selector: self.field_selector.clone(),
+            metadata_only: self.metadata_only,
             ..Options::default()
         }
     }

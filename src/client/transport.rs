@@ -30,12 +30,24 @@ pub struct Request {
 
 /// A list as it came off the wire or out of the cache: items are not parsed.
 #[derive(Debug, Clone, Default)]
-pub struct List {
+pub struct List<Item = Bytes> {
     pub resource_version: String,
     pub continue_token: Option<String>,
     pub remaining_item_count: Option<i64>,
     /// Each item is one object's JSON with `kind` and `apiVersion`.
-    pub items: Vec<Bytes>,
+    pub items: Vec<Item>,
+}
+
+impl<Item> List<Item> {
+    /// The same list with each item converted.
+    pub fn map<Other>(self, convert: impl FnMut(Item) -> Other) -> List<Other> {
+        List {
+            resource_version: self.resource_version,
+            continue_token: self.continue_token,
+            remaining_item_count: self.remaining_item_count,
+            items: self.items.into_iter().map(convert).collect(),
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

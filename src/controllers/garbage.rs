@@ -224,7 +224,7 @@ fn follow(
             name: None,
             subresource: None,
         },
-        params: ListParams::default(),
+        params: ListParams::metadata_only(),
         sink: Arc::new(GraphSink {
             row: Arc::clone(&followed),
             shared: Arc::clone(shared),

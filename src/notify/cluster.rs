@@ -107,10 +107,7 @@ impl<'a> Cluster<'a> {
         let Objects::Api(client) = self.objects else {
             return None;
         };
-        let servers = ListParams {
-            label_selector: Some(SERVER_LABEL.to_owned()),
-            field_selector: None,
-        };
+        let servers = ListParams::labels(SERVER_LABEL);
         let nodes = target_of::<Node>(None, None);
         let list = timeout(TIMEOUT, client.list_raw(&nodes, &servers)).await;
 

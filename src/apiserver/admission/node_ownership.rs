@@ -45,7 +45,7 @@ impl Admission for NodeOwnership {
                 // A shared identity may write the DNS slice of any older node, but nothing else.
                 let name = node_of(request.user).unwrap_or_else(|| owner(object));
                 let node = self.0.get("", "nodes", None, name);
-                let node = node.and_then(|node| Node::from_bytes(&node.bytes).ok());
+                let node = node.and_then(|node| Node::from_bytes(&node.bytes()).ok());
                 let is_own = node
                     .is_some_and(|node| is_dns_slice_of(object, &node) && is_left_to(&node, old))
                     && old.is_none_or(|old| owner(old) == name);

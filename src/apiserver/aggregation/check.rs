@@ -113,7 +113,7 @@ async fn write(server: &ApiServer, name: &str, condition: &Condition) -> Result<
     let Some(object) = core.cache.get(&row, None, name) else {
         return Ok(());
     };
-    let object: Value = serde_json::from_slice(&object.bytes).map_err(Status::internal)?;
+    let object: Value = serde_json::from_slice(&object.bytes()).map_err(Status::internal)?;
     if meta::at(&object, &["spec", "service"]).is_null() {
         return Ok(());
     }
@@ -203,6 +203,6 @@ impl Aggregation {
     fn service(&self, backend: &Backend) -> Option<Value> {
         let namespace = Some(backend.namespace.as_str());
         let service = self.core.get("", "services", namespace, &backend.name)?;
-        serde_json::from_slice(&service.bytes).ok()
+        serde_json::from_slice(&service.bytes()).ok()
     }
 }

@@ -178,7 +178,7 @@ async fn execute(
                 return Ok(());
             };
             let mut object: Value =
-                serde_json::from_slice(&current.bytes).map_err(Status::internal)?;
+                serde_json::from_slice(&current.bytes()).map_err(Status::internal)?;
             object["spec"] = spec(wanted);
             send(server, Verb::Update, Some(name), None, object)
                 .await

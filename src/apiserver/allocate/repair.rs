@@ -224,7 +224,7 @@ impl StoredObjects for Core {
         };
         let snapshot = self.cache.snapshot(&self.cache.bucket(&row));
         let all = snapshot.map.iter_from("");
-        all.filter_map(|object| serde_json::from_slice(&object.bytes).ok())
+        all.filter_map(|object| serde_json::from_slice(&object.bytes()).ok())
             .flat_map(|object: Value| ranges::parse(&object))
             .collect()
     }

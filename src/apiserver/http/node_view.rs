@@ -5,12 +5,11 @@ use std::io::Write as _;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::StreamExt as _;
 use http::Response;
 use http::header::CONTENT_ENCODING;
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
-use sampan_client::{EventKind, WatchEvent};
 use sampan_net::{Body, BoxError, stream_body};
 
 use super::respond;
@@ -20,22 +19,8 @@ use crate::request::Reply;
 /// Below this size gzip's header and trailer cost more than it saves.
 const MIN_BYTES: u64 = 300;
 
-pub(super) fn reduced(view: NodeView, mut reply: Reply) -> Reply {
-    let reduce = move |object: &mut Bytes| *object = view.reduce(object);
-    match &mut reply {
-        Reply::Object { object, .. } => reduce(object),
-        Reply::List { list, .. } => list.items.iter_mut().for_each(&reduce),
-        Reply::Watch(_) => {}
-    }
-    let Reply::Watch(events) = reply else {
-        return reply;
-    };
-    Reply::Watch(Box::pin(events.map_ok(move |mut event: WatchEvent| {
-        if event.kind != EventKind::Bookmark {
-            reduce(&mut event.object);
-        }
-        event
-    })))
+pub(super) fn reduced(view: NodeView, reply: Reply) -> Reply {
+    reply.map_objects(move |object| view.reduce(object))
 }
 
 /// Makes each chunk a gzip member of its own, so that an idle watch holds no compressor.

@@ -1,11 +1,8 @@
 //! Reduces Pods and Secrets to what a node's components need of them. RBAC can limit neither fields nor types.
 
-use bytes::Bytes;
-use futures_util::TryStreamExt as _;
 use sampan_api::meta::text;
 use sampan_api::{ResourceDef, UserInfo};
 use sampan_client::node_trust::{ROUTE_SECRET_TYPES, is_component_user};
-use sampan_client::{EventKind, WatchEvent};
 use serde_json::{Value, json};
 
 use crate::registry::node_view::{IDENTITY, copy, peer};
@@ -13,30 +10,16 @@ use crate::request::Reply;
 
 const INGRESS_USER: &str = "sampan:agent:ingress";
 
-pub(super) fn reply(user: &UserInfo, def: &ResourceDef, mut reply: Reply) -> Reply {
+pub(super) fn reply(user: &UserInfo, def: &ResourceDef, reply: Reply) -> Reply {
     let reduce: fn(Value) -> Value = match (def.group(), &*def.plural) {
         ("", "pods") if is_component_user(&user.username) => peer,
         ("", "secrets") if user.username == INGRESS_USER => secret,
         _ => return reply,
     };
-    let redact = move |object: &mut Bytes| {
+    reply.map_objects(move |object| {
         let whole = serde_json::from_slice(object).unwrap_or_default();
-        *object = reduce(whole).to_string().into();
-    };
-    match &mut reply {
-        Reply::Object { object, .. } => redact(object),
-        Reply::List { list, .. } => list.items.iter_mut().for_each(redact),
-        Reply::Watch(_) => {}
-    }
-    let Reply::Watch(events) = reply else {
-        return reply;
-    };
-    Reply::Watch(Box::pin(events.map_ok(move |mut event: WatchEvent| {
-        if event.kind != EventKind::Bookmark {
-            redact(&mut event.object);
-        }
-        event
-    })))
+        reduce(whole).to_string().into()
+    })
 }
 
 /// A Secret of another type keeps only its name and type, so that the ingress can report why the route fails.

@@ -16,8 +16,10 @@ use sampan_net::{Body, full, stream_body};
 use super::list_cache::ListMessageCache;
 use super::negotiate::{MediaType, Negotiated, Transform};
 use super::table::{self, IncludeObject, TableSource};
-use super::{warning, wire};
+use super::warning;
+use super::wire::{self, ListItem};
 use crate::fairness::Class;
+use crate::registry::content::Content;
 
 /// Smaller responses are not worth compressing (upstream's threshold).
 const GZIP_FROM_BYTES: usize = 128 * 1024;
@@ -107,8 +109,7 @@ pub fn object_response(
         // Statuses and the like are sent as they are.
         Some(_) if wire::is_status(&object) => object,
         Some(Transform::Table) => {
-            let items = std::slice::from_ref(&object);
-            Bytes::from(table::render(items, source, form, None, true))
+            Bytes::from(table::render(&[object.into()], source, form, None, true))
         }
         Some(Transform::PartialObjectMetadata) => partial(&object, meta_version(form)),
         Some(asked @ Transform::PartialObjectMetadataList) => {
@@ -168,7 +169,7 @@ fn without_internal(metadata: &[u8]) -> Option<Vec<u8>> {
 pub fn list_response(
     kind: &str,
     api_version: &str,
-    mut list: List,
+    mut list: List<Content>,
     form: &ResponseFormat,
     source: &TableSource,
     listed: &Arc<ListMessageCache>,
@@ -184,7 +185,10 @@ pub fn list_response(
         }
         Some(Transform::PartialObjectMetadataList) => {
             let version = meta_version(form);
-            let items = list.items.iter().map(|item| partial(item, version));
+            let items = list
+                .items
+                .iter()
+                .map(|item| Content::from(partial(item.outline(), version)));
             ("PartialObjectMetadataList", version, items.collect())
         }
         None => (kind, api_version, std::mem::take(&mut list.items)),
@@ -193,7 +197,7 @@ pub fn list_response(
     if form.negotiated.media == MediaType::Protobuf {
         let messages = wire::messages(api_version, item_kind, &items, listed)
             .ok_or_else(super::negotiate::not_acceptable)?;
-        let lengths = messages.iter().map(Bytes::len);
+        let lengths = messages.iter().map(ListItem::len);
         let around = protobuf::around_list(api_version, kind, &list_metadata(&list), lengths);
         return Ok(Chunks::new(around, messages, Item::Message).into_response(form));
     }
@@ -207,6 +211,7 @@ pub fn list_response(
         true => Item::Bare(text::TypeMetaStripper::new(item_kind, api_version)),
         false => Item::Whole,
     };
+    let items = items.into_iter().map(ListItem::Ready).collect();
     let chunks = Chunks::new((head.into_bytes(), b"]}\n"), items, item);
     Ok(
         match form.negotiated.media == MediaType::Json && !form.negotiated.pretty {
@@ -228,7 +233,7 @@ enum Item {
 /// A list in chunks of about [`CHUNK_BYTES`].
 struct Chunks {
     head: Vec<u8>,
-    items: std::vec::IntoIter<Bytes>,
+    items: std::vec::IntoIter<ListItem>,
     item: Item,
     /// The trailer, until it has been written.
     end: Option<&'static [u8]>,
@@ -238,7 +243,7 @@ impl Chunks {
     /// The maximum overhead per item or after the last one, in bytes.
     const MARGIN: usize = 8;
 
-    fn new((head, end): (Vec<u8>, &'static [u8]), items: Vec<Bytes>, item: Item) -> Self {
+    fn new((head, end): (Vec<u8>, &'static [u8]), items: Vec<ListItem>, item: Item) -> Self {
         Self {
             head,
             items: items.into_iter(),
@@ -263,7 +268,11 @@ impl Chunks {
         let mut out = std::mem::take(&mut self.head);
         out.reserve_exact(size);
         for _ in 0..count {
-            let item = self.items.next().unwrap_or_default();
+            let item = self
+                .items
+                .next()
+                .map(ListItem::into_bytes)
+                .unwrap_or_default();
             match &self.item {
                 Item::Whole => out.extend_from_slice(&item),
                 Item::Bare(bare) => bare.append(&mut out, &item),
@@ -321,7 +330,7 @@ impl Iterator for Chunks {
 }
 
 /// Lists of custom resources always have a `continue` field.
-fn assembled_metadata(list: &List, form: &ResponseFormat) -> serde_json::Value {
+fn assembled_metadata(list: &List<Content>, form: &ResponseFormat) -> serde_json::Value {
     let mut metadata = list_metadata(list);
     let custom = !form.bare_items && form.negotiated.transform.is_none();
     if custom && metadata.get("continue").is_none() {
@@ -330,7 +339,7 @@ fn assembled_metadata(list: &List, form: &ResponseFormat) -> serde_json::Value {
     metadata
 }
 
-pub(super) fn list_metadata(list: &List) -> serde_json::Value {
+pub(super) fn list_metadata(list: &List<Content>) -> serde_json::Value {
     let mut metadata = serde_json::Map::new();
     metadata.insert(
         "resourceVersion".to_owned(),
@@ -482,7 +491,15 @@ mod tests {
 
     fn answer_of(list: &List, form: &ResponseFormat) -> Response<Body> {
         let (source, listed) = (TableSource::plain(), Arc::default());
-        list_response("ConfigMapList", "v1", list.clone(), form, &source, &listed).unwrap()
+        list_response(
+            "ConfigMapList",
+            "v1",
+            list.clone().map(Content::from),
+            form,
+            &source,
+            &listed,
+        )
+        .unwrap()
     }
 
     #[tokio::test]
@@ -524,6 +541,44 @@ mod tests {
         assert_eq!(value["items"].as_array().unwrap().len(), 1000);
         assert_eq!(value["items"][999]["metadata"]["name"], "c999");
         assert_eq!(value["items"][0].get("kind"), None);
+    }
+
+    #[tokio::test]
+    async fn packed_items_are_listed_like_plain_ones_in_every_format() {
+        let mut list = list(3);
+        let data = "UVVKRA1234ab".repeat(9_000);
+        let large = format!(
+            r#"{{"kind":"ConfigMap","apiVersion":"v1","metadata":{{"name":"large"}},"binaryData":{{"k":"{data}"}}}}"#
+        );
+        list.items[1] = large.into();
+        let packed = list.clone().map(Content::compact);
+        assert!(matches!(packed.items[1], Content::Packed(_)));
+
+        for (media, transform) in [
+            (MediaType::Json, None),
+            (MediaType::Yaml, None),
+            (MediaType::Protobuf, None),
+            (MediaType::Json, Some(Transform::Table)),
+            (
+                MediaType::Protobuf,
+                Some(Transform::PartialObjectMetadataList),
+            ),
+        ] {
+            let mut form = form(transform, false);
+            form.negotiated.media = media;
+            form.include_object = IncludeObject::Object;
+            let source = TableSource::plain();
+            let response = list_response(
+                "ConfigMapList",
+                "v1",
+                packed.clone(),
+                &form,
+                &source,
+                &Arc::default(),
+            );
+            let is_same = body(response.unwrap()).await == body(answer_of(&list, &form)).await;
+            assert!(is_same, "{media:?} {transform:?}");
+        }
     }
 
     #[tokio::test]

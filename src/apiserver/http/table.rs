@@ -12,6 +12,7 @@ use sampan_client::List;
 use serde_json::{Value, json};
 
 use super::respond::{self, ResponseFormat};
+use crate::registry::content::Content;
 
 /// How much of each object goes into its row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,10 +93,10 @@ impl TableSource {
 
 /// The Table of `items`; `list` gives the list's metadata. A watch describes columns only once.
 pub fn render(
-    items: &[Bytes],
+    items: &[Content],
     source: &TableSource,
     form: &ResponseFormat,
-    list: Option<&List>,
+    list: Option<&List<Content>>,
     with_columns: bool,
 ) -> Vec<u8> {
     let version = if form.negotiated.beta_transform {
@@ -108,7 +109,7 @@ pub fn render(
         // An object created by a dry run has no resource version.
         None => items
             .first()
-            .map(resource_version)
+            .map(|item| resource_version(item.outline()))
             .filter(|version| !version.is_empty())
             .map_or_else(|| json!({}), |version| json!({"resourceVersion": version})),
     };
@@ -125,7 +126,7 @@ pub fn render(
         if index > 0 {
             out.push(b',');
         }
-        append_row(&mut out, item, source, form, version);
+        append_row(&mut out, &item.bytes(), source, form, version);
     }
     out.extend_from_slice(b"]}");
     out

@@ -208,7 +208,7 @@ impl WatchRenderer {
             Some(Transform::Table) => {
                 let source = self.source.at(jiff::Timestamp::now());
                 let first = std::mem::take(&mut self.first);
-                let items = std::slice::from_ref(&event.object);
+                let items = &[event.object.clone().into()];
                 table::render(items, &source, &self.form, None, first).into()
             }
         }

@@ -10,6 +10,7 @@ use sampan_api::{meta, protobuf, schema, text};
 use serde_json::Value;
 
 use super::list_cache::ListMessageCache;
+use crate::registry::content::Content;
 
 /// The number of list items that justifies another thread.
 const SHARE: usize = 1_000;
@@ -68,26 +69,72 @@ fn message(api_version: &str, kind: &str, object: &[u8]) -> Option<Vec<u8>> {
         let object: Value = serde_json::from_slice(object).ok()?;
         return Some(protobuf::encode_partial(meta::get(&object, "metadata")));
     }
+    protobuf::encode_json(schema_of(api_version, kind)?, object).ok()
+}
+
+fn schema_of(api_version: &str, kind: &str) -> Option<&'static schema::Schema> {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-    let schema = schema::of_kind(group, version, kind)?;
-    protobuf::encode_json(schema, object).ok()
+    schema::of_kind(group, version, kind)
+}
+
+/// An item of a list response that has not been sent yet.
+pub(super) enum ListItem {
+    /// Already in the encoding of the response.
+    Ready(Content),
+    /// The message of a packed object. It is encoded once for its length and again when it is sent, because holding all
+    /// messages would more than double the memory of the objects.
+    DeferredMessage {
+        object: Content,
+        schema: &'static schema::Schema,
+        len: usize,
+    },
+}
+
+impl ListItem {
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Self::Ready(content) => content.json_len(),
+            Self::DeferredMessage { len, .. } => *len,
+        }
+    }
+
+    pub(super) fn into_bytes(self) -> Bytes {
+        match self {
+            Self::Ready(content) => content.into_bytes(),
+            // The same input has been encoded before, so this cannot fail.
+            Self::DeferredMessage { object, schema, .. } => {
+                protobuf::encode_json(schema, &object.bytes())
+                    .unwrap_or_default()
+                    .into()
+            }
+        }
+    }
 }
 
 /// The messages of a list's items; `None` if their kind has no protobuf encoding.
 pub(super) fn messages(
     api_version: &str,
     kind: &str,
-    items: &[Bytes],
+    items: &[Content],
     listed: &Arc<ListMessageCache>,
-) -> Option<Vec<Bytes>> {
+) -> Option<Vec<ListItem>> {
     // Copied to drop the encoding buffer's spare capacity.
     let encode = |item: &Bytes| Some(Bytes::copy_from_slice(&message(api_version, kind, item)?));
+    let of_item = |item: &Content| match item {
+        Content::Plain(json) => listed
+            .message(json, || encode(json))
+            .map(|message| ListItem::Ready(message.into())),
+        Content::Packed(_) => Some(ListItem::DeferredMessage {
+            len: message(api_version, kind, &item.bytes())?.len(),
+            schema: schema_of(api_version, kind)?,
+            object: item.clone(),
+        }),
+    };
+
     let runtime = tokio::runtime::Handle::current();
-    let of_share = |share: &[Bytes]| -> Option<Vec<Bytes>> {
+    let of_share = |share: &[Content]| -> Option<Vec<ListItem>> {
         let _entered = runtime.enter();
-        let each = share.iter();
-        each.map(|item| listed.message(item, || encode(item)))
-            .collect()
+        share.iter().map(of_item).collect()
     };
     // Nothing can be sent until the last item is encoded, so a long list is split across threads.
     let threads = (items.len() / SHARE).clamp(1, runtime.metrics().num_workers());
@@ -125,11 +172,13 @@ mod tests {
     async fn a_list_that_is_shared_out_keeps_its_order() {
         for count in [0, 1, 3 * SHARE + 1] {
             let item = |at| Bytes::from(format!(r#"{{"metadata":{{"name":"n{at}"}}}}"#));
-            let items: Vec<Bytes> = (0..count).map(item).collect();
+            let items: Vec<Content> = (0..count).map(item).map(Content::from).collect();
             let singly = items
                 .iter()
-                .map(|item| message("v1", "Secret", item).map(Bytes::from));
+                .map(|item| message("v1", "Secret", &item.bytes()).map(Bytes::from));
             let together = messages("v1", "Secret", &items, &Arc::default());
+            let together: Option<Vec<Bytes>> =
+                together.map(|messages| messages.into_iter().map(ListItem::into_bytes).collect());
             assert!(together.is_some() && together == singly.collect());
         }
     }

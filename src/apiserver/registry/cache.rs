@@ -16,6 +16,7 @@ use sampan_store::{Event as StoreEvent, Key, Revision, Sink};
 use tokio::sync::watch;
 
 use super::ages::{self, RevisionAges};
+use super::content::Content;
 use super::history::{self, History};
 use super::map::Map;
 use super::object::{Field, Object, Selectable, splice};
@@ -52,7 +53,8 @@ impl Event {
     /// The bytes that only the history retains. An update's old state is the new state of an earlier event.
     pub(super) fn size(&self) -> usize {
         let state = self.new.as_ref().or(self.old.as_ref());
-        256 + state.map_or(0, |one| one.bytes.len()) + self.last.as_ref().map_or(0, Bytes::len)
+        256 + state.map_or(0, |one| one.content.json_len())
+            + self.last.as_ref().map_or(0, Bytes::len)
     }
 }
 
@@ -365,8 +367,8 @@ impl Bucket {
         ObjectChange {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
-            old: old.map(|object| object.bytes.clone()),
-            new: new.map(|object| object.bytes.clone()),
+            old: old.map(|object| object.bytes()),
+            new: new.map(|object| object.bytes()),
         }
     }
 
@@ -384,7 +386,7 @@ impl Bucket {
             return Some(Object {
                 key: event.key.clone(),
                 revision: event.revision,
-                bytes: splice(&prepared.plain, event.revision),
+                content: Content::compact(splice(&prepared.plain, event.revision)),
                 selectable: prepared.selectable.clone(),
             });
         }
@@ -407,14 +409,14 @@ impl Bucket {
             .cloned()
             .collect();
         for object in objects {
-            let Some(bytes) = form(&object.bytes) else {
+            let Some(bytes) = form(&object.bytes()) else {
                 continue;
             };
             if let Ok(selectable) = Selectable::of_bytes(&bytes, &fields) {
                 state.map.insert(Arc::new(Object {
                     key: object.key.clone(),
                     revision: object.revision,
-                    bytes,
+                    content: Content::compact(bytes),
                     selectable,
                 }));
             }
@@ -495,7 +497,7 @@ impl State {
         if let (Some(page), Some(old)) = (self.pages.back_mut(), &event.old)
             && old.revision <= page.snapshot.revision
         {
-            page.bytes += 256 + old.bytes.len();
+            page.bytes += 256 + old.content.json_len();
         }
         self.trim_pages();
         self.history.push(event, Instant::now());
@@ -520,7 +522,7 @@ fn read(
     Some(Object {
         key: key.clone(),
         revision,
-        bytes: splice(&plain, revision),
+        content: Content::compact(splice(&plain, revision)),
         selectable,
     })
 }

@@ -105,7 +105,7 @@ fn existing(core: &Core, bucket: &Bucket, ttl: Duration) -> (Queue, Revision) {
 }
 
 fn last_written(object: &Object) -> Option<jiff::Timestamp> {
-    let tree: Value = serde_json::from_slice(&object.bytes).ok()?;
+    let tree: Value = serde_json::from_slice(&object.bytes()).ok()?;
     [
         &["lastTimestamp"][..],
         &["series", "lastObservedTime"],

@@ -113,7 +113,7 @@ impl Filter {
             let matches = |object: &&Arc<Object>| self.matches(object, &object.selectable);
             return Ok(objects.iter().map(matches).collect());
         };
-        let bytes: Vec<Bytes> = objects.iter().map(|object| object.bytes.clone()).collect();
+        let bytes: Vec<Bytes> = objects.iter().map(|object| object.bytes()).collect();
         let shown = call.show_all(bytes).await?;
         let pairs = objects.iter().zip(shown);
         pairs

@@ -101,9 +101,9 @@ impl NodeView {
         let (Some(old), Some(new)) = (&event.old, &event.new) else {
             return Delivery::Object;
         };
-        let differs = |reduce| differs(reduce, &old.bytes, &new.bytes);
+        let differs = |reduce| differs(reduce, &old.bytes(), &new.bytes());
         let reduce: fn(Value) -> Value = match self {
-            Self::Nodes { own } if name_of(&new.bytes) == Some(own.as_bytes()) => {
+            Self::Nodes { own } if name_of(&new.bytes()) == Some(own.as_bytes()) => {
                 return if differs(without_heartbeats) {
                     Delivery::Object
                 } else {

@@ -11,6 +11,8 @@ use sampan_api::{ResourceDef, meta};
 use sampan_store::{Key, Revision};
 use serde_json::Value;
 
+use super::content::Content;
+
 /// The values that selectors match. Labels and field values are short, so they are stored decoded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Selectable {
@@ -83,7 +85,7 @@ pub struct Object {
     pub revision: Revision,
     /// The JSON in the storage version: `kind`, `apiVersion`, then `metadata` with
     /// `resourceVersion` first.
-    pub bytes: Bytes,
+    pub content: Content,
     pub selectable: Selectable,
 }
 
@@ -92,6 +94,11 @@ const METADATA: &[u8] = b"\"metadata\":{";
 const VERSION: &[u8] = b"\"resourceVersion\":\"";
 
 impl Object {
+    /// The JSON to serve.
+    pub fn bytes(&self) -> Bytes {
+        self.content.bytes()
+    }
+
     /// The last segment of the key.
     pub fn name(&self) -> &str {
         self.key.rsplit('/').next().unwrap_or_default()
@@ -104,7 +111,7 @@ impl Object {
 
     /// The same state with another revision, as sent in a deletion event.
     pub fn at(&self, revision: Revision) -> Bytes {
-        resplice(&self.bytes, revision)
+        resplice(&self.bytes(), revision)
     }
 
     #[cfg(test)]
@@ -112,7 +119,7 @@ impl Object {
         Self {
             key: key.into(),
             revision,
-            bytes: Bytes::new(),
+            content: Content::default(),
             selectable: Selectable::default(),
         }
     }

@@ -203,7 +203,7 @@ impl ObjectSource for Core {
     fn object(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Bytes> {
         let namespace = (!namespace.is_empty()).then_some(namespace);
         let object = self.get(group, resource, namespace, name)?;
-        Some(object.bytes.clone())
+        Some(object.bytes())
     }
 
     fn subscribe(&self, group: &str, resource: &str, handler: ChangeHandler) {
@@ -420,7 +420,7 @@ impl ApiServer {
         let stored = name.and_then(|name| cache.get(&row, namespace, name));
         let custom = row.custom.as_ref();
         let version = custom.and_then(|custom| custom.of(&target.resource.version));
-        stored.is_some_and(|object| object.bytes.len() >= LARGE_BYTES)
+        stored.is_some_and(|object| object.content.json_len() >= LARGE_BYTES)
             || version.is_some_and(|version| version.schema.is_expensive())
     }
 

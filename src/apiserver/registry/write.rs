@@ -272,7 +272,8 @@ impl Call {
             StoreError::KeyExists { .. } => {
                 let mut status = self.already_exists(name);
                 let dying = self.bucket().get(key).is_some_and(|object| {
-                    sampan_api::Meta::from_bytes(&object.bytes).is_ok_and(|meta| meta.is_deleting())
+                    sampan_api::Meta::from_bytes(&object.bytes())
+                        .is_ok_and(|meta| meta.is_deleting())
                 });
                 if dying {
                     status.message = format!("object is being deleted: {}", status.message);
@@ -341,7 +342,7 @@ impl Call {
         current: &Arc<Object>,
     ) -> Result<Option<Written>, Status> {
         let name = self.name().to_owned();
-        let old = self.read(&current.bytes).await?;
+        let old = self.read(&current.bytes()).await?;
         let others = self.other_versions(&old);
         if let Some(apply) = source.as_apply() {
             apply.foresee(self, &old, &others).await?;
@@ -424,10 +425,10 @@ impl Call {
             };
         }
         if object == old
-            && self.is_up_to_date(&current.bytes)
+            && self.is_up_to_date(&current.bytes())
             && !self.server.core().is_sealed_otherwise(current).await
         {
-            return written(current.bytes.clone());
+            return written(current.bytes());
         }
         if dry {
             return written(self.render_dry(object, current.revision).await?);
@@ -645,7 +646,7 @@ impl Call {
         let committed = self.commit(mutation, object).await?;
         // The cache has the response already, unless a later write has replaced it.
         Ok(committed.map(|revision| match bucket.get(key) {
-            Some(cached) if cached.revision == revision => (cached.bytes.clone(), revision),
+            Some(cached) if cached.revision == revision => (cached.bytes(), revision),
             _ => (splice(&plain, revision), revision),
         }))
     }

@@ -9,6 +9,7 @@ use sampan_client::List;
 use serde_json::{Value, json};
 
 use super::HandlerCall;
+use crate::registry::content::Content;
 use crate::registry::hooks::Virtual;
 use crate::registry::server::ApiServer;
 use crate::request::{ApiRequest, Reply};
@@ -51,7 +52,7 @@ impl Virtual for ComponentStatuses {
                         resource_version: String::new(),
                         continue_token: None,
                         remaining_item_count: None,
-                        items: items.collect(),
+                        items: items.map(Content::from).collect(),
                     },
                 });
             }

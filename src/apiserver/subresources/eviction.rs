@@ -125,7 +125,7 @@ async fn check_budgets(
     let budgets: Vec<Value> = snapshot
         .map
         .under(&prefix)
-        .filter_map(|object| serde_json::from_slice(&object.bytes).ok())
+        .filter_map(|object| serde_json::from_slice(&object.bytes()).ok())
         .filter(|budget| covers(budget, pod))
         .collect();
     let budget = match budgets.as_slice() {

@@ -18,6 +18,7 @@ use sampan_client::{Body, List, Request};
 use serde_json::{Value, json};
 
 use super::HandlerCall;
+use crate::registry::content::Content;
 use crate::registry::hooks::Virtual;
 use crate::registry::server::ApiServer;
 use crate::request::{ApiRequest, Pipeline as _, Reply};
@@ -68,7 +69,7 @@ impl Virtual for ResourceMetrics {
                     kind: list_kind,
                     api_version,
                     list: List {
-                        items: items.collect(),
+                        items: items.map(Content::from).collect(),
                         ..List::default()
                     },
                 });
@@ -116,7 +117,8 @@ async fn subjects(plain: &HandlerCall) -> Result<Vec<Value>, Status> {
     match call.server.handle(request).await? {
         Reply::List { list, .. } => {
             let items = list.items.iter();
-            let items = items.map(|item| serde_json::from_slice(item).map_err(Status::internal));
+            let items =
+                items.map(|item| serde_json::from_slice(&item.bytes()).map_err(Status::internal));
             items.collect()
         }
         _ => Ok(Vec::new()),

@@ -164,7 +164,7 @@ fn bind(plain: &HandlerCall, request: &mut Value, spec: &mut TokenSpec) -> Resul
         .core()
         .get("", plural, namespace, name)
         .ok_or_else(|| Status::not_found("", plural, name))?;
-    let object: Value = serde_json::from_slice(&object.bytes).map_err(Status::internal)?;
+    let object: Value = serde_json::from_slice(&object.bytes()).map_err(Status::internal)?;
     let uid = text(&object, &["metadata", "uid"]);
     let wanted = text(&bound, &["uid"]);
     if !wanted.is_empty() && wanted != uid {
@@ -206,7 +206,7 @@ fn bind(plain: &HandlerCall, request: &mut Value, spec: &mut TokenSpec) -> Resul
 fn node_reference(plain: &HandlerCall, name: &str) -> Reference {
     let object = plain.call.server.core().get("", "nodes", None, name);
     let uid = object
-        .and_then(|object| serde_json::from_slice::<Value>(&object.bytes).ok())
+        .and_then(|object| serde_json::from_slice::<Value>(&object.bytes()).ok())
         .map(|node| text(get(&node, "metadata"), &["uid"]).to_owned())
         .unwrap_or_default();
     Reference {

@@ -79,7 +79,7 @@ impl Collector {
     /// Lists the dependents from the API server. Resources are watched independently, so a dependent created just
     /// before its owner's deletion may be observed after it, and would then be collected.
     async fn unseen_dependents(&self, uid: &Uid, owner: &Node) -> Result<Vec<(Uid, Node)>, Error> {
-        let all = ListParams::default();
+        let all = ListParams::metadata_only();
         let mut found = Vec::new();
         let rows = self.registry.snapshot();
         let namespace = owner.key.namespace();

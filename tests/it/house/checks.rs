@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::laptop::GUARDED;
-use super::setup::{AGENT, House};
+use super::setup::{AGENT, House, release_data};
 use crate::support::eventually;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(700);
@@ -36,6 +36,7 @@ pub(super) fn all(house: &House) {
     why_agrees(house);
     policy_holds(house);
     database_is_intact(house);
+    release_is_intact(house);
     route_is_guarded(house);
     super::shed::check(house);
 }
@@ -70,6 +71,15 @@ fn api_matches_machines(house: &House) {
             .then_some(())
             .ok_or(format!("{} Pods", pods.len()))
     });
+}
+
+fn release_is_intact(house: &House) {
+    let secret = poll("the release is served", || {
+        house
+            .laptop
+            .read_api(&house.server_url(), "secrets/release")
+    });
+    assert!(secret["data"]["release"] == release_data());
 }
 
 fn cluster_is_healthy(house: &House) {

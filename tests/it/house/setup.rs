@@ -102,6 +102,7 @@ impl<'lan> House<'lan> {
         for line in [
             format!("{apply} {nas}/crds.yaml"),
             format!("{apply} {nas}/apps.yaml"),
+            format!("{apply} {nas}/release.yaml --server-side"),
             format!(
                 "sampan backup setup {nas}/repository --password-file={nas}/password --max-pause=5m"
             ),
@@ -165,9 +166,14 @@ fn write_files(nas: &Path, switch: &Namespace) {
         .replace("$IMAGE", IMAGE)
         .replace("$INGRESS", &address_on(switch, INGRESS_HOST))
         .replace("$GATEWAY", &address_on(switch, GATEWAY_HOST));
+    let release = format!(
+        "{{apiVersion: v1, kind: Secret, metadata: {{name: release}}, data: {{release: {}}}}}",
+        release_data()
+    );
     let mirror = format!("http://{}:{REGISTRY_PORT}", switch.address);
     for (name, text) in [
         ("apps.yaml", apps),
+        ("release.yaml", release),
         ("crds.yaml", gateway::definitions()),
         ("password", "correct horse battery staple".to_owned()),
         (
@@ -177,6 +183,11 @@ fn write_files(nas: &Path, switch: &Namespace) {
     ] {
         std::fs::write(nas.join(name), text).unwrap();
     }
+}
+
+/// Base64 of base64, as in a Helm release, and large enough for the servers to hold it packed.
+pub(super) fn release_data() -> String {
+    "YUdWc2JRQUFiWGx6".repeat(2_000)
 }
 
 fn add_programs(root: &Path) {

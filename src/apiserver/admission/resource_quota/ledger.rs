@@ -131,15 +131,14 @@ impl Ledger {
         now: jiff::Timestamp,
     ) -> Amounts {
         let namespace = text(quota, &["metadata", "namespace"]);
-        let objects: Vec<Value> = self
-            .objects(row, namespace)
+        let stored = self.objects(row, namespace);
+        let objects = stored
             .iter()
-            .filter_map(|object| serde_json::from_slice(&object.bytes).ok())
-            .collect();
+            .filter_map(|object| serde_json::from_slice::<Value>(&object.bytes()).ok());
         let mut total = Amounts::new();
-        for object in &objects {
-            if subject.is_in_scopes(quota, object) {
-                add(&mut total, &subject.usage(object, now));
+        for object in objects {
+            if subject.is_in_scopes(quota, &object) {
+                add(&mut total, &subject.usage(&object, now));
             }
         }
         total

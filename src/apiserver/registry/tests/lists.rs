@@ -170,3 +170,43 @@ async fn open_lists_hold_few_bytes() {
     let held = bucket.held();
     assert!((4..=9).contains(&held), "{held} states of a megabyte each");
 }
+
+#[tokio::test]
+async fn packed_objects_are_whole_in_gets_lists_and_watches() {
+    let bed = bed();
+    let data = "UVVKRA1234ab".repeat(50_000);
+    let mut created = Vec::new();
+    // More than one batch of a watch's initial events.
+    for name in ["a", "b", "c"] {
+        let object = json!({"metadata": {"name": name}, "binaryData": {"k": data}});
+        created.push(
+            bed.create("v1/configmaps", "default", object)
+                .await
+                .unwrap(),
+        );
+    }
+    assert!(created[0]["binaryData"]["k"] == data);
+
+    assert!(bed.get("v1/configmaps", "default", "a").await.unwrap() == created[0]);
+    let list = bed.list(Options::default()).await.unwrap();
+    assert!(list.items.iter().map(parse).eq(created.iter().cloned()));
+
+    let options = Options {
+        metadata_only: true,
+        ..Options::default()
+    };
+    let outline = &bed.list(options).await.unwrap().items[0];
+    assert!(outline.len() < 1_000);
+    assert_eq!(parse(outline)["metadata"], created[0]["metadata"]);
+
+    let mut watch = bed.watch(Options::default()).await;
+    for object in &created {
+        assert!(parse(&watch.next().await.unwrap().unwrap().object) == *object);
+    }
+    bed.delete("v1/configmaps", "default", "a", json!({}))
+        .await
+        .unwrap();
+    let deleted = watch.next().await.unwrap().unwrap();
+    assert_eq!(deleted.kind, EventKind::Deleted);
+    assert!(parse(&deleted.object)["binaryData"]["k"] == data);
+}

@@ -205,7 +205,7 @@ async fn delete_once(
     current: &Arc<Object>,
     options: &mut DeleteOptions,
 ) -> Result<Option<Deleted>, Status> {
-    let old = call.read(&current.bytes).await?;
+    let old = call.read(&current.bytes()).await?;
     check_preconditions(call, &old, options)?;
     call.admit_deletion(&old).await?;
     let uid = meta::text(&old, &["metadata", "uid"]).to_owned();
@@ -222,9 +222,9 @@ async fn delete_once(
         Step::Pending => Ok(Some(Deleted {
             gone: false,
             uid: uid.clone(),
-            object: shows.then(|| current.bytes.clone()),
+            object: shows.then(|| current.bytes()),
         })),
-        Step::Mark(object) if object == old => done(false, current.bytes.clone()),
+        Step::Mark(object) if object == old => done(false, current.bytes()),
         Step::Mark(object) if dry => done(false, call.render_dry(&object, current.revision).await?),
         Step::Mark(object) => {
             let written = call

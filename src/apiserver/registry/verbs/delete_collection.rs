@@ -22,8 +22,7 @@ pub async fn run(mut call: Call) -> Result<Reply, Status> {
     let filter = Filter::of(&call)?;
     let page = list::select(&call, &filter).await?;
     call.options.dry_run.clone_from(&options.dry_run);
-    let objects = page.objects.iter().map(|object| object.bytes.clone());
-    let items = call.show_all(objects.collect()).await?;
+    let items = page.items(&call).await?;
     for part in page.objects.chunks(AT_ONCE) {
         let deletions = part
             .iter()

@@ -20,7 +20,7 @@ pub async fn run(call: Call) -> Result<Reply, Status> {
         .ok_or_else(|| call.not_found(name))?;
     Ok(Reply::Object {
         code: 200,
-        object: call.show(&object.bytes).await?,
+        object: call.show(&object.bytes()).await?,
         warnings: call.warnings.take(),
     })
 }

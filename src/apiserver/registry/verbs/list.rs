@@ -12,6 +12,7 @@ use sampan_store::{RangeQuery, Revision};
 
 use super::super::cache::Snapshot;
 use super::super::call::Call;
+use super::super::content::Content;
 use super::super::filter::Filter;
 use super::super::map::Map;
 use super::super::object::{Object, Selectable, splice};
@@ -27,8 +28,7 @@ pub async fn run(call: Call) -> Result<Reply, Status> {
     validate(&call)?;
     let filter = Filter::of(&call)?;
     let page = select(&call, &filter).await?;
-    let objects = page.objects.iter().map(|object| object.bytes.clone());
-    let items = call.show_all(objects.collect()).await?;
+    let items = page.items(&call).await?;
     Ok(Reply::List {
         kind: call.def.list_kind.to_string(),
         api_version: api_version(&call.version.group, &call.version.version),
@@ -48,6 +48,20 @@ pub struct Page {
     pub revision: Revision,
     pub next: Option<Token>,
     pub remaining: Option<i64>,
+}
+
+impl Page {
+    /// The objects in the request's version. Those that need no conversion stay packed until they are sent.
+    pub async fn items(&self, call: &Call) -> Result<Vec<Content>, Status> {
+        let objects = self.objects.iter();
+        if !call.def.is_custom() && call.version == *call.def.storage_version() {
+            return Ok(objects.map(|object| object.content.clone()).collect());
+        }
+        let converted = call
+            .show_all(objects.map(|object| object.bytes()).collect())
+            .await?;
+        Ok(converted.into_iter().map(Content::from).collect())
+    }
 }
 
 pub async fn select(call: &Call, filter: &Filter) -> Result<Page, Status> {
@@ -205,7 +219,7 @@ async fn at(call: &Call, filter: &Filter, revision: Revision) -> Result<Option<S
             .map_err(Status::internal)?;
         let selectable = Selectable::of_bytes(&plain, &fields).map_err(Status::internal)?;
         map.insert(Arc::new(Object {
-            bytes: splice(&plain, record.revision),
+            content: Content::compact(splice(&plain, record.revision)),
             key: record.key.clone(),
             revision: record.revision,
             selectable,

@@ -27,6 +27,8 @@ use crate::request::Reply;
 
 /// The batch size for reading events from the history or objects from a snapshot.
 const BATCH: usize = 256;
+/// A batch of initial events ends at this size, because its objects are unpacked together.
+const BATCH_BYTES: usize = 1 << 20;
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 /// A node pays for its bookmarks. This is still within the history's age.
 const NODE_BOOKMARK_EVERY: Duration = Duration::from_secs(180);
@@ -235,11 +237,19 @@ impl Watch {
         let map = initial.snapshot.map.clone();
         let objects = map.iter_from(&initial.next);
         let mut objects = objects.take_while(|object| object.key.starts_with(&self.filter.prefix));
-        let part: Vec<&Arc<Object>> = objects.by_ref().take(BATCH).collect();
+        let mut part: Vec<&Arc<Object>> = Vec::new();
+        let mut bytes = 0;
+        while part.len() < BATCH
+            && bytes < BATCH_BYTES
+            && let Some(object) = objects.next()
+        {
+            bytes += object.content.json_len();
+            part.push(object);
+        }
         let next = objects.next().map(|object| object.key.to_string());
         let meant = self.filter.matching(&self.call, &part).await?;
         let found = part.iter().zip(meant).filter(|(_, is_meant)| *is_meant);
-        let found = found.map(|(object, _)| (EventKind::Added, object.bytes.clone()));
+        let found = found.map(|(object, _)| (EventKind::Added, object.bytes()));
         self.show(found.collect()).await?;
         if let Some(next) = next {
             self.initial = Some(Initial { next, ..initial });
@@ -338,11 +348,11 @@ impl Watch {
 /// The event for a change, given whether the old and the new state match the watch.
 fn view(event: &Event, old: bool, new: bool) -> Option<(EventKind, Bytes)> {
     match (&event.old, &event.new) {
-        (_, Some(state)) if new && !old => Some((EventKind::Added, state.bytes.clone())),
-        (_, Some(state)) if new => Some((EventKind::Modified, state.bytes.clone())),
+        (_, Some(state)) if new && !old => Some((EventKind::Added, state.bytes())),
+        (_, Some(state)) if new => Some((EventKind::Modified, state.bytes())),
         (Some(state), _) if old => {
             let last = event.last.clone();
-            let last = last.unwrap_or_else(|| resplice(&state.bytes, event.revision));
+            let last = last.unwrap_or_else(|| resplice(&state.bytes(), event.revision));
             Some((EventKind::Deleted, last))
         }
         _ => None,

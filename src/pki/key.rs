@@ -10,10 +10,10 @@ use rustls_pki_types::pem::PemObject;
 use crate::certificate::pem_block;
 use crate::{Error, der};
 
-const EC_PUBLIC_KEY: &[u64] = &[1, 2, 840, 10045, 2, 1];
+pub(crate) const EC_PUBLIC_KEY: &[u64] = &[1, 2, 840, 10045, 2, 1];
 const P256: &[u64] = &[1, 2, 840, 10045, 3, 1, 7];
 const P384: &[u64] = &[1, 3, 132, 0, 34];
-const RSA_ENCRYPTION: &[u64] = &[1, 2, 840, 113_549, 1, 1, 1];
+pub(crate) const RSA_ENCRYPTION: &[u64] = &[1, 2, 840, 113_549, 1, 1, 1];
 
 /// A key's signature algorithm, for X.509 and JOSE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -193,7 +193,7 @@ fn wrap_sec1(sec1: &[u8], curve: &[u64]) -> Vec<u8> {
     der::sequence(&[&der::unsigned(&[0]), &algorithm, &der::octets(sec1)])
 }
 
-fn unusable(reason: impl fmt::Display) -> Error {
+pub(crate) fn unusable(reason: impl fmt::Display) -> Error {
     Error::Key {
         reason: reason.to_string(),
     }

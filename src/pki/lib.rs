@@ -18,6 +18,7 @@ pub mod kubeconfig;
 pub mod node_binding;
 pub mod node_name;
 mod p521;
+pub mod pod_key;
 pub mod request;
 pub mod rotation;
 pub mod server;

@@ -71,9 +71,9 @@ impl CertificateRequest {
             X509CertificationRequest::from_der(document).map_err(|error| Error::Request {
                 reason: error.to_string(),
             })?;
-        parsed
-            .verify_signature()
-            .map_err(|_| Error::RequestSignature)?;
+        if parsed.verify_signature().is_err() && !crate::p521::verifies_request(&parsed) {
+            return Err(Error::RequestSignature);
+        }
         let info = &parsed.certification_request_info;
         let (common_name, organizations) = subject_of(&info.subject);
         let mut request = Self {

@@ -71,7 +71,7 @@ built_in! {
     authorization::v1: SubjectAccessReview;
     autoscaling::v2: HorizontalPodAutoscaler;
     batch::v1: CronJob Job;
-    certificates::v1: CertificateSigningRequest;
+    certificates::v1: CertificateSigningRequest ClusterTrustBundle PodCertificateRequest;
     coordination::v1: Lease;
     core::v1: ConfigMap Endpoints Event LimitRange Namespace Node PersistentVolume PersistentVolumeClaim Pod
         ReplicationController ResourceQuota Secret Service ServiceAccount;

@@ -77,6 +77,10 @@ pub(crate) struct NodeHost {
 }
 
 impl NodeHost {
+    pub(crate) fn has_offline_cache(&self) -> bool {
+        self.offline.is_some()
+    }
+
     /// `None` without an offline cache. Pods then start only with a server, which publishes their new addresses.
     pub(crate) fn former_addresses(&self) -> Option<FormerAddressLookup> {
         let store = self.offline.clone()?;

@@ -1,10 +1,12 @@
-//! Watches the ConfigMaps and Secrets that pods reference.
+//! Watches the ConfigMaps, Secrets and ClusterTrustBundles that pods reference.
 //!
 //! A node may only read objects that its pods use, so each is watched by name. Pods share one watch
-//! per object, which ends when the last of them releases it.
+//! per object, which ends when the last of them releases it. ClusterTrustBundles are public, and
+//! share one watch.
 
 use crate::env::Objects;
 use crate::pod;
+use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret, Volume};
 use parking_lot::Mutex;
 use sampan_client::{Client, Informers, ListParams, Lister, Resource};
@@ -12,6 +14,12 @@ use sampan_util::Shutdown;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// The key of a watch of all objects of a kind.
+const ALL: (String, String) = (String::new(), String::new());
+/// After this long without a list of the ClusterTrustBundles, the mount fails with an event.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Called when a referenced object changes after [`PodObjects::synced`].
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
@@ -21,6 +29,7 @@ pub type Wake = Arc<dyn Fn() + Send + Sync>;
 pub struct References {
     pub config_maps: BTreeSet<String>,
     pub secrets: BTreeSet<String>,
+    pub uses_trust_bundles: bool,
 }
 
 /// What a pod's containers and volumes refer to.
@@ -62,6 +71,7 @@ fn of_volume(volume: &Volume, all: &mut References) {
     }
     let projected = volume.projected.iter().flat_map(|p| p.sources.iter());
     for projection in projected.flatten() {
+        all.uses_trust_bundles |= projection.cluster_trust_bundle.is_some();
         let map = projection.config_map.as_ref().map(|s| s.name.clone());
         let secret = projection.secret.as_ref().map(|s| s.name.clone());
         all.config_maps.extend(map);
@@ -92,23 +102,29 @@ impl<K: Resource> Watches<K> {
         wake: &Wake,
     ) -> Lister<K> {
         let mut watches = self.0.lock();
-        let watched = watches.entry(key).or_insert_with_key(|(namespace, name)| {
-            let stop = cache.shutdown.child();
-            let informers = Informers::new(cache.client.clone(), stop.clone());
-            let params = ListParams::fields(format!("metadata.name={name}"));
-            let lister = informers.lister_with::<K>(Some(namespace), params);
-            let users: Arc<Mutex<HashMap<String, Wake>>> = Arc::default();
-            let listeners = Arc::clone(&users);
-            lister.on_later_change(move |_| {
-                let wakes: Vec<Wake> = listeners.lock().values().cloned().collect();
-                wakes.iter().for_each(|wake| wake());
+        let watched = watches
+            .entry(key)
+            .or_insert_with_key(|key @ (namespace, name)| {
+                let stop = cache.shutdown.child();
+                let informers = Informers::new(cache.client.clone(), stop.clone());
+                let lister = if *key == ALL {
+                    informers.lister::<K>()
+                } else {
+                    let params = ListParams::fields(format!("metadata.name={name}"));
+                    informers.lister_with::<K>(Some(namespace), params)
+                };
+                let users: Arc<Mutex<HashMap<String, Wake>>> = Arc::default();
+                let listeners = Arc::clone(&users);
+                lister.on_later_change(move |_| {
+                    let wakes: Vec<Wake> = listeners.lock().values().cloned().collect();
+                    wakes.iter().for_each(|wake| wake());
+                });
+                ObjectWatch {
+                    lister,
+                    stop,
+                    users,
+                }
             });
-            ObjectWatch {
-                lister,
-                stop,
-                users,
-            }
-        });
         watched
             .users
             .lock()
@@ -138,6 +154,7 @@ pub struct ObjectCache {
     serial: AtomicU64,
     config_maps: Watches<ConfigMap>,
     secrets: Watches<Secret>,
+    trust_bundles: Watches<ClusterTrustBundle>,
 }
 
 impl ObjectCache {
@@ -148,6 +165,7 @@ impl ObjectCache {
             serial: AtomicU64::new(0),
             config_maps: Watches::new(),
             secrets: Watches::new(),
+            trust_bundles: Watches::new(),
         })
     }
 
@@ -171,6 +189,9 @@ impl ObjectCache {
         PodObjects {
             cache: Arc::clone(self),
             secrets: secrets.collect(),
+            trust_bundles: wanted
+                .uses_trust_bundles
+                .then(|| self.trust_bundles.acquire(self, ALL, &user, wake)),
             config_maps,
             references: wanted,
             namespace,
@@ -187,10 +208,20 @@ pub struct PodObjects {
     user: String,
     config_maps: BTreeMap<String, Lister<ConfigMap>>,
     secrets: BTreeMap<String, Lister<Secret>>,
+    trust_bundles: Option<Lister<ClusterTrustBundle>>,
 }
 
 impl PodObjects {
-    /// Waits for the initial list of every object.
+    /// All ClusterTrustBundles; `None` if the pod uses none, or if they cannot be listed.
+    pub async fn trust_bundles(&self) -> Option<Vec<Arc<ClusterTrustBundle>>> {
+        let lister = self.trust_bundles.as_ref()?;
+        tokio::time::timeout(LIST_TIMEOUT, lister.synced())
+            .await
+            .ok()?;
+        lister.is_synced().then(|| lister.list(None))
+    }
+
+    /// Waits for the initial list of every ConfigMap and Secret.
     pub async fn synced(&self) {
         for lister in self.config_maps.values() {
             lister.synced().await;
@@ -213,6 +244,7 @@ impl Objects for PodObjects {
 
 impl Drop for PodObjects {
     fn drop(&mut self) {
+        self.cache.trust_bundles.release(&ALL, &self.user);
         for name in self.config_maps.keys() {
             let key = (self.namespace.clone(), name.clone());
             self.cache.config_maps.release(&key, &self.user);
@@ -242,6 +274,21 @@ mod tests {
         let all = references(&pod);
         assert_eq!(all.config_maps, ["m1".into(), "m2".into()].into());
         assert_eq!(all.secrets, ["s1".into(), "s2".into()].into());
+    }
+
+    #[tokio::test]
+    async fn trust_bundles_are_watched_only_while_a_pod_uses_them() {
+        let cache = ObjectCache::new(FakeServer::new().client(), Shutdown::new());
+        let wake: Wake = Arc::new(|| {});
+        let watch = |sources| {
+            let spec = json!({"containers": [], "volumes": [{"name": "v", "projected": {"sources": sources}}]});
+            cache.watch_for(&pod_of(spec), &wake)
+        };
+        let _other = watch(json!([]));
+        let user = watch(json!([{"clusterTrustBundle": {"name": "b"}}]));
+        assert_eq!(user.trust_bundles().await, Some(Vec::new()));
+        drop(user);
+        assert!(cache.trust_bundles.0.lock().is_empty());
     }
 
     #[tokio::test]

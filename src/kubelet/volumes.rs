@@ -5,6 +5,7 @@
 //! and after an agent restart.
 
 pub mod atomic;
+pub mod certificate;
 pub(crate) mod deadline;
 pub mod helper;
 pub mod mount;
@@ -16,6 +17,7 @@ pub mod token;
 
 pub mod hold;
 mod host_path;
+mod trust_bundle;
 
 use crate::context::Context;
 use crate::dirs::PodDirs;

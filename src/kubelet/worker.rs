@@ -25,6 +25,7 @@ use crate::pod;
 use crate::qos;
 use crate::start::{ContainerStartError, StartProgress, StartSequence};
 use crate::status::{self, ERR_IMAGE_PULL, status_patch};
+use crate::volumes::certificate::PodCertificates;
 use device_watch::DeviceWatch;
 use disk::PodFileLock;
 use jiff::{SignedDuration, Timestamp};
@@ -193,11 +194,15 @@ impl Worker {
         if is_current || self.memory.is_gone {
             return;
         }
-        let mailbox = Arc::clone(&self.mailbox);
-        let wake: crate::objects::Wake =
-            Arc::new(move || mailbox.put(|mail| mail.objects_changed = true));
+        let wake = self.volume_waker();
         let held = self.context.objects.watch_for(&self.memory.pod, &wake);
         self.memory.objects = Some(Arc::new(held));
+    }
+
+    /// A callback that makes the worker set up the volumes again.
+    fn volume_waker(&self) -> crate::objects::Wake {
+        let mailbox = Arc::clone(&self.mailbox);
+        Arc::new(move || mailbox.put(|mail| mail.objects_changed = true))
     }
 
     async fn refresh(&mut self) {
@@ -636,10 +641,14 @@ impl Worker {
         let Some(held) = self.memory.objects.clone() else {
             return;
         };
+        let wake = self.volume_waker();
+        let start = || Arc::new(PodCertificates::start(&scope, &wake));
+        let certificates = Arc::clone(self.memory.volumes.certificates.get_or_insert_with(start));
+
         self.memory.busy.mounting = true;
         let tokens = self.memory.volumes.begin();
         let pod_ips = self.memory.observer.state.ips().to_vec();
-        let handle = self.spawn(scope.mount(held, tokens, pod_ips));
+        let handle = self.spawn(scope.mount(held, certificates, tokens, pod_ips));
         self.keep_cancellable(handle);
     }
 

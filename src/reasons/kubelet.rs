@@ -70,10 +70,23 @@ pub const VOLUME_HANGS: Template<1> = Template::new("the file system of {} does 
 /// The path, and the type of file that it should be.
 pub const HOST_PATH_TYPE: Template<2> = Template::new("hostPath type check failed: {} is not a {}");
 pub const TOKEN_FAILED: Template<1> = Template::new("failed to fetch token: {}");
+/// What the projection selects.
+pub const TRUST_BUNDLE_MISSING: Template<1> = Template::new("no ClusterTrustBundle matches {}");
+/// The signer, and why there is no certificate yet.
+pub const CERTIFICATE_PENDING: Template<2> =
+    Template::new("waiting for a certificate from signer {}: {}");
 /// `config` or `secret`, and the key.
 pub const KEY_MISSING: Template<2> = Template::new("references non-existent {} key: {}");
 /// The kind in lower case, and the name.
 pub const OBJECT_MISSING: Template<2> = Template::new("{} \"{}\" not found");
+
+/// The reason of the event about a Pod certificate that should have been renewed.
+pub const CERTIFICATE_OVERDUE: &str = "CertificateOverdueForRefresh";
+/// The reason of that event once the certificate has expired.
+pub const CERTIFICATE_EXPIRED: &str = "CertificateExpired";
+/// The signer, the end of the validity, and the cause.
+pub const CERTIFICATE_NOT_RENEWED: Template<3> =
+    Template::new("The certificate from signer {}, valid until {}, is not renewed: {}");
 
 /// The probe's [title](Probe::title) and its output.
 pub const PROBE_FAILED: Template<2> = Template::new("{} probe failed: {}");

@@ -80,6 +80,8 @@ impl CachingTransport {
                 target.name.as_deref()?,
                 "get",
             )),
+            // Each has its own watch, and is useless without its key. The kubelet stores the certificates.
+            _ if resource == "podcertificaterequests" => None,
             // For NetworkPolicies. Stored under another name, because the node's own Pods decide which Secrets are
             // retained.
             (Verb::List | Verb::Watch, None, _)

@@ -117,6 +117,7 @@ pub(super) fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
         given.data_dir == std::path::Path::new(sampan_ops::uninstall::DEFAULT_DATA_DIR);
     settings.root_dir = is_default.then(|| "/var/lib/kubelet".into());
     sampan_kubelet::arguments::apply(&mut settings, &given.kubelet_args)?;
+    settings.offline_cache = node.has_offline_cache();
     Ok(settings)
 }
 

@@ -127,6 +127,8 @@ fn of_volume(volume: &Volume) -> Option<&'static str> {
             Some("secrets (via projected volumes)")
         } else if source.service_account_token.is_some() {
             Some("serviceaccounts (via projected volumes)")
+        } else if source.pod_certificate.is_some() {
+            Some("podcertificates")
         } else {
             source
                 .cluster_trust_bundle

@@ -1,9 +1,10 @@
 //! Resolves a volume's source to a [`VolumeSetup`].
 
+use super::certificate::PodCertificates;
 use super::helper::{HelperMount, MountSource};
 use super::payload::{self, File, KeySelection, Payload};
 use super::token::Tokens;
-use super::{Error, FsGroup, VolumeSetup};
+use super::{Error, FsGroup, VolumeSetup, trust_bundle};
 use crate::env::Objects;
 use crate::fields::DownwardApiValues;
 use crate::images::volumes::ImageVolumes;
@@ -11,6 +12,7 @@ use crate::plugins::csi::volume::CsiVolume;
 use crate::pod;
 use crate::qos::amount;
 use jiff::Timestamp;
+use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{
     EmptyDirVolumeSource, HostPathVolumeSource, NFSVolumeSource, PersistentVolume,
     PersistentVolumeClaim, PersistentVolumeSpec, Pod, ProjectedVolumeSource, Volume,
@@ -20,11 +22,15 @@ use sampan_client::Client;
 use sampan_reasons::kubelet::TOKEN_FAILED;
 use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// The inputs for resolving volumes.
 pub struct VolumeSources<'a> {
     pub pod: &'a Pod,
     pub objects: &'a dyn Objects,
+    /// `None` until they have been listed.
+    pub trust_bundles: Option<&'a [Arc<ClusterTrustBundle>]>,
+    pub certificates: &'a PodCertificates,
     pub downward_api: &'a DownwardApiValues,
     pub client: &'a Client,
     pub images: &'a ImageVolumes,
@@ -89,7 +95,7 @@ async fn resolve(
         return Ok(VolumeSetup::Image { mounts });
     }
     if let Some(source) = &volume.projected {
-        return projected(sources, source, tokens, renew_at).await;
+        return projected(sources, &volume.name, source, tokens, renew_at).await;
     }
     if let Some(claim) = pod::claim_name(sources.pod, volume) {
         let read_only = volume
@@ -218,6 +224,7 @@ pub fn fs_group(pod: &Pod) -> FsGroup {
 
 async fn projected(
     sources: &VolumeSources<'_>,
+    volume: &str,
     source: &ProjectedVolumeSource,
     tokens: &mut Tokens,
     renew_at: &mut Option<Timestamp>,
@@ -226,28 +233,41 @@ async fn projected(
     let mut payload = Payload::new();
     let mut problems = Vec::new();
     let mut total = 0;
-    for projection in source.sources.iter().flatten() {
-        if let Some(wanted) = &projection.service_account_token {
-            let token = tokens.get(sources.client, sources.pod, wanted).await;
-            match token {
+
+    // Credentials are readable only by the Pod's user or group, if it has one.
+    let uid = sole_user(sources.pod);
+    let is_private = uid.is_some() || fs_group(sources.pod).gid.is_some();
+    let credentials = |files: Vec<(String, String)>| {
+        let mode = if is_private { 0o600 } else { mode };
+        let file = |text: String| File {
+            data: text.into_bytes(),
+            mode,
+            uid,
+        };
+        Payload::from_iter(files.into_iter().map(|(path, text)| (path, file(text))))
+    };
+
+    for (index, projection) in source.sources.iter().flatten().enumerate() {
+        let files = if let Some(wanted) = &projection.service_account_token {
+            match tokens.get(sources.client, sources.pod, wanted).await {
                 Ok(token) => {
                     let at = token.renew_at;
                     *renew_at = Some(renew_at.map_or(at, |earlier| earlier.min(at)));
-                    let uid = sole_user(sources.pod);
-                    let is_private = uid.is_some() || fs_group(sources.pod).gid.is_some();
-                    let mode = if is_private { 0o600 } else { mode };
-                    let file = File {
-                        data: token.text.into_bytes(),
-                        mode,
-                        uid,
-                    };
-                    payload.insert(wanted.path.clone(), file);
+                    Ok(credentials(vec![(wanted.path.clone(), token.text)]))
                 }
-                Err(error) => problems.push(TOKEN_FAILED.format([&error])),
+                Err(error) => Err(TOKEN_FAILED.format([&error])),
             }
-            continue;
-        }
-        match projection_files(sources, projection, mode) {
+        } else if let Some(wanted) = &projection.cluster_trust_bundle {
+            trust_bundle::render(sources.trust_bundles, wanted)
+                .map(|anchors| credentials(vec![(wanted.path.clone(), anchors)]))
+                .map_err(|error| error.to_string())
+        } else if let Some(wanted) = &projection.pod_certificate {
+            let files = sources.certificates.files(volume, index, wanted);
+            files.map(credentials).map_err(|error| error.to_string())
+        } else {
+            projection_files(sources, projection, mode)
+        };
+        match files {
             Ok(files) => {
                 total += payload::size(&files);
                 payload::check_size(total).map_err(Error::Source)?;

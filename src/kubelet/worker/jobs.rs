@@ -15,6 +15,7 @@ use crate::start::{sandbox_config, stop_container};
 use crate::state::PodRuntime;
 use crate::text;
 use crate::user_namespaces::{self, IdRange};
+use crate::volumes::certificate::PodCertificates;
 use crate::volumes::token::Tokens;
 use crate::volumes::{self, MountedVolumes, resolve};
 use crate::worker::disk::PodFileLock;
@@ -128,16 +129,21 @@ impl JobContext {
     pub async fn mount(
         self,
         held: Arc<PodObjects>,
+        certificates: Arc<PodCertificates>,
         mut tokens: Tokens,
         pod_ips: Vec<String>,
     ) -> JobResult {
         held.synced().await;
+        certificates.wait_briefly().await;
+        let trust_bundles = held.trust_bundles().await;
         tokens.key = self.context.token_key.clone();
         let around = self.context.downward_api_for(&pod_ips);
         let mut resolved = resolve::resolve_all(
             &resolve::VolumeSources {
                 pod: &self.pod,
                 objects: &*held,
+                trust_bundles: trust_bundles.as_deref(),
+                certificates: &certificates,
                 downward_api: &around,
                 client: &self.context.client,
                 images: &self.context.image_volumes,

@@ -3,8 +3,10 @@
 use super::jobs::MountOutcome;
 use crate::plan::VolumePhase;
 use crate::volumes::MountedVolumes;
+use crate::volumes::certificate::PodCertificates;
 use crate::volumes::token::Tokens;
 use jiff::{SignedDuration, Timestamp};
+use std::sync::Arc;
 
 const FIRST_RETRY: SignedDuration = SignedDuration::from_millis(500);
 const LAST_RETRY: SignedDuration = SignedDuration::from_secs(122);
@@ -13,6 +15,8 @@ const LAST_RETRY: SignedDuration = SignedDuration::from_secs(122);
 pub(super) struct VolumeState {
     pub phase: VolumePhase,
     pub mounted: MountedVolumes,
+    /// Set from the first mount until the release.
+    pub certificates: Option<Arc<PodCertificates>>,
     tokens: Tokens,
     renew_at: Option<Timestamp>,
     failures: u32,
@@ -50,6 +54,7 @@ impl VolumeState {
     pub fn release(&mut self) {
         self.phase = VolumePhase::Released;
         self.tokens = Tokens::default();
+        self.certificates = None;
     }
 
     /// An attempt begins; returns the tokens that it may reuse.

@@ -7,6 +7,7 @@ use crate::pod;
 use crate::qos::{Amounts, amount};
 use k8s_openapi::api::core::v1::{Node, NodeSelectorRequirement, NodeSelectorTerm, Pod};
 use sampan_api::is_extended_resource;
+use sampan_api::node_features::TCP_SEND_SYSCTLS;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The node and the pods already admitted to it.
@@ -65,6 +66,7 @@ fn unsafe_sysctl(pod: &Pod, allowed: &[String]) -> Option<Verdict> {
     let mut names = names.map(|s| s.name.replace('/', "."));
     let is_allowed = |name: &str| {
         SAFE_SYSCTLS.contains(&name)
+            || TCP_SEND_SYSCTLS.contains(&name)
             || allowed.iter().any(|a| match a.strip_suffix('*') {
                 Some(prefix) => name.starts_with(prefix),
                 None => a == name,

@@ -128,6 +128,13 @@ mod tests {
     }
 
     #[test]
+    fn empty_pod_level_resources_do_not_count() {
+        let mut pod = pod(json!({"limits": {"cpu": "1", "memory": "1Gi"}}));
+        pod.spec.as_mut().unwrap().resources = Some(ResourceRequirements::default());
+        assert_eq!(class(&pod), GUARANTEED);
+    }
+
+    #[test]
     fn scores_count_pod_level_requests_and_protect_sidecars() {
         let of = |memory| json!({"requests": {"memory": memory}});
         let pod = crate::fixture::pod_of(json!({"resources": of("768Mi"),

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
     NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSystemInfo,
 };
+use sampan_api::node_features::DECLARED;
 use sampan_cri::runtime::v1::{Image, RuntimeFeatures, RuntimeHandler};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -176,6 +177,7 @@ pub fn render(facts: &NodeStatusInputs<'_>, before: &NodeStatus, now: Timestamp)
                 port: i32::from(settings.port),
             }),
         }),
+        declared_features: Some(DECLARED.iter().map(|&name| name.to_owned()).collect()),
         features: facts.health.features.as_ref().map(|f| NodeFeatures {
             supplemental_groups_policy: Some(f.supplemental_groups_policy),
         }),
@@ -374,6 +376,7 @@ pub fn patch(status: &NodeStatus) -> Value {
         "capacity",
         "conditions",
         "daemonEndpoints",
+        "declaredFeatures",
         "features",
         "images",
         "nodeInfo",

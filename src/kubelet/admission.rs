@@ -3,6 +3,7 @@
 
 use crate::cgroup::resources::request;
 use crate::plan::{ResizePending, Verdict};
+use crate::plugins::dra::extended::is_backed;
 use crate::pod;
 use crate::qos::{Amounts, amount};
 use k8s_openapi::api::core::v1::{Node, NodeSelectorRequirement, NodeSelectorTerm, Pod};
@@ -126,10 +127,11 @@ fn shortage(pod: &Pod, allocatable: &Amounts, others: &[&Pod]) -> Option<Shortag
         let wanted = request(pod, &name);
         // Trust the scheduler on extended resources that the node does not list yet.
         let is_unknown = is_extended_resource(&name) && !allocatable.contains_key(&name);
-        if wanted.is_zero() || is_unknown {
+        if wanted.is_zero() || is_unknown || is_backed(pod, &name) {
             continue;
         }
-        let used: i128 = others.iter().map(|p| request(p, &name).nano_value()).sum();
+        let users = others.iter().filter(|other| !is_backed(other, &name));
+        let used: i128 = users.map(|other| request(other, &name).nano_value()).sum();
         let available = amount(Some(allocatable), &name);
         if used + wanted.nano_value() <= available.nano_value() {
             continue;
@@ -293,6 +295,21 @@ mod tests {
         let none = pod("0");
         let full = [&none, &none, &none];
         assert_eq!(reason(&none, &full).unwrap().0, "OutOfpods");
+    }
+
+    #[test]
+    fn a_resource_that_a_claim_backs_takes_nothing_of_the_node() {
+        let plain = pod_of(
+            json!({"containers": [{"name": "a", "resources": {"requests": {"x.test/gpu": "1"}}}]}),
+        );
+        let status = json!({"extendedResourceClaimStatus": {"requestMappings": [{"resourceName": "x.test/gpu"}]}});
+        let mut backed = plain.clone();
+        backed.status = serde_json::from_value(status).unwrap();
+
+        let allocatable = amounts([("x.test/gpu", "1".to_owned())]);
+        assert!(shortage(&plain, &allocatable, &[&plain]).is_some());
+        assert!(shortage(&plain, &allocatable, &[&backed]).is_none());
+        assert!(shortage(&backed, &allocatable, &[&plain]).is_none());
     }
 
     #[test]

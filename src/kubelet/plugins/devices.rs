@@ -243,6 +243,9 @@ impl DeviceManager {
     ) -> Result<(), String> {
         let limits = container.resources.as_ref().and_then(|r| r.limits.as_ref());
         for name in limits.into_iter().flat_map(BTreeMap::keys) {
+            if super::dra::extended::is_backed(pod, name) {
+                continue;
+            }
             let wanted = usize::try_from(amount(limits, name).value()).unwrap_or(0);
             // Extended resources without a plugin are only counted.
             let Some(resource) = self.resources().get(name).filter(|_| wanted > 0).cloned() else {

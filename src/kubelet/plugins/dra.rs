@@ -5,6 +5,7 @@
 
 mod api;
 mod cdi;
+pub mod extended;
 pub mod record;
 
 use super::{KeyedLocks, PluginClient};
@@ -118,7 +119,7 @@ impl DraManager {
 
     /// Runs before each sandbox, and thus again after a reboot.
     pub async fn prepare(&self, pod: &Pod, dirs: &PodDirs) -> Result<(), Error> {
-        if claims_of(pod).is_empty() {
+        if !has_claims(pod) {
             return Ok(());
         }
         // An allocation cannot change while it is reserved for the Pod. A damaged record is made again from the API.
@@ -142,11 +143,23 @@ impl DraManager {
 
     async fn resolve(&self, pod: &Pod) -> Result<Vec<ClaimRecord>, Error> {
         let (namespace, uid, mut records) = (pod::namespace(pod), pod::uid(pod), Vec::new());
-        for entry in claims_of(pod) {
-            let (name, is_shared) = match ClaimOf::new(pod, entry) {
+        let mut claims = Vec::from_iter(
+            claims_of(pod)
+                .iter()
+                .map(|entry| (entry.name.as_str(), ClaimOf::new(pod, entry))),
+        );
+        if let Some(claim) = extended::claim(pod) {
+            claims.push((
+                extended::POD_CLAIM,
+                ClaimOf::Own(&claim.resource_claim_name),
+            ));
+        }
+
+        for (pod_claim, claim) in claims {
+            let (name, is_shared) = match claim {
                 ClaimOf::Shared(name) => (name.to_owned(), true),
                 ClaimOf::Own(name) => (name.to_owned(), false),
-                ClaimOf::Missing => return Err(Error::NotCreated(entry.name.clone())),
+                ClaimOf::Missing => return Err(Error::NotCreated(pod_claim.to_owned())),
                 ClaimOf::NotNeeded => continue,
             };
             let found = self
@@ -169,7 +182,7 @@ impl DraManager {
             let drivers =
                 BTreeSet::from_iter(results.into_iter().flatten().map(|result| result.driver));
             records.extend(drivers.into_iter().map(|driver| ClaimRecord {
-                pod_claim: entry.name.clone(),
+                pod_claim: pod_claim.to_owned(),
                 claim: claim.clone(),
                 driver,
                 devices: None,
@@ -242,7 +255,7 @@ impl DraManager {
         dirs: &PodDirs,
         container: &Container,
     ) -> Result<Vec<CdiDevice>, Error> {
-        if claims_of(pod).is_empty() {
+        if !has_claims(pod) {
             return Ok(Vec::new());
         }
         // The record may have been lost or damaged since the sandbox was created.
@@ -256,7 +269,7 @@ impl DraManager {
         let ids = BTreeSet::from_iter(
             records
                 .iter()
-                .flat_map(|record| record.devices_of(container))
+                .flat_map(|record| record.devices_of(pod, container))
                 .flat_map(|device| device.cdi_device_ids.clone()),
         );
         if !ids.is_empty() {
@@ -313,6 +326,10 @@ impl DraManager {
             None => Ok(()),
         }
     }
+}
+
+fn has_claims(pod: &Pod) -> bool {
+    !claims_of(pod).is_empty() || extended::claim(pod).is_some()
 }
 
 /// True if that cannot be told: a device must not be taken from a running Pod.

@@ -74,7 +74,7 @@ impl PodResourcesServer {
                 devices: devices(assigned),
                 dynamic_resources: claims
                     .iter()
-                    .filter_map(|claim| dynamic_resource(claim, container))
+                    .filter_map(|claim| dynamic_resource(claim, pod, container))
                     .collect(),
             });
         }
@@ -122,9 +122,13 @@ fn devices(by_resource: BTreeMap<String, Vec<String>>) -> Vec<api::ContainerDevi
     by_resource.into_iter().map(entry).collect()
 }
 
-fn dynamic_resource(record: &ClaimRecord, container: &Container) -> Option<api::DynamicResource> {
+fn dynamic_resource(
+    record: &ClaimRecord,
+    pod: &Pod,
+    container: &Container,
+) -> Option<api::DynamicResource> {
     let resources = record
-        .devices_of(container)
+        .devices_of(pod, container)
         .cloned()
         .map(|device| api::ClaimResource {
             cdi_devices: device

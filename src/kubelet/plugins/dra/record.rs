@@ -2,8 +2,8 @@
 //! any restart, even when the Pod and its claims are gone.
 
 use super::api::{Claim, Device};
-use super::{Error, cdi};
-use k8s_openapi::api::core::v1::Container;
+use super::{Error, cdi, extended};
+use k8s_openapi::api::core::v1::{Container, Pod, ResourceClaim};
 use sampan_pki::files;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -16,7 +16,7 @@ const FORMAT: u32 = 1;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClaimRecord {
-    /// Its name in the Pod's `spec.resourceClaims`.
+    /// Its name in the Pod's `spec.resourceClaims`; empty for the claim of its extended resources.
     pub pod_claim: String,
     pub claim: Claim,
     pub driver: String,
@@ -32,22 +32,39 @@ struct RecordFile {
 }
 
 impl ClaimRecord {
-    /// The devices that a container refers to.
-    pub fn devices_of<'a>(&'a self, container: &'a Container) -> impl Iterator<Item = &'a Device> {
-        self.devices.iter().flatten().filter(move |device| {
-            let references = container
-                .resources
-                .iter()
-                .flat_map(|resources| resources.claims.iter().flatten());
-            references
-                .filter(|one| one.name == self.pod_claim)
-                .any(|one| serves(device, one.request.as_deref().unwrap_or_default()))
-        })
+    /// The devices that a container refers to, or that back its extended resources.
+    pub fn devices_of<'a>(
+        &'a self,
+        pod: &'a Pod,
+        container: &'a Container,
+    ) -> impl Iterator<Item = &'a Device> {
+        let requests: Vec<&str> = if self.pod_claim == extended::POD_CLAIM {
+            let mappings = extended::mappings(pod).iter();
+            mappings
+                .filter(|mapping| mapping.container_name == container.name)
+                .map(|mapping| mapping.request_name.as_str())
+                .collect()
+        } else {
+            references(container)
+                .filter(|reference| reference.name == self.pod_claim)
+                .map(|reference| reference.request.as_deref().unwrap_or_default())
+                .collect()
+        };
+        let devices = self.devices.iter().flatten();
+        devices.filter(move |device| requests.iter().any(|request| serves(device, request)))
     }
 }
 
+/// The entries of a container's `resources.claims`.
+pub(super) fn references(container: &Container) -> impl Iterator<Item = &ResourceClaim> {
+    container
+        .resources
+        .iter()
+        .flat_map(|resources| resources.claims.iter().flatten())
+}
+
 /// An empty name on either side stands for all requests. A subrequest (`gpu/small`) counts as its request.
-fn serves(device: &Device, request: &str) -> bool {
+pub(super) fn serves(device: &Device, request: &str) -> bool {
     let mut names = device.request_names.iter();
     request.is_empty()
         || device.request_names.is_empty()
@@ -107,7 +124,10 @@ mod tests {
             "driver":"gpu.test","cdiSpecs":{"a.json":"{}"},"devices":[
             {"requestNames":["video/small"],"poolName":"p","deviceName":"0","cdiDeviceIds":["gpu.test/gpu=0"],"shareId":null},
             {"requestNames":["compute"],"poolName":"p","deviceName":"1","cdiDeviceIds":[],"shareId":null}]}]}"#;
-        let records = parse(STORED.as_bytes()).unwrap();
+        let mut records = parse(STORED.as_bytes()).unwrap();
+        let pod = json!({"status": {"extendedResourceClaimStatus": {"resourceClaimName": "c",
+            "requestMappings": [{"containerName": "a", "resourceName": "gpu.test/gpu", "requestName": "compute"}]}}});
+        let pod = serde_json::from_value(pod).unwrap();
         for (reference, expected) in [
             (json!({"name": "gpus"}), "01"),
             (json!({"name": "gpus", "request": "video"}), "0"),
@@ -116,9 +136,19 @@ mod tests {
             let container =
                 serde_json::from_value(json!({"resources": {"claims": [reference]}})).unwrap();
             let names = records[0]
-                .devices_of(&container)
+                .devices_of(&pod, &container)
                 .map(|device| &*device.device_name);
             assert_eq!(String::from_iter(names), expected);
+        }
+
+        records[0].pod_claim = extended::POD_CLAIM.to_owned();
+        for (name, expected) in [("a", "1"), ("b", "")] {
+            let container = serde_json::from_value(json!({"name": name})).unwrap();
+            let devices = records[0].devices_of(&pod, &container);
+            assert_eq!(
+                String::from_iter(devices.map(|device| &*device.device_name)),
+                expected
+            );
         }
         assert!(parse(br#"{"format":2,"claims":[]}"#).is_err());
     }

@@ -117,6 +117,7 @@ impl Worker {
     pub async fn run(mut self, shutdown: Shutdown) -> WorkerExit {
         let mut network = self.context.network.clone();
         let mut token_key = self.context.token_key.changes();
+        let mut device_health = self.context.dra.health.changes();
         self.watch_objects();
         loop {
             self.take_mail();
@@ -149,6 +150,7 @@ impl Worker {
                 () = until(self.wake_at) => {}
                 () = self.devices.changed() => {}
                 Ok(()) = network.changed() => {}
+                Ok(()) = device_health.changed() => {}
                 Ok(()) = token_key.changed() => self.memory.volumes.invalidate(),
                 () = shutdown.wait() => return WorkerExit::Retired,
             }
@@ -415,7 +417,11 @@ impl Worker {
     fn plan(&self, now: Timestamp) -> Plan {
         let host_ips = &self.context.downward_api.host_ips;
         let network_ready = self.context.network_ready();
-        plan_pod(&self.memory.observed(host_ips, network_ready, now))
+        let memory = &self.memory;
+        let mut plan = plan_pod(&memory.observed(host_ips, network_ready, now));
+        let dra = &self.context.dra;
+        dra.add_health(&memory.pod, &self.dirs, &memory.previous, &mut plan.status);
+        plan
     }
 
     /// Updates whether the server has the terminal status; true if that has just become so.

@@ -6,13 +6,14 @@
 mod api;
 mod cdi;
 pub mod extended;
+pub mod health;
 pub mod record;
 
 use super::{KeyedLocks, PluginClient};
 use crate::dirs::PodDirs;
 use crate::pod;
 use crate::runtime::features::{self, Feature, FeatureError};
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
 use record::ClaimRecord;
 use sampan_client::claims::{ClaimOf, claims_of, is_made_for, is_reserved_for};
@@ -85,6 +86,7 @@ pub struct DraManager {
     runtime: Runtime,
     drivers: watch::Sender<Drivers>,
     locks: KeyedLocks,
+    pub health: health::HealthMonitor,
 }
 
 impl DraManager {
@@ -96,6 +98,7 @@ impl DraManager {
             runtime,
             drivers: watch::Sender::default(),
             locks: KeyedLocks::default(),
+            health: health::HealthMonitor::default(),
         }
     }
 
@@ -276,6 +279,36 @@ impl DraManager {
             features::require(&self.runtime, "", Feature::CdiDevices).await?;
         }
         Ok(ids.into_iter().map(|name| CdiDevice { name }).collect())
+    }
+
+    /// Adds the health of each container's devices to `status`. A Pod that has ended keeps the last one, which may explain its end.
+    pub fn add_health(
+        &self,
+        pod: &Pod,
+        dirs: &PodDirs,
+        previous: &PodStatus,
+        status: &mut PodStatus,
+    ) {
+        if claims_of(pod).is_empty() {
+            return;
+        }
+        let has_ended = previous
+            .phase
+            .as_deref()
+            .is_some_and(pod::is_terminal_phase);
+        let records = record::load(&dirs.root).unwrap_or_default();
+
+        for status in status.container_statuses.iter_mut().flatten() {
+            status.allocated_resources_status = if has_ended {
+                let mut earlier = previous.container_statuses.iter().flatten();
+                let earlier = earlier.find(|earlier| earlier.name == status.name);
+                earlier.and_then(|earlier| earlier.allocated_resources_status.clone())
+            } else {
+                pod::find_container(pod, &status.name)
+                    .map(|(_, container)| self.health.status(&records, &container))
+                    .filter(|claims| !claims.is_empty())
+            };
+        }
     }
 
     /// For a Pod of which nothing runs any more. Claims that another Pod uses stay prepared.

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio_util::task::AbortOnDropHandle;
 
 const SERVICE: &str = "pluginregistration.Registration";
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,7 +37,11 @@ struct RegistrationStatus {
 
 enum Plugin {
     Csi(csi::Driver),
-    Dra { name: String, client: PluginClient },
+    Dra {
+        name: String,
+        client: PluginClient,
+        _health_stream: Option<AbortOnDropHandle<Option<()>>>,
+    },
 }
 
 /// By socket; `None` for a plugin that was refused.
@@ -73,7 +78,7 @@ async fn sync(context: &Context, directory: &Path, plugins: &mut Plugins) -> boo
         if plugins.contains_key(&socket) {
             continue;
         }
-        match register(&socket.0).await {
+        match register(context, &socket.0).await {
             Ok(plugin) => drop(plugins.insert(socket, plugin)),
             Err(problem) => {
                 tracing::debug!(socket = %socket.0.display(), problem, "a plugin does not respond");
@@ -86,14 +91,16 @@ async fn sync(context: &Context, directory: &Path, plugins: &mut Plugins) -> boo
     for plugin in plugins.values().flatten() {
         match plugin {
             Plugin::Csi(driver) => of_volumes.push(driver),
-            Plugin::Dra { name, client } => drop(of_claims.insert(name.clone(), client.clone())),
+            Plugin::Dra { name, client, .. } => {
+                drop(of_claims.insert(name.clone(), client.clone()))
+            }
         }
     }
     context.dra.set_drivers(of_claims);
     csi::set_drivers(&context.csi, of_volumes).await && is_done
 }
 
-async fn register(socket: &Path) -> Result<Option<Plugin>, String> {
+async fn register(context: &Context, socket: &Path) -> Result<Option<Plugin>, String> {
     let registrar = PluginClient::new(socket, SERVICE, TIMEOUT);
     let info: PluginInfo = registrar.call("GetInfo", ()).await?;
     let endpoint = if info.endpoint.is_empty() {
@@ -106,7 +113,11 @@ async fn register(socket: &Path) -> Result<Option<Plugin>, String> {
         "CSIPlugin" => csi::Driver::connect(&name, endpoint, versions)
             .await?
             .map(Plugin::Csi),
-        "DRAPlugin" => dra::connect(endpoint, versions).map(|client| Plugin::Dra { name, client }),
+        "DRAPlugin" => dra::connect(endpoint, versions).map(|client| Plugin::Dra {
+            _health_stream: context.dra.health.follow(&name, endpoint, versions),
+            name,
+            client,
+        }),
         _ => None,
     };
 

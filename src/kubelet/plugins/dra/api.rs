@@ -70,3 +70,35 @@ pub struct UnprepareResult {
     #[prost(string, tag = "1")]
     pub error: String,
 }
+
+/// The gRPC services that report device health, as a driver lists them. The preferred one is first.
+pub const HEALTH_SERVICES: [&str; 2] = ["v1.DRAResourceHealth", "v1alpha1.DRAResourceHealth"];
+pub const HEALTHY: i32 = 1;
+pub const UNHEALTHY: i32 = 2;
+
+/// `NodeWatchResourcesResponse`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct HealthResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub devices: Vec<DeviceHealth>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct DeviceHealth {
+    #[prost(message, optional, tag = "1")]
+    pub device: Option<DeviceIdentifier>,
+    #[prost(int32, tag = "2")]
+    pub health: i32,
+    #[prost(int64, tag = "4")]
+    pub health_check_timeout_seconds: i64,
+    #[prost(string, tag = "5")]
+    pub message: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct DeviceIdentifier {
+    #[prost(string, tag = "1")]
+    pub pool_name: String,
+    #[prost(string, tag = "2")]
+    pub device_name: String,
+}

@@ -1,8 +1,8 @@
 //! A Pod, from its claims to its containers.
 
 use sampan_reasons::kubelet::{
-    Eviction, HOST_PATH_TYPE, KEY_MISSING, MOUNT_FAILED, OBJECT_MISSING, PATH_MISSING, Probe,
-    RUNTIME_LACKS, TOKEN_FAILED,
+    CERTIFICATE_PENDING, Eviction, HOST_PATH_TYPE, KEY_MISSING, MOUNT_FAILED, OBJECT_MISSING,
+    PATH_MISSING, Probe, RUNTIME_LACKS, TOKEN_FAILED, TRUST_BUNDLE_MISSING,
 };
 use serde_json::Value;
 
@@ -323,6 +323,19 @@ fn missing_directory(message: &str) -> Option<&str> {
 fn unmountable(reader: &Reader<'_>, pod: &Value, event: &Value) -> Finding {
     let message = event.text("message");
     let error = MOUNT_FAILED.find(message).map_or("", |[_, error]| error);
+    if let Some([signer, reason]) = CERTIFICATE_PENDING.find(error.trim_matches(['[', ']'])) {
+        let cause = format!(
+            "Pod {} waits for a certificate from signer {signer}: {reason}",
+            pod.name()
+        );
+        return Finding::new(Layer::Config, cause, certificate_requests(pod)).event(Some(event));
+    }
+    if TRUST_BUNDLE_MISSING.is_in(error) {
+        let cause = format!("Pod {} waits for a trust bundle: {error}", pod.name());
+        let next = "kubectl get clustertrustbundles --show-labels".to_owned();
+        return Finding::new(Layer::Config, cause, next).event(Some(event));
+    }
+
     let is_configuration = matches!(
         OBJECT_MISSING.find(error),
         Some(["configmap" | "secret", _])
@@ -348,6 +361,13 @@ fn unmountable(reader: &Reader<'_>, pod: &Value, event: &Value) -> Finding {
     );
     let finding = Finding::new(layer, cause, next).event(Some(event));
     copies::for_missing_directory(reader, pod, path, finding)
+}
+
+fn certificate_requests(pod: &Value) -> String {
+    format!(
+        "kubectl get podcertificaterequests -n {}   # the signer's controller must run, and issue them",
+        pod.text("metadata.namespace")
+    )
 }
 
 fn outdated_runtime(reader: &Reader<'_>, pod: &Value) -> Outcome {

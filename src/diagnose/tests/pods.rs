@@ -35,6 +35,24 @@ async fn a_claim_is_broken_if_its_own_volume_cannot_be_mounted() {
     world.expect("pvc/cache", Layer::None, "").await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_pod_waits_for_its_signer_or_its_trust_bundle() {
+    for (error, cause) in [
+        (
+            "waiting for a certificate from signer x/y: it is Denied (No): never",
+            "waits for a certificate from signer x/y: it is Denied",
+        ),
+        (
+            "no ClusterTrustBundle matches the name home",
+            "waits for a trust bundle",
+        ),
+    ] {
+        let message = format!(r#"MountVolume.SetUp failed for volume "tls" : {error}"#);
+        let world = creating(World::healthy()).event("Pod-web", 5, "FailedMount", &message);
+        world.expect("pod/web", Layer::Config, cause).await;
+    }
+}
+
 /// Its container has these fields, and was killed 10 s ago.
 fn killed(mut container: Value) -> World {
     container["name"] = "main".into();

@@ -1,8 +1,9 @@
-//! Certificates for the ingress's hosts, and names that resolve.
+//! Certificates for the ingress's hosts and for Pods, and names that resolve.
 
 mod acme;
 pub mod home;
 pub mod peers;
+mod pods;
 
 use std::process::Command;
 

@@ -4,7 +4,9 @@ kind: ConfigMap
 metadata: {name: sampan-ingress, namespace: kube-system}
 data: {address: $INGRESS}
 ---
-# Pinned to an imported image and to the agent.
+{apiVersion: certificates.k8s.io/v1, kind: ClusterTrustBundle, metadata: {name: bulbs}, spec: {trustBundle: $TRUST_BUNDLE}}
+---
+# Pinned to an imported image and to the agent. It cannot start without its trust bundle.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: lights}
@@ -14,7 +16,8 @@ spec:
     metadata: {labels: {app: lights}}
     spec:
       nodeSelector: {kubernetes.io/hostname: a1}
-      containers: [{name: app, image: $IMAGE, command: [serve, lights]}]
+      containers: [{name: app, image: $IMAGE, command: [serve, lights], volumeMounts: [{name: trust, mountPath: /trust}]}]
+      volumes: [{name: trust, projected: {sources: [{clusterTrustBundle: {name: bulbs, path: ca.crt}}]}}]
 ---
 # Runs anywhere, and needs the registry at every start.
 apiVersion: apps/v1

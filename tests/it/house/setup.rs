@@ -162,7 +162,9 @@ fn write_files(nas: &Path, switch: &Namespace) {
     image::write_with(&nas.join("image.tar"), &[IMAGE], add_programs);
     token_file(nas);
 
+    let ca = sampan_pki::Authority::create("bulbs", std::time::SystemTime::now()).unwrap();
     let apps = include_str!("apps.yaml")
+        .replace("$TRUST_BUNDLE", &format!("{:?}", ca.certificate_pem()))
         .replace("$IMAGE", IMAGE)
         .replace("$INGRESS", &address_on(switch, INGRESS_HOST))
         .replace("$GATEWAY", &address_on(switch, GATEWAY_HOST));

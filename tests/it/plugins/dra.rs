@@ -12,12 +12,14 @@ use crate::support::{eventually, netns};
 const SPEC_FILE: &str = "/run/cdi/gpu.json";
 const SPEC: &str = r#"{"cdiVersion":"0.5.0","kind":"gpu.test/gpu","devices":[{"name":"g0","containerEdits":{"env":["GPU=g0"]}}]}"#;
 const OBJECTS: &str = "---
-{apiVersion: resource.k8s.io/v1, kind: DeviceClass, metadata: {name: gpu}, spec: {}}
+{apiVersion: resource.k8s.io/v1, kind: DeviceClass, metadata: {name: gpu}, spec: {extendedResourceName: gpu.test/gpu}}
 ---
 {apiVersion: resource.k8s.io/v1, kind: ResourceSlice, metadata: {name: gpus}, spec: {driver: gpu.test, nodeName: agent,
  pool: {name: agent, generation: 1, resourceSliceCount: 1}, devices: [{name: g0}]}}
 ---
 {apiVersion: resource.k8s.io/v1, kind: ResourceClaim, metadata: {name: gpu}, spec: {devices: {requests: [{name: one, exactly: {deviceClassName: gpu}}]}}}";
+const EXTENDED_POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: extended}, spec: {containers: [
+ {name: main, image: 'sampan.io/pause:1', imagePullPolicy: Never, resources: {limits: {gpu.test/gpu: 1}}}]}}";
 
 fn pod(name: &str) -> String {
     format!(
@@ -49,8 +51,21 @@ fn driver(agent: &PoweredMachine, calls: &Calls) -> Runtime {
                 field(1, "DRAPlugin"),
                 field(2, "gpu.test"),
                 field(4, "v1.DRAPlugin"),
+                field(4, "v1.DRAResourceHealth"),
             ]
             .concat();
+        }
+        if method == "/v1.DRAResourceHealth/NodeWatchResources" {
+            let unhealthy_for_hours = vec![2 << 3, 2, 4 << 3, 0xff, 0x7f];
+            return field(
+                1,
+                [
+                    field(1, field(2, "g0")),
+                    unhealthy_for_hours,
+                    field(5, "hot"),
+                ]
+                .concat(),
+            );
         }
         let Some(method) = method.strip_prefix("/k8s.io.kubelet.pkg.apis.dra.v1.DRAPlugin/Node")
         else {
@@ -121,7 +136,13 @@ fn a_shared_claim_stays_prepared_over_an_offline_boot_until_its_last_pod_ends() 
     let device = get(get(&container, 5), 4);
     assert_eq!([text(device, 2), text(device, 4)], ["gpu.test", "g0"]);
 
+    let health = "sampan kubectl get pod first -o 'jsonpath={..allocatedResourcesStatus}'";
+    until(
+        &server,
+        &format!("{health} | grep 'claim:c.*Unhealthy.*hot.*gpu=g0'"),
+    );
     drop(runtime);
+    until(&server, &format!("{health} | grep Unknown"));
     until(
         &agent,
         &format!(
@@ -138,7 +159,7 @@ fn a_shared_claim_stays_prepared_over_an_offline_boot_until_its_last_pod_ends() 
     }
 
     server.start_service();
-    let _runtime = driver(&agent, &calls);
+    let runtime = driver(&agent, &calls);
     let uid = until(
         &server,
         "sampan kubectl get pod first -o jsonpath={.metadata.uid}",
@@ -158,6 +179,27 @@ fn a_shared_claim_stays_prepared_over_an_offline_boot_until_its_last_pod_ends() 
             unprepared
         );
     }
+
+    // The device is free now, and backs an extended resource.
+    server.shell(&format!(
+        "sampan kubectl apply -f - <<'END'\n{EXTENDED_POD}\nEND"
+    ));
+    until(
+        &server,
+        "sampan kubectl wait --for=condition=PodReadyToStartContainers pod/extended",
+    );
+    let container = pod_resources(
+        &runtime,
+        &agent.path(&format!("{}/agent", agent.data_dir)),
+        "extended",
+    );
+    assert_eq!(text(get(get(&container, 5), 4), 4), "g0");
+    server.shell("sampan kubectl delete pod extended --timeout=120s");
+    assert_eq!(
+        calls.lock().unwrap().concat().matches("Unprepare").count(),
+        2
+    );
+
     std::fs::remove_file(socket(&agent)).unwrap();
     server.shell("sampan kubectl wait --for=delete resourceslice/gpus --timeout=180s");
 }

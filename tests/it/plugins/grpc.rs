@@ -48,7 +48,7 @@ fn framed(message: &[u8]) -> Bytes {
         .into()
 }
 
-/// Responds with what `handle(method, request)` returns; `ListAndWatch` then stays open.
+/// Responds with what `handle(method, request)` returns; a watch then stays open.
 pub(super) fn serve(
     runtime: &Runtime,
     socket: &Path,
@@ -63,7 +63,7 @@ pub(super) fn serve(
             let body = request.into_body().collect().await?.to_bytes();
             let message = Frame::data(framed(&handle(&method, &body[5..])));
             let ok = http::HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
-            let end = match method.ends_with("ListAndWatch") {
+            let end = match method.contains("Watch") {
                 true => stream::pending().boxed(),
                 false => stream::iter([Frame::trailers(ok)]).boxed(),
             };

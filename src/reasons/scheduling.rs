@@ -6,11 +6,15 @@ use crate::Template;
 pub const NO_NODE: Template<1> = Template::new("0/{} nodes are available:");
 /// The resource.
 pub const INSUFFICIENT: Template<1> = Template::new("Insufficient {}");
+/// The kubelet feature.
+pub const MISSING_FEATURE: Template<1> =
+    Template::new("node(s) didn't match Pod's required features: {}");
 
 /// A reason for which a filter rejects a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejection<'a> {
     Insufficient(&'a str),
+    MissingFeature(&'a str),
     Taint,
     NodeAffinity,
     Cordoned,
@@ -43,7 +47,7 @@ impl<'a> Rejection<'a> {
         Rejection::UnboundClaim,
     ];
 
-    /// Empty for a resource that is not built in, which takes [`INSUFFICIENT`].
+    /// Empty for a resource that is not built in, which takes [`INSUFFICIENT`], and for [`MISSING_FEATURE`].
     #[rustfmt::skip]
     pub const fn text(self) -> &'static str {
         match self {
@@ -53,6 +57,7 @@ impl<'a> Rejection<'a> {
                 b"ephemeral-storage" => "Insufficient ephemeral-storage",
                 _ => "",
             },
+            Self::MissingFeature(_) => "",
             Self::Taint => "node(s) had untolerated taint(s)",
             Self::NodeAffinity => "node(s) didn't match Pod's node affinity/selector",
             Self::Cordoned => "node(s) were unschedulable",
@@ -71,6 +76,9 @@ impl<'a> Rejection<'a> {
 
     fn parse(counted: &'a str) -> Option<Self> {
         let text = counted.trim_start_matches(|c: char| c.is_ascii_digit() || c == ' ');
+        if let Some([feature]) = MISSING_FEATURE.find(text) {
+            return Some(Self::MissingFeature(feature));
+        }
         let fixed = Self::FIXED.into_iter().find(|one| one.text() == text);
         fixed.or_else(|| {
             INSUFFICIENT
@@ -83,6 +91,7 @@ impl<'a> Rejection<'a> {
         !matches!(
             self,
             Self::Insufficient(_)
+                | Self::MissingFeature(_)
                 | Self::Taint
                 | Self::NodeAffinity
                 | Self::Cordoned

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Taint};
+use sampan_api::node_features::NodeFeatures;
 
 use crate::pod_info::{HostPort, PodInfo, normalize_image};
 use crate::resources::{Resources, allowed_pods};
@@ -19,6 +20,8 @@ pub struct NodeInfo {
     pub unschedulable: bool,
     /// Whether its link is `wan` or `metered`.
     pub is_remote: bool,
+    /// What its kubelet supports.
+    pub features: NodeFeatures,
     pub allocatable: Resources,
     pub allowed_pods: i64,
     /// The sum of its pods' requests.
@@ -46,6 +49,7 @@ impl NodeInfo {
         let allocatable = status.and_then(|status| status.allocatable.as_ref());
         self.labels = node.metadata.labels.clone().unwrap_or_default();
         self.is_remote = sampan_client::site::is_remote(node);
+        self.features = features_of(node);
         self.taints = node
             .spec
             .as_ref()
@@ -83,6 +87,7 @@ impl NodeInfo {
             labels: self.labels.clone(),
             taints: self.taints.clone(),
             unschedulable: self.unschedulable,
+            features: self.features,
             allocatable: self.allocatable.clone(),
             allowed_pods: self.allowed_pods,
             ..Self::default()
@@ -106,6 +111,7 @@ impl NodeInfo {
             || self.allowed_pods != other.allowed_pods
             || self.unschedulable != other.unschedulable
             || self.taints != other.taints
+            || self.features != other.features
             || self.labels != other.labels
     }
 
@@ -129,4 +135,14 @@ impl NodeInfo {
         }
         Some(pod)
     }
+}
+
+fn features_of(node: &Node) -> NodeFeatures {
+    let status = node.status.as_ref();
+    let system = status.and_then(|status| status.node_info.as_ref());
+    let version = system.map_or("", |system| system.kubelet_version.as_str());
+    let declared = status
+        .and_then(|status| status.declared_features.as_deref())
+        .unwrap_or_default();
+    NodeFeatures::of_node(version, |name| declared.iter().any(|entry| entry == name))
 }

@@ -8,6 +8,7 @@ pub mod dynamic_resources;
 mod image_locality;
 mod inter_pod_affinity;
 mod node_affinity;
+mod node_features;
 mod node_link;
 mod node_name;
 mod node_ports;
@@ -51,6 +52,7 @@ pub const PLUGINS: &[Plugin] = &[
     topology_spread::PLUGIN,
     inter_pod_affinity::PLUGIN,
     dynamic_resources::PLUGIN,
+    node_features::PLUGIN,
     balanced_allocation::PLUGIN,
     image_locality::PLUGIN,
     node_link::PLUGIN,

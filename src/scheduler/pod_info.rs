@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use crate::devices;
+use sampan_api::node_features::{NodeFeature, NodeFeatures, TCP_SEND_SYSCTLS};
 use sampan_client::ObjectKey;
 
 use crate::resources::Requests;
@@ -206,6 +207,8 @@ pub struct PodInfo {
     /// Normalised names of the images that its containers and volumes use.
     pub images: Vec<String>,
     pub containers: usize,
+    /// The kubelet features that it uses on any node.
+    pub features: NodeFeatures,
     /// Its ResourceClaims.
     pub devices: Vec<devices::ClaimRef>,
 }
@@ -268,6 +271,7 @@ impl PodInfo {
             spread: Vec::new(),
             images: Vec::new(),
             containers: 0,
+            features: NodeFeatures::default(),
             devices: Vec::new(),
         }
     }
@@ -298,6 +302,7 @@ impl PodInfo {
                 .push("its ResourceClaims have not been created yet".to_owned()),
         }
         self.images = images(spec);
+        self.features = used_features(spec);
         self.containers = spec.containers.len() + spec.init_containers.as_ref().map_or(0, Vec::len);
     }
 
@@ -455,6 +460,41 @@ fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
             })
         })
         .collect()
+}
+
+fn used_features(spec: &PodSpec) -> NodeFeatures {
+    let mut features = Vec::new();
+
+    let volumes = spec.volumes.iter().flatten();
+    let projections = volumes.filter_map(|volume| volume.projected.as_ref()?.sources.as_ref());
+    for source in projections.flatten() {
+        if source.cluster_trust_bundle.is_some() {
+            features.push(NodeFeature::ClusterTrustBundleProjection);
+        }
+        if source.pod_certificate.is_some() {
+            features.push(NodeFeature::PodCertificateProjection);
+        }
+    }
+
+    let containers = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .chain(&spec.containers);
+    let mut rules =
+        containers.flat_map(|container| container.restart_policy_rules.iter().flatten());
+    if rules.any(|rule| rule.action == "RestartAllContainers") {
+        features.push(NodeFeature::RestartAllContainers);
+    }
+
+    let mut sysctls = spec
+        .security_context
+        .iter()
+        .flat_map(|context| context.sysctls.iter().flatten());
+    if sysctls.any(|sysctl| TCP_SEND_SYSCTLS.contains(&sysctl.name.replace('/', ".").as_str())) {
+        features.push(NodeFeature::SafeTcpSendSysctls);
+    }
+    features.into_iter().collect()
 }
 
 fn images(spec: &PodSpec) -> Vec<String> {

@@ -23,8 +23,6 @@ const KIND: &str = "KubeSchedulerConfiguration";
 const PREEMPTION: &str = "DefaultPreemption";
 /// Upstream plugins that cannot be disabled.
 const ALWAYS: &[&str] = &["PrioritySort", "SchedulingGates", "DefaultBinder"];
-/// Plugins that upstream enables by default and that do nothing here.
-const WITHOUT_EFFECT: &[&str] = &["NodeDeclaredFeatures"];
 /// The extension points at which plugins can be enabled or disabled. PreFilter and PreScore always follow Filter and
 /// Score, whatever the file says.
 const POINTS: &[&str] = &[
@@ -229,7 +227,6 @@ impl Profile {
                 PREEMPTION => Ok(()),
                 _ if ALWAYS.contains(&name) && on => Ok(()),
                 _ if ALWAYS.contains(&name) => Err(format!("{name} cannot be disabled")),
-                _ if WITHOUT_EFFECT.contains(&name) => Ok(()),
                 _ => Err(format!("unknown plugin {name:?}")),
             };
         }

@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 use sampan_api::Quantity;
+use sampan_api::node_features::NodeFeatures;
 use sampan_reasons::scheduling::{Rejection, Unschedulable};
 use sampan_scheduler::plugins::tolerates;
 use serde::Deserialize as _;
@@ -28,6 +29,7 @@ fn explain(
             requests(pod, nodes, resource).unwrap_or_default(),
             "kubectl describe nodes",
         ),
+        Rejection::MissingFeature(feature) => (outdated(nodes, feature), "kubectl get nodes"),
         Rejection::Taint => (taints(pod, nodes), TAINTS),
         Rejection::NodeAffinity => (labels(pod), "kubectl get nodes --show-labels"),
         Rejection::Cordoned => (cordons(nodes), "kubectl get nodes"),
@@ -208,6 +210,23 @@ fn labels(pod: &Value) -> String {
     match required_labels(pod) {
         wanted if wanted.is_empty() => String::new(),
         wanted => format!("it needs the node label {}", join(wanted)),
+    }
+}
+
+/// Names the nodes whose kubelet lacks the feature.
+fn outdated(nodes: &[Value], missing: &str) -> String {
+    let lacking = join(nodes.iter().filter_map(|node| {
+        let version = node.text("status.nodeInfo.kubeletVersion");
+        let declared = node.list("status.declaredFeatures");
+        let features =
+            NodeFeatures::of_node(version, |name| declared.iter().any(|entry| entry == name));
+        let lacks_it = features.iter().all(|feature| feature.name() != missing);
+        lacks_it.then(|| format!("{} ({version})", node.name()))
+    }));
+    if lacking.is_empty() {
+        format!("{missing} needs a newer release on the node")
+    } else {
+        format!("for {missing}, upgrade {lacking}")
     }
 }
 

@@ -223,3 +223,18 @@ async fn a_corrected_stateful_set_waits_for_its_broken_pod() {
     let cause = current.why("sts/db").await.finding.cause;
     assert!(cause.starts_with("No node can take"), "{cause}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_feature_names_the_node_to_upgrade() {
+    let old = json!({"status": {"nodeInfo": {"kubeletVersion": "v1.36.2+sampan0.3.0"}}});
+    let reason = "node(s) didn't match Pod's required features: PodCertificateProjection";
+    World::healthy()
+        .with(Kind::Node, "pi", old)
+        .with(Kind::Pod, "next", unschedulable(reason))
+        .expect(
+            "pod/next",
+            Layer::Scheduler,
+            "upgrade pi (v1.36.2+sampan0.3.0)",
+        )
+        .await;
+}

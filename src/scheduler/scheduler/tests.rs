@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::*;
 
 mod devices;
+mod features;
 
 /// A scheduler on a server in memory.
 struct World {

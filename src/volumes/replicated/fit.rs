@@ -76,7 +76,10 @@ impl MovingPod {
         };
         let spec = bare.spec.get_or_insert_default();
         spec.node_name = None;
-        spec.volumes = None;
+        // Projections stay, because not every kubelet supports all of them.
+        spec.volumes
+            .get_or_insert_default()
+            .retain(|volume| volume.projected.is_some());
         spec.resource_claims = None;
 
         let claims = claims_of(pod);

@@ -1,0 +1,67 @@
+//! Nodes of an earlier release.
+
+use super::*;
+
+pub(super) const OLD: &str = "v1.36.2+sampan0.3.0";
+pub(super) const NEW: &str = "v1.37.0+sampan0.4.0";
+
+impl World {
+    pub(super) async fn set_version(&self, node: &str, version: &str) {
+        let patch = Patch::Merge(json!({"status": {"nodeInfo": {"kubeletVersion": version}}}));
+        self.client
+            .patch_status::<core::Node>(None, node, &patch)
+            .await
+            .unwrap();
+    }
+
+    pub(super) async fn until_refused(&self, reason: &str) {
+        let is_reported = |world: &Self| world.events("FailedScheduling").concat().contains(reason);
+        self.until(reason, is_reported).await;
+    }
+
+    pub(super) async fn until_bound(&self, pod: &str, node: &str) {
+        self.until(pod, |world| world.node_of(pod).as_deref() == Some(node))
+            .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_with_a_new_projection_waits_for_the_upgrade_of_a_node() {
+    for (source, feature) in [
+        ("clusterTrustBundle", "ClusterTrustBundleProjection"),
+        ("podCertificate", "PodCertificateProjection"),
+    ] {
+        let world = World::start();
+        world.node("a", "2").await;
+        world.set_version("a", OLD).await;
+        let mut spec = asking("1");
+        spec["volumes"] = json!([{"name": "v", "projected": {"sources": [{source: {}}]}}]);
+        world.pod("web", spec).await;
+        world.until_refused(feature).await;
+
+        world.set_version("a", NEW).await;
+        world.until_bound("web", "a").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_node_still_gets_the_pods_that_it_could_run() {
+    let world = World::start();
+    for (node, cpu, version) in [("old", "64", OLD), ("new", "1", NEW)] {
+        world.node(node, cpu).await;
+        world.set_version(node, version).await;
+    }
+
+    let mut spec = asking("1");
+    spec["securityContext"] =
+        json!({"sysctls": [{"name": "net/ipv4/tcp_notsent_lowat", "value": "1"}]});
+    for (pod, node) in [("first", "new"), ("second", "old")] {
+        world.pod(pod, spec.clone()).await;
+        world.until_bound(pod, node).await;
+    }
+
+    let mut spec = asking("1");
+    spec["containers"][0]["restartPolicyRules"] = json!([{"action": "RestartAllContainers"}]);
+    world.pod("restarting", spec).await;
+    world.until_bound("restarting", "old").await;
+}

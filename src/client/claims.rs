@@ -1,9 +1,11 @@
-//! The ResourceClaims that a pod uses: those that it names, and those generated for it from templates.
+//! The ResourceClaims that a pod uses: those that it names, and those generated for it. Also the taints of their devices.
 //!
 //! Upstream counterpart: `staging/src/k8s.io/dynamic-resource-allocation/resourceclaim`.
 
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
-use k8s_openapi::api::resource::v1::ResourceClaim;
+use k8s_openapi::api::resource::v1::{
+    DeviceTaint, DeviceTaintRule, DeviceToleration, ResourceClaim,
+};
 
 /// Max pods that can share a claim.
 pub const MAX_CONSUMERS: usize = 256;
@@ -65,6 +67,44 @@ pub fn is_reserved_for(claim: &ResourceClaim, uid: &str) -> bool {
     status
         .flat_map(|status| status.reserved_for.iter().flatten())
         .any(|user| user.uid == uid)
+}
+
+/// The names of all claims of a pod, including the one for its extended resources.
+pub fn claim_names(pod: &Pod) -> impl Iterator<Item = &str> {
+    let extended = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.extended_resource_claim_status.as_ref());
+    claims_of(pod)
+        .iter()
+        .filter_map(move |entry| ClaimOf::new(pod, entry).name())
+        .chain(extended.map(|claim| claim.resource_claim_name.as_str()))
+}
+
+/// Whether a rule taints the device. An empty selector selects all devices, and a missing one none.
+pub fn rule_selects(rule: &DeviceTaintRule, driver: &str, pool: &str, device: &str) -> bool {
+    let allows = |wanted: &Option<String>, actual: &str| {
+        wanted.as_deref().is_none_or(|wanted| wanted == actual)
+    };
+    rule.spec.device_selector.as_ref().is_some_and(|selector| {
+        allows(&selector.driver, driver)
+            && allows(&selector.pool, pool)
+            && allows(&selector.device, device)
+    })
+}
+
+/// Whether a toleration matches a taint. An empty key or effect matches all.
+pub fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
+    let covers = |wanted: &Option<String>, actual: &str| {
+        wanted
+            .as_deref()
+            .is_none_or(|wanted| wanted.is_empty() || wanted == actual)
+    };
+    covers(&toleration.effect, &taint.effect)
+        && covers(&toleration.key, &taint.key)
+        && (toleration.operator.as_deref() == Some("Exists")
+            || toleration.value.as_deref().unwrap_or_default()
+                == taint.value.as_deref().unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -151,7 +151,7 @@ mod tests {
             node::v1: RuntimeClass;
             policy::v1: PodDisruptionBudget;
             rbac::v1: ClusterRole ClusterRoleBinding Role RoleBinding;
-            resource::v1: DeviceClass ResourceClaim ResourceClaimTemplate ResourceSlice;
+            resource::v1: DeviceClass DeviceTaintRule ResourceClaim ResourceClaimTemplate ResourceSlice;
             scheduling::v1: PriorityClass;
             storage::v1: CSIDriver CSINode CSIStorageCapacity StorageClass VolumeAttachment VolumeAttributesClass;
         }

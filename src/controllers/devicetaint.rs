@@ -1,7 +1,9 @@
 //! Evicts pods whose devices have `NoExecute` taints that their claims do not tolerate, or no longer tolerate.
 //!
-//! Watches pods, ResourceClaims and ResourceSlices; marks and deletes pods.
+//! Watches pods, ResourceClaims, ResourceSlices and DeviceTaintRules; marks and deletes pods.
 //! Upstream counterpart: `pkg/controller/devicetainteviction`.
+
+pub mod rule_status;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,11 +11,11 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
-    Device, DeviceRequestAllocationResult, DeviceTaint, DeviceToleration, ResourceClaim,
-    ResourceSlice,
+    Device, DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, DeviceToleration,
+    ResourceClaim, ResourceSlice,
 };
 use parking_lot::Mutex;
-use sampan_client::claims::{ClaimOf, claims_of, is_reserved_for};
+use sampan_client::claims::{claim_names, is_reserved_for, rule_selects, tolerates};
 use sampan_client::{Lister, ObjectKey};
 
 use crate::runtime::{Controller, EventNote, Plan, Watches};
@@ -27,6 +29,7 @@ pub struct DeviceTaintController {
     pods: Lister<Pod>,
     claims: Lister<ResourceClaim>,
     slices: Lister<ResourceSlice>,
+    rules: Lister<DeviceTaintRule>,
     /// UIDs of the pods with a pending eviction, so that its cancellation can be reported.
     due: Mutex<BTreeMap<ObjectKey, String>>,
 }
@@ -65,14 +68,25 @@ impl Controller for DeviceTaintController {
             claims.retain(|claim| devices(claim).any(|device| is_of_pool(change.object(), device)));
             claims.iter().flat_map(|claim| users(claim)).collect()
         });
+        let known = claims.clone();
+        let rules = watches.mapped::<DeviceTaintRule>(move |change| {
+            let mut claims = known.list(None);
+            claims.retain(|claim| change.states().any(|rule| selects_claim(rule, claim)));
+            claims.iter().flat_map(|claim| users(claim)).collect()
+        });
         let pods = watches.mapped::<Pod>(|change| {
             let pod = change.object();
-            Vec::from_iter((!claims_of(pod).is_empty()).then(|| ObjectKey::of(&pod.metadata)))
+            Vec::from_iter(
+                claim_names(pod)
+                    .next()
+                    .map(|_| ObjectKey::of(&pod.metadata)),
+            )
         });
         Self {
             pods,
             claims,
             slices,
+            rules,
             due: Mutex::default(),
         }
     }
@@ -86,16 +100,13 @@ impl Controller for DeviceTaintController {
             .filter(|pod| pods::is_active(pod) && !pods::node_name(pod).is_empty())?;
         let uid = owner::uid(&pod.metadata);
         let slices = self.slices.list(None);
-        let deadline = claims_of(&pod)
-            .iter()
-            .filter_map(|entry| {
-                self.claims
-                    .get(key.namespace(), ClaimOf::new(&pod, entry).name()?)
-            })
+        let rules = self.rules.list(None);
+        let deadline = claim_names(&pod)
+            .filter_map(|name| self.claims.get(key.namespace(), name))
             .filter(|claim| is_reserved_for(claim, uid))
             .filter_map(|claim| {
                 devices(&claim)
-                    .filter_map(|device| deadline(device, &slices))
+                    .filter_map(|device| deadline(device, &slices, &rules))
                     .min()
             })
             .min();
@@ -164,19 +175,42 @@ fn evicting(device: &Device) -> impl Iterator<Item = &DeviceTaint> {
         .filter(|taint| taint.effect == NO_EXECUTE)
 }
 
-/// When the device's toleration ends, by the newest generation of its pool; `None` means never.
+fn selects(rule: &DeviceTaintRule, used: &DeviceRequestAllocationResult) -> bool {
+    rule_selects(rule, &used.driver, &used.pool, &used.device)
+}
+
+fn selects_claim(rule: &DeviceTaintRule, claim: &ResourceClaim) -> bool {
+    devices(claim).any(|used| selects(rule, used))
+}
+
+/// An allocated device as the newest generation of its pool lists it.
+fn published<'a>(
+    used: &DeviceRequestAllocationResult,
+    slices: &'a [Arc<ResourceSlice>],
+) -> Option<&'a Device> {
+    let pool = || slices.iter().filter(|slice| is_of_pool(slice, used));
+    let newest = pool().map(|slice| slice.spec.pool.generation).max()?;
+    pool()
+        .filter(|slice| slice.spec.pool.generation == newest)
+        .flat_map(|slice| slice.spec.devices.iter().flatten())
+        .find(|device| device.name == used.device)
+}
+
+/// When the device's toleration ends; `None` means never. Rules also apply to a device that is no longer published.
 fn deadline(
     used: &DeviceRequestAllocationResult,
     slices: &[Arc<ResourceSlice>],
+    rules: &[Arc<DeviceTaintRule>],
 ) -> Option<Timestamp> {
-    let pool = || slices.iter().filter(|slice| is_of_pool(slice, used));
-    let newest = pool().map(|slice| slice.spec.pool.generation).max()?;
-    let device = pool()
-        .filter(|slice| slice.spec.pool.generation == newest)
-        .flat_map(|slice| slice.spec.devices.iter().flatten())
-        .find(|device| device.name == used.device)?;
+    let from_driver = published(used, slices).into_iter().flat_map(evicting);
+    let from_rules = rules
+        .iter()
+        .filter(|rule| rule.spec.taint.effect == NO_EXECUTE && selects(rule, used))
+        .map(|rule| &rule.spec.taint);
+
     let tolerations = used.tolerations.as_deref().unwrap_or_default();
-    evicting(device)
+    from_driver
+        .chain(from_rules)
         .filter_map(|taint| borne_until(taint, tolerations))
         .min()
 }
@@ -195,21 +229,6 @@ fn borne_until(taint: &DeviceTaint, tolerations: &[DeviceToleration]) -> Option<
     since
         .checked_add(SignedDuration::from_secs(seconds.max(0)))
         .ok()
-}
-
-/// Matches like the scheduler, where an empty effect matches every effect; otherwise pods would be scheduled only to be
-/// evicted.
-fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
-    let covers = |wanted: &Option<String>, found: &str| {
-        wanted
-            .as_deref()
-            .is_none_or(|wanted| wanted.is_empty() || wanted == found)
-    };
-    covers(&toleration.effect, &taint.effect)
-        && covers(&toleration.key, &taint.key)
-        && (toleration.operator.as_deref() == Some("Exists")
-            || toleration.value.as_deref().unwrap_or_default()
-                == taint.value.as_deref().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -231,7 +250,7 @@ mod tests {
         };
         let slices: Vec<_> = effects.iter().enumerate().map(slice).collect();
         let used = json!({"request": "r", "driver": "d", "pool": "p", "device": "gpu", "tolerations": tolerations});
-        deadline(&object(used), &slices)
+        deadline(&object(used), &slices, &[])
     }
 
     #[test]
@@ -247,6 +266,20 @@ mod tests {
             None
         );
         assert_eq!(end(&[NO_EXECUTE, "NoSchedule"], json!([])), None);
+    }
+
+    #[test]
+    fn only_a_no_execute_rule_that_selects_the_device_evicts() {
+        let end = |device: &str, effect: &str| {
+            let rule = json!({"spec": {"deviceSelector": {"device": device},
+                "taint": {"key": "hot", "effect": effect, "timeAdded": "1970-01-01T00:01:40Z"}}});
+            let used =
+                json!({"device": "gpu", "tolerations": [{"key": "hot", "tolerationSeconds": 30}]});
+            deadline(&object(used), &[], &[Arc::new(object(rule))])
+        };
+        assert_eq!(end("gpu", NO_EXECUTE), Some(at(130)));
+        assert_eq!(end("gpu", "None"), None);
+        assert_eq!(end("other", NO_EXECUTE), None);
     }
 
     #[test]

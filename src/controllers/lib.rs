@@ -76,6 +76,7 @@ use cronjob::CronJobController;
 use daemonset::DaemonSetController;
 use deployment::DeploymentController;
 use devicetaint::DeviceTaintController;
+use devicetaint::rule_status::TaintRuleStatusController;
 use disruption::DisruptionController;
 use disruption::stale::StaleDisruptionController;
 use endpoints::EndpointsController;
@@ -163,6 +164,7 @@ pub const CONTROLLERS: &[Entry] = &[
     entry::<ServiceCidrController>(),
     entry::<ResourceClaimController>(),
     entry::<ClaimReservations>(),
+    entry::<TaintRuleStatusController>(),
     entry::<DeviceTaintController>(),
 ];
 

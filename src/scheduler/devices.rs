@@ -21,8 +21,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
-    AllocationResult, DeviceClass, DeviceClassSpec, DeviceRequestAllocationResult, ResourceClaim,
-    ResourceSlice,
+    AllocationResult, DeviceClass, DeviceClassSpec, DeviceRequestAllocationResult, DeviceTaintRule,
+    ResourceClaim, ResourceSlice,
 };
 use sampan_client::claims::{ClaimOf, MAX_CONSUMERS, claims_of, is_made_for, is_reserved_for};
 use sampan_client::{Change, ObjectKey};
@@ -30,7 +30,7 @@ use sampan_client::{Change, ObjectKey};
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
 use crate::selector::{NodeTerm, RequiredNodes, Selector};
-use offer::{Id, Pool, Slice};
+use offer::{Id, Pool, Slice, TaintRules};
 use request::{ClaimRequests, DeviceSelectors};
 use search::{AllocatedDevices, Classes, Pick, UnallocatedClaim, search};
 
@@ -123,11 +123,12 @@ pub struct ClaimAssignment {
 /// The allocations and reservations of a pod's claims on a node.
 pub type DeviceAssignments = Vec<ClaimAssignment>;
 
-/// A change to a claim, class or slice.
+/// A change to a claim, class, slice or taint rule.
 pub enum Event {
     Claim(Change<ResourceClaim>),
     Class(Change<DeviceClass>),
     Slice(Change<ResourceSlice>),
+    TaintRule(Change<DeviceTaintRule>),
 }
 
 /// Which unschedulable pods may have become schedulable after a change.
@@ -154,6 +155,7 @@ pub struct Devices {
     classes: BTreeMap<String, Arc<Class>>,
     /// Sorted by name.
     slices: BTreeMap<String, Arc<Slice>>,
+    taint_rules: TaintRules,
     /// The in-flight allocations of pods that are being bound, by pod UID.
     reserved: HashMap<Arc<str>, DeviceAssignments>,
 }
@@ -183,6 +185,15 @@ impl Devices {
             Event::Slice(Change::Deleted(old)) => {
                 let name = name_of(old.metadata.name.as_ref());
                 WakeScope::all_if(self.slices.remove(&name).is_some())
+            }
+            Event::TaintRule(Change::Applied { new, .. }) => {
+                let name = name_of(new.metadata.name.as_ref());
+                let old = self.taint_rules.insert(name, Arc::clone(&new));
+                WakeScope::all_if(old.is_some_and(|old| old.spec != new.spec))
+            }
+            Event::TaintRule(Change::Deleted(old)) => {
+                let name = name_of(old.metadata.name.as_ref());
+                WakeScope::all_if(self.taint_rules.remove(&name).is_some())
             }
         }
     }
@@ -282,7 +293,7 @@ impl Devices {
             classes,
             pools: match nothing_to_find {
                 true => Vec::new(),
-                false => Pool::gather(slices),
+                false => Pool::gather(slices, &self.taint_rules),
             },
             taken: match nothing_to_find {
                 true => AllocatedDevices::default(),

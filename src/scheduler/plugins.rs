@@ -233,7 +233,7 @@ pub enum Event<'a> {
     ClaimChanged(&'a ObjectKey),
     /// A PersistentVolume, StorageClass or CSI object changed.
     VolumesChanged,
-    /// A ResourceSlice, ResourceClaim or DeviceClass changed.
+    /// A ResourceSlice, ResourceClaim, DeviceClass or DeviceTaintRule changed.
     DevicesChanged,
     /// A ResourceClaim changed in a way that affects only its consumers.
     DeviceClaimChanged(&'a ObjectKey),

@@ -156,6 +156,9 @@ fn subscribe(informers: &Informers, messages: &Arc<Messages>) {
     forward(informers, messages, |change| {
         Message::Devices(devices::Event::Slice(change))
     });
+    forward(informers, messages, |change| {
+        Message::Devices(devices::Event::TaintRule(change))
+    });
 }
 
 fn forward<K: sampan_client::Resource>(

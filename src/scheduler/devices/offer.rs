@@ -1,10 +1,12 @@
 //! The devices that drivers publish, in slices that form pools.
 
 use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorTerm};
 use k8s_openapi::api::resource::v1 as api;
 use sampan_api::devices::{Attribute, DeviceValue, split_name};
+use sampan_client::claims::rule_selects;
 
 use super::capacity::{Amounts, Capacity, amounts};
 use crate::node_info::NodeInfo;
@@ -60,7 +62,7 @@ pub(super) struct Device {
     pub capacity: BTreeMap<String, Capacity>,
     /// The pool's counter sets that it consumes, with the amounts.
     pub consumes: Vec<(String, Amounts)>,
-    pub taints: Vec<api::DeviceTaint>,
+    taints: Vec<api::DeviceTaint>,
     pub reach: NodeAccess,
     pub binds_to_node: bool,
     pub allows_many: bool,
@@ -173,17 +175,24 @@ impl Slice {
     }
 }
 
+/// The DeviceTaintRules by name.
+pub(super) type TaintRules = BTreeMap<String, Arc<api::DeviceTaintRule>>;
+
 /// The newest generation of a pool.
 #[derive(Debug)]
 pub(super) struct Pool<'a> {
     pub driver: &'a str,
     pub name: &'a str,
     slices: Vec<&'a Slice>,
+    taint_rules: &'a TaintRules,
 }
 
 impl<'a> Pool<'a> {
     /// Pools sorted by driver and name. Slices must be sorted by name, which is how drivers express priority.
-    pub(super) fn gather(slices: impl Iterator<Item = &'a Slice>) -> Vec<Self> {
+    pub(super) fn gather(
+        slices: impl Iterator<Item = &'a Slice>,
+        taint_rules: &'a TaintRules,
+    ) -> Vec<Self> {
         let mut pools: BTreeMap<(&str, &str), Vec<&Slice>> = BTreeMap::new();
         for slice in slices {
             let pool = pools.entry((&slice.driver, &slice.pool)).or_default();
@@ -200,6 +209,7 @@ impl<'a> Pool<'a> {
             driver,
             name,
             slices,
+            taint_rules,
         });
         pools.collect()
     }
@@ -214,6 +224,16 @@ impl<'a> Pool<'a> {
 
     pub(super) fn devices(&self) -> impl Iterator<Item = &'a Device> {
         self.slices.iter().flat_map(|slice| &slice.devices)
+    }
+
+    /// The taints of a device: its driver's, and those of the rules that select it.
+    pub(super) fn taints(&self, device: &'a Device) -> impl Iterator<Item = &'a api::DeviceTaint> {
+        let from_rules = self
+            .taint_rules
+            .values()
+            .filter(move |rule| rule_selects(rule, self.driver, self.name, &device.name))
+            .map(|rule| &rule.spec.taint);
+        device.taints.iter().chain(from_rules)
     }
 
     /// The pool's counters before any allocation.

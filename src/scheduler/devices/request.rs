@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::resource::v1 as api;
 use sampan_api::devices::Selector as Expression;
+use sampan_client::claims::tolerates;
 
 use super::capacity::{Amounts, amounts};
 use super::offer::Device;
@@ -83,26 +84,14 @@ impl SubRequest {
         }
     }
 
-    pub(super) fn tolerates(&self, device: &Device) -> bool {
-        let repels =
-            |taint: &&api::DeviceTaint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
-        let mut taints = device.taints.iter().filter(repels);
-        taints.all(|taint| self.tolerations.iter().any(|one| is_tolerated(taint, one)))
+    /// Whether it may be allocated a device with this taint.
+    pub(super) fn tolerates(&self, taint: &api::DeviceTaint) -> bool {
+        !matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute")
+            || self
+                .tolerations
+                .iter()
+                .any(|toleration| tolerates(toleration, taint))
     }
-}
-
-fn is_tolerated(taint: &api::DeviceTaint, by: &api::DeviceToleration) -> bool {
-    let fits = |wanted: &Option<String>, is: &str| {
-        let wanted = wanted.as_deref().unwrap_or_default();
-        wanted.is_empty() || wanted == is
-    };
-    let value = |value: &Option<String>| value.clone().unwrap_or_default();
-    fits(&by.effect, &taint.effect)
-        && fits(&by.key, &taint.key)
-        && match by.operator.as_deref() {
-            None | Some("" | "Equal") => value(&by.value) == value(&taint.value),
-            Some(operator) => operator == "Exists",
-        }
 }
 
 /// An attribute that must match, or be distinct, among a claim's devices.

@@ -382,7 +382,10 @@ impl<'a> Search<'a> {
     ) -> Option<Amounts> {
         let choice = self.choice(spot);
         let id = self.pools[pool].id(device);
-        if !choice.tolerates(device) {
+        if !self.pools[pool]
+            .taints(device)
+            .all(|taint| choice.tolerates(taint))
+        {
             return None;
         }
         if choice.admin {

@@ -472,3 +472,31 @@ fn very_many_claims_do_not_use_up_the_stack() {
     }
     assert!(world.on("a").unwrap_err().contains("claims and devices"));
 }
+
+#[test]
+fn a_rule_taints_the_devices_that_it_selects() {
+    let mut world = World::new();
+    world.slice("a", json!([{"name": "x"}, {"name": "y"}]));
+    let tolerant = json!({"tolerations": [{"key": "warm", "operator": "Exists"}]});
+    world.claim("1", json!({"requests": [request("gpu", tolerant)]}));
+
+    for (selector, key, effect, expected) in [
+        (
+            json!({"device": "x"}),
+            "hot",
+            "NoSchedule",
+            texts(&["gpu=y"]),
+        ),
+        (json!({"pool": "b"}), "hot", "NoSchedule", texts(&["gpu=x"])),
+        (json!({}), "hot", "NoExecute", refused(NOT_ENOUGH)),
+        (json!({}), "warm", "NoExecute", texts(&["gpu=x"])),
+        (json!({}), "hot", "None", texts(&["gpu=x"])),
+        (Value::Null, "hot", "NoExecute", texts(&["gpu=x"])),
+    ] {
+        let rule = json!({"metadata": {"name": "r"}, "spec": {"deviceSelector": selector, "taint": {"key": key, "effect": effect}}});
+        world
+            .devices
+            .take_in(Event::TaintRule(applied(rule.clone())));
+        assert_eq!(world.on("a"), expected, "{rule}");
+    }
+}

@@ -1,4 +1,4 @@
-//! CEL device selectors of claims and classes, and their `device` variable.
+//! CEL device selectors of claims and classes, and their `device` variable; the names of extended resources that devices back.
 //!
 //! Upstream counterpart: `staging/src/k8s.io/dynamic-resource-allocation/cel`.
 
@@ -7,6 +7,9 @@ use std::sync::{Arc, LazyLock};
 
 use crate::cel::{self, Failure, Key, Members, Program, Scope, Sizes, Type, Value, Version};
 use crate::quantity::Quantity;
+
+/// Followed by the name of a DeviceClass, this is an extended resource that the class backs.
+pub const CLASS_RESOURCE_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
 
 /// The cost limit of evaluating a selector on one device.
 const COST_MAX: u64 = 1_000_000;
@@ -28,6 +31,18 @@ static VARIABLES: LazyLock<[(&str, Type); 2]> = LazyLock::new(|| {
     let fields = fields.map(|(name, kind)| (name.to_owned(), kind));
     [("device", Type::object(fields.to_vec())), cel::BINDINGS]
 });
+
+/// The name of the claim that the scheduler generates for a pod's extended resources. It is not random, so that a pod never
+/// has two.
+pub fn extended_claim_name(pod: &str, uid: &str) -> String {
+    let pod = pod.get(..200).unwrap_or(pod).trim_end_matches('.');
+    let suffix: String = uid
+        .chars()
+        .filter(char::is_ascii_alphanumeric)
+        .take(8)
+        .collect();
+    format!("{pod}-extended-resources-{suffix}")
+}
 
 /// The size bounds of a device's fields.
 #[derive(Debug, Clone, Copy)]

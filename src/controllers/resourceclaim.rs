@@ -15,7 +15,9 @@ use k8s_openapi::api::resource::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use sampan_api::Meta;
-use sampan_client::claims::{ClaimOf, MAX_CONSUMERS, claims_of, is_made_for, is_reserved_for};
+use sampan_client::claims::{
+    ClaimOf, MAX_CONSUMERS, claim_names, claims_of, is_made_for, is_reserved_for,
+};
 use sampan_client::client::target_of;
 use sampan_client::{Change, Error, Lister, ObjectKey};
 use serde_json::json;
@@ -88,12 +90,7 @@ impl Controller for ResourceClaimController {
                     keys.extend(users(
                         &by_claim,
                         claim.metadata.namespace.as_deref(),
-                        |pod| {
-                            let names = claims_of(pod).iter();
-                            names
-                                .filter_map(|entry| ClaimOf::new(pod, entry).name())
-                                .any(|one| one == name)
-                        },
+                        |pod| claim_names(pod).any(|used| used == name),
                     ));
                 }
                 keys
@@ -341,9 +338,7 @@ impl Controller for ClaimReservations {
                     return Vec::new();
                 }
                 let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-                claims_of(pod)
-                    .iter()
-                    .filter_map(|entry| ClaimOf::new(pod, entry).name())
+                claim_names(pod)
                     .map(|name| ObjectKey::new(namespace.clone(), name))
                     .collect()
             }),

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_client::claims::is_reserved_for;
-use sampan_client::{Client, Informers, Lister, ObjectKey, Patch};
+use sampan_client::{Client, DeleteOptions, Informers, Lister, ObjectKey, Patch};
 use serde_json::json;
 
 use crate::devices::{ClaimAssignment, DeviceAssignments};
@@ -48,7 +49,12 @@ impl DeviceBinder {
     /// Reserves all claims for the pod, or none on failure.
     pub async fn bind(&self, pod: &PodInfo, choice: &DeviceAssignments) -> Result<(), Error> {
         for served in choice {
-            if let Err(error) = self.serve(pod, served).await {
+            let result = if served.mappings.is_some() {
+                self.create(pod, served).await
+            } else {
+                self.serve(pod, served).await
+            };
+            if let Err(error) = result {
                 self.release(pod, choice).await;
                 return Err(error);
             }
@@ -58,7 +64,8 @@ impl DeviceBinder {
 
     /// Removes the pod's reservations after a failed binding. The claims stay allocated for the next attempt.
     pub async fn release(&self, pod: &PodInfo, choice: &DeviceAssignments) {
-        for served in choice {
+        // The binding may have succeeded after all, and nothing would reserve a generated claim again.
+        for served in choice.iter().filter(|served| served.mappings.is_none()) {
             let key = ObjectKey::of(&served.claim.metadata);
             let current = self.claims.get_key(&key);
             if !current.is_some_and(|claim| is_reserved_for(&claim, &pod.uid)) {
@@ -86,6 +93,45 @@ impl DeviceBinder {
             .client
             .patch_status::<ResourceClaim>(key.namespace(), &key.name, &patch);
         written.await.map(drop)
+    }
+
+    /// Deletes a generated claim, unless its pod is bound. The claim controller then removes the finalizer.
+    pub async fn discard(
+        &self,
+        pod: &PodInfo,
+        claim: &ResourceClaim,
+    ) -> Result<(), sampan_client::Error> {
+        let live: Pod = self.client.get(Some(&pod.namespace), &pod.name).await?;
+        if live.spec.is_some_and(|spec| spec.node_name.is_some()) {
+            return Ok(());
+        }
+        self.free(claim).await?;
+
+        let key = ObjectKey::of(&claim.metadata);
+        let options = DeleteOptions::uid(claim.metadata.uid.clone().unwrap_or_default());
+        self.client
+            .delete::<ResourceClaim>(key.namespace(), &key.name, &options)
+            .await
+    }
+
+    /// Creates and allocates the claim for the pod's extended resources, and records it in the pod's status.
+    async fn create(&self, pod: &PodInfo, generated: &ClaimAssignment) -> Result<(), Error> {
+        let claim = self.client.create(&*generated.claim).await?;
+        seen(&self.claims, &claim).await;
+        let stored = ClaimAssignment {
+            claim: Arc::new(claim),
+            ..generated.clone()
+        };
+        self.serve(pod, &stored).await?;
+
+        let patch = Patch::Merge(json!({
+            "metadata": {"uid": &*pod.uid},
+            "status": {"extendedResourceClaimStatus": {
+                "resourceClaimName": stored.claim.metadata.name, "requestMappings": stored.mappings}}}));
+        self.client
+            .patch_status::<Pod>(Some(&pod.namespace), &pod.name, &patch)
+            .await?;
+        Ok(())
     }
 
     async fn serve(&self, pod: &PodInfo, served: &ClaimAssignment) -> Result<(), Error> {

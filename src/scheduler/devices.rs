@@ -9,6 +9,7 @@
 //! node, so no state passes between steps.
 
 mod capacity;
+mod extended;
 mod offer;
 mod request;
 mod result;
@@ -19,17 +20,23 @@ mod tests;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceClass, DeviceClassSpec, DeviceRequestAllocationResult, DeviceTaintRule,
     ResourceClaim, ResourceSlice,
 };
+use sampan_api::devices::{CLASS_RESOURCE_PREFIX, extended_claim_name};
+use sampan_api::node_features::NodeFeature;
 use sampan_client::claims::{ClaimOf, MAX_CONSUMERS, claims_of, is_made_for, is_reserved_for};
 use sampan_client::{Change, ObjectKey};
+use sampan_reasons::scheduling::MISSING_FEATURE;
 
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
 use crate::selector::{NodeTerm, RequiredNodes, Selector};
+pub use extended::ExtendedResource;
+use extended::GeneratedClaim;
 use offer::{Id, Pool, Slice, TaintRules};
 use request::{ClaimRequests, DeviceSelectors};
 use search::{AllocatedDevices, Classes, Pick, UnallocatedClaim, search};
@@ -39,6 +46,9 @@ const CHOICES_MAX: i64 = 8;
 
 const ELSEWHERE: &str = "resourceclaim not available on the node";
 const NOT_ENOUGH: &str = "cannot allocate all claims";
+const LEFTOVER: &str =
+    "waiting for the deletion of the extended resource claim of a failed binding";
+const NOT_BACKED: &str = "node(s) would not use the extended resource claim in the Pod's status";
 
 /// A claim that a pod uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,6 +118,7 @@ impl Claim {
 
 #[derive(Debug)]
 struct Class {
+    created: Option<Timestamp>,
     spec: DeviceClassSpec,
     rules: DeviceSelectors,
 }
@@ -118,6 +129,8 @@ pub struct ClaimAssignment {
     pub claim: Arc<ResourceClaim>,
     /// The new allocation; `None` if the claim is already allocated.
     pub allocation: Option<AllocationResult>,
+    /// Set for the claim of the pod's extended resources, which has yet to be created.
+    pub mappings: Option<Vec<ContainerExtendedResourceRequest>>,
 }
 
 /// The allocations and reservations of a pod's claims on a node.
@@ -169,8 +182,13 @@ impl Devices {
         match event {
             Event::Claim(Change::Applied { new, .. }) => self.set_claim(new),
             Event::Claim(Change::Deleted(old)) => {
-                let gone = self.claims.remove(&ObjectKey::of(&old.metadata));
-                WakeScope::all_if(gone.is_some_and(|gone| allocation(&gone.source).is_some()))
+                let key = ObjectKey::of(&old.metadata);
+                let gone = self.claims.remove(&key);
+                if gone.is_some_and(|gone| allocation(&gone.source).is_some()) {
+                    WakeScope::Everybody
+                } else {
+                    WakeScope::Users(key)
+                }
             }
             Event::Class(Change::Applied { new, .. }) => WakeScope::all_if(self.set_class(&new)),
             Event::Class(Change::Deleted(old)) => {
@@ -223,17 +241,48 @@ impl Devices {
     fn set_class(&mut self, class: &DeviceClass) -> bool {
         let name = name_of(class.metadata.name.as_ref());
         let spec = class.spec.clone().unwrap_or_default();
+        let created = class
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map(|time| time.0);
         if let Some(known) = self.classes.get(&name)
             && known.spec == spec
+            && known.created == created
         {
             return false;
         }
         let class = Class {
+            created,
             rules: DeviceSelectors::new(&spec.selectors),
             spec,
         };
         self.classes.insert(name, Arc::new(class));
         true
+    }
+
+    /// The name of the class that backs an extended resource. Of several, the newest wins, and then the first by name.
+    pub fn class_for(&self, resource: &str) -> Option<&str> {
+        let found = match resource.strip_prefix(CLASS_RESOURCE_PREFIX) {
+            Some(name) => self.classes.get_key_value(name),
+            None => self
+                .classes
+                .iter()
+                .rev()
+                .filter(|(_, class)| class.spec.extended_resource_name.as_deref() == Some(resource))
+                .max_by_key(|(_, class)| class.created),
+        };
+        found.map(|(name, _)| name.as_str())
+    }
+
+    /// The extended resource claim that a failed binding of this pod left behind. It was made for one node, so it is
+    /// deleted before the next attempt.
+    pub fn leftover_claim(&self, pod: &PodInfo) -> Option<Arc<ResourceClaim>> {
+        let name = extended_claim_name(&pod.name, &pod.uid);
+        let claim = self
+            .claims
+            .get(&ObjectKey::new(pod.namespace.clone(), name))?;
+        is_made_for(&claim.source, &pod.uid).then(|| Arc::clone(&claim.source))
     }
 
     /// Holds a pod's allocations in memory until they are released.
@@ -247,7 +296,11 @@ impl Devices {
     }
 
     /// The pod's device requirements, or why no node can satisfy them, in upstream's words.
-    pub fn needs<'a>(&'a self, pod: &PodInfo) -> Result<DeviceNeeds<'a>, Arc<str>> {
+    pub fn needs<'a>(&'a self, pod: &'a PodInfo) -> Result<DeviceNeeds<'a>, Arc<str>> {
+        if self.leftover_claim(pod).is_some() {
+            return Err(LEFTOVER.into());
+        }
+
         let claims: Vec<&Claim> = pod
             .devices
             .iter()
@@ -282,11 +335,21 @@ impl Devices {
                 classes.insert(name, &class.rules);
             }
         }
-        let nothing_to_find = jobs.is_empty();
+
+        let mut extended = Vec::new();
+        for resource in &pod.extended_resources {
+            if let Some(class) = self.class_for(&resource.name) {
+                classes.insert(class, &self.classes[class].rules);
+                extended.push((resource, class));
+            }
+        }
+
+        let nothing_to_find = jobs.is_empty() && extended.is_empty();
         let slices = self.slices.values().map(|slice| &**slice);
         Ok(DeviceNeeds {
             devices: self,
-            pod: pod.uid.clone(),
+            pod,
+            extended,
             served,
             without,
             jobs,
@@ -401,7 +464,9 @@ fn take<'a>(taken: &mut AllocatedDevices<'a>, result: &'a DeviceRequestAllocatio
 #[derive(Debug)]
 pub struct DeviceNeeds<'a> {
     devices: &'a Devices,
-    pod: Arc<str>,
+    pod: &'a PodInfo,
+    /// The pod's extended resources that a class backs, each with the name of that class.
+    extended: Vec<(&'a ExtendedResource, &'a str)>,
     /// Allocated claims.
     served: Vec<&'a Claim>,
     /// Unallocated claims, in the same order as `jobs`.
@@ -413,18 +478,52 @@ pub struct DeviceNeeds<'a> {
 }
 
 impl DeviceNeeds<'_> {
-    /// Devices for each unallocated claim, or why the node is not feasible.
-    fn find(&self, node: &NodeInfo) -> Result<Vec<Vec<Pick<'_>>>, Arc<str>> {
+    /// The claim for the extended resources that no device plugin of the node provides.
+    fn generate(&self, node: &NodeInfo) -> Option<GeneratedClaim> {
+        let resources = self.extended.iter().copied();
+        GeneratedClaim::new(
+            self.pod,
+            resources.filter(|(resource, _)| node.allocatable.scalar(&resource.name) == 0),
+        )
+    }
+
+    /// The claims to allocate; the generated one comes last.
+    fn jobs_with<'s>(&'s self, generated: Option<&'s GeneratedClaim>) -> Vec<UnallocatedClaim<'s>> {
+        let mut jobs: Vec<UnallocatedClaim<'s>> = self.jobs.clone();
+        jobs.extend(generated.map(|generated| UnallocatedClaim {
+            name: ObjectKey::of(&generated.claim.metadata).to_string(),
+            wish: &generated.compiled,
+        }));
+        jobs
+    }
+
+    /// Devices for each of these claims, or why the node is not feasible.
+    fn find<'s>(
+        &'s self,
+        node: &NodeInfo,
+        jobs: &'s [UnallocatedClaim<'s>],
+    ) -> Result<Vec<Vec<Pick<'s>>>, Arc<str>> {
         let reaches = |claim: &&Claim| claim.reach.matches(&node.name, &node.labels);
         if !self.served.iter().all(reaches) {
             return Err(ELSEWHERE.into());
         }
-        let found = search(node, &self.jobs, &self.pools, &self.classes, &self.taken);
+        let found = search(node, jobs, &self.pools, &self.classes, &self.taken);
         found?.ok_or_else(|| NOT_ENOUGH.into())
     }
 
     pub fn check(&self, node: &NodeInfo) -> Result<(), Arc<str>> {
-        self.find(node).map(drop)
+        let generated = self.generate(node);
+        self.find(node, &self.jobs_with(generated.as_ref()))?;
+
+        let feature = NodeFeature::DraExtendedResource;
+        match generated {
+            Some(_) if !node.features.contains(feature) => {
+                Err(MISSING_FEATURE.format([&feature.name()]).into())
+            }
+            // The kubelet would wait for that claim for ever.
+            None if self.pod.names_extended_claim => Err(NOT_BACKED.into()),
+            _ => Ok(()),
+        }
     }
 
     /// Whether any request has prioritized subrequests.
@@ -435,7 +534,9 @@ impl DeviceNeeds<'_> {
 
     /// The node's score: higher if it satisfies more preferred subrequests.
     pub fn preference(&self, node: &NodeInfo) -> i64 {
-        let found = self.find(node).unwrap_or_default();
+        let generated = self.generate(node);
+        let jobs = self.jobs_with(generated.as_ref());
+        let found = self.find(node, &jobs).unwrap_or_default();
         let mut ranks: BTreeMap<(usize, usize), i64> = BTreeMap::new();
         for (claim, picks) in found.iter().enumerate() {
             let of_choices = picks.iter().filter(|pick| pick.choice.name.contains('/'));
@@ -449,27 +550,36 @@ impl DeviceNeeds<'_> {
 
     /// The claim updates needed before the pod can be bound to the node.
     pub fn choose(&self, node: &NodeInfo) -> Option<DeviceAssignments> {
-        let found = self.find(node).ok()?;
-        let new = self.without.iter().zip(&found).map(|(claim, picks)| {
-            let share_id = |index| share_id(claim.uid(), index);
-            let spec = &claim.source.spec;
-            let classes = &self.devices.classes;
-            ClaimAssignment {
-                claim: Arc::clone(&claim.source),
-                allocation: Some(result::render(
-                    &spec.clone().unwrap_or_default(),
-                    picks,
-                    classes,
-                    &node.name,
-                    share_id,
-                )),
-            }
-        });
+        let generated = self.generate(node);
+        let jobs = self.jobs_with(generated.as_ref());
+        let found = self.find(node, &jobs).ok()?;
+
+        let stored = self.without.iter().map(|claim| (&claim.source, None));
+        let unstored = generated
+            .iter()
+            .map(|generated| (&generated.claim, Some(generated.mappings.clone())));
+        let new = stored
+            .chain(unstored)
+            .zip(&found)
+            .map(|((claim, mappings), picks)| {
+                // The generated claim has no UID yet.
+                let uid = claim.metadata.uid.as_deref().unwrap_or(&self.pod.uid);
+                let share_id = |index| share_id(uid, index);
+                let spec = claim.spec.clone().unwrap_or_default();
+                let classes = &self.devices.classes;
+                ClaimAssignment {
+                    claim: Arc::clone(claim),
+                    allocation: Some(result::render(&spec, picks, classes, &node.name, share_id)),
+                    mappings,
+                }
+            });
+
         let others = self.served.iter();
-        let others = others.filter(|claim| !is_reserved_for(&claim.source, &self.pod));
+        let others = others.filter(|claim| !is_reserved_for(&claim.source, &self.pod.uid));
         let others = others.map(|claim| ClaimAssignment {
             claim: Arc::clone(&claim.source),
             allocation: None,
+            mappings: None,
         });
         Some(new.chain(others).collect())
     }

@@ -230,6 +230,17 @@ impl Effects {
         });
     }
 
+    /// Deletes the extended resource claim of a failed binding.
+    pub fn discard_claim(&mut self, pod: &Arc<PodInfo>, claim: Arc<ResourceClaim>) {
+        let shared = self.shared.clone();
+        let owner = pod.clone();
+        self.after_previous(&pod.uid, async move {
+            let _permit = shared.permits.acquire().await;
+            let result = shared.device_binder.discard(&owner, &claim).await;
+            log_unless_gone(result, &owner, "failed to delete an unused ResourceClaim");
+        });
+    }
+
     /// Clears the nomination of a pod that was displaced by one of higher priority.
     pub fn clear_nomination(&mut self, pod: &Arc<PodInfo>) {
         let (shared, pod) = (self.shared.clone(), pod.clone());

@@ -211,6 +211,10 @@ pub struct PodInfo {
     pub features: NodeFeatures,
     /// Its ResourceClaims.
     pub devices: Vec<devices::ClaimRef>,
+    /// Its requests that a DeviceClass could back.
+    pub extended_resources: Box<[devices::ExtendedResource]>,
+    /// Whether a failed binding left `status.extendedResourceClaimStatus` set.
+    pub names_extended_claim: bool,
 }
 
 impl PodInfo {
@@ -273,6 +277,8 @@ impl PodInfo {
             containers: 0,
             features: NodeFeatures::default(),
             devices: Vec::new(),
+            extended_resources: Box::default(),
+            names_extended_claim: false,
         }
     }
 
@@ -301,9 +307,19 @@ impl PodInfo {
                 .gates
                 .push("its ResourceClaims have not been created yet".to_owned()),
         }
+        self.extended_resources = devices::ExtendedResource::all_of(pod).into();
+        self.names_extended_claim = pod
+            .status
+            .as_ref()
+            .is_some_and(|status| status.extended_resource_claim_status.is_some());
         self.images = images(spec);
         self.features = used_features(spec);
         self.containers = spec.containers.len() + spec.init_containers.as_ref().map_or(0, Vec::len);
+    }
+
+    /// Whether it has claims, or requests that could need one.
+    pub fn may_need_devices(&self) -> bool {
+        !self.devices.is_empty() || !self.extended_resources.is_empty()
     }
 
     pub fn has_affinity(&self) -> bool {

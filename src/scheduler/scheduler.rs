@@ -320,7 +320,7 @@ impl Scheduler {
 
     /// The devices that made the node fit.
     fn choose_devices(&self, pod: &PodInfo, node: &str) -> devices::DeviceAssignments {
-        if pod.devices.is_empty() {
+        if !pod.may_need_devices() {
             return devices::DeviceAssignments::new();
         }
         let needs = self.snapshot.devices().needs(pod);
@@ -332,9 +332,13 @@ impl Scheduler {
 
     /// A claim may have devices on one node while the pod only fits on others.
     fn free_devices(&mut self, pod: &Arc<PodInfo>, diagnosis: &Diagnosis) {
-        if pod.devices.is_empty() {
+        if !pod.may_need_devices() {
             return;
         }
+        if let Some(claim) = self.snapshot.devices().leftover_claim(pod) {
+            self.effects.discard_claim(pod, claim);
+        }
+
         let refused = diagnosis.refused.iter();
         let refused = refused.filter(|one| PLUGINS[one.plugin].name == dynamic_resources::NAME);
         let nodes: Vec<&NodeInfo> = refused

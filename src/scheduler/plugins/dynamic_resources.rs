@@ -1,6 +1,8 @@
-//! Filters nodes by the devices that the pod's claims need. Unallocated claims are allocated on the chosen node.
+//! Filters nodes by the devices that the pod's claims and extended resources need. Unallocated claims are allocated on the chosen node.
 
 use std::sync::Arc;
+
+use sampan_api::devices::extended_claim_name;
 
 use super::{Cycle, Event, Normalize, Plugin, Prepared, Reason, Reasons, Scorer, Verdict};
 use crate::pod_info::PodInfo;
@@ -17,7 +19,7 @@ pub const PLUGIN: Plugin = Plugin {
 };
 
 fn filter(cycle: Cycle<'_>) -> Prepared<'_> {
-    if cycle.pod.devices.is_empty() {
+    if !cycle.pod.may_need_devices() {
         return Prepared::Skip;
     }
     match cycle.snapshot.devices().needs(cycle.pod) {
@@ -48,7 +50,9 @@ fn wakes(pod: &PodInfo, event: &Event<'_>, _: &Snapshot) -> bool {
     match event {
         Event::DevicesChanged | Event::NodeAdded(_) | Event::NodeChanged { .. } => true,
         Event::DeviceClaimChanged(claim) => {
-            pod.namespace == claim.namespace && pod.devices.iter().any(|one| one.name == claim.name)
+            pod.namespace == claim.namespace
+                && (pod.devices.iter().any(|used| used.name == claim.name)
+                    || claim.name == extended_claim_name(&pod.name, &pod.uid))
         }
         _ => false,
     }

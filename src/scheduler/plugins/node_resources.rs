@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{Cycle, Event, Normalize, Plugin, Prepared, Reason, Reasons, Scorer, Verdict};
+use crate::devices::Devices;
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
 use crate::profile::Strategy;
@@ -19,15 +20,16 @@ pub const PLUGIN: Plugin = Plugin {
 
 fn filter(cycle: Cycle<'_>) -> Prepared<'_> {
     let pod = cycle.pod;
+    let devices = cycle.snapshot.devices();
     Prepared::Filter(Box::new(move |node| {
-        if fits(pod, node) {
+        if fits(pod, node, devices) {
             return Verdict::Fits;
         }
-        explain(pod, node)
+        explain(pod, node, devices)
     }))
 }
 
-fn fits(pod: &PodInfo, node: &NodeInfo) -> bool {
+fn fits(pod: &PodInfo, node: &NodeInfo, devices: &Devices) -> bool {
     let wanted = &pod.requests.exact;
     let (has, used) = (&node.allocatable, &node.requested);
     let enough = |wanted: i64, has: i64, used: i64| wanted <= 0 || wanted <= has - used;
@@ -39,10 +41,15 @@ fn fits(pod: &PodInfo, node: &NodeInfo) -> bool {
             has.ephemeral_storage,
             used.ephemeral_storage,
         )
-        && wanted
-            .scalars
-            .iter()
-            .all(|(name, amount)| enough(*amount, has.scalar(name), used.scalar(name)))
+        && wanted.scalars.iter().all(|(name, amount)| {
+            enough(*amount, has.scalar(name), used.scalar(name))
+                || is_backed_by_dra(name, node, devices)
+        })
+}
+
+/// Whether the `DynamicResources` plugin decides on this resource, because the node itself has none of it.
+fn is_backed_by_dra(resource: &str, node: &NodeInfo, devices: &Devices) -> bool {
+    node.allocatable.scalar(resource) == 0 && devices.class_for(resource).is_some()
 }
 
 fn pods_on(node: &NodeInfo) -> i64 {
@@ -50,7 +57,7 @@ fn pods_on(node: &NodeInfo) -> i64 {
 }
 
 /// Lists the insufficient resources, and decides whether preemption could help.
-fn explain(pod: &PodInfo, node: &NodeInfo) -> Verdict {
+fn explain(pod: &PodInfo, node: &NodeInfo, devices: &Devices) -> Verdict {
     let wanted = &pod.requests.exact;
     let (has, used) = (&node.allocatable, &node.requested);
     let mut reasons = Vec::new();
@@ -86,7 +93,10 @@ fn explain(pod: &PodInfo, node: &NodeInfo) -> Verdict {
     }
     for (name, wanted) in &wanted.scalars {
         let has = has.scalar(name);
-        if *wanted > 0 && *wanted > has - used.scalar(name) {
+        if *wanted > 0
+            && *wanted > has - used.scalar(name)
+            && !is_backed_by_dra(name, node, devices)
+        {
             reasons.push(Reason::Insufficient(Arc::clone(name)));
             unresolvable |= *wanted > has;
         }
@@ -137,13 +147,18 @@ fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
     })
 }
 
-fn wakes(pod: &PodInfo, event: &Event<'_>, _: &Snapshot) -> bool {
+fn wakes(pod: &PodInfo, event: &Event<'_>, snapshot: &Snapshot) -> bool {
+    let devices = snapshot.devices();
     match event {
-        Event::NodeAdded(node) => fits(pod, node),
+        Event::NodeAdded(node) => fits(pod, node, devices),
         Event::NodeChanged { old, new } => {
             (old.allocatable != new.allocatable || old.allowed_pods != new.allowed_pods)
-                && fits(pod, new)
+                && fits(pod, new, devices)
         }
+        Event::DevicesChanged => pod
+            .extended_resources
+            .iter()
+            .any(|resource| devices.class_for(&resource.name).is_some()),
         Event::PodRemoved(_) => true,
         Event::PodChanged { old, new } => old.requests != new.requests,
         _ => false,

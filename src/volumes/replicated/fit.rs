@@ -82,6 +82,16 @@ impl MovingPod {
             .retain(|volume| volume.projected.is_some());
         spec.resource_claims = None;
 
+        // The trial knows no devices, so it also leaves out the extended resources that they back.
+        let mut info = PodInfo::new(&bare);
+        if let Some(status) = &pod.status
+            && let Some(claim) = &status.extended_resource_claim_status
+        {
+            for mapping in &claim.request_mappings {
+                info.requests.ignore(|name| name == mapping.resource_name);
+            }
+        }
+
         let claims = claims_of(pod);
         let mut volumes = cluster.persistent_volumes.iter().filter_map(Volume::of);
         let local = volumes.find(|other| {
@@ -90,7 +100,7 @@ impl MovingPod {
                 && claims.contains(&other.claim)
         });
         Self {
-            info: Arc::new(PodInfo::new(&bare)),
+            info: Arc::new(info),
             pinned_to: local.map(|local| local.node),
         }
     }

@@ -97,3 +97,72 @@ async fn a_pod_waits_for_a_device_and_gets_it_when_there_is_one() {
         .until("bound", |world| world.node_of("second").is_some())
         .await;
 }
+
+fn requesting(resource: &str) -> Value {
+    json!({"containers": [{"name": "main", "resources": {"requests": {resource: "1"}}}]})
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_extended_resource_comes_from_a_device_plugin_or_else_from_a_claim() {
+    let world = World::start();
+    world.devices("a", 1).await;
+    world.set_version("a", features::OLD).await;
+    world.pod("first", requesting("x.test/gpu")).await;
+    world.until_refused("Insufficient x.test/gpu").await;
+
+    let class =
+        json!({"metadata": {"name": "named"}, "spec": {"extendedResourceName": "x.test/gpu"}});
+    world.make::<DeviceClass>(class).await;
+    world.until_refused("DRAExtendedResource").await;
+    world.set_version("a", features::NEW).await;
+    world.until_bound("first", "a").await;
+    let status = world.get("first").unwrap().status.unwrap();
+    let name = status
+        .extended_resource_claim_status
+        .unwrap()
+        .resource_claim_name;
+    let status = world.claimed(&name).unwrap().status.unwrap();
+    assert_eq!(status.reserved_for.unwrap()[0].name, "first");
+
+    world.pod("second", requesting("x.test/gpu")).await;
+    world.until_refused("cannot allocate all claims").await;
+    let with_plugin = json!({"metadata": {"name": "b"}, "status": {
+        "allocatable": {"pods": "9", "x.test/gpu": "1"}, "nodeInfo": {"kubeletVersion": features::OLD}}});
+    world.make::<core::Node>(with_plugin).await;
+    world.until_bound("second", "b").await;
+    assert_eq!(world.server.all::<ResourceClaim>().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_generated_claim_of_a_failed_binding_is_replaced() {
+    let world = World::start();
+    world
+        .pod("web", requesting("deviceclass.resource.kubernetes.io/gpu"))
+        .await;
+    let refusal = failure(Reason::InternalError, "not now");
+    world.server.fail_next(Verb::Create, "pods", refusal);
+    world.devices("a", 1).await;
+
+    let claim = || {
+        world
+            .server
+            .all::<ResourceClaim>()
+            .pop()
+            .unwrap_or_default()
+            .metadata
+    };
+    world
+        .until("deleted", |_| claim().deletion_timestamp.is_some())
+        .await;
+    let leftover = claim();
+
+    // This is the claim controller's part.
+    let patch = Patch::Merge(json!({"metadata": {"finalizers": null}}));
+    world
+        .client
+        .patch::<ResourceClaim>(Some("ns"), &leftover.name.unwrap(), &patch)
+        .await
+        .unwrap();
+    world.until_bound("web", "a").await;
+    assert_ne!(claim().uid.unwrap(), leftover.uid.unwrap());
+}

@@ -8,9 +8,11 @@ use serde_json::Value;
 use crate::meta::{at, entries, get, integer, items, text};
 use crate::quantity::Quantity;
 
+mod extended;
 mod limited;
 mod pod;
 
+pub use extended::RelatedObjects;
 pub use limited::{Limited, Selector};
 pub use pod::{limits, requests};
 
@@ -107,13 +109,32 @@ impl Subject<'_> {
                 let plain = name.split_once(BY_CLASS).map_or(name, |(_, rest)| rest);
                 ["persistentvolumeclaims", "requests.storage"].contains(&plain)
             }
-            DEVICES => name.ends_with(BY_DEVICE_CLASS),
+            DEVICES => {
+                name.ends_with(BY_DEVICE_CLASS)
+                    || name
+                        .strip_prefix("requests.")
+                        .is_some_and(extended::is_device)
+            }
             Subject { group: "", plural } => ALIASES.contains(&plural) && name == plural,
             _ => false,
         }
     }
 
-    /// The usage of an object.
+    /// The usage of an object, including what depends on other objects.
+    pub fn full_usage(
+        &self,
+        object: &Value,
+        related: &dyn RelatedObjects,
+        now: jiff::Timestamp,
+    ) -> Amounts {
+        let mut usage = self.usage(object, now);
+        if *self == DEVICES {
+            extended::add_usage(object, related, now, &mut usage);
+        }
+        usage
+    }
+
+    /// The usage that follows from the object alone.
     pub fn usage(&self, object: &Value, now: jiff::Timestamp) -> Amounts {
         let mut usage = Amounts::from([(self.count_name(), one())]);
         match *self {
@@ -297,6 +318,7 @@ pub struct Write<'a> {
     pub now: jiff::Timestamp,
     /// The resources that require a covering quota.
     pub limited: &'a [Limited],
+    pub related: &'a dyn RelatedObjects,
 }
 
 /// Why a write is rejected.
@@ -318,7 +340,7 @@ pub fn charges(quotas: &[&Value], write: &Write<'_>) -> Result<Vec<Option<Amount
     for (quota, _) in quotas.iter().zip(&matching).filter(|pair| *pair.1) {
         check_complete(quota, write).map_err(Refusal::Forbidden)?;
     }
-    let usage = subject.usage(write.object, write.now);
+    let usage = subject.full_usage(write.object, write.related, write.now);
     let negative: Vec<&str> = usage
         .iter()
         .filter(|(_, amount)| amount.is_negative())
@@ -386,7 +408,7 @@ fn check_covered(
 fn grown(usage: &Amounts, write: &Write<'_>) -> Amounts {
     let before = match write.old {
         Value::Null => Amounts::new(),
-        old => write.subject.usage(old, write.now),
+        old => write.subject.full_usage(old, write.related, write.now),
     };
     usage
         .iter()
@@ -476,6 +498,39 @@ mod tests {
             old: &Value::Null,
             now: jiff::Timestamp::UNIX_EPOCH,
             limited: &[],
+            related: &GpuCluster,
+        }
+    }
+
+    /// Every class backs `x.test/gpu`, and every pod requests two.
+    pub(super) struct GpuCluster;
+
+    impl RelatedObjects for GpuCluster {
+        fn device_class(&self, _: &str) -> Option<Value> {
+            Some(json!({"spec": {"extendedResourceName": "x.test/gpu"}}))
+        }
+
+        fn pod(&self, _: &str, _: &str) -> Option<Value> {
+            let container = json!({"resources": {"requests": {"x.test/gpu": "2"}}});
+            Some(json!({"metadata": {"uid": "1"}, "spec": {"containers": [container]}}))
+        }
+    }
+
+    #[test]
+    fn a_claim_is_charged_the_extended_resources_that_its_pod_was_not() {
+        for (name, uid, expected) in [
+            ("web-extended-resources-1", "1", 1),
+            ("web-extended-resources-2", "2", 3),
+            ("another", "1", 3),
+        ] {
+            let claim = json!({"metadata": {"name": name, "ownerReferences": [{"controller": true, "name": "web", "uid": uid}]},
+                "spec": {"devices": {"requests": [{"exactly": {"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 3}}]}}});
+            let usage = DEVICES.full_usage(&claim, &GpuCluster, jiff::Timestamp::UNIX_EPOCH);
+            assert_eq!(usage["requests.x.test/gpu"].value(), expected, "{name}");
+            assert_eq!(
+                usage["requests.deviceclass.resource.kubernetes.io/gpu"].value(),
+                3
+            );
         }
     }
 

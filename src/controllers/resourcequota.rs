@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, Service};
+use k8s_openapi::api::resource::v1::DeviceClass;
 use sampan_api::quota::Subject;
 use sampan_client::client::target_of;
 use sampan_client::{Change, Client, Error, ListParams, Lister, ObjectKey, Queue, Resource};
@@ -56,6 +57,11 @@ pub async fn run(context: Arc<Context>) {
     waker.follow::<Pod>(&context);
     waker.follow::<Service>(&context);
     waker.follow::<PersistentVolumeClaim>(&context);
+    // A class decides which extended resource its claims count as.
+    context
+        .informers
+        .lister::<DeviceClass>()
+        .on_change(move |_| waker.wake(None));
     quotas.synced().await;
     let client = (context.client_of)(NAME);
     let pods = context.informers.lister::<Pod>();

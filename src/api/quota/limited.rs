@@ -129,6 +129,7 @@ mod tests {
             {"name": "c", "resources": {"requests": {"example.com/gpu": "1"}}}]}});
         let quotas: Vec<&Value> = quotas.iter().collect();
         let write = Write {
+            related: &crate::quota::tests::GpuCluster,
             subject: POD,
             subresource: "",
             object: &pod,

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
+use super::extended::is_device;
 use super::{Amounts, Scope, add, amounts, one};
+use crate::devices::CLASS_RESOURCE_PREFIX;
 use crate::kinds::pod::qos_class;
 use crate::meta::{at, get, integer, items, text};
-use crate::validate::resources::{is_extended, is_hugepages, is_native};
+use crate::validate::resources::{is_hugepages, is_native};
 
 const NAMES: &[&str] = &[
     "pods",
@@ -32,14 +34,12 @@ const REQUIRED: &[&str] = &[
     "limits.memory",
 ];
 
-const IMPLICIT_DEVICES: &str = "deviceclass.resource.kubernetes.io/";
-
 pub(super) fn has(name: &str) -> bool {
     let requested = name.strip_prefix("requests.");
     NAMES.contains(&name)
         || is_hugepages(name)
         || requested.is_some_and(|rest| {
-            is_hugepages(rest) || !is_native(name) || rest.starts_with(IMPLICIT_DEVICES)
+            is_hugepages(rest) || !is_native(name) || rest.starts_with(CLASS_RESOURCE_PREFIX)
         })
 }
 
@@ -150,8 +150,7 @@ fn named(requests: &Amounts, limits: &Amounts) -> Amounts {
         if plain || is_hugepages(name) {
             usage.insert(name.clone(), *amount);
         }
-        let device = is_extended(name) || name.starts_with(IMPLICIT_DEVICES);
-        if plain || is_hugepages(name) || device {
+        if plain || is_hugepages(name) || is_device(name) {
             usage.insert(format!("requests.{name}"), *amount);
         }
     }

@@ -65,6 +65,7 @@ impl Charge {
             old: &self.old,
             now: self.now,
             limited: &self.limited,
+            related: &*self.ledger,
         };
         let quotas = all_in(&self.ledger.core, "", "resourcequotas", &self.namespace);
         let charges = quota::charges(&quotas.iter().collect::<Vec<_>>(), &write);

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sampan_api::meta::{self, at, entries, text};
 use sampan_api::quantity::Quantity;
-use sampan_api::quota::{Amounts, Subject, add, amounts};
+use sampan_api::quota::{Amounts, RelatedObjects, Subject, add, amounts};
 use sampan_api::{ResourceDef, Status, managed};
 use sampan_store::{Change, Class, Expect, Key, Mutation};
 use serde_json::Value;
 
+use crate::admission::cached;
 use crate::registry::object::Object;
 use crate::registry::server::{Core, no_such_resource};
 use crate::registry::write::timestamp;
@@ -26,6 +27,16 @@ pub(super) fn format_amounts(amounts: &Amounts) -> Value {
         .iter()
         .map(|(name, amount)| (name.clone(), Value::from(amount.to_string())));
     Value::Object(members.collect())
+}
+
+impl RelatedObjects for Ledger {
+    fn device_class(&self, name: &str) -> Option<Value> {
+        cached(&self.core, "resource.k8s.io", "deviceclasses", None, name)
+    }
+
+    fn pod(&self, namespace: &str, name: &str) -> Option<Value> {
+        cached(&self.core, "", "pods", Some(namespace), name)
+    }
 }
 
 impl Ledger {
@@ -100,6 +111,9 @@ impl Ledger {
         let hard = at(quota, &["status", "hard"]);
         let mut used = amounts(at(before, &["status", "used"]));
         used.retain(|name, _| !meta::get(hard, name).is_null());
+
+        // Both Pods and ResourceClaims add to an extended resource.
+        let mut counted = Amounts::new();
         let rows = self.core.registry.snapshot();
         let rows = rows.resources().iter();
         for row in rows.filter(|row| row.is_namespaced() && row.is_stored()) {
@@ -117,9 +131,10 @@ impl Ledger {
             let total = self.count_row(row, subject, quota, now);
             for name in names {
                 let amount = total.get(name).copied().unwrap_or(Quantity::ZERO);
-                used.insert(name.clone(), amount);
+                add(&mut counted, &[(name.clone(), amount)].into());
             }
         }
+        used.extend(counted);
         used
     }
 
@@ -138,7 +153,7 @@ impl Ledger {
         let mut total = Amounts::new();
         for object in objects {
             if subject.is_in_scopes(quota, &object) {
-                add(&mut total, &subject.usage(&object, now));
+                add(&mut total, &subject.full_usage(&object, self, now));
             }
         }
         total

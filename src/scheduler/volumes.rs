@@ -340,9 +340,21 @@ impl Volumes {
         found.collect()
     }
 
-    /// Whether any node has a volume limit.
+    /// Whether any node has a volume limit, or any driver must be installed first.
     pub fn has_limits(&self) -> bool {
         self.drivers.has_limits()
+    }
+
+    /// A driver of these volumes that must be installed on the node first.
+    pub fn missing_driver<'a>(
+        &self,
+        node: &NodeInfo,
+        wanted: &HashSet<Attachable<'a>>,
+    ) -> Option<&'a str> {
+        let drivers = wanted.iter().map(|volume| volume.driver);
+        drivers
+            .filter(|driver| self.drivers.is_missing(&node.name, driver))
+            .min()
     }
 
     /// Whether these volumes fit within the node's limits, together with those in use or attached.

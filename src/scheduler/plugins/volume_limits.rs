@@ -1,6 +1,6 @@
-//! Enforces CSI drivers' per-node volume limits.
+//! Enforces CSI drivers' per-node volume limits, and their `preventPodSchedulingIfMissing`.
 
-use super::{Cycle, Event, Plugin, Prepared, Verdict};
+use super::{Cycle, Event, Plugin, Prepared, Reason, Reasons, Verdict};
 use crate::pod_info::PodInfo;
 use crate::snapshot::Snapshot;
 use sampan_reasons::scheduling::Rejection;
@@ -21,6 +21,10 @@ fn filter(cycle: Cycle<'_>) -> Prepared<'_> {
         return Prepared::Skip;
     }
     Prepared::Filter(Box::new(move |node| {
+        if let Some(driver) = volumes.missing_driver(node, &wanted) {
+            let reason = format!("{driver} CSI driver is not installed on the node");
+            return Verdict::Unresolvable(Reasons::One(Reason::Other(reason.into())));
+        }
         Verdict::rejected_unless(
             volumes.fits_limits(node, &wanted),
             Rejection::VolumeCount.text(),

@@ -24,8 +24,10 @@ pub struct Drivers {
     /// The drivers that track storage capacity.
     counting: HashSet<String>,
     spaces: HashMap<ObjectKey, ClassCapacity>,
-    /// By node and driver.
-    limits: HashMap<String, HashMap<String, usize>>,
+    /// The drivers with `preventPodSchedulingIfMissing`.
+    required: HashSet<String>,
+    /// The installed drivers by node, each with its volume limit.
+    limits: HashMap<String, HashMap<String, Option<usize>>>,
     /// By node and attachment: the driver, and the volume's name.
     attached: HashMap<String, HashMap<String, (String, String)>>,
 }
@@ -38,17 +40,25 @@ fn name(metadata: &ObjectMeta) -> String {
 impl Drivers {
     pub fn set_driver(&mut self, driver: &CSIDriver) -> bool {
         let name = name(&driver.metadata);
-        match driver.spec.storage_capacity {
-            Some(true) => {
-                self.counting.insert(name);
+        let update = |set: &mut HashSet<String>, flag: Option<bool>| {
+            if flag == Some(true) {
+                set.insert(name.clone());
                 false
+            } else {
+                set.remove(&name)
             }
-            _ => self.counting.remove(&name),
-        }
+        };
+        let stops_counting = update(&mut self.counting, driver.spec.storage_capacity);
+        update(
+            &mut self.required,
+            driver.spec.prevent_pod_scheduling_if_missing,
+        ) || stops_counting
     }
 
     pub fn remove_driver(&mut self, driver: &CSIDriver) -> bool {
-        self.counting.remove(&name(&driver.metadata))
+        let name = name(&driver.metadata);
+        let was_counting = self.counting.remove(&name);
+        self.required.remove(&name) || was_counting
     }
 
     pub fn set_space(&mut self, space: &CSIStorageCapacity) -> bool {
@@ -70,13 +80,19 @@ impl Drivers {
     }
 
     pub fn set_node(&mut self, node: &CSINode) -> bool {
-        let limits = node.spec.drivers.iter().filter_map(|driver| {
-            let count = driver.allocatable.as_ref()?.count?;
-            Some((driver.name.clone(), usize::try_from(count).unwrap_or(0)))
+        let limits = node.spec.drivers.iter().map(|driver| {
+            let count = driver
+                .allocatable
+                .as_ref()
+                .and_then(|allocatable| allocatable.count);
+            (
+                driver.name.clone(),
+                count.map(|count| usize::try_from(count).unwrap_or(0)),
+            )
         });
-        let limits: HashMap<String, usize> = limits.collect();
+        let limits: HashMap<_, _> = limits.collect();
         let before = self.limits.insert(name(&node.metadata), limits.clone());
-        before.is_some_and(|before| before != limits)
+        before.unwrap_or_default() != limits
     }
 
     pub fn remove_node(&mut self, node: &CSINode) -> bool {
@@ -122,11 +138,25 @@ impl Drivers {
     }
 
     pub(super) fn has_limits(&self) -> bool {
-        self.limits.values().any(|drivers| !drivers.is_empty())
+        !self.required.is_empty()
+            || self
+                .limits
+                .values()
+                .flat_map(HashMap::values)
+                .any(Option::is_some)
+    }
+
+    /// Whether the driver keeps pods off this node until it is installed there.
+    pub(super) fn is_missing(&self, node: &str, driver: &str) -> bool {
+        self.required.contains(driver)
+            && self
+                .limits
+                .get(node)
+                .is_none_or(|installed| !installed.contains_key(driver))
     }
 
     pub(super) fn limit(&self, node: &str, driver: &str) -> Option<usize> {
-        self.limits.get(node)?.get(driver).copied()
+        *self.limits.get(node)?.get(driver)?
     }
 
     /// Drivers and volumes.

@@ -5,7 +5,7 @@ use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use super::*;
 
 impl World {
-    async fn make<K>(&self, object: Value)
+    pub(super) async fn make<K>(&self, object: Value)
     where
         K: sampan_client::Resource,
     {

@@ -1,4 +1,4 @@
-//! Nodes of an earlier release.
+//! Nodes that lack a feature or a driver.
 
 use super::*;
 
@@ -64,4 +64,29 @@ async fn an_old_node_still_gets_the_pods_that_it_could_run() {
     spec["containers"][0]["restartPolicyRules"] = json!([{"action": "RestartAllContainers"}]);
     world.pod("restarting", spec).await;
     world.until_bound("restarting", "old").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_waits_for_a_csi_driver_that_must_be_installed_first() {
+    let world = World::start();
+    world.node("a", "2").await;
+    let driver =
+        json!({"metadata": {"name": "d"}, "spec": {"preventPodSchedulingIfMissing": true}});
+    world.make::<CSIDriver>(driver).await;
+    let volume =
+        json!({"metadata": {"name": "v"}, "spec": {"csi": {"driver": "d", "volumeHandle": "h"}}});
+    world.make::<PersistentVolume>(volume).await;
+    let claim = json!({"metadata": {"namespace": "ns", "name": "c", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
+        "spec": {"volumeName": "v"}, "status": {"phase": "Bound"}});
+    world.make::<PersistentVolumeClaim>(claim).await;
+
+    let mut spec = asking("1");
+    spec["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
+    world.pod("web", spec).await;
+    world.until_refused("d CSI driver is not installed").await;
+
+    let installed =
+        json!({"metadata": {"name": "a"}, "spec": {"drivers": [{"name": "d", "nodeID": "a"}]}});
+    world.make::<CSINode>(installed).await;
+    world.until_bound("web", "a").await;
 }

@@ -188,12 +188,7 @@ fn update(scene: &StatefulSetSync<'_>, plan: &mut Plan) {
     let all = scene.ordinals();
     let first = all.start.saturating_add(partition);
     let is_down = |ordinal: &i32| pod_at(scene, *ordinal).is_none_or(|pod| !is_serving(scene, pod));
-    // An explicit `maxUnavailable` covers all pods. Without it, only unavailable pods at higher ordinals block the
-    // update.
-    let mut unavailable = match rolling.is_some_and(|rolling| rolling.max_unavailable.is_some()) {
-        true => all.clone().filter(is_down).collect(),
-        false => BTreeSet::new(),
-    };
+    let mut unavailable: BTreeSet<i32> = all.clone().filter(is_down).collect();
     let limit = usize::try_from(limit).unwrap_or(1);
     for ordinal in (first..all.end).rev() {
         if unavailable.range(ordinal + 1..).count() >= limit {

@@ -344,6 +344,15 @@ fn parallel_pods_are_updated_one_at_a_time() {
 }
 
 #[test]
+fn by_default_no_healthy_pod_is_replaced_while_another_is_down() {
+    let (mut world, mut set) = before_an_update(json!({}));
+    world.pods[1].status.as_mut().unwrap().conditions = None;
+    assert_eq!(world.run(&mut set), ["delete pods ns/web-1"]);
+    assert_eq!(world.run(&mut set), ["create pods ns/web-1"]);
+    assert_eq!(world.run(&mut set), ["delete pods ns/web-3"]);
+}
+
+#[test]
 fn a_limit_counts_every_pod_that_is_down() {
     let (mut world, mut set) = before_an_update(json!({"maxUnavailable": "75%", "partition": 1}));
     world.pods[0].status.as_mut().unwrap().conditions = None;

@@ -91,7 +91,20 @@ pub fn stateful_sets(space: &Space<'_>) -> String {
     space.apply(&stateful("many", "Parallel"));
     space.count_becomes("pods -l app=many", 3);
     space.kubectl("rollout status statefulset/many --timeout=180s");
+    max_unavailable(space);
     "3 Pods in order, each by its name, 1 replaced under its name, partition kept 2 of 3 back, scaled to 1, 3 side by side".to_owned()
+}
+
+/// The new Pods never become ready, so the rollout stops at the limit.
+fn max_unavailable(space: &Space<'_>) {
+    let patch = serde_json::json!({"spec": {"updateStrategy": {"rollingUpdate": {"maxUnavailable": 2}},
+        "template": {"spec": {"nodeSelector": {"absent": "label"}}}}});
+    space.kubectl(&format!("patch statefulset many -p {patch}"));
+    space.becomes(
+        "pods -l app=many",
+        "{.items[*].status.phase}",
+        "Running Pending Pending",
+    );
 }
 
 fn partition(space: &Space<'_>) {

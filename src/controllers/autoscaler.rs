@@ -40,6 +40,8 @@ pub const NAME: &str = "horizontal-pod-autoscaler";
 const WORKERS: usize = 5;
 /// Upstream's `--horizontal-pod-autoscaler-sync-period`.
 const PERIOD: Duration = Duration::from_secs(15);
+/// The delay of a rescale that has waited for a status write.
+const DEFERRAL: Duration = Duration::from_secs(1);
 
 /// Runs until shutdown. Its inputs are not in informer caches, so it is not a
 /// [`Controller`](crate::runtime::Controller), but it uses the same queue and executor.
@@ -131,6 +133,9 @@ impl Autoscaler {
         self.executor
             .execute(plan, self.executor.marks(), |_| runtime::Outcome::AsPlanned)
             .await?;
+        if decision.is_deferred {
+            return Ok(Some(DEFERRAL));
+        }
         Ok(Some(PERIOD))
     }
 
@@ -206,27 +211,32 @@ impl Observed {
     fn needs_metrics(&self) -> Option<(String, Selector)> {
         let scale = self.scale.as_ref().ok()?;
         let range = self.range(scale);
-        if range.forced().is_some() || scale.selector().is_empty() {
+        if self.forced(range).is_some() || scale.selector().is_empty() {
             return None;
         }
         let selector = Selector::parse(scale.selector()).ok()?;
         Some((scale.selector().to_owned(), selector))
     }
-}
 
-impl ReplicaRange {
+    /// Whether the autoscaler itself scaled the target to zero. A target that a user has scaled to zero stays there.
+    fn is_scaled_to_zero(&self) -> bool {
+        let status = self.autoscaler.status.iter();
+        let mut conditions = status.flat_map(|status| &status.conditions).flatten();
+        conditions.any(|condition| condition.type_ == SCALED_TO_ZERO && condition.status == "True")
+    }
+
     /// The replica count and reason, if the count is decided without metrics.
-    fn forced(self) -> Option<(i32, &'static str)> {
-        if self.current == 0 {
+    fn forced(&self, range: ReplicaRange) -> Option<(i32, &'static str)> {
+        if range.current == 0 && !self.is_scaled_to_zero() {
             Some((0, ""))
-        } else if self.current > self.max {
+        } else if range.current > range.max {
             Some((
-                self.max,
+                range.max,
                 "Current number of replicas above Spec.MaxReplicas",
             ))
-        } else if self.current < self.min {
+        } else if range.current < range.min {
             Some((
-                self.min,
+                range.min,
                 "Current number of replicas below Spec.MinReplicas",
             ))
         } else {
@@ -239,6 +249,8 @@ impl ReplicaRange {
 struct ScaleDecision {
     /// The new replica count, if it changes.
     rescale: Option<i32>,
+    /// A rescale follows as soon as the status is stored.
+    is_deferred: bool,
     why: String,
     range: Option<ReplicaRange>,
     status: HorizontalPodAutoscalerStatus,
@@ -249,18 +261,21 @@ struct ScaleDecision {
 const ABLE: &str = "AbleToScale";
 const ACTIVE: &str = "ScalingActive";
 const LIMITED: &str = "ScalingLimited";
+const SCALED_TO_ZERO: &str = "ScaledToZero";
 
 /// Pure. Returns the updated history as part of the decision.
 fn reconcile(observed: &Observed, history: ScaleHistory, now: Timestamp) -> ScaleDecision {
     let autoscaler = &*observed.autoscaler;
     let mut decision = ScaleDecision {
         rescale: None,
+        is_deferred: false,
         why: String::new(),
         range: None,
         status: autoscaler.status.clone().unwrap_or_default(),
         events: Vec::new(),
         history,
     };
+    decision.status.observed_generation = autoscaler.metadata.generation;
     let scale = match &observed.scale {
         Ok(scale) => scale,
         Err(why) => {
@@ -277,24 +292,48 @@ fn reconcile(observed: &Observed, history: ScaleHistory, now: Timestamp) -> Scal
     decision.range = Some(range);
     decision.history.begin(range.current, now);
     decision.status.current_replicas = Some(range.current);
-    if let Some((size, why)) = range.forced() {
+    if let Some((size, why)) = observed.forced(range) {
         decision.status.current_metrics = None;
         decision.status.desired_replicas = size;
         decision.why = why.to_owned();
         decision.rescale = (size != range.current).then_some(size);
-        if range.current == 0 {
+        if size == 0 {
             let message = "scaling is disabled since the replica count of the target is zero";
             decision.set_condition(ACTIVE, false, "ScalingDisabled", message, now);
         }
-        return decision;
-    }
-    if let Err(error) = decision.by_metrics(observed, scale, range, now) {
+    } else if let Err(error) = decision.by_metrics(observed, scale, range, now) {
         decision.warn(autoscaler, "FailedComputeMetricsReplicas", &error);
+    }
+
+    // The condition is stored before the target is scaled to zero. In the other order, a crash between the two writes
+    // would look like a user's pause, and the target would never start again.
+    let wants_zero = decision.rescale == Some(0);
+    if range.current > 0 && wants_zero != observed.is_scaled_to_zero() {
+        decision.set_scaled_to_zero(wants_zero, now);
+        if wants_zero {
+            decision.rescale = None;
+            decision.is_deferred = true;
+        }
     }
     decision
 }
 
 impl ScaleDecision {
+    fn set_scaled_to_zero(&mut self, is_true: bool, now: Timestamp) {
+        let (reason, message) = if is_true {
+            (
+                "ScaledToZero",
+                "the HPA controller scaled the workload to zero",
+            )
+        } else {
+            (
+                "NotScaledToZero",
+                "the HPA controller did not scale the workload to zero",
+            )
+        };
+        self.set_condition(SCALED_TO_ZERO, is_true, reason, message, now);
+    }
+
     fn set_condition(
         &mut self,
         kind: &str,
@@ -308,7 +347,7 @@ impl ScaleDecision {
         let known = conditions.iter().find(|it| it.type_ == kind);
         let since = known.filter(|it| it.status == status);
         let condition = HorizontalPodAutoscalerCondition {
-            observed_generation: None,
+            observed_generation: self.status.observed_generation,
             type_: kind.to_owned(),
             status: status.to_owned(),
             reason: Some(reason.to_owned()),
@@ -476,6 +515,7 @@ impl ScaleDecision {
                 let message = format!("New size: {size}; reason: {why}");
                 self.events
                     .push(EventNote::normal(autoscaler, "SuccessfulRescale", message));
+                self.set_scaled_to_zero(size == 0, now);
                 self.history.rescaled(range.current, size, now);
                 self.status.last_scale_time = Some(Time(now));
             }

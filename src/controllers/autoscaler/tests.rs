@@ -313,3 +313,56 @@ fn figures_are_read_as_metrics_servers_write_them() {
         {"key": "c", "operator": "In", "values": ["d", "e"]}, {"key": "f", "operator": "DoesNotExist"}]}));
     assert_eq!(gather::as_text(&selector), "a=b,c in (d,e),!f");
 }
+
+/// An autoscaler that wants a replica for every 10 jobs in a queue.
+fn queue_worker(min: i32, replicas: i32, jobs: i64, is_scaled_to_zero: bool) -> Observed {
+    let metric = json!({"type": "External", "external": {"metric": {"name": "jobs"},
+        "target": {"type": "AverageValue", "averageValue": "10"}}});
+    let state = if is_scaled_to_zero { "True" } else { "False" };
+    let extra = json!({"metadata": {"generation": 7}, "spec": {"minReplicas": min, "metrics": [metric]},
+        "status": {"desiredReplicas": replicas, "conditions": [{"type": SCALED_TO_ZERO, "status": state}]}});
+    observed(extra, replicas, vec![Ok(MetricReading::Value(jobs * 1000))])
+}
+
+#[test]
+fn the_condition_is_stored_before_scaling_to_zero() {
+    let idle = queue_worker(0, 1, 0, false);
+    let first = reconcile(&idle, decide(&idle).history, at(NOW + 301));
+    assert_eq!((first.rescale, first.is_deferred), (None, true));
+    assert!(conditions(&first.status).starts_with("ScaledToZero=True"));
+    for condition in first.status.conditions.unwrap() {
+        assert_eq!(condition.observed_generation, Some(7));
+    }
+
+    let second = reconcile(&queue_worker(0, 1, 0, true), first.history, at(NOW + 302));
+    assert_eq!(second.rescale, Some(0));
+    let busy_again = decide(&queue_worker(0, 1, 10, true));
+    assert!(conditions(&busy_again.status).starts_with("ScaledToZero=False"));
+}
+
+#[test]
+fn only_what_the_autoscaler_stopped_starts_again() {
+    for (min, jobs, is_scaled_to_zero, size) in [
+        (0, 0, true, None),
+        (0, 25, true, Some(3)),
+        (2, 0, true, Some(2)),
+        (0, 25, false, None),
+        (2, 25, false, None),
+    ] {
+        let observed = queue_worker(min, 0, jobs, is_scaled_to_zero);
+        assert_eq!(
+            observed.needs_metrics().is_some(),
+            is_scaled_to_zero && min == 0
+        );
+        let mut decision = decide(&observed);
+        assert_eq!(decision.rescale, size);
+
+        decision.settle(&observed.autoscaler, size.map(|_| Ok(())), at(NOW));
+        let conditions = conditions(&decision.status);
+        assert_eq!(conditions.contains("ScalingDisabled"), !is_scaled_to_zero);
+        assert_eq!(
+            conditions.starts_with("ScaledToZero=True"),
+            is_scaled_to_zero && size.is_none()
+        );
+    }
+}

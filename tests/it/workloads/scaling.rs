@@ -1,5 +1,7 @@
 //! What nodes and pods use, and replicas that follow it.
 
+use serde_json::{Value, json};
+
 use super::Space;
 use crate::support::cluster::IMAGE;
 use crate::support::eventually;
@@ -34,8 +36,42 @@ pub fn autoscaler(space: &Space<'_>) -> String {
     space.becomes("hpa busy", active, "ValidMetricFound");
     space.kubectl("patch hpa busy --type=merge -p {\"spec\":{\"maxReplicas\":2}}");
     space.becomes("deployment busy", "{.spec.replicas}", "2");
+    from_zero(space);
     space.kubectl("delete hpa,deployment busy");
     format!("{pods}, {nodes}; 1 replica became 3, and 2 when no more were allowed")
+}
+
+/// A target at zero starts again only if the autoscaler has stopped it. This cluster has no external metrics, so the
+/// test sets the condition that says so.
+fn from_zero(space: &Space<'_>) {
+    let patch = |flags: &str, change: Value| {
+        space.kubectl(&format!("patch hpa busy --type=merge {flags} {change}"));
+    };
+    let condition = |kind, field| format!("{{.status.conditions[?(@.type=='{kind}')].{field}}}");
+
+    space.kubectl("scale deployment busy --replicas=0");
+    let metric = json!({"type": "External",
+        "external": {"metric": {"name": "jobs"}, "target": {"type": "Value", "value": "1"}}});
+    patch(
+        "-p",
+        json!({"spec": {"minReplicas": 0, "metrics": [metric]}}),
+    );
+    space.becomes(
+        "hpa busy",
+        &condition("ScalingActive", "reason"),
+        "ScalingDisabled",
+    );
+    space.becomes(
+        "hpa busy",
+        &condition("ScalingActive", "observedGeneration"),
+        "3",
+    );
+
+    let stopped = json!({"status": {"conditions": [{"type": "ScaledToZero", "status": "True"}]}});
+    patch("--subresource=status -p", stopped);
+    patch("-p", json!({"spec": {"minReplicas": 1}}));
+    space.becomes("deployment busy", "{.spec.replicas}", "1");
+    space.becomes("hpa busy", &condition("ScaledToZero", "status"), "False");
 }
 
 /// The line that `kubectl top` shows, with figures in it.

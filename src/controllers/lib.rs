@@ -11,6 +11,7 @@ pub mod autoscaler;
 mod backends;
 pub mod binder;
 pub mod bootstraptoken;
+pub mod claimusage;
 pub mod cronjob;
 pub mod csr;
 pub mod daemonset;
@@ -155,6 +156,7 @@ pub const CONTROLLERS: &[Entry] = &[
     entry::<ClaimBinder>(),
     entry::<VolumeBinder>(),
     entry::<ClaimProtection>(),
+    entry::<claimusage::ClaimUsageController>(),
     entry::<VolumeProtection>(),
     entry::<ClassProtection>(),
     entry::<EndpointSliceController>(),

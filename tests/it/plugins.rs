@@ -269,8 +269,8 @@ fn csi_volumes_and_devices_survive_a_kill_of_the_node() {
     until_is(
         &node,
         "pvc/disk",
-        "{.status.capacity.storage}{.status.conditions}",
-        "2Gi",
+        "{.status.capacity.storage}{.status.conditions[*].type}",
+        "2GiUnused",
     );
     device_plugin(&runtime, &root);
     node.server.apply(&pod("second", CLAIM));

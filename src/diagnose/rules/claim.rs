@@ -295,8 +295,9 @@ fn not_expanded(reader: &Reader<'_>, claim: &Value) -> Outcome {
             "Claim {} requests {wanted}, but its volume has not been expanded beyond {actual}",
             claim.name()
         );
+        let mut conditions = claim.list("status.conditions").iter();
         storage(claim, cause)
-            .condition(claim.list("status.conditions").first())
+            .condition(conditions.find(|condition| condition["type"] != "Unused"))
             .event(reader.events(claim).into_iter().next())
     }))
 }

@@ -3,6 +3,8 @@
 use super::Space;
 use crate::support::cluster::IMAGE;
 
+const UNUSED: &str = "{.status.conditions[?(@.type=='Unused')].status}";
+
 /// A folder of node `b`, as somebody at home would hand it out.
 pub fn volumes(space: &Space<'_>) -> String {
     let folder = space.cluster.agent.data_dir.with_file_name("disk");
@@ -48,6 +50,7 @@ pub fn volumes(space: &Space<'_>) -> String {
     space.apply(&pod("reader", "cat /data/file"));
     space.becomes("pod reader", "{.status.phase}", "Succeeded");
     assert_eq!(space.kubectl("logs reader").trim(), "kept");
+    space.becomes("persistentvolumeclaim data", UNUSED, "True");
     space.becomes("persistentvolume small", "{.status.phase}", "Available");
 
     space.kubectl("delete pod writer reader");
@@ -92,6 +95,7 @@ pub fn late_volumes(space: &Space<'_>) -> String {
         "{.status.phase}/{.spec.volumeName}",
         "Bound/late-b",
     );
+    space.becomes("persistentvolumeclaim data-db-0", UNUSED, "False");
     // Its next life is where its data is.
     space.kubectl("delete pod db-0");
     space.becomes("pod db-0", "{.status.phase}/{.spec.nodeName}", "Running/b");

@@ -40,6 +40,7 @@ pub mod nodename;
 pub mod noderole;
 mod nodes;
 pub mod owner;
+pub mod podcertificate;
 pub mod podgc;
 pub mod pods;
 pub mod policystatus;
@@ -133,6 +134,7 @@ pub const CONTROLLERS: &[Entry] = &[
     entry::<PodGarbageCollector>(),
     entry::<AggregationController>(),
     entry::<csr::CertificateController>(),
+    entry::<podcertificate::PodCertificateRequestCleaner>(),
     entry::<NodeNameController>(),
     entry::<NodeRoleController>(),
     entry::<DeploymentController>(),

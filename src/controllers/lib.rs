@@ -55,6 +55,7 @@ pub mod serviceaccounttoken;
 pub mod servicecidr;
 pub mod statefulset;
 pub mod tainteviction;
+pub mod trustbundle;
 pub mod ttl;
 
 use std::sync::Arc;
@@ -128,6 +129,7 @@ pub const CONTROLLERS: &[Entry] = &[
     entry::<BootstrapSigner>(),
     entry::<TokenCleaner>(),
     entry::<RootCaPublisher>(),
+    entry::<trustbundle::TrustBundlePublisher>(),
     entry::<NodeIpamController>(),
     entry::<NodeLifecycleController>(),
     entry::<TaintEvictionController>(),

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use jiff::Timestamp;
+use sampan_api::Reason;
 use sampan_client::{Client, Error, Informers, ObjectKey, Queue, Recorder};
 use sampan_util::{Shutdown, task};
 use tracing::Instrument;
@@ -223,6 +224,13 @@ fn run_workers<T: Clone + Eq + Hash + Display + Send + Sync + 'static>(
     })
 }
 
+/// Whether the API server refuses a new kind because another server is still older, as is normal during an upgrade.
+fn awaits_upgrade(error: &Error) -> bool {
+    error.status().is_some_and(|status| {
+        status.is(Reason::Forbidden) && status.message.contains("until every server runs")
+    })
+}
+
 async fn work_on<T: Clone + Eq + Hash>(
     name: &'static str,
     key: &T,
@@ -242,7 +250,7 @@ async fn work_on<T: Clone + Eq + Hash>(
         }
         Ok(Err(error)) => {
             let again = queue.add_rate_limited(key.clone());
-            if error.is_conflict() || context.shutdown.is_triggered() {
+            if error.is_conflict() || awaits_upgrade(&error) || context.shutdown.is_triggered() {
                 tracing::debug!(%error, ?again, "retrying");
             } else {
                 tracing::warn!(%error, ?again, "reconcile failed, retrying");

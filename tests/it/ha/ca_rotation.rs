@@ -309,6 +309,13 @@ fn the_cas_rotate_under_requests_with_an_agent_offline_and_a_server_killed() {
                 .ok_or(file.display().to_string())
         });
     }
+    eventually("only the new CA is published", || {
+        let get = "get clustertrustbundles -o jsonpath={.items[*].spec.trustBundle}";
+        let published = servers.try_kubectl(0, get)?;
+        (published.trim() == new_ca.trim())
+            .then_some(())
+            .ok_or(published)
+    });
     let stored = servers.kubectl(0, "get configmaps,nodes -A -o json");
     assert!(!stored.contains("PRIVATE KEY"));
     wait_until_working(&servers, "s0");

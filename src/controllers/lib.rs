@@ -54,6 +54,7 @@ pub mod serviceaccount;
 pub mod serviceaccounttoken;
 pub mod servicecidr;
 pub mod statefulset;
+pub mod storagemigration;
 pub mod tainteviction;
 pub mod trustbundle;
 pub mod ttl;
@@ -166,6 +167,10 @@ pub const CONTROLLERS: &[Entry] = &[
     entry::<EndpointSliceController>(),
     entry::<EndpointsController>(),
     entry::<MirroringController>(),
+    Entry {
+        name: storagemigration::NAME,
+        run: |context| storagemigration::run(context).boxed(),
+    },
     entry::<PolicyStatusController>(),
     entry::<ServiceCidrController>(),
     entry::<ResourceClaimController>(),

@@ -2,6 +2,7 @@
 
 mod batch;
 mod lifetime;
+mod migration;
 mod nodes;
 mod scaling;
 mod sets;
@@ -30,6 +31,7 @@ scenarios! {
         autoscaler => scaling::autoscaler,
         storage => storage::volumes,
         late_volumes => storage::late_volumes,
+        migration => migration::storage_versions,
     ];
 
     /// These take nodes away from the others, so they come afterwards.

@@ -4,7 +4,7 @@
 //
 // It leads by Lease and keeps a Secret for each of some Deployments: an informer for those, one of metadata alone for the
 // Secrets, a work queue, a finalizer, server-side apply, status. Its watches are cut on the way. An answer that is not
-// protobuf ends it.
+// protobuf ends it. Then it tests the API operations of the kinds in kinds.go.
 package main
 
 import (
@@ -26,6 +26,7 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/apimachinery/pkg/util/wait"
 	applied "k8s.io/client-go/applyconfigurations/core/v1"
+	"k8s.io/client-go/discovery"
 	"k8s.io/client-go/informers"
 	"k8s.io/client-go/kubernetes"
 	"k8s.io/client-go/metadata"
@@ -144,6 +145,7 @@ func parent(number int) *apps.Deployment {
 
 func main() {
 	config := must(clientcmd.BuildConfigFromFlags("", os.Args[1]))
+	server := must(discovery.NewDiscoveryClientForConfig(config))
 	config.ContentType, config.QPS = runtime.ContentTypeProtobuf, -1
 	config.Wrap(func(next http.RoundTripper) http.RoundTripper { return observer{next} })
 	client := must(kubernetes.NewForConfig(config))
@@ -172,6 +174,7 @@ func main() {
 	must(0, deployments.DeleteCollection(ctx, meta.DeleteOptions{}, meta.ListOptions{}))
 	until("parents are gone", func() bool { return len(own.GetStore().List()) == 0 })
 	until("children are gone", children("", 0))
+	testKinds(server, client, namespace)
 	must(0, client.CoreV1().Namespaces().Delete(ctx, namespace, meta.DeleteOptions{}))
 	fmt.Printf("%d parents made, changed, repaired and deleted: %d answers, all protobuf, %d of them watches\n", parents, answers.Load(), watches.Load())
 }

@@ -8,6 +8,10 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+mod key;
+
+pub(crate) use key::MemberKey;
+
 /// The `metadata` fields that the API machinery needs; all others are skipped during parsing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -201,12 +205,22 @@ pub fn at<'a>(object: &'a Value, path: &[&str]) -> &'a Value {
 
 /// The nesting depth; 0 for a scalar.
 pub fn depth(value: &Value) -> usize {
-    let below = match value {
-        Value::Array(items) => items.iter().map(depth).max(),
-        Value::Object(map) => map.values().map(depth).max(),
+    let mut below = 0;
+    match value {
+        Value::Array(items) => {
+            for item in items {
+                below = below.max(depth(item));
+            }
+        }
+        Value::Object(map) if map.is_empty() => {}
+        Value::Object(map) => {
+            for member in map.values() {
+                below = below.max(depth(member));
+            }
+        }
         _ => return 0,
-    };
-    1 + below.unwrap_or_default()
+    }
+    1 + below
 }
 
 /// This many bytes of a string weigh as much as one scalar.
@@ -231,7 +245,10 @@ pub fn weight(value: &Value, most: usize) -> usize {
 
 /// One member, `null` if it is not there.
 pub fn get<'a>(object: &'a Value, key: &str) -> &'a Value {
-    object.get(key).unwrap_or(&NULL)
+    let member = object
+        .as_object()
+        .and_then(|map| map.get(MemberKey::new(key)));
+    member.unwrap_or(&NULL)
 }
 
 /// The string at a path; empty if absent or not a string.
@@ -268,13 +285,19 @@ pub fn items_mut<'a>(object: &'a mut Value, path: &[&str]) -> &'a mut [Value] {
 }
 
 pub fn at_mut<'a>(object: &'a mut Value, path: &[&str]) -> Option<&'a mut Value> {
-    path.iter()
-        .try_fold(object, |value, key| value.get_mut(*key))
+    path.iter().try_fold(object, |value, key| {
+        value.as_object_mut()?.get_mut(MemberKey::new(key))
+    })
 }
 
 /// Sets the value at a path. Parents that are missing or not objects are replaced with objects.
 pub fn set(object: &mut Value, path: &[&str], value: impl Into<Value>) {
-    *entry(object, path) = value.into();
+    // `entry` copies the name of each parent, also of those that exist.
+    let (parents, last) = path.split_at(path.len().saturating_sub(1));
+    match at_mut(object, parents) {
+        Some(parent) => *entry(parent, last) = value.into(),
+        None => *entry(object, path) = value.into(),
+    }
 }
 
 /// The slot at a path; missing parents are created.
@@ -289,11 +312,10 @@ pub fn entry<'a>(object: &'a mut Value, path: &[&str]) -> &'a mut Value {
 
 /// Sets a member if it is absent or `null`.
 pub fn default(object: &mut Value, key: &str, value: impl Into<Value>) {
-    if let Some(map) = object.as_object_mut() {
-        let slot = map.entry(key).or_insert(Value::Null);
-        if slot.is_null() {
-            *slot = value.into();
-        }
+    if get(object, key).is_null()
+        && let Some(map) = object.as_object_mut()
+    {
+        map.insert(key.to_owned(), value.into());
     }
 }
 
@@ -307,7 +329,9 @@ pub fn default_text(object: &mut Value, key: &str, value: &str) {
 /// Removes the value at a path and returns it.
 pub fn remove(object: &mut Value, path: &[&str]) -> Option<Value> {
     let (last, way) = path.split_last()?;
-    at_mut(object, way)?.as_object_mut()?.remove(*last)
+    at_mut(object, way)?
+        .as_object_mut()?
+        .remove(MemberKey::new(last))
 }
 
 #[cfg(test)]

@@ -8,9 +8,12 @@
 use std::ops::Range;
 
 mod cursor;
+mod write;
 
 pub(crate) use cursor::Cursor;
 pub use cursor::UnexpectedJson;
+pub(crate) use write::needs_escapes;
+pub use write::{write_string, write_value};
 
 /// One member of an object: the byte ranges of its key (with quotes) and its value.
 #[derive(Debug, Clone, PartialEq, Eq)]

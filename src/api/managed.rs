@@ -249,18 +249,27 @@ pub fn apply_with_outcome(
             described(config, write.api_version)
         ))
     })?;
-    let empty = blank(write.schema);
-    let base = if live.is_null() { &empty } else { live };
-    let mut managers =
-        Managers::read(items(live, &["metadata", "managedFields"])).unwrap_or_default();
-    if managers.0.is_empty() && !live.is_null() {
-        let mut stripped = live.clone();
-        meta::remove(&mut stripped, &["metadata", "managedFields"]);
-        record(&mut managers, &empty, &stripped, write, BEFORE_FIRST_APPLY);
-    }
-    let mut base = base.clone();
-    meta::remove(&mut base, &["metadata", "managedFields"]);
-    match merge(&base, (config, outcome), &managers, write, force) {
+
+    let base = if live.is_null() {
+        blank(write.schema)
+    } else {
+        without(live, &["metadata", "managedFields"])
+    };
+    let managers = || {
+        let mut managers =
+            Managers::read(items(live, &["metadata", "managedFields"])).unwrap_or_default();
+        if managers.0.is_empty() && !live.is_null() {
+            record(
+                &mut managers,
+                &blank(write.schema),
+                &base,
+                write,
+                BEFORE_FIRST_APPLY,
+            );
+        }
+        managers
+    };
+    match merge(&base, (config, outcome), managers(), write, force) {
         Err(ApplyError::Conflicts(conflicts)) if write.manager == "kubectl" => {
             let allowed = last_applied_set(&base, write);
             let left: Vec<(String, String)> = conflicts
@@ -268,7 +277,7 @@ pub fn apply_with_outcome(
                 .filter(|(_, path)| !allowed.contains(path))
                 .collect();
             if left.is_empty() {
-                merge(&base, (config, outcome), &managers, write, true)
+                merge(&base, (config, outcome), managers(), write, true)
             } else {
                 Err(ApplyError::Conflicts(left))
             }
@@ -279,6 +288,21 @@ pub fn apply_with_outcome(
         sync_last_applied(&mut object, config, write.manager);
         object
     })
+}
+
+/// A copy of `value` without the member at `path`.
+fn without(value: &Value, path: &[&str]) -> Value {
+    let (Value::Object(members), [first, rest @ ..]) = (value, path) else {
+        return value.clone();
+    };
+    let copies = members.iter().filter_map(|(key, member)| {
+        if key == first {
+            (!rest.is_empty()).then(|| (key.clone(), without(member, rest)))
+        } else {
+            Some((key.clone(), member.clone()))
+        }
+    });
+    Value::Object(copies.collect())
 }
 
 /// Merges `config` into an object without recording ownership, as mutating policies do. Atomic lists, maps and structs
@@ -309,27 +333,28 @@ fn described(config: &Value, api_version: &str) -> String {
 fn merge(
     live: &Value,
     (config, outcome): (&Value, Option<&Value>),
-    managers: &Managers,
+    mut managers: Managers,
     write: &Write<'_>,
     force: bool,
 ) -> Result<Value, ApplyError> {
     let schema = write.schema;
     let identity = Identity::apply(write.manager, write.subresource);
-    let mut managers = managers.clone();
     follow_schema(&mut managers, write);
     let merged = outcome.map_or_else(|| typed::merge(schema, live, config), Value::clone);
     let before = managers.find(&identity).filter(|_| outcome.is_none());
-    let before = before.map(|entry| entry.set.clone());
-    let own = typed::to_set(schema, config).recursive_difference(&reset_fields(write.reset));
-    // During pruning, name and namespace count as owned, so that `metadata` is not removed.
-    managers.replace(&identity, own.clone(), write.api_version);
+    let reset = reset_fields(write.reset);
+    let own = typed::to_set(schema, config).recursive_difference(&reset);
     let object = match before {
-        Some(last) if !last.is_empty() => prune(schema, merged, &managers, &last),
+        Some(entry) if may_prune(&entry.set, &own, config) => {
+            let last = entry.set.clone();
+            // During pruning, name and namespace count as owned, so that `metadata` is not removed.
+            managers.replace(&identity, own.clone(), write.api_version);
+            prune(schema, merged, &managers, &last)
+        }
         _ => merged,
     };
     managers.replace(&identity, own.difference(&NOBODYS), write.api_version);
     let mut comparison = typed::compare(schema, live, &object);
-    let reset = reset_fields(write.reset);
     comparison.changed = comparison.changed.recursive_difference(&reset);
     comparison.removed = comparison.removed.recursive_difference(&reset);
     let mut conflicts = Vec::new();
@@ -359,6 +384,20 @@ fn merge(
     let mut object = object;
     managers.write(&mut object);
     Ok(object)
+}
+
+/// Whether [`prune`] can remove anything. Most applies set every field that the last one set.
+fn may_prune(last: &Set, own: &Set, config: &Value) -> bool {
+    !last.is_empty() && (!last.is_subset(own) || has_placeholder(config))
+}
+
+/// Whether there is a `null` or `{}` anywhere. Such a field is owned without its content, and may be pruned with it.
+fn has_placeholder(config: &Value) -> bool {
+    match config {
+        Value::Object(members) => members.is_empty() || members.values().any(has_placeholder),
+        Value::Array(items) => items.iter().any(has_placeholder),
+        scalar => scalar.is_null(),
+    }
 }
 
 /// Removes the fields that the manager applied last time but not now, unless another manager owns them.

@@ -1,6 +1,6 @@
 //! The list in `metadata.managedFields`.
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value};
 
 use super::set::Set;
 use crate::meta::{self, get, text};
@@ -87,27 +87,25 @@ impl Entry {
         })
     }
 
-    fn write(&self) -> Value {
+    fn write(self) -> Value {
         let operation = if self.identity.applies {
             "Apply"
         } else {
             "Update"
         };
-        let mut entry = json!({
-            "manager": self.identity.manager,
-            "operation": operation,
-            "apiVersion": self.api_version,
-            "fieldsType": "FieldsV1",
-        });
-        // The macro would copy it.
-        entry["fieldsV1"] = self.set.to_fields();
+        let mut entry = Map::new();
         if !self.time.is_empty() {
-            entry["time"] = Value::from(self.time.as_str());
+            entry.insert("time".to_owned(), self.time.into());
         }
         if !self.identity.subresource.is_empty() {
-            entry["subresource"] = Value::from(self.identity.subresource.as_str());
+            entry.insert("subresource".to_owned(), self.identity.subresource.into());
         }
-        entry
+        entry.insert("operation".to_owned(), operation.into());
+        entry.insert("manager".to_owned(), self.identity.manager.into());
+        entry.insert("fieldsV1".to_owned(), self.set.into_fields(false));
+        entry.insert("fieldsType".to_owned(), "FieldsV1".into());
+        entry.insert("apiVersion".to_owned(), self.api_version.into());
+        entry.into()
     }
 }
 
@@ -230,18 +228,19 @@ impl Managers {
 
     /// Appliers first, then by age.
     fn sort(&mut self) {
-        self.0.sort_by(|a, b| {
-            let key = |entry: &Entry| {
-                (
-                    !entry.identity.applies,
-                    entry.time.clone(),
-                    entry.identity.manager.clone(),
-                    entry.api_version.clone(),
-                    entry.identity.subresource.clone(),
-                )
-            };
-            key(a).cmp(&key(b))
-        });
+        fn key(entry: &Entry) -> (bool, [&str; 4]) {
+            let Identity {
+                manager,
+                applies,
+                subresource,
+                ..
+            } = &entry.identity;
+            (
+                !applies,
+                [&entry.time, manager, &entry.api_version, subresource],
+            )
+        }
+        self.0.sort_by(|a, b| key(a).cmp(&key(b)));
     }
 
     pub(super) fn write(mut self, object: &mut Value) {
@@ -250,7 +249,7 @@ impl Managers {
             return;
         }
         self.sort();
-        let list: Vec<Value> = self.0.iter().map(Entry::write).collect();
+        let list: Vec<Value> = self.0.into_iter().map(Entry::write).collect();
         meta::set(object, &["metadata", "managedFields"], list);
     }
 }

@@ -1,11 +1,12 @@
 //! Sets of field paths, as tries; their JSON encoding is `FieldsV1`.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use serde_json::{Map, Value};
 
-/// One step of a path.
+use crate::text::needs_escapes;
+
+/// One step of a path. Each text starts with its prefix in `FieldsV1` (`f:`, `k:` or `v:`), so that writing a set copies none.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Element {
     /// A member of a struct or map.
@@ -19,49 +20,70 @@ pub enum Element {
 
 impl Element {
     pub fn field(name: &str) -> Self {
-        Self::Field(name.to_owned())
+        let mut text = String::with_capacity(name.len() + 2);
+        text.push_str("f:");
+        text.push_str(name);
+        Self::Field(text)
     }
 
-    fn to_text(&self) -> String {
+    /// The text after the prefix; empty for an index.
+    pub(super) fn content(&self) -> &str {
         match self {
-            Self::Field(name) => ["f:", name].concat(),
-            Self::Key(key) => ["k:", key].concat(),
-            Self::Value(value) => ["v:", value].concat(),
+            Self::Field(text) | Self::Key(text) | Self::Value(text) => {
+                text.get(2..).unwrap_or_default()
+            }
+            Self::Index(_) => "",
+        }
+    }
+
+    fn into_text(self) -> String {
+        match self {
+            Self::Field(text) | Self::Key(text) | Self::Value(text) => text,
             Self::Index(index) => format!("i:{index}"),
         }
     }
 
     fn from_text(text: &str) -> Option<Self> {
-        let (kind, rest) = text.split_once(':')?;
+        let (prefix, rest) = text.split_at_checked(2)?;
         // Other writers may use whitespace or a different key order.
-        let canonical = |rest: &str| {
+        let canonical = || {
             let value: Value = serde_json::from_str(rest).ok()?;
-            Some(value.to_string())
+            Some(format!("{prefix}{value}"))
         };
-        match kind {
-            "f" => Some(Self::field(rest)),
-            "k" => Some(Self::Key(canonical(rest)?)),
-            "v" => Some(Self::Value(canonical(rest)?)),
-            "i" => rest.parse().ok().map(Self::Index),
+        match prefix {
+            "f:" => Some(Self::Field(text.to_owned())),
+            "k:" if is_plain_name(rest) => Some(Self::Key(text.to_owned())),
+            "k:" => canonical().map(Self::Key),
+            "v:" => canonical().map(Self::Value),
+            "i:" => rest.parse().ok().map(Self::Index),
             _ => None,
         }
     }
+}
+
+/// Whether `key` is `{"name":"…"}` without escapes: the most common key, in canonical form.
+fn is_plain_name(key: &str) -> bool {
+    let name = key
+        .strip_prefix(r#"{"name":""#)
+        .and_then(|rest| rest.strip_suffix(r#""}"#));
+    name.is_some_and(|name| !needs_escapes(name))
 }
 
 /// `.name`, `[key="value"]`, `[="value"]`, `[0]`
 impl fmt::Display for Element {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Field(name) => write!(f, ".{name}"),
-            Self::Key(key) => {
-                let parsed: Map<String, Value> = serde_json::from_str(key).unwrap_or_default();
+            Self::Field(_) => write!(f, ".{}", self.content()),
+            Self::Key(_) => {
+                let parsed: Map<String, Value> =
+                    serde_json::from_str(self.content()).unwrap_or_default();
                 let parts: Vec<String> = parsed
                     .iter()
                     .map(|(name, value)| format!("{name}={value}"))
                     .collect();
                 write!(f, "[{}]", parts.join(","))
             }
-            Self::Value(value) => write!(f, "[={value}]"),
+            Self::Value(_) => write!(f, "[={}]", self.content()),
             Self::Index(index) => write!(f, "[{index}]"),
         }
     }
@@ -69,7 +91,8 @@ impl fmt::Display for Element {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Set {
-    nodes: BTreeMap<Element, Node>,
+    /// Ordered by element. Most sets are small and built in order, for which a map costs several times as much.
+    nodes: Vec<(Element, Node)>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -90,11 +113,28 @@ impl Set {
         self.nodes.is_empty()
     }
 
+    fn position(&self, element: &Element) -> Result<usize, usize> {
+        self.nodes.binary_search_by(|(known, _)| known.cmp(element))
+    }
+
+    fn get(&self, element: &Element) -> Option<&Node> {
+        Some(&self.nodes[self.position(element).ok()?].1)
+    }
+
+    /// The node of `element`, inserted if it is absent. Callers with many elements must insert them in order.
+    fn entry(&mut self, element: Element) -> &mut Node {
+        let index = self.position(&element).unwrap_or_else(|index| {
+            self.nodes.insert(index, (element, Node::default()));
+            index
+        });
+        &mut self.nodes[index].1
+    }
+
     pub fn insert(&mut self, path: &[Element]) {
         let Some((first, rest)) = path.split_first() else {
             return;
         };
-        let node = self.nodes.entry(first.clone()).or_default();
+        let node = self.entry(first.clone());
         if rest.is_empty() {
             node.member = true;
         } else {
@@ -107,18 +147,21 @@ impl Set {
         if !member && below.is_empty() {
             return;
         }
-        let node = self.nodes.entry(element).or_default();
+        if self.nodes.last().is_none_or(|(last, _)| *last < element) {
+            self.nodes.push((element, Node { member, below }));
+            return;
+        }
+        let node = self.entry(element);
         node.member |= member;
         node.below.add(below);
     }
 
     pub(super) fn has(&self, element: &Element) -> bool {
-        self.nodes.get(element).is_some_and(|node| node.member)
+        self.get(element).is_some_and(|node| node.member)
     }
 
     pub(super) fn below(&self, element: &Element) -> Option<&Set> {
-        self.nodes
-            .get(element)
+        self.get(element)
             .map(|node| &node.below)
             .filter(|set| !set.is_empty())
     }
@@ -149,9 +192,21 @@ impl Set {
             *self = other;
             return;
         }
-        for (element, node) in other.nodes {
+        let mut all = std::mem::take(&mut self.nodes);
+        all.extend(other.nodes);
+        sort(&mut all);
+        for (element, node) in all {
             self.put(element, node.member, node.below);
         }
+    }
+
+    /// Whether every member is also one of `other`.
+    pub(super) fn is_subset(&self, other: &Set) -> bool {
+        self.nodes.iter().all(|(element, mine)| {
+            other.get(element).is_some_and(|theirs| {
+                (theirs.member || !mine.member) && mine.below.is_subset(&theirs.below)
+            })
+        })
     }
 
     pub fn intersection(&self, other: &Set) -> Set {
@@ -166,7 +221,7 @@ impl Set {
             .nodes
             .iter()
             .filter_map(|(element, mine)| {
-                let node = both(mine, other.nodes.get(element)?);
+                let node = both(mine, other.get(element)?);
                 (!node.is_empty()).then(|| (element.clone(), node))
             })
             .collect();
@@ -192,18 +247,18 @@ impl Set {
 
     /// Calls `cut` on each node that is a member of `other`, then drops empty branches.
     fn prune(&mut self, other: &Set, cut: &impl Fn(&mut Node)) {
-        for (element, theirs) in &other.nodes {
-            let Some(mine) = self.nodes.get_mut(element) else {
-                continue;
-            };
-            if theirs.member {
-                cut(mine);
-            }
-            mine.below.prune(&theirs.below, cut);
-            if mine.is_empty() {
-                self.nodes.remove(element);
-            }
+        if other.is_empty() {
+            return;
         }
+        self.nodes.retain_mut(|(element, mine)| {
+            if let Some(theirs) = other.get(element) {
+                if theirs.member {
+                    cut(mine);
+                }
+                mine.below.prune(&theirs.below, cut);
+            }
+            !mine.is_empty()
+        });
     }
 
     /// All members as text, `.spec.containers[name="a"].image`.
@@ -225,34 +280,51 @@ impl Set {
     }
 
     pub fn to_fields(&self) -> Value {
+        self.clone().into_fields(false)
+    }
+
+    /// `is_member` says whether the path to this set is itself a member.
+    pub(super) fn into_fields(self, is_member: bool) -> Value {
         let mut map = Map::new();
-        for (element, node) in &self.nodes {
-            let mut below = node.below.to_fields();
-            if node.member && !node.below.is_empty() {
-                below["."] = Value::Object(Map::new());
-            }
-            map.insert(element.to_text(), below);
+        if self.is_empty() {
+            return Value::Object(map);
+        }
+        // Backwards, because the map searches from its first key.
+        for (element, node) in self.nodes.into_iter().rev() {
+            map.insert(element.into_text(), node.below.into_fields(node.member));
+        }
+        if is_member {
+            map.insert(".".to_owned(), Value::Object(Map::new()));
         }
         Value::Object(map)
     }
 
     /// Parses `FieldsV1`; `None` if it is malformed. Unrecognized path elements are skipped.
     pub fn from_fields(fields: &Value) -> Option<Set> {
-        let mut set = Set::default();
-        for (key, value) in fields.as_object()? {
-            if key == "." {
-                continue;
-            }
+        let fields = fields.as_object()?;
+        let mut nodes = Vec::with_capacity(fields.len());
+        for (key, value) in fields {
             let Some(element) = Element::from_text(key) else {
                 continue;
             };
             let members = value.as_object()?;
             let below = Set::from_fields(value)?;
             let member = below.is_empty() || members.contains_key(".");
-            set.nodes.insert(element, Node { member, below });
+            nodes.push((element, Node { member, below }));
         }
-        Some(set)
+
+        if !nodes.is_sorted_by(|left, right| left.0 < right.0) {
+            // Of several spellings of one key, the last counts.
+            nodes.reverse();
+            sort(&mut nodes);
+            nodes.dedup_by(|left, right| left.0 == right.0);
+        }
+        Some(Set { nodes })
     }
+}
+
+fn sort(nodes: &mut [(Element, Node)]) {
+    nodes.sort_by(|left, right| left.0.cmp(&right.0));
 }
 
 #[cfg(test)]
@@ -295,5 +367,24 @@ mod tests {
         let mut set = Set::default();
         set.insert(&[Element::field(&"a".repeat(9_000)), Element::field("b")]);
         assert_eq!(set.paths()[0].len(), 514);
+    }
+
+    #[test]
+    fn keys_are_read_in_any_spelling_and_order() {
+        let read = set(
+            json!({"i:10": {}, "i:9": {}, "k:{ \"name\": \"x\"}": {"f:a": {}}, "k:{\"name\":\"x\"}": {"f:b": {}},
+            "k:{\"name\":\"\\u0079\"}": {}, "k:{\"name\":\"z\",\"a\":\"b\"}": {}, "k:{\"name\":\"}": {}, "三": {}}),
+        );
+        assert_eq!(
+            read.paths(),
+            [
+                r#"[a="b",name="z"]"#,
+                r#"[name="y"]"#,
+                "[9]",
+                "[10]",
+                r#"[name="x"].b"#
+            ]
+        );
+        assert!(read.has(&Element::Key(r#"k:{"name":"y"}"#.to_owned())));
     }
 }

@@ -196,3 +196,43 @@ fn owners_of_parts_own_what_has_become_atomic() {
     );
     assert!(matches!(refused, Err(ApplyError::Conflicts(all)) if all[0].1 == ".spec.selector"));
 }
+
+#[test]
+fn pruning_is_skipped_only_where_it_removes_nothing() {
+    let objects = [
+        Value::Null,
+        json!([]),
+        json!([{"name": "a"}]),
+        json!([{"name": "a", "image": "1", "args": ["x"]}, {"name": "b"}]),
+        json!([{"name": "a", "env": null}]),
+        json!([{"name": "a", "env": []}]),
+        json!([{"name": "a", "env": [{"name": "A"}]}]),
+        json!([{"name": "a", "env": [{"name": "A", "value": "1"}, {"name": "A"}]}]),
+        json!([{"name": "a", "ports": [{"containerPort": 1}]}]),
+        json!([{"name": "a", "ports": [{"containerPort": 1, "protocol": "TCP", "name": "p"}]}]),
+        json!([{"name": "a", "resources": {}}]),
+        json!([{"name": "a", "resources": {"claims": [], "limits": {"cpu": "1"}}}]),
+    ]
+    .map(deployment);
+    let schema = of_kind("apps", "v1", "Deployment");
+    let mut skipped = 0;
+    for config in objects
+        .iter()
+        .filter(|config| typed::validate(schema, config).is_ok())
+    {
+        let own = typed::to_set(schema, config);
+        let mut managers = Managers::default();
+        managers.replace(&Identity::apply("m", ""), own.clone(), "apps/v1");
+        let lasts = objects
+            .iter()
+            .map(|last| typed::to_set(schema, last).difference(&NOBODYS));
+        for last in lasts.filter(|last| !may_prune(last, &own, config)) {
+            for live in &objects {
+                let merged = typed::merge(schema, live, config);
+                assert_eq!(prune(schema, merged.clone(), &managers, &last), merged);
+                skipped += 1;
+            }
+        }
+    }
+    assert!(skipped > 100, "{skipped}");
+}

@@ -1,11 +1,15 @@
 //! Objects as trees of fields: comparing, merging, listing and removing fields, guided by a schema.
 
-use std::collections::{BTreeMap, HashSet};
+use std::borrow::Cow;
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
 use super::set::{Element, Set};
+use crate::meta;
 use crate::schema::{List, ListKind, Schema, Shape};
+use crate::text::{write_string, write_value};
 
 /// A schema mismatch: the path and message of each error.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,21 +115,33 @@ fn element_of(list: &List, item: &Value) -> Result<Element, String> {
             Value::Array(_) => {
                 Err("associative list without keys has an element that's a list type".into())
             }
-            scalar => Ok(Element::Value(scalar.to_string())),
+            scalar => Ok(Element::Value(format!("v:{scalar}"))),
         };
     }
-    let Some(map) = item.as_object() else {
+    if !item.is_object() {
         return Err(if item.is_null() {
             "associative list with keys may not have a null element".to_owned()
         } else {
             "associative list with keys may not have non-map elements".to_owned()
         });
-    };
-    let mut key = Map::new();
-    for name in list.keys.iter() {
-        let value = map.get(name.as_ref()).filter(|value| !value.is_null());
-        if let Some(value) = value.cloned().or_else(|| key_default(list, name)) {
-            key.insert(name.clone().into_owned(), value);
+    }
+
+    let mut names = Cow::Borrowed(&*list.keys);
+    if !names.is_sorted_by(|left, right| left < right) {
+        names.to_mut().sort();
+        names.to_mut().dedup();
+    }
+    let mut key = Vec::with_capacity(64);
+    for name in names.iter() {
+        let value = match meta::get(item, name) {
+            Value::Null => key_default(list, name).map(Cow::Owned),
+            value => Some(Cow::Borrowed(value)),
+        };
+        if let Some(value) = value {
+            key.extend_from_slice(if key.is_empty() { b"k:{" } else { b"," });
+            write_string(&mut key, name);
+            key.push(b':');
+            write_value(&mut key, &value);
         }
     }
     if key.is_empty() {
@@ -135,7 +151,10 @@ fn element_of(list: &List, item: &Value) -> Result<Element, String> {
             names.join(" ")
         ));
     }
-    Ok(Element::Key(Value::Object(key).to_string()))
+    key.push(b'}');
+    String::from_utf8(key)
+        .map(Element::Key)
+        .map_err(|error| error.to_string())
 }
 
 fn key_default(list: &List, name: &str) -> Option<Value> {
@@ -160,8 +179,12 @@ fn named<'v>(list: &List, items: &'v [Value]) -> Vec<(Element, &'v Value)> {
 
 /// Groups items by path element. Updates may leave duplicates (an `env` name given twice), which count as one field.
 fn namesakes<'v>(list: &List, items: &'v [Value]) -> BTreeMap<Element, Vec<&'v Value>> {
+    group(named(list, items))
+}
+
+fn group<K: Ord, V>(items: impl IntoIterator<Item = (K, V)>) -> BTreeMap<K, Vec<V>> {
     let mut all = BTreeMap::<_, Vec<_>>::new();
-    for (element, item) in named(list, items) {
+    for (element, item) in items {
         all.entry(element).or_default().push(item);
     }
     all
@@ -187,7 +210,7 @@ pub(super) fn compare(schema: Option<&Schema>, old: &Value, new: &Value) -> Comp
 }
 
 impl Comparison {
-    /// Adds the differences under one child.
+    /// Adds the differences under one child, whose values are not equal.
     fn step(
         &mut self,
         element: impl Fn() -> Element,
@@ -195,9 +218,6 @@ impl Comparison {
         old: Option<&Value>,
         new: Option<&Value>,
     ) {
-        if old == new {
-            return;
-        }
         let inside = compare_inside(schema, old, new);
         let is_changed = new.is_some() && (old.is_none() || inside.is_none());
         let Self { changed, removed } = inside.unwrap_or_default();
@@ -237,35 +257,68 @@ fn compare_members(
 ) -> Comparison {
     let none = Map::new();
     let (old, new) = (old.unwrap_or(&none), new.unwrap_or(&none));
-    let present = new.iter().map(|(key, value)| (key, Some(value)));
-    let gone = old.keys().filter(|key| !new.contains_key(*key));
     let mut comparison = Comparison::default();
-    for (key, value) in present.chain(gone.map(|key| (key, None))) {
-        let (inner, _) = member(schema, key);
-        comparison.step(|| Element::field(key), inner, old.get(key), value);
-    }
+    join(old, new, |key, old, new| {
+        if old.is_none() && new.is_some_and(is_scalar) {
+            comparison
+                .changed
+                .put(Element::field(key), true, Set::default());
+        } else if old != new {
+            comparison.step(|| Element::field(key), member(schema, key).0, old, new);
+        }
+    });
     comparison
 }
 
-fn compare_elements(list: &List, old: &[Value], new: &[Value]) -> Comparison {
-    let (old, new) = (namesakes(list, old), namesakes(list, new));
-    let gone = old.keys().filter(|element| !new.contains_key(element));
-    let mut comparison = Comparison::default();
-    for element in new.keys().chain(gone) {
-        let [before, after] =
-            [&old, &new].map(|all| all.get(element).map_or(&[][..], Vec::as_slice));
-        comparison.step(
-            || element.clone(),
-            Some(&list.item),
-            only(before),
-            only(after),
-        );
-        if after.len() > 1 && before != after {
-            comparison.changed.insert(std::slice::from_ref(element));
-        } else if before.len() > 1 && after.len() <= 1 {
-            comparison.removed.insert(std::slice::from_ref(element));
+fn is_scalar(value: &Value) -> bool {
+    !value.is_object() && !value.is_array()
+}
+
+/// Visits the keys of two ordered maps in order, with the value that each map has.
+fn join<K: Ord, V>(
+    left: impl IntoIterator<Item = (K, V)>,
+    right: impl IntoIterator<Item = (K, V)>,
+    mut visit: impl FnMut(K, Option<V>, Option<V>),
+) {
+    let mut left = left.into_iter().peekable();
+    for (key, value) in right {
+        let mut partner = None;
+        while let Some(order) = left.peek().map(|(other, _)| other.cmp(&key))
+            && let Some((other, value)) = left.next_if(|_| order != Ordering::Greater)
+        {
+            if order == Ordering::Equal {
+                partner = Some(value);
+                break;
+            }
+            visit(other, Some(value), None);
         }
+        visit(key, partner, Some(value));
     }
+    left.for_each(|(key, value)| visit(key, Some(value), None));
+}
+
+fn compare_elements(list: &List, old: &[Value], new: &[Value]) -> Comparison {
+    let mut comparison = Comparison::default();
+    join(
+        &namesakes(list, old),
+        &namesakes(list, new),
+        |element, before, after| {
+            let [before, after] = [before, after].map(|items| items.map_or(&[][..], Vec::as_slice));
+            if only(before) != only(after) {
+                comparison.step(
+                    || element.clone(),
+                    Some(&list.item),
+                    only(before),
+                    only(after),
+                );
+            }
+            if after.len() > 1 && before != after {
+                comparison.changed.insert(std::slice::from_ref(element));
+            } else if before.len() > 1 && after.len() <= 1 {
+                comparison.removed.insert(std::slice::from_ref(element));
+            }
+        },
+    );
     comparison
 }
 
@@ -305,15 +358,18 @@ pub(super) fn merge(schema: Option<&Schema>, live: &Value, config: &Value) -> Va
     }
     match form(schema, config) {
         Granularity::Members(schema) if live.is_object() && config.is_object() => {
-            let mut merged = live.as_object().cloned().unwrap_or_default();
-            for (key, value) in members(Some(config)).into_iter().flatten() {
-                let (inner, _) = member(schema, key);
-                let value = match merged.get(key) {
-                    Some(before) => merge(inner, before, value),
-                    None => value.clone(),
-                };
-                merged.insert(key.clone(), value);
-            }
+            let mut merged = Map::new();
+            join(
+                meta::entries(live, &[]),
+                meta::entries(config, &[]),
+                |key, live, config| {
+                    let value = match (live, config) {
+                        (Some(live), Some(config)) => merge(member(schema, key).0, live, config),
+                        _ => live.or(config).cloned().unwrap_or_default(),
+                    };
+                    merged.insert(key.clone(), value);
+                },
+            );
             Value::Object(merged)
         }
         Granularity::Elements(list) if live.is_array() && config.is_array() => Value::Array(
@@ -325,8 +381,9 @@ pub(super) fn merge(schema: Option<&Schema>, live: &Value, config: &Value) -> Va
 
 /// Elements in both lists take the configuration's order; those only in `live` stay between them.
 fn merge_elements(list: &List, live: &[Value], config: &[Value]) -> Vec<Value> {
-    let (of_live, of_config) = (namesakes(list, live), namesakes(list, config));
     let (live, config) = (named(list, live), named(list, config));
+    let [of_live, of_config] =
+        [&live, &config].map(|items| group(items.iter().map(|(element, item)| (element, *item))));
     let in_live = |element: &Element| of_live.get(element);
     let in_config = |element: &Element| of_config.contains_key(element);
     let combined =
@@ -341,7 +398,7 @@ fn merge_elements(list: &List, live: &[Value], config: &[Value]) -> Vec<Value> {
         .peekable();
     let mut merged: Vec<Value> = Vec::with_capacity(live.len().max(config.len()));
     let (mut left, mut right) = (0, 0);
-    let mut done: HashSet<&Element> = HashSet::new();
+    let mut done: BTreeSet<&Element> = BTreeSet::new();
     while left < live.len() || right < config.len() {
         if let (Some((element, _)), Some((wanted, item))) = (live.get(left), config.get(right)) {
             if element == wanted {
@@ -433,7 +490,7 @@ pub(super) fn with_named_fields(schema: Option<&Schema>, set: &Set) -> Set {
 /// [`member`] for any step.
 fn at_element<'s>(schema: Option<&'s Schema>, element: &Element) -> (Option<&'s Schema>, bool) {
     match (element, schema.map(|schema| &schema.shape)) {
-        (Element::Field(name), _) => member(schema, name),
+        (Element::Field(_), _) => member(schema, element.content()),
         (_, Some(Shape::List(list))) => (Some(&list.item), false),
         _ => (None, false),
     }
@@ -488,7 +545,7 @@ fn find_atomics(schema: Option<&Schema>, value: &Value, path: &str, found: &mut 
 /// Checks a configuration against its type.
 pub(super) fn validate(schema: Option<&Schema>, value: &Value) -> Result<(), TypeError> {
     let mut errors = Vec::new();
-    check(schema, value, "", &mut errors);
+    check(schema, value, &mut errors);
     if errors.is_empty() {
         Ok(())
     } else {
@@ -496,19 +553,20 @@ pub(super) fn validate(schema: Option<&Schema>, value: &Value) -> Result<(), Typ
     }
 }
 
-fn check(schema: Option<&Schema>, value: &Value, path: &str, errors: &mut Vec<(String, String)>) {
+/// The paths of the errors are relative to `value`: each caller prepends its step, so that a valid value needs none.
+fn check(schema: Option<&Schema>, value: &Value, errors: &mut Vec<(String, String)>) {
     let Some(schema) = schema else { return };
     if value.is_null() {
         return;
     }
-    let mut wrong = |text: String| errors.push((path.to_owned(), text));
+    let mut wrong = |text: String| errors.push((String::new(), text));
     match &schema.shape {
         Shape::Struct(_) | Shape::Map(_) => match value.as_object() {
-            Some(map) => check_members(schema, map, path, errors),
+            Some(map) => check_members(schema, map, errors),
             None => wrong(format!("expected map, got {}", shown(value))),
         },
         Shape::List(list) => match value.as_array() {
-            Some(items) => check_elements(list, items, path, errors),
+            Some(items) => check_elements(list, items, errors),
             None => wrong(format!("expected list, got {}", shown(value))),
         },
         Shape::String | Shape::Bytes | Shape::Time | Shape::MicroTime | Shape::Duration => {
@@ -560,27 +618,26 @@ fn go_type(value: &Value) -> &'static str {
 /// The maximum number of errors reported; each stores its full path.
 const MAX_REPORTED: usize = 100;
 
-fn check_members(
-    schema: &Schema,
-    map: &Map<String, Value>,
-    path: &str,
-    errors: &mut Vec<(String, String)>,
-) {
+fn check_members(schema: &Schema, map: &Map<String, Value>, errors: &mut Vec<(String, String)>) {
     for (key, value) in map {
         if errors.len() >= MAX_REPORTED {
             return;
         }
-        let path = format!("{path}.{key}");
-        if is_declared(Some(schema), key) {
-            check(member(Some(schema), key).0, value, &path, errors);
-        } else {
-            errors.push((path, "field not declared in schema".to_owned()));
+        let known = errors.len();
+        match member(Some(schema), key).0 {
+            None if !is_declared(Some(schema), key) => {
+                errors.push((String::new(), "field not declared in schema".to_owned()))
+            }
+            inner => check(inner, value, errors),
+        }
+        for (path, _) in &mut errors[known..] {
+            *path = format!(".{key}{path}");
         }
     }
 }
 
-fn check_elements(list: &List, items: &[Value], path: &str, errors: &mut Vec<(String, String)>) {
-    let mut seen: HashSet<Element> = HashSet::new();
+fn check_elements(list: &List, items: &[Value], errors: &mut Vec<(String, String)>) {
+    let mut seen: BTreeSet<Element> = BTreeSet::new();
     for (index, item) in items.iter().enumerate() {
         if errors.len() >= MAX_REPORTED {
             return;
@@ -591,18 +648,22 @@ fn check_elements(list: &List, items: &[Value], path: &str, errors: &mut Vec<(St
             match element_of(list, item) {
                 Ok(element) => element,
                 Err(why) => {
-                    errors.push((path.to_owned(), format!("element {index}: {why}")));
+                    errors.push((String::new(), format!("element {index}: {why}")));
                     return;
                 }
             }
         };
         if seen.contains(&element) {
             errors.push((
-                path.to_owned(),
+                String::new(),
                 format!("duplicate entries for key {element}"),
             ));
         }
-        check(Some(&list.item), item, &format!("{path}{element}"), errors);
+        let known = errors.len();
+        check(Some(&list.item), item, errors);
+        for (path, _) in &mut errors[known..] {
+            *path = format!("{element}{path}");
+        }
         seen.insert(element);
     }
 }

@@ -1,5 +1,7 @@
 //! Applies each type of patch to an object.
 
+use std::borrow::Cow;
+
 use sampan_api::patch::{self, PatchError};
 use sampan_api::registry::ServedVersion;
 use sampan_api::resource::PatchType;
@@ -181,9 +183,9 @@ fn unfitting(call: &Call, config: &Value, error: &DecodeError) -> Status {
 impl Source for Apply {
     fn make(&mut self, call: &mut Call, old: Option<&Value>) -> Result<Value, Status> {
         check_type(call, &self.patch)?;
-        let mut live = old.cloned().unwrap_or_default();
-        if old.is_some() {
-            call.def.encode(&call.version, &mut live);
+        let mut live = old.map(Cow::Borrowed).unwrap_or_default();
+        if old.is_some() && (call.def.is_custom() || call.version != *call.def.storage_version()) {
+            call.def.encode(&call.version, live.to_mut());
         }
         let api_version = call.version.api_version();
         let time = timestamp(call.now);

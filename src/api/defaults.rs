@@ -3,8 +3,12 @@
 //! Rules belong to types, not to kinds: a probe is defaulted wherever it occurs. One schema-guided walk over an object
 //! applies the rule of each type (outer types first) and then the defaults that the fields declare.
 
+use std::sync::LazyLock;
+
 use serde_json::Value;
 
+use crate::meta::MemberKey;
+use crate::name_table::NameTable;
 use crate::schema::{Schema, Shape};
 
 mod admission;
@@ -39,13 +43,11 @@ const TABLES: &[&[(&str, Rule)]] = &[
 ];
 
 fn rule(name: &str) -> Option<Rule> {
+    static RULES: LazyLock<NameTable<Rule>> =
+        LazyLock::new(|| NameTable::new(TABLES.iter().copied().flatten().copied()));
     let name = name.strip_prefix("io.k8s.")?;
     let name = name.strip_prefix("api.").unwrap_or(name);
-    TABLES
-        .iter()
-        .flat_map(|table| table.iter())
-        .find(|(key, _)| *key == name)
-        .map(|(_, rule)| *rule)
+    RULES.get(name).next().copied()
 }
 
 /// Applies defaults to `value`, which must conform to `schema`.
@@ -61,8 +63,11 @@ pub fn apply(schema: &Schema, value: &mut Value) {
             let Some(map) = value.as_object_mut() else {
                 return;
             };
-            for field in structure.fields.iter().filter(|f| !f.default.is_none()) {
-                let slot = map.get(field.name.as_ref());
+            for field in structure.fields.iter() {
+                if field.default.is_none() {
+                    continue;
+                }
+                let slot = map.get(MemberKey::new(&field.name));
                 // A zero in a pointer field is explicit, and is not defaulted.
                 let is_zero = |value: &Value| !field.pointer && (value == "" || value == 0);
                 if slot.is_none_or(|value| value.is_null() || is_zero(value))
@@ -73,7 +78,9 @@ pub fn apply(schema: &Schema, value: &mut Value) {
                 }
             }
             for (key, member) in map.iter_mut() {
-                if let Some(field) = structure.field(key) {
+                if (member.is_object() || member.is_array())
+                    && let Some(field) = structure.field(key)
+                {
                     apply(&field.schema, member);
                 }
             }

@@ -16,6 +16,7 @@ pub mod kinds;
 pub mod link;
 pub mod managed;
 pub mod meta;
+mod name_table;
 pub mod names;
 pub mod node_features;
 pub mod options;

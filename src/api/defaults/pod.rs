@@ -71,6 +71,12 @@ fn template(object: &mut Value) {
 }
 
 fn requests_from_limits(container: &mut Value) {
+    let requests = at(container, &["resources", "requests"]);
+    let limits = at(container, &["resources", "limits"]);
+    if !requests.is_null() && entries(limits, &[]).all(|(name, _)| !get(requests, name).is_null()) {
+        return;
+    }
+
     let Some(Value::Object(limits)) = at_mut(container, &["resources", "limits"]).cloned() else {
         return;
     };
@@ -145,6 +151,7 @@ fn spec(spec: &mut Value) {
     // The old name of the service account's field always mirrors the new one.
     let account = match text(spec, &["serviceAccountName"]) {
         "" => text(spec, &["serviceAccount"]),
+        account if account == text(spec, &["serviceAccount"]) => return,
         account => account,
     }
     .to_owned();
@@ -181,8 +188,9 @@ pub(super) fn pull_policy(image: &str) -> &'static str {
 }
 
 fn container(container: &mut Value) {
-    let policy = pull_policy(text(container, &["image"]));
-    default_text(container, "imagePullPolicy", policy);
+    if text(container, &["imagePullPolicy"]).is_empty() {
+        container["imagePullPolicy"] = pull_policy(text(container, &["image"])).into();
+    }
     default_text(container, "terminationMessagePath", "/dev/termination-log");
     default_text(container, "terminationMessagePolicy", "File");
 }

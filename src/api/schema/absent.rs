@@ -32,14 +32,14 @@ impl Kind {
 pub static NO_EMPTIES: EmptyFields = EmptyFields(Vec::new());
 
 impl EmptyFields {
-    pub(super) fn add(&mut self, path: &str, value: &Value) {
+    pub(super) fn add(&mut self, path: &impl ToString, value: &Value) {
         if self.0.len() < MOST {
             let kind = if value.is_array() {
                 Kind::List
             } else {
                 Kind::Map
             };
-            self.0.push((path.trim_start_matches('.').to_owned(), kind));
+            self.0.push((path.to_string(), kind));
         }
     }
 

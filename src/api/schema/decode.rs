@@ -1,10 +1,13 @@
 //! Normalises a client's JSON tree to what a typed server would store: reports and drops unknown fields, checks types,
 //! and writes or omits empty values exactly as the Go types do.
 
+use std::fmt;
+
 use base64::Engine as _;
 use serde_json::{Map as JsonMap, Value};
 
 use super::{EmptyFields, Field, List, Map, Or, Schema, Shape, Struct};
+use crate::meta::MemberKey;
 use crate::quantity;
 use crate::time;
 
@@ -95,19 +98,24 @@ impl Schema {
         origin: Origin,
         value: &mut Value,
     ) -> Result<DecodeReport, DecodeError> {
+        let mut found = DecodeReport::default();
         let mut decoder = Decoder {
+            path: &Path::Root,
+            found: &mut found,
             origin,
-            ..Decoder::default()
         };
         decoder.value(self, value)?;
-        Ok(decoder.found)
+        Ok(found)
     }
 
     /// Normalises empty lists and maps as if they had not been set.
     pub fn forget_empty(&self, value: &mut Value) {
         match (&self.shape, value) {
             (Shape::Struct(structure), Value::Object(map)) => {
-                for (key, member) in map.iter_mut() {
+                let nested = map
+                    .iter_mut()
+                    .filter(|(_, member)| member.is_object() || member.is_array());
+                for (key, member) in nested {
                     let Some(field) = structure.field(key) else {
                         continue;
                     };
@@ -149,7 +157,7 @@ impl Schema {
 
 fn fill_zeros(structure: &Struct, map: &mut JsonMap<String, Value>) {
     for field in structure.fields.iter().filter(|field| field.always) {
-        if !map.contains_key(field.name.as_ref()) {
+        if !map.contains_key(MemberKey::new(&field.name)) {
             map.insert(field.name.clone().into_owned(), zero_of(field));
         }
     }
@@ -187,15 +195,50 @@ fn is_negative_zero(value: &Value) -> bool {
     number.is_some_and(|number| number == 0.0 && number.is_sign_negative())
 }
 
-#[derive(Default)]
-struct Decoder {
-    /// The current path, for error messages.
-    path: String,
-    found: DecodeReport,
+/// The path of a value. It lives on the stack, and becomes text only for a report.
+enum Path<'a> {
+    Root,
+    Member(&'a Self, &'a str),
+    Index(&'a Self, usize),
+}
+
+impl fmt::Display for Path<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Root => Ok(()),
+            Self::Member(Self::Root, key) => f.write_str(key.trim_start_matches('.')),
+            Self::Member(parent, key) => write!(f, "{parent}.{key}"),
+            Self::Index(parent, index) => write!(f, "{parent}[{index}]"),
+        }
+    }
+}
+
+struct Decoder<'a> {
+    path: &'a Path<'a>,
+    found: &'a mut DecodeReport,
     origin: Origin,
 }
 
-impl Decoder {
+impl Decoder<'_> {
+    /// Decodes a member or an item.
+    #[inline]
+    fn child(
+        &mut self,
+        path: &Path<'_>,
+        schema: &Schema,
+        value: &mut Value,
+    ) -> Result<(), DecodeError> {
+        if matches!((&schema.shape, &*value), (Shape::String, Value::String(_))) {
+            return Ok(());
+        }
+        let mut decoder = Decoder {
+            path,
+            found: self.found,
+            origin: self.origin,
+        };
+        decoder.value(schema, value)
+    }
+
     fn value(&mut self, schema: &Schema, value: &mut Value) -> Result<(), DecodeError> {
         match &schema.shape {
             Shape::Any | Shape::Raw | Shape::Fields | Shape::Json => Ok(()),
@@ -254,7 +297,7 @@ impl Decoder {
         };
         let text = format!(
             "json: cannot unmarshal {found} into Go struct field {} of type {wanted}",
-            self.path.trim_start_matches('.')
+            self.path
         );
         let kind = go_kind(value);
         let of_tree = match wanted {
@@ -277,7 +320,7 @@ impl Decoder {
             return self.mismatch(value, "[]uint8");
         };
         // Go's decoder skips line breaks.
-        if text.contains(['\n', '\r']) {
+        if text.contains('\n') || text.contains('\r') {
             text.retain(|character| character != '\n' && character != '\r');
         }
         match base64::engine::general_purpose::STANDARD.decode(text.as_bytes()) {
@@ -323,11 +366,11 @@ impl Decoder {
 
     fn quantity(&self, value: &mut Value) -> Result<(), DecodeError> {
         let text = match value {
-            Value::String(text) => text.trim().to_owned(),
-            Value::Number(number) => number.to_string(),
+            Value::String(text) => text.trim(),
+            Value::Number(number) => &number.to_string(),
             _ => return self.mismatch(value, "resource.Quantity"),
         };
-        match quantity::normalize(&text) {
+        match quantity::normalize(text) {
             Ok(shown) => {
                 *value = Value::String(shown);
                 Ok(())
@@ -369,63 +412,64 @@ impl Decoder {
             let short = name.rsplit('.').next().unwrap_or(name);
             return self.mismatch(value, short);
         };
-        let mut failure = None;
-        let length = self.path.len();
-        map.retain(|key, member| {
-            if failure.is_some() {
-                return true;
-            }
-            let Some(field) = structure.field(key) else {
-                self.found.unknown.push(
-                    format!("{}.{key}", self.path)
-                        .trim_start_matches('.')
-                        .to_owned(),
-                );
-                return false;
+        let mut has_dropped = false;
+        for (key, member) in map.iter_mut() {
+            let path = Path::Member(self.path, key);
+            let stays = match structure.field(key) {
+                Some(field) => self.field(&path, field, member)?,
+                None => {
+                    self.found.unknown.push(path.to_string());
+                    false
+                }
             };
-            if member.is_null() {
-                return false;
+            if !stays {
+                *member = Value::Null;
+                has_dropped = true;
             }
-            self.path.push('.');
-            self.path.push_str(key);
-            let result = self.value(&field.schema, member);
-            if is_container(&field.schema) && is_empty(&field.schema, member) {
-                self.found.empty.add(&self.path, member);
-            }
-            self.path.truncate(length);
-            if let Err(error) = result {
-                failure = Some(error);
-                return true;
-            }
-            // An empty list or map does not survive storage, written or not.
-            let always = field.always || field.pointer;
-            if !always || is_container(&field.schema) && self.origin == Origin::Store {
-                !is_empty(&field.schema, member)
-            } else {
-                true
-            }
-        });
-        if let Some(error) = failure {
-            return Err(error);
+        }
+
+        if has_dropped {
+            map.retain(|_, member| !member.is_null());
         }
         fill_zeros(structure, map);
         Ok(())
+    }
+
+    /// Decodes a field, and returns whether it stays in its struct.
+    fn field(
+        &mut self,
+        path: &Path<'_>,
+        field: &Field,
+        value: &mut Value,
+    ) -> Result<bool, DecodeError> {
+        if value.is_null() {
+            return Ok(false);
+        }
+        self.child(path, &field.schema, value)?;
+        if !is_empty(&field.schema, value) {
+            return Ok(true);
+        }
+
+        if is_container(&field.schema) {
+            self.found.empty.add(path, value);
+            // An empty list or map does not survive storage, written or not.
+            if self.origin == Origin::Store {
+                return Ok(false);
+            }
+        }
+        Ok(field.always || field.pointer)
     }
 
     fn map(&mut self, map: &Map, value: &mut Value) -> Result<(), DecodeError> {
         let Value::Object(members) = value else {
             return self.mismatch(value, "map");
         };
-        let length = self.path.len();
         for (key, member) in members.iter_mut() {
             if member.is_null() {
                 *member = map.value.zero();
                 continue;
             }
-            self.path.push('.');
-            self.path.push_str(key);
-            self.value(&map.value, member)?;
-            self.path.truncate(length);
+            self.child(&Path::Member(self.path, key), &map.value, member)?;
         }
         Ok(())
     }
@@ -434,15 +478,12 @@ impl Decoder {
         let Value::Array(items) = value else {
             return self.mismatch(value, "slice");
         };
-        let length = self.path.len();
         for (index, item) in items.iter_mut().enumerate() {
             if item.is_null() {
                 *item = list.item.zero();
                 continue;
             }
-            self.path.push_str(&format!("[{index}]"));
-            self.value(&list.item, item)?;
-            self.path.truncate(length);
+            self.child(&Path::Index(self.path, index), &list.item, item)?;
         }
         Ok(())
     }

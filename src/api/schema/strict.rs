@@ -6,6 +6,7 @@ use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 use super::{Or, Schema, Shape};
+use crate::meta::MemberKey;
 
 /// At most this many are reported.
 const LIMIT: usize = 100;
@@ -16,8 +17,18 @@ pub fn parse_strictly(
     document: &[u8],
     schema: Option<&Schema>,
 ) -> Result<(Value, Vec<String>), serde_json::Error> {
+    // Validate UTF-8 once, rather than string by string.
+    match str::from_utf8(document) {
+        Ok(text) => parse(serde_json::Deserializer::from_str(text), schema),
+        Err(_) => parse(serde_json::Deserializer::from_slice(document), schema),
+    }
+}
+
+fn parse<'de>(
+    mut deserializer: serde_json::Deserializer<impl serde_json::de::Read<'de>>,
+    schema: Option<&Schema>,
+) -> Result<(Value, Vec<String>), serde_json::Error> {
     let mut errors = Vec::new();
-    let mut deserializer = serde_json::Deserializer::from_slice(document);
     let seed = Seed {
         schema,
         location: &Location::Root,
@@ -115,7 +126,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
         let mut object = Map::new();
         while let Some(key) = members.next_key::<String>()? {
             let member = member(self.schema, &key);
-            if object.contains_key(&key) {
+            if object.contains_key(MemberKey::new(&key)) {
                 self.report("duplicate", &key);
             } else if matches!(member, Member::Unknown) {
                 self.report("unknown", &key);

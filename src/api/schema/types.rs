@@ -1,11 +1,11 @@
 //! The static tables made by the build script from `data/types.txt`, and their lookups.
 
-use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use super::{
     Field, FieldDefault, List, ListKind, Map, Or, Schema, SchemaRef, Shape, Slice, Struct, Union,
 };
+use crate::name_table::NameTable;
 use crate::resource::Name;
 
 #[allow(
@@ -19,11 +19,18 @@ mod generated {
 
 /// The type of a kind; `DeleteOptions` and other kinds that live in every group are in `meta/v1`.
 pub fn of_kind(group: &str, version: &str, kind: &str) -> Option<&'static Schema> {
-    type Kinds<'a> = HashMap<(&'a str, &'a str, &'a str), &'static Schema>;
-    static KINDS: LazyLock<Kinds<'static>> =
-        LazyLock::new(|| generated::KINDS.iter().copied().collect());
-    let kinds: &Kinds<'_> = &KINDS;
-    kinds.get(&(group, version, kind)).copied()
+    static INDICES: LazyLock<NameTable<usize>> = LazyLock::new(|| {
+        NameTable::new(
+            generated::KINDS
+                .iter()
+                .map(|((_, _, kind), _)| *kind)
+                .zip(0..),
+        )
+    });
+    INDICES.get(kind).find_map(|index| {
+        let ((its_group, its_version, _), schema) = generated::KINDS[*index];
+        (its_group == group && its_version == version).then_some(schema)
+    })
 }
 
 /// The type with an OpenAPI name.

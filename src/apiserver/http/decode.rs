@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::negotiate::MediaType;
 use crate::limits::MAX_BODY_BYTES;
-use crate::yaml::{repeated_keys, yaml_to_json};
+use crate::yaml::{parse_plain_json, repeated_keys, yaml_to_json};
 
 /// A parsed body, with the errors that strict field validation would report.
 #[derive(Debug)]
@@ -67,6 +67,7 @@ fn body_media_error() -> Status {
 }
 
 pub fn patch_type(headers: &HeaderMap) -> Result<PatchType, Status> {
+    let media = content_type(headers);
     [
         PatchType::Json,
         PatchType::Merge,
@@ -74,7 +75,7 @@ pub fn patch_type(headers: &HeaderMap) -> Result<PatchType, Status> {
         PatchType::Apply,
     ]
     .into_iter()
-    .find(|patch| patch.content_type() == content_type(headers))
+    .find(|patch| patch.content_type() == media)
     .ok_or_else(|| {
         Status::new(Reason::UnsupportedMediaType, "415: Unsupported Media Type")
             .with_details(Details::default())
@@ -484,6 +485,9 @@ fn typed(mut object: Value) -> Result<Value, Status> {
 pub fn decode_patch(body: &Bytes, patch: PatchType) -> Result<(Value, Vec<String>), Status> {
     match patch {
         PatchType::Apply => {
+            if let Some(tree) = parse_plain_json(body) {
+                return Ok((tree, Vec::new()));
+            }
             let text = yaml_to_json(body).map_err(|why| {
                 let why = format!("error converting YAML to JSON: {why}");
                 Status::bad_request(format!("error decoding YAML: {why}"))

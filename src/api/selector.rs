@@ -42,6 +42,10 @@ impl From<BTreeMap<String, String>> for LabelSet {
 }
 
 impl LabelSet {
+    pub fn keys(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|[key, _]| &**key)
+    }
+
     pub fn get(&self, key: &str) -> Option<&str> {
         let at = self.0.binary_search_by(|[own, _]| (**own).cmp(key)).ok()?;
         Some(&self.0[at][1])

@@ -190,15 +190,22 @@ fn cached(
 
 /// All objects of a resource, as JSON values.
 fn all(core: &Core, group: &str, plural: &str) -> Vec<Value> {
-    under(core, group, plural, None)
+    under(core, group, plural, None, |_| true)
 }
 
 /// All objects of a resource in a namespace, as JSON values.
 fn all_in(core: &Core, group: &str, plural: &str, namespace: &str) -> Vec<Value> {
-    under(core, group, plural, Some(namespace))
+    under(core, group, plural, Some(namespace), |_| true)
 }
 
-fn under(core: &Core, group: &str, plural: &str, namespace: Option<&str>) -> Vec<Value> {
+/// The objects whose JSON text `is_wanted`; only those are parsed.
+fn under(
+    core: &Core,
+    group: &str,
+    plural: &str,
+    namespace: Option<&str>,
+    is_wanted: fn(&[u8]) -> bool,
+) -> Vec<Value> {
     let Some(row) = core.resource_def(group, plural) else {
         return Vec::new();
     };
@@ -208,7 +215,9 @@ fn under(core: &Core, group: &str, plural: &str, namespace: Option<&str>) -> Vec
         .map
         .iter_from(&prefix)
         .take_while(|object| object.key.starts_with(prefix.as_str()))
-        .filter_map(|object| serde_json::from_slice(&object.bytes()).ok())
+        .map(|object| object.bytes())
+        .filter(|json| is_wanted(json))
+        .filter_map(|json| serde_json::from_slice(&json).ok())
         .collect()
 }
 

@@ -90,6 +90,16 @@ impl Admission for PodSecurity {
 impl PodSecurity {
     /// The policy of the request's namespace.
     fn policy(&self, request: &AdmissionRequest<'_>) -> Option<Policy> {
+        // The cache has the labels at hand, and most namespaces set no policy.
+        let stored = self.core.get("", "namespaces", None, request.namespace)?;
+        if !stored
+            .selectable
+            .labels
+            .keys()
+            .any(|key| key.starts_with(policy::PREFIX))
+        {
+            return Some(self.configuration.defaults);
+        }
         let namespace = cached(&self.core, "", "namespaces", None, request.namespace)?;
         Some(self.policy_of(&namespace).0)
     }

@@ -169,7 +169,7 @@ impl ParamRef {
                 .collect(),
             Some(selector) => {
                 let selector = selector.as_ref().map_err(String::clone)?;
-                let mut all = super::under(core, group, plural, place);
+                let mut all = super::under(core, group, plural, place, |_| true);
                 all.retain(|one| {
                     selector.matches(&meta::at(one, &["metadata", "labels"]).as_object())
                 });

@@ -6,7 +6,7 @@ use sampan_api::Status;
 use sampan_api::meta::{self, at, boolean, get, integer, text};
 use serde_json::Value;
 
-use super::{all, cached, forbidden, is, writes};
+use super::{cached, forbidden, is, under, writes};
 use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
 use crate::registry::server::Core;
 
@@ -79,9 +79,10 @@ impl Admission for Priority {
 impl Priority {
     /// The default class; the one with the lowest value if there are several.
     fn global_default(&self) -> Option<Value> {
-        all(&self.0, GROUP, "priorityclasses")
+        let is_default =
+            |class: &[u8]| sampan_api::text::member(class, "globalDefault") == Some(b"true");
+        under(&self.0, GROUP, "priorityclasses", None, is_default)
             .into_iter()
-            .filter(|class| boolean(class, &["globalDefault"]))
             .min_by_key(|class| integer(class, &["value"]))
     }
 

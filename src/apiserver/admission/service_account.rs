@@ -5,10 +5,11 @@ use std::sync::Arc;
 use rand::Rng;
 use sampan_api::Status;
 use sampan_api::meta::{self, at, get, items, items_mut, text};
+use sampan_api::text::member;
 use serde_json::{Value, json};
 
 use super::{cached, forbidden, is};
-use crate::auth::node;
+use crate::auth::{ObjectSource as _, node};
 use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
 use crate::registry::server::Core;
 
@@ -52,7 +53,10 @@ impl Admission for ServiceAccount {
         if items(pod, &["spec", "imagePullSecrets"]).is_empty() && !pull_secrets.is_empty() {
             meta::set(pod, &["spec", "imagePullSecrets"], pull_secrets.to_vec());
         }
-        self.check(request)
+        if enforces_secrets(&account) {
+            self.check_secrets(request)?;
+        }
+        Ok(())
     }
 
     fn validate(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
@@ -93,6 +97,17 @@ impl ServiceAccount {
     }
 
     fn check_secrets(&self, request: &AdmissionRequest<'_>) -> Result<(), Status> {
+        // Few accounts have annotations, and the others need not be parsed.
+        let name = text(&request.object, &["spec", "serviceAccountName"]);
+        if let Some(json) = self
+            .0
+            .object("", "serviceaccounts", request.namespace, name)
+            && let Some(metadata) = member(&json, "metadata")
+            && member(metadata, "annotations").is_none()
+        {
+            return Ok(());
+        }
+
         let account = self.account(request)?;
         if !enforces_secrets(&account) {
             return Ok(());

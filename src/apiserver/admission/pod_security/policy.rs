@@ -47,7 +47,7 @@ pub(super) struct Policy {
     pub(super) warn: LevelVersion,
 }
 
-const PREFIX: &str = "pod-security.kubernetes.io/";
+pub(super) const PREFIX: &str = "pod-security.kubernetes.io/";
 
 pub(super) fn level(text: &str) -> Option<Level> {
     let row = LEVELS.iter().find(|row| row.0 == text);
@@ -206,5 +206,11 @@ mod tests {
         ] {
             assert_eq!(version(text), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn a_namespace_without_labels_has_the_defaults() {
+        let defaults = policy(&[("enforce", "restricted"), ("warn", "baseline")]).0;
+        assert!(Policy::of(&json!({}), &defaults).0 == defaults);
     }
 }

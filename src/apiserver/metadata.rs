@@ -203,7 +203,10 @@ pub fn checked_update(
     let mut errors = validate(object, namespaced, NameRule::PathSegment);
     change(object, old, &path, &mut errors);
     if checks.update {
-        change(object, old, &path, &mut errors);
+        // Upstream reports these errors twice.
+        if !errors.is_empty() {
+            change(object, old, &path, &mut errors);
+        }
         if checks.finalizers {
             errors.extend(known_finalizers(object));
         }

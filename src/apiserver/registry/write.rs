@@ -7,7 +7,7 @@ use bytes::Bytes;
 use sampan_api::field::ErrorList;
 use sampan_api::schema::show_absent;
 use sampan_api::strategy::NameRule;
-use sampan_api::{Reason, ResourceDef, Status, Verb, managed, meta};
+use sampan_api::{Reason, ResourceDef, Status, Verb, managed, meta, names};
 use sampan_store::{
     Change, Class, Error as StoreError, Expect, Guard, Key, Mutation, Revision, Transaction,
 };
@@ -85,12 +85,17 @@ impl Call {
         }
         let prefix = meta::text(&admitted, &["metadata", "generateName"]).to_owned();
         let mut name = String::new();
+        // An attempt changes the object. A second one is rare, and text is the cheapest copy to keep for it.
+        let mut original = Vec::with_capacity(4_096);
+        sampan_api::text::write_value(&mut original, &admitted);
+        let mut attempt = admitted;
         for _ in 0..NAMES {
-            let mut attempt = admitted.clone();
             name = generate_name(&prefix);
             meta::set(&mut attempt, &["metadata", "name"], name.as_str());
             match self.store_new(&mut attempt).await {
-                Err(status) if status.is(Reason::AlreadyExists) => {}
+                Err(status) if status.is(Reason::AlreadyExists) => {
+                    attempt = codec::parse(&original)?
+                }
                 result => return result,
             }
         }
@@ -243,15 +248,10 @@ impl Call {
         errors.extend(strategy.validate(&self.context(), object));
         self.refuse(errors, object)?;
 
-        // A DNS name is always a valid path segment. The check of a prefix overlooks its last characters.
-        let is_dns_name = matches!(
-            strategy.name_rule(),
-            NameRule::Subdomain | NameRule::Label | NameRule::Label1035
-        );
-        if checks.create
-            && is_dns_name
-            && meta::text(object, &["metadata", "generateName"]).is_empty()
-        {
+        // If the kind has validated the metadata, only the names can still be wrong.
+        let is_segment =
+            |field| names::path_segment(meta::text(object, &["metadata", field])).is_empty();
+        if checks.create && is_segment("name") && is_segment("generateName") {
             return Ok(());
         }
         let errors = metadata::validate(object, namespaced, NameRule::PathSegment);

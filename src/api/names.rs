@@ -67,7 +67,7 @@ fn matches_label_key(text: &str) -> bool {
     starts_and_ends(text, |byte| byte.is_ascii_alphanumeric())
         && text
             .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'))
 }
 
 pub fn dns1123_label(text: &str) -> Vec<String> {
@@ -200,9 +200,9 @@ pub fn path_segment(text: &str) -> Vec<String> {
     if text == "." || text == ".." {
         return vec![format!("may not be '{text}'")];
     }
-    ["/", "%"]
+    ['/', '%']
         .into_iter()
-        .filter(|illegal| text.contains(illegal))
+        .filter(|illegal| text.contains(*illegal))
         .map(|illegal| format!("may not contain '{illegal}'"))
         .collect()
 }

@@ -233,7 +233,7 @@ fn stays(text: &str) -> bool {
         "" => "0",
         whole => whole,
     };
-    let digits = format!("{whole}{}", parts.fraction);
+    let digits = [whole, parts.fraction].concat();
     match interpret(parts.suffix) {
         Some((Scale::Ten(exponent), _)) => {
             let places = i32::try_from(parts.fraction.len()).unwrap_or(i32::MAX);
@@ -313,12 +313,12 @@ impl FromStr for Quantity {
         }
         // More digits than fit cannot change the value in billionths, or are clamped anyway.
         let fraction: &str = &parts.fraction[..parts.fraction.len().min(20)];
-        let digits = format!("{}{fraction}", parts.whole.trim_start_matches('0'));
-        let digits: i128 = if digits.is_empty() {
-            0
-        } else {
-            digits.parse().unwrap_or(i128::MAX)
-        };
+        let mut digits = parts.whole.bytes().chain(fraction.bytes());
+        let digits = digits
+            .try_fold(0_i128, |number, digit| {
+                number.checked_mul(10)?.checked_add((digit - b'0').into())
+            })
+            .unwrap_or(i128::MAX);
         let shift = 9 - i32::try_from(fraction.len()).unwrap_or(0);
         let mut nanos = match scale {
             Scale::Ten(exponent) => scale_ten(digits, exponent.saturating_add(shift)),

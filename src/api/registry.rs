@@ -146,21 +146,24 @@ impl ResourceDef {
     /// The key prefix of this resource's objects: `/registry/GROUP/PLURAL/`, with `core` for the core group.
     /// `NAMESPACE/NAME` or `NAME` follows.
     pub fn prefix(&self) -> String {
-        let group = match self.group() {
-            "" => "core",
-            group => group,
-        };
-        ["/registry/", group, "/", &self.plural, "/"].concat()
+        self.key(None, "")
     }
 
     /// The storage key of one object, or the prefix of a namespace's objects if `name` is empty.
     pub fn key(&self, namespace: Option<&str>, name: &str) -> String {
-        match namespace {
-            Some(namespace) if self.is_namespaced() => {
-                [&self.prefix(), namespace, "/", name].concat()
-            }
-            _ => self.prefix() + name,
+        let group = match self.group() {
+            "" => "core",
+            group => group,
+        };
+        let namespace = namespace.filter(|_| self.is_namespaced());
+        let length = group.len() + self.plural.len() + namespace.map_or(0, str::len) + name.len();
+        let mut key = String::with_capacity("/registry////".len() + length);
+        key.push_str("/registry/");
+        for segment in [group, &self.plural].into_iter().chain(namespace) {
+            key.push_str(segment);
+            key.push('/');
         }
+        key + name
     }
 
     /// The schema of a served version; `None` for a custom version that preserves all fields.

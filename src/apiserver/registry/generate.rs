@@ -10,7 +10,7 @@ const PREFIX_MAX: usize = 63 - SUFFIX;
 
 /// `metav1.Time`: whole seconds, UTC.
 pub fn timestamp(at: jiff::Timestamp) -> String {
-    at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+    sampan_api::time::format(at)
 }
 
 /// The prefix, truncated if necessary, plus a random suffix.

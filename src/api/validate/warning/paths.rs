@@ -29,8 +29,12 @@ impl File {
 
     /// The same path, or one of them inside the other.
     fn meets(&self, other: &Self) -> bool {
-        let (own, other) = (format!("{}/", self.path), format!("{}/", other.path));
-        own.starts_with(&other) || other.starts_with(&own)
+        let is_within = |inner: &str, outer: &str| {
+            inner
+                .strip_prefix(outer)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        is_within(&self.path, &other.path) || is_within(&other.path, &self.path)
     }
 }
 
@@ -96,30 +100,39 @@ fn projected(source: &Value) -> Vec<File> {
 
 pub(super) fn overlaps(volumes: &[Value], said: &mut Vec<String>) {
     for volume in volumes {
-        let name = go_quote(text(volume, &["name"]));
-        let mut tell = |what: &str, files: Vec<File>| {
+        let name = || go_quote(text(volume, &["name"]));
+        let mut tell = |kind: &str, source: Option<&str>, files: Vec<File>| {
             for collision in collisions(files) {
+                let source = source
+                    .map(|source| format!(" {}", go_quote(source)))
+                    .unwrap_or_default();
                 said.push(format!(
-                    "volume {name} ({what}): overlapping paths: {collision}"
+                    "volume {} ({kind}{source}): overlapping paths: {collision}",
+                    name()
                 ));
             }
         };
         let map = get(volume, "configMap");
-        tell(
-            &format!("ConfigMap {}", go_quote(text(map, &["name"]))),
-            mapped(map, ""),
-        );
+        tell("ConfigMap", Some(text(map, &["name"])), mapped(map, ""));
         let secret = get(volume, "secret");
         tell(
-            &format!("Secret {}", go_quote(text(secret, &["secretName"]))),
+            "Secret",
+            Some(text(secret, &["secretName"])),
             mapped(secret, ""),
         );
-        tell("DownwardAPI", mapped(get(volume, "downwardAPI"), ""));
+        tell("DownwardAPI", None, mapped(get(volume, "downwardAPI"), ""));
         let sources = items(volume, &["projected", "sources"]);
-        tell("Projected", sources.iter().flat_map(projected).collect());
+        tell(
+            "Projected",
+            None,
+            sources.iter().flat_map(projected).collect(),
+        );
         let empty = |source: &&Value| source.as_object().is_none_or(serde_json::Map::is_empty);
         for _ in sources.iter().filter(empty) {
-            said.push(format!("volume {name} (Projected) has no sources provided"));
+            said.push(format!(
+                "volume {} (Projected) has no sources provided",
+                name()
+            ));
         }
     }
 }

@@ -206,32 +206,27 @@ pub fn encode(object: &Value) -> Result<Vec<u8>, serde_json::Error> {
     let mut first = true;
     for (key, value) in meta::entries(object, &["metadata"]) {
         if key != "resourceVersion" && key != "selfLink" {
-            member(&mut bytes, key, value, &mut first)?;
+            member(&mut bytes, key, value, &mut first);
         }
     }
     bytes.push(b'}');
     let mut first = false;
     for (key, value) in map {
         if key != "kind" && key != "apiVersion" && key != "metadata" {
-            member(&mut bytes, key, value, &mut first)?;
+            member(&mut bytes, key, value, &mut first);
         }
     }
     bytes.push(b'}');
     Ok(bytes)
 }
 
-fn member(
-    bytes: &mut Vec<u8>,
-    key: &str,
-    value: &Value,
-    first: &mut bool,
-) -> Result<(), serde_json::Error> {
+fn member(bytes: &mut Vec<u8>, key: &str, value: &Value, first: &mut bool) {
     if !std::mem::replace(first, false) {
         bytes.push(b',');
     }
-    serde_json::to_writer(&mut *bytes, key)?;
+    sampan_api::text::write_string(bytes, key);
     bytes.push(b':');
-    serde_json::to_writer(&mut *bytes, value)
+    sampan_api::text::write_value(bytes, value);
 }
 
 fn find(bytes: &[u8], pattern: &[u8]) -> Option<usize> {

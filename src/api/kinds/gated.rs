@@ -91,6 +91,9 @@ const OTHERS: &[(&str, &str, Group)] = &[
 
 /// Calls `act` with all parents of the field that the path names.
 fn parents<'v>(value: &'v Value, path: &[&str], act: &mut dyn FnMut(&'v Value)) {
+    if !value.is_object() && !value.is_array() {
+        return;
+    }
     match path {
         [] => {}
         [_] => act(value),

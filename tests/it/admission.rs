@@ -376,9 +376,10 @@ fn plugins_admit_and_refuse() {
     api.kubectl("create clusterrolebinding alice --clusterrole=cluster-admin --user=alice");
     nodes_keep_to_their_own(&api);
     nobody_gains_rights(&api);
-    certificates(&api);
     workload_certificates::trust_bundles(&api);
     workload_certificates::pod_certificates(&api);
+    // Lets Bob sign for any signer.
+    certificates(&api);
     classes_and_sizes(&api);
     forms(&api);
     hostile_texts(&api);

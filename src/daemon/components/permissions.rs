@@ -34,13 +34,13 @@ const TABLE: &[(&str, &[&str])] = &[
             "create tokenreviews,subjectaccessreviews,localsubjectaccessreviews",
             "get,list,watch,create certificatesigningrequests",
             "create certificatesigningrequests/selfnodeclient",
-            "get,list,watch services,csidrivers,runtimeclasses",
+            "get,list,watch services,csidrivers,runtimeclasses,clustertrustbundles",
             "get endpoints",
             "create,update,patch events,nodes",
             "get,list,watch nodes named own",
             "update,patch nodes/status,pods/status",
             "create,delete pods",
-            "create pods/eviction,csinodes,resourceslices",
+            "create pods/eviction,csinodes,resourceslices,podcertificaterequests",
             "get,update,patch,delete csinodes named own",
             "create leases in kube-node-lease",
             "get,update,patch,delete leases in kube-node-lease named own",
@@ -113,7 +113,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ),
 ];
 
-const VERBS: &str = "get,list,watch,create,update,patch,delete,deletecollection,bind,escalate,impersonate,approve,sign";
+const VERBS: &str = "get,list,watch,create,update,patch,delete,deletecollection,bind,escalate,impersonate,approve,sign,attest";
 
 /// The default policies, and the Node `own`.
 struct Cluster {

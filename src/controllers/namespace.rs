@@ -179,25 +179,34 @@ impl Deleter {
             name: None,
             subresource: None,
         };
-        let all = ListParams::default();
-        if self.client.list_raw(&target, &all).await?.items.is_empty() {
+        let metadata = ListParams::metadata_only();
+        if self
+            .client
+            .list_raw(&target, &metadata)
+            .await?
+            .items
+            .is_empty()
+        {
             return Ok(());
         }
         let options = DeleteOptions::default().propagation(Propagation::Background);
         if row.allows(Verb::DeleteCollection) {
             self.client
-                .delete_collection_raw(&target, &all, &options)
+                .delete_collection_raw(&target, &ListParams::default(), &options)
                 .await?;
         } else {
             self.delete_each(&target, &options).await?;
         }
-        let left = self.client.list_raw(&target, &all).await?;
+        let left = self.client.list_raw(&target, &metadata).await?;
         remains.count(row, &left.items);
         Ok(())
     }
 
     async fn delete_each(&self, target: &Target, options: &DeleteOptions) -> Result<(), Error> {
-        let list = self.client.list_raw(target, &ListParams::default()).await?;
+        let list = self
+            .client
+            .list_raw(target, &ListParams::metadata_only())
+            .await?;
         for meta in list
             .items
             .iter()

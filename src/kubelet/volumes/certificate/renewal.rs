@@ -85,19 +85,20 @@ impl RenewalTask {
             }
         };
         let mut key = None;
-        let mut failures = 0;
+        let mut create_failures = 0;
+        let mut refusals = 0;
         loop {
             let error = match self.attempt(&mut key, &report).await {
                 Ok(credential) => return credential,
                 Err(error) => error,
             };
             report(error.to_string());
-            let retry = match error {
-                Error::Create(_) | Error::Deleted => CREATE_RETRY,
-                _ => SIGNER_RETRY,
+            let (retry, failures) = match error {
+                Error::Create(_) | Error::Deleted => (CREATE_RETRY, &mut create_failures),
+                _ => (SIGNER_RETRY, &mut refusals),
             };
-            sleep(retry.delay(failures)).await;
-            failures += 1;
+            sleep(retry.delay(*failures)).await;
+            *failures += 1;
         }
     }
 

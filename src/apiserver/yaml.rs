@@ -50,13 +50,17 @@ pub fn parse_plain_json(text: &[u8]) -> Option<Value> {
     (duplicates.is_empty() && is_plain(&tree, MAX_DEPTH)).then_some(tree)
 }
 
-/// False for floats, merge keys, escapes beyond ASCII, and more than `depth` levels.
+/// False for floats, merge keys, long keys, escapes beyond ASCII, and more than `depth` levels.
 fn is_plain(value: &Value, depth: usize) -> bool {
+    // YAML allows a key 1,024 characters, and an escape takes six.
+    const MAX_KEY_BYTES: usize = 160;
+
+    let is_plain_key = |key: &str| key != "<<" && key.len() <= MAX_KEY_BYTES && key.is_ascii();
     match value {
         _ if depth == 0 => false,
         Value::Object(members) => members
             .iter()
-            .all(|(key, member)| key != "<<" && key.is_ascii() && is_plain(member, depth - 1)),
+            .all(|(key, member)| is_plain_key(key) && is_plain(member, depth - 1)),
         Value::Array(items) => items.iter().all(|item| is_plain(item, depth - 1)),
         Value::String(text) => text.is_ascii(),
         scalar => !scalar.is_f64(),
@@ -107,7 +111,7 @@ mod tests {
             "*a",
             "---",
             "  a  ",
-            &"k".repeat(2_000),
+            &"\0".repeat(160),
         ]
         .map(str::to_owned);
         let strings = ('\0'..='~').map(String::from).chain(words);
@@ -134,6 +138,7 @@ mod tests {
     fn other_documents_are_left_to_the_yaml_parser() {
         for text in [
             "{a: 1}",
+            json!({"k".repeat(2_000): 1}).to_string().as_str(),
             r#"{"a":1,"a":2}"#,
             r#"{"a":1.0}"#,
             r#"{"a":-0}"#,

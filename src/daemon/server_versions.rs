@@ -26,7 +26,7 @@ fn lease_name(member: MemberId) -> String {
     format!("sampan-member-{member:016x}")
 }
 
-/// Records the minor that this server serves.
+/// Records the minor that this server serves. This is format 1; another format needs another label.
 pub(crate) async fn record_own(client: &Client, member: MemberId) -> Result<(), Error> {
     let name = lease_name(member);
     let minor = sampan_api::kubernetes_version!(minor).to_string();
@@ -51,7 +51,11 @@ fn recorded_minor(objects: &dyn ObjectSource, member: MemberId) -> Option<u32> {
         NAMESPACE,
         &lease_name(member),
     )?;
-    let labels = Lease::from_bytes(&bytes).ok()?.metadata.labels?;
+    minor_in(&bytes)
+}
+
+fn minor_in(lease: &[u8]) -> Option<u32> {
+    let labels = Lease::from_bytes(lease).ok()?.metadata.labels?;
     labels.get(MINOR_LABEL)?.parse().ok()
 }
 
@@ -89,5 +93,19 @@ async fn name_if_older(
         None => Some(format!(
             "{name} (it does not respond; if it is gone for good, run `sampan member remove {name}`)"
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_of_format_1_is_found_and_read() {
+        let lease = r#"{"kind":"Lease","apiVersion":"coordination.k8s.io/v1","metadata":{"name":"sampan-member-00000000000000ff",
+            "namespace":"kube-system","labels":{"sampan.io/kubernetes-minor":"37"}},"spec":{}}"#;
+        assert_eq!(lease_name(255), "sampan-member-00000000000000ff");
+        assert_eq!(minor_in(lease.as_bytes()), Some(37));
+        assert_eq!(minor_in(lease.replace("37", "").as_bytes()), None);
     }
 }

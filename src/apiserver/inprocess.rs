@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::audit::Auditor;
 use crate::audit::policy::Level;
-use crate::registry::content::Content;
+use crate::content::Content;
 use crate::request::{ApiRequest, Pipeline, Reply, require_resource_version, store_failed};
 
 mod audit;

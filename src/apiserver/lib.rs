@@ -12,6 +12,7 @@ pub mod auth;
 pub mod bootstrap;
 pub(crate) mod conditions;
 pub(crate) mod configuration;
+pub mod content;
 pub mod conversion;
 pub(crate) mod custom;
 pub mod discovery;

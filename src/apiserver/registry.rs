@@ -11,7 +11,6 @@ mod audit;
 pub mod cache;
 pub mod call;
 pub mod codec;
-pub mod content;
 pub mod expiry;
 pub mod filter;
 mod generate;

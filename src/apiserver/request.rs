@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::audit::Record;
 pub(crate) use crate::auth::authorizer::enforced;
 pub use crate::auth::authorizer::{Attributes, Authorizer, Decision, ResourceAttributes, decide};
-use crate::registry::content::Content;
+use crate::content::Content;
 
 pub(crate) mod permit;
 pub(crate) mod wait_time;

@@ -281,6 +281,7 @@ fn the_fake_api_server_is_only_in_tests() {
 /// The top-level modules of the API server, lowest first. Each may import only those before it.
 const APISERVER_MODULES: &[&str] = &[
     "retry_set",
+    "content",
     "limits",
     "metadata",
     "uid",

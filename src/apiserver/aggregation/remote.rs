@@ -9,7 +9,7 @@ use sampan_net::Dialer;
 
 use super::table::ApiServiceEntry;
 use super::{Aggregation, identity};
-use crate::registry::content::Content;
+use crate::content::Content;
 use crate::registry::hooks::Delegate;
 use crate::registry::server::no_such_resource;
 use crate::request::{ApiRequest, Reply};

@@ -18,8 +18,8 @@ use super::negotiate::{MediaType, Negotiated, Transform};
 use super::table::{self, IncludeObject, TableSource};
 use super::warning;
 use super::wire::{self, ListItem};
+use crate::content::Content;
 use crate::fairness::Class;
-use crate::registry::content::Content;
 
 /// Smaller responses are not worth compressing (upstream's threshold).
 const GZIP_FROM_BYTES: usize = 128 * 1024;

@@ -12,7 +12,7 @@ use sampan_client::List;
 use serde_json::{Value, json};
 
 use super::respond::{self, ResponseFormat};
-use crate::registry::content::Content;
+use crate::content::Content;
 
 /// How much of each object goes into its row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use sampan_api::{meta, protobuf, schema, text};
 use serde_json::Value;
 
 use super::list_cache::ListMessageCache;
-use crate::registry::content::Content;
+use crate::content::Content;
 
 /// The number of list items that justifies another thread.
 const SHARE: usize = 1_000;

@@ -16,13 +16,13 @@ use sampan_store::{Event as StoreEvent, Key, Revision, Sink};
 use tokio::sync::watch;
 
 use super::ages::{self, RevisionAges};
-use super::content::Content;
 use super::history::{self, History};
 use super::map::Map;
 use super::object::{Field, Object, Selectable, splice};
 use super::storage::{Prepared, StorageCodec};
 use super::topic::{Subject, Topic, Topics};
 use crate::auth::{ChangeHandler, ObjectChange};
+use crate::content::Content;
 
 /// The maximum number of old snapshots per resource that paginated lists may retain.
 const PAGES: usize = 32;

@@ -11,7 +11,7 @@ use sampan_api::{ResourceDef, meta};
 use sampan_store::{Key, Revision};
 use serde_json::Value;
 
-use super::content::Content;
+use crate::content::Content;
 
 /// The values that selectors match. Labels and field values are short, so they are stored decoded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

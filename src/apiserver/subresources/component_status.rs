@@ -9,7 +9,7 @@ use sampan_client::List;
 use serde_json::{Value, json};
 
 use super::HandlerCall;
-use crate::registry::content::Content;
+use crate::content::Content;
 use crate::registry::hooks::Virtual;
 use crate::registry::server::ApiServer;
 use crate::request::{ApiRequest, Reply};

@@ -12,11 +12,11 @@ use sampan_store::{RangeQuery, Revision};
 
 use super::super::cache::Snapshot;
 use super::super::call::Call;
-use super::super::content::Content;
 use super::super::filter::Filter;
 use super::super::map::Map;
 use super::super::object::{Object, Selectable, splice};
 use super::super::token::{self, Token};
+use crate::content::Content;
 use crate::request::Reply;
 
 /// The number of objects filtered per batch.

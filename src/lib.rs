@@ -48,7 +48,8 @@
 //! | 6 | `ops` | backup and restore of the cluster, upgrade, check, inspect and uninstall; may use layers 0 to 5, of the actors `kubelet`, `network` and `dns` |
 //! | 6 | `volumes` | the `local-path` and `replicated` provisioners and their trash, the restic repositories, and backup, restore and move of volumes; may use `addons`, `scheduler`, `ops` and what that may |
 //! | 6 | `migrate` | `sampan migrate`: reads a k3s machine, decides what carries over, writes a data directory and stops k3s; may use `volumes` and what that may |
-//! | 7 | `daemon` `cli` | the component table; build server and agent from settings; one file per subcommand |
+//! | 7 | `compose` | `sampan compose`: loads a Compose project, converts it to objects (pure) and applies them; a client that may use every lower layer |
+//! | 8 | `daemon` `cli` | the component table; build server and agent from settings; one file per subcommand |
 //!
 //! ## Invariants
 //!

@@ -214,7 +214,7 @@ fn crates_reach_only_what_their_layer_allows() {
         .filter_map(|name| name.strip_prefix("sampan-"))
     {
         let Some((_, allowed)) = LAYERS.iter().find(|(layer, _)| *layer == name) else {
-            if !["daemon", "cli", "bench"].contains(&name) {
+            if !["compose", "daemon", "cli", "bench"].contains(&name) {
                 wrong.push(format!("{name} is in no row of the layer table"));
             }
             continue;

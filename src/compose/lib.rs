@@ -1,0 +1,1 @@
+//! `sampan compose`: runs a Compose project on the cluster. It is only a client.

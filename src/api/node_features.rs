@@ -11,6 +11,8 @@ pub const DECLARED: &[&str] = &[
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeFeature {
     ClusterTrustBundleProjection,
+    /// The annotations that make a container behave as under Docker.
+    DockerSemantics,
     DraExtendedResource,
     PodCertificateProjection,
     RestartAllContainers,
@@ -25,8 +27,9 @@ pub const TCP_SEND_SYSCTLS: [&str; 2] = [
 ];
 
 impl NodeFeature {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::ClusterTrustBundleProjection,
+        Self::DockerSemantics,
         Self::DraExtendedResource,
         Self::PodCertificateProjection,
         Self::RestartAllContainers,
@@ -37,6 +40,7 @@ impl NodeFeature {
     pub const fn name(self) -> &'static str {
         match self {
             Self::ClusterTrustBundleProjection => "ClusterTrustBundleProjection",
+            Self::DockerSemantics => "DockerSemantics",
             Self::DraExtendedResource => "DRAExtendedResource",
             Self::PodCertificateProjection => "PodCertificateProjection",
             Self::RestartAllContainers => "RestartAllContainersOnContainerExits",
@@ -56,6 +60,7 @@ impl NodeFeatures {
             .strip_prefix("v1.")
             .and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
         let is_before_1_37 = minor.is_some_and(|minor| minor < 37);
+        let is_sampan = version.contains("+sampan");
 
         let has = |feature: &NodeFeature| match feature {
             NodeFeature::RestartAllContainers => match version.split_once("+sampan") {
@@ -63,6 +68,7 @@ impl NodeFeatures {
                 Some((_, release)) if is_before_1_37 => !release.starts_with("0.1."),
                 _ => declares(feature.name()),
             },
+            NodeFeature::DockerSemantics => is_sampan && !is_before_1_37,
             // Upstream's kubelets have these without declaring them.
             NodeFeature::ClusterTrustBundleProjection
             | NodeFeature::DraExtendedResource
@@ -107,6 +113,7 @@ mod tests {
 
         let mut undeclared = NodeFeature::ALL.to_vec();
         undeclared.retain(|feature| *feature != NodeFeature::RestartAllContainers);
+        undeclared.retain(|feature| *feature != NodeFeature::DockerSemantics);
         assert_eq!(features("v1.37.1", &[]), undeclared);
         assert_eq!(features("", &[]), undeclared);
     }

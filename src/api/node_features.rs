@@ -63,11 +63,10 @@ impl NodeFeatures {
         let is_sampan = version.contains("+sampan");
 
         let has = |feature: &NodeFeature| match feature {
-            NodeFeature::RestartAllContainers => match version.split_once("+sampan") {
-                // These releases neither write the list nor clear what a later one wrote.
-                Some((_, release)) if is_before_1_37 => !release.starts_with("0.1."),
-                _ => declares(feature.name()),
-            },
+            // These releases neither write the list nor clear what a later one wrote. The first lacks the feature, but
+            // reports the same version as the second.
+            NodeFeature::RestartAllContainers if is_sampan && is_before_1_37 => true,
+            NodeFeature::RestartAllContainers => declares(feature.name()),
             NodeFeature::DockerSemantics => is_sampan && !is_before_1_37,
             // Upstream's kubelets have these without declaring them.
             NodeFeature::ClusterTrustBundleProjection
@@ -121,11 +120,12 @@ mod tests {
     #[test]
     fn an_earlier_release_is_judged_by_its_version_even_with_a_stale_list() {
         for declared in [&[], DECLARED] {
-            assert_eq!(
-                features("v1.36.2+sampan0.3.0", declared),
-                [NodeFeature::RestartAllContainers]
-            );
-            assert_eq!(features("v1.36.2+sampan0.1.0", declared), []);
+            for version in ["v1.36.2+sampan0.1.0", "v1.36.2+sampan0.3.0"] {
+                assert_eq!(
+                    features(version, declared),
+                    [NodeFeature::RestartAllContainers]
+                );
+            }
         }
     }
 }

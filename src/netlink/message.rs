@@ -114,6 +114,8 @@ pub struct Message<'a> {
     pub kind: u16,
     pub flags: u16,
     pub sequence: u32,
+    /// In a notification, the port ID of the socket that made the change.
+    pub port_id: u32,
     /// What follows the netlink header: family header, then attributes.
     pub payload: &'a [u8],
 }
@@ -141,6 +143,7 @@ impl<'a> Iterator for Messages<'a> {
             kind: read_u16(whole, 4),
             flags: read_u16(whole, 6),
             sequence: read_u32(whole, 8),
+            port_id: read_u32(whole, 12),
             payload: &whole[HEADER_LEN..],
         })
     }

@@ -40,7 +40,6 @@ impl Group {
 #[derive(Debug)]
 pub struct Monitor {
     fd: AsyncFd<OwnedFd>,
-    groups: Vec<Group>,
     buffer: Vec<u8>,
 }
 
@@ -56,20 +55,10 @@ impl Monitor {
         })?;
         let monitor = Self {
             fd,
-            groups: groups.to_vec(),
             buffer: vec![0; 64 * 1024],
         };
-        monitor.resume()?;
+        monitor.join(groups)?;
         Ok(monitor)
-    }
-
-    /// Unsubscribes until [`Monitor::resume`], to skip our own changes.
-    pub fn pause(&self) -> Result<(), Error> {
-        self.membership(libc::NETLINK_DROP_MEMBERSHIP)
-    }
-
-    pub fn resume(&self) -> Result<(), Error> {
-        self.membership(libc::NETLINK_ADD_MEMBERSHIP)
     }
 
     /// Returns once `interesting` accepts a message or notifications were lost. Also drains all
@@ -99,21 +88,21 @@ impl Monitor {
         }
     }
 
-    fn membership(&self, option: libc::c_int) -> Result<(), Error> {
-        for group in &self.groups {
+    fn join(&self, groups: &[Group]) -> Result<(), Error> {
+        for group in groups {
             let number = group.number();
             // SAFETY: pointer and length describe `number`.
             let result = unsafe {
                 libc::setsockopt(
                     self.fd.get_ref().as_raw_fd(),
                     libc::SOL_NETLINK,
-                    option,
+                    libc::NETLINK_ADD_MEMBERSHIP,
                     (&raw const number).cast(),
                     size_of::<u32>() as u32,
                 )
             };
             if result != 0 {
-                return Err(Error::socket("join or leave a group"));
+                return Err(Error::socket("join a group"));
             }
         }
         Ok(())

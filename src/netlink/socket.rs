@@ -8,6 +8,8 @@ use std::mem::size_of;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::path::Path;
 
+use rustix::net::netlink::SocketAddrNetlink;
+
 use crate::message::{Attributes, Message, Messages, Writer, string_of, u32_of};
 use crate::{Error, Namespace, namespace};
 
@@ -83,6 +85,17 @@ impl Socket {
 
     pub fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_fd()
+    }
+
+    /// The ID that the kernel gave this socket.
+    pub(crate) fn port_id(&self) -> Result<u32, Error> {
+        rustix::net::getsockname(&self.fd)
+            .and_then(SocketAddrNetlink::try_from)
+            .map(|address| address.pid())
+            .map_err(|errno| Error::Socket {
+                what: "read the port ID",
+                source: errno.into(),
+            })
     }
 
     pub(crate) fn into_fd(self) -> OwnedFd {

@@ -139,7 +139,7 @@ impl SyncLoop {
         loop {
             let rest = tokio::select! {
                 work = self.pending.next() => self.work(work).await,
-                () = foreign_change(&mut self.monitor, &self.settings.table_name) => self.verify().await,
+                () = foreign_change(&mut self.monitor, self.kernel.as_ref(), &self.settings.table_name) => self.verify().await,
                 () = shutdown.wait() => break,
             };
             tokio::select! {
@@ -219,11 +219,8 @@ impl SyncLoop {
 
     async fn sync(&mut self, work: SyncScope, place: NodeTopology) -> Result<Checks, Error> {
         let observed = self.observed.clone();
-        update_monitor(&self.monitor, Monitor::pause);
-        let synced = self.with_kernel(move |kernel| kernel.sync(&observed, work, &place));
-        let result = synced.await;
-        update_monitor(&self.monitor, Monitor::resume);
-        result
+        self.with_kernel(move |kernel| kernel.sync(&observed, work, &place))
+            .await
     }
 
     /// Runs blocking rendering and commits off the async workers. After a failure the kernel's
@@ -259,22 +256,15 @@ fn open_monitor() -> Option<Monitor> {
     }
 }
 
-async fn foreign_change(monitor: &mut Option<Monitor>, table: &str) {
-    let failed = match monitor {
-        Some(open) => open.changed(|m| nft::mentions(m, table)).await.is_err(),
-        None => std::future::pending().await,
+/// Waits until another program touches the table, or notifications are lost. Without a `kernel`, a full sync is due anyway.
+async fn foreign_change(monitor: &mut Option<Monitor>, kernel: Option<&Kernel>, table: &str) {
+    let (Some(open), Some(kernel)) = (monitor.as_mut(), kernel) else {
+        return std::future::pending().await;
     };
-    if failed {
+    let changed =
+        open.changed(|message| message.port_id != kernel.port_id && nft::mentions(message, table));
+    if changed.await.is_err() {
         *monitor = None;
-    }
-}
-
-fn update_monitor(
-    monitor: &Option<Monitor>,
-    change: fn(&Monitor) -> Result<(), sampan_netlink::Error>,
-) {
-    if let Some(Err(error)) = monitor.as_ref().map(change) {
-        tracing::debug!(%error, "cannot change the subscription to nftables");
     }
 }
 

@@ -54,6 +54,11 @@ impl Connection {
         Socket::open_in(namespace, Protocol::Netfilter).map(|socket| Self { socket })
     }
 
+    /// The [`Message::port_id`] of the notifications that this connection's commits cause.
+    pub fn port_id(&self) -> Result<u32, Error> {
+        self.socket.port_id()
+    }
+
     /// Commits `batch` atomically; on failure returns the first error.
     pub fn commit(&mut self, batch: &Batch) -> Result<(), Error> {
         if batch.is_empty() {

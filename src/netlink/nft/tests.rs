@@ -401,13 +401,13 @@ fn others_changes_are_heard_and_our_own_are_not() {
             let mut kernel = Connection::open().unwrap();
             let batch = ruleset(&[(1, &[2])]).replace(&table());
             let short = Duration::from_millis(100);
-            monitor.pause().unwrap();
+            let own = kernel.port_id().unwrap();
+            let is_foreign = |message: &crate::Message<'_>| message.port_id != own;
             kernel.commit(&batch).unwrap();
-            monitor.resume().unwrap();
-            let heard = tokio::time::timeout(short, monitor.changed(|_| true)).await;
+            let heard = tokio::time::timeout(short, monitor.changed(is_foreign)).await;
             assert!(heard.is_err());
-            kernel.commit(&batch).unwrap();
-            let heard = tokio::time::timeout(short * 50, monitor.changed(|_| true)).await;
+            Connection::open().unwrap().commit(&batch).unwrap();
+            let heard = tokio::time::timeout(short * 50, monitor.changed(is_foreign)).await;
             heard.unwrap().unwrap();
         });
     };

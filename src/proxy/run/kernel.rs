@@ -22,6 +22,8 @@ use sampan_netlink::nft::build::UDP;
 /// One table per address family, and the sockets to change them.
 pub(super) struct Kernel {
     connection: Connection,
+    /// Marks the notifications of our own commits.
+    pub(super) port_id: u32,
     conntrack: Conntrack,
     settings: Settings,
     families: Vec<FamilyTable>,
@@ -49,8 +51,10 @@ impl Kernel {
             udp_ports: BTreeMap::new(),
             left: None,
         };
+        let connection = Connection::open()?;
         Ok(Self {
-            connection: Connection::open()?,
+            port_id: connection.port_id()?,
+            connection,
             conntrack: Conntrack::open()?,
             settings: settings.clone(),
             families: settings.families().into_iter().map(table).collect(),
@@ -176,8 +180,9 @@ impl Kernel {
 
     /// Whether the kernel's tables still match the last commit.
     pub(super) fn is_intact(&mut self) -> Result<bool, Error> {
-        for state in self.families.iter().filter(|s| s.left.is_some()) {
-            if self.connection.fingerprint(&state.table)? != state.left {
+        for state in &self.families {
+            // A table that was deleted right after the commit has left no fingerprint.
+            if state.left.is_none() || self.connection.fingerprint(&state.table)? != state.left {
                 return Ok(false);
             }
             let mut whole = render_base(&self.settings.node(state.family, &self.place));

@@ -95,6 +95,20 @@ async fn follow() {
     let table = settings.table(settings.families()[0]);
     Connection::open().unwrap().delete_table(&table).unwrap();
     until(&health, || reached(19)).await;
+    // Also in the middle of a sync: the table goes again the moment that it is back.
+    let name = table.clone();
+    let mut other = Connection::open().unwrap();
+    let deletions = tokio::task::spawn_blocking(move || {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        for _ in 0..5 {
+            other.delete_table(&name).unwrap();
+            while other.fingerprint(&name).unwrap().is_none() {
+                assert!(Instant::now() < deadline, "the table was not restored");
+            }
+        }
+    });
+    deletions.await.unwrap();
+    until(&health, || reached(19)).await;
     // Or only what it holds.
     let flush = |command| {
         let mut batch = Batch::new(table.clone());

@@ -1,1 +1,5 @@
 //! `sampan compose`: runs a Compose project on the cluster. It is only a client.
+
+pub mod diagnostic;
+pub mod load;
+pub mod model;

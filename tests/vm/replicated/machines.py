@@ -57,6 +57,7 @@ class Guest:
 
     NAMES = "ab" if HAS_RAFT else "abc"
     KERNEL_OPTIONS = ""
+    DISABLED_COMPONENTS = "traefik,servicelb"
     # Whether the SSD loses what was not flushed when the power goes. That makes it slower.
     HAS_VOLATILE_CACHE = False
 
@@ -157,8 +158,9 @@ class VolatileGuest(Guest):
 
 
 class Cluster:
-    def __init__(self, binary: str) -> None:
+    def __init__(self, binary: str, disabled_components: str) -> None:
         self.binary = binary
+        self.disabled_components = disabled_components
         self.guests: dict[str, Guest] = {}
         self.repository: subprocess.Popen[bytes] | None = None
         shell("ip link set lo up && ip link add lan address 52:54:00:00:00:01 type bridge && ip addr add 10.0.0.1/24 dev lan && ip link set lan up")
@@ -166,7 +168,7 @@ class Cluster:
 
     def start_server(self) -> None:
         options = f"""server --disable-agent --data-dir={os.getcwd()}/server --write-kubeconfig=kubeconfig --token=replicated
-            --node-name=server --node-ip=10.0.0.1 --disable=traefik,servicelb --default-local-storage-path=/ssd/storage"""
+            --node-name=server --node-ip=10.0.0.1 --disable={self.disabled_components} --default-local-storage-path=/ssd/storage"""
         options += " --cluster-init --raft-profile=slow" if HAS_RAFT else ""
         with open("server.log", "a") as log:
             self.server = subprocess.Popen([self.binary, *options.split()], stdout=log, stderr=log)
@@ -226,7 +228,7 @@ def cluster(binary: str, kind: type[Guest] = Guest) -> Iterator[Cluster]:
     os.chdir(work)
     os.environ.update(KUBECONFIG=f"{work}/kubeconfig", KUBECACHEDIR=f"{work}/cache")
     say(f"logs and disks are in {work}, and stay there after a failure")
-    running = Cluster(binary)
+    running = Cluster(binary, kind.DISABLED_COMPONENTS)
     try:
         running.start_guests(kind, image)
         yield running

@@ -15,6 +15,7 @@ mod churn;
 mod clients;
 mod compat;
 mod components;
+mod compose;
 mod crash;
 mod cron_zone;
 mod custom;

@@ -31,19 +31,29 @@ pub fn add_program(root: &Path, program: &Path) {
 
 /// `add` gets the image's root directory. If it creates `pg/data`, that is a `VOLUME`.
 pub fn write_with(archive: &Path, names: &[&str], add: impl FnOnce(&Path)) {
+    write_configured(archive, names, &[], add);
+}
+
+/// Like [`write_with`], with further `settings` of the image's configuration, such as `Healthcheck`.
+pub fn write_configured(
+    archive: &Path,
+    names: &[&str],
+    settings: &[(&str, serde_json::Value)],
+    add: impl FnOnce(&Path),
+) {
     let scratch = Scratch::new("img");
     let root = scratch.path().join("root");
     fill_root(&root);
     add(&root);
     let layer = scratch.path().join("layer.tar");
     run(Command::new("tar")
-        .args(["--owner=0", "--group=0", "-C"])
+        .args(["--numeric-owner", "-C"])
         .arg(&root)
         .arg("-cf")
         .arg(&layer)
         .arg("."));
     let digest = sha256(&layer);
-    let config = serde_json::json!({
+    let mut config = serde_json::json!({
         "architecture": architecture(),
         "os": "linux",
         "config": {
@@ -55,6 +65,9 @@ pub fn write_with(archive: &Path, names: &[&str], add: impl FnOnce(&Path)) {
         // Archives that are written within one second would else be the same image.
         "history": [{"created_by": "sampan tests", "comment": archive.file_name().unwrap().to_str()}],
     });
+    for (key, value) in settings {
+        config["config"][*key] = value.clone();
+    }
     let text = config.to_string();
     std::fs::write(scratch.path().join("config.json"), &text).unwrap();
     let config_name = format!("{}.json", sha256(&scratch.path().join("config.json")));

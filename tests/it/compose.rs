@@ -1,0 +1,312 @@
+//! `sampan compose` on a real node, from the move out of Docker to `down -v`. Replication is in `tests/vm/replicated`.
+
+mod docker;
+mod project;
+
+use std::os::unix::fs::chown;
+
+use serde_json::{Value, json};
+
+use crate::support::{eventually, output};
+use project::{PASSWORD, Project, WWW, curl, wait_for_response};
+
+const OVERRIDE: &str = "compose.override.yaml";
+
+#[test]
+fn a_project_runs_as_under_docker_and_keeps_its_data() {
+    let project = &Project::new();
+    let registry = project.publish("first");
+
+    an_unsupported_key_is_refused_with_its_line(project);
+    add_guest(project, "hello");
+    a_directory_that_docker_uses_is_refused(project);
+    the_first_up_copies_dockers_volume(project);
+
+    the_job_ran_once_after_the_images_health_check(project);
+    values_stay_text_and_secret(project);
+    containers_have_their_users_devices_and_sysctls(project);
+    networks_isolate(project);
+    ports_are_as_open_as_the_file_says(project);
+    hosts_and_labels_become_routes(project);
+    ps_and_exec_report_what_happened(project);
+
+    up_changes_only_what_changed(project);
+    drop(registry);
+    a_pulled_image_replaces_its_service(project);
+    a_removed_service_goes_and_other_objects_stay(project);
+    a_failure_is_explained_and_a_corrected_file_recovers(project);
+
+    down_keeps_all_data(project);
+    a_backup_restores_every_kind_of_volume(project);
+    down_with_volumes_uses_the_trash(project);
+}
+
+#[track_caller]
+fn assert_has(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "no {part:?} in: {text}");
+    }
+}
+
+/// Adds a stateless service whose image comes from the registry.
+fn add_guest(project: &Project, greeting: &str) {
+    let guest = json!({"image": "registry.test/guest", "restart": "always", "networks": ["front"], "environment": {"GREETING": greeting}});
+    project.write(OVERRIDE, &json!({"services": {"guest": guest}}).to_string());
+}
+
+fn an_unsupported_key_is_refused_with_its_line(project: &Project) {
+    project.write(OVERRIDE, "services:\n  own:\n    build: .\n");
+    assert_has(
+        &project.failure("compose up"),
+        &["compose.override.yaml:3", "build"],
+    );
+    project.server.get("/api/v1/namespaces/shop").unwrap_err();
+}
+
+fn a_directory_that_docker_uses_is_refused(project: &Project) {
+    project.write("data/old", "from docker");
+    let mount = json!({"Type": "bind", "Source": project.path("data"), "RW": true});
+    let containers = json!([{"Names": ["/shop-db-1"], "State": "running", "Mounts": [mount]}]);
+    docker::serve(
+        &project.path("docker.sock"),
+        containers,
+        json!({"Volumes": []}),
+    );
+
+    assert_has(
+        &project.failure("compose up --yes"),
+        &["shop-db-1", "shop/data"],
+    );
+    assert!(project.containers().is_empty());
+}
+
+fn the_first_up_copies_dockers_volume(project: &Project) {
+    project.write("docker/photo", "sunset");
+    chown(project.path("docker/photo"), Some(WWW), None).unwrap();
+    let volume =
+        json!({"Name": "shop_uploads", "Driver": "local", "Mountpoint": project.path("docker")});
+    docker::serve(
+        &project.path("docker.sock"),
+        json!([]),
+        json!({"Volumes": [volume]}),
+    );
+    assert_has(&project.failure("compose up"), &["shop_uploads", "--yes"]);
+
+    let report = project.sampan("compose up -d --yes --host web:8080=shop.test");
+    assert_has(&report, &["https://shop.test", "login@file"]);
+    assert_eq!(
+        project.exec("web", "cat /uploads/photo; echo edited >/uploads/photo"),
+        "sunset"
+    );
+    assert_eq!(project.read("docker/photo"), "sunset");
+}
+
+fn the_job_ran_once_after_the_images_health_check(project: &Project) {
+    let job = project
+        .server
+        .get_json("/apis/batch/v1/namespaces/shop/jobs/migrate")
+        .unwrap();
+    assert_eq!(job["status"]["succeeded"], 1);
+    assert_eq!(job["status"]["failed"], Value::Null);
+    assert_eq!(project.read("data/migrations"), "healthy\n");
+}
+
+fn values_stay_text_and_secret(project: &Project) {
+    assert_eq!(project.exec("web", "echo $PASSWORD"), PASSWORD);
+    assert_has(
+        &project.sampan("compose logs"),
+        &["web", "| $$ $(PASSWORD)\n"],
+    );
+    assert!(!json!(project.list("pods")).to_string().contains("hunter"));
+
+    let manifests = project.sampan("compose convert --node a");
+    assert_has(&manifests, &["kind: StatefulSet"]);
+    assert!(!manifests.contains("hunter"));
+}
+
+fn containers_have_their_users_devices_and_sysctls(project: &Project) {
+    let script = "echo $(hostname) $(id -u):$(id -g) $(stat -c %U /www /www/index.html); test ! -e /var/run/secrets/kubernetes.io";
+    assert_eq!(project.exec("web", script), "counter 33:33 www www");
+
+    // Without permission for the device, the error would be EPERM.
+    let script = "cat /proc/sys/net/core/somaxconn /data/old /dev/stick || true";
+    assert_has(
+        &project.exec("db", script),
+        &["777", "from docker", "No such device or address"],
+    );
+}
+
+fn networks_isolate(project: &Project) {
+    let fetch = |service: &str, url: &str| project.exec(service, &format!("wget -qO- {url}"));
+    let assert_blocked = |service: &str, address: &str| {
+        project.exec(service, &format!("! nc -w 2 {address} -e true"));
+    };
+    assert_eq!(fetch("web", "db:8080 main_db:8080"), "dbdb");
+    assert_eq!(fetch("guest", "web"), "app");
+
+    let db = project
+        .server
+        .get_json("/api/v1/namespaces/shop/pods/db-0")
+        .unwrap();
+    let db = format!("{} 8080", db["status"]["podIP"].as_str().unwrap());
+    let registry = format!("{} 5000", project.laptop.address);
+    project.exec(
+        "web",
+        &format!("nc -w 60 {db} -e true; nc -w 60 {registry} -e true"),
+    );
+    assert_blocked("guest", &db);
+    assert_blocked("db", &registry);
+}
+
+fn ports_are_as_open_as_the_file_says(project: &Project) {
+    let address = &project.node.address;
+    wait_for_response(&project.laptop, &format!("{address}:8081"), "app 200");
+    wait_for_response(&project.node, "127.0.0.1:8081", "app 200");
+    wait_for_response(&project.node, "127.0.0.1:8082", "app 200");
+    curl(&project.laptop, &format!("{address}:8082")).unwrap_err();
+}
+
+fn hosts_and_labels_become_routes(project: &Project) {
+    project.write("ca.crt", &project.sampan("certificate home-ca"));
+    let options = format!(
+        "--cacert {} --connect-to ::{}:",
+        project.path("ca.crt").display(),
+        project.node.address
+    );
+    for (url, ending) in [
+        ("https://shop.test", "app 200"),
+        ("http://open.test", "app 200"),
+        ("http://guarded.test", " 503"),
+    ] {
+        wait_for_response(&project.laptop, &format!("{options} {url}"), ending);
+    }
+}
+
+fn ps_and_exec_report_what_happened(project: &Project) {
+    let summarize = |line: &str| {
+        let row: Value = serde_json::from_str(line).unwrap();
+        ["Service", "State", "Health"]
+            .map(|key| row[key].as_str().unwrap())
+            .join(",")
+    };
+    let rows: Vec<String> = project
+        .sampan("compose ps -a --format json")
+        .lines()
+        .map(summarize)
+        .collect();
+    assert_eq!(
+        rows,
+        [
+            "db,running,healthy",
+            "guest,running,",
+            "migrate,exited,",
+            "web,running,"
+        ]
+    );
+
+    let exited = output(&mut project.command("compose exec -T web sh -c 'exit 7'"));
+    assert_eq!(exited.status.code(), Some(7));
+}
+
+fn up_changes_only_what_changed(project: &Project) {
+    assert_eq!(project.changed_by_up(""), [""; 0]);
+
+    add_guest(project, "welcome");
+    assert_eq!(project.changed_by_up(""), ["guest"]);
+    assert_eq!(
+        project.exec("guest", "echo $GREETING $VERSION"),
+        "welcome first"
+    );
+}
+
+fn a_pulled_image_replaces_its_service(project: &Project) {
+    let _registry = project.publish("second");
+    project.sampan("compose pull guest");
+    assert_eq!(project.changed_by_up(""), ["guest"]);
+    assert_eq!(project.exec("guest", "echo $VERSION"), "second");
+}
+
+fn a_removed_service_goes_and_other_objects_stay(project: &Project) {
+    project
+        .server
+        .apply("{apiVersion: v1, kind: Secret, metadata: {name: mine, namespace: shop}}");
+    std::fs::remove_file(project.path(OVERRIDE)).unwrap();
+    assert_eq!(project.changed_by_up("--remove-orphans"), ["guest"]);
+
+    let left = json!([project.list("secrets"), project.list("services")]).to_string();
+    assert!(
+        left.contains("\"mine\"") && !left.contains("\"guest\""),
+        "{left}"
+    );
+}
+
+fn a_failure_is_explained_and_a_corrected_file_recovers(project: &Project) {
+    project.write(OVERRIDE, "services: {web: {command: [cat, /settings.ini]}}");
+    assert_has(
+        &project.failure("compose up"),
+        &["web", "can't open '/settings.ini'"],
+    );
+
+    std::fs::remove_file(project.path(OVERRIDE)).unwrap();
+    assert_eq!(project.changed_by_up(""), ["web"]);
+    wait_for_response(&project.node, "127.0.0.1:8082", "app 200");
+}
+
+/// Writes to a bind mount, an image's `VOLUME` and a named volume.
+fn write_notes(project: &Project, word: &str) {
+    project.exec("db", &format!("echo {word} | tee /data/note /state/note"));
+    project.exec("web", &format!("echo {word} >/www/note"));
+}
+
+fn assert_notes(project: &Project, word: &str) {
+    assert_eq!(
+        project.exec("db", "cat /data/note /state/note"),
+        format!("{word}\n{word}")
+    );
+    assert_eq!(
+        project.exec("web", "cat /www/note /uploads/photo"),
+        format!("{word}\nedited")
+    );
+    assert_eq!(project.read("data/note").trim(), word);
+}
+
+fn down_keeps_all_data(project: &Project) {
+    write_notes(project, "saved");
+    project.sampan("compose down");
+    assert!(project.containers().is_empty());
+
+    assert_has(&project.sampan("compose up"), &["https://shop.test"]);
+    assert_notes(project, "saved");
+}
+
+fn a_backup_restores_every_kind_of_volume(project: &Project) {
+    let claims = project.list("persistentvolumeclaims");
+    let names = claims
+        .iter()
+        .map(|claim| claim["metadata"]["name"].as_str().unwrap());
+    // Each run of restic is costly, and `site` stands for the named volumes.
+    let names = Vec::from_iter(names.filter(|name| *name != "uploads")).join(" ");
+    project.sampan("backup setup $PWD/repository --max-pause=5m");
+    project.sampan(&format!("volume backup -n shop {names}"));
+
+    write_notes(project, "spoiled");
+    project.sampan(&format!("volume restore -n shop --yes {names}"));
+    project.sampan("compose up");
+    assert_notes(project, "saved");
+}
+
+fn down_with_volumes_uses_the_trash(project: &Project) {
+    project.sampan("compose down -v");
+    eventually("the volumes are in the trash", || {
+        let trash = project.sampan("volume trash -n shop");
+        let has_all = ["site", "uploads", "state"]
+            .iter()
+            .all(|name| trash.contains(name));
+        has_all.then_some(()).ok_or(trash)
+    });
+    assert_eq!(project.read("data/note"), "saved\n");
+    project
+        .server
+        .get("/api/v1/namespaces/shop/secrets/mine")
+        .unwrap();
+}

@@ -429,7 +429,7 @@ impl Trial<'_, '_> {
             && status == 502
         {
             let cause = format!(
-                "{} responds to {url} with 502, and its Pod {} is at a site that this ingress may not reach. {}",
+                "{} responds to {url} with 502, and Pod {} is at a site that this ingress may not reach. {}",
                 self.title(),
                 pod.name(),
                 site.cause

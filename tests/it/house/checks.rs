@@ -89,11 +89,16 @@ fn cluster_is_healthy(house: &House) {
             house.machines[0].try_shell("sampan member list")?,
         )
     });
-    for machine in &house.machines {
-        poll("`sampan status` passes", || {
-            machine.try_shell("sampan status")
-        });
-    }
+    // At the same time, because each server waits seconds for a probe of the shed's app.
+    std::thread::scope(|scope| {
+        for machine in &house.machines {
+            scope.spawn(move || {
+                poll("`sampan status` passes", || {
+                    machine.try_shell("sampan status")
+                })
+            });
+        }
+    });
 }
 
 /// The apps answer, so `sampan why` must find nothing wrong with them.

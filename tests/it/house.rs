@@ -14,6 +14,7 @@ mod laptop;
 mod messages;
 mod setup;
 mod shed;
+mod traffic;
 
 use std::time::Instant;
 

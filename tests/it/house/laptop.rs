@@ -1,12 +1,7 @@
-//! The owner's laptop: a client on the LAN that trusts the home CA, and keeps using the apps during every event.
+//! The owner's laptop: a client on the LAN that trusts the home CA.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, MutexGuard};
-use std::thread::JoinHandle;
-use std::time::Duration;
 
 use serde_json::Value;
 
@@ -21,13 +16,12 @@ pub(super) const INGRESS_HOST: u8 = 200;
 pub(super) const GATEWAY_HOST: u8 = 201;
 /// Its allow-list does not have the laptop.
 pub(super) const GUARDED: &str = "admin.home.test";
-const TRAFFIC_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(super) struct Laptop {
-    namespace: String,
-    home_ca: PathBuf,
-    ingress: String,
+    pub(super) namespace: String,
+    pub(super) home_ca: PathBuf,
+    pub(super) ingress: String,
     gateway: String,
 }
 
@@ -75,56 +69,5 @@ impl Laptop {
             .arg(format!("--net={}", self.namespace))
             .args("curl -fsS --noproxy * --connect-timeout 3 -m 10".split(' '));
         command
-    }
-}
-
-#[derive(Default, Clone)]
-pub(super) struct TrafficRecord {
-    /// The numbers of the commits that the database has acknowledged.
-    pub(super) commits: BTreeSet<u64>,
-    /// How often the guarded route let the laptop in.
-    pub(super) breaches: u32,
-}
-
-/// Commits to the database and requests the guarded route, until it is dropped.
-pub(super) struct Traffic {
-    record: Arc<Mutex<TrafficRecord>>,
-    running: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
-}
-
-impl Traffic {
-    pub(super) fn start(laptop: Laptop) -> Self {
-        let record = Arc::<Mutex<TrafficRecord>>::default();
-        let (shared, (stop, stopped)) = (Arc::clone(&record), mpsc::channel());
-        let thread = std::thread::spawn(move || {
-            let mut number = 0;
-            while stopped.recv_timeout(TRAFFIC_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                number += 1;
-                let response = laptop.get(&format!("db.home.test/cgi-bin/commit?{number}"));
-                if response.as_deref() == Ok("committed\n") {
-                    shared.lock().unwrap().commits.insert(number);
-                }
-                if laptop.get(GUARDED).is_ok() {
-                    shared.lock().unwrap().breaches += 1;
-                }
-            }
-        });
-        Self {
-            record,
-            running: Some((stop, thread)),
-        }
-    }
-
-    pub(super) fn record(&self) -> MutexGuard<'_, TrafficRecord> {
-        self.record.lock().unwrap()
-    }
-}
-
-impl Drop for Traffic {
-    fn drop(&mut self) {
-        if let Some((stop, thread)) = self.running.take() {
-            drop(stop);
-            let _ended = thread.join();
-        }
     }
 }

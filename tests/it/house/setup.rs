@@ -7,8 +7,9 @@ use std::process::Command;
 use rand::rngs::StdRng;
 
 use super::checks::poll;
-use super::laptop::{GATEWAY_HOST, INGRESS_HOST, Laptop, Traffic};
+use super::laptop::{GATEWAY_HOST, INGRESS_HOST, Laptop};
 use super::messages::TOPIC;
+use super::traffic::Traffic;
 use crate::addons::gateway;
 use crate::support::netns::Namespace;
 use crate::support::ntfy::Ntfy;

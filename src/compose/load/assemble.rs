@@ -72,7 +72,8 @@ impl<'a, 'options> Assembler<'a, 'options> {
         expand::document(self.context, self.scope, &mut document)?;
 
         let mut tree = document.derive(Value::Null);
-        for entry in document.items("include") {
+        // Where included files define the same thing, the first wins.
+        for entry in document.items("include").iter().rev() {
             if let Some(included) = self.include(entry)? {
                 self.add(&mut tree, included)?;
             }

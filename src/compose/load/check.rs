@@ -108,6 +108,13 @@ impl<'a> Checker<'a> {
             );
         }
 
+        for name in service
+            .environment
+            .keys()
+            .filter(|name| name.ends_with(' '))
+        {
+            self.fail(&["environment", name], "a variable's name ends in a space");
+        }
         for (index, port) in service.ports.iter().enumerate() {
             let path = ["ports", &index.to_string()];
             if port.published.is_some() && port.published_range().is_none() {

@@ -45,6 +45,12 @@ pub fn scoped_values(context: &mut Context, tree: &mut Node, scope: &Scope) -> R
 pub fn defaults(tree: &mut Node, name: &str) -> Result<()> {
     tree.remove("version");
     tree.set("name", name);
+    for (_, service) in tree.entries_mut("services") {
+        // `dns: ${DNS:-}` means no server.
+        if let Some(servers) = service.items_mut("dns") {
+            servers.retain(|server| server.as_text() != Some(""));
+        }
+    }
     prune(tree, &PROJECT)?;
 
     for (_, service) in tree.entries_mut("services") {
@@ -117,14 +123,15 @@ fn service_defaults(service: &mut Node) {
     if service.text("pull_policy") == Some("if_not_present") {
         service.set("pull_policy", "missing");
     }
-    if let Some(Value::List(hosts)) = service.get_mut("extra_hosts").map(|hosts| &mut hosts.value) {
+    if let Some(scale) = service.get("scale").cloned()
+        && let Some(deploy) = service.get_mut("deploy")
+    {
+        deploy.set_default("replicas", scale.value);
+    }
+    if let Some(hosts) = service.items_mut("extra_hosts") {
         hosts.sort_by(|left, right| left.as_text().cmp(&right.as_text()));
     }
-    for mount in service
-        .get_mut("volumes")
-        .into_iter()
-        .flat_map(Node::children_mut)
-    {
+    for mount in service.items_mut("volumes").into_iter().flatten() {
         if let Some(bind) = mount.get_mut("bind") {
             bind.set_default("create_host_path", true);
         }

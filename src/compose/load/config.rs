@@ -81,7 +81,8 @@ impl Config {
     }
 }
 
-fn render(value: &Value, shape: &Shape) -> Json {
+/// A value as Compose prints it.
+pub fn render(value: &Value, shape: &Shape) -> Json {
     match (value, shape.base()) {
         (Value::Null, _) => Json::Null,
         (Value::Bool(flag), _) => (*flag).into(),

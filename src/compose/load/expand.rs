@@ -33,11 +33,7 @@ pub fn service(context: &mut Context, scope: &Scope, service: &mut Node, name: &
 }
 
 fn resolve_binds(service: &mut Node, scope: &Scope) -> Result<()> {
-    for mount in service
-        .get_mut("volumes")
-        .into_iter()
-        .flat_map(Node::children_mut)
-    {
+    for mount in service.items_mut("volumes").into_iter().flatten() {
         if mount.text("type") == Some("bind") {
             paths::resolve(mount.entry("source"), scope)?;
         }

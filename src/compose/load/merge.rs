@@ -1,10 +1,10 @@
 //! Merges trees in the long syntax, for override files, `extends` and `include`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::node::{MergeTag, Node, Value};
-use super::scalar;
 use super::schema::{Rule, Shape};
+use super::{config, scalar};
 
 /// Merges `later` into `base`. Its tags stay, since they apply both to an extended service and to earlier files.
 pub fn merge(base: &mut Node, later: Node, shape: &Shape) {
@@ -18,7 +18,7 @@ pub fn merge(base: &mut Node, later: Node, shape: &Shape) {
 
     match (&mut base.value, later.value) {
         (_, Value::Null) => {}
-        (Value::List(items), Value::List(more)) => items.extend(more),
+        (Value::List(items), Value::List(more)) => append(items, more, shape),
         (Value::Map(map), Value::Map(more)) => {
             for (key, node) in more {
                 if let Some(existing) = map.get_mut(&key) {
@@ -30,6 +30,16 @@ pub fn merge(base: &mut Node, later: Node, shape: &Shape) {
         }
         (_, value) => *base = Node { value, ..later },
     }
+}
+
+/// Appends the items that are new. A `Set` gets all of them, and `finish` keeps the last of each kind.
+fn append(items: &mut Vec<Node>, mut more: Vec<Node>, shape: &Shape) {
+    if let Shape::List(inner) = shape.base() {
+        let content = |item: &Node| config::render(&item.value, inner).to_string();
+        let present = BTreeSet::from_iter(items.iter().map(content));
+        more.retain(|item| !present.contains(&content(item)));
+    }
+    items.extend(more);
 }
 
 /// Ends a merge: removes the tags, what is reset, and the items that later ones replace.
@@ -68,7 +78,8 @@ fn deduplicate(items: &mut Vec<Node>, keys: &[&str]) {
 
 fn identity(item: &Node, keys: &[&str]) -> Vec<String> {
     if let Some(text) = item.as_text() {
-        return vec![text.to_owned()];
+        let end = text.find(':').filter(|_| !keys.is_empty());
+        return vec![text[..end.unwrap_or(text.len())].to_owned()];
     }
     let value_or_default = |key: &&str| {
         let value = item

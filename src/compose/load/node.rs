@@ -137,6 +137,13 @@ impl Node {
         }
     }
 
+    pub fn items_mut(&mut self, key: &str) -> Option<&mut Vec<Node>> {
+        match &mut self.get_mut(key)?.value {
+            Value::List(items) => Some(items),
+            _ => None,
+        }
+    }
+
     /// The entries of the mapping at `key`.
     pub fn entries<'a>(
         &'a self,

@@ -22,6 +22,7 @@ pub enum Shape {
     /// A list that later files append to.
     List(&'static Shape),
     /// A list in which an item replaces an earlier one with the same values of these keys, or an equal string.
+    /// With keys, strings are compared up to their first colon.
     Set(&'static Shape, &'static [&'static str]),
     /// A mapping whose keys the user chooses.
     Named(&'static Shape),
@@ -136,7 +137,8 @@ pub static SERVICE: Shape = Object(&[
     ("cap_add cap_drop group_add security_opt", STRINGS),
     ("device_cgroup_rules profiles volumes_from", STRINGS),
     ("dns_opt expose external_links links", STRINGS),
-    ("dns dns_search tmpfs", STRING_OR_LIST),
+    ("dns dns_search", STRING_OR_LIST),
+    ("tmpfs", Short(short::list, &Set(&Text, &["target"]))),
     ("annotations labels sysctls storage_opt", PAIRS),
     ("command entrypoint", COMMAND),
     ("environment", VARIABLES),

@@ -43,6 +43,10 @@ pub fn apply_profiles(
                 .map(str::to_owned),
         );
     }
+    if active.is_empty() {
+        // Files use the empty profile for a service that runs unless a profile is chosen.
+        active.insert(String::new());
+    }
     for name in &options.services {
         let service = tree.get("services").and_then(|services| services.get(name));
         let service = service.ok_or_else(|| Diagnostic::new(format!("no such service: {name}")))?;

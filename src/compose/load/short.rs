@@ -175,6 +175,9 @@ pub fn ports(node: &mut Node, context: &mut Context) -> Result<()> {
                 port.set_default("mode", "ingress");
                 port.set_default("protocol", "tcp");
             }
+            if let Some(protocol) = port.text("protocol") {
+                port.set("protocol", protocol.to_ascii_lowercase());
+            }
             context.charge(port.size(), &port.location)?;
             items.push(port);
         }
@@ -184,7 +187,7 @@ pub fn ports(node: &mut Node, context: &mut Context) -> Result<()> {
 
 fn parse_ports(item: &Node, text: &str) -> Option<Vec<Node>> {
     let mut parts = text.rsplitn(3, ':');
-    let container = parts.next()?;
+    let container = parts.next()?.trim_end_matches('/');
     let host = parts.next().unwrap_or_default();
     let address = parts.next().unwrap_or_default().trim_matches(['[', ']']);
     if !address.is_empty() {

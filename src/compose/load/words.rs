@@ -45,14 +45,9 @@ pub fn split(command: &str) -> Option<Words> {
                 word.as_mut().filter(|word| word.ends_with('$'))?.push('(');
             }
             (None, ')') => return None,
-            (None, '#') if word.is_none() => {
-                characters.find(|character| *character == '\n');
-            }
             (None, ';' | '&' | '|' | '<' | '>') => {
                 // The descriptor in `2>` is a part of the operator.
-                word.take_if(|word| {
-                    character == '>' && word.starts_with(|first: char| first.is_ascii_digit())
-                });
+                word.take_if(|word| character == '>' && word.parse::<u64>().is_ok());
                 words.cut_at = Some(character);
                 break;
             }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use sampan_yaml::redact;
-use serde_saphyr::granit_parser::{Event, Options, Parser, ScalarStyle, StrInput, Tag};
+use serde_saphyr::granit_parser::{ErrorKind, Event, Options, Parser, ScalarStyle, StrInput, Tag};
 
 use super::context::{Context, check_depth};
 use super::node::{Map, MergeTag, NODE_BYTES, Node, Value};
@@ -12,13 +12,11 @@ use crate::diagnostic::{Diagnostic, Location};
 
 /// Parses the documents of a file, except the empty ones.
 pub fn parse(context: &mut Context, text: &str, start: Location) -> Result<Vec<Node>> {
-    let mut options = Options::default();
-    options.emit_comments = false;
-    options.block_scalar_eof_without_line_feed = true;
+    let text = &repair(context, text, &start)?;
     let mut reader = TreeReader {
         context,
         text,
-        parser: Parser::new_from_str_with_options(text, options),
+        parser: parser(text),
         location: start,
         anchors: BTreeMap::new(),
     };
@@ -33,6 +31,36 @@ pub fn parse(context: &mut Context, text: &str, start: Location) -> Result<Vec<N
         }
     }
     Ok(documents)
+}
+
+fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
+    let mut options = Options::default();
+    options.emit_comments = false;
+    options.block_scalar_eof_without_line_feed = true;
+    Parser::new_from_str_with_options(text, options)
+}
+
+/// Rewrites two things that YAML forbids and Compose accepts: `"value"#comment`, and a bare dash in `[-O, -]`.
+fn repair(context: &mut Context, text: &str, start: &Location) -> Result<String> {
+    let mut text = text.to_owned();
+    loop {
+        let Some(error) = parser(&text).find_map(Result::err) else {
+            return Ok(text);
+        };
+        match (
+            error.kind(),
+            text.char_indices().nth(error.marker().index()),
+        ) {
+            (ErrorKind::CommentNotSeparated, Some((offset, '#'))) => text.insert(offset, ' '),
+            (ErrorKind::PlainScalarStartsWithDashFlowIndicator, Some((offset, '-')))
+                if text[..offset].trim_end().ends_with(['[', ',']) =>
+            {
+                text.replace_range(offset..=offset, "'-'")
+            }
+            _ => return Ok(text),
+        }
+        context.charge(text.len(), start)?;
+    }
 }
 
 struct TreeReader<'a, 'options> {

@@ -22,6 +22,8 @@ mod scalar;
 mod schema;
 mod select;
 mod short;
+#[cfg(test)]
+mod tests;
 mod words;
 mod yaml;
 

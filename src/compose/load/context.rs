@@ -16,7 +16,7 @@ pub const MAX_DEPTH: usize = 32;
 /// The largest project, with all that aliases, variables, port ranges, `extends` and `include` multiply.
 const MAX_PROJECT_BYTES: usize = 32 << 20;
 /// The most errors that are reported at once.
-const MAX_ERRORS: usize = 100;
+pub const MAX_ERRORS: usize = 100;
 
 /// The file name that stands for standard input.
 pub const STDIN: &str = "-";

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use sampan_yaml::redact;
 use serde_saphyr::granit_parser::{ErrorKind, Event, Options, Parser, ScalarStyle, StrInput, Tag};
 
-use super::context::{Context, check_depth};
+use super::context::{Context, MAX_ERRORS, check_depth};
 use super::node::{Map, MergeTag, NODE_BYTES, Node, Value};
 use super::{Result, scalar};
 use crate::diagnostic::{Diagnostic, Location};
 
 /// Parses the documents of a file, except the empty ones.
 pub fn parse(context: &mut Context, text: &str, start: Location) -> Result<Vec<Node>> {
+    warn_of_no_break_spaces(context, text, &start);
     let text = &repair(context, text, &start)?;
     let mut reader = TreeReader {
         context,
@@ -31,6 +32,22 @@ pub fn parse(context: &mut Context, text: &str, start: Location) -> Result<Vec<N
         }
     }
     Ok(documents)
+}
+
+/// Text that is copied from a web page may have these in place of spaces, and nobody can see why it is misread.
+fn warn_of_no_break_spaces(context: &mut Context, text: &str, start: &Location) {
+    let lines = (1..).zip(text.lines()).filter(|(_, content)| {
+        let content = content.trim_start_matches([' ', '-']);
+        !content.starts_with('#') && (content.starts_with('\u{a0}') || content.contains(":\u{a0}"))
+    });
+    for (line, _) in lines.take(MAX_ERRORS) {
+        let location = Location {
+            line,
+            ..start.clone()
+        };
+        let message = "this line has a no-break space (U+00A0), which is not a space in YAML";
+        context.warnings.insert(Diagnostic::at(&location, message));
+    }
 }
 
 fn parser(text: &str) -> Parser<'_, StrInput<'_>> {

@@ -49,6 +49,13 @@ fn errors_name_the_cause_and_quote_no_value() {
 }
 
 #[test]
+fn a_no_break_space_is_named() {
+    for file in ["name:\u{a0}a", "services:\n\u{a0} web:\n\u{a0}   image: a"] {
+        assert_refused(file, "no-break space");
+    }
+}
+
+#[test]
 fn errors_are_reported_together_in_the_order_of_lines() {
     assert_refused(
         "services:\n  web:\n    tty: 3\n    cpus: a",

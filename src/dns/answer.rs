@@ -8,6 +8,7 @@ use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use sampan_client::ObjectKey;
 
+use crate::aliases;
 use crate::name::{ClusterName, below, reverse_address, subject};
 use crate::records::{Endpoint, Port, Records, Service, ServiceKind};
 
@@ -78,7 +79,13 @@ pub fn answer(query: &Query, records: &Records) -> Answer {
         return Answer::Forward;
     }
     if let Some(labels) = below(&records.domain, &query.name) {
-        return Answer::Reply(reply(query, &subject(&labels), records));
+        let regular = reply(query, &subject(&labels), records);
+        if regular.code == ResponseCode::NXDomain
+            && let Some(found) = aliases::resolve(&labels, records)
+        {
+            return Answer::Reply(addresses(query, &found, records));
+        }
+        return Answer::Reply(regular);
     }
     match reverse_address(&query.name) {
         Some(address) if query.query_type == RecordType::PTR => reverse(query, address, records),

@@ -7,6 +7,7 @@
 //! reports, and [`publish`] makes this server an endpoint of the `kube-dns` Service. Names follow
 //! the Kubernetes DNS specification 1.1.0, and replies match CoreDNS's.
 
+mod aliases;
 pub mod answer;
 pub mod cache;
 pub mod config;
@@ -21,6 +22,8 @@ pub mod publish;
 mod recent;
 pub mod records;
 pub mod server;
+
+pub use aliases::{ALIASES_ANNOTATION, is_valid_alias};
 
 use std::net::SocketAddr;
 use std::sync::Arc;

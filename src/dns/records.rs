@@ -13,6 +13,7 @@ use sampan_client::{Change, Informers, Lister, ObjectKey};
 use sampan_util::Shutdown;
 use sampan_util::memory::Shrink as _;
 
+use crate::aliases::Aliases;
 use crate::config::Config;
 use crate::name::address_label;
 
@@ -81,6 +82,7 @@ pub struct Records {
     pub node_names: Config,
     /// Counts changes.
     pub generation: u64,
+    pub(crate) aliases: Aliases,
     namespaces: HashSet<String>,
     services: HashMap<ObjectKey, Service>,
     /// By Service, then by the slice's name.
@@ -105,6 +107,7 @@ impl Records {
             config: Arc::default(),
             node_names: Config::default(),
             generation: 0,
+            aliases: Aliases::default(),
             namespaces: HashSet::new(),
             services: HashMap::new(),
             slices: HashMap::new(),
@@ -161,6 +164,7 @@ impl Records {
     pub fn set_service(&mut self, service: &v1::Service) {
         let key = ObjectKey::of(&service.metadata);
         self.remove_service(&key);
+        self.aliases.add(&key, service);
         let service = read_service(service);
         if let ServiceKind::Cluster(addresses) = &service.kind {
             for address in addresses {
@@ -171,6 +175,7 @@ impl Records {
     }
 
     pub fn remove_service(&mut self, key: &ObjectKey) {
+        self.aliases.remove(key);
         self.services.shrink_if_sparse();
         let Some(Service {
             kind: ServiceKind::Cluster(addresses),

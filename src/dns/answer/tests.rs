@@ -308,3 +308,71 @@ fn changes_leave_nothing_behind() {
         ["no name"]
     );
 }
+
+fn set_aliases(records: &mut Records, name: &str, cluster_ip: &str, aliases: &str) {
+    let mut service = service("shop", name, json!({"clusterIP": cluster_ip}));
+    service.metadata.annotations =
+        Some([(crate::ALIASES_ANNOTATION.into(), aliases.into())].into());
+    records.set_service(&service);
+}
+
+fn ask_in_shop(records: &Records, name: &str) -> Vec<String> {
+    ask(records, &format!("{name}.shop.svc.cluster.local."), A)
+}
+
+#[test]
+fn an_alias_has_the_addresses_of_its_services_in_their_namespace() {
+    let mut records = records();
+    set_aliases(
+        &mut records,
+        "portless",
+        "None",
+        "My_DB, a.b.Example.test,not valid,both",
+    );
+    set_aliases(&mut records, "cache", "10.43.1.9", "both");
+    for name in ["my_db", "MY_db", "a.b.example.test"] {
+        assert_eq!(ask_in_shop(&records, name), ["ok", "A 10.42.0.9"], "{name}");
+    }
+    assert_eq!(
+        ask_in_shop(&records, "both"),
+        ["ok", "A 10.42.0.9", "A 10.43.1.9"]
+    );
+    assert_eq!(
+        ask(&records, "my_db.shop.svc.cluster.local.", AAAA),
+        ["no data"]
+    );
+    for name in [
+        "my_db.default.svc",
+        "my_db.shop.pod",
+        "example.test.shop.svc",
+    ] {
+        assert_eq!(
+            ask(&records, &format!("{name}.cluster.local."), A),
+            ["no name"]
+        );
+    }
+    assert_eq!(ask(&records, "a.b.example.test.", A), ["forward"]);
+
+    set_aliases(&mut records, "portless", "None", "");
+    assert_eq!(ask_in_shop(&records, "both"), ["ok", "A 10.43.1.9"]);
+    records.remove_service(&ObjectKey::new("shop", "cache"));
+    assert_eq!(ask_in_shop(&records, "both"), ["no name"]);
+}
+
+#[test]
+fn an_alias_never_shadows_a_service() {
+    for name in [
+        "web",
+        "empty",
+        "db-0.db",
+        "db-0.db.shop",
+        "kubernetes.default",
+        "kubernetes.default.svc",
+        "kubernetes.default.svc.cluster.local",
+    ] {
+        let mut records = records();
+        let before = ask_in_shop(&records, name);
+        set_aliases(&mut records, "cache", "10.43.1.9", name);
+        assert_eq!(ask_in_shop(&records, name), before, "{name}");
+    }
+}

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{Pod, Toleration, Volume};
+use k8s_openapi::api::core::v1::{Container, Pod, Toleration, Volume};
 use sampan_kubelet::images::protocol::{CachedImage, ImageVersion};
 use sampan_kubelet::pod;
 use sampan_scheduler::Configuration;
@@ -17,6 +17,7 @@ use crate::workload::{controller_of, images, node_of};
 
 /// What admission gives a Pod, and what it gave a stateless one up to version 0.2.
 const DEFAULT_TOLERATION_SECONDS: [i64; 2] = [300, 20];
+const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
 /// Whether a copy of the Pod could miss or damage nothing, while the Pod itself may still be running.
 pub(crate) fn is_stateless_replica(pod: &Pod) -> bool {
@@ -28,6 +29,7 @@ pub(crate) fn is_stateless_replica(pod: &Pod) -> bool {
             || volume.image.is_some()
             || volume.projected.is_some()
             || volume.secret.is_some()
+            || is_time_zone(pod, volume)
     };
     controller_of(&pod.metadata)
         .is_some_and(|owner| owner.kind == "ReplicaSet" && owner.api_version == "apps/v1")
@@ -35,6 +37,19 @@ pub(crate) fn is_stateless_replica(pod: &Pod) -> bool {
         && spec.resource_claims.as_ref().is_none_or(Vec::is_empty)
         && !pod::is_being_deleted(pod)
         && !pod::is_terminal_phase(pod::phase(pod))
+}
+
+/// Whether the volume only lets the Pod read its node's time zone.
+fn is_time_zone(pod: &Pod, volume: &Volume) -> bool {
+    let only_reads = |container: &Container| {
+        let mut mounts = container.volume_mounts.iter().flatten();
+        mounts.all(|mount| mount.name != volume.name || mount.read_only == Some(true))
+    };
+    volume
+        .host_path
+        .as_ref()
+        .is_some_and(|source| TIME_ZONE_FILES.contains(&source.path.as_str()))
+        && pod::containers(pod).all(|(_, container)| only_reads(&container))
 }
 
 /// The claims of a Pod that a controller would replace.
@@ -251,6 +266,26 @@ mod tests {
     }
 
     #[test]
+    fn reading_the_time_zone_is_no_state() {
+        for (path, read_only, expected) in [
+            ("/etc/localtime", true, true),
+            ("/etc/timezone", true, true),
+            ("/etc/localtime", false, false),
+            ("/etc", true, false),
+        ] {
+            let spec = json!({
+                "volumes": [{"name": "v", "hostPath": {"path": path}}],
+                "initContainers": [{"volumeMounts": [{"name": "v", "readOnly": read_only}]}],
+            });
+            assert_eq!(
+                is_stateless_replica(&replica("p", spec)),
+                expected,
+                "{path}"
+            );
+        }
+    }
+
+    #[test]
     fn what_an_owner_has_chosen_wins() {
         let tolerating =
             |seconds| json!({"tolerations": [{"key": UNREACHABLE, "tolerationSeconds": seconds}]});
@@ -305,6 +340,10 @@ mod tests {
         let manifest = json!({"descriptor": blob, "config": blob, "layers": [], "diffIds": []});
         let import = json!({"image": "r.test/own:1", "architectures": {"arm64": {"node": "live", "manifest": manifest}}});
 
+        let dead = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["dead"]}]});
+        let prefers_dead = json!({"affinity": {"nodeAffinity": {
+            "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": dead}]}}});
+
         let lacking = || Placement::NeedsImages(vec!["live".into()]);
         for (uid, image, spec, expected) in [
             (
@@ -322,7 +361,7 @@ mod tests {
             ("newer", "app:2", json!({}), lacking()),
             ("stranger", "private:1", json!({}), lacking()),
             ("imported", "own:1", json!({}), Placement::On("live".into())),
-            ("first", "app:1", json!({}), Placement::On("live".into())),
+            ("first", "app:1", prefers_dead, Placement::On("live".into())),
             ("second", "app:1", json!({}), Placement::Nowhere),
         ] {
             let image = RequiredImage {

@@ -13,6 +13,7 @@ mod generated;
 
 mod clients;
 mod connect;
+mod content;
 mod error;
 pub mod import;
 pub mod metrics;

@@ -14,9 +14,10 @@ use sampan_client::site::{self, Relation};
 use sampan_client::{Client, Error, ListParams, nodes};
 use sampan_cri::import::reference::canonical;
 use sampan_cri::import::{Image, oci};
+use sampan_kubelet::images::inspect::{ConfigBlob, ImageDetails};
 use sampan_kubelet::images::protocol::{
-    BROKER_PATH, CachedImage, ImageQuery, OFFER_PATH, Offer, QuerySubject, Resolution, SitePeer,
-    SitePeers, TICKET_PATH, TicketRequest, TicketResponse, is_digest_of,
+    self, BROKER_PATH, CachedImage, ImageQuery, OFFER_PATH, Offer, QuerySubject, Resolution,
+    SitePeer, SitePeers, TICKET_PATH, TicketRequest, TicketResponse, is_digest_of,
 };
 use sampan_kubelet::pod;
 use sampan_net::{Body, WriteDeadline, full};
@@ -58,14 +59,12 @@ impl ImageBroker {
 
     /// `node` is the authenticated caller.
     pub async fn respond(&self, node: &str, query: ImageQuery) -> Result<Body, Error> {
+        let (pod, mut record) = if matches!(query.subject, QuerySubject::ImportDetails) {
+            Default::default()
+        } else {
+            self.authorize(node, &query).await?
+        };
         let (client, image) = (&self.client, query.image);
-        let pod: Pod = find(client, Some(&query.namespace), &query.pod)
-            .await?
-            .ok_or_else(forbidden)?;
-        let mut record = workload::record(client, &pod).await?;
-        if !may_fetch(node, &pod, &record, &image) {
-            return Err(forbidden());
-        }
 
         let mut imports = workload::import_of(client, &image).await?.architectures;
         let imported_architectures = Vec::from_iter(imports.keys().cloned());
@@ -86,6 +85,7 @@ impl ImageBroker {
                     last_run
                 })
             }
+            QuerySubject::ImportDetails => json!(self.details(import).await?),
             QuerySubject::Offers => {
                 json!(self.offers(node, &Admitted { pod, image, import }).await?)
             }
@@ -109,6 +109,39 @@ impl ImageBroker {
             }
         };
         Ok(full(response.to_string()))
+    }
+
+    /// The query's Pod and its record, if the node may fetch the image for it.
+    async fn authorize(
+        &self,
+        node: &str,
+        query: &ImageQuery,
+    ) -> Result<(Pod, WorkloadImage), Error> {
+        let pod: Pod = find(&self.client, Some(&query.namespace), &query.pod)
+            .await?
+            .ok_or_else(forbidden)?;
+        let record = workload::record(&self.client, &pod).await?;
+        if !may_fetch(node, &pod, &record, &query.image) {
+            return Err(forbidden());
+        }
+        Ok((pod, record))
+    }
+
+    /// What any node may know of an import: neither its files nor its environment.
+    async fn details(
+        &self,
+        import: Option<ImportedContent>,
+    ) -> Result<Option<ImageDetails>, Error> {
+        let Some(import) = import else {
+            return Ok(None);
+        };
+        let id = &import.manifest.config.digest;
+        if !oci::is_digest(id) {
+            return Err(forbidden());
+        }
+        let blob = self.kubelets.blob(&import.node, id, 0).await?;
+        let config: ConfigBlob = protocol::decode(blob).await?;
+        Ok(Some(config.into_details(id)))
     }
 
     /// The nodes whose blobs this server can relay. No agent uploads through its uplink.

@@ -3,9 +3,11 @@
 mod credentials;
 mod download;
 mod fallback;
+pub mod inspect;
 mod name;
 pub mod protocol;
 pub mod pull_records;
+mod requested;
 pub mod sharing;
 mod site;
 pub mod volumes;
@@ -24,13 +26,14 @@ use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod, Secret};
 use protocol::Resolution;
 use pull_records::PullRecords;
+use requested::RequestedPulls;
 use sampan_client::recorder::reference_to;
 use sampan_client::{Client, Recorder};
 use sampan_cri::import::Transfer;
 use sampan_cri::runtime::v1::{
     AuthConfig, ImageSpec, ImageStatusRequest, PodSandboxConfig, PullImageRequest,
 };
-use sampan_cri::{Channel, Images, Runtime};
+use sampan_cri::{Channel, Containerd, Images, Runtime};
 use sampan_reasons::kubelet::{PULL_FAILED, USING_CACHED_IMAGE};
 use sampan_util::task;
 use sharing::{Sharing, TransferLocks};
@@ -74,6 +77,8 @@ pub struct Puller {
     slots: Arc<Semaphore>,
     settings: Arc<Settings>,
     runtime: Runtime,
+    containerd: Containerd,
+    requested: RequestedPulls,
     sharing: Option<Sharing>,
     transfers: Arc<TransferLocks>,
     downloads: Arc<Downloads>,
@@ -94,6 +99,8 @@ impl Puller {
     ) -> Self {
         Self {
             images: Images::new(channel.clone()),
+            containerd: Containerd::new(channel.clone()),
+            requested: RequestedPulls::default(),
             runtime: Runtime::new(channel),
             client,
             recorder,
@@ -460,6 +467,22 @@ impl Puller {
             id: reference,
             user: user.unwrap_or_default(),
         })
+    }
+
+    /// Pulls without events, records who may use the image, and returns its ID.
+    async fn pull_without_pod(
+        &self,
+        image: &str,
+        logins: &[Login],
+        download: Option<&Download>,
+    ) -> Result<String, sampan_cri::Error> {
+        let before = self.inspect(image).await?;
+        let sandbox = PodSandboxConfig::default();
+        let (id, login) = self
+            .pull_resuming(image, logins, &sandbox, download)
+            .await?;
+        self.record_pull(&id, before, login).await;
+        Ok(id)
     }
 
     /// Pulls again after a network error, for as long as the pull gains data.

@@ -34,7 +34,7 @@ pub const STANDBY_PATH: &str = "/images/standby";
 /// In a server's agent directory: the blobs of `sampan image import`, named by their digests.
 pub const IMPORTS_DIRECTORY: &str = "image-imports.v1";
 
-const MAX_MESSAGE_BYTES: usize = 4 << 20;
+pub(super) const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
 /// Sends a query to a server, as this node.
 pub type Broker = Arc<dyn Fn(ImageQuery) -> BoxFuture<'static, Result<Body, Error>> + Send + Sync>;
@@ -65,6 +65,8 @@ pub enum QuerySubject {
     },
     /// Returns [`SitePeers`].
     SitePeers,
+    /// Returns the [`ImageDetails`](super::inspect::ImageDetails) of an import, or null. Only this needs no Pod.
+    ImportDetails,
 }
 
 impl ImageQuery {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use sampan_cri::import::{self, Image, Importer, oci, reference};
-use sampan_cri::runtime::v1::{self as cri, ListImagesRequest, PodSandboxConfig};
+use sampan_cri::runtime::v1::{self as cri, ListImagesRequest};
 use sampan_util::task;
 use serde::de::DeserializeOwned;
 use tokio::sync::OwnedMutexGuard;
@@ -67,7 +67,7 @@ pub enum SharingError {
 
 impl SharingError {
     /// Whether the link or a machine has failed, as opposed to a refusal or a fault of this node.
-    fn is_outage(&self) -> bool {
+    pub(super) fn is_outage(&self) -> bool {
         match self {
             Self::Timeout | Self::Interrupted => true,
             Self::Server(error) => error.status().is_none_or(|status| status.code >= 500),
@@ -150,7 +150,7 @@ impl Puller {
         response.ok()
     }
 
-    fn is_import(&self, local: &LocalImage, image: &str) -> bool {
+    pub(super) fn is_import(&self, local: &LocalImage, image: &str) -> bool {
         self.records
             .get(&local.id)
             .is_some_and(|record| record.imported_as.contains(&reference::canonical(image)))
@@ -402,12 +402,8 @@ impl Puller {
         let image = &request.version.name;
         let mut logins = credentials::for_image(&request.secrets, image);
         logins.extend(self.node_logins(image));
-        let before = self.inspect(image).await?;
-        let sandbox = PodSandboxConfig::default();
-        let (id, login) = self
-            .pull_resuming(image, &logins, &sandbox, Some(download))
+        self.pull_without_pod(image, &logins, Some(download))
             .await?;
-        self.record_pull(&id, before, login).await;
         download.transfer.finish().await;
         Ok(())
     }

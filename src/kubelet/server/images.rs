@@ -1,4 +1,4 @@
-//! The routes of image sharing. Servers call them; other nodes lack the permission `nodes/proxy`, and need a ticket.
+//! The image routes. Servers and `sampan compose` call them; other nodes lack the permission `nodes/proxy`, and need a ticket.
 
 use std::io::SeekFrom;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use super::route::{Shared, not_found};
 use super::{HandlerResult, HttpError, ServerContext, json};
 use crate::images::Puller;
 
+const MAX_PULL_REQUEST_BYTES: usize = 4096;
 const READ_BYTES: usize = 256 << 10;
 const PEER_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -36,6 +37,15 @@ pub(super) async fn inventory(State(context): Shared) -> HandlerResult {
 pub(super) async fn offer(State(context): Shared, body: Bytes) -> HandlerResult {
     let offer = puller(&context)?.offer(&parse::<String>(&body)?).await;
     Ok(json(&serde_json::json!(offer)))
+}
+
+pub(super) async fn pull(State(context): Shared, body: Bytes) -> HandlerResult {
+    if body.len() > MAX_PULL_REQUEST_BYTES {
+        let message = format!("the request is larger than {MAX_PULL_REQUEST_BYTES} bytes");
+        return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, message));
+    }
+    let response = puller(&context)?.pull_on_request(parse(&body)?).await;
+    Ok(json(&serde_json::json!(response)))
 }
 
 pub(super) async fn ticket(State(context): Shared, body: Bytes) -> HandlerResult {

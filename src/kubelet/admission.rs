@@ -16,8 +16,8 @@ pub struct NodeSnapshot<'a> {
     pub node: Option<&'a Node>,
     pub allocatable: &'a Amounts,
     pub pods: &'a [&'a Pod],
-    /// Sysctls allowed in addition to the safe ones.
-    pub unsafe_sysctls: &'a [String],
+    /// Sysctls allowed in addition to the safe ones, if the administrator has listed them.
+    pub unsafe_sysctls: Option<&'a [String]>,
 }
 
 /// Returns the reason to reject the pod, if any.
@@ -61,17 +61,21 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
-fn unsafe_sysctl(pod: &Pod, allowed: &[String]) -> Option<Verdict> {
+fn unsafe_sysctl(pod: &Pod, allowed: Option<&[String]>) -> Option<Verdict> {
     let context = pod::spec(pod).security_context.as_ref()?;
     let names = context.sysctls.iter().flatten();
     let mut names = names.map(|s| s.name.replace('/', "."));
     let is_allowed = |name: &str| {
         SAFE_SYSCTLS.contains(&name)
             || TCP_SEND_SYSCTLS.contains(&name)
-            || allowed.iter().any(|a| match a.strip_suffix('*') {
-                Some(prefix) => name.starts_with(prefix),
-                None => a == name,
-            })
+            || (allowed.is_none() && crate::docker::allows_sysctl(pod, name))
+            || allowed
+                .unwrap_or_default()
+                .iter()
+                .any(|a| match a.strip_suffix('*') {
+                    Some(prefix) => name.starts_with(prefix),
+                    None => a == name,
+                })
     };
     let forbidden = names.find(|name| !is_allowed(name))?;
     Some(refused(
@@ -274,7 +278,7 @@ mod tests {
             node: Some(&node),
             allocatable: &allocatable,
             pods: others,
-            unsafe_sysctls: &[],
+            unsafe_sysctls: None,
         };
         admit(pod, &room).map(|v| (v.reason, v.message))
     }
@@ -324,7 +328,7 @@ mod tests {
                 node: Some(&node),
                 allocatable: &amounts([("pods", "9".to_owned())]),
                 pods: others,
-                unsafe_sysctls: &[],
+                unsafe_sysctls: None,
             };
             admit(&pod, &room).map(|v| v.reason)
         };
@@ -376,5 +380,38 @@ mod tests {
             (reason("linux"), reason("windows").as_deref()),
             (None, Some("PodOSNotSupported"))
         );
+    }
+
+    #[test]
+    fn the_annotation_allows_namespaced_sysctls_unless_the_node_has_a_list() {
+        let list = ["net.core.*".to_owned()];
+        for (name, flag, annotation, allowed, expected) in [
+            ("net/ipv4/ip_forward", "hostIPC", "true", None, true),
+            ("kernel.shmmax", "hostNetwork", "true", None, true),
+            ("net.ipv4.ip_forward", "hostIPC", "false", None, false),
+            ("net.ipv4.ip_forward", "hostNetwork", "true", None, false),
+            ("kernel.shmmax", "hostIPC", "true", None, false),
+            ("vm.max_map_count", "hostPID", "true", None, false),
+            (
+                "net.ipv4.ip_forward",
+                "hostIPC",
+                "true",
+                Some(&list[..]),
+                false,
+            ),
+            ("net.ipv4.ip_forward", "hostIPC", "true", Some(&[]), false),
+        ] {
+            let sysctls = json!([{"name": name, "value": "1"}]);
+            let mut pod = pod_of(
+                json!({flag: true, "containers": [], "securityContext": {"sysctls": sysctls}}),
+            );
+            pod.metadata.annotations =
+                Some([(crate::docker::SYSCTLS.into(), annotation.into())].into());
+            assert_eq!(
+                unsafe_sysctl(&pod, allowed).is_none(),
+                expected,
+                "{name} {flag} {allowed:?}"
+            );
+        }
     }
 }

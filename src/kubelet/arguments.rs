@@ -47,7 +47,7 @@ pub const ARGUMENTS: &[KubeletArgument] = &[
         default: None,
         meaning: "Unsafe sysctls that Pods may set, comma-separated; `net.*` matches a prefix",
         apply: |s, v| {
-            s.unsafe_sysctls.extend(words(v));
+            s.unsafe_sysctls.get_or_insert_default().extend(words(v));
             Ok(())
         },
     },
@@ -683,7 +683,10 @@ mod tests {
         assert_eq!(settings.max_pods, 20);
         assert_eq!(settings.log_max_bytes, 65_536);
         assert_eq!(settings.reserved["cpu"].0, "1100m");
-        assert_eq!(settings.unsafe_sysctls, ["net.*", "kernel.msgmax"]);
+        assert_eq!(
+            settings.unsafe_sysctls.clone().unwrap_or_default(),
+            ["net.*", "kernel.msgmax"]
+        );
         assert_eq!(settings.status_update_interval, Duration::from_secs(90));
         assert_eq!(settings.taints[1].effect, "NoExecute");
         assert_eq!(settings.parallel_pulls, 1);

@@ -22,6 +22,7 @@
 //! - a volume type: a variant of [`volumes::VolumeSetup`] and a branch in `volumes/resolve.rs`
 //! - CSI drivers, DRA drivers and device plugins: `plugins/`
 //! - container configuration: `config/` and `start.rs`
+//! - what `sampan compose` requests by annotation: `docker/`
 //!
 //! [`runtime`] supervises containerd, [`cgroup`] and [`machine`] deal with the kernel, and
 //! [`server`] listens on port 10250 and accesses pods only through [`lookup`].
@@ -35,6 +36,7 @@ pub mod config;
 pub mod context;
 pub mod dirs;
 pub mod disk_usage;
+pub mod docker;
 pub mod env;
 pub mod env_file;
 pub mod events;

@@ -375,7 +375,7 @@ impl Manager {
             node: node.as_deref(),
             allocatable: &self.context.downward_api.allocatable,
             pods: &others,
-            unsafe_sysctls: &self.context.settings.unsafe_sysctls,
+            unsafe_sysctls: self.context.settings.unsafe_sysctls.as_deref(),
         };
         let pressure = *self.context.pressure.borrow();
         crate::eviction::rank::refusal(pod, pressure).or_else(|| admission::admit(pod, &room))

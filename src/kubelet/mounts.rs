@@ -79,6 +79,16 @@ pub fn wants_recursive_read_only(mount: &VolumeMount) -> bool {
     )
 }
 
+/// The mount's `subPath` or expanded `subPathExpr`; empty for the whole volume.
+pub(crate) fn sub_path(mount: &VolumeMount, environment: &Environment) -> Result<String, String> {
+    let sub = match mount.sub_path_expr.as_deref().filter(|e| !e.is_empty()) {
+        Some(text) => expand_strict(text, |name| environment.get(name))?,
+        None => mount.sub_path.clone().unwrap_or_default(),
+    };
+    subpath::validate(&sub)?;
+    Ok(sub)
+}
+
 fn volume_mount(
     inputs: &MountInputs<'_>,
     index: usize,
@@ -94,13 +104,9 @@ fn volume_mount(
             "volume {name} has volumeMode Block, but is specified in volumeMounts"
         ));
     }
-    let sub = match mount.sub_path_expr.as_deref().filter(|e| !e.is_empty()) {
-        Some(text) => expand_strict(text, |name| inputs.environment.get(name))?,
-        None => mount.sub_path.clone().unwrap_or_default(),
-    };
+    let sub = sub_path(mount, inputs.environment)?;
     let mut source = volume.path.clone();
     if !sub.is_empty() {
-        subpath::validate(&sub)?;
         let target = inputs.dirs.subpath(name, container, index);
         subpath::prepare(&volume.path, &sub, &target).map_err(|error| {
             tracing::warn!(%error, volume = %name, container = %container, "failed to mount a subPath");

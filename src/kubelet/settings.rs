@@ -57,7 +57,7 @@ pub struct Settings {
     /// Log files retained per container, including the current one.
     pub log_max_files: usize,
     /// Kernel parameters that pods may set beside the safe ones; `net.*` is a prefix.
-    pub unsafe_sysctls: Vec<String>,
+    pub unsafe_sysctls: Option<Vec<String>>,
     /// Resources reserved for the host and Kubernetes components.
     pub reserved: Amounts,
     pub parallel_pulls: usize,
@@ -128,7 +128,7 @@ impl Settings {
             pod_logs_dir: Some(PathBuf::from("/var/log/pods")),
             log_max_bytes: 10 << 20,
             log_max_files: 5,
-            unsafe_sysctls: Vec::new(),
+            unsafe_sysctls: None,
             reserved: Amounts::new(),
             parallel_pulls: 3,
             image_fallback: true,

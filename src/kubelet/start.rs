@@ -17,7 +17,7 @@ use crate::state::{PodRuntime, RunState, Sandbox};
 use crate::user_namespaces::{self, IdRange};
 use crate::volumes::{MountedVolumes, deadline};
 use crate::worker::disk::PodFileLock;
-use crate::{env_file, hosts, resolv, strays, text};
+use crate::{docker, env_file, hosts, resolv, strays, text};
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus, ResourceRequirements};
 use sampan_cri::runtime::v1::{
     ContainerConfig, CreateContainerRequest, Mount, PodSandboxConfig, RemoveContainerRequest,
@@ -270,6 +270,9 @@ impl StartSequence {
             services: &services,
             downward_api: &around,
         })?;
+        let identity = Box::pin(docker::prepare(self, container, &image.id, &environment))
+            .await
+            .map_err(|error| error.to_string())?;
         let mounts = self.mounts(container, &image.id, &environment).await?;
         let seccomp_dir = context.dirs.seccomp.to_string_lossy();
         let mut config = container::render(container::ContainerInputs {
@@ -277,7 +280,7 @@ impl StartSequence {
             container,
             restart_count,
             image_ref: image.id,
-            image_user: image.user,
+            image_user: identity.user().unwrap_or(image.user),
             environment: &environment,
             mounts,
             target: self.target(container)?,
@@ -287,6 +290,7 @@ impl StartSequence {
             node_memory: context.node_memory,
             cgroup_files: context.container_files(),
         })?;
+        identity.add_groups(&mut config);
         self.limit_recursive_mounts(container, &mut config).await?;
         config.devices = mounts::devices(container, &self.volumes)?;
         self.grant_host_devices(container, &mut config).await?;

@@ -32,7 +32,7 @@ use std::path::{Path, PathBuf};
 
 pub use resolve::{ResolvedVolumes, VolumeSources, resolve_all};
 
-const IMAGE: &str = "kubernetes.io~image";
+pub(crate) const IMAGE: &str = "kubernetes.io~image";
 
 /// How to set up one volume.
 #[derive(Debug, Clone, PartialEq)]

@@ -19,7 +19,8 @@ pub struct ImageVolumes {
     pub puller: Puller,
 }
 
-fn key(uid: &str, volume: &str) -> String {
+/// The name of the snapshot view behind a Pod's volume.
+pub(crate) fn view_key(uid: &str, volume: &str) -> String {
     format!("sampan-volume/{uid}/{volume}")
 }
 
@@ -33,7 +34,7 @@ impl ImageVolumes {
     ) -> Result<Vec<Mount>, String> {
         let failed = |error: sampan_cri::Error| text::grpc(&error);
         let snapshotter = info::snapshotter(&self.images).await.map_err(failed)?;
-        let key = key(pod::uid(pod), volume);
+        let key = view_key(pod::uid(pod), volume);
         // Volumes are re-synced on every pod change, but the image is resolved only once.
         let known = self.containerd.view(&snapshotter, &key).await;
         if let Some(mounts) = known.map_err(failed)? {
@@ -59,7 +60,7 @@ impl ImageVolumes {
         let snapshotter = info::snapshotter(&self.images).await;
         let snapshotter = snapshotter.map_err(|error| text::grpc(&error))?;
         for volume in volumes {
-            let key = key(uid, volume);
+            let key = view_key(uid, volume);
             let removed = self.containerd.remove_view(&snapshotter, &key).await;
             removed.map_err(|error| text::grpc(&error))?;
         }

@@ -14,27 +14,32 @@ use std::path::{Component, Path, PathBuf};
 
 /// Binds `volume/sub` to `target`; directories that are missing are made like the volume's root.
 pub fn prepare(volume: &Path, sub: &str, target: &Path) -> Result<(), Error> {
+    let opened = open(volume, sub)?;
+    let is_dir = rustix::fs::fstat(&opened)
+        .map(|s| rustix::fs::FileType::from_raw_mode(s.st_mode).is_dir())
+        .map_err(|error| Error::file("cannot read", &volume.join(sub))(error.into()))?;
+    make_target(target, is_dir)?;
+    use std::os::fd::AsFd;
+    mount::bind_open(opened.as_fd(), target).map_err(Error::file("cannot bind to", target))
+}
+
+/// Opens a handle on `volume/sub`, and creates the directories that are missing.
+pub(crate) fn open(volume: &Path, sub: &str) -> Result<OwnedFd, Error> {
     let refused = |error: io::Error| Error::Source(format!("cannot use subPath {sub:?}: {error}"));
     let root: OwnedFd = fs::File::open(volume)
         .map_err(Error::file("cannot open", volume))?
         .into();
     let resolved = resolve_links(volume, sub).map_err(refused)?;
-    let opened = match open_beneath(&root, &resolved) {
+    match open_beneath(&root, &resolved) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let mode = fs::metadata(volume)
                 .map_err(Error::file("cannot read", volume))?
                 .permissions()
                 .mode();
-            make_dirs(&root, &resolved, mode & 0o7777).map_err(refused)?
+            make_dirs(&root, &resolved, mode & 0o7777).map_err(refused)
         }
-        other => other.map_err(refused)?,
-    };
-    let is_dir = rustix::fs::fstat(&opened)
-        .map(|s| rustix::fs::FileType::from_raw_mode(s.st_mode).is_dir())
-        .map_err(|error| refused(error.into()))?;
-    make_target(target, is_dir)?;
-    use std::os::fd::AsFd;
-    mount::bind_open(opened.as_fd(), target).map_err(Error::file("cannot bind to", target))
+        other => other.map_err(refused),
+    }
 }
 
 /// A text file of a volume, which no link can swap for one of the node.

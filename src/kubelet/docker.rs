@@ -1,0 +1,140 @@
+//! Docker's behaviour that a Pod's spec cannot express, by annotation. `sampan compose` sets them.
+//!
+//! The scheduler keeps a Pod with any `docker.sampan.io/` annotation off the kubelets that would ignore it.
+//! See `docs/decisions/0442-docker-annotations.md`.
+
+mod copy;
+mod fill;
+mod identity;
+mod image_root;
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::path::PathBuf;
+
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+use crate::env::Environment;
+use crate::pod;
+use crate::start::StartSequence;
+use fill::FillTarget;
+use identity::{Identity, IdentityNames};
+
+/// On a Pod: the volumes to fill from the image while they are empty, separated by commas.
+pub const FILL_VOLUMES: &str = "docker.sampan.io/fill-volumes";
+/// On a Pod: `CONTAINER=USER[:GROUP]`, separated by commas. Replaces the image's `USER`.
+pub const USER: &str = "docker.sampan.io/user";
+/// On a Pod: `CONTAINER=GROUP`, separated by commas. Each adds a supplemental group.
+pub const GROUP_ADD: &str = "docker.sampan.io/group-add";
+/// On a Pod: `true` allows the sysctls of its own namespaces.
+pub const SYSCTLS: &str = "docker.sampan.io/sysctls";
+
+const IPC_SYSCTLS: [&str; 8] = [
+    "kernel.msgmax",
+    "kernel.msgmnb",
+    "kernel.msgmni",
+    "kernel.sem",
+    "kernel.shm_rmid_forced",
+    "kernel.shmall",
+    "kernel.shmmax",
+    "kernel.shmmni",
+];
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(
+        "the annotation {annotation} has the entry {entry:?}; expected CONTAINER=NAME, with a container of the Pod"
+    )]
+    Entry {
+        annotation: &'static str,
+        entry: String,
+    },
+    #[error(
+        "{name:?} is neither listed in the image's {file} nor an ID from 0 to {}",
+        i32::MAX
+    )]
+    UnknownName { name: String, file: &'static str },
+    #[error("the annotation {GROUP_ADD} cannot be used with supplementalGroupsPolicy: Strict")]
+    StrictGroups,
+    #[error(
+        "the annotation {FILL_VOLUMES} lists {0:?}, which is not a claim or an emptyDir volume of the Pod"
+    )]
+    NotFillable(String),
+    #[error("cannot fill volume {volume} from the image: {error}")]
+    Fill { volume: String, error: io::Error },
+    #[error("cannot read the image's {file}: {error}")]
+    Read {
+        file: &'static str,
+        error: io::Error,
+    },
+    #[error("the container runtime does not report the layers of the image")]
+    NoLayers,
+    #[error("cannot mount the image: {0}")]
+    Runtime(#[from] sampan_cri::Error),
+    #[error(transparent)]
+    Volume(#[from] crate::volumes::Error),
+    #[error("the pod is being stopped")]
+    Stopping,
+}
+
+/// Whether a sysctl belongs to a namespace that the Pod does not share with its node.
+pub fn is_namespaced_sysctl(name: &str, host_network: bool, host_ipc: bool) -> bool {
+    // A Pod on the host's network also has its UTS namespace.
+    let is_network = name.starts_with("net.") || name == "kernel.domainname";
+    let is_ipc = name.starts_with("fs.mqueue.") || IPC_SYSCTLS.contains(&name);
+    (is_network && !host_network) || (is_ipc && !host_ipc)
+}
+
+/// Whether the Pod's [`SYSCTLS`] annotation covers this sysctl.
+pub(crate) fn allows_sysctl(pod: &Pod, name: &str) -> bool {
+    let host_ipc = pod::spec(pod).host_ipc == Some(true);
+    pod::annotation(pod, SYSCTLS) == Some("true")
+        && is_namespaced_sysctl(name, pod::is_host_network(pod), host_ipc)
+}
+
+/// Fills the container's empty volumes and resolves its user and groups. The image is mounted only if either needs it.
+pub(crate) async fn prepare(
+    start: &StartSequence,
+    container: &Container,
+    image_id: &str,
+    environment: &Environment,
+) -> Result<Identity, Error> {
+    let names = IdentityNames::of(&start.pod, container)?;
+    let mut targets = fill::targets(&start.pod, container, &start.volumes, environment)?;
+    if !targets.is_empty() {
+        let pending = start.disk.run(move || {
+            targets.retain(FillTarget::may_need_filling);
+            targets
+        });
+        targets = pending.await.ok_or(Error::Stopping)?;
+    }
+    if names.is_empty() && targets.is_empty() {
+        return Ok(Identity::default());
+    }
+
+    image_root::with_mounted(start, &container.name, image_id, move |image| {
+        let identity = names.resolve(image)?;
+        for target in &targets {
+            target.fill(image)?;
+        }
+        Ok(identity)
+    })
+    .await
+}
+
+/// The entries of a comma-separated annotation.
+fn entries<'a>(pod: &'a Pod, annotation: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    let list = pod::annotation(pod, annotation).unwrap_or_default();
+    list.split(',')
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty())
+}
+
+/// A path that leads to an open file, whatever happens to its name.
+fn fd_path(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+#[cfg(test)]
+mod tests;

@@ -313,7 +313,7 @@ impl PodInfo {
             .as_ref()
             .is_some_and(|status| status.extended_resource_claim_status.is_some());
         self.images = images(spec);
-        self.features = used_features(spec);
+        self.features = used_features(pod, spec);
         self.containers = spec.containers.len() + spec.init_containers.as_ref().map_or(0, Vec::len);
     }
 
@@ -478,8 +478,13 @@ fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
         .collect()
 }
 
-fn used_features(spec: &PodSpec) -> NodeFeatures {
+fn used_features(pod: &Pod, spec: &PodSpec) -> NodeFeatures {
     let mut features = Vec::new();
+
+    let mut annotations = pod.metadata.annotations.iter().flatten();
+    if annotations.any(|(key, _)| key.starts_with("docker.sampan.io/")) {
+        features.push(NodeFeature::DockerSemantics);
+    }
 
     let volumes = spec.volumes.iter().flatten();
     let projections = volumes.filter_map(|volume| volume.projected.as_ref()?.sources.as_ref());

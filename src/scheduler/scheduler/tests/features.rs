@@ -90,3 +90,20 @@ async fn a_pod_waits_for_a_csi_driver_that_must_be_installed_first() {
     world.make::<CSINode>(installed).await;
     world.until_bound("web", "a").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_with_a_docker_annotation_waits_for_a_kubelet_that_reads_it() {
+    let world = World::start();
+    for (node, version) in [("old", OLD), ("upstream", "v1.37.0")] {
+        world.node(node, "2").await;
+        world.set_version(node, version).await;
+    }
+    let metadata = json!({"namespace": "ns", "name": "web", "annotations": {"docker.sampan.io/user": "c=www"}});
+    world
+        .make::<core::Pod>(json!({"metadata": metadata, "spec": asking("1")}))
+        .await;
+    world.until_refused("DockerSemantics").await;
+
+    world.set_version("old", NEW).await;
+    world.until_bound("web", "old").await;
+}

@@ -72,7 +72,9 @@ pub(crate) fn resolve(labels: &[String], records: &Records) -> Option<Vec<IpAddr
             ServiceKind::Cluster(addresses) => found.extend(addresses),
             ServiceKind::Headless => {
                 let endpoints = records.slices(service).flat_map(|slice| &slice.endpoints);
-                found.extend(endpoints.map(|endpoint| endpoint.address));
+                let is_selected = records.endpoint_filter(service);
+                let selected = endpoints.filter(|endpoint| is_selected(endpoint));
+                found.extend(selected.map(|endpoint| endpoint.address));
             }
             ServiceKind::External(_) => {}
         }

@@ -230,7 +230,7 @@ fn of_service(
             targets_reply(query, key, targets, records)
         }
         ServiceKind::Headless => {
-            let targets = endpoint_targets(key, &|_| true, wanted, records);
+            let targets = endpoint_targets(key, &records.endpoint_filter(key), wanted, records);
             targets_reply(query, key, targets, records)
         }
     }

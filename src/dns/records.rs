@@ -8,12 +8,13 @@ use hickory_proto::rr::Name;
 use k8s_openapi::api::core::v1::{self, Namespace};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::RwLock;
+use sampan_client::nodes::annotation;
 use sampan_client::site::{LocalNodes, cut_off_endpoints};
 use sampan_client::{Change, Informers, Lister, ObjectKey};
 use sampan_util::Shutdown;
 use sampan_util::memory::Shrink as _;
 
-use crate::aliases::Aliases;
+use crate::aliases::{ALIASES_ANNOTATION, Aliases};
 use crate::config::Config;
 use crate::name::address_label;
 
@@ -37,6 +38,8 @@ pub enum ServiceKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
     pub kind: ServiceKind,
+    /// It has the [`ALIASES_ANNOTATION`], even an empty one.
+    pub has_aliases: bool,
     pub ports: Vec<Port>,
 }
 
@@ -50,6 +53,7 @@ impl Service {
 pub struct Endpoint {
     pub address: IpAddr,
     pub hostname: Option<String>,
+    pub is_terminating: bool,
 }
 
 impl Endpoint {
@@ -130,6 +134,16 @@ impl Records {
             .get(service)
             .into_iter()
             .flat_map(BTreeMap::values)
+    }
+
+    /// Selects the endpoints that a headless Service's name stands for.
+    ///
+    /// With `publishNotReadyAddresses`, the Pod of a dead node stays listed beside its replacement. A Service with aliases leaves it out.
+    pub(crate) fn endpoint_filter(&self, key: &ObjectKey) -> impl Fn(&Endpoint) -> bool {
+        let mut endpoints = self.slices(key).flat_map(|slice| &slice.endpoints);
+        let skips_terminating = self.service(key).is_some_and(|service| service.has_aliases)
+            && endpoints.any(|endpoint| !endpoint.is_terminating);
+        move |endpoint| !(skips_terminating && endpoint.is_terminating)
     }
 
     pub fn by_cluster_ip(&self, address: IpAddr) -> Option<&ObjectKey> {
@@ -275,6 +289,7 @@ fn read_service(service: &v1::Service) -> Service {
     });
     Service {
         kind: kind_of(spec),
+        has_aliases: annotation(&service.metadata, ALIASES_ANNOTATION).is_some(),
         ports: ports.collect(),
     }
 }
@@ -324,6 +339,10 @@ fn read_slice(slice: &EndpointSlice) -> Slice {
             addresses.map(move |address| Endpoint {
                 address,
                 hostname: hostname.clone(),
+                is_terminating: each
+                    .conditions
+                    .as_ref()
+                    .is_some_and(|conditions| conditions.terminating == Some(true)),
             })
         });
     let ports = slice.ports.iter().flatten().filter_map(|port| {

@@ -376,3 +376,22 @@ fn an_alias_never_shadows_a_service() {
         assert_eq!(ask_in_shop(&records, name), before, "{name}");
     }
 }
+
+#[test]
+fn a_service_with_aliases_leaves_out_a_pod_that_was_replaced() {
+    let mut records = records();
+    let old =
+        json!([{"addresses": ["10.42.1.9"], "conditions": {"ready": true, "terminating": true}}]);
+    records.set_slice(&slice("portless-2", "portless", old, json!([])));
+    assert_eq!(
+        ask_in_shop(&records, "portless"),
+        ["ok", "A 10.42.0.9", "A 10.42.1.9"]
+    );
+
+    set_aliases(&mut records, "portless", "None", "my_db");
+    for name in ["portless", "my_db"] {
+        assert_eq!(ask_in_shop(&records, name), ["ok", "A 10.42.0.9"]);
+    }
+    records.remove_slice(&ObjectKey::new("shop", "portless-1"));
+    assert_eq!(ask_in_shop(&records, "my_db"), ["ok", "A 10.42.1.9"]);
+}

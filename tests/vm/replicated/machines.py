@@ -22,6 +22,8 @@ TIMEOUT_SECONDS = 420
 KERNEL_TROUBLE = re.compile(r"BUG:|Oops|Kernel panic|Split-Brain")
 # With Raft, two guests are servers too, and the one outside is their third vote.
 HAS_RAFT = os.environ.get("SAMPAN_VM_RAFT") == "1"
+# Some virtual machines have a /dev/kvm without hardware support, on which a guest never boots.
+ACCELERATORS = "-accel kvm -accel tcg" if {"vmx", "svm"} & set(Path("/proc/cpuinfo").read_text().split()) else "-accel tcg"
 STARTED = time.monotonic()
 
 
@@ -119,7 +121,7 @@ class Guest:
     def power_on(self) -> None:
         name = self.name
         console, commits, log = (f"-chardev file,id={port},path={name}.{port},append=on -serial chardev:{port}" for port in ("console", "commits", "log"))
-        command = f"""qemu-system-x86_64 -accel kvm -accel tcg -m 768 -nodefaults -no-reboot -display none
+        command = f"""qemu-system-x86_64 {ACCELERATORS} -m 768 -nodefaults -no-reboot -display none
             -kernel {self.image}/kernel -initrd {self.image}/initrd -monitor unix:{name}.monitor,server=on,wait=off
             -drive file={name}.root,format=raw,if=virtio -drive file=sampan.disk,format=raw,if=virtio,readonly=on
             -drive file={self.serve_ssd()},format=raw,if=virtio,id=ssd -netdev tap,id=lan,ifname=tap-{name},script=no,downscript=no

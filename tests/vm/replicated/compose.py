@@ -52,7 +52,7 @@ def run(cluster: Cluster) -> None:
     append(cluster, "local")
 
     say("the data is copied, and the original stays")
-    report = compose(cluster, "up --replicated --size 64Mi")
+    report = compose(cluster, "up --replicated --size 1Gi")
     assert any("modem" in line and "/dev/ttyS2" in line for line in report.splitlines()), report
     await_healthy_volumes(2)
     append(cluster, "replicated")

@@ -74,7 +74,6 @@ pub struct Network {
     pub driver_opts: StringMap,
     pub external: bool,
     pub internal: bool,
-    pub labels: StringMap,
 }
 
 /// A top-level volume.
@@ -86,7 +85,6 @@ pub struct Volume {
     pub driver: Option<String>,
     pub driver_opts: StringMap,
     pub external: bool,
-    pub labels: StringMap,
 }
 
 /// A top-level secret or config.
@@ -102,7 +100,6 @@ pub struct FileSource {
     /// The inline content, or the value of the variable if it is set.
     pub content: Option<String>,
     pub external: bool,
-    pub labels: StringMap,
 }
 
 impl Project {

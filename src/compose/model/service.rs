@@ -15,12 +15,10 @@ use super::StringMap;
 pub struct Service {
     /// Absent only beside `build` or `provider`, which are unmodelled.
     pub image: Option<String>,
-    pub platform: Option<String>,
     pub pull_policy: Option<String>,
     pub profiles: Vec<String>,
     pub container_name: Option<String>,
     pub labels: StringMap,
-    pub annotations: StringMap,
 
     /// An empty list clears the image's entrypoint.
     pub entrypoint: Option<Vec<String>>,
@@ -40,7 +38,6 @@ pub struct Service {
     pub post_start: Vec<Hook>,
     pub pre_stop: Vec<Hook>,
     pub stop_grace_period: Option<Duration>,
-    pub stop_signal: Option<String>,
     pub scale: Option<u32>,
     pub deploy: Deploy,
 
@@ -58,7 +55,6 @@ pub struct Service {
     pub runtime: Option<String>,
 
     pub cpus: Option<f64>,
-    pub cpu_shares: Option<i64>,
     pub cpu_period: Option<i64>,
     pub cpu_quota: Option<i64>,
     pub mem_limit: Option<i64>,
@@ -135,7 +131,6 @@ pub struct Hook {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Deploy {
-    pub mode: Option<String>,
     pub replicas: Option<u32>,
     pub resources: Resources,
     pub restart_policy: Option<RestartPolicy>,
@@ -186,7 +181,6 @@ pub struct Port {
     /// `ingress` or `host`, which differ only in Swarm.
     pub mode: String,
     pub name: Option<String>,
-    pub app_protocol: Option<String>,
 }
 
 impl Port {

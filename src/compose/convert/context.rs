@@ -1,0 +1,243 @@
+//! The inputs of a conversion, and the warnings and refusals that it collects.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::ops::Deref;
+
+use serde_json::{Value, json};
+
+use super::{names, traefik};
+use crate::diagnostic::Diagnostic;
+use crate::model::{Project, Service};
+use crate::plan::{ClusterFacts, Facts, ImageFacts, Options, PROJECT_LABEL, Plan};
+
+/// What every step of a conversion reads and reports to.
+pub(super) struct Context<'a> {
+    pub project: &'a Project,
+    pub options: &'a Options,
+    pub facts: &'a Facts,
+    pub namespace: String,
+    report: RefCell<Report>,
+}
+
+#[derive(Default)]
+struct Report {
+    warnings: BTreeSet<Diagnostic>,
+    refusals: BTreeSet<Diagnostic>,
+    confidential: BTreeSet<(String, String)>,
+}
+
+/// A service with its name, which reports at the lines of its own keys.
+#[derive(Clone, Copy)]
+pub(super) struct NamedService<'a> {
+    pub context: &'a Context<'a>,
+    pub name: &'a str,
+    pub spec: &'a Service,
+}
+
+impl<'a> Context<'a> {
+    pub fn new(project: &'a Project, options: &'a Options, facts: &'a Facts) -> Self {
+        Self {
+            project,
+            options,
+            facts,
+            namespace: names::namespace(&project.name),
+            report: RefCell::default(),
+        }
+    }
+
+    /// Returns the services that will run.
+    pub fn services(&self) -> impl Iterator<Item = NamedService<'_>> {
+        self.all_services()
+            .filter(|service| !traefik::is_proxy(service))
+    }
+
+    /// Returns the services whose place the ingress takes.
+    pub fn replaced(&self) -> impl Iterator<Item = NamedService<'_>> {
+        self.all_services()
+            .filter(|service| traefik::is_proxy(service))
+    }
+
+    pub fn all_services(&self) -> impl Iterator<Item = NamedService<'_>> {
+        let services = self.project.services.iter();
+        services.map(|(name, spec)| NamedService {
+            context: self,
+            name,
+            spec,
+        })
+    }
+
+    /// Returns the running service that `NAME`, `service:NAME` or `container:NAME` refers to.
+    pub fn service(&self, reference: &str) -> Option<NamedService<'_>> {
+        if let Some(name) = reference.strip_prefix("container:") {
+            return self
+                .services()
+                .find(|service| service.docker_name() == name);
+        }
+        let name = reference.strip_prefix("service:").unwrap_or(reference);
+        let (name, spec) = self.project.services.get_key_value(name)?;
+        (!traefik::is_proxy(spec)).then_some(NamedService {
+            context: self,
+            name,
+            spec,
+        })
+    }
+
+    pub fn cluster(&self) -> Option<&'a ClusterFacts> {
+        self.facts.cluster.as_ref()
+    }
+
+    /// Returns the name and the source of each claim that exists already.
+    pub fn existing_claims(&self) -> impl Iterator<Item = (&'a String, &'a String)> {
+        self.cluster()
+            .into_iter()
+            .flat_map(|cluster| &cluster.claims)
+    }
+
+    pub fn warn(&self, path: &[&str], message: impl Display) {
+        self.report
+            .borrow_mut()
+            .warnings
+            .insert(self.diagnostic(path, message));
+    }
+
+    pub fn refuse(&self, path: &[&str], message: impl Display) {
+        self.report
+            .borrow_mut()
+            .refusals
+            .insert(self.diagnostic(path, message));
+    }
+
+    /// Records that an object may hold a password.
+    pub fn mark_confidential(&self, object: &Value) {
+        self.report
+            .borrow_mut()
+            .confidential
+            .insert(identity(object));
+    }
+
+    /// Returns the head of an object in the project's namespace.
+    pub fn object(&self, kind: &str, name: &str) -> Value {
+        let mut object = self.cluster_object(kind, name);
+        object["metadata"]["namespace"] = json!(self.namespace);
+        object
+    }
+
+    /// Returns the head of an object without a namespace.
+    pub fn cluster_object(&self, kind: &str, name: &str) -> Value {
+        let api_version = match kind {
+            "Deployment" | "StatefulSet" => "apps/v1",
+            "Job" => "batch/v1",
+            "Ingress" | "NetworkPolicy" => "networking.k8s.io/v1",
+            _ if kind.starts_with("IngressRoute") || kind.starts_with("Middleware") => {
+                "traefik.io/v1alpha1"
+            }
+            _ => "v1",
+        };
+        json!({
+            "apiVersion": api_version,
+            "kind": kind,
+            "metadata": {"name": name, "labels": {PROJECT_LABEL: self.namespace}},
+        })
+    }
+
+    /// Returns the plan with its warnings, unless something was refused.
+    pub fn conclude(&self, plan: Plan) -> Result<Plan, Vec<Diagnostic>> {
+        let report = self.report.take();
+        if !report.refusals.is_empty() {
+            return Err(report.refusals.into_iter().collect());
+        }
+        Ok(Plan {
+            warnings: report.warnings.into_iter().collect(),
+            confidential: report.confidential,
+            ..plan
+        })
+    }
+
+    fn diagnostic(&self, path: &[&str], message: impl Display) -> Diagnostic {
+        if path.is_empty() {
+            return Diagnostic::new(message);
+        }
+        self.project
+            .diagnostic(path, format!("{}: {message}", path.join(".")))
+    }
+}
+
+impl<'a> NamedService<'a> {
+    pub fn warn(&self, key: &[&str], message: impl Display) {
+        self.context
+            .warn(&[&["services", self.name], key].concat(), message);
+    }
+
+    pub fn refuse(&self, key: &[&str], message: impl Display) {
+        self.context
+            .refuse(&[&["services", self.name], key].concat(), message);
+    }
+
+    pub fn has_variable(&self, key: &[&str]) -> bool {
+        self.context
+            .project
+            .has_variable(&[&["services", self.name], key].concat())
+    }
+
+    /// Returns the name of its container in the Pod.
+    pub fn label(&self) -> String {
+        names::label(self.name)
+    }
+
+    /// Returns the name that Docker gives its first container.
+    pub fn docker_name(&self) -> String {
+        let generated = || format!("{}-{}-1", self.context.project.name, self.name);
+        self.container_name.clone().unwrap_or_else(generated)
+    }
+
+    pub fn image_facts(&self) -> Option<&'a ImageFacts> {
+        self.context.facts.images.get(self.image.as_ref()?)
+    }
+
+    pub fn replicas(&self) -> u32 {
+        self.scale.or(self.deploy.replicas).unwrap_or(1)
+    }
+}
+
+impl Deref for NamedService<'_> {
+    type Target = Service;
+
+    fn deref(&self) -> &Service {
+        self.spec
+    }
+}
+
+/// Returns an object's kind and name.
+pub(super) fn identity(object: &Value) -> (String, String) {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    (text(&object["kind"]), text(&object["metadata"]["name"]))
+}
+
+/// Removes the fields that are null or empty, so that a manifest can be written with optional values.
+pub(super) fn compact(value: Value) -> Value {
+    let is_needed = |(key, value): &(String, Value)| match value {
+        Value::Null => false,
+        Value::Array(items) => !items.is_empty(),
+        Value::Object(fields) => !fields.is_empty() || key == "emptyDir" || key == "tls",
+        _ => true,
+    };
+    match value {
+        Value::Array(items) => items.into_iter().map(compact).collect(),
+        Value::Object(fields) => {
+            let fields = fields.into_iter().map(|(key, value)| (key, compact(value)));
+            Value::Object(fields.filter(is_needed).collect())
+        }
+        scalar => scalar,
+    }
+}
+
+/// Returns a number of bytes as a quantity, in the largest unit that is exact.
+pub(super) fn quantity(bytes: i64) -> String {
+    let mut units = [(30, "Gi"), (20, "Mi"), (10, "Ki")].into_iter();
+    match units.find(|(shift, _)| bytes % (1 << shift) == 0) {
+        Some((shift, unit)) => format!("{}{unit}", bytes >> shift),
+        None => bytes.to_string(),
+    }
+}

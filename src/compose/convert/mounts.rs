@@ -1,0 +1,355 @@
+//! Lists what a container mounts, from all the keys that can say so.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::path::{Component, Path, PathBuf};
+
+use super::binds::Bind;
+use super::context::NamedService;
+use super::{names, volumes};
+use crate::model::{Device, FileMount, FileSource, Mount, MountKind};
+use crate::plan::{ClaimSource, FileContent};
+
+const DEFAULT_FILE_MODE: u32 = 0o444;
+
+/// What is mounted.
+#[derive(Clone)]
+pub(super) enum Source {
+    Claim(ClaimSource),
+    Bind(Bind),
+    Device(PathBuf),
+    File(FileContent),
+    Image(String),
+    Memory { size: Option<i64> },
+    Nfs { server: String, path: String },
+}
+
+/// One mount of a container.
+#[derive(Clone)]
+pub(super) struct ContainerMount<'a> {
+    /// The service, key and index that declare it.
+    origin: (NamedService<'a>, &'static str, usize),
+    pub source: Source,
+    pub target: String,
+    pub read_only: bool,
+    pub sub_path: Option<String>,
+    pub propagation: Option<&'static str>,
+    /// Whether it gets the image's files while it is empty.
+    pub is_filled: bool,
+}
+
+impl<'a> ContainerMount<'a> {
+    fn new(origin: (NamedService<'a>, &'static str, usize), source: Source, target: &str) -> Self {
+        let target = normalized(Path::new(target)).to_string_lossy().into_owned();
+        Self {
+            origin,
+            source,
+            target,
+            read_only: false,
+            sub_path: None,
+            propagation: None,
+            is_filled: false,
+        }
+    }
+
+    pub fn service(&self) -> NamedService<'a> {
+        self.origin.0
+    }
+
+    pub fn warn(&self, message: impl Display) {
+        let (service, key, index) = self.origin;
+        service.warn(&[key, &index.to_string()], message);
+    }
+
+    pub fn refuse(&self, message: impl Display) {
+        let (service, key, index) = self.origin;
+        service.refuse(&[key, &index.to_string()], message);
+    }
+}
+
+/// Returns the mounts of a service, each parent before the mounts below it.
+pub(super) fn of(service: NamedService<'_>) -> Vec<ContainerMount<'_>> {
+    let project = service.context.project;
+    let mut mounts = Vec::new();
+    if let Some(size @ 1..) = service.shm_size {
+        mounts.push(ContainerMount::new(
+            (service, "shm_size", 0),
+            Source::Memory { size: Some(size) },
+            "/dev/shm",
+        ));
+    }
+    mounts.extend(image_volumes(service));
+    mounts.extend(declared_volumes(service, &mut BTreeSet::new()));
+    mounts.extend(
+        service
+            .tmpfs
+            .iter()
+            .enumerate()
+            .map(|(index, entry)| tmpfs(service, index, entry)),
+    );
+    mounts.extend(
+        service
+            .devices
+            .iter()
+            .enumerate()
+            .map(|(index, entry)| device(service, index, entry)),
+    );
+    for (key, entries, sources, directory) in [
+        ("configs", &service.configs, &project.configs, "/"),
+        (
+            "secrets",
+            &service.secrets,
+            &project.secrets,
+            "/run/secrets",
+        ),
+    ] {
+        let entries = entries.iter().enumerate();
+        mounts.extend(entries.filter_map(|(index, entry)| {
+            file(
+                (service, key, index),
+                entry,
+                sources.get(&entry.source)?,
+                directory,
+            )
+        }));
+    }
+
+    // Of several mounts at one path, the last counts.
+    BTreeMap::from_iter(
+        mounts
+            .into_iter()
+            .map(|mount| (mount.target.clone(), mount)),
+    )
+    .into_values()
+    .collect()
+}
+
+/// Returns the name of the claim for an anonymous volume.
+pub(super) fn anonymous_name(service: &str, target: &str) -> String {
+    let identity = format!("{service}:{target}");
+    names::hashed(&identity, &identity)
+}
+
+/// Returns an absolute path without `.`, `..` and needless slashes.
+pub(super) fn normalized(path: &Path) -> PathBuf {
+    let mut result = PathBuf::from("/");
+    for component in path.components() {
+        match component {
+            Component::Normal(name) => result.push(name),
+            Component::ParentDir => {
+                result.pop();
+            }
+            _ => {}
+        }
+    }
+    result
+}
+
+fn anonymous(service: NamedService, target: &str) -> Source {
+    let target = normalized(Path::new(target)).to_string_lossy().into_owned();
+    Source::Claim(ClaimSource::Anonymous {
+        service: service.name.to_owned(),
+        target,
+    })
+}
+
+/// Returns the image's `VOLUME`s. While the image is unknown, they are those that have a claim.
+fn image_volumes(service: NamedService<'_>) -> Vec<ContainerMount<'_>> {
+    let targets = match service.image_facts() {
+        Some(image) => Vec::from_iter(&image.volumes),
+        None => {
+            let claims = service.context.existing_claims();
+            let own =
+                claims.filter(|(name, target)| **name == anonymous_name(service.name, target));
+            own.map(|(_, target)| target).collect()
+        }
+    };
+    let mount = |target: &String| ContainerMount {
+        is_filled: true,
+        ..ContainerMount::new((service, "image", 0), anonymous(service, target), target)
+    };
+    targets.into_iter().map(mount).collect()
+}
+
+/// Returns the mounts of `volumes_from` and `volumes`.
+fn declared_volumes<'a>(
+    service: NamedService<'a>,
+    visited: &mut BTreeSet<&'a str>,
+) -> Vec<ContainerMount<'a>> {
+    let mut mounts = Vec::new();
+    visited.insert(service.name);
+    for entry in &service.volumes_from {
+        let reference = entry
+            .strip_suffix(":ro")
+            .or(entry.strip_suffix(":rw"))
+            .unwrap_or(entry);
+        let Some(other) = service.context.service(reference) else {
+            service.refuse(
+                &["volumes_from"],
+                format!("{reference} is not a running service of this project"),
+            );
+            continue;
+        };
+        if visited.contains(other.name) {
+            continue;
+        }
+        for mut mount in image_volumes(other)
+            .into_iter()
+            .chain(declared_volumes(other, visited))
+        {
+            mount.read_only |= entry.ends_with(":ro");
+            mounts.push(mount);
+        }
+    }
+    mounts.extend(
+        service
+            .volumes
+            .iter()
+            .enumerate()
+            .filter_map(|(index, entry)| volume(service, index, entry)),
+    );
+    mounts
+}
+
+fn volume<'a>(
+    service: NamedService<'a>,
+    index: usize,
+    entry: &Mount,
+) -> Option<ContainerMount<'a>> {
+    let source = match (
+        entry.kind,
+        entry.source.as_deref().filter(|source| !source.is_empty()),
+    ) {
+        (MountKind::Volume, None) => anonymous(service, &entry.target),
+        (MountKind::Volume, Some(key)) => volumes::source(service.context, key, entry)?,
+        (MountKind::Bind, Some(path)) => Source::Bind(Bind::new(Path::new(path), entry)),
+        (MountKind::Tmpfs, _) => Source::Memory {
+            size: entry.tmpfs.size,
+        },
+        (MountKind::Image, Some(image)) => Source::Image(image.to_owned()),
+        _ => {
+            service.refuse(
+                &["volumes", &index.to_string()],
+                "expected a volume, a tmpfs, or a bind mount or image with a source",
+            );
+            return None;
+        }
+    };
+
+    let mut mount = ContainerMount::new((service, "volumes", index), source, &entry.target);
+    mount.read_only = entry.read_only;
+    mount.is_filled = entry.kind == MountKind::Volume && !entry.volume.nocopy;
+    mount.sub_path = entry.volume.subpath.clone().or(entry.image.subpath.clone());
+    if mount
+        .sub_path
+        .as_ref()
+        .is_some_and(|path| path.starts_with('/') || path.split('/').any(|name| name == ".."))
+    {
+        mount.refuse("the subpath must be relative, and stay inside the volume");
+    }
+    mount.propagation = match entry.bind.propagation.as_deref() {
+        Some("shared" | "rshared") if service.privileged => Some("Bidirectional"),
+        Some("shared" | "rshared") => {
+            mount.warn("the container's own mounts reach the host only with `privileged`");
+            Some("HostToContainer")
+        }
+        Some("slave" | "rslave") => Some("HostToContainer"),
+        _ => None,
+    };
+    Some(mount)
+}
+
+fn tmpfs<'a>(service: NamedService<'a>, index: usize, entry: &str) -> ContainerMount<'a> {
+    let (target, options) = entry.split_once(':').unwrap_or((entry, ""));
+    let size = volumes::tmpfs_size(options);
+    let mut mount = ContainerMount::new((service, "tmpfs", index), Source::Memory { size }, target);
+    mount.read_only = options.split(',').any(|option| option == "ro");
+
+    let is_met = |option: &str| {
+        ["", "ro", "rw", "exec"].contains(&option) || volumes::tmpfs_size(option).is_some()
+    };
+    let ignored = Vec::from_iter(options.split(',').filter(|option| !is_met(option)));
+    if !ignored.is_empty() {
+        mount.warn(format!(
+            "ignored: {}; every user of the container may write and run files there",
+            ignored.join(",")
+        ));
+    }
+    mount
+}
+
+fn device<'a>(service: NamedService<'a>, index: usize, entry: &Device) -> ContainerMount<'a> {
+    let target = if entry.target.is_empty() {
+        &entry.source
+    } else {
+        &entry.target
+    };
+    let source = Source::Device(normalized(Path::new(&entry.source)));
+    let mut mount = ContainerMount::new((service, "devices", index), source, target);
+    if !entry.source.starts_with('/') {
+        mount.refuse("CDI names are not supported; give the path of the device");
+    }
+    if !entry.permissions.is_empty() {
+        mount.read_only = !entry.permissions.contains('w');
+        if !entry.permissions.contains('r') {
+            mount.refuse("reading a device cannot be denied");
+        }
+    }
+    mount
+}
+
+/// Returns the mount of a secret or config.
+fn file<'a>(
+    origin: (NamedService<'a>, &'static str, usize),
+    entry: &FileMount,
+    source: &FileSource,
+    directory: &str,
+) -> Option<ContainerMount<'a>> {
+    let (service, key, index) = origin;
+    let context = service.context;
+    let refuse = |message: &str| {
+        context.refuse(&[key, &entry.source], message);
+        None
+    };
+    let (bytes, mode) = match (&source.file, &source.content) {
+        _ if source.external => {
+            return refuse("`external` needs Swarm; use `file` or `environment`");
+        }
+        (Some(path), _) => match context.facts.contents.get(path).map(Vec::as_slice) {
+            // The copy belongs to root, so the owner's permissions must hold for all.
+            Some([file]) if file.relative_path.is_empty() => (
+                file.bytes.clone(),
+                DEFAULT_FILE_MODE | ((file.mode >> 6 & 1) * 0o111),
+            ),
+            _ => {
+                return refuse(&format!(
+                    "{} must be a readable file of at most 512 KiB",
+                    path.display()
+                ));
+            }
+        },
+        (None, Some(content)) => (
+            content.clone().into_bytes(),
+            entry.mode.unwrap_or(DEFAULT_FILE_MODE),
+        ),
+        (None, None) => return refuse("it has no content: is its variable set?"),
+    };
+    if source.file.is_some() && entry.mode.is_some() {
+        service.warn(
+            &[key, &index.to_string(), "mode"],
+            "ignored for a `file`, as by Docker",
+        );
+    }
+
+    let content = FileContent {
+        relative_path: String::new(),
+        mode,
+        bytes,
+    };
+    let target = Path::new(directory).join(entry.target.as_ref().unwrap_or(&entry.source));
+    Some(ContainerMount::new(
+        origin,
+        Source::File(content),
+        &target.to_string_lossy(),
+    ))
+}

@@ -1,0 +1,214 @@
+//! The names under which a Pod is found, and how it finds others.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde_json::{Value, json};
+
+use super::context::NamedService;
+use super::groups::Group;
+use super::names;
+
+const MAX_ALIASES: usize = 64;
+const MAX_HOSTNAME_LENGTH: usize = 64;
+const MAX_NAMESERVERS: usize = 3;
+
+/// Returns the Service that resolves to the Pods themselves, healthy or not, as a name does under Docker.
+pub(super) fn headless_service(group: &Group) -> Value {
+    let mut service = group.object("Service", &group.name);
+    service["spec"] = json!({"clusterIP": "None", "publishNotReadyAddresses": true, "selector": group.selector()});
+
+    let mut aliases = Vec::from_iter(names_of(group.owner));
+    aliases.retain(|alias| *alias != group.name);
+    for invalid in aliases.extract_if(.., |alias| !sampan_dns::is_valid_alias(alias)) {
+        group.owner.warn(
+            &[],
+            format!("the name {invalid} does not resolve, because DNS does not allow it"),
+        );
+    }
+    if aliases.len() > MAX_ALIASES {
+        group.owner.refuse(
+            &["networks"],
+            format!("a service can have at most {MAX_ALIASES} aliases"),
+        );
+    }
+    // Even an empty list makes DNS leave out a replaced Pod, which stays on a dead node.
+    service["metadata"]["annotations"][sampan_dns::ALIASES_ANNOTATION] = json!(aliases.join(","));
+    service
+}
+
+/// Returns the names that Docker's DNS has for a service, in lower case.
+pub(super) fn names_of(service: NamedService) -> BTreeSet<String> {
+    let links = service
+        .context
+        .services()
+        .flat_map(|other| &other.spec.links);
+    let links = links.filter_map(|link| link.strip_prefix(service.name)?.strip_prefix(':'));
+    let aliases = service
+        .networks
+        .values()
+        .flat_map(|network| &network.aliases)
+        .chain(&service.hostname);
+    let docker_name = service.docker_name();
+    let names = aliases
+        .map(String::as_str)
+        .chain(links)
+        .chain([service.name, &docker_name]);
+    names
+        .filter(|name| !name.is_empty())
+        .map(str::to_ascii_lowercase)
+        .collect()
+}
+
+/// Sets the host name, `/etc/hosts` and `/etc/resolv.conf`.
+pub(super) fn apply_to_pod(group: &Group, spec: &mut Value) {
+    let owner = group.owner;
+    for member in group
+        .members
+        .iter()
+        .filter(|member| member.name != owner.name)
+    {
+        let keys = [
+            ("hostname", member.hostname.is_none()),
+            ("domainname", member.domainname.is_none()),
+            ("dns", member.dns.is_empty()),
+            ("dns_opt", member.dns_opt.is_empty()),
+            ("dns_search", member.dns_search.is_empty()),
+        ];
+        for (key, _) in keys.iter().filter(|(_, is_unset)| !is_unset) {
+            member.warn(
+                &[key],
+                format!("ignored: the service uses the network of {}", owner.name),
+            );
+        }
+    }
+    spec["hostnameOverride"] = json!(hostname(group));
+    spec["hostAliases"] = group
+        .members
+        .iter()
+        .copied()
+        .flat_map(host_aliases)
+        .collect();
+
+    let nameservers = nameservers(group);
+    if !nameservers.is_empty() {
+        spec["dnsPolicy"] = json!("None");
+    }
+    let searches = owner
+        .dns_search
+        .iter()
+        .filter(|domain| !["", "."].contains(&domain.as_str()));
+    let searches = Vec::from_iter(searches.map(|domain| domain.to_ascii_lowercase()));
+    let options = Value::from_iter(owner.dns_opt.iter().map(
+        |option| match option.split_once(':') {
+            Some((name, value)) => json!({"name": name, "value": value}),
+            None => json!({"name": option}),
+        },
+    ));
+    spec["dnsConfig"] =
+        json!({"nameservers": nameservers, "searches": searches, "options": options});
+}
+
+fn hostname(group: &Group) -> Option<String> {
+    let owner = group.owner;
+    let parts = owner
+        .hostname
+        .iter()
+        .chain(&owner.domainname)
+        .filter(|part| !part.is_empty());
+    let name = Vec::from_iter(parts.cloned())
+        .join(".")
+        .to_ascii_lowercase();
+    if name.is_empty() {
+        return None;
+    }
+
+    if owner.hostname.is_none() {
+        owner.warn(&["domainname"], "ignored: it needs a `hostname`");
+    } else if group.has_host_network() {
+        owner.warn(
+            &["hostname"],
+            "ignored: a Pod on the host's network has the host's name",
+        );
+    } else if !names::is_host_name(&name) || name.len() > MAX_HOSTNAME_LENGTH {
+        owner.warn(&["hostname"], "only other services use this name: a Pod's own may have 64 letters, digits, dots and hyphens");
+    } else {
+        return Some(name);
+    }
+    None
+}
+
+fn host_aliases(service: NamedService) -> Vec<Value> {
+    let home_address = service
+        .context
+        .cluster()
+        .and_then(|cluster| cluster.home_address);
+    let mut aliases: Vec<(IpAddr, Vec<String>)> = Vec::new();
+    for entry in &service.extra_hosts {
+        let (name, address) = entry.split_once('=').unwrap_or((entry, ""));
+        let name = name.to_ascii_lowercase();
+        let is_gateway = address == "host-gateway";
+        let address = if is_gateway {
+            home_address
+        } else {
+            address.trim_matches(['[', ']']).parse().ok()
+        };
+        match address {
+            None if is_gateway => service.warn(
+                &["extra_hosts"],
+                format!("{name} is left out: the home node's address is unknown"),
+            ),
+            Some(address) if names::is_host_name(&name) => {
+                // The address is the key of the list, and may occur only once.
+                match aliases.iter_mut().find(|(known, _)| *known == address) {
+                    Some((_, names)) => names.push(name),
+                    None => aliases.push((address, vec![name])),
+                }
+            }
+            _ => service.refuse(
+                &["extra_hosts"],
+                format!("{name} needs an IP address, and a name without underscores"),
+            ),
+        }
+    }
+    aliases
+        .into_iter()
+        .map(|(address, names)| json!({"ip": address, "hostnames": names}))
+        .collect()
+}
+
+/// Returns the servers of `dns`, unless the Pod needs the cluster's DNS to find other services.
+fn nameservers(group: &Group) -> Vec<IpAddr> {
+    let owner = group.owner;
+    let mut addresses = Vec::new();
+    for server in owner.dns.iter().filter(|server| !server.is_empty()) {
+        match server.parse() {
+            Ok(address) => addresses.push(address),
+            Err(_) => owner.refuse(&["dns"], "expected IP addresses"),
+        }
+    }
+
+    let mut others = owner
+        .context
+        .services()
+        .filter(|other| other.name != owner.name);
+    if !addresses.is_empty()
+        && others.any(|other| {
+            other
+                .networks
+                .keys()
+                .any(|key| owner.networks.contains_key(key))
+        })
+    {
+        owner.warn(&["dns"], "ignored: it needs the cluster's DNS to find the other services, and that uses the node's resolvers");
+        addresses.clear();
+    }
+    if addresses.len() > MAX_NAMESERVERS {
+        owner.warn(
+            &["dns"],
+            format!("only the first {MAX_NAMESERVERS} servers are used"),
+        );
+        addresses.truncate(MAX_NAMESERVERS);
+    }
+    addresses
+}

@@ -1,0 +1,228 @@
+//! Small Compose texts, and what they convert to.
+
+mod networking;
+mod routes;
+mod storage;
+mod workloads;
+
+use serde_json::Value;
+
+use super::{convert, names, render};
+use crate::diagnostic::{Diagnostic, Diagnostics};
+use crate::load;
+use crate::plan::{ClusterFacts, Facts, FileContent, Options, PathKind, Plan, Workload};
+
+/// The project `app` in `/srv/app`, at home on `pi1`.
+struct Case {
+    text: String,
+    options: Options,
+    facts: Facts,
+}
+
+impl Case {
+    fn new(text: &str) -> Self {
+        let cluster = ClusterFacts {
+            has_ingress: true,
+            ..ClusterFacts::default()
+        };
+        Self {
+            text: text.to_owned(),
+            options: Options {
+                home_node: Some("pi1".to_owned()),
+                ..Options::default()
+            },
+            facts: Facts {
+                cluster: Some(cluster),
+                ..Facts::default()
+            },
+        }
+    }
+
+    /// The one service `web`, with these keys on line 3.
+    fn web(keys: &str) -> Self {
+        Self::new(&format!("services:\n  web: {{image: app,\n    {keys}}}\n"))
+    }
+
+    fn host(mut self, route: &str) -> Self {
+        self.options
+            .hosts
+            .push(route.parse().expect("a valid route"));
+        self
+    }
+
+    fn replicated(mut self) -> Self {
+        self.options.replicated = true;
+        self
+    }
+
+    fn file(mut self, path: &str, text: &str) -> Self {
+        let content = FileContent {
+            relative_path: String::new(),
+            mode: 0o644,
+            bytes: text.into(),
+        };
+        self.facts.paths.insert(path.into(), PathKind::File);
+        self.facts.contents.insert(path.into(), vec![content]);
+        self
+    }
+
+    fn cluster(&mut self) -> &mut ClusterFacts {
+        self.facts.cluster.get_or_insert_default()
+    }
+
+    fn convert(&self) -> Result<Plan, Vec<Diagnostic>> {
+        let loaded = load::from_text(&self.text, &[("PW", "hunter2")]).expect("a valid project");
+        convert(&loaded.project, &self.options, &self.facts)
+    }
+
+    #[track_caller]
+    fn plan(&self) -> Plan {
+        self.convert().expect("no refusal")
+    }
+
+    #[track_caller]
+    fn assert_refused(&self, expected: &str) {
+        let refusals = Diagnostics(self.convert().err().unwrap_or_default()).to_string();
+        assert!(
+            refusals.contains(expected),
+            "no {expected:?} in {refusals:?}"
+        );
+    }
+
+    #[track_caller]
+    fn assert_warned(&self, expected: &str) {
+        let warnings = Diagnostics(self.plan().warnings).to_string();
+        assert!(
+            warnings.contains(expected),
+            "no {expected:?} in {warnings:?}"
+        );
+    }
+}
+
+/// Returns an object, or null.
+fn object(plan: &Plan, kind: &str, name: &str) -> Value {
+    let found = plan
+        .objects()
+        .find(|object| object["kind"] == kind && object["metadata"]["name"] == name);
+    found.cloned().unwrap_or_default()
+}
+
+fn workload<'a>(plan: &'a Plan, name: &str) -> &'a Workload {
+    plan.workloads
+        .iter()
+        .find(|workload| workload.name == name)
+        .expect("the workload")
+}
+
+fn template(plan: &Plan, name: &str) -> Value {
+    workload(plan, name).object["spec"]["template"].clone()
+}
+
+fn container(plan: &Plan, name: &str) -> Value {
+    template(plan, name)["spec"]["containers"][0].clone()
+}
+
+#[test]
+fn keys_without_effect_are_named_with_their_line() {
+    for keys in [
+        "logging: {driver: syslog}",
+        "ulimits: {nofile: 9}",
+        "platform: linux/amd64",
+        "stop_signal: SIGINT",
+        "cpu_shares: 9",
+        "annotations: {a: b}",
+        "labels: {a: b}",
+        "deploy: {mode: global}",
+        "build: .",
+        "networks: {default: {ipv4_address: 10.0.0.2}}",
+        "volumes: ['./a:/a:z']",
+        "tmpfs: ['/a:uid=1']",
+    ] {
+        let key = keys.split(':').next().unwrap_or_default();
+        Case::web(keys).assert_warned(&format!(":3: services.web.{key}"));
+    }
+}
+
+#[test]
+fn what_cannot_work_or_be_enforced_is_refused_with_its_line() {
+    for keys in [
+        "volumes: ['/var/run/docker.sock:/s:ro']",
+        "security_opt: ['seccomp=own.json']",
+        "gpus: all",
+        "security_opt: [no-new-privileges], privileged: true",
+        "sysctls: {vm.swappiness: 1}",
+        "userns_mode: auto",
+        "network_mode: 'container:other'",
+        "devices: [/dev/sda]",
+        "post_start: [{command: a, user: b}]",
+    ] {
+        let key = keys.split(':').next().unwrap_or_default();
+        Case::web(keys).assert_refused(&format!(":3: services.web.{key}"));
+    }
+    Case::new("services:\n  web:\n    build: .").assert_refused(":3: services.web.build");
+}
+
+#[test]
+fn names_are_valid_and_distinct() {
+    let long = "a".repeat(70);
+    let inputs = [
+        "my-db",
+        "my_db",
+        "My-DB",
+        "my--db",
+        "1db",
+        "_",
+        &long,
+        &long[1..],
+    ];
+    let labels = std::collections::BTreeSet::from(inputs.map(names::label));
+    assert_eq!(labels.len(), inputs.len());
+    for label in labels {
+        assert!(
+            names::is_host_name(&label) && label.len() <= 52 && !label.contains("--"),
+            "{label}"
+        );
+    }
+
+    let twin = names::label("my_db");
+    Case::new(&format!(
+        "services: {{my_db: {{image: a}}, {twin}: {{image: a}}}}"
+    ))
+    .assert_refused("rename one");
+}
+
+#[test]
+fn rendered_manifests_read_back_as_the_objects() {
+    let plan = Case::web(r#"command: ["yes", "0755", "1.10", "1:30", "a: b", "-", "", "~", "a\nb", "\u0085", "a #b", "---a"]"#).plan();
+    let text = render(&plan, false);
+    let documents = text
+        .split("\n---\n")
+        .map(|text| serde_saphyr::from_str::<Value>(text).expect("YAML"));
+    assert_eq!(
+        Vec::from_iter(documents),
+        Vec::from_iter(plan.objects().cloned())
+    );
+}
+
+#[test]
+fn passwords_are_printed_only_on_request() {
+    for keys in [
+        "environment: {A: hunter2}",
+        "command: 'run -a ${PW}'",
+        "command: [run, --requirepass, hunter2]",
+        "entrypoint: [run, 'db://me:hunter2@db']",
+        "healthcheck: {test: 'ping -a ${PW}'}",
+        "healthcheck: {test: [CMD, ping, '-p${PW}']}",
+        "pre_stop: [{command: 'save ${PW}'}]",
+        "labels: [traefik.enable=true, traefik.http.routers.r.rule=Host(`a`), traefik.http.routers.r.middlewares=m, \
+         'traefik.http.middlewares.m.headers.customrequestheaders.X=${PW}']",
+    ] {
+        let plan = Case::web(keys).plan();
+        let hidden = render(&plan, false) + &format!("{:?}", plan.warnings);
+        assert!(
+            !hidden.contains("hunter2") && !hidden.contains("kind: Secret"),
+            "{keys}"
+        );
+        assert!(render(&plan, true).contains("hunter2"), "{keys}");
+    }
+}

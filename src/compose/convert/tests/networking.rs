@@ -1,0 +1,106 @@
+//! Ports, policies and names.
+
+use serde_json::json;
+
+use super::{Case, container, object, template};
+
+#[test]
+fn a_loopback_port_is_open_to_nobody_else() {
+    let mut case = Case::web("ports: ['127.0.0.1:8080:80']").replicated();
+    case.cluster().has_address_pool = true;
+    let plan = case.plan();
+    assert_eq!(container(&plan, "web")["ports"][0]["hostIP"], "127.0.0.1");
+    assert!(object(&plan, "Service", "web--ports").is_null());
+    assert!(object(&plan, "NetworkPolicy", "ports-web").is_null());
+}
+
+#[test]
+fn system_ports_and_repeated_targets_go_to_the_load_balancer() {
+    let plan = Case::web("ports: ['22:22', '8080:80', '8081:80']").plan();
+    let ports = plan.workloads[0]
+        .ports
+        .iter()
+        .map(|port| (port.published, port.load_balancer.is_some()));
+    assert_eq!(
+        Vec::from_iter(ports),
+        [(22, true), (8080, false), (8081, true)]
+    );
+    Case::web("ports: ['8080:80', '8080:81']").assert_refused("already published");
+}
+
+#[test]
+fn port_80_needs_a_pool_or_a_host() {
+    let mut case = Case::web("ports: ['80:3000']");
+    case.assert_refused("--host web=NAME");
+    case.cluster().has_address_pool = true;
+    assert_eq!(
+        object(&case.plan(), "Service", "web--ports")["spec"]["ports"][0]["port"],
+        80
+    );
+
+    let plan = case.host("web=a.local").plan();
+    assert!(plan.workloads[0].ports.is_empty());
+    assert_eq!(
+        object(&plan, "Service", "web--routes")["spec"]["ports"][0]["port"],
+        3000
+    );
+    assert_eq!(
+        object(&plan, "Ingress", "a.local")["spec"]["tls"],
+        json!([{"hosts": ["a.local"]}])
+    );
+}
+
+#[test]
+fn an_internal_network_leads_nowhere() {
+    let text = "services:
+  db: {image: a, networks: [back], ports: ['5432:5432']}
+  web: {image: a}
+networks: {back: {internal: true}}";
+    let plan = Case::new(text).plan();
+    let back = object(&plan, "NetworkPolicy", "network-back")["spec"].take();
+    assert!(
+        back["egress"]
+            .as_array()
+            .expect("rules")
+            .iter()
+            .all(|rule| rule["to"].is_array())
+    );
+    assert_eq!(
+        object(&plan, "NetworkPolicy", "network-default")["spec"]["egress"],
+        json!([{}])
+    );
+    assert!(plan.workloads[0].ports.is_empty());
+
+    let label = back["podSelector"]["matchLabels"]
+        .as_object()
+        .and_then(|labels| labels.keys().next())
+        .expect("a label");
+    assert_eq!(
+        ["db", "web"].map(|name| template(&plan, name)["metadata"]["labels"][label] == "true"),
+        [true, false]
+    );
+}
+
+#[test]
+fn networks_that_cannot_be_enforced_are_refused() {
+    for keys in [
+        "driver: macvlan",
+        "driver_opts: {com.docker.network.bridge.enable_icc: 'false'}",
+    ] {
+        Case::new(&format!(
+            "services: {{web: {{image: a}}}}\nnetworks: {{default: {{{keys}}}}}"
+        ))
+        .assert_refused(":2: networks.default.driver");
+    }
+}
+
+#[test]
+fn all_of_dockers_names_are_aliases() {
+    let plan =
+        Case::web("container_name: My_Web, hostname: box, networks: {default: {aliases: [a.b]}}")
+            .plan();
+    assert_eq!(
+        object(&plan, "Service", "web")["metadata"]["annotations"]["sampan.io/dns-aliases"],
+        "a.b,box,my_web"
+    );
+}

@@ -1,0 +1,106 @@
+//! Reads a top-level volume, which the options of Docker's `local` driver can make a directory, a tmpfs or an export.
+
+use std::path::Path;
+
+use super::binds::Bind;
+use super::context::Context;
+use super::mounts::Source;
+use crate::model::Mount;
+use crate::plan::ClaimSource;
+
+/// Returns what a mount of the volume `key` gets.
+pub(super) fn source(context: &Context, key: &str, mount: &Mount) -> Option<Source> {
+    let volume = context.project.volumes.get(key)?;
+    if !matches!(volume.driver.as_deref(), None | Some("" | "local")) {
+        context.refuse(
+            &["volumes", key, "driver"],
+            "not supported: Docker's volume plugins do not run here",
+        );
+        return None;
+    }
+    if volume.driver_opts.is_empty() {
+        if volume.external {
+            context.warn(
+                &["volumes", key, "external"],
+                "it is a claim of this project, which other projects cannot share",
+            );
+        }
+        return Some(Source::Claim(ClaimSource::Named {
+            docker_name: volume.name.clone(),
+            external: volume.external,
+        }));
+    }
+
+    let path = ["volumes", key, "driver_opts"];
+    let [kind, device, options] =
+        ["type", "device", "o"].map(|name| volume.driver_opts.get(name).map_or("", String::as_str));
+    let has = |name| options.split(',').any(|option| option == name);
+    if has("ro") && !mount.read_only {
+        context.refuse(
+            &path,
+            "`ro` cannot be enforced here; add it to each mount of the volume",
+        );
+    }
+    let names = options
+        .split(',')
+        .filter_map(|option| option.split('=').next());
+    let ignored = Vec::from_iter(
+        names.filter(|name| !["", "addr", "bind", "rbind", "ro", "rw", "size"].contains(name)),
+    );
+
+    let source = if has("bind") || has("rbind") {
+        Source::Bind(Bind::new(
+            &context.project.directory.join(Path::new(device)),
+            mount,
+        ))
+    } else if kind == "tmpfs" {
+        context.warn(&path, "each service gets a tmpfs of its own");
+        Source::Memory {
+            size: tmpfs_size(options),
+        }
+    } else if let Some(export) = nfs_export(device, options).filter(|_| kind.starts_with("nfs")) {
+        export
+    } else {
+        context.refuse(
+            &path,
+            "only bind, tmpfs and nfs are supported; mount it on the host, and use a bind mount",
+        );
+        return None;
+    };
+    if !ignored.is_empty() {
+        context.warn(
+            &path,
+            format!("ignored: the mount options {}", ignored.join(", ")),
+        );
+    }
+    Some(source)
+}
+
+fn nfs_export(device: &str, options: &str) -> Option<Source> {
+    let (host, path) = device
+        .split_once(":/")
+        .or_else(|| Some(("", device.strip_prefix('/')?)))?;
+    let server = option(options, "addr=").unwrap_or(host);
+    (!server.is_empty()).then(|| Source::Nfs {
+        server: server.to_owned(),
+        path: format!("/{path}"),
+    })
+}
+
+/// Returns the bytes of `size=` in mount options.
+pub(super) fn tmpfs_size(options: &str) -> Option<i64> {
+    let size = option(options, "size=")?.to_ascii_lowercase();
+    let mut units = [("k", 10), ("m", 20), ("g", 30), ("", 0)].into_iter();
+    units.find_map(|(unit, shift)| {
+        size.strip_suffix(unit)?
+            .parse::<i64>()
+            .ok()?
+            .checked_mul(1 << shift)
+    })
+}
+
+fn option<'a>(options: &'a str, prefix: &str) -> Option<&'a str> {
+    options
+        .split(',')
+        .find_map(|option| option.strip_prefix(prefix))
+}

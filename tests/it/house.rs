@@ -12,6 +12,7 @@ mod events;
 mod failover;
 mod laptop;
 mod messages;
+mod notes;
 mod setup;
 mod shed;
 mod traffic;

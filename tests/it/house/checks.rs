@@ -11,6 +11,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(700);
 /// Longer waits are printed, to show where a run spends its time.
 const NOTABLE_WAIT: Duration = Duration::from_secs(5);
 const APPS: usize = 4;
+pub(super) const DATABASE: &str = "db.home.test";
 
 /// Like [`eventually`], at a pace that leaves the CPU to four machines.
 pub(super) fn poll<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
@@ -38,6 +39,7 @@ pub(super) fn all(house: &House) {
     database_is_intact(house);
     release_is_intact(house);
     route_is_guarded(house);
+    super::notes::check(house);
     super::shed::check(house);
 }
 
@@ -104,7 +106,7 @@ fn cluster_is_healthy(house: &House) {
 /// The apps answer, so `sampan why` must find nothing wrong with them.
 fn why_agrees(house: &House) {
     poll("`sampan why` calls the apps healthy", || {
-        house.machines[0].try_shell("for app in news lights db; do sampan why service/$app; done")
+        house.machines[0].try_shell("for app in news lights db; do sampan why service/$app; done; sampan why service/web -n notes")
     });
 }
 
@@ -162,12 +164,12 @@ pub(super) fn route_is_guarded(house: &House) {
 
 pub(super) fn database_is_intact(house: &House) {
     let acknowledged = next_commit(house);
-    let stored = stored_commits(house);
+    let stored = stored_commits(house, DATABASE);
     let lost = Vec::from_iter(acknowledged.difference(&stored));
     assert!(lost.is_empty(), "acknowledged commits are lost: {lost:?}");
 
     let machine = &house.machines[database_machine(house)].name;
-    let signatures = read_database(house, "writers");
+    let signatures = read_database(house, DATABASE, "writers");
     // A power cut may tear a line.
     let is_uuid = |line: &&str| line.len() == 36;
     let writers = Vec::from_iter(signatures.lines().filter(is_uuid));
@@ -195,16 +197,14 @@ pub(super) fn next_commit(house: &House) -> BTreeSet<u64> {
     })
 }
 
-pub(super) fn stored_commits(house: &House) -> BTreeSet<u64> {
-    let text = read_database(house, "commits");
+pub(super) fn stored_commits(house: &House, host: &str) -> BTreeSet<u64> {
+    let text = read_database(house, host, "commits");
     text.lines().map(|line| line.parse().unwrap()).collect()
 }
 
-fn read_database(house: &House, script: &str) -> String {
-    poll(&format!("the database lists its {script}"), || {
-        let text = house
-            .laptop
-            .get(&format!("db.home.test/cgi-bin/{script}"))?;
+fn read_database(house: &House, host: &str, script: &str) -> String {
+    poll(&format!("{host} lists its {script}"), || {
+        let text = house.laptop.get(&format!("{host}/cgi-bin/{script}"))?;
         text.strip_suffix("end\n").map(str::to_owned).ok_or(text)
     })
 }

@@ -7,7 +7,7 @@ use rand::Rng as _;
 
 use super::checks::{self, poll};
 use super::setup::{AGENT, House};
-use super::{failover, messages, shed};
+use super::{failover, messages, notes, shed};
 use crate::support::power::{PoweredMachine, Unsynced};
 
 pub(super) struct Event {
@@ -160,6 +160,7 @@ fn boot_alone(house: &mut House, index: usize, app: &str) {
 fn offline_boot(house: &mut House) {
     boot_alone(house, AGENT, "lights");
     checks::answers(house, "lights.gateway.test", "lights");
+    notes::check(house);
     power_on_all(house);
 }
 
@@ -294,7 +295,7 @@ fn volume_restore(house: &mut House) {
     sampan(house, &format!("volume restore {CLAIM} --at={time} --yes"));
     house.traffic.record().commits = before_backup;
     assert!(
-        !checks::stored_commits(house).contains(&too_late),
+        !checks::stored_commits(house, checks::DATABASE).contains(&too_late),
         "the volume was not restored"
     );
 }

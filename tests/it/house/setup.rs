@@ -1,5 +1,6 @@
-//! Installs three servers and an agent, with the apps of `apps.yaml`, a registry, a backup repository and a webhook.
+//! Installs three servers and an agent, with the apps of `apps.yaml` and `compose.yaml`, a registry, a backup repository and a webhook.
 
+use std::cell::Cell;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -9,6 +10,7 @@ use rand::rngs::StdRng;
 use super::checks::poll;
 use super::laptop::{GATEWAY_HOST, INGRESS_HOST, Laptop};
 use super::messages::TOPIC;
+use super::notes;
 use super::traffic::Traffic;
 use crate::addons::gateway;
 use crate::support::netns::Namespace;
@@ -68,6 +70,8 @@ pub(super) struct House<'lan> {
     pub(super) registry: Option<Registry>,
     pub(super) ntfy: Ntfy<'lan>,
     pub(super) random: StdRng,
+    /// How many notes the Compose app has acknowledged.
+    pub(super) note_count: Cell<u64>,
     switch: &'lan Namespace,
     /// Every machine sees this directory, like a share of a NAS.
     pub(super) nas: Scratch,
@@ -92,6 +96,7 @@ impl<'lan> House<'lan> {
             registry: None,
             ntfy: Ntfy::start(switch),
             random,
+            note_count: Cell::new(0),
             switch,
             nas,
         };
@@ -112,6 +117,7 @@ impl<'lan> House<'lan> {
         ] {
             poll(&line, || house.machines[0].try_shell(&line));
         }
+        notes::install(&house);
         house
     }
 
@@ -195,6 +201,7 @@ pub(super) fn release_data() -> String {
 
 fn add_programs(root: &Path) {
     image::add_program(root, Path::new("/usr/bin/sqlite3"));
+    notes::add_database(root);
     std::fs::create_dir(root.join("www/cgi-bin")).unwrap();
     for (name, script) in SCRIPTS {
         let header = match name.contains("cgi-bin") {

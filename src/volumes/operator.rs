@@ -1,6 +1,7 @@
 //! What `sampan volume` does, as the administrator. Each command waits for its tasks, and can be run again after an interruption.
 
 mod create;
+mod fill;
 mod hold;
 mod import;
 mod namespace;
@@ -80,6 +81,7 @@ pub struct Operator {
     client: Client,
     settings: Settings,
     console: Arc<dyn Console>,
+    asks_first: bool,
     /// The node and ID of the task that is awaited.
     awaited: Mutex<Option<(String, String)>>,
     hold: Mutex<Option<hold::Hold>>,
@@ -103,9 +105,22 @@ impl Operator {
             client,
             settings,
             console,
+            asks_first: true,
             awaited: Mutex::default(),
             hold: Mutex::default(),
         }
+    }
+
+    /// For a command whose own flag is the user's consent.
+    #[must_use]
+    pub fn without_questions(mut self) -> Self {
+        self.asks_first = false;
+        self
+    }
+
+    /// The API client, with the retries of [`Self::new`].
+    pub fn client(&self) -> &Client {
+        &self.client
     }
 
     /// After a failure or an interruption: cancels the task, and lets the Pods start unless data was already replaced.
@@ -374,6 +389,9 @@ impl Operator {
     }
 
     async fn confirm(&self, question: String) -> anyhow::Result<()> {
+        if !self.asks_first {
+            return Ok(());
+        }
         let console = Arc::clone(&self.console);
         blocking(move || console.confirm(&question)).await
     }

@@ -1,0 +1,137 @@
+//! The commands that work on a cluster.
+//!
+//! Each reads what is there, decides, and only then writes, so running it again mends an interruption. Objects stay
+//! JSON throughout: typed calls for each kind would enlarge the executable.
+
+mod api;
+mod changes;
+mod docker;
+mod down;
+mod exec;
+mod facts;
+mod health;
+mod images;
+mod logs;
+mod ports;
+mod ps;
+mod record;
+mod replicate;
+mod rollout;
+mod storage;
+mod summary;
+#[cfg(test)]
+mod testing;
+mod up;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sampan_client::{Client, HttpsTransport};
+use sampan_config::Settings;
+use sampan_diagnose::{LocalNode, Source};
+use sampan_volumes::operator::{Console, Operator};
+use sampan_volumes::repository::control::Progress;
+
+pub use self::down::DownOptions;
+pub use self::exec::ExecOptions;
+pub use self::facts::convert_offline;
+pub use self::logs::LogOptions;
+pub use self::ps::ContainerRow;
+pub use self::record::Choices;
+pub use self::up::UpOptions;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The way to a cluster, and this machine's part in it.
+pub struct ClusterAccess {
+    pub transport: HttpsTransport,
+    /// The URL of the API server.
+    pub server: String,
+    pub local: Option<LocalNode>,
+    pub settings: Settings,
+}
+
+/// One command's work on one project.
+pub struct Session {
+    access: ClusterAccess,
+    project_name: String,
+    namespace: String,
+    /// Also has the API client, which repeats requests while the link is down.
+    operator: Operator,
+    console: Arc<dyn Console>,
+}
+
+impl Session {
+    pub fn new(access: ClusterAccess, project_name: &str, console: Arc<dyn Console>) -> Self {
+        let client = Client::new(Arc::new(access.transport.clone()));
+        let operator = Operator::new(client, access.settings.clone(), Arc::clone(&console));
+        Self {
+            access,
+            project_name: project_name.to_owned(),
+            namespace: crate::convert::names::namespace(project_name),
+            operator: operator.without_questions(),
+            console,
+        }
+    }
+
+    /// Lets Pods start again that a failed or interrupted copy has stopped.
+    pub async fn abandon(&self) {
+        self.operator.abandon().await;
+    }
+
+    fn note(&self, text: &str) {
+        self.console.note(&printable(text));
+    }
+
+    fn warn(&self, text: &str) {
+        self.note(&format!("warning: {text}"));
+    }
+
+    /// Shows a line that the next one replaces.
+    fn phase(&self, phase: String) {
+        self.console.progress(&Progress {
+            phase,
+            ..Progress::default()
+        });
+    }
+
+    /// Asks on another thread, so that Ctrl-C still works.
+    async fn confirm(&self, question: &str) -> anyhow::Result<()> {
+        let console = Arc::clone(&self.console);
+        let question = printable(question);
+        tokio::task::spawn_blocking(move || console.confirm(&question)).await?
+    }
+
+    /// Prints what `sampan why` says about an object of the project.
+    async fn explain(&self, kind: &str, name: &str) {
+        let ClusterAccess {
+            transport,
+            server,
+            local,
+            ..
+        } = &self.access;
+        let source = Source::over(transport.clone(), server, local.clone(), DIAGNOSIS_TIMEOUT);
+        if let Ok(subject) = sampan_diagnose::Subject::from_words(&[kind, name], &self.namespace) {
+            self.note(&format!("\n{}\n", source.why(&subject).await));
+        }
+    }
+}
+
+/// Replaces control characters, so that a name from a file, an image or Docker cannot drive the terminal.
+pub fn printable(text: &str) -> String {
+    text.replace(
+        |character: char| character.is_control() && character != '\n',
+        " ",
+    )
+}
+
+/// Fails with all of these reasons, if there are any.
+fn refuse(reasons: &[String]) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        reasons.is_empty(),
+        "nothing was changed:\n  {}",
+        reasons.join("\n  ")
+    );
+    Ok(())
+}

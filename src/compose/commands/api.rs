@@ -1,0 +1,290 @@
+//! Requests for objects as JSON, and readers of the fields that several commands need.
+
+use anyhow::Context as _;
+use sampan_api::resource::PatchType;
+use sampan_api::{GroupVersionResource, Options, Target, Verb};
+use sampan_client::{Body, DeleteOptions, Error, ListParams, Request};
+use sampan_diagnose::json::Json as _;
+use serde_json::{Value, json};
+
+use super::Session;
+use crate::plan::{PROJECT_LABEL, SERVICE_LABEL};
+
+const FIELD_MANAGER: &str = "sampan-compose";
+pub(super) const CLAIM: &str = "PersistentVolumeClaim";
+pub(super) const WORKLOAD_KINDS: [&str; 3] = ["Deployment", "StatefulSet", "Job"];
+
+/// Where the objects of a kind are, and whether commands remove them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Cluster,
+    Namespace,
+    /// In the namespace; `up` prunes them and `down` removes them.
+    Managed,
+}
+
+/// Kind, group, version, resource and scope. Managed kinds are in the order of their removal.
+#[rustfmt::skip]
+const KINDS: &[(&str, &str, &str, &str, Scope)] = &[
+    ("Namespace", "", "v1", "namespaces", Scope::Cluster),
+    ("Node", "", "v1", "nodes", Scope::Cluster),
+    ("PersistentVolume", "", "v1", "persistentvolumes", Scope::Cluster),
+    ("StorageClass", "storage.k8s.io", "v1", "storageclasses", Scope::Cluster),
+    ("IngressClass", "networking.k8s.io", "v1", "ingressclasses", Scope::Cluster),
+    (CLAIM, "", "v1", "persistentvolumeclaims", Scope::Namespace),
+    ("Pod", "", "v1", "pods", Scope::Namespace),
+    ("Event", "", "v1", "events", Scope::Namespace),
+    ("ReplicaSet", "apps", "v1", "replicasets", Scope::Namespace),
+    ("Deployment", "apps", "v1", "deployments", Scope::Managed),
+    ("StatefulSet", "apps", "v1", "statefulsets", Scope::Managed),
+    ("Job", "batch", "v1", "jobs", Scope::Managed),
+    ("Ingress", "networking.k8s.io", "v1", "ingresses", Scope::Managed),
+    ("IngressRoute", "traefik.io", "v1alpha1", "ingressroutes", Scope::Managed),
+    ("IngressRouteTCP", "traefik.io", "v1alpha1", "ingressroutetcps", Scope::Managed),
+    ("IngressRouteUDP", "traefik.io", "v1alpha1", "ingressrouteudps", Scope::Managed),
+    ("Service", "", "v1", "services", Scope::Managed),
+    ("Middleware", "traefik.io", "v1alpha1", "middlewares", Scope::Managed),
+    ("MiddlewareTCP", "traefik.io", "v1alpha1", "middlewaretcps", Scope::Managed),
+    ("Secret", "", "v1", "secrets", Scope::Managed),
+    ("NetworkPolicy", "networking.k8s.io", "v1", "networkpolicies", Scope::Managed),
+];
+
+/// How an object is written.
+#[derive(Clone, Copy)]
+pub(super) enum Write {
+    Create,
+    Apply,
+    Merge,
+}
+
+pub(super) fn target(
+    kind: &str,
+    namespace: Option<&str>,
+    name: Option<&str>,
+) -> Result<Target, Error> {
+    let row = KINDS.iter().find(|row| row.0 == kind);
+    let &(_, group, version, resource, scope) =
+        row.ok_or_else(|| Error::Malformed(format!("unknown kind {kind}")))?;
+    Ok(Target {
+        resource: GroupVersionResource {
+            group: group.into(),
+            version: version.into(),
+            resource: resource.into(),
+        },
+        namespace: namespace
+            .filter(|_| scope != Scope::Cluster)
+            .map(str::to_owned),
+        name: name.map(str::to_owned),
+        subresource: None,
+    })
+}
+
+impl Session {
+    pub(super) async fn get(&self, kind: &str, name: &str) -> Result<Option<Value>, Error> {
+        let target = target(kind, Some(&self.namespace), Some(name))?;
+        match self.operator.client().get_raw(&target).await {
+            Err(error) if error.is_not_found() => Ok(None),
+            response => decode(&response?).map(Some),
+        }
+    }
+
+    /// Lists a kind in the project's namespace, or a kind that has no namespace.
+    pub(super) async fn list(&self, kind: &str) -> Result<Vec<Value>, Error> {
+        self.list_in(kind, Some(&self.namespace), &ListParams::default())
+            .await
+    }
+
+    /// A kind that the cluster does not serve has no objects.
+    pub(super) async fn list_in(
+        &self,
+        kind: &str,
+        namespace: Option<&str>,
+        params: &ListParams,
+    ) -> Result<Vec<Value>, Error> {
+        let target = target(kind, namespace, None)?;
+        match self.operator.client().list_raw(&target, params).await {
+            Err(error) if error.is_not_found() => Ok(Vec::new()),
+            response => response?.items.iter().map(|item| decode(item)).collect(),
+        }
+    }
+
+    /// The namespace's objects of all kinds that commands remove, also those of other owners.
+    pub(super) async fn live_objects(&self) -> Result<Vec<Value>, Error> {
+        let mut objects = Vec::new();
+        for (kind, ..) in KINDS.iter().filter(|row| row.4 == Scope::Managed) {
+            objects.extend(self.list(kind).await?);
+        }
+        Ok(objects)
+    }
+
+    /// The Pods of the project's workloads.
+    pub(super) async fn pods(&self) -> Result<Vec<Value>, Error> {
+        let mut pods = self.list("Pod").await?;
+        pods.retain(|pod| !workload_of(pod).is_empty() && pod.controller().is_some());
+        Ok(pods)
+    }
+
+    pub(super) async fn write(&self, how: Write, object: &Value) -> anyhow::Result<Value> {
+        let written = self.send(how, object, Vec::new()).await;
+        written.with_context(|| format!("cannot write {}", title(object)))
+    }
+
+    pub(super) async fn dry_run(&self, how: Write, object: &Value) -> Result<Value, Error> {
+        self.send(how, object, vec!["All".to_owned()]).await
+    }
+
+    pub(super) async fn annotate(
+        &self,
+        kind: &str,
+        name: &str,
+        key: &str,
+        value: Option<&str>,
+    ) -> anyhow::Result<()> {
+        let patch = json!({"kind": kind, "metadata": {"name": name, "annotations": {key: value}}});
+        self.write(Write::Merge, &patch).await.map(drop)
+    }
+
+    /// Deletes this very object, not a later one of its name.
+    pub(super) async fn delete(
+        &self,
+        object: &Value,
+        mut options: DeleteOptions,
+    ) -> anyhow::Result<()> {
+        options.preconditions.uid = Some(uid(object).to_owned());
+        let target = target(
+            object.text("kind"),
+            Some(&self.namespace),
+            Some(object.name()),
+        )?;
+        match self.operator.client().delete_raw(&target, &options).await {
+            Err(error) if error.is_not_found() || error.is_conflict() => Ok(()),
+            response => response
+                .map(drop)
+                .with_context(|| format!("cannot delete {}", title(object))),
+        }
+    }
+
+    async fn send(&self, how: Write, object: &Value, dry_run: Vec<String>) -> Result<Value, Error> {
+        let (verb, name, body) = match how {
+            Write::Create => (Verb::Create, None, Body::Object(object.clone())),
+            Write::Apply => (
+                Verb::Patch,
+                Some(object.name()),
+                Body::Patch(PatchType::Apply, object.clone()),
+            ),
+            Write::Merge => (
+                Verb::Patch,
+                Some(object.name()),
+                Body::Patch(PatchType::Merge, object.clone()),
+            ),
+        };
+        let options = Options {
+            dry_run,
+            field_manager: Some(FIELD_MANAGER.to_owned()),
+            // An older server would drop a field that it does not know.
+            field_validation: Some("Strict".to_owned()),
+            force: matches!(how, Write::Apply).then_some(true),
+            ..Options::default()
+        };
+        let namespace = object
+            .at("metadata.namespace")
+            .as_str()
+            .unwrap_or(&self.namespace);
+        let target = target(object.text("kind"), Some(namespace), name)?;
+        let request = Request {
+            verb,
+            target,
+            options,
+            body,
+        };
+        decode(&self.operator.client().transport().send(request).await?)
+    }
+}
+
+fn decode(bytes: &[u8]) -> Result<Value, Error> {
+    serde_json::from_slice(bytes).map_err(|error| Error::Malformed(error.to_string()))
+}
+
+/// The kind and name, such as `Service web`, which identify an object of a project.
+pub(super) fn title(object: &Value) -> String {
+    format!("{} {}", object.text("kind"), object.name())
+}
+
+/// The object with the same kind and name.
+pub(super) fn counterpart<'a>(objects: &'a [Value], object: &Value) -> Option<&'a Value> {
+    objects
+        .iter()
+        .find(|other| other["kind"] == object["kind"] && other.name() == object.name())
+}
+
+pub(super) fn uid(object: &Value) -> &str {
+    object.text("metadata.uid")
+}
+
+pub(super) fn label<'a>(object: &'a Value, key: &str) -> &'a str {
+    object["metadata"]["labels"][key]
+        .as_str()
+        .unwrap_or_default()
+}
+
+/// The workload that an object serves; empty if it serves the whole project.
+pub(super) fn workload_of(object: &Value) -> &str {
+    label(object, SERVICE_LABEL)
+}
+
+/// Whether the project made the object. A controller may copy our labels to objects of its own.
+pub(super) fn is_ours(object: &Value) -> bool {
+    label(object, PROJECT_LABEL) == object.namespace()
+        && object.list("metadata.ownerReferences").is_empty()
+}
+
+pub(super) fn is_workload(object: &Value) -> bool {
+    WORKLOAD_KINDS.contains(&object.text("kind"))
+}
+
+/// The spec of a Pod, or of a workload's Pods.
+pub(super) fn pod_spec(object: &Value) -> &Value {
+    object.at(if is_workload(object) {
+        "spec.template.spec"
+    } else {
+        "spec"
+    })
+}
+
+/// The claims that a Pod or a workload mounts.
+pub(super) fn claims_of(object: &Value) -> Vec<&str> {
+    let volumes = pod_spec(object).list("volumes").iter();
+    volumes
+        .filter_map(|volume| volume.at("persistentVolumeClaim.claimName").as_str())
+        .collect()
+}
+
+/// The status of a Pod's container; null before it has one.
+pub(super) fn container_status<'a>(pod: &'a Value, name: &str) -> &'a Value {
+    let mut statuses = pod
+        .list("status.containerStatuses")
+        .iter()
+        .chain(pod.list("status.initContainerStatuses"));
+    statuses
+        .find(|status| status["name"] == name)
+        .unwrap_or(&Value::Null)
+}
+
+pub(super) fn has_finished(pod: &Value) -> bool {
+    ["Succeeded", "Failed"].contains(&pod.text("status.phase"))
+}
+
+pub(super) fn is_schedulable(node: &Value) -> bool {
+    node.is_ready() && node["spec"]["unschedulable"] != true
+}
+
+pub(super) fn is_server(node: &Value) -> bool {
+    node.at("metadata.labels")["node-role.kubernetes.io/control-plane"].is_string()
+}
+
+/// Whether a Service has an address of its own.
+pub(super) fn has_pool_address(service: &Value) -> bool {
+    service
+        .condition("sampan.io/LoadBalancer")
+        .is_some_and(|condition| condition["reason"] == "AddressPool")
+}

@@ -1,0 +1,357 @@
+//! `sampan compose down`, and the removal of objects for `up`.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use sampan_client::{DeleteOptions, Propagation};
+use sampan_diagnose::json::Json as _;
+use serde_json::Value;
+
+use super::api::{
+    CLAIM, claims_of, is_ours, is_workload, label, pod_spec, title, uid, workload_of,
+};
+use super::changes::known_services;
+use super::storage::EXTERNAL;
+use super::{POLL_INTERVAL, Session};
+use crate::convert::names;
+use crate::model::Project;
+use crate::plan::{SOURCE_ANNOTATION, VOLUME_LABEL};
+
+/// How long a removal may take beyond the grace period.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The flags of `down`.
+#[derive(Clone, Debug, Default)]
+pub struct DownOptions {
+    pub services: Vec<String>,
+    pub volumes: bool,
+    pub timeout_seconds: Option<u32>,
+    pub remove_orphans: bool,
+    /// The project directory, unless the user named the project.
+    pub directory: Option<PathBuf>,
+}
+
+impl Session {
+    /// Without a `project`, all services stop at once. Returns the lines of the summary.
+    pub async fn down(
+        &self,
+        project: Option<&Project>,
+        options: &DownOptions,
+    ) -> anyhow::Result<Vec<String>> {
+        let record = self.record().await?;
+        if record.is_null() {
+            return Ok(vec![format!(
+                "Project {} is not in this cluster.",
+                self.project_name
+            )]);
+        }
+        if let Some(directory) = &options.directory {
+            self.confirm_directory(&record, directory).await?;
+        }
+
+        let live = self.live_objects().await?;
+        let removed = removed_objects(&live, project, options)?;
+        let (mut workloads, others): (Vec<&Value>, Vec<&Value>) =
+            removed.iter().partition(|object| is_workload(object));
+        while !workloads.is_empty() {
+            let next = next_to_stop(&workloads, project);
+            self.remove(&next, options.timeout_seconds).await?;
+            workloads.retain(|workload| !next.contains(workload));
+        }
+        self.remove(&others, None).await?;
+
+        let staying = Vec::from_iter(
+            live.iter()
+                .filter(|object| is_workload(object) && !removed.contains(object)),
+        );
+        for workload in staying
+            .iter()
+            .filter(|workload| is_ours(workload) && options.services.is_empty())
+        {
+            if project
+                .is_some_and(|project| known_services(project).contains(workload_of(workload)))
+            {
+                self.warn(&format!(
+                    "service {} stays, because its profile is not active",
+                    workload.name()
+                ));
+            } else {
+                self.warn_of_orphan(workload);
+            }
+        }
+        self.dispose_of_claims(project, options, &removed, &staying)
+            .await
+    }
+
+    async fn dispose_of_claims(
+        &self,
+        project: Option<&Project>,
+        options: &DownOptions,
+        removed: &[&Value],
+        staying: &[&Value],
+    ) -> anyhow::Result<Vec<String>> {
+        let claims = self.list(CLAIM).await?;
+        let volumes = self.volumes(&claims).await?;
+        let pods = self.list("Pod").await?;
+        let in_use = Vec::from_iter(staying.iter().copied().chain(&pods).flat_map(claims_of));
+        let released = Vec::from_iter(removed.iter().copied().flat_map(claims_of));
+
+        let mut trashed = Vec::new();
+        let mut kept = Vec::new();
+        for claim in &claims {
+            let name = claim.name();
+            let is_meant =
+                options.volumes && (options.services.is_empty() || released.contains(&name));
+            // Another provisioner would delete the data for good.
+            let has_trash = !claim.has("spec.volumeName")
+                || volumes
+                    .iter()
+                    .any(|volume| volume.claim.name == name && !volume.is_static);
+            if is_meant && has_trash && !in_use.contains(&name) && is_disposable(claim, project) {
+                self.remove(&[claim], None).await?;
+                trashed.push(name);
+            } else {
+                kept.push(name);
+            }
+        }
+
+        let mut lines = Vec::new();
+        if !trashed.is_empty() {
+            lines.push(format!(
+                "Volumes moved to the trash: {}. See `sampan volume trash -n {}`.",
+                trashed.join(", "),
+                self.namespace
+            ));
+        }
+        if !kept.is_empty() {
+            lines.push(format!("Volumes kept: {}.", kept.join(", ")));
+        }
+        Ok(lines)
+    }
+
+    /// Deletes objects, and waits until they are gone. A workload outlasts its Pods, so the next run also waits for them.
+    pub(super) async fn remove(
+        &self,
+        objects: &[&Value],
+        grace_seconds: Option<u32>,
+    ) -> anyhow::Result<()> {
+        for object in objects {
+            let mut options = DeleteOptions::default();
+            if is_workload(object) {
+                self.note(&format!("{}: stopping", object.name()));
+                options = options.propagation(Propagation::Foreground);
+                // First, because a later deletion can only shorten the grace period.
+                self.stop_pods(object, grace_seconds).await?;
+            }
+            self.delete(object, options).await?;
+        }
+        for object in objects {
+            self.wait_until_gone(object, grace_seconds).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the Pods of a workload, and deletes them if they get a grace period of their own.
+    async fn stop_pods(
+        &self,
+        workload: &Value,
+        grace_seconds: Option<u32>,
+    ) -> anyhow::Result<Vec<Value>> {
+        let mut pods = self.pods().await?;
+        pods.retain(|pod| is_workload(workload) && workload_of(pod) == workload_of(workload));
+        if let Some(seconds) = grace_seconds {
+            for pod in &pods {
+                // With 0 the Pod would vanish while its container still runs.
+                self.delete(
+                    pod,
+                    DeleteOptions::default().grace_period(seconds.max(1).into()),
+                )
+                .await?;
+            }
+        }
+        Ok(pods)
+    }
+
+    async fn wait_until_gone(
+        &self,
+        object: &Value,
+        grace_seconds: Option<u32>,
+    ) -> anyhow::Result<()> {
+        let own_grace = pod_spec(object)
+            .int("terminationGracePeriodSeconds")
+            .unsigned_abs();
+        let timeout =
+            REMOVAL_TIMEOUT + Duration::from_secs(grace_seconds.map_or(own_grace, u64::from));
+        let began = Instant::now();
+        while self
+            .get(object.text("kind"), object.name())
+            .await?
+            .is_some_and(|live| uid(&live) == uid(object))
+        {
+            let pods = self.stop_pods(object, grace_seconds).await?;
+            if began.elapsed() > timeout {
+                let obstacle = pods.first().unwrap_or(object);
+                self.explain(obstacle.text("kind"), obstacle.name()).await;
+                anyhow::bail!(
+                    "{} is still being deleted; run the command again to finish",
+                    title(obstacle)
+                );
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        if is_workload(object) {
+            self.note(&format!("{}: removed", object.name()));
+        }
+        Ok(())
+    }
+}
+
+/// What the whole project shares goes with its last workload.
+fn removed_objects<'a>(
+    live: &'a [Value],
+    project: Option<&Project>,
+    options: &DownOptions,
+) -> anyhow::Result<Vec<&'a Value>> {
+    let mut objects = Vec::from_iter(live.iter().filter(|object| is_ours(object)));
+    let deployed = BTreeSet::from_iter(objects.iter().map(|object| workload_of(object).to_owned()));
+    let known = project.map_or_else(|| deployed.clone(), known_services);
+
+    let mut selected = BTreeSet::new();
+    for service in &options.services {
+        let name = names::label(service);
+        let has_it = |object: &&&Value| {
+            pod_spec(object)
+                .list("containers")
+                .iter()
+                .any(|container| container["name"] == name)
+        };
+        if let Some(host) = objects
+            .iter()
+            .find(has_it)
+            .filter(|host| workload_of(host) != name)
+        {
+            anyhow::bail!(
+                "service {service} shares the network of {}, and stops only with it",
+                host.name()
+            );
+        }
+        anyhow::ensure!(
+            known.contains(&name) || deployed.contains(&name),
+            "no such service: {service}"
+        );
+        selected.insert(name);
+    }
+    if selected.is_empty() {
+        selected = project.map_or(deployed, |project| {
+            project
+                .services
+                .keys()
+                .map(|name| names::label(name))
+                .collect()
+        });
+    }
+
+    let goes = |object: &Value| {
+        selected.contains(workload_of(object))
+            || (options.remove_orphans && !known.contains(workload_of(object)))
+    };
+    let is_last = objects
+        .iter()
+        .all(|object| !is_workload(object) || goes(object));
+    objects.retain(|object| {
+        if workload_of(object).is_empty() {
+            is_last
+        } else {
+            goes(object)
+        }
+    });
+    Ok(objects)
+}
+
+/// The workloads on which none of the others depends; never empty.
+fn next_to_stop<'a>(workloads: &[&'a Value], project: Option<&Project>) -> Vec<&'a Value> {
+    let mut needed = BTreeSet::new();
+    for (name, service) in project.iter().flat_map(|project| &project.services) {
+        if workloads
+            .iter()
+            .any(|workload| workload_of(workload) == names::label(name))
+        {
+            needed.extend(service.depends_on.keys().map(|name| names::label(name)));
+        }
+    }
+    let free = Vec::from_iter(
+        workloads
+            .iter()
+            .copied()
+            .filter(|workload| !needed.contains(workload_of(workload))),
+    );
+    if free.is_empty() {
+        workloads.to_vec()
+    } else {
+        free
+    }
+}
+
+/// Whether `down -v` takes a claim: not a bind mount, an external volume, or one that the file no longer has.
+fn is_disposable(claim: &Value, project: Option<&Project>) -> bool {
+    let is_declared = |project: &Project| {
+        project.volumes.values().any(|volume| {
+            !volume.external && claim.annotation(SOURCE_ANNOTATION) == Some(&volume.name)
+        })
+    };
+    is_ours(claim)
+        && match label(claim, VOLUME_LABEL) {
+            "anonymous" => true,
+            "named" => claim.annotation(EXTERNAL).is_none() && project.is_none_or(is_declared),
+            _ => false,
+        }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::commands::testing::{STACK, deployed, planned, titles};
+
+    #[test]
+    fn dependents_stop_first_and_policies_go_with_the_last_workload() {
+        let live = deployed(STACK);
+        let project = planned(STACK).0;
+        let workloads = Vec::from_iter(live.iter().filter(|object| is_workload(object)));
+        assert_eq!(
+            titles(&next_to_stop(&workloads, Some(&project))),
+            ["Deployment web"]
+        );
+
+        for project in [Some(&project), None] {
+            let mut options = DownOptions::default();
+            assert_eq!(
+                removed_objects(&live, project, &options).unwrap().len(),
+                live.len()
+            );
+            options.services.push("web".to_owned());
+            let removed = removed_objects(&live, project, &options).unwrap();
+            assert_eq!(
+                BTreeSet::from_iter(removed.into_iter().map(workload_of)),
+                ["web"].into()
+            );
+            options.services.push("typo".to_owned());
+            assert!(removed_objects(&live, project, &options).is_err());
+        }
+    }
+
+    #[test]
+    fn bind_mounts_and_external_volumes_are_never_trashed() {
+        let trashed = |yaml: &str| {
+            let (project, plan) = planned(yaml);
+            let claims = plan
+                .claims
+                .into_iter()
+                .filter(|claim| is_disposable(&claim.object, Some(&project)));
+            Vec::from_iter(claims.map(|claim| claim.name))
+        };
+        assert_eq!(trashed(STACK), ["data"]);
+        assert!(trashed(&STACK.replace("data: {}", "data: {external: true}")).is_empty());
+    }
+}

@@ -1,0 +1,112 @@
+//! `sampan compose exec`, as arguments for kubectl.
+//!
+//! Kubernetes cannot set the user, directory or environment of a command, so programs of the image do that. The user's
+//! text reaches their scripts only as arguments.
+
+use anyhow::Context as _;
+
+use super::Session;
+use crate::model::Project;
+
+const IN_DIRECTORY: &str = r#"cd -- "$1" || exit 126; shift; exec "$@""#;
+const AS_USER: &str = r#"user=$1; shift
+case $user in "$(id -u)" | "$(id -un 2>/dev/null)" | "$(id -u):$(id -g)") exec "$@" ;; esac
+[ "$(id -u)" = 0 ] || { echo "--user needs a service that runs as root" >&2; exit 126; }
+for tool in gosu su-exec; do command -v $tool >/dev/null && exec $tool "$user" "$@"; done
+runuser -u "$user" true 2>/dev/null && exec runuser -u "$user" -- "$@"
+chroot --userspec="$user" --skip-chdir / true 2>/dev/null && exec chroot --userspec="$user" --skip-chdir / "$@"
+command -v su >/dev/null && exec su -s /bin/sh -c 'exec "$0" "$@"' -- "$user" "$@"
+echo "--user needs gosu, su-exec, runuser, chroot or su in the image" >&2; exit 126"#;
+
+/// The arguments of `exec`.
+#[derive(Clone, Debug, Default)]
+pub struct ExecOptions {
+    pub service: String,
+    /// The replica, counted from 1.
+    pub index: u32,
+    pub command: Vec<String>,
+    /// Each is `NAME=VALUE`.
+    pub environment: Vec<String>,
+    pub directory: Option<String>,
+    pub user: Option<String>,
+    pub has_terminal: bool,
+}
+
+impl Session {
+    /// The arguments with which kubectl runs the command.
+    pub async fn exec_arguments(
+        &self,
+        project: Option<&Project>,
+        options: &ExecOptions,
+    ) -> anyhow::Result<Vec<String>> {
+        let ExecOptions { service, index, .. } = options;
+        let mut rows = self.ps(project, std::slice::from_ref(service)).await?;
+        rows.retain(|row| row.state == "running");
+        anyhow::ensure!(!rows.is_empty(), "service {service} is not running");
+        let row = rows.get(index.saturating_sub(1) as usize);
+        let row =
+            row.with_context(|| format!("service {service} has no running replica {index}"))?;
+
+        let streams = if options.has_terminal { "-it" } else { "-i" };
+        let kubectl = [
+            "exec",
+            streams,
+            "-n",
+            &self.namespace,
+            &row.name,
+            "-c",
+            &row.container,
+            "--",
+        ];
+        Ok(kubectl
+            .into_iter()
+            .chain(wrapped(options))
+            .map(str::to_owned)
+            .collect())
+    }
+}
+
+fn wrapped(options: &ExecOptions) -> Vec<&str> {
+    let mut words = Vec::new();
+    for (script, value) in [(AS_USER, &options.user), (IN_DIRECTORY, &options.directory)] {
+        if let Some(value) = value {
+            words.extend(["sh", "-c", script, "sh", value]);
+        }
+    }
+    if !options.environment.is_empty() {
+        words.extend(["env", "--"]);
+    }
+    words.extend(
+        options
+            .environment
+            .iter()
+            .chain(&options.command)
+            .map(String::as_str),
+    );
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn values_stay_text_and_the_exit_code_is_the_commands() {
+        let options = ExecOptions {
+            command: ["sh", "-c", r#"echo "$PWD $A"; exit 7"#]
+                .map(str::to_owned)
+                .into(),
+            environment: vec!["A=$(id) 'b'".to_owned()],
+            directory: Some("/usr".to_owned()),
+            ..ExecOptions::default()
+        };
+        let words = wrapped(&options);
+        let output = std::process::Command::new(words[0])
+            .args(&words[1..])
+            .output()
+            .unwrap();
+        assert_eq!(output.stdout, b"/usr $(id) 'b'\n");
+        assert_eq!(output.status.code(), Some(7));
+    }
+}

@@ -1,0 +1,259 @@
+//! Looks up what a conversion needs to know: the home node, its files, and the cluster.
+
+use std::fs;
+use std::io::{self, Read as _};
+use std::net::Ipv4Addr;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use sampan_client::ListParams;
+use sampan_diagnose::json::Json as _;
+use serde_json::Value;
+
+use super::api::{CLAIM, has_pool_address, label};
+use super::{Choices, Session, record};
+use crate::convert;
+use crate::diagnostic::Diagnostics;
+use crate::model::Project;
+use crate::plan::{
+    ClusterFacts, Facts, FileContent, MAX_CONTENT_BYTES, MAX_CONTENT_FILES, Options, PathKind,
+    Plan, SOURCE_ANNOTATION,
+};
+
+const MAX_CONTENT_DEPTH: usize = 8;
+
+/// The cluster as a command found it, and the options that follow.
+#[derive(Default)]
+pub(super) struct Survey {
+    /// The project's Namespace, or null.
+    pub(super) record: Value,
+    pub(super) options: Options,
+    pub(super) nodes: Vec<Value>,
+    /// The nodes whose files are this machine's.
+    pub(super) local_nodes: Vec<String>,
+    pub(super) claims: Vec<Value>,
+    /// The Services of all namespaces.
+    pub(super) services: Vec<Value>,
+    pub(super) has_address_pool: bool,
+}
+
+impl Survey {
+    pub(super) fn home(&self) -> Option<&Value> {
+        self.nodes
+            .iter()
+            .find(|node| Some(node.name()) == self.options.home_node.as_deref())
+    }
+
+    pub(super) fn is_at_home(&self) -> bool {
+        self.options
+            .home_node
+            .as_ref()
+            .is_some_and(|home| self.local_nodes.contains(home))
+    }
+
+    pub(super) fn claim(&self, name: &str) -> Option<&Value> {
+        self.claims.iter().find(|claim| claim.name() == name)
+    }
+}
+
+/// Converts a project without a cluster, for the node of this name unless the user chose another.
+pub fn convert_offline(
+    project: &Project,
+    choices: &Choices,
+    own_name: Option<String>,
+) -> anyhow::Result<Plan> {
+    let mut options = record::options(&Value::Null, choices, project)?;
+    options.home_node = options.home_node.or(own_name);
+    plan(project, &options, &path_facts(project, &options, true))
+}
+
+pub(super) fn plan(project: &Project, options: &Options, facts: &Facts) -> anyhow::Result<Plan> {
+    Ok(convert::convert(project, options, facts).map_err(Diagnostics)?)
+}
+
+impl Session {
+    /// Converts a project with all that the cluster knows. It pulls the images that are missing.
+    pub async fn convert(&self, project: &Project, choices: &Choices) -> anyhow::Result<Plan> {
+        let survey = self.survey(project, choices).await?;
+        let mut facts = self.facts(project, &survey).await?;
+        facts.images = self.inspect_images(project, &survey, None, false).await?;
+        plan(project, &survey.options, &facts)
+    }
+
+    pub(super) async fn survey(
+        &self,
+        project: &Project,
+        choices: &Choices,
+    ) -> anyhow::Result<Survey> {
+        let record = self.record().await?;
+        let nodes = self.list("Node").await?;
+        let names = Vec::from_iter(nodes.iter().map(|node| node.name()));
+        if let Some(node) = &choices.node {
+            anyhow::ensure!(
+                names.contains(&node.as_str()),
+                "there is no node {node}; the nodes are: {}",
+                names.join(", ")
+            );
+        }
+
+        let local_nodes = self.local_nodes(&nodes);
+        let mut options = record::options(&record, choices, project)?;
+        options.home_node = options.home_node.or_else(|| local_nodes.first().cloned());
+
+        // The API does not show the pool itself.
+        let services = self
+            .list_in("Service", None, &ListParams::default())
+            .await?;
+        let has_own_pool = self.access.local.is_some() && !self.access.settings.lb_pool.is_empty();
+        Ok(Survey {
+            has_address_pool: has_own_pool || services.iter().any(has_pool_address),
+            claims: self.list(CLAIM).await?,
+            record,
+            options,
+            nodes,
+            local_nodes,
+            services,
+        })
+    }
+
+    /// The installed node first. The boot ID also finds it for a user who cannot read the data directory.
+    fn local_nodes(&self, nodes: &[Value]) -> Vec<String> {
+        let installed = self
+            .access
+            .local
+            .as_ref()
+            .and_then(|local| local.name.as_deref());
+        let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
+        let boot_id = boot_id.as_deref().map(str::trim);
+        let by_name = nodes.iter().filter(|node| Some(node.name()) == installed);
+        let by_boot = nodes
+            .iter()
+            .filter(|node| Some(node.text("status.nodeInfo.bootID")) == boot_id);
+        by_name
+            .chain(by_boot)
+            .map(|node| node.name().to_owned())
+            .collect()
+    }
+
+    /// All facts but those of the images.
+    pub(super) async fn facts(&self, project: &Project, survey: &Survey) -> anyhow::Result<Facts> {
+        let classes = self.list("IngressClass").await?;
+
+        let home = survey.home().unwrap_or(&Value::Null);
+        let address = home
+            .list("status.addresses")
+            .iter()
+            .find(|address| address["type"] == "InternalIP");
+        let labels = home.at("metadata.labels").as_object().into_iter().flatten();
+        let source = |claim: &Value| {
+            claim
+                .annotation(SOURCE_ANNOTATION)
+                .unwrap_or_default()
+                .to_owned()
+        };
+        let public = survey.nodes.iter().filter(|node| has_public_address(node));
+        let cluster = ClusterFacts {
+            has_address_pool: survey.has_address_pool,
+            has_ingress: classes
+                .iter()
+                .any(|class| class.text("spec.controller") == "sampan.io/ingress"),
+            public_nodes: public
+                .map(|node| label(node, "kubernetes.io/hostname").to_owned())
+                .collect(),
+            home_address: address.and_then(|address| address.text("address").parse().ok()),
+            home_labels: labels
+                .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
+                .collect(),
+            claims: survey
+                .claims
+                .iter()
+                .map(|claim| (claim.name().to_owned(), source(claim)))
+                .collect(),
+        };
+        Ok(Facts {
+            cluster: Some(cluster),
+            ..path_facts(project, &survey.options, survey.is_at_home())
+        })
+    }
+}
+
+fn has_public_address(node: &Value) -> bool {
+    let mut addresses = node
+        .list("status.addresses")
+        .iter()
+        .filter_map(|entry| entry.text("address").parse::<Ipv4Addr>().ok());
+    addresses.any(|address| {
+        // 100.64.0.0/10, of carriers and Tailscale.
+        let is_shared = matches!(address.octets(), [100, 64..=127, ..]);
+        !(address.is_private() || address.is_loopback() || address.is_link_local() || is_shared)
+    })
+}
+
+/// Away from the home node, only the project's own files say anything about it.
+fn path_facts(project: &Project, options: &Options, is_at_home: bool) -> Facts {
+    let mut facts = Facts::default();
+    for query in convert::host_paths(project, options) {
+        let mut sources = project.secrets.values().chain(project.configs.values());
+        let is_own = query.path.starts_with(&project.directory)
+            || sources.any(|source| source.file.as_ref() == Some(&query.path));
+        if !is_at_home && !is_own {
+            continue;
+        }
+        let kind = match fs::metadata(&query.path) {
+            Ok(metadata) if metadata.is_dir() => PathKind::Directory,
+            Ok(metadata) if metadata.is_file() => PathKind::File,
+            Ok(_) => PathKind::Special,
+            Err(error) if is_at_home && error.kind() == io::ErrorKind::NotFound => {
+                PathKind::Missing
+            }
+            Err(_) => continue,
+        };
+
+        let mut files = Vec::new();
+        if query.needs_content
+            && read_files(&record::resolved(&query.path), Path::new(""), &mut files).is_some()
+        {
+            facts.contents.insert(query.path.clone(), files);
+        }
+        facts.paths.insert(query.path, kind);
+    }
+    facts
+}
+
+/// Adds the files at or below `path`. `None` if one is not regular or readable, or they exceed a limit.
+fn read_files(path: &Path, relative: &Path, files: &mut Vec<FileContent>) -> Option<()> {
+    let metadata = path.symlink_metadata().ok()?;
+    if metadata.is_dir() && relative.components().count() < MAX_CONTENT_DEPTH {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(path).ok()?.take(MAX_CONTENT_FILES + 1) {
+            names.push(entry.ok()?.file_name().into_string().ok()?);
+        }
+        if names.len() > MAX_CONTENT_FILES {
+            return None;
+        }
+        names.sort();
+        return names
+            .iter()
+            .try_for_each(|name| read_files(&path.join(name), &relative.join(name), files));
+    }
+    if !metadata.is_file() || files.len() == MAX_CONTENT_FILES {
+        return None;
+    }
+
+    let free = MAX_CONTENT_BYTES - files.iter().map(|file| file.bytes.len()).sum::<usize>();
+    let mut bytes = Vec::new();
+    fs::File::open(path)
+        .ok()?
+        .take(free as u64 + 1)
+        .read_to_end(&mut bytes)
+        .ok()?;
+    if bytes.len() > free {
+        return None;
+    }
+    files.push(FileContent {
+        relative_path: relative.to_str()?.to_owned(),
+        mode: metadata.mode() & 0o777,
+        bytes,
+    });
+    Some(())
+}

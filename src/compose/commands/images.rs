@@ -1,0 +1,200 @@
+//! Has a kubelet pull and inspect the project's images.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use sampan_diagnose::json::Json as _;
+use sampan_kubelet::images::inspect::{
+    ImageDetails, PULL_PATH, PullPolicy, PullRequest, PullResponse,
+};
+
+use super::api::{is_schedulable, is_server};
+use super::facts::Survey;
+use super::{Choices, Session};
+use crate::convert;
+use crate::model::Project;
+use crate::plan::{ImageFacts, ImageHealthcheck};
+
+/// Failures in a row without any progress in between.
+const MAX_FAILURES: u32 = 4;
+const RETRY_STEP: Duration = Duration::from_secs(2);
+
+impl Session {
+    /// `sampan compose pull`. Returns the failures, none of which stops the other images.
+    pub async fn pull(
+        &self,
+        project: &Project,
+        choices: &Choices,
+        is_quiet: bool,
+    ) -> anyhow::Result<Vec<String>> {
+        let survey = self.survey(project, choices).await?;
+        let node = pulling_node(&survey)?;
+        let mut failures = Vec::new();
+        for image in convert::images(project) {
+            if matches!(
+                policy_of(project, &image, None),
+                None | Some(PullPolicy::Never)
+            ) {
+                continue;
+            }
+            match self
+                .request_image(node, &image, PullPolicy::Always, is_quiet)
+                .await
+            {
+                Ok(PullResponse::Ready {
+                    warning: Some(warning),
+                    ..
+                }) => failures.push(format!("{image}: {warning}")),
+                Ok(_) if is_quiet => {}
+                Ok(_) => self.note(&format!("{image}: pulled on node {node}")),
+                Err(error) => failures.push(format!("{error:#}")),
+            }
+        }
+        Ok(failures)
+    }
+
+    /// Pulls only the images of selected services, and none in a dry run. `flag` is the value of `--pull`.
+    pub(super) async fn inspect_images(
+        &self,
+        project: &Project,
+        survey: &Survey,
+        flag: Option<&str>,
+        is_dry_run: bool,
+    ) -> anyhow::Result<BTreeMap<String, ImageFacts>> {
+        let mut facts = BTreeMap::new();
+        let node = match pulling_node(survey) {
+            Err(_) if is_dry_run => return Ok(facts),
+            node => node?,
+        };
+        for name in convert::images(project) {
+            let policy = policy_of(project, &name, flag).filter(|_| !is_dry_run);
+            let is_needed = policy.is_some();
+            match self
+                .request_image(node, &name, policy.unwrap_or(PullPolicy::Never), false)
+                .await?
+            {
+                PullResponse::Ready { image, warning } => {
+                    if let Some(warning) = warning {
+                        self.warn(&format!("{name}: {warning}"));
+                    }
+                    facts.insert(name, image_facts(*image));
+                }
+                _ => anyhow::ensure!(
+                    !is_needed,
+                    "node {node} lacks the image {name}, and the pull policy is never; see `sampan image import`"
+                ),
+            }
+        }
+        Ok(facts)
+    }
+
+    /// Repeats the request until the image is ready or absent.
+    async fn request_image(
+        &self,
+        node: &str,
+        image: &str,
+        policy: PullPolicy,
+        is_quiet: bool,
+    ) -> anyhow::Result<PullResponse> {
+        let path = format!("/api/v1/nodes/{node}/proxy{PULL_PATH}");
+        let request_id = format!("{:x}", rand::random::<u128>());
+        let body = serde_json::to_vec(&PullRequest {
+            image: image.to_owned(),
+            policy,
+            request_id,
+        })?;
+        let mut failures = 0;
+        let mut max_stored = 0;
+        loop {
+            let sent = self.access.transport.raw(
+                http::Method::POST,
+                &path,
+                "application/json",
+                body.clone().into(),
+            );
+            let response = match sent.await {
+                Ok(bytes) => serde_json::from_slice(&bytes)?,
+                Err(error) if error.is_not_found() => anyhow::bail!(
+                    "node {node} runs an older version of Sampan; upgrade it, or choose another with --node"
+                ),
+                Err(error) => PullResponse::Failed {
+                    is_transient: error
+                        .status()
+                        .is_none_or(|status| status.code == 429 || status.code >= 500),
+                    message: error.to_string(),
+                },
+            };
+            let phase = match response {
+                PullResponse::Pulling { stored_bytes } => {
+                    if stored_bytes > max_stored {
+                        max_stored = stored_bytes;
+                        failures = 0;
+                    }
+                    format!("pulling, {} MiB so far", stored_bytes >> 20)
+                }
+                PullResponse::Failed {
+                    message,
+                    is_transient,
+                } => {
+                    failures += 1;
+                    anyhow::ensure!(
+                        is_transient && failures < MAX_FAILURES,
+                        "cannot pull {image} on node {node}: {message}"
+                    );
+                    tokio::time::sleep(RETRY_STEP * failures).await;
+                    format!("retrying: {message}")
+                }
+                done => return Ok(done),
+            };
+            if !is_quiet {
+                self.phase(format!("{image}: {phase}"));
+            }
+        }
+    }
+}
+
+/// The home node, or else another; a server before an agent, which may be on a metered link.
+pub(super) fn pulling_node(survey: &Survey) -> anyhow::Result<&str> {
+    let others = survey.nodes.iter().filter(|node| is_schedulable(node));
+    let other = others.min_by_key(|node| !is_server(node));
+    let node = survey.home().filter(|home| home.is_ready()).or(other);
+    Ok(node.context("no node is ready; see `sampan why`")?.name())
+}
+
+/// The most eager policy among the selected services that use the image; `None` if none does.
+fn policy_of(project: &Project, image: &str, flag: Option<&str>) -> Option<PullPolicy> {
+    let selected = project
+        .selected
+        .iter()
+        .filter_map(|name| project.services.get(name));
+    let users = selected.filter(|service| service.image.as_deref() == Some(image));
+    let policies = users.map(|service| match flag.or(service.pull_policy.as_deref()) {
+        Some("never" | "build") => (0, PullPolicy::Never),
+        None | Some("missing" | "if_not_present") => (1, PullPolicy::Missing),
+        // Also `daily` and the like: nodes do not record when they last asked.
+        Some(_) => (2, PullPolicy::Always),
+    });
+    policies
+        .max_by_key(|(rank, _)| *rank)
+        .map(|(_, policy)| policy)
+}
+
+fn image_facts(image: ImageDetails) -> ImageFacts {
+    let ports = image.exposed_ports.iter();
+    ImageFacts {
+        tcp_ports: ports
+            .filter_map(|port| port.trim_end_matches("/tcp").parse().ok())
+            .collect(),
+        id: image.id,
+        shell: image.shell,
+        volumes: image.volumes,
+        healthcheck: image.healthcheck.map(|check| ImageHealthcheck {
+            test: check.test,
+            interval: check.interval,
+            timeout: check.timeout,
+            start_period: check.start_period,
+            retries: check.retries,
+        }),
+    }
+}

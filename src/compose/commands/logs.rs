@@ -1,0 +1,253 @@
+//! `sampan compose logs`.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write as _};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use http_body_util::BodyExt as _;
+use k8s_openapi::jiff::Timestamp;
+
+use super::{ContainerRow, Session, ps};
+use crate::model::Project;
+
+/// How often `--follow` checks for new containers and broken streams.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
+/// A longer line is printed in pieces.
+const MAX_LINE_BYTES: usize = 1 << 20;
+
+/// The flags of `logs`.
+#[derive(Clone, Debug, Default)]
+pub struct LogOptions {
+    pub services: Vec<String>,
+    pub follow: bool,
+    pub tail: Option<u32>,
+    pub since: Option<Timestamp>,
+    pub timestamps: bool,
+    pub no_prefix: bool,
+}
+
+/// The position in the log of one run of a container.
+#[derive(Default)]
+struct LogCursor {
+    prefix: String,
+    tail: Option<u32>,
+    /// The time of the last line that was printed.
+    last: Option<Timestamp>,
+    /// After a reconnect, the kubelet repeats lines up to this time.
+    repeats_until: Option<Timestamp>,
+    partial_line: Vec<u8>,
+    has_failed: bool,
+}
+
+impl LogCursor {
+    fn new(row: &ContainerRow, all: &[ContainerRow], options: &LogOptions) -> Self {
+        let width = all
+            .iter()
+            .map(|other| other.service.len())
+            .max()
+            .unwrap_or(0);
+        let prefix = if options.no_prefix {
+            String::new()
+        } else {
+            format!("{:width$} | ", row.service)
+        };
+        Self {
+            prefix,
+            tail: options.tail,
+            ..Self::default()
+        }
+    }
+
+    /// Turns the next bytes of the stream, whose lines begin with their time, into output.
+    fn format(&mut self, bytes: &[u8], shows_time: bool) -> Vec<u8> {
+        let mut output = Vec::new();
+        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
+            self.partial_line.extend(piece);
+            if !piece.ends_with(b"\n") && self.partial_line.len() < MAX_LINE_BYTES {
+                continue;
+            }
+            let line = std::mem::take(&mut self.partial_line);
+            let line = line.strip_suffix(b"\n").unwrap_or(&line);
+            let mut words = line.splitn(2, |byte| *byte == b' ');
+            let time = words
+                .next()
+                .and_then(|word| str::from_utf8(word).ok()?.parse::<Timestamp>().ok());
+            if time.is_some() && time <= self.repeats_until {
+                continue;
+            }
+            self.repeats_until = None;
+            self.last = time.or(self.last);
+
+            output.extend(self.prefix.as_bytes());
+            output.extend(if time.is_some() && !shows_time {
+                words.next().unwrap_or_default()
+            } else {
+                line
+            });
+            output.push(b'\n');
+        }
+        output
+    }
+}
+
+impl Session {
+    /// Prints to standard output, until that is closed at the latest.
+    pub async fn logs(
+        &self,
+        project: Option<&Project>,
+        options: &LogOptions,
+    ) -> anyhow::Result<()> {
+        let rows = self.ps(project, &options.services).await?;
+        if options.follow {
+            return self.follow_logs(&rows, project, options).await;
+        }
+
+        let mut failures = Vec::new();
+        for row in rows.iter().filter(|row| !row.id.is_empty()) {
+            match self
+                .print_log(row, &mut LogCursor::new(row, &rows, options), options)
+                .await
+            {
+                Ok(()) => {}
+                Err(error) if is_closed_pipe(&error) => break,
+                Err(error) => failures.push(format!("{error:#}")),
+            }
+        }
+        anyhow::ensure!(failures.is_empty(), failures.join("\n"));
+        Ok(())
+    }
+
+    async fn follow_logs(
+        &self,
+        first: &[ContainerRow],
+        project: Option<&Project>,
+        options: &LogOptions,
+    ) -> anyhow::Result<()> {
+        // By container ID; `None` while the log is being read, and after its end.
+        let mut cursors = BTreeMap::from_iter(
+            first
+                .iter()
+                .map(|row| (row.id.clone(), Some(LogCursor::new(row, first, options)))),
+        );
+        let mut streams = FuturesUnordered::new();
+        loop {
+            let rows = ps::rows(&self.pods().await?, &[], project, &options.services);
+            for row in rows.iter().filter(|row| !row.id.is_empty()).cloned() {
+                let from_start = || {
+                    Some(LogCursor {
+                        tail: None,
+                        ..LogCursor::new(&row, &rows, options)
+                    })
+                };
+                if let Some(mut cursor) = cursors
+                    .entry(row.id.clone())
+                    .or_insert_with(from_start)
+                    .take()
+                {
+                    streams.push(async move {
+                        let result = self.print_log(&row, &mut cursor, options).await;
+                        (row, cursor, result)
+                    });
+                }
+            }
+
+            let deadline = tokio::time::Instant::now() + DISCOVERY_INTERVAL;
+            while let Ok(Some((row, mut cursor, result))) =
+                tokio::time::timeout_at(deadline, streams.next()).await
+            {
+                match &result {
+                    Err(error) if error.is::<io::Error>() => {
+                        return if is_closed_pipe(error) {
+                            Ok(())
+                        } else {
+                            result
+                        };
+                    }
+                    Err(error) if !cursor.has_failed => self.warn(&format!("{error:#}; retrying")),
+                    _ => {}
+                }
+                cursor.has_failed = result.is_err();
+                if cursor.has_failed || row.state == "running" {
+                    cursors.insert(row.id, Some(cursor));
+                }
+            }
+            tokio::time::sleep_until(deadline).await;
+        }
+    }
+
+    /// Only a failure of standard output is an [`io::Error`].
+    async fn print_log(
+        &self,
+        row: &ContainerRow,
+        cursor: &mut LogCursor,
+        options: &LogOptions,
+    ) -> anyhow::Result<()> {
+        let mut path = format!(
+            "/api/v1/namespaces/{}/pods/{}/log?container={}&timestamps=true&follow={}",
+            self.namespace, row.name, row.container, options.follow
+        );
+        path.extend(
+            cursor
+                .last
+                .or(options.since)
+                .map(|time| format!("&sinceTime={time:.0}")),
+        );
+        path.extend(
+            cursor
+                .tail
+                .filter(|_| cursor.last.is_none())
+                .map(|lines| format!("&tailLines={lines}")),
+        );
+        cursor.repeats_until = cursor.last;
+        cursor.partial_line.clear();
+
+        let failure = || format!("cannot read the log of {}", row.service);
+        let mut body = self
+            .access
+            .transport
+            .stream_path(&path)
+            .await
+            .with_context(failure)?;
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| anyhow::anyhow!("{}: {error}", failure()))?;
+            io::stdout().write_all(
+                &cursor.format(&frame.into_data().unwrap_or_default(), options.timestamps),
+            )?;
+        }
+        if !cursor.partial_line.is_empty() {
+            io::stdout().write_all(&cursor.format(b"\n", options.timestamps))?;
+        }
+        Ok(())
+    }
+}
+
+fn is_closed_pipe(error: &anyhow::Error) -> bool {
+    error
+        .downcast_ref::<io::Error>()
+        .is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn split_lines_are_joined_and_a_reconnect_repeats_none() {
+        let mut cursor = LogCursor {
+            prefix: "db | ".to_owned(),
+            ..LogCursor::default()
+        };
+        assert_eq!(cursor.format(b"2026-07-01T12:00:00.1Z a", false), b"");
+        assert_eq!(cursor.format(b" \xff\n", false), b"db | a \xff\n");
+
+        cursor.repeats_until = cursor.last;
+        let again = b"2026-07-01T12:00:00.1Z a \xff\n2026-07-01T12:00:00.2Z b\n";
+        assert_eq!(
+            cursor.format(again, true),
+            b"db | 2026-07-01T12:00:00.2Z b\n"
+        );
+    }
+}

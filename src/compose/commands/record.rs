@@ -1,0 +1,246 @@
+//! What later runs remember of a project: annotations of its Namespace, and the key of its digests.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use sampan_diagnose::json::Json as _;
+use serde_json::{Value, json};
+
+use super::Session;
+use super::api::label;
+use crate::model::Project;
+use crate::plan::{HostRoute, NAME_ANNOTATION, Options, PROJECT_LABEL};
+
+const FORMAT: &str = "compose.sampan.io/format";
+const CURRENT_FORMAT: &str = "1";
+const DIRECTORY: &str = "compose.sampan.io/directory";
+const HOME_NODE: &str = "compose.sampan.io/home-node";
+/// The values of `--host`, one on each line.
+const HOSTS: &str = "compose.sampan.io/hosts";
+/// The values of `--leave-out`, one on each line.
+const LEFT_OUT: &str = "compose.sampan.io/left-out";
+/// Set apart from the others, once a volume is replicated: a cluster that cannot replicate must not be stuck with it.
+pub(super) const REPLICATED: &str = "compose.sampan.io/replicated";
+/// This Secret has no label of ours, so that `down` keeps it.
+const KEY_SECRET: &str = "sampan-compose.digest-key";
+
+/// The flags that later runs remember.
+#[derive(Clone, Debug, Default)]
+pub struct Choices {
+    pub node: Option<String>,
+    /// `SERVICE[:PORT]=NAME`, or `SERVICE=` for none. They replace the earlier ones of their services.
+    pub hosts: Vec<String>,
+    /// Absolute paths, which replace the earlier ones.
+    pub left_out: Option<Vec<PathBuf>>,
+    pub replicated: bool,
+}
+
+impl Session {
+    /// The project's Namespace, or null before the first `up`. Fails if it is not this project's.
+    pub(super) async fn record(&self) -> anyhow::Result<Value> {
+        let Some(namespace) = self.get("Namespace", &self.namespace).await? else {
+            return Ok(Value::Null);
+        };
+        check_owner(&namespace, &self.project_name)?;
+        Ok(namespace)
+    }
+
+    /// Asks before a command works on the project of another directory.
+    pub(super) async fn confirm_directory(
+        &self,
+        record: &Value,
+        directory: &Path,
+    ) -> anyhow::Result<()> {
+        match record.annotation(DIRECTORY) {
+            Some(recorded) if resolved(Path::new(recorded)) != resolved(directory) => {
+                let question = format!(
+                    "Project {} was started from {recorded}, not from {}. Another project needs another name (-p). Is this the same one?",
+                    self.project_name,
+                    directory.display()
+                );
+                self.confirm(&question).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The Secret with the digest key. A new one has no UID, and is yet to be created.
+    pub(super) async fn key_secret(&self) -> anyhow::Result<Value> {
+        // Hexadecimal digits are valid base64.
+        let key = format!("{:032x}", rand::random::<u128>());
+        let new = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": KEY_SECRET}, "data": {"key": key}});
+        Ok(self.get("Secret", KEY_SECRET).await?.unwrap_or(new))
+    }
+}
+
+/// The path without symbolic links, if it exists on this machine.
+pub(super) fn resolved(path: &Path) -> PathBuf {
+    path.canonicalize().unwrap_or_else(|_| path.to_owned())
+}
+
+fn check_owner(namespace: &Value, project: &str) -> anyhow::Result<()> {
+    let name = namespace.name();
+    anyhow::ensure!(
+        label(namespace, PROJECT_LABEL) == name
+            && namespace
+                .annotation(NAME_ANNOTATION)
+                .is_none_or(|owner| owner == project),
+        "namespace {name} exists and does not belong to this project; choose another project name with -p"
+    );
+    anyhow::ensure!(
+        namespace
+            .annotation(FORMAT)
+            .is_none_or(|format| format == CURRENT_FORMAT),
+        "a newer version of Sampan manages project {project}; use that version"
+    );
+    anyhow::ensure!(
+        !namespace.is_deleting(),
+        "namespace {name} is being deleted; try again when it is gone"
+    );
+    Ok(())
+}
+
+/// This run's choices on top of the recorded ones.
+pub(super) fn options(
+    record: &Value,
+    choices: &Choices,
+    project: &Project,
+) -> anyhow::Result<Options> {
+    let lines = |key| record.annotation(key).unwrap_or_default().lines();
+    let is_replaced = |route: &HostRoute| {
+        choices
+            .hosts
+            .iter()
+            .any(|text| text.split([':', '=']).next() == Some(&route.service))
+    };
+
+    let mut hosts = Vec::new();
+    for line in lines(HOSTS) {
+        let route: HostRoute = line
+            .parse()
+            .with_context(|| format!("invalid annotation {HOSTS} of the namespace"))?;
+        if project.services.contains_key(&route.service) && !is_replaced(&route) {
+            hosts.push(route);
+        }
+    }
+    for text in &choices.hosts {
+        match text.strip_suffix('=') {
+            Some(service) => anyhow::ensure!(
+                project.services.contains_key(service),
+                "--host: no such service: {service}"
+            ),
+            None => hosts.push(text.parse().context("invalid --host")?),
+        }
+    }
+    hosts.sort_by_key(HostRoute::to_string);
+    hosts.dedup();
+
+    Ok(Options {
+        home_node: choices
+            .node
+            .as_deref()
+            .or(record.annotation(HOME_NODE))
+            .map(str::to_owned),
+        hosts,
+        replicated: choices.replicated || record.annotation(REPLICATED) == Some("true"),
+        left_out: choices
+            .left_out
+            .clone()
+            .unwrap_or_else(|| lines(LEFT_OUT).map(PathBuf::from).collect()),
+        ..Options::default()
+    })
+}
+
+/// Writes the options into the Namespace that is to replace `record`.
+pub(super) fn remember(
+    namespace: &mut Value,
+    record: &Value,
+    options: &Options,
+    project: &Project,
+) {
+    let is_disabled = |line: &&str| {
+        line.parse()
+            .is_ok_and(|route: HostRoute| project.disabled.contains(&route.service))
+    };
+    let recorded = record.annotation(HOSTS).unwrap_or_default().lines();
+    let mut hosts = Vec::from_iter(recorded.filter(is_disabled).map(str::to_owned));
+    hosts.extend(options.hosts.iter().map(HostRoute::to_string));
+    hosts.sort();
+
+    let left_out = Vec::from_iter(
+        options
+            .left_out
+            .iter()
+            .map(|path| path.display().to_string()),
+    );
+    for (key, value) in [
+        (FORMAT, CURRENT_FORMAT.to_owned()),
+        (DIRECTORY, project.directory.display().to_string()),
+        (HOME_NODE, options.home_node.clone().unwrap_or_default()),
+        (HOSTS, hosts.join("\n")),
+        (LEFT_OUT, left_out.join("\n")),
+    ] {
+        if !value.is_empty() {
+            namespace["metadata"]["annotations"][key] = value.into();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::commands::testing::{STACK, planned};
+
+    fn format_1() -> Value {
+        json!({"metadata": {"name": "app", "labels": {"compose.sampan.io/project": "app"}, "annotations": {
+            "compose.sampan.io/name": "app",
+            "compose.sampan.io/format": "1",
+            "compose.sampan.io/directory": "/srv/app",
+            "compose.sampan.io/home-node": "pi",
+            "compose.sampan.io/hosts": "db=db.local\nweb:80=web.local",
+            "compose.sampan.io/left-out": "/mnt/a, b\n/mnt/c",
+            "compose.sampan.io/replicated": "true",
+        }}})
+    }
+
+    #[test]
+    fn format_1_is_read_and_written_unchanged() {
+        let (project, mut plan) = planned(STACK);
+        let options = options(&format_1(), &Choices::default(), &project).unwrap();
+        assert!(options.replicated);
+        assert_eq!(options.left_out, ["/mnt/a, b", "/mnt/c"].map(PathBuf::from));
+
+        remember(&mut plan.namespace_object, &format_1(), &options, &project);
+        for key in [FORMAT, DIRECTORY, HOME_NODE, HOSTS, LEFT_OUT] {
+            assert_eq!(
+                plan.namespace_object.annotation(key).unwrap(),
+                format_1().annotation(key).unwrap()
+            );
+        }
+    }
+
+    #[test]
+    fn a_host_replaces_only_those_of_its_service() {
+        let hosts = |flag: &str| {
+            let choices = Choices {
+                hosts: vec![flag.to_owned()],
+                ..Choices::default()
+            };
+            let options = options(&format_1(), &choices, &planned(STACK).0).unwrap();
+            Vec::from_iter(options.hosts.into_iter().map(|route| route.name))
+        };
+        assert_eq!(hosts("web=new.local"), ["db.local", "new.local"]);
+        assert_eq!(hosts("web="), ["db.local"]);
+    }
+
+    #[test]
+    fn a_foreign_or_newer_namespace_is_refused() {
+        let mut namespace = format_1();
+        assert!(check_owner(&namespace, "app").is_ok());
+        assert!(check_owner(&namespace, "app_").is_err());
+        assert!(check_owner(&json!({"metadata": {"name": "app"}}), "app").is_err());
+        namespace["metadata"]["annotations"][FORMAT] = "2".into();
+        assert!(check_owner(&namespace, "app").is_err());
+    }
+}

@@ -1,0 +1,160 @@
+//! What `up` says at its end: where the services answer, and what protects their data.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use sampan_diagnose::json::Json as _;
+use sampan_volumes::Volume;
+use sampan_volumes::repository::config::Config;
+use sampan_volumes::schedule::Frequency;
+use serde_json::Value;
+
+use super::api::workload_of;
+use super::facts::Survey;
+use super::{POLL_INTERVAL, Session};
+use crate::plan::{Claim, ClaimSource, Plan, Workload};
+
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Session {
+    pub(super) async fn summary(
+        &self,
+        plan: &Plan,
+        survey: &Survey,
+    ) -> anyhow::Result<Vec<String>> {
+        let home = survey.options.home_node.as_deref().unwrap_or_default();
+        let mut addresses = Vec::new();
+        let pods = self.pods().await?;
+        for workload in &plan.workloads {
+            if let Some(pod) = pods.iter().find(|pod| {
+                workload_of(pod) == workload.name && pod.is_ready() && !pod.is_deleting()
+            }) {
+                addresses.extend(self.addresses(workload, pod).await?);
+            }
+        }
+
+        let has_backups = Config::load(self.operator.client())
+            .await?
+            .policy()
+            .is_some();
+        let volumes = self.operator.volumes().await?;
+        let mut covered = Vec::new();
+        let mut left_out = Vec::from_iter(
+            plan.left_out
+                .iter()
+                .map(|entry| format!("{}: {}", entry.path.display(), entry.reason)),
+        );
+        for claim in &plan.claims {
+            match volumes.iter().find(|(volume, _)| {
+                volume.claim.namespace == self.namespace && volume.claim.name == claim.name
+            }) {
+                Some((_, Frequency::Never)) => {
+                    left_out.push(format!("{}: its claim has opted out", claim.name))
+                }
+                Some((volume, _)) => covered.push(describe(claim, volume)),
+                None => left_out.push(format!(
+                    "{}: it has no volume that Sampan backs up",
+                    claim.name
+                )),
+            }
+        }
+        let volumes_heading = if has_backups {
+            "Volumes, which backups include"
+        } else {
+            "Volumes, NOT backed up until you run `sampan backup setup`"
+        };
+
+        let pinned = plan
+            .workloads
+            .iter()
+            .filter(|workload| !workload.pins.is_empty());
+        let pinned =
+            pinned.map(|workload| format!("{}: {}", workload.name, workload.pins.join("; ")));
+        let mut lines = vec![format!(
+            "Project {} is up, in namespace {}.",
+            self.project_name, self.namespace
+        )];
+        for (heading, entries) in [
+            ("Addresses", addresses),
+            (volumes_heading, covered),
+            ("Left out of backups", left_out),
+            (&format!("Services pinned to node {home}"), pinned.collect()),
+        ] {
+            if !entries.is_empty() {
+                lines.push(format!("{heading}:\n  {}", entries.join("\n  ")));
+            }
+        }
+        Ok(lines)
+    }
+
+    async fn addresses(&self, workload: &Workload, pod: &Value) -> anyhow::Result<Vec<String>> {
+        let name = &workload.name;
+        let mut lines = Vec::from_iter(workload.urls.iter().map(|url| format!("{name}: {url}")));
+        for port in &workload.ports {
+            let (addresses, remark) = match &port.load_balancer {
+                Some(service) => (self.wait_for_addresses(service).await?, String::new()),
+                None => (
+                    Vec::from_iter(port.address.or(pod.text("status.hostIP").parse().ok())),
+                    format!(" on node {}", pod.text("spec.nodeName")),
+                ),
+            };
+            let sockets = Vec::from_iter(
+                addresses
+                    .iter()
+                    .map(|address| SocketAddr::new(*address, port.published).to_string()),
+            );
+            lines.push(format!(
+                "{name}: {} ({}){remark}",
+                sockets.join(", "),
+                port.protocol
+            ));
+        }
+        Ok(lines)
+    }
+
+    async fn wait_for_addresses(&self, service: &str) -> anyhow::Result<Vec<IpAddr>> {
+        let began = Instant::now();
+        while began.elapsed() < ADDRESS_TIMEOUT {
+            let addresses =
+                external_addresses(&self.get("Service", service).await?.unwrap_or_default());
+            if !addresses.is_empty() {
+                return Ok(addresses);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.explain("service", service).await;
+        anyhow::bail!("the services run, but the ports of Service {service} are not published")
+    }
+}
+
+pub(super) fn external_addresses(service: &Value) -> Vec<IpAddr> {
+    let entries = service.list("status.loadBalancer.ingress").iter();
+    entries
+        .filter_map(|entry| entry.text("ip").parse().ok())
+        .collect()
+}
+
+fn describe(claim: &Claim, volume: &Volume) -> String {
+    let capacity = volume
+        .object
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.capacity.as_ref()?.get("storage"));
+    let location = match capacity {
+        Some(capacity) if volume.replicated().is_some() => {
+            format!("replicated, holds up to {}", capacity.0)
+        }
+        _ => format!("on node {}", volume.node),
+    };
+    match &claim.source {
+        ClaimSource::Bind { path } if volume.is_static => {
+            format!("{}: {} {location}", claim.name, path.display())
+        }
+        ClaimSource::Bind { path } => format!(
+            "{}: {location}; {} is no longer used",
+            claim.name,
+            path.display()
+        ),
+        _ => format!("{}: {location}", claim.name),
+    }
+}

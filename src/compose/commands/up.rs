@@ -1,0 +1,217 @@
+//! `sampan compose up`: all checks, then all writes.
+
+use std::time::Duration;
+
+use sampan_diagnose::json::Json as _;
+use sampan_volumes::Volume;
+use serde_json::Value;
+
+use super::api::{Write, title};
+use super::changes::{self, Changes};
+use super::facts::{self, Survey};
+use super::replicate::{self, Conversion};
+use super::storage::{self, VolumeCopy};
+use super::{Choices, Session, record, refuse};
+use crate::model::Project;
+use crate::plan::Plan;
+
+/// The kinds that Pods and routes need until they are replaced.
+const PRUNED_LAST: [&str; 4] = ["Secret", "NetworkPolicy", "Middleware", "MiddlewareTCP"];
+
+/// The flags of `up`.
+#[derive(Clone, Debug, Default)]
+pub struct UpOptions {
+    pub choices: Choices,
+    /// The services named on the command line.
+    pub services: Vec<String>,
+    pub wait_timeout: Option<Duration>,
+    pub force_recreate: bool,
+    pub remove_orphans: bool,
+    pub pull: Option<String>,
+    pub dry_run: bool,
+    /// Bytes by claim, or with an empty name for all.
+    pub sizes: Vec<(String, u64)>,
+    pub no_copy: bool,
+    pub no_docker_check: bool,
+    /// The value of `DOCKER_HOST`.
+    pub docker_host: Option<String>,
+}
+
+/// All that a run will do, once every check has passed.
+struct Steps<'a> {
+    changes: Changes,
+    stale: Vec<&'a Value>,
+    copies: Vec<VolumeCopy>,
+    conversions: Vec<Conversion<'a>>,
+}
+
+impl Session {
+    /// Returns the lines of the summary.
+    pub async fn up(&self, project: &Project, options: &UpOptions) -> anyhow::Result<Vec<String>> {
+        anyhow::ensure!(
+            !project.selected.is_empty(),
+            "no service is selected; see --profile"
+        );
+        let mut survey = self.survey(project, &options.choices).await?;
+        if !options.dry_run {
+            self.confirm_directory(&survey.record, &project.directory)
+                .await?;
+        }
+        let key_secret = self.key_secret().await?;
+        survey.options.digest_key = Some(key_secret.text("data.key").into());
+
+        let plan = self.plan(project, &survey, options).await?;
+        let live = self.live_objects().await?;
+        let steps = self.check(project, &plan, &survey, &live, options).await?;
+        if options.dry_run {
+            return Ok(steps.describe());
+        }
+        self.confirm_copies(&steps.copies).await?;
+
+        let change_of = |object| steps.changes.get(&title(object)).copied();
+        self.apply(&plan.namespace_object, change_of(&plan.namespace_object))
+            .await?;
+        if !key_secret.has("metadata.uid") {
+            self.write(Write::Create, &key_secret).await?;
+        }
+        self.create_claims(&plan, &survey, &steps.copies).await?;
+        self.replicate(&steps.conversions, &survey).await?;
+
+        let (last, first): (Vec<&Value>, Vec<&Value>) = steps
+            .stale
+            .iter()
+            .partition(|object| PRUNED_LAST.contains(&object.text("kind")));
+        self.remove(&first, None).await?;
+        for object in plan.policies.iter().chain(&plan.shared) {
+            self.apply(object, change_of(object)).await?;
+        }
+        self.roll_out(&plan, &steps.changes, options).await?;
+        self.remove(&last, None).await?;
+        self.summary(&plan, &survey).await
+    }
+
+    /// The plan for the selected services.
+    async fn plan(
+        &self,
+        project: &Project,
+        survey: &Survey,
+        options: &UpOptions,
+    ) -> anyhow::Result<Plan> {
+        let mut facts = self.facts(project, survey).await?;
+        // A file that is refused must not cost a download first.
+        facts::plan(project, &survey.options, &facts)?;
+        facts.images = self
+            .inspect_images(project, survey, options.pull.as_deref(), options.dry_run)
+            .await?;
+
+        let mut plan = facts::plan(project, &survey.options, &facts)?;
+        for warning in &plan.warnings {
+            self.warn(&warning.to_string());
+        }
+        changes::narrow(&mut plan, project);
+        record::remember(
+            &mut plan.namespace_object,
+            &survey.record,
+            &survey.options,
+            project,
+        );
+        Ok(plan)
+    }
+
+    async fn check<'a>(
+        &self,
+        project: &Project,
+        plan: &'a Plan,
+        survey: &Survey,
+        live: &'a [Value],
+        options: &UpOptions,
+    ) -> anyhow::Result<Steps<'a>> {
+        // Before the ports: if the app still runs under Docker, that is the reason to give.
+        let copies = self.check_docker(plan, survey, options).await?;
+
+        let volumes = self.volumes(&survey.claims).await?;
+        let leftovers = changes::leftovers(live, plan, project, options.remove_orphans);
+        for orphan in &leftovers.orphans {
+            self.warn_of_orphan(orphan);
+        }
+        let mut refusals = changes::orphan_conflicts(&leftovers.orphans, plan, live);
+        refusals.extend(absent_home(plan, survey));
+        refusals.extend(storage::misplaced_data(plan, survey, &volumes));
+        refusals.extend(self.port_conflicts(plan, survey, &leftovers.stale).await?);
+        refuse(&refusals)?;
+
+        let conversions = replicate::conversions(plan, survey, &volumes, &copies, &options.sizes)?;
+        self.check_replication(&conversions, survey).await?;
+        let changes = self.changes(plan, survey, live).await?;
+        Ok(Steps {
+            changes,
+            stale: leftovers.stale,
+            copies,
+            conversions,
+        })
+    }
+
+    /// The volumes of these claims that Sampan manages or backs up.
+    pub(super) async fn volumes(&self, claims: &[Value]) -> anyhow::Result<Vec<Volume>> {
+        let mut volumes = Volume::list(self.operator.client()).await?;
+        volumes.retain(|volume| {
+            claims
+                .iter()
+                .any(|claim| claim.text("spec.volumeName") == volume.name)
+        });
+        Ok(volumes)
+    }
+
+    pub(super) fn warn_of_orphan(&self, workload: &Value) {
+        self.warn(&format!(
+            "service {} is no longer in the file; --remove-orphans removes it",
+            workload.name()
+        ));
+    }
+}
+
+/// A service that has failed over must not be pinned to the node that failed.
+fn absent_home(plan: &Plan, survey: &Survey) -> Option<String> {
+    if survey.home().is_some_and(|home| home.is_ready()) {
+        return None;
+    }
+    let home = survey.options.home_node.as_ref()?;
+    let pinned = plan
+        .workloads
+        .iter()
+        .find(|workload| !workload.pins.is_empty())?;
+    Some(format!(
+        "node {home} is not ready, and service {} needs it: it {}",
+        pinned.name,
+        pinned.pins.join(", ")
+    ))
+}
+
+impl Steps<'_> {
+    fn describe(&self) -> Vec<String> {
+        let mut lines = Vec::from_iter(
+            self.changes
+                .iter()
+                .map(|(title, change)| format!("would {} {title}", change.verb())),
+        );
+        lines.extend(
+            self.stale
+                .iter()
+                .map(|object| format!("would delete {}", title(object))),
+        );
+        lines.extend(
+            self.copies
+                .iter()
+                .map(|copy| format!("would copy Docker's volume {}", copy.source.name)),
+        );
+        lines.extend(
+            self.conversions
+                .iter()
+                .map(|conversion| format!("would replicate volume {}", conversion.claim.name)),
+        );
+        if lines.is_empty() {
+            lines.push("no object would change".to_owned());
+        }
+        lines
+    }
+}

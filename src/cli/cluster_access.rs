@@ -1,5 +1,6 @@
 //! The options and credentials of the commands that work through a kubeconfig.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use clap::{Arg, ArgMatches, ValueHint, value_parser};
 use sampan_client::HttpsTransport;
 use sampan_client::kubeconfig::Connection;
+use sampan_compose::commands::ClusterAccess;
 use sampan_config::Settings;
 use sampan_diagnose::kind::check_name;
 use sampan_diagnose::{LocalNode, Source};
@@ -130,6 +132,44 @@ pub(crate) fn transport(connection: &Connection, command: &str) -> anyhow::Resul
         &format!("sampan-{command}"),
         Arc::new(TcpDialer),
     )?)
+}
+
+/// The settings of this machine, for a command without options of the installation.
+pub(crate) fn installed_settings() -> anyhow::Result<Settings> {
+    let matches = local_command("sampan", &[]).try_get_matches_from(["sampan"])?;
+    Ok(Installation::of(&matches)?.settings)
+}
+
+/// The cluster that the [`kubeconfig_arguments`] of `sampan compose` choose.
+pub(crate) fn for_compose(matches: &ArgMatches) -> anyhow::Result<ClusterAccess> {
+    let settings = installed_settings()?;
+    let context = matches.get_one::<String>(CONTEXT).map(String::as_str);
+    let connection =
+        Connection::load(&kubeconfigs(matches, &settings), context).map_err(|error| {
+            anyhow::anyhow!("{error}; run this on a server with sudo, or set KUBECONFIG")
+        })?;
+    let local = local_node(&settings, &connection);
+    if local.is_some() {
+        crate::connection::refuse_trial(&settings)?;
+    }
+    Ok(ClusterAccess {
+        transport: transport(&connection, "compose")?,
+        server: connection.server,
+        local,
+        settings,
+    })
+}
+
+/// The flags that lead kubectl to the same cluster. It finds a list of files in `KUBECONFIG` by itself.
+pub(crate) fn kubectl_flags(matches: &ArgMatches) -> anyhow::Result<Vec<OsString>> {
+    let mut flags = Vec::new();
+    if let [path] = &kubeconfigs(matches, &installed_settings()?)[..] {
+        flags.extend(["--kubeconfig".into(), path.into()]);
+    }
+    if let Some(context) = matches.get_one::<String>(CONTEXT) {
+        flags.push(format!("--context={context}").into());
+    }
+    Ok(flags)
 }
 
 fn kubeconfigs(matches: &ArgMatches, settings: &Settings) -> Vec<PathBuf> {

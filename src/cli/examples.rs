@@ -178,6 +178,25 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("image remove", &[
         "sudo sampan image remove app:latest",
     ]),
+    ("compose", &[
+        "# In the directory of compose.yaml",
+        "sudo sampan compose up",
+        "sudo sampan compose -f /srv/photos/compose.yaml ps",
+    ]),
+    ("compose up", &[
+        "sudo sampan compose up",
+        "# With HTTPS",
+        "sudo sampan compose up --host web=photos.local",
+        "# Survive the loss of this machine",
+        "sudo sampan compose up --replicated --size 20Gi",
+    ]),
+    ("compose down", &["sudo sampan compose down", "# Move the volumes to the trash too", "sudo sampan compose down -v"]),
+    ("compose ps", &["sudo sampan compose ps -a"]),
+    ("compose logs", &["sudo sampan compose logs -f --tail 20 web"]),
+    ("compose exec", &["sudo sampan compose exec web sh", "sudo sampan compose exec -T db pg_dumpall -U postgres >dump.sql"]),
+    ("compose pull", &["sudo sampan compose pull"]),
+    ("compose config", &["sampan compose config --format json"]),
+    ("compose convert", &["sampan compose convert --node pi1 >app.yaml"]),
     ("upgrade", &[
         "# Every machine, from a release directory",
         "sudo sampan upgrade --cluster ./release",

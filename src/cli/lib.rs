@@ -7,6 +7,7 @@ mod certificate;
 mod check;
 mod cluster_access;
 mod completion;
+mod compose;
 mod confirm;
 mod connection;
 mod dashboard;
@@ -124,6 +125,10 @@ static COMMANDS: &[Subcommand] = &[
     Subcommand {
         cli: image::cli,
         run: image::run,
+    },
+    Subcommand {
+        cli: compose::cli,
+        run: compose::run,
     },
     Subcommand {
         cli: upgrade::cli,

@@ -120,6 +120,12 @@ impl Tool {
         self.exec(&settings, arguments.iter(), self.defaults)
     }
 
+    /// Runs the tool for a command whose arguments choose the cluster.
+    pub(crate) fn run_without_defaults(&self, arguments: &[OsString]) -> anyhow::Result<()> {
+        let settings = crate::cluster_access::installed_settings()?;
+        self.exec(&settings, arguments.iter(), |_| Vec::new())
+    }
+
     /// The installer puts kubectl next to sampan, and a release's ctr below the agent's directory.
     fn find(&self, settings: &Settings) -> Option<PathBuf> {
         let own = std::env::current_exe().unwrap_or_default();

@@ -44,7 +44,7 @@ const TO: &str = "to";
 const SIZE: &str = "size";
 const ALL_FROM: &str = "all-from";
 const MAX_NOTED: usize = 5;
-const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 
 actions! {
     enum Action {
@@ -238,11 +238,15 @@ pub(crate) fn at_argument() -> Arg {
         .help(help)
 }
 
-fn parse_size(text: &str) -> Result<u64, &'static str> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, &'static str> {
     replicated::parse_size(text).ok_or("expected a size such as 500Mi or 10Gi")
 }
 
-fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, &'static str> {
+pub(crate) fn parse_time(
+    text: &str,
+    now: Timestamp,
+    zone: &TimeZone,
+) -> Result<Timestamp, &'static str> {
     let text = text.trim();
     let ago = || {
         let age =

@@ -1,0 +1,415 @@
+//! `sampan compose`: turns the flags into calls of the `compose` crate, and prints the results.
+
+mod flags;
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal as _, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::ArgMatches;
+use sampan_compose::commands::{
+    self, Choices, ContainerRow, DownOptions, ExecOptions, LogOptions, Session, UpOptions,
+    printable,
+};
+use sampan_compose::convert;
+use sampan_compose::diagnostic::Diagnostic;
+use sampan_compose::load::{self, LoadOptions, LoadedProject};
+use sampan_compose::model::Project;
+use sampan_compose::plan::Plan;
+use serde_json::json;
+
+pub(crate) use self::flags::cli;
+use self::flags::{Action, COMMAND, SERVICE};
+use crate::volume::ABANDON_TIMEOUT;
+use crate::volume::console::Terminal;
+use crate::{cluster_access, connection, print, tools};
+
+pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    let Ok((action, arguments)) = Action::of(matches) else {
+        let name = matches.subcommand_name().unwrap_or_default();
+        anyhow::bail!(
+            "compose has no command {name:?}: {}",
+            flags::advice_for(name)
+        );
+    };
+    let invocation = Invocation {
+        action,
+        arguments,
+        files: load_options(matches)?,
+    };
+    invocation
+        .run()
+        .map_err(|error| anyhow::anyhow!(printable(&sampan_util::chain(&*error))))
+}
+
+fn load_options(matches: &ArgMatches) -> anyhow::Result<LoadOptions> {
+    let paths = |id| {
+        Vec::from_iter(
+            matches
+                .get_many::<PathBuf>(id)
+                .into_iter()
+                .flatten()
+                .cloned(),
+        )
+    };
+    let mut stdin = Vec::new();
+    if paths("file").iter().any(|path| path == Path::new("-")) {
+        io::stdin()
+            .take(load::MAX_FILE_BYTES + 1)
+            .read_to_end(&mut stdin)?;
+    }
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    Ok(LoadOptions {
+        working_dir: std::env::current_dir().context("cannot find the working directory")?,
+        environment: variables.collect(),
+        files: paths("file"),
+        stdin,
+        env_files: paths("env-file"),
+        project_directory: paths("project-directory").pop(),
+        project_name: texts(matches, "project-name").pop(),
+        profiles: texts(matches, "profile"),
+        ..LoadOptions::default()
+    })
+}
+
+/// Empty also if the command has no such argument.
+fn texts(matches: &ArgMatches, id: &str) -> Vec<String> {
+    matches
+        .try_get_many::<String>(id)
+        .ok()
+        .flatten()
+        .into_iter()
+        .flatten()
+        .cloned()
+        .collect()
+}
+
+/// One subcommand with its arguments.
+struct Invocation<'a> {
+    action: Action,
+    arguments: &'a ArgMatches,
+    files: LoadOptions,
+}
+
+impl Invocation<'_> {
+    fn run(&self) -> anyhow::Result<()> {
+        match self.action {
+            Action::Config => self.config(),
+            Action::Convert if !self.flag("inspect-images") => {
+                let own_name = sampan_ops::check::node_name(&cluster_access::installed_settings()?);
+                self.print_plan(&commands::convert_offline(
+                    &self.load()?.project,
+                    &self.choices()?,
+                    own_name,
+                )?)
+            }
+            Action::Up | Action::Pull | Action::Convert => {
+                let project = self.load()?.project;
+                self.connect(&project.name, Some(&project))
+            }
+            // What runs must stay within reach when its file is broken or gone.
+            Action::Down | Action::Ps | Action::Logs | Action::Exec => {
+                match load::load(&self.files) {
+                    Ok(LoadedProject { project, .. }) => {
+                        self.connect(&project.name, Some(&project))
+                    }
+                    Err(_) => {
+                        let name = load::project_name(&self.files);
+                        self.connect(
+                            &name.context("cannot tell the project's name; give it with -p")?,
+                            None,
+                        )
+                    }
+                }
+            }
+        }
+    }
+
+    fn flag(&self, id: &str) -> bool {
+        self.arguments
+            .try_get_one(id)
+            .is_ok_and(|flag| flag == Some(&true))
+    }
+
+    fn text(&self, id: &str) -> Option<String> {
+        texts(self.arguments, id).pop()
+    }
+
+    fn services(&self) -> Vec<String> {
+        texts(self.arguments, SERVICE)
+    }
+
+    fn is_json(&self) -> bool {
+        self.text("format").as_deref() == Some("json")
+    }
+
+    fn load(&self) -> anyhow::Result<LoadedProject> {
+        let loaded = load::load(&LoadOptions {
+            services: self.services(),
+            no_deps: self.flag("no-deps")
+                || (self.action == Action::Pull && !self.flag("include-deps")),
+            ..self.files.clone()
+        })?;
+        print_warnings(&loaded.warnings);
+        Ok(loaded)
+    }
+
+    fn connect(&self, name: &str, project: Option<&Project>) -> anyhow::Result<()> {
+        let terminal = Arc::new(Terminal::new(self.flag("yes")));
+        connection::block_on(async {
+            let session = Session::new(
+                cluster_access::for_compose(self.arguments)?,
+                name,
+                terminal.clone(),
+            );
+            let result = tokio::select! {
+                result = Box::pin(self.run_in(&session, project)) => Some(result),
+                _ = tokio::signal::ctrl_c() => None,
+            };
+            terminal.clear();
+            if !matches!(result, Some(Ok(_)))
+                && tokio::time::timeout(ABANDON_TIMEOUT, session.abandon())
+                    .await
+                    .is_err()
+            {
+                print::warn("the Pods may still be stopped: run the command again");
+            }
+            // A prompt may still be reading the terminal.
+            for line in result.unwrap_or_else(|| std::process::exit(130))? {
+                print::say(printable(&line));
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns the lines to print.
+    async fn run_in(
+        &self,
+        session: &Session,
+        project: Option<&Project>,
+    ) -> anyhow::Result<Vec<String>> {
+        let loaded = || project.context("this command needs the project's files");
+        match self.action {
+            Action::Up => return session.up(loaded()?, &self.up_options()?).await,
+            Action::Down => return session.down(project, &self.down_options(project)).await,
+            Action::Ps => return Ok(self.ps_lines(session.ps(project, &self.services()).await?)),
+            Action::Logs => session.logs(project, &self.log_options()).await?,
+            Action::Exec => {
+                let mut arguments = cluster_access::kubectl_flags(self.arguments)?;
+                let exec = session
+                    .exec_arguments(project, &self.exec_options())
+                    .await?;
+                arguments.extend(exec.into_iter().map(OsString::from));
+                tools::KUBECTL.run_without_defaults(&arguments)?;
+            }
+            Action::Pull => {
+                let failures = session
+                    .pull(loaded()?, &self.choices()?, self.flag("quiet"))
+                    .await?;
+                anyhow::ensure!(
+                    failures.is_empty() || self.flag("ignore-pull-failures"),
+                    failures.join("\n")
+                );
+                print_warnings(&Vec::from_iter(failures.iter().map(Diagnostic::new)));
+            }
+            Action::Convert => {
+                self.print_plan(&session.convert(loaded()?, &self.choices()?).await?)?
+            }
+            Action::Config => self.config()?,
+        }
+        Ok(Vec::new())
+    }
+
+    fn config(&self) -> anyhow::Result<()> {
+        let config = self.load()?.config;
+        let lists = [
+            ("quiet", Vec::new()),
+            ("services", config.services()),
+            ("volumes", config.volumes()),
+            ("networks", config.networks()),
+            ("images", config.images()),
+            ("profiles", config.profiles()),
+        ];
+        print_document(&match lists.iter().find(|(flag, _)| self.flag(flag)) {
+            Some((_, names)) => names.iter().map(|name| printable(name) + "\n").collect(),
+            None if self.is_json() => config.to_json(),
+            None => config.to_yaml(),
+        })
+    }
+
+    fn print_plan(&self, plan: &Plan) -> anyhow::Result<()> {
+        print_warnings(&plan.warnings);
+        print_document(&convert::render(plan, self.flag("show-secrets")))
+    }
+
+    fn choices(&self) -> anyhow::Result<Choices> {
+        let mut left_out: Option<Vec<PathBuf>> = None;
+        for path in texts(self.arguments, "leave-out") {
+            anyhow::ensure!(
+                !path.contains('\n') && !path.split('/').any(|part| part == ".."),
+                "--leave-out takes a path without `..` or line breaks"
+            );
+            let paths = left_out.get_or_insert_default();
+            if !path.is_empty() {
+                paths.push(self.files.working_dir.join(path).components().collect());
+            }
+        }
+        Ok(Choices {
+            node: self.text("node"),
+            hosts: texts(self.arguments, "host"),
+            left_out,
+            replicated: self.flag("replicated"),
+        })
+    }
+
+    fn up_options(&self) -> anyhow::Result<UpOptions> {
+        let seconds = self
+            .arguments
+            .get_one::<u32>("wait-timeout")
+            .filter(|seconds| **seconds > 0);
+        Ok(UpOptions {
+            choices: self.choices()?,
+            services: self.services(),
+            wait_timeout: seconds.map(|seconds| Duration::from_secs((*seconds).into())),
+            force_recreate: self.flag("force-recreate"),
+            remove_orphans: self.flag("remove-orphans"),
+            pull: self.text("pull"),
+            dry_run: self.flag("dry-run"),
+            sizes: self
+                .arguments
+                .get_many::<(String, u64)>("size")
+                .into_iter()
+                .flatten()
+                .cloned()
+                .collect(),
+            no_copy: self.flag("no-copy"),
+            no_docker_check: self.flag("no-docker-check"),
+            docker_host: self
+                .files
+                .environment
+                .get("DOCKER_HOST")
+                .filter(|host| !host.is_empty())
+                .cloned(),
+        })
+    }
+
+    fn down_options(&self, project: Option<&Project>) -> DownOptions {
+        let files = &self.files;
+        let given = files
+            .project_directory
+            .as_deref()
+            .or_else(|| files.files.first()?.parent());
+        let directory = project.map_or_else(
+            || files.working_dir.join(given.unwrap_or(Path::new(""))),
+            |project| project.directory.clone(),
+        );
+        DownOptions {
+            services: self.services(),
+            volumes: self.flag("volumes"),
+            timeout_seconds: self.arguments.get_one("timeout").copied(),
+            remove_orphans: self.flag("remove-orphans"),
+            directory: files.project_name.is_none().then_some(directory),
+        }
+    }
+
+    fn log_options(&self) -> LogOptions {
+        LogOptions {
+            services: self.services(),
+            follow: self.flag("follow"),
+            tail: self
+                .arguments
+                .get_one::<Option<u32>>("tail")
+                .copied()
+                .flatten(),
+            since: self.arguments.get_one("since").copied(),
+            timestamps: self.flag("timestamps"),
+            no_prefix: self.flag("no-log-prefix"),
+        }
+    }
+
+    fn exec_options(&self) -> ExecOptions {
+        // A name alone passes on the caller's variable, if it is set.
+        let assignment = |text: String| {
+            if text.contains('=') {
+                return Some(text);
+            }
+            Some(format!("{text}={}", self.files.environment.get(&text)?))
+        };
+        let mut words = texts(self.arguments, COMMAND).into_iter();
+        ExecOptions {
+            service: words.next().unwrap_or_default(),
+            index: self.arguments.get_one("index").copied().unwrap_or(1),
+            command: words.skip_while(|word| word == "--").collect(),
+            environment: texts(self.arguments, "env")
+                .into_iter()
+                .filter_map(assignment)
+                .collect(),
+            directory: self.text("workdir"),
+            user: self.text("user"),
+            has_terminal: !self.flag("no-tty")
+                && io::stdin().is_terminal()
+                && io::stdout().is_terminal(),
+        }
+    }
+
+    fn ps_lines(&self, mut rows: Vec<ContainerRow>) -> Vec<String> {
+        rows.retain(|row| self.flag("all") || row.state != "exited");
+        if self.flag("quiet") || self.flag("services") {
+            let mut names = Vec::from_iter(rows.into_iter().map(|row| {
+                if self.flag("quiet") {
+                    row.name
+                } else {
+                    row.service
+                }
+            }));
+            names.sort();
+            names.dedup();
+            return names;
+        }
+        if self.is_json() {
+            return rows.iter().map(|row| json!(row).to_string()).collect();
+        }
+
+        let mut table = vec![
+            [
+                "NAME", "SERVICE", "IMAGE", "STATUS", "RESTARTS", "NODE", "PORTS",
+            ]
+            .map(str::to_owned),
+        ];
+        for row in rows {
+            let status = match (row.state, row.health) {
+                ("exited", _) => format!("exited ({})", row.exit_code),
+                (state, "") => state.to_owned(),
+                (state, health) => format!("{state} ({health})"),
+            };
+            table.push([
+                row.name,
+                row.service,
+                row.image,
+                status,
+                row.restarts.to_string(),
+                row.node,
+                row.ports,
+            ]);
+        }
+        print::table(&table)
+    }
+}
+
+fn print_warnings(warnings: &[Diagnostic]) {
+    for warning in warnings {
+        print::warn(format_args!("warning: {warning}"));
+    }
+}
+
+/// Unlike [`print::say`], fails on a full disk: half a manifest must not look like a success.
+fn print_document(text: &str) -> anyhow::Result<()> {
+    match io::stdout().write_all(text.as_bytes()) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        written => written.context("cannot write the output"),
+    }
+}

@@ -1,0 +1,418 @@
+//! The command line of `sampan compose`: Compose's own flags, ours, and an answer for those that we lack.
+
+use std::path::PathBuf;
+
+use clap::builder::UnknownArgumentValueParser;
+use clap::{Arg, ArgAction, Command, value_parser};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use sampan_diagnose::kind::check_name;
+
+use crate::action::actions;
+use crate::{cluster_access, volume};
+
+pub(super) const SERVICE: &str = "SERVICE";
+pub(super) const COMMAND: &str = "COMMAND";
+
+const NO_BUILD: &str = "Sampan builds no images: build it elsewhere, load it with `sampan image import`, and name it in `image`";
+const NO_ATTACH: &str = "`up` returns once the services are ready; use `sampan compose logs -f`";
+const NO_SCALE: &str = "set `deploy.replicas` in the file, and run `sampan compose up`";
+
+actions! {
+    pub(super) enum Action {
+        Up = "up",
+        Down = "down",
+        Ps = "ps",
+        Logs = "logs",
+        Exec = "exec",
+        Pull = "pull",
+        Config = "config",
+        Convert = "convert",
+    }
+}
+
+/// Compose's other commands, and what to do instead.
+#[rustfmt::skip]
+const MISSING_COMMANDS: &[(&[&str], &str)] = &[
+    (&["build", "push", "publish", "commit", "watch"], NO_BUILD),
+    (&["start", "create", "unpause", "wait"], "use `sampan compose up [SERVICE]`"),
+    (&["stop", "kill", "rm", "pause"], "use `sampan compose down [SERVICE]`, which keeps all volumes"),
+    (&["restart"], "use `sampan compose up --force-recreate [SERVICE]`"),
+    (&["run", "attach", "top"], "use `sampan compose exec SERVICE COMMAND` in a running service"),
+    (&["images", "port"], "use `sampan compose ps`"),
+    (&["scale"], NO_SCALE),
+    (&["ls"], "each project is a namespace: use `sampan kubectl get namespaces`"),
+    (&["cp", "export"], "use `sampan kubectl cp -n PROJECT`"),
+    (&["events"], "use `sampan kubectl events -n PROJECT`"),
+    (&["stats"], "use `sampan kubectl top pods -n PROJECT`"),
+    (&["volumes"], "use `sampan volume list -n PROJECT`"),
+    (&["version"], "use `sampan version`"),
+];
+
+/// Compose's flags that need more of an answer than "unexpected argument".
+#[rustfmt::skip]
+const MISSING_FLAGS: &[(Action, &[&str], &str)] = &[
+    (Action::Up, &["build", "watch"], NO_BUILD),
+    (Action::Up, &["abort-on-container-exit", "abort-on-container-failure", "attach", "attach-dependencies", "no-attach", "exit-code-from"], NO_ATTACH),
+    (Action::Up, &["scale"], NO_SCALE),
+    (Action::Up, &["no-start"], "use --dry-run to check the project, or `sampan compose pull`"),
+    (Action::Up, &["no-recreate", "always-recreate-deps"], "name the services to update, with --no-deps or --force-recreate"),
+    (Action::Up, &["renew-anon-volumes"], "`up` never discards data; see `sampan compose down -v`"),
+    (Action::Up, &["timeout"], "set `stop_grace_period` in the file, or use --wait-timeout"),
+    (Action::Down, &["rmi"], "nodes remove unused images when their disk fills"),
+    (Action::Ps, &["filter", "status"], "filter the output of --format json"),
+    (Action::Logs, &["until"], "use --timestamps, and filter the output"),
+    (Action::Exec, &["detach", "privileged"], "a command runs in the foreground, with the privileges of its service"),
+];
+
+/// What to do instead of a command that we lack.
+pub(super) fn advice_for(command: &str) -> &'static str {
+    let found = MISSING_COMMANDS
+        .iter()
+        .find(|(names, _)| names.contains(&command));
+    found.map_or("see `sampan compose --help`", |(_, advice)| advice)
+}
+
+pub(crate) fn cli() -> Command {
+    let path = |name, value| option(name, value).value_parser(value_parser!(PathBuf));
+    Command::new("compose")
+        .about("Run a Compose file on the cluster")
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .allow_external_subcommands(true)
+        .args([
+            path("file", "FILE")
+                .short('f')
+                .action(ArgAction::Append)
+                .help("Compose file; later ones override [default: search from here upwards]"),
+            option("project-name", "NAME")
+                .short('p')
+                .help("Project name [default: the file's, else its directory's]"),
+            option("profile", "NAME")
+                .action(ArgAction::Append)
+                .help("Enable the services of this profile"),
+            path("env-file", "FILE")
+                .action(ArgAction::Append)
+                .help("Variables for interpolation [default: .env]"),
+            path("project-directory", "DIR")
+                .help("Base of relative paths [default: the first file's directory]"),
+        ])
+        .args(cluster_access::kubeconfig_arguments().map(|argument| argument.global(true)))
+        .subcommands([
+            up(),
+            down(),
+            ps(),
+            logs(),
+            exec(),
+            pull(),
+            config(),
+            convert(),
+        ])
+}
+
+fn up() -> Command {
+    subcommand(
+        Action::Up,
+        "Create or update the services, and wait until they are ready",
+    )
+    .args([
+        services(),
+        flag("detach", "Accepted: up never attaches to the logs").short('d'),
+        flag("wait", "Accepted: up always waits"),
+        seconds("wait-timeout")
+            .default_value("600")
+            .help("Max wait for the services to be ready; 0 is no limit"),
+        flag(
+            "no-deps",
+            "Leave out the services that the named ones depend on",
+        ),
+        flag(
+            "force-recreate",
+            "Restart the services even if nothing changed",
+        ),
+        remove_orphans(),
+        option("pull", "POLICY")
+            .value_parser(["always", "missing", "never"])
+            .help("When to pull images [default: each service's pull_policy]"),
+        flag(
+            "dry-run",
+            "Check everything and list the changes, but make none",
+        ),
+    ])
+    .args(placement())
+    .args([
+        flag(
+            "replicated",
+            "Copy the data into replicated volumes, now and at every later up",
+        ),
+        option("size", "[CLAIM=]SIZE")
+            .action(ArgAction::Append)
+            .value_parser(parse_size)
+            .help("Size of a replicated volume, or of each new one [default: twice its data]"),
+        flag(
+            "no-copy",
+            "Start with empty volumes although Docker has some of this project",
+        ),
+        flag(
+            "no-docker-check",
+            "Go on although Docker cannot be asked, or uses the same directories",
+        ),
+        yes(),
+    ])
+    .args(["no-build", "no-color", "quiet-pull"].map(without_effect))
+}
+
+fn down() -> Command {
+    subcommand(
+        Action::Down,
+        "Stop and remove the services, and keep their data",
+    )
+    .args([
+        services(),
+        flag(
+            "volumes",
+            "Also move the volumes to the trash; bind mounts stay",
+        )
+        .short('v'),
+        seconds("timeout")
+            .short('t')
+            .help("Time to stop before a kill [default: stop_grace_period]"),
+        remove_orphans(),
+        yes(),
+    ])
+}
+
+fn ps() -> Command {
+    subcommand(Action::Ps, "List the project's containers").args([
+        services(),
+        flag("all", "Also list those that have finished").short('a'),
+        flag("quiet", "Print only the names of the Pods").short('q'),
+        flag("services", "Print only the names of the services"),
+        format(["table", "json"]),
+        without_effect("no-trunc"),
+    ])
+}
+
+fn logs() -> Command {
+    let time = |text: &str| volume::parse_time(text, Timestamp::now(), &TimeZone::system());
+    subcommand(Action::Logs, "Print the logs of the services").args([
+        services(),
+        flag("follow", "Keep printing, also across restarts").short('f'),
+        option("tail", "LINES")
+            .short('n')
+            .value_parser(parse_tail)
+            .default_value("all")
+            .help("Lines from the end of each log"),
+        option("since", "TIME")
+            .value_parser(time)
+            .help("Start at a time such as 2026-07-01T12:00:00Z, or 42m (ago)"),
+        flag("timestamps", "Print the time of each line").short('t'),
+        flag("no-log-prefix", "Leave out the name of the service"),
+        without_effect("no-color"),
+    ])
+}
+
+fn exec() -> Command {
+    subcommand(
+        Action::Exec,
+        "Run a command in a service, and exit with its code",
+    )
+    .args([
+        // One list, so that all after the service belongs to the command, also `-e`.
+        Arg::new(COMMAND)
+            .value_names([SERVICE, COMMAND])
+            .required(true)
+            .num_args(2..)
+            .trailing_var_arg(true)
+            .help("The service, then the command and its arguments"),
+        flag("no-tty", "Do not allocate a terminal")
+            .short('T')
+            .alias("no-TTY"),
+        option("env", "NAME=VALUE")
+            .short('e')
+            .action(ArgAction::Append)
+            .help("Set a variable; needs env in the image"),
+        option("workdir", "DIR")
+            .short('w')
+            .help("Run in this directory; needs sh in the image"),
+        option("user", "USER[:GROUP]")
+            .short('u')
+            .help("Run as this user; needs a service that runs as root"),
+        option("index", "NUMBER")
+            .value_parser(value_parser!(u32).range(1..))
+            .default_value("1")
+            .help("Which replica"),
+        without_effect("interactive").short('i'),
+        without_effect("tty").short('t'),
+    ])
+}
+
+fn pull() -> Command {
+    subcommand(
+        Action::Pull,
+        "Pull the images; the next up restarts the services whose image changed",
+    )
+    .args([
+        services(),
+        flag(
+            "include-deps",
+            "Also pull for the services that the named ones depend on",
+        ),
+        flag(
+            "ignore-pull-failures",
+            "Succeed even if an image cannot be pulled",
+        ),
+        flag("quiet", "Print no progress").short('q'),
+        node(),
+    ])
+}
+
+fn config() -> Command {
+    subcommand(
+        Action::Config,
+        "Print the project after interpolation and merging, with its passwords",
+    )
+    .args([
+        services(),
+        format(["yaml", "json"]),
+        flag("quiet", "Only check the files").short('q'),
+        flag("services", "Print only the names of the services"),
+        flag("volumes", "Print only the names of the volumes"),
+        flag("networks", "Print only the names of the networks"),
+        flag("profiles", "Print only the names of the profiles"),
+        flag("images", "Print only the names of the images"),
+    ])
+}
+
+fn convert() -> Command {
+    subcommand(Action::Convert, "Print the project as Kubernetes manifests")
+        .args([
+            flag("show-secrets", "Include the Secrets with their values"),
+            flag(
+                "inspect-images",
+                "Ask the cluster for the images' health checks and volumes",
+            ),
+        ])
+        .args(placement())
+}
+
+fn subcommand(action: Action, about: &'static str) -> Command {
+    let mut command = Command::new(action.name()).about(about);
+    for (_, names, advice) in MISSING_FLAGS.iter().filter(|row| row.0 == action) {
+        for name in *names {
+            let refusal = UnknownArgumentValueParser::suggest(*advice);
+            let argument = option(name, "VALUE")
+                .num_args(0..=1)
+                .default_missing_value("");
+            command = command.arg(argument.value_parser(refusal).help(*advice).hide(true));
+        }
+    }
+    command
+}
+
+fn option(name: &'static str, value: &'static str) -> Arg {
+    Arg::new(name).long(name).value_name(value)
+}
+
+fn flag(name: &'static str, help: &'static str) -> Arg {
+    Arg::new(name)
+        .long(name)
+        .action(ArgAction::SetTrue)
+        .help(help)
+}
+
+/// A flag of Compose that asks for what we do anyway.
+fn without_effect(name: &'static str) -> Arg {
+    flag(name, "Accepted, and the default").hide(true)
+}
+
+fn seconds(name: &'static str) -> Arg {
+    option(name, "SECONDS").value_parser(value_parser!(u32))
+}
+
+/// The first format is the default.
+fn format(formats: [&'static str; 2]) -> Arg {
+    option("format", "FORMAT")
+        .value_parser(formats)
+        .default_value(formats[0])
+        .help("Output format")
+}
+
+fn services() -> Arg {
+    Arg::new(SERVICE)
+        .action(ArgAction::Append)
+        .help("Services [default: all]")
+}
+
+fn remove_orphans() -> Arg {
+    flag(
+        "remove-orphans",
+        "Also remove the services that the file no longer has",
+    )
+}
+
+fn yes() -> Arg {
+    flag("yes", "Do not ask for confirmation").short('y')
+}
+
+fn node() -> Arg {
+    option("node", "NODE")
+        .value_parser(|text: &str| check_name(text).map(str::to_owned))
+        .help("The node that has the bind mounts [default: where up first ran]")
+}
+
+fn placement() -> [Arg; 3] {
+    let host = option("host", "SERVICE[:PORT]=NAME")
+        .action(ArgAction::Append)
+        .help("Serve a service at https://NAME; remembered until SERVICE= removes it");
+    let leave_out = option("leave-out", "DIR")
+        .action(ArgAction::Append)
+        .help("Neither back up nor replicate this bind mount; remembered until given again");
+    [node(), host, leave_out]
+}
+
+/// The claim, which is empty for all, and the bytes.
+fn parse_size(text: &str) -> Result<(String, u64), &'static str> {
+    let (claim, size) = text.split_once('=').unwrap_or(("", text));
+    Ok((claim.to_owned(), volume::parse_size(size)?))
+}
+
+fn parse_tail(text: &str) -> Result<Option<u32>, &'static str> {
+    if text == "all" {
+        return Ok(None);
+    }
+    text.parse()
+        .map(Some)
+        .map_err(|_| "expected a number, or all")
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn all_after_the_service_belongs_to_the_command() {
+        let matches = cli()
+            .try_get_matches_from("compose -f a exec -it -u me db psql -u x -T".split(' '))
+            .unwrap();
+        let arguments = Action::of(&matches).unwrap().1;
+        assert_eq!(
+            crate::compose::texts(arguments, COMMAND),
+            ["db", "psql", "-u", "x", "-T"]
+        );
+        assert_eq!(crate::compose::texts(arguments, "user"), ["me"]);
+    }
+
+    #[test]
+    fn a_flag_that_we_lack_gets_advice() {
+        for (action, names, advice) in MISSING_FLAGS {
+            for name in *names {
+                let error = cli()
+                    .try_get_matches_from(["compose", action.name(), &format!("--{name}")])
+                    .unwrap_err();
+                assert!(error.to_string().contains(advice), "{error}");
+            }
+        }
+    }
+}

@@ -46,14 +46,13 @@ pub enum PullResponse {
     Failed { message: String, is_transient: bool },
 }
 
-/// An image's ID and configuration. The environment is left out, since it may hold secrets.
+/// An image's ID and configuration. The environment and command are left out, since they may hold secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ImageDetails {
     pub id: String,
-    pub user: String,
-    pub entrypoint: Vec<String>,
-    pub cmd: Vec<String>,
+    /// The digest by which other nodes get this version from its repository. An import needs none.
+    pub digest: Option<String>,
     pub shell: Vec<String>,
     pub volumes: Vec<String>,
     /// Such as `80/tcp`.
@@ -83,9 +82,6 @@ pub struct ConfigBlob {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct StoredConfig {
-    user: Option<String>,
-    entrypoint: Option<Vec<String>>,
-    cmd: Option<Vec<String>>,
     shell: Option<Vec<String>>,
     volumes: Option<BTreeMap<String, IgnoredAny>>,
     exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
@@ -111,9 +107,7 @@ impl ConfigBlob {
             |nanos: Option<u64>| nanos.filter(|nanos| *nanos > 0).map(Duration::from_nanos);
         ImageDetails {
             id: id.to_owned(),
-            user: config.user.unwrap_or_default(),
-            entrypoint: config.entrypoint.unwrap_or_default(),
-            cmd: config.cmd.unwrap_or_default(),
+            digest: None,
             shell: config.shell.unwrap_or_default(),
             volumes: config.volumes.unwrap_or_default().into_keys().collect(),
             exposed_ports: config
@@ -151,7 +145,7 @@ mod tests {
             warning: None,
         };
         let expected = json!({"state": "ready", "warning": null, "image": {
-            "id": "sha256:1", "user": "app:app", "entrypoint": [], "cmd": ["serve"], "shell": ["bash", "-c"],
+            "id": "sha256:1", "digest": null, "shell": ["bash", "-c"],
             "volumes": ["/data"], "exposedPorts": ["80/tcp"],
             "healthcheck": {"test": ["CMD", "ok"], "interval": {"secs": 5, "nanos": 0}, "timeout": null,
                 "startPeriod": null, "startInterval": null, "retries": 2},

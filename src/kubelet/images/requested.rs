@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::fallback::is_outage;
 use super::inspect::{ConfigBlob, ImageDetails, PullPolicy, PullRequest, PullResponse};
-use super::protocol::{ImageQuery, MAX_MESSAGE_BYTES, QuerySubject};
+use super::protocol::{ImageQuery, MAX_MESSAGE_BYTES, QuerySubject, is_digest_of};
 use super::sharing::SharingError;
 use super::{Puller, name};
 
@@ -185,7 +185,19 @@ impl Puller {
             .await
             .map_err(PullError::Unreadable)?;
         let config: ConfigBlob = serde_json::from_slice(&blob).map_err(|_| PullError::Malformed)?;
-        Ok(ready(config.into_details(&id), warning))
+        let mut details = config.into_details(&id);
+        if !is_local_import {
+            details.digest = self.repository_digest(image, &id).await?;
+        }
+        Ok(ready(details, warning))
+    }
+
+    /// An image may have several. The choice is stable, since a change replaces Pods.
+    async fn repository_digest(&self, image: &str, id: &str) -> Result<Option<String>, PullError> {
+        let mut names = self.status(id).await?.unwrap_or_default().repo_digests;
+        names.retain(|name| is_digest_of(name, image));
+        let chosen = names.iter().min_by_key(|name| (*name != image, *name));
+        Ok(chosen.and_then(|name| Some(name.split_once('@')?.1.to_owned())))
     }
 
     /// A node gets the layers of an import only for a Pod, so a server describes it.

@@ -6,6 +6,7 @@
 mod claims;
 mod controllers;
 mod devices;
+mod docker;
 mod external_volumes;
 mod host;
 mod isolation;

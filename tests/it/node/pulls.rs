@@ -9,7 +9,7 @@ use super::scene::{FOREVER, Scene};
 use crate::support::registry::{Login, Registry};
 use crate::support::{image, run};
 
-fn registry(scene: &Scene<'_>, port: u16) -> Registry {
+pub(super) fn registry(scene: &Scene<'_>, port: u16) -> Registry {
     let logins = vec![
         Login {
             prefix: "private/",

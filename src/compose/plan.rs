@@ -42,8 +42,6 @@ pub struct Options {
     pub left_out: Vec<PathBuf>,
     /// The key of the digest that restarts a Pod when its Secrets change. Without one there is no digest.
     pub digest_key: Option<Vec<u8>>,
-    /// A Secret of the namespace with credentials for registries.
-    pub pull_secret: Option<String>,
 }
 
 /// The value of `--host SERVICE[:PORT]=NAME`.

@@ -102,14 +102,12 @@ impl<'a> Draft<'a> {
         let grace_period = members
             .map(|member| member.stop_grace_period.unwrap_or(DEFAULT_GRACE_PERIOD))
             .max();
-        let pull_secret = self.group.owner.context.options.pull_secret.as_ref();
         let mut spec = json!({
             "automountServiceAccountToken": false,
             "enableServiceLinks": false,
             "hostNetwork": self.group.has_host_network().then_some(true),
             // With 0, the next Pod would start before this one has stopped.
             "terminationGracePeriodSeconds": grace_period.map(|time| health::seconds(time).max(1)),
-            "imagePullSecrets": pull_secret.map(|name| json!([{"name": name}])),
             "volumes": Vec::from_iter(self.volumes.values()),
         });
         placement::apply_to_pod(self, &mut spec);

@@ -23,9 +23,7 @@ impl Config {
 
     /// The project as a Compose file that means the same.
     pub fn to_yaml(&self) -> String {
-        let mut output = String::new();
-        write_yaml(&mut output, &self.render(), 0, false);
-        output
+        crate::print::yaml(&escape_dollars(self.render()), &["name", "services"])
     }
 
     /// The lines of `--services`.
@@ -130,47 +128,15 @@ fn render_map(map: &Map, shape: &Shape) -> Json {
     object.into()
 }
 
-/// Writes block YAML. A serializer would not know which strings Compose takes for numbers or dates.
-fn write_yaml(output: &mut String, value: &Json, indent: usize, follows_key: bool) {
-    let children: Vec<_> = match value {
-        Json::Array(items) => items.iter().map(|item| ("- ".to_owned(), item)).collect(),
-        Json::Object(map) => map
-            .iter()
-            .map(|(key, child)| (quote(key) + ":", child))
+/// Doubles each `$` in values. Keys are not interpolated.
+fn escape_dollars(value: Json) -> Json {
+    match value {
+        Json::String(text) => text.replace('$', "$$").into(),
+        Json::Array(items) => items.into_iter().map(escape_dollars).collect(),
+        Json::Object(fields) => fields
+            .into_iter()
+            .map(|(key, field)| (key, escape_dollars(field)))
             .collect(),
-        _ => Vec::new(),
-    };
-    if children.is_empty() {
-        let text = value
-            .as_str()
-            .map_or_else(|| value.to_string(), quote)
-            .replace('$', "$$");
-        output.extend([if follows_key { " " } else { "" }, &text, "\n"]);
-    } else if follows_key {
-        output.push('\n');
-    }
-
-    for (prefix, child) in children {
-        if output.ends_with('\n') {
-            output.push_str(&"  ".repeat(indent));
-        }
-        output.push_str(&prefix);
-        write_yaml(output, child, indent + 1, value.is_object());
-    }
-}
-
-/// Quotes a string, unless every YAML reader takes it for one.
-fn quote(text: &str) -> String {
-    let is_plain = text.starts_with(|first: char| first.is_ascii_alphabetic() || first == '/')
-        && text
-            .chars()
-            .all(|character| character.is_ascii_alphanumeric() || "_-./:@=".contains(character))
-        && !text.ends_with(':')
-        && !text.eq_ignore_ascii_case("null")
-        && scalar::boolean(text).is_none();
-    if is_plain {
-        text.to_owned()
-    } else {
-        Json::from(text).to_string()
+        other => other,
     }
 }

@@ -1,14 +1,14 @@
 //! The inputs of a conversion, and the warnings and refusals that it collects.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::ops::Deref;
 
 use serde_json::{Value, json};
 
 use super::{names, traefik};
-use crate::diagnostic::Diagnostic;
+use crate::diagnostic::{Diagnostic, Location};
 use crate::model::{Project, Service};
 use crate::plan::{ClusterFacts, Facts, ImageFacts, Options, PROJECT_LABEL, Plan};
 
@@ -21,9 +21,13 @@ pub(super) struct Context<'a> {
     report: RefCell<Report>,
 }
 
+/// The line of a key, and its path with dots.
+type Key = (Option<Location>, String);
+
 #[derive(Default)]
 struct Report {
-    warnings: BTreeSet<Diagnostic>,
+    /// The keys that each message is about.
+    warnings: BTreeMap<String, BTreeSet<Key>>,
     refusals: BTreeSet<Diagnostic>,
     confidential: BTreeSet<(String, String)>,
 }
@@ -96,17 +100,16 @@ impl<'a> Context<'a> {
     }
 
     pub fn warn(&self, path: &[&str], message: impl Display) {
-        self.report
-            .borrow_mut()
-            .warnings
-            .insert(self.diagnostic(path, message));
+        let warnings = &mut self.report.borrow_mut().warnings;
+        warnings
+            .entry(message.to_string())
+            .or_default()
+            .extend(self.key(path));
     }
 
     pub fn refuse(&self, path: &[&str], message: impl Display) {
-        self.report
-            .borrow_mut()
-            .refusals
-            .insert(self.diagnostic(path, message));
+        let refusal = diagnostic(message.to_string(), self.key(path));
+        self.report.borrow_mut().refusals.insert(refusal);
     }
 
     /// Records that an object may hold a password.
@@ -148,19 +151,19 @@ impl<'a> Context<'a> {
         if !report.refusals.is_empty() {
             return Err(report.refusals.into_iter().collect());
         }
+
+        let merged = report.warnings.into_iter();
+        let mut warnings = Vec::from_iter(merged.map(|(message, keys)| diagnostic(message, keys)));
+        warnings.sort();
         Ok(Plan {
-            warnings: report.warnings.into_iter().collect(),
+            warnings,
             confidential: report.confidential,
             ..plan
         })
     }
 
-    fn diagnostic(&self, path: &[&str], message: impl Display) -> Diagnostic {
-        if path.is_empty() {
-            return Diagnostic::new(message);
-        }
-        self.project
-            .diagnostic(path, format!("{}: {message}", path.join(".")))
+    fn key(&self, path: &[&str]) -> Option<Key> {
+        (!path.is_empty()).then(|| (self.project.location(path).cloned(), path.join(".")))
     }
 }
 
@@ -207,6 +210,20 @@ impl Deref for NamedService<'_> {
     fn deref(&self) -> &Service {
         self.spec
     }
+}
+
+/// Returns one message about several keys, at the line of the first.
+fn diagnostic(message: String, keys: impl IntoIterator<Item = Key>) -> Diagnostic {
+    let mut keys = keys.into_iter();
+    let Some((location, first)) = keys.next() else {
+        return Diagnostic::new(message);
+    };
+    let mut message = format!("{first}: {message}");
+    let others = Vec::from_iter(keys.map(|(_, path)| path));
+    if !others.is_empty() {
+        message.push_str(&format!(" (also {})", others.join(", ")));
+    }
+    Diagnostic { location, message }
 }
 
 /// Returns an object's kind and name.

@@ -39,9 +39,9 @@ pub(super) fn publish(draft: &mut Draft) {
     for port in wanted {
         if let Some(address) = port.address {
             draft.pins.insert(format!("publishes a port on {address}"));
-        } else if !has_own_address && options.replicated {
+        } else if !has_own_address && options.replicated && draft.pins.is_empty() {
             owner.warn(&["ports"], "after a failover they are on another machine; --host or the servers' --lb-pool gives an address that stays");
-        } else if !has_own_address && options.home_node.is_some() {
+        } else if !has_own_address && !options.replicated && options.home_node.is_some() {
             draft
                 .pins
                 .insert("publishes a port on the node's addresses".to_owned());

@@ -163,6 +163,12 @@ fn what_cannot_work_or_be_enforced_is_refused_with_its_line() {
 }
 
 #[test]
+fn a_warning_about_several_services_is_given_once() {
+    Case::new("services: {a: {image: a}, b: {image: b}}")
+        .assert_warned("(also services.b.restart)");
+}
+
+#[test]
 fn names_are_valid_and_distinct() {
     let long = "a".repeat(70);
     let inputs = [

@@ -178,6 +178,14 @@ impl<'a> NamedService<'a> {
             .refuse(&[&["services", self.name], key].concat(), message);
     }
 
+    /// Says how to run the project without this service.
+    pub fn how_to_leave_out(&self) -> String {
+        format!(
+            "To run the rest, put `services: {{{}: {{profiles: [docker]}}}}` into the override file, such as compose.override.yaml",
+            self.name
+        )
+    }
+
     pub fn has_variable(&self, key: &[&str]) -> bool {
         self.context
             .project

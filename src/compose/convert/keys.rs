@@ -90,9 +90,10 @@ fn check_service(service: NamedService) {
         .as_ref()
         .is_some_and(|image| !image.is_empty());
     if !has_image || service.pull_policy.as_deref() == Some("build") {
+        let advice = service.how_to_leave_out();
         service.refuse(
             &["build"],
-            "not supported: build the image first, and name it under `image` in an override file",
+            format!("not supported: build it first, and name it under `image`. {advice}"),
         );
     }
 

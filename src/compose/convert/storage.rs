@@ -120,9 +120,8 @@ impl<'a> Storage<'a> {
         }
         if binds::is_docker_socket(&bind.path) || binds::is_docker_socket(Path::new(&mount.target))
         {
-            mount.refuse(
-                "the Docker socket is not supported: no Docker engine runs these containers",
-            );
+            let advice = mount.service().how_to_leave_out();
+            mount.refuse(format!("the Docker socket is not supported. {advice}"));
         } else if context.options.home_node.is_none() {
             mount.refuse(format!("name the machine that has {shown} with --node"));
         }

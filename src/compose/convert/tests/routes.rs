@@ -103,3 +103,13 @@ fn a_tcp_router_passes_tls_through() {
     assert_eq!(spec["tls"], json!({"passthrough": true}));
     assert_eq!(spec["routes"][0]["services"][0]["port"], 8883);
 }
+
+#[test]
+fn the_redirecting_route_is_guarded_like_the_secure_one() {
+    let configuration = "entryPoints:
+  a: {address: ':80', http: {redirections: {entryPoint: {to: b}}}}
+  b: {address: ':443', http: {middlewares: [sso]}}";
+    let plan = with_traefik(routed(&[]), "80:80', '443:443", configuration).plan();
+    let expected = json!([{"name": "entry-point--redirect"}, {"name": "sso"}]);
+    assert_eq!(route(&plan, "r--web")["middlewares"], expected);
+}

@@ -196,12 +196,16 @@ fn entry_points(router: &Section, proxy: &Proxy) -> Vec<EntryPoint> {
                 ..EntryPoint::default()
             })
             .collect();
-    } else if entry_points
-        .iter()
-        .any(|entry_point| entry_point.name == "websecure")
-    {
-        entry_points.retain(|entry_point| entry_point.name != "web" || !has_tls(router));
-        entry_points.extend(proxy.redirection());
+    } else if let Some(secure) = entry_points.iter().find(|own| own.name == "websecure") {
+        // A trusted proxy's HTTPS request is not redirected, so it must meet the same middlewares.
+        let redirection = proxy.redirection().map(|mut plain| {
+            plain.middlewares.extend(secure.middlewares.clone());
+            plain
+        });
+        if has_tls(router) || redirection.is_some() {
+            entry_points.retain(|entry_point| entry_point.name != "web");
+        }
+        entry_points.extend(redirection);
     }
     entry_points.sort_by(|first, second| first.name.cmp(&second.name));
     entry_points.dedup();

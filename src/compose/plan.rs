@@ -80,6 +80,8 @@ pub struct Facts {
 #[derive(Clone, Debug, Default)]
 pub struct ImageFacts {
     pub id: String,
+    /// The registry's digest. An imported image has none.
+    pub digest: Option<String>,
     pub healthcheck: Option<ImageHealthcheck>,
     /// The words of `SHELL`; empty for `/bin/sh -c`.
     pub shell: Vec<String>,

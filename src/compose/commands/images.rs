@@ -187,6 +187,7 @@ fn image_facts(image: ImageDetails) -> ImageFacts {
             .filter_map(|port| port.trim_end_matches("/tcp").parse().ok())
             .collect(),
         id: image.id,
+        digest: image.digest,
         shell: image.shell,
         volumes: image.volumes,
         healthcheck: image.healthcheck.map(|check| ImageHealthcheck {

@@ -20,7 +20,7 @@ pub(super) fn build(service: NamedService, draft: &mut Draft) -> (Value, Contain
     let never_pulls = service.pull_policy.as_deref() == Some("never");
     let mut container = json!({
         "name": name,
-        "image": service.image,
+        "image": pinned_image(service),
         "imagePullPolicy": if never_pulls { "Never" } else { "IfNotPresent" },
         "command": command,
         "args": args,
@@ -63,6 +63,18 @@ pub(super) fn build(service: NamedService, draft: &mut Draft) -> (Value, Contain
         health_timeout: check.as_ref().map(HealthCheck::deadline),
     };
     (container, summary)
+}
+
+/// Returns the image with its digest, so that a failover cannot start an older one that has the same tag.
+fn pinned_image(service: NamedService) -> String {
+    let name = service.image.clone().unwrap_or_default();
+    match service
+        .image_facts()
+        .and_then(|image| image.digest.as_ref())
+    {
+        Some(digest) if !name.contains('@') => format!("{name}@{digest}"),
+        _ => name,
+    }
 }
 
 /// Warns the services that wait for the health of one without a check.

@@ -112,3 +112,10 @@ fn users_limits_and_privileges_carry_over() {
     );
     assert_eq!(pod["spec"]["automountServiceAccountToken"], false);
 }
+
+#[test]
+fn an_inspected_image_is_pinned_by_its_digest() {
+    let mut case = Case::web("restart: always");
+    case.facts.images.entry("app".into()).or_default().digest = Some("sha256:ab".into());
+    assert_eq!(container(&case.plan(), "web")["image"], "app@sha256:ab");
+}

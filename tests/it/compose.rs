@@ -175,7 +175,7 @@ fn hosts_and_labels_become_routes(project: &Project) {
     );
     for (url, ending) in [
         ("https://shop.test", "app 200"),
-        ("http://open.test", "app 200"),
+        ("http://open.test", "db 200"),
         ("http://guarded.test", " 503"),
     ] {
         wait_for_response(&project.laptop, &format!("{options} {url}"), ending);

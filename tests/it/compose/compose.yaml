@@ -7,6 +7,12 @@ services:
     sysctls: {net.core.somaxconn: 777}
     networks:
       back: {aliases: [main_db]}
+    labels:
+      traefik.enable: "true"
+      traefik.http.services.db.loadbalancer.server.port: "8080"
+      traefik.http.routers.open.rule: Host(`open.test`)
+      traefik.http.routers.guarded.rule: Host(`guarded.test`)
+      traefik.http.routers.guarded.middlewares: login@file
 
   migrate:
     image: sampan.test/app:1
@@ -30,12 +36,6 @@ services:
     networks: [front, back]
     depends_on:
       migrate: {condition: service_completed_successfully}
-    labels:
-      traefik.enable: "true"
-      traefik.http.services.web.loadbalancer.server.port: "8080"
-      traefik.http.routers.open.rule: Host(`open.test`)
-      traefik.http.routers.guarded.rule: Host(`guarded.test`)
-      traefik.http.routers.guarded.middlewares: login@file
 
 networks:
   front:

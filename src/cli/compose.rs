@@ -11,8 +11,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::ArgMatches;
 use sampan_compose::commands::{
-    self, Choices, ContainerRow, DownOptions, ExecOptions, LogOptions, Session, UpOptions,
-    printable,
+    self, Choices, ContainerRow, ContainerState, DownOptions, ExecOptions, LogOptions, PullPolicy,
+    Session, UpOptions, printable,
 };
 use sampan_compose::convert;
 use sampan_compose::diagnostic::Diagnostic;
@@ -194,8 +194,8 @@ impl Invocation<'_> {
     ) -> anyhow::Result<Vec<String>> {
         let loaded = || project.context("this command needs the project's files");
         match self.action {
-            Action::Up => return session.up(loaded()?, &self.up_options()?).await,
-            Action::Down => return session.down(project, &self.down_options(project)).await,
+            Action::Up => return Ok(session.up(loaded()?, &self.up_options()?).await?),
+            Action::Down => return Ok(session.down(project, &self.down_options(project)).await?),
             Action::Ps => return Ok(self.ps_lines(session.ps(project, &self.services()).await?)),
             Action::Logs => session.logs(project, &self.log_options()).await?,
             Action::Exec => {
@@ -277,7 +277,11 @@ impl Invocation<'_> {
             wait_timeout: seconds.map(|seconds| Duration::from_secs((*seconds).into())),
             force_recreate: self.flag("force-recreate"),
             remove_orphans: self.flag("remove-orphans"),
-            pull: self.text("pull"),
+            pull: self.text("pull").map(|policy| match policy.as_str() {
+                "always" => PullPolicy::Always,
+                "never" => PullPolicy::Never,
+                _ => PullPolicy::Missing,
+            }),
             dry_run: self.flag("dry-run"),
             sizes: self
                 .arguments
@@ -357,7 +361,7 @@ impl Invocation<'_> {
     }
 
     fn ps_lines(&self, mut rows: Vec<ContainerRow>) -> Vec<String> {
-        rows.retain(|row| self.flag("all") || row.state != "exited");
+        rows.retain(|row| self.flag("all") || row.state != ContainerState::Exited);
         if self.flag("quiet") || self.flag("services") {
             let mut names = Vec::from_iter(rows.into_iter().map(|row| {
                 if self.flag("quiet") {
@@ -382,8 +386,8 @@ impl Invocation<'_> {
         ];
         for row in rows {
             let status = match (row.state, row.health) {
-                ("exited", _) => format!("exited ({})", row.exit_code),
-                (state, "") => state.to_owned(),
+                (ContainerState::Exited, _) => format!("exited ({})", row.exit_code),
+                (state, "") => state.to_string(),
                 (state, health) => format!("{state} ({health})"),
             };
             table.push([

@@ -7,6 +7,7 @@ mod api;
 mod changes;
 mod docker;
 mod down;
+mod error;
 mod exec;
 mod facts;
 mod health;
@@ -32,11 +33,15 @@ use sampan_diagnose::{LocalNode, Source};
 use sampan_volumes::operator::{Console, Operator};
 use sampan_volumes::repository::control::Progress;
 
+pub use sampan_kubelet::images::inspect::PullPolicy;
+
 pub use self::down::DownOptions;
+pub use self::error::CommandError;
+use self::error::Result;
 pub use self::exec::ExecOptions;
 pub use self::facts::convert_offline;
 pub use self::logs::LogOptions;
-pub use self::ps::ContainerRow;
+pub use self::ps::{ContainerRow, ContainerState};
 pub use self::record::Choices;
 pub use self::up::UpOptions;
 
@@ -97,10 +102,11 @@ impl Session {
     }
 
     /// Asks on another thread, so that Ctrl-C still works.
-    async fn confirm(&self, question: &str) -> anyhow::Result<()> {
+    async fn confirm(&self, question: &str) -> Result<()> {
         let console = Arc::clone(&self.console);
         let question = printable(question);
-        tokio::task::spawn_blocking(move || console.confirm(&question)).await?
+        let answer = tokio::task::spawn_blocking(move || console.confirm(&question)).await?;
+        answer.map_err(|error| CommandError::Unconfirmed(error.into()))
     }
 
     /// Prints what `sampan why` says about an object of the project.
@@ -127,11 +133,9 @@ pub fn printable(text: &str) -> String {
 }
 
 /// Fails with all of these reasons, if there are any.
-fn refuse(reasons: &[String]) -> anyhow::Result<()> {
-    anyhow::ensure!(
-        reasons.is_empty(),
-        "nothing was changed:\n  {}",
-        reasons.join("\n  ")
-    );
+fn refuse(reasons: &[String]) -> Result<()> {
+    if !reasons.is_empty() {
+        return Err(CommandError::Refused(reasons.to_vec()));
+    }
     Ok(())
 }

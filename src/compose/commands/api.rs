@@ -1,6 +1,5 @@
 //! Requests for objects as JSON, and readers of the fields that several commands need.
 
-use anyhow::Context as _;
 use sampan_api::resource::PatchType;
 use sampan_api::{GroupVersionResource, Options, Target, Verb};
 use sampan_client::{Body, DeleteOptions, Error, ListParams, Request};
@@ -8,6 +7,7 @@ use sampan_diagnose::json::Json as _;
 use serde_json::{Value, json};
 
 use super::Session;
+use super::error::{CommandError, Result};
 use crate::plan::{PROJECT_LABEL, SERVICE_LABEL};
 
 const FIELD_MANAGER: &str = "sampan-compose";
@@ -23,30 +23,39 @@ enum Scope {
     Managed,
 }
 
-/// Kind, group, version, resource and scope. Managed kinds are in the order of their removal.
+/// Where the API serves a kind.
+struct KindDef {
+    kind: &'static str,
+    group: &'static str,
+    version: &'static str,
+    resource: &'static str,
+    scope: Scope,
+}
+
+/// Managed kinds are in the order of their removal.
 #[rustfmt::skip]
-const KINDS: &[(&str, &str, &str, &str, Scope)] = &[
-    ("Namespace", "", "v1", "namespaces", Scope::Cluster),
-    ("Node", "", "v1", "nodes", Scope::Cluster),
-    ("PersistentVolume", "", "v1", "persistentvolumes", Scope::Cluster),
-    ("StorageClass", "storage.k8s.io", "v1", "storageclasses", Scope::Cluster),
-    ("IngressClass", "networking.k8s.io", "v1", "ingressclasses", Scope::Cluster),
-    (CLAIM, "", "v1", "persistentvolumeclaims", Scope::Namespace),
-    ("Pod", "", "v1", "pods", Scope::Namespace),
-    ("Event", "", "v1", "events", Scope::Namespace),
-    ("ReplicaSet", "apps", "v1", "replicasets", Scope::Namespace),
-    ("Deployment", "apps", "v1", "deployments", Scope::Managed),
-    ("StatefulSet", "apps", "v1", "statefulsets", Scope::Managed),
-    ("Job", "batch", "v1", "jobs", Scope::Managed),
-    ("Ingress", "networking.k8s.io", "v1", "ingresses", Scope::Managed),
-    ("IngressRoute", "traefik.io", "v1alpha1", "ingressroutes", Scope::Managed),
-    ("IngressRouteTCP", "traefik.io", "v1alpha1", "ingressroutetcps", Scope::Managed),
-    ("IngressRouteUDP", "traefik.io", "v1alpha1", "ingressrouteudps", Scope::Managed),
-    ("Service", "", "v1", "services", Scope::Managed),
-    ("Middleware", "traefik.io", "v1alpha1", "middlewares", Scope::Managed),
-    ("MiddlewareTCP", "traefik.io", "v1alpha1", "middlewaretcps", Scope::Managed),
-    ("Secret", "", "v1", "secrets", Scope::Managed),
-    ("NetworkPolicy", "networking.k8s.io", "v1", "networkpolicies", Scope::Managed),
+const KINDS: &[KindDef] = &[
+    KindDef { kind: "Namespace", group: "", version: "v1", resource: "namespaces", scope: Scope::Cluster },
+    KindDef { kind: "Node", group: "", version: "v1", resource: "nodes", scope: Scope::Cluster },
+    KindDef { kind: "PersistentVolume", group: "", version: "v1", resource: "persistentvolumes", scope: Scope::Cluster },
+    KindDef { kind: "StorageClass", group: "storage.k8s.io", version: "v1", resource: "storageclasses", scope: Scope::Cluster },
+    KindDef { kind: "IngressClass", group: "networking.k8s.io", version: "v1", resource: "ingressclasses", scope: Scope::Cluster },
+    KindDef { kind: CLAIM, group: "", version: "v1", resource: "persistentvolumeclaims", scope: Scope::Namespace },
+    KindDef { kind: "Pod", group: "", version: "v1", resource: "pods", scope: Scope::Namespace },
+    KindDef { kind: "Event", group: "", version: "v1", resource: "events", scope: Scope::Namespace },
+    KindDef { kind: "ReplicaSet", group: "apps", version: "v1", resource: "replicasets", scope: Scope::Namespace },
+    KindDef { kind: "Deployment", group: "apps", version: "v1", resource: "deployments", scope: Scope::Managed },
+    KindDef { kind: "StatefulSet", group: "apps", version: "v1", resource: "statefulsets", scope: Scope::Managed },
+    KindDef { kind: "Job", group: "batch", version: "v1", resource: "jobs", scope: Scope::Managed },
+    KindDef { kind: "Ingress", group: "networking.k8s.io", version: "v1", resource: "ingresses", scope: Scope::Managed },
+    KindDef { kind: "IngressRoute", group: "traefik.io", version: "v1alpha1", resource: "ingressroutes", scope: Scope::Managed },
+    KindDef { kind: "IngressRouteTCP", group: "traefik.io", version: "v1alpha1", resource: "ingressroutetcps", scope: Scope::Managed },
+    KindDef { kind: "IngressRouteUDP", group: "traefik.io", version: "v1alpha1", resource: "ingressrouteudps", scope: Scope::Managed },
+    KindDef { kind: "Service", group: "", version: "v1", resource: "services", scope: Scope::Managed },
+    KindDef { kind: "Middleware", group: "traefik.io", version: "v1alpha1", resource: "middlewares", scope: Scope::Managed },
+    KindDef { kind: "MiddlewareTCP", group: "traefik.io", version: "v1alpha1", resource: "middlewaretcps", scope: Scope::Managed },
+    KindDef { kind: "Secret", group: "", version: "v1", resource: "secrets", scope: Scope::Managed },
+    KindDef { kind: "NetworkPolicy", group: "networking.k8s.io", version: "v1", resource: "networkpolicies", scope: Scope::Managed },
 ];
 
 /// How an object is written.
@@ -62,9 +71,14 @@ pub(super) fn target(
     namespace: Option<&str>,
     name: Option<&str>,
 ) -> Result<Target, Error> {
-    let row = KINDS.iter().find(|row| row.0 == kind);
-    let &(_, group, version, resource, scope) =
-        row.ok_or_else(|| Error::Malformed(format!("unknown kind {kind}")))?;
+    let row = KINDS.iter().find(|row| row.kind == kind);
+    let &KindDef {
+        group,
+        version,
+        resource,
+        scope,
+        ..
+    } = row.ok_or_else(|| Error::Malformed(format!("unknown kind {kind}")))?;
     Ok(Target {
         resource: GroupVersionResource {
             group: group.into(),
@@ -111,7 +125,7 @@ impl Session {
     /// The namespace's objects of all kinds that commands remove, also those of other owners.
     pub(super) async fn live_objects(&self) -> Result<Vec<Value>, Error> {
         let mut objects = Vec::new();
-        for (kind, ..) in KINDS.iter().filter(|row| row.4 == Scope::Managed) {
+        for KindDef { kind, .. } in KINDS.iter().filter(|row| row.scope == Scope::Managed) {
             objects.extend(self.list(kind).await?);
         }
         Ok(objects)
@@ -124,9 +138,9 @@ impl Session {
         Ok(pods)
     }
 
-    pub(super) async fn write(&self, how: Write, object: &Value) -> anyhow::Result<Value> {
+    pub(super) async fn write(&self, how: Write, object: &Value) -> Result<Value> {
         let written = self.send(how, object, Vec::new()).await;
-        written.with_context(|| format!("cannot write {}", title(object)))
+        written.map_err(|error| write_error("write", object, error))
     }
 
     pub(super) async fn dry_run(&self, how: Write, object: &Value) -> Result<Value, Error> {
@@ -139,17 +153,13 @@ impl Session {
         name: &str,
         key: &str,
         value: Option<&str>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let patch = json!({"kind": kind, "metadata": {"name": name, "annotations": {key: value}}});
         self.write(Write::Merge, &patch).await.map(drop)
     }
 
     /// Deletes this very object, not a later one of its name.
-    pub(super) async fn delete(
-        &self,
-        object: &Value,
-        mut options: DeleteOptions,
-    ) -> anyhow::Result<()> {
+    pub(super) async fn delete(&self, object: &Value, mut options: DeleteOptions) -> Result<()> {
         options.preconditions.uid = Some(uid(object).to_owned());
         let target = target(
             object.text("kind"),
@@ -160,7 +170,7 @@ impl Session {
             Err(error) if error.is_not_found() || error.is_conflict() => Ok(()),
             response => response
                 .map(drop)
-                .with_context(|| format!("cannot delete {}", title(object))),
+                .map_err(|error| write_error("delete", object, error)),
         }
     }
 
@@ -198,6 +208,14 @@ impl Session {
             body,
         };
         decode(&self.operator.client().transport().send(request).await?)
+    }
+}
+
+fn write_error(verb: &'static str, object: &Value, error: Error) -> CommandError {
+    CommandError::Write {
+        verb,
+        object: title(object),
+        source: Box::new(error),
     }
 }
 

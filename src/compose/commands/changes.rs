@@ -8,6 +8,7 @@ use sampan_diagnose::json::Json as _;
 use serde_json::Value;
 
 use super::api::{Write, claims_of, counterpart, is_ours, is_workload, title, workload_of};
+use super::error::Result;
 use super::facts::Survey;
 use super::{Session, refuse};
 use crate::convert::names;
@@ -51,7 +52,7 @@ impl Session {
         plan: &Plan,
         survey: &Survey,
         live: &[Value],
-    ) -> anyhow::Result<Changes> {
+    ) -> Result<Changes> {
         let existing = plan
             .claims
             .iter()
@@ -128,7 +129,7 @@ impl Session {
     }
 
     /// Carries out an object's change, if it has one.
-    pub(super) async fn apply(&self, object: &Value, change: Option<Change>) -> anyhow::Result<()> {
+    pub(super) async fn apply(&self, object: &Value, change: Option<Change>) -> Result<()> {
         if change == Some(Change::Replace)
             && let Some(present) = self.get(object.text("kind"), object.name()).await?
         {

@@ -5,11 +5,11 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context as _;
-use sampan_diagnose::json::Json as _;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use super::record::resolved;
+use crate::model::StringMap;
 use crate::plan::ClaimSource;
 
 const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
@@ -17,19 +17,69 @@ const DEFAULT_VOLUMES: &str = "/var/lib/docker/volumes";
 const TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 
-/// Docker's containers and volumes, in the format of its API.
+/// Why Docker's state is unknown.
+#[derive(Debug, thiserror::Error)]
+pub enum DockerError {
+    #[error("DOCKER_HOST is not a unix:// socket")]
+    RemoteHost,
+    #[error("{0}: {1}")]
+    Unreadable(String, io::Error),
+}
+
+/// Docker's containers and volumes.
 #[derive(Debug, Default)]
+#[cfg_attr(test, derive(Deserialize))]
 pub(super) struct DockerState {
-    pub(super) containers: Vec<Value>,
-    pub(super) volumes: Vec<Value>,
+    containers: Vec<ContainerSummary>,
+    volumes: Vec<VolumeSummary>,
+}
+
+/// An item of `/containers/json`. Docker may send null for an empty list or map.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct ContainerSummary {
+    names: Option<Vec<String>>,
+    state: String,
+    labels: Option<StringMap>,
+    mounts: Option<Vec<MountPoint>>,
+}
+
+/// A container's bind mount or volume.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct MountPoint {
+    name: String,
+    source: PathBuf,
+    destination: String,
+    #[serde(rename = "RW")]
+    is_writable: bool,
+}
+
+/// The response to `/volumes`, whose list may be null but not absent.
+#[derive(Deserialize)]
+struct VolumeList {
+    #[serde(rename = "Volumes", deserialize_with = "Option::deserialize")]
+    volumes: Option<Vec<VolumeSummary>>,
+}
+
+/// An item of `/volumes`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct VolumeSummary {
+    name: String,
+    driver: String,
+    mountpoint: PathBuf,
+    options: Option<StringMap>,
 }
 
 impl DockerState {
     /// Asks the daemon at `DOCKER_HOST`. Empty if there is no Docker, and an error if that is unknown. Blocking.
-    pub(super) fn read(host: Option<&str>) -> anyhow::Result<Self> {
+    pub(super) fn read(host: Option<&str>) -> Result<Self, DockerError> {
         let socket = host.unwrap_or(DEFAULT_HOST).strip_prefix("unix://");
         let socket = socket.or(host.filter(|path| path.starts_with('/')));
-        let socket = socket.context("DOCKER_HOST is not a unix:// socket")?;
+        let socket = socket.ok_or(DockerError::RemoteHost)?;
+        let unreadable = |error| DockerError::Unreadable(socket.to_owned(), error);
+
         let containers = match get(socket, "/containers/json?all=1") {
             Err(error)
                 if host.is_none()
@@ -37,22 +87,15 @@ impl DockerState {
                         .contains(&error.kind()) =>
             {
                 return Self::of_stopped_daemon(Path::new(DEFAULT_VOLUMES))
-                    .context(DEFAULT_VOLUMES);
+                    .map_err(|error| DockerError::Unreadable(DEFAULT_VOLUMES.to_owned(), error));
             }
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Self::default()),
-            response => response.with_context(|| socket.to_owned())?,
+            response => response.map_err(unreadable)?,
         };
-        let volumes = get(socket, "/volumes").with_context(|| socket.to_owned())?;
-        anyhow::ensure!(
-            volumes.get("Volumes").is_some(),
-            "{socket} sent no list of volumes"
-        );
+        let VolumeList { volumes } = get(socket, "/volumes").map_err(unreadable)?;
         Ok(Self {
-            containers: containers
-                .as_array()
-                .context("Docker sent no list of containers")?
-                .clone(),
-            volumes: volumes.list("Volumes").to_vec(),
+            containers,
+            volumes: volumes.unwrap_or_default(),
         })
     }
 
@@ -64,8 +107,12 @@ impl DockerState {
         }
         for entry in directory.read_dir()? {
             let entry = entry?;
-            let data = entry.path().join("_data");
-            state.volumes.push(json!({"Name": entry.file_name().to_string_lossy(), "Driver": "local", "Mountpoint": data.to_string_lossy()}));
+            state.volumes.push(VolumeSummary {
+                name: entry.file_name().to_string_lossy().into_owned(),
+                driver: "local".to_owned(),
+                mountpoint: entry.path().join("_data"),
+                options: None,
+            });
         }
         Ok(state)
     }
@@ -73,22 +120,24 @@ impl DockerState {
     /// The running container that mounts `path` or a part of it, or can write to it through a parent.
     pub(super) fn user_of(&self, path: &Path) -> Option<&str> {
         let path = resolved(path);
-        let overlaps = |mount: &Value| {
-            let source = resolved(Path::new(mount.text("Source")));
+        let overlaps = |mount: &MountPoint| {
+            let source = resolved(&mount.source);
             // Monitors and file managers mount the whole machine.
             let is_writable_parent =
-                mount["RW"] != false && source.parent().is_some() && path.starts_with(&source);
+                mount.is_writable && source.parent().is_some() && path.starts_with(&source);
             source.starts_with(&path) || is_writable_parent
         };
         let mut running = self
             .containers
             .iter()
-            .filter(|container| !["exited", "created", "dead"].contains(&container.text("State")));
-        let user = running.find(|container| container.list("Mounts").iter().any(overlaps))?;
+            .filter(|container| !["exited", "created", "dead"].contains(&container.state.as_str()));
+        let user = running.find(|container| container.mounts.iter().flatten().any(overlaps))?;
         Some(
-            user["Names"][0]
-                .as_str()
-                .unwrap_or("without a name")
+            user.names
+                .iter()
+                .flatten()
+                .next()
+                .map_or("without a name", String::as_str)
                 .trim_start_matches('/'),
         )
     }
@@ -100,23 +149,28 @@ impl DockerState {
             ClaimSource::Named { docker_name, .. } => docker_name.as_str(),
             ClaimSource::Anonymous { service, target } => {
                 let container = self.containers.iter().find(|container| {
-                    let labels = &container["Labels"];
-                    labels["com.docker.compose.project"] == project
-                        && labels["com.docker.compose.service"] == *service
+                    let label = |key: &str| container.labels.as_ref()?.get(key).map(String::as_str);
+                    label("com.docker.compose.project") == Some(project)
+                        && label("com.docker.compose.service") == Some(service)
                 })?;
                 container
-                    .list("Mounts")
+                    .mounts
                     .iter()
-                    .find(|mount| mount["Destination"] == *target)?
-                    .text("Name")
+                    .flatten()
+                    .find(|mount| mount.destination == *target)?
+                    .name
+                    .as_str()
             }
         };
-        let volume = self.volumes.iter().find(|volume| volume["Name"] == name)?;
-        let path = PathBuf::from(volume.text("Mountpoint"));
+        let volume = self.volumes.iter().find(|volume| volume.name == name)?;
+        let path = volume.mountpoint.clone();
         Some(DockerVolume {
             name: name.to_owned(),
-            is_plain: volume["Driver"] == "local"
-                && !volume.has("Options.device")
+            is_plain: volume.driver == "local"
+                && !volume
+                    .options
+                    .iter()
+                    .any(|options| options.contains_key("device"))
                 && path.is_absolute(),
             path,
         })
@@ -133,7 +187,7 @@ pub(super) struct DockerVolume {
 }
 
 /// With HTTP/1.0 the body has no chunks, and ends with the connection.
-fn get(socket: &str, path: &str) -> io::Result<Value> {
+fn get<T: DeserializeOwned>(socket: &str, path: &str) -> io::Result<T> {
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n").as_bytes())?;

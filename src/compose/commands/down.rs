@@ -12,6 +12,7 @@ use super::api::{
     CLAIM, claims_of, is_ours, is_workload, label, pod_spec, title, uid, workload_of,
 };
 use super::changes::known_services;
+use super::error::{CommandError, Result};
 use super::storage::EXTERNAL;
 use super::{POLL_INTERVAL, Session};
 use crate::convert::names;
@@ -38,7 +39,7 @@ impl Session {
         &self,
         project: Option<&Project>,
         options: &DownOptions,
-    ) -> anyhow::Result<Vec<String>> {
+    ) -> Result<Vec<String>> {
         let record = self.record().await?;
         if record.is_null() {
             return Ok(vec![format!(
@@ -90,7 +91,7 @@ impl Session {
         options: &DownOptions,
         removed: &[&Value],
         staying: &[&Value],
-    ) -> anyhow::Result<Vec<String>> {
+    ) -> Result<Vec<String>> {
         let claims = self.list(CLAIM).await?;
         let volumes = self.volumes(&claims).await?;
         let pods = self.list("Pod").await?;
@@ -135,7 +136,7 @@ impl Session {
         &self,
         objects: &[&Value],
         grace_seconds: Option<u32>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         for object in objects {
             let mut options = DeleteOptions::default();
             if is_workload(object) {
@@ -153,11 +154,7 @@ impl Session {
     }
 
     /// Returns the Pods of a workload, and deletes them if they get a grace period of their own.
-    async fn stop_pods(
-        &self,
-        workload: &Value,
-        grace_seconds: Option<u32>,
-    ) -> anyhow::Result<Vec<Value>> {
+    async fn stop_pods(&self, workload: &Value, grace_seconds: Option<u32>) -> Result<Vec<Value>> {
         let mut pods = self.pods().await?;
         pods.retain(|pod| is_workload(workload) && workload_of(pod) == workload_of(workload));
         if let Some(seconds) = grace_seconds {
@@ -173,11 +170,7 @@ impl Session {
         Ok(pods)
     }
 
-    async fn wait_until_gone(
-        &self,
-        object: &Value,
-        grace_seconds: Option<u32>,
-    ) -> anyhow::Result<()> {
+    async fn wait_until_gone(&self, object: &Value, grace_seconds: Option<u32>) -> Result<()> {
         let own_grace = pod_spec(object)
             .int("terminationGracePeriodSeconds")
             .unsigned_abs();
@@ -193,10 +186,7 @@ impl Session {
             if began.elapsed() > timeout {
                 let obstacle = pods.first().unwrap_or(object);
                 self.explain(obstacle.text("kind"), obstacle.name()).await;
-                anyhow::bail!(
-                    "{} is still being deleted; run the command again to finish",
-                    title(obstacle)
-                );
+                return Err(CommandError::StillDeleting(title(obstacle)));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -212,7 +202,7 @@ fn removed_objects<'a>(
     live: &'a [Value],
     project: Option<&Project>,
     options: &DownOptions,
-) -> anyhow::Result<Vec<&'a Value>> {
+) -> Result<Vec<&'a Value>> {
     let mut objects = Vec::from_iter(live.iter().filter(|object| is_ours(object)));
     let deployed = BTreeSet::from_iter(objects.iter().map(|object| workload_of(object).to_owned()));
     let known = project.map_or_else(|| deployed.clone(), known_services);
@@ -231,15 +221,14 @@ fn removed_objects<'a>(
             .find(has_it)
             .filter(|host| workload_of(host) != name)
         {
-            anyhow::bail!(
-                "service {service} shares the network of {}, and stops only with it",
-                host.name()
-            );
+            return Err(CommandError::SharedPod {
+                service: service.clone(),
+                host: host.name().to_owned(),
+            });
         }
-        anyhow::ensure!(
-            known.contains(&name) || deployed.contains(&name),
-            "no such service: {service}"
-        );
+        if !known.contains(&name) && !deployed.contains(&name) {
+            return Err(CommandError::NoSuchService(service.clone()));
+        }
         selected.insert(name);
     }
     if selected.is_empty() {

@@ -3,9 +3,8 @@
 //! Kubernetes cannot set the user, directory or environment of a command, so programs of the image do that. The user's
 //! text reaches their scripts only as arguments.
 
-use anyhow::Context as _;
-
-use super::Session;
+use super::error::{CommandError, Result};
+use super::{ContainerState, Session};
 use crate::model::Project;
 
 const IN_DIRECTORY: &str = r#"cd -- "$1" || exit 126; shift; exec "$@""#;
@@ -38,14 +37,15 @@ impl Session {
         &self,
         project: Option<&Project>,
         options: &ExecOptions,
-    ) -> anyhow::Result<Vec<String>> {
+    ) -> Result<Vec<String>> {
         let ExecOptions { service, index, .. } = options;
         let mut rows = self.ps(project, std::slice::from_ref(service)).await?;
-        rows.retain(|row| row.state == "running");
-        anyhow::ensure!(!rows.is_empty(), "service {service} is not running");
+        rows.retain(|row| row.state == ContainerState::Running);
+        if rows.is_empty() {
+            return Err(CommandError::NotRunning(service.clone()));
+        }
         let row = rows.get(index.saturating_sub(1) as usize);
-        let row =
-            row.with_context(|| format!("service {service} has no running replica {index}"))?;
+        let row = row.ok_or(CommandError::NoSuchReplica(*index))?;
 
         let streams = if options.has_terminal { "-it" } else { "-i" };
         let kubectl = [

@@ -11,6 +11,7 @@ use sampan_diagnose::json::Json as _;
 use serde_json::Value;
 
 use super::api::{CLAIM, has_pool_address, label};
+use super::error::{CommandError, Result};
 use super::{Choices, Session, record};
 use crate::convert;
 use crate::diagnostic::Diagnostics;
@@ -61,39 +62,36 @@ pub fn convert_offline(
     project: &Project,
     choices: &Choices,
     own_name: Option<String>,
-) -> anyhow::Result<Plan> {
+) -> Result<Plan> {
     let mut options = record::options(&Value::Null, choices, project)?;
     options.home_node = options.home_node.or(own_name);
     plan(project, &options, &path_facts(project, &options, true))
 }
 
-pub(super) fn plan(project: &Project, options: &Options, facts: &Facts) -> anyhow::Result<Plan> {
+pub(super) fn plan(project: &Project, options: &Options, facts: &Facts) -> Result<Plan> {
     Ok(convert::convert(project, options, facts).map_err(Diagnostics)?)
 }
 
 impl Session {
     /// Converts a project with all that the cluster knows. It pulls the images that are missing.
-    pub async fn convert(&self, project: &Project, choices: &Choices) -> anyhow::Result<Plan> {
+    pub async fn convert(&self, project: &Project, choices: &Choices) -> Result<Plan> {
         let survey = self.survey(project, choices).await?;
         let mut facts = self.facts(project, &survey).await?;
         facts.images = self.inspect_images(project, &survey, None, false).await?;
         plan(project, &survey.options, &facts)
     }
 
-    pub(super) async fn survey(
-        &self,
-        project: &Project,
-        choices: &Choices,
-    ) -> anyhow::Result<Survey> {
+    pub(super) async fn survey(&self, project: &Project, choices: &Choices) -> Result<Survey> {
         let record = self.record().await?;
         let nodes = self.list("Node").await?;
         let names = Vec::from_iter(nodes.iter().map(|node| node.name()));
-        if let Some(node) = &choices.node {
-            anyhow::ensure!(
-                names.contains(&node.as_str()),
-                "there is no node {node}; the nodes are: {}",
-                names.join(", ")
-            );
+        if let Some(node) = &choices.node
+            && !names.contains(&node.as_str())
+        {
+            return Err(CommandError::NoSuchNode {
+                node: node.clone(),
+                known: names.join(", "),
+            });
         }
 
         let local_nodes = self.local_nodes(&nodes);
@@ -136,7 +134,7 @@ impl Session {
     }
 
     /// All facts but those of the images.
-    pub(super) async fn facts(&self, project: &Project, survey: &Survey) -> anyhow::Result<Facts> {
+    pub(super) async fn facts(&self, project: &Project, survey: &Survey) -> Result<Facts> {
         let classes = self.list("IngressClass").await?;
 
         let home = survey.home().unwrap_or(&Value::Null);

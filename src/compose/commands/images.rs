@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use sampan_diagnose::json::Json as _;
 use sampan_kubelet::images::inspect::{
     ImageDetails, PULL_PATH, PullPolicy, PullRequest, PullResponse,
 };
 
 use super::api::{is_schedulable, is_server};
+use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::{Choices, Session};
 use crate::convert;
@@ -27,7 +27,7 @@ impl Session {
         project: &Project,
         choices: &Choices,
         is_quiet: bool,
-    ) -> anyhow::Result<Vec<String>> {
+    ) -> Result<Vec<String>> {
         let survey = self.survey(project, choices).await?;
         let node = pulling_node(&survey)?;
         let mut failures = Vec::new();
@@ -48,7 +48,7 @@ impl Session {
                 }) => failures.push(format!("{image}: {warning}")),
                 Ok(_) if is_quiet => {}
                 Ok(_) => self.note(&format!("{image}: pulled on node {node}")),
-                Err(error) => failures.push(format!("{error:#}")),
+                Err(error) => failures.push(error.to_string()),
             }
         }
         Ok(failures)
@@ -59,9 +59,9 @@ impl Session {
         &self,
         project: &Project,
         survey: &Survey,
-        flag: Option<&str>,
+        flag: Option<PullPolicy>,
         is_dry_run: bool,
-    ) -> anyhow::Result<BTreeMap<String, ImageFacts>> {
+    ) -> Result<BTreeMap<String, ImageFacts>> {
         let mut facts = BTreeMap::new();
         let node = match pulling_node(survey) {
             Err(_) if is_dry_run => return Ok(facts),
@@ -80,10 +80,13 @@ impl Session {
                     }
                     facts.insert(name, image_facts(*image));
                 }
-                _ => anyhow::ensure!(
-                    !is_needed,
-                    "node {node} lacks the image {name}, and the pull policy is never; see `sampan image import`"
-                ),
+                _ if !is_needed => {}
+                _ => {
+                    return Err(CommandError::ImageAbsent {
+                        image: name,
+                        node: node.to_owned(),
+                    });
+                }
             }
         }
         Ok(facts)
@@ -96,7 +99,7 @@ impl Session {
         image: &str,
         policy: PullPolicy,
         is_quiet: bool,
-    ) -> anyhow::Result<PullResponse> {
+    ) -> Result<PullResponse> {
         let path = format!("/api/v1/nodes/{node}/proxy{PULL_PATH}");
         let request_id = format!("{:x}", rand::random::<u128>());
         let body = serde_json::to_vec(&PullRequest {
@@ -115,9 +118,9 @@ impl Session {
             );
             let response = match sent.await {
                 Ok(bytes) => serde_json::from_slice(&bytes)?,
-                Err(error) if error.is_not_found() => anyhow::bail!(
-                    "node {node} runs an older version of Sampan; upgrade it, or choose another with --node"
-                ),
+                Err(error) if error.is_not_found() => {
+                    return Err(CommandError::OldNode(node.to_owned()));
+                }
                 Err(error) => PullResponse::Failed {
                     is_transient: error
                         .status()
@@ -138,10 +141,13 @@ impl Session {
                     is_transient,
                 } => {
                     failures += 1;
-                    anyhow::ensure!(
-                        is_transient && failures < MAX_FAILURES,
-                        "cannot pull {image} on node {node}: {message}"
-                    );
+                    if !is_transient || failures == MAX_FAILURES {
+                        return Err(CommandError::Pull {
+                            image: image.to_owned(),
+                            node: node.to_owned(),
+                            message,
+                        });
+                    }
                     tokio::time::sleep(RETRY_STEP * failures).await;
                     format!("retrying: {message}")
                 }
@@ -155,29 +161,32 @@ impl Session {
 }
 
 /// The home node, or else another; a server before an agent, which may be on a metered link.
-pub(super) fn pulling_node(survey: &Survey) -> anyhow::Result<&str> {
+pub(super) fn pulling_node(survey: &Survey) -> Result<&str> {
     let others = survey.nodes.iter().filter(|node| is_schedulable(node));
     let other = others.min_by_key(|node| !is_server(node));
     let node = survey.home().filter(|home| home.is_ready()).or(other);
-    Ok(node.context("no node is ready; see `sampan why`")?.name())
+    Ok(node.ok_or(CommandError::NoReadyNode)?.name())
 }
 
 /// The most eager policy among the selected services that use the image; `None` if none does.
-fn policy_of(project: &Project, image: &str, flag: Option<&str>) -> Option<PullPolicy> {
+fn policy_of(project: &Project, image: &str, flag: Option<PullPolicy>) -> Option<PullPolicy> {
     let selected = project
         .selected
         .iter()
         .filter_map(|name| project.services.get(name));
     let users = selected.filter(|service| service.image.as_deref() == Some(image));
-    let policies = users.map(|service| match flag.or(service.pull_policy.as_deref()) {
-        Some("never" | "build") => (0, PullPolicy::Never),
-        None | Some("missing" | "if_not_present") => (1, PullPolicy::Missing),
+    let own_policy = |text: Option<&str>| match text {
+        Some("never" | "build") => PullPolicy::Never,
+        None | Some("missing" | "if_not_present") => PullPolicy::Missing,
         // Also `daily` and the like: nodes do not record when they last asked.
-        Some(_) => (2, PullPolicy::Always),
-    });
-    policies
-        .max_by_key(|(rank, _)| *rank)
-        .map(|(_, policy)| policy)
+        Some(_) => PullPolicy::Always,
+    };
+    let policies = Vec::from_iter(
+        users.map(|service| flag.unwrap_or(own_policy(service.pull_policy.as_deref()))),
+    );
+    [PullPolicy::Always, PullPolicy::Missing, PullPolicy::Never]
+        .into_iter()
+        .find(|policy| policies.contains(policy))
 }
 
 fn image_facts(image: ImageDetails) -> ImageFacts {

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use http_body_util::BodyExt as _;
 use k8s_openapi::jiff::Timestamp;
 
-use super::{ContainerRow, Session, ps};
+use super::error::{CommandError, Result};
+use super::{ContainerRow, ContainerState, Session, ps};
 use crate::model::Project;
 
 /// How often `--follow` checks for new containers and broken streams.
@@ -95,29 +95,27 @@ impl LogCursor {
 
 impl Session {
     /// Prints to standard output, until that is closed at the latest.
-    pub async fn logs(
-        &self,
-        project: Option<&Project>,
-        options: &LogOptions,
-    ) -> anyhow::Result<()> {
+    pub async fn logs(&self, project: Option<&Project>, options: &LogOptions) -> Result<()> {
         let rows = self.ps(project, &options.services).await?;
         if options.follow {
             return self.follow_logs(&rows, project, options).await;
         }
 
-        let mut failures = Vec::new();
+        let mut result = Ok(());
         for row in rows.iter().filter(|row| !row.id.is_empty()) {
             match self
                 .print_log(row, &mut LogCursor::new(row, &rows, options), options)
                 .await
             {
                 Ok(()) => {}
-                Err(error) if is_closed_pipe(&error) => break,
-                Err(error) => failures.push(format!("{error:#}")),
+                Err(CommandError::Output(error)) => return unless_closed(error),
+                Err(error) => {
+                    self.warn(&error.to_string());
+                    result = Err(CommandError::IncompleteLogs);
+                }
             }
         }
-        anyhow::ensure!(failures.is_empty(), failures.join("\n"));
-        Ok(())
+        result
     }
 
     async fn follow_logs(
@@ -125,7 +123,7 @@ impl Session {
         first: &[ContainerRow],
         project: Option<&Project>,
         options: &LogOptions,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         // By container ID; `None` while the log is being read, and after its end.
         let mut cursors = BTreeMap::from_iter(
             first
@@ -158,19 +156,13 @@ impl Session {
             while let Ok(Some((row, mut cursor, result))) =
                 tokio::time::timeout_at(deadline, streams.next()).await
             {
-                match &result {
-                    Err(error) if error.is::<io::Error>() => {
-                        return if is_closed_pipe(error) {
-                            Ok(())
-                        } else {
-                            result
-                        };
-                    }
-                    Err(error) if !cursor.has_failed => self.warn(&format!("{error:#}; retrying")),
+                let had_failed = std::mem::replace(&mut cursor.has_failed, result.is_err());
+                match result {
+                    Err(CommandError::Output(error)) => return unless_closed(error),
+                    Err(error) if !had_failed => self.warn(&format!("{error}; retrying")),
                     _ => {}
                 }
-                cursor.has_failed = result.is_err();
-                if cursor.has_failed || row.state == "running" {
+                if cursor.has_failed || row.state == ContainerState::Running {
                     cursors.insert(row.id, Some(cursor));
                 }
             }
@@ -178,13 +170,12 @@ impl Session {
         }
     }
 
-    /// Only a failure of standard output is an [`io::Error`].
     async fn print_log(
         &self,
         row: &ContainerRow,
         cursor: &mut LogCursor,
         options: &LogOptions,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let mut path = format!(
             "/api/v1/namespaces/{}/pods/{}/log?container={}&timestamps=true&follow={}",
             self.namespace, row.name, row.container, options.follow
@@ -204,30 +195,34 @@ impl Session {
         cursor.repeats_until = cursor.last;
         cursor.partial_line.clear();
 
-        let failure = || format!("cannot read the log of {}", row.service);
+        let failure = |cause| CommandError::Log {
+            service: row.service.clone(),
+            cause,
+        };
+        let print = |bytes: Vec<u8>| io::stdout().write_all(&bytes).map_err(CommandError::Output);
         let mut body = self
             .access
             .transport
             .stream_path(&path)
             .await
-            .with_context(failure)?;
+            .map_err(|error| failure(error.into()))?;
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| anyhow::anyhow!("{}: {error}", failure()))?;
-            io::stdout().write_all(
-                &cursor.format(&frame.into_data().unwrap_or_default(), options.timestamps),
-            )?;
+            let frame = frame.map_err(failure)?;
+            print(cursor.format(&frame.into_data().unwrap_or_default(), options.timestamps))?;
         }
         if !cursor.partial_line.is_empty() {
-            io::stdout().write_all(&cursor.format(b"\n", options.timestamps))?;
+            print(cursor.format(b"\n", options.timestamps))?;
         }
         Ok(())
     }
 }
 
-fn is_closed_pipe(error: &anyhow::Error) -> bool {
-    error
-        .downcast_ref::<io::Error>()
-        .is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
+/// A reader such as `head` may stop early.
+fn unless_closed(error: io::Error) -> Result<()> {
+    if error.kind() == io::ErrorKind::BrokenPipe {
+        return Ok(());
+    }
+    Err(CommandError::Output(error))
 }
 
 #[cfg(test)]

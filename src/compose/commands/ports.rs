@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::Session;
 use super::api::{has_finished, has_pool_address, is_workload, title, workload_of};
+use super::error::Result;
 use super::facts::Survey;
 use crate::plan::{Plan, PublishedPort};
 
@@ -19,7 +20,7 @@ impl Session {
         plan: &Plan,
         survey: &Survey,
         stale: &[&Value],
-    ) -> anyhow::Result<Vec<String>> {
+    ) -> Result<Vec<String>> {
         let mut pods = Vec::new();
         if let Some(home) = survey.home() {
             pods = self

@@ -1,5 +1,6 @@
 //! `sampan compose ps`: the project's containers, as the cluster alone knows them.
 
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use sampan_diagnose::json::Json as _;
@@ -9,19 +10,20 @@ use serde_json::Value;
 use super::Session;
 use super::api::{container_status, has_finished, workload_of};
 use super::changes::known_services;
+use super::error::{CommandError, Result};
 use super::summary::external_addresses;
 use crate::convert::names;
 use crate::model::Project;
 
 /// A container, with the field names and states of `docker compose ps`.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ContainerRow {
     /// The name of its Pod.
     pub name: String,
     pub service: String,
     pub image: String,
-    pub state: &'static str,
+    pub state: ContainerState,
     /// Empty without a health check.
     pub health: &'static str,
     pub exit_code: i64,
@@ -36,13 +38,30 @@ pub struct ContainerRow {
     pub(super) id: String,
 }
 
+/// The state of a container, in Docker's terms.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ContainerState {
+    Created,
+    Running,
+    Restarting,
+    Removing,
+    Exited,
+}
+
+impl fmt::Display for ContainerState {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(formatter)
+    }
+}
+
 impl Session {
     /// The containers of these services, or of all. The `project` only supplies the services' own spelling.
     pub async fn ps(
         &self,
         project: Option<&Project>,
         services: &[String],
-    ) -> anyhow::Result<Vec<ContainerRow>> {
+    ) -> Result<Vec<ContainerRow>> {
         if self.record().await?.is_null() {
             self.warn(&format!(
                 "project {} is not in this cluster",
@@ -58,10 +77,9 @@ impl Session {
         let known = project.map(known_services).unwrap_or_default();
         for service in services {
             let name = names::label(service);
-            anyhow::ensure!(
-                known.contains(&name) || rows.iter().any(|row| row.container == name),
-                "no such service: {service}"
-            );
+            if !known.contains(&name) && rows.iter().all(|row| row.container != name) {
+                return Err(CommandError::NoSuchService(service.clone()));
+            }
         }
         Ok(rows)
     }
@@ -109,17 +127,17 @@ pub(super) fn rows(
     rows
 }
 
-fn state(pod: &Value, status: &Value) -> &'static str {
+fn state(pod: &Value, status: &Value) -> ContainerState {
     if has_finished(pod) {
-        "exited"
+        ContainerState::Exited
     } else if pod.is_deleting() {
-        "removing"
+        ContainerState::Removing
     } else if status.has("state.running") {
-        "running"
+        ContainerState::Running
     } else if status.has("state.terminated") || status.has("lastState.terminated") {
-        "restarting"
+        ContainerState::Restarting
     } else {
-        "created"
+        ContainerState::Created
     }
 }
 

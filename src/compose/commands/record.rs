@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
 use sampan_diagnose::json::Json as _;
 use serde_json::{Value, json};
 
 use super::Session;
 use super::api::label;
+use super::error::{CommandError, Result};
 use crate::model::Project;
 use crate::plan::{HostRoute, NAME_ANNOTATION, Options, PROJECT_LABEL};
 
@@ -37,7 +37,7 @@ pub struct Choices {
 
 impl Session {
     /// The project's Namespace, or null before the first `up`. Fails if it is not this project's.
-    pub(super) async fn record(&self) -> anyhow::Result<Value> {
+    pub(super) async fn record(&self) -> Result<Value> {
         let Some(namespace) = self.get("Namespace", &self.namespace).await? else {
             return Ok(Value::Null);
         };
@@ -46,11 +46,7 @@ impl Session {
     }
 
     /// Asks before a command works on the project of another directory.
-    pub(super) async fn confirm_directory(
-        &self,
-        record: &Value,
-        directory: &Path,
-    ) -> anyhow::Result<()> {
+    pub(super) async fn confirm_directory(&self, record: &Value, directory: &Path) -> Result<()> {
         match record.annotation(DIRECTORY) {
             Some(recorded) if resolved(Path::new(recorded)) != resolved(directory) => {
                 let question = format!(
@@ -65,7 +61,7 @@ impl Session {
     }
 
     /// The Secret with the digest key. A new one has no UID, and is yet to be created.
-    pub(super) async fn key_secret(&self) -> anyhow::Result<Value> {
+    pub(super) async fn key_secret(&self) -> Result<Value> {
         // Hexadecimal digits are valid base64.
         let key = format!("{:032x}", rand::random::<u128>());
         let new = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": KEY_SECRET}, "data": {"key": key}});
@@ -78,34 +74,29 @@ pub(super) fn resolved(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
 }
 
-fn check_owner(namespace: &Value, project: &str) -> anyhow::Result<()> {
+fn check_owner(namespace: &Value, project: &str) -> Result<()> {
     let name = namespace.name();
-    anyhow::ensure!(
-        label(namespace, PROJECT_LABEL) == name
-            && namespace
-                .annotation(NAME_ANNOTATION)
-                .is_none_or(|owner| owner == project),
-        "namespace {name} exists and does not belong to this project; choose another project name with -p"
-    );
-    anyhow::ensure!(
-        namespace
-            .annotation(FORMAT)
-            .is_none_or(|format| format == CURRENT_FORMAT),
-        "a newer version of Sampan manages project {project}; use that version"
-    );
-    anyhow::ensure!(
-        !namespace.is_deleting(),
-        "namespace {name} is being deleted; try again when it is gone"
-    );
+    if label(namespace, PROJECT_LABEL) != name
+        || namespace
+            .annotation(NAME_ANNOTATION)
+            .is_some_and(|owner| owner != project)
+    {
+        return Err(CommandError::ForeignNamespace(name.to_owned()));
+    }
+    if namespace
+        .annotation(FORMAT)
+        .is_some_and(|format| format != CURRENT_FORMAT)
+    {
+        return Err(CommandError::NewerFormat);
+    }
+    if namespace.is_deleting() {
+        return Err(CommandError::NamespaceDeleting(name.to_owned()));
+    }
     Ok(())
 }
 
 /// This run's choices on top of the recorded ones.
-pub(super) fn options(
-    record: &Value,
-    choices: &Choices,
-    project: &Project,
-) -> anyhow::Result<Options> {
+pub(super) fn options(record: &Value, choices: &Choices, project: &Project) -> Result<Options> {
     let lines = |key| record.annotation(key).unwrap_or_default().lines();
     let is_replaced = |route: &HostRoute| {
         choices
@@ -116,20 +107,16 @@ pub(super) fn options(
 
     let mut hosts = Vec::new();
     for line in lines(HOSTS) {
-        let route: HostRoute = line
-            .parse()
-            .with_context(|| format!("invalid annotation {HOSTS} of the namespace"))?;
+        let route: HostRoute = line.parse().map_err(|_| CommandError::Annotation(HOSTS))?;
         if project.services.contains_key(&route.service) && !is_replaced(&route) {
             hosts.push(route);
         }
     }
     for text in &choices.hosts {
         match text.strip_suffix('=') {
-            Some(service) => anyhow::ensure!(
-                project.services.contains_key(service),
-                "--host: no such service: {service}"
-            ),
-            None => hosts.push(text.parse().context("invalid --host")?),
+            Some(service) if project.services.contains_key(service) => {}
+            Some(service) => return Err(CommandError::NoSuchService(service.to_owned())),
+            None => hosts.push(text.parse()?),
         }
     }
     hosts.sort_by_key(HostRoute::to_string);

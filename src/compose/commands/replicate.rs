@@ -4,9 +4,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use anyhow::Context as _;
 use sampan_client::ObjectKey;
-use sampan_cluster::ha::members::PATH as MEMBERS_PATH;
+use sampan_cluster::ha::members::{MemberList, PATH as MEMBERS_PATH};
 use sampan_diagnose::json::Json as _;
 use sampan_replication::protocol::arbiter::has_quorum_without;
 use sampan_replication::resource::MAX_BYTES;
@@ -14,6 +13,7 @@ use sampan_volumes::{Volume, replicated};
 use serde_json::Value;
 
 use super::api::{is_schedulable, is_server};
+use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::images::pulling_node;
 use super::record::REPLICATED;
@@ -22,6 +22,15 @@ use super::{Session, refuse};
 use crate::plan::{Claim, ClaimSource, Plan};
 
 const GIB: u64 = 1 << 30;
+
+/// Why a claim gets no size.
+#[derive(Debug, thiserror::Error)]
+pub enum SizeError {
+    #[error("cannot measure its data; run this there with sudo, or give --size")]
+    Unknown,
+    #[error("its {} MiB do not fit into {} MiB; see --size and --leave-out", .used >> 20, .bytes >> 20)]
+    TooSmall { used: u64, bytes: u64 },
+}
 
 /// A claim that is to be converted or grown.
 pub(super) struct Conversion<'a> {
@@ -38,7 +47,7 @@ impl Session {
         &self,
         conversions: &[Conversion<'_>],
         survey: &Survey,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let sources = Vec::from_iter(
             conversions
                 .iter()
@@ -48,18 +57,17 @@ impl Session {
             return Ok(());
         }
         let class = self.get("StorageClass", replicated::CLASS).await?;
-        anyhow::ensure!(
-            class.is_some(),
-            "nothing was changed: replicated volumes are disabled in this cluster"
-        );
+        if class.is_none() {
+            return Err(CommandError::ReplicationDisabled);
+        }
         refuse(obstacle(&survey.nodes, &self.voters(survey).await?, &sources).as_slice())
     }
 
     /// The servers that make up the datastore's quorum.
-    async fn voters(&self, survey: &Survey) -> anyhow::Result<Vec<String>> {
-        let list: Value =
+    async fn voters(&self, survey: &Survey) -> Result<Vec<String>> {
+        let MemberList { members } =
             serde_json::from_slice(&self.access.transport.get_path(MEMBERS_PATH).await?)?;
-        let members = list.list("members");
+
         if members.is_empty() {
             // A sole server, which need not be a node.
             let server = survey.nodes.iter().find(|node| is_server(node));
@@ -67,12 +75,10 @@ impl Session {
         }
 
         // An external etcd decides between two servers as a witness does.
-        let has_etcd = members.iter().any(|member| member["etcd"] == true);
-        let voters = members
-            .iter()
-            .filter(|member| has_etcd || member["voter"] == true);
+        let has_etcd = members.iter().any(|member| member.etcd);
+        let voters = members.iter().filter(|member| has_etcd || member.voter);
         Ok(voters
-            .map(|member| member.text("name").to_owned())
+            .map(|member| member.name.clone())
             .chain(has_etcd.then(String::new))
             .collect())
     }
@@ -81,14 +87,16 @@ impl Session {
         &self,
         conversions: &[Conversion<'_>],
         survey: &Survey,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         for Conversion { claim, bytes, .. } in conversions {
             let name = &claim.name;
             self.note(&format!("volume {name}: replicating"));
             self.bind(claim, survey).await?;
             let key = ObjectKey::new(&self.namespace, name);
             let converted = self.operator.convert_to_replicated(&key, *bytes).await;
-            for volume in converted.with_context(|| format!("cannot replicate volume {name}"))? {
+            for volume in
+                converted.map_err(|error| CommandError::Replication(name.clone(), error.into()))?
+            {
                 let original = match &claim.source {
                     ClaimSource::Bind { path } => path.display().to_string(),
                     _ => volume.replaced.unwrap_or_default(),
@@ -127,20 +135,19 @@ pub(super) fn conversions<'a>(
     volumes: &[Volume],
     copies: &[VolumeCopy],
     sizes: &[(String, u64)],
-) -> anyhow::Result<Vec<Conversion<'a>>> {
+) -> Result<Vec<Conversion<'a>>> {
     let claims = Vec::from_iter(plan.claims.iter().filter(|claim| claim.replicate));
     let names = Vec::from_iter(claims.iter().map(|claim| claim.name.as_str()));
     for (name, bytes) in sizes {
-        anyhow::ensure!(survey.options.replicated, "--size needs --replicated");
-        anyhow::ensure!(
-            (GIB..=MAX_BYTES).contains(bytes),
-            "--size must be from 1Gi to 1Ti"
-        );
-        anyhow::ensure!(
-            name.is_empty() || names.contains(&name.as_str()),
-            "--size: {name} is not among the replicated claims: {}",
-            names.join(", ")
-        );
+        if !survey.options.replicated || !(GIB..=MAX_BYTES).contains(bytes) {
+            return Err(CommandError::InvalidSize);
+        }
+        if !name.is_empty() && !names.contains(&name.as_str()) {
+            return Err(CommandError::NoSuchClaim {
+                claim: name.clone(),
+                known: names.join(", "),
+            });
+        }
     }
     let size_of = |name: &str| sizes.iter().rfind(|size| size.0 == name).map(|size| size.1);
 
@@ -173,8 +180,11 @@ pub(super) fn conversions<'a>(
         let copy = copies.iter().find(|copy| copy.claim == *name);
         let used = used_bytes(claim, volume, copy, survey.local_nodes.contains(&node));
         let bytes = size_for(used, size_of(name).or(size_of("")));
-        let bytes =
-            bytes.with_context(|| format!("nothing was changed: claim {name} on node {node}"))?;
+        let bytes = bytes.map_err(|source| CommandError::Size {
+            claim: name.clone(),
+            node: node.clone(),
+            source,
+        })?;
         conversions.push(Conversion {
             claim,
             bytes: Some(bytes),
@@ -205,18 +215,13 @@ fn used_bytes(
     measured.or_else(|| volume?.status().bytes)
 }
 
-fn size_for(used: Option<u64>, chosen: Option<u64>) -> anyhow::Result<u64> {
+fn size_for(used: Option<u64>, chosen: Option<u64>) -> Result<u64, SizeError> {
     let doubled = used.map(|used| (used.min(MAX_BYTES / 2) * 2).next_multiple_of(GIB).max(GIB));
-    let bytes = chosen
-        .or(doubled)
-        .context("cannot measure its data; run this there with sudo, or give --size")?;
+    let bytes = chosen.or(doubled).ok_or(SizeError::Unknown)?;
     let used = used.unwrap_or(0);
-    anyhow::ensure!(
-        used < bytes,
-        "its {} MiB do not fit into {} MiB; see --size and --leave-out",
-        used >> 20,
-        bytes >> 20
-    );
+    if used >= bytes {
+        return Err(SizeError::TooSmall { used, bytes });
+    }
     Ok(bytes)
 }
 

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::api::{WORKLOAD_KINDS, counterpart, title};
 use super::changes::{Change, Changes};
+use super::error::{CommandError, Result};
 use super::health::{Health, Observation};
 use super::{POLL_INTERVAL, Session, UpOptions};
 use crate::model::Condition;
@@ -40,7 +41,7 @@ impl Session {
         plan: &Plan,
         changes: &Changes,
         options: &UpOptions,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let began = Instant::now();
         let mut started: Vec<StartedWorkload<'_>> = Vec::new();
         loop {
@@ -55,7 +56,7 @@ impl Session {
             );
             for entry in started.iter_mut().filter(|entry| !entry.is_given_up) {
                 if let Some(failure) = self.track(entry, &observation, is_late).await? {
-                    self.give_up(entry.workload, &failure, plan, &waiting)
+                    self.give_up(entry.workload, failure, plan, &waiting)
                         .await?;
                     entry.is_given_up = true;
                 }
@@ -88,7 +89,7 @@ impl Session {
         }
     }
 
-    async fn observe(&self, plan: &Plan) -> anyhow::Result<Observation> {
+    async fn observe(&self, plan: &Plan) -> Result<Observation> {
         let mut observation = Observation::default();
         for dependency in plan
             .workloads
@@ -127,7 +128,7 @@ impl Session {
         changes: &Changes,
         restarts: bool,
         observation: &Observation,
-    ) -> anyhow::Result<bool> {
+    ) -> Result<bool> {
         for object in &workload.supporting {
             self.apply(object, changes.get(&title(object)).copied())
                 .await?;
@@ -152,7 +153,7 @@ impl Session {
         entry: &mut StartedWorkload<'_>,
         observation: &Observation,
         is_late: bool,
-    ) -> anyhow::Result<Option<String>> {
+    ) -> Result<Option<String>> {
         for pod in observation.blocking_pods(entry.workload) {
             self.delete(pod, DeleteOptions::default()).await?;
         }
@@ -186,28 +187,28 @@ impl Session {
     async fn give_up(
         &self,
         workload: &Workload,
-        failure: &str,
+        mut failure: String,
         plan: &Plan,
         waiting: &[&Workload],
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         self.explain(workload.object.text("kind"), workload.object.name())
             .await;
-        let mut message = format!("service {} {failure}", workload.name);
 
         let dependencies = plan.workloads.iter().flat_map(|other| &other.depends_on);
         let needs =
             Vec::from_iter(dependencies.filter(|dependency| dependency.workload == workload.name));
         if !needs.is_empty() && needs.iter().all(|dependency| !dependency.required) {
-            self.warn(&format!("the optional {message}"));
+            self.warn(&format!("the optional service {} {failure}", workload.name));
             return Ok(());
         }
         if !waiting.is_empty() {
             let names = Vec::from_iter(waiting.iter().map(|other| other.name.as_str()));
-            message.push_str(&format!("; not started or updated: {}", names.join(", ")));
+            failure.push_str(&format!("; not started or updated: {}", names.join(", ")));
         }
-        anyhow::bail!(
-            "{message}. Nothing was rolled back; see `sampan compose logs`, and run `up` again"
-        )
+        Err(CommandError::ServiceFailed {
+            service: workload.name.clone(),
+            failure,
+        })
     }
 }
 

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
 use sampan_client::ObjectKey;
 use sampan_diagnose::json::Json as _;
 use sampan_volumes::Volume;
@@ -12,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::api::{CLAIM, Write, label, pod_spec};
 use super::docker::{DockerState, DockerVolume};
+use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::images::pulling_node;
 use super::{POLL_INTERVAL, Session, UpOptions, refuse};
@@ -49,7 +49,7 @@ impl Session {
         plan: &Plan,
         survey: &Survey,
         options: &UpOptions,
-    ) -> anyhow::Result<Vec<VolumeCopy>> {
+    ) -> Result<Vec<VolumeCopy>> {
         let checks_paths = !options.no_docker_check && !writable_paths(plan).is_empty();
         let is_volume = |claim: &&Claim| !matches!(claim.source, ClaimSource::Bind { .. });
         let may_copy = !options.no_copy
@@ -65,11 +65,9 @@ impl Session {
             match tokio::task::spawn_blocking(move || DockerState::read(host.as_deref())).await? {
                 Ok(state) => docker = state,
                 Err(error) if options.no_docker_check => {
-                    self.warn(&format!("cannot ask Docker for its volumes: {error:#}"))
+                    self.warn(&format!("cannot ask Docker for its volumes: {error}"))
                 }
-                Err(error) => anyhow::bail!(
-                    "nothing was changed: cannot tell whether Docker has or uses this project's data ({error:#}); run this with sudo, or add --no-docker-check"
-                ),
+                Err(error) => return Err(CommandError::Docker(error)),
             }
         }
 
@@ -84,19 +82,13 @@ impl Session {
         copies(&self.project_name, plan, survey, &docker, options)
     }
 
-    pub(super) async fn confirm_copies(&self, copies: &[VolumeCopy]) -> anyhow::Result<()> {
+    pub(super) async fn confirm_copies(&self, copies: &[VolumeCopy]) -> Result<()> {
         if copies.is_empty() {
             return Ok(());
         }
         for VolumeCopy { source, .. } in copies {
             let readable = source.path.read_dir();
-            readable.with_context(|| {
-                format!(
-                    "nothing was changed: copying Docker's volume {} needs sudo, and {}",
-                    source.name,
-                    source.path.display()
-                )
-            })?;
+            readable.map_err(|error| CommandError::DockerVolume(source.name.clone(), error))?;
         }
         let names = Vec::from_iter(copies.iter().map(|copy| copy.source.name.as_str())).join(", ");
         self.confirm(&format!("Docker has volumes of this project: {names}. They stay as they are; --no-copy starts empty instead. Copy them?")).await
@@ -108,7 +100,7 @@ impl Session {
         plan: &Plan,
         survey: &Survey,
         copies: &[VolumeCopy],
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         for claim in plan.claims.iter().filter(|claim| lacks_data(survey, claim)) {
             let copy = copies.iter().find(|copy| copy.claim == claim.name);
             let exists = survey.claim(&claim.name).is_some();
@@ -123,7 +115,7 @@ impl Session {
                     .operator
                     .fill_from_directory(&key, home, &source.path)
                     .await;
-                copied.with_context(|| format!("cannot copy Docker's volume {}", source.name))?;
+                copied.map_err(|error| CommandError::Copy(source.name.clone(), error.into()))?;
                 self.note(&format!(
                     "volume {}: copied from Docker's {}",
                     claim.name, source.name
@@ -136,7 +128,7 @@ impl Session {
         Ok(())
     }
 
-    async fn create_claim(&self, claim: &Claim, awaits_copy: bool) -> anyhow::Result<()> {
+    async fn create_claim(&self, claim: &Claim, awaits_copy: bool) -> Result<()> {
         if let Some(volume) = &claim.volume {
             match self.get("PersistentVolume", volume.name()).await? {
                 None => drop(self.write(Write::Create, volume).await?),
@@ -159,7 +151,7 @@ impl Session {
     }
 
     /// Gets a claim its volume without a Pod, by choosing the node as the scheduler would.
-    pub(super) async fn bind(&self, claim: &Claim, survey: &Survey) -> anyhow::Result<()> {
+    pub(super) async fn bind(&self, claim: &Claim, survey: &Survey) -> Result<()> {
         let began = Instant::now();
         while began.elapsed() < BIND_TIMEOUT {
             let live = self.get(CLAIM, &claim.name).await?.unwrap_or_default();
@@ -179,7 +171,7 @@ impl Session {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.explain("pvc", &claim.name).await;
-        anyhow::bail!("claim {} got no volume", claim.name)
+        Err(CommandError::Unbound(claim.name.clone()))
     }
 }
 
@@ -230,7 +222,7 @@ fn copies(
     survey: &Survey,
     docker: &DockerState,
     options: &UpOptions,
-) -> anyhow::Result<Vec<VolumeCopy>> {
+) -> Result<Vec<VolumeCopy>> {
     let in_use = |what: &str, user: &str| {
         format!(
             "the running Docker container {user} uses {what}; stop it first, as with `docker compose stop`"
@@ -319,14 +311,11 @@ mod tests {
     use crate::commands::testing::{STACK, planned};
 
     fn docker(state: &str, source: &str, is_writable: bool) -> DockerState {
-        DockerState {
-            containers: vec![
-                json!({"Names": ["/old"], "State": state, "Mounts": [{"Source": source, "RW": is_writable}]}),
-            ],
-            volumes: vec![
-                json!({"Name": "app_data", "Driver": "local", "Mountpoint": "/docker/app_data"}),
-            ],
-        }
+        let state = json!({
+            "containers": [{"Names": ["/old"], "State": state, "Labels": null, "Mounts": [{"Source": source, "RW": is_writable}]}],
+            "volumes": [{"Name": "app_data", "Driver": "local", "Mountpoint": "/docker/app_data", "Options": null}],
+        });
+        serde_json::from_value(state).expect("the format is Docker's")
     }
 
     /// The number of copies, or `None` for a refusal.

@@ -10,6 +10,7 @@ use sampan_volumes::schedule::Frequency;
 use serde_json::Value;
 
 use super::api::workload_of;
+use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::{POLL_INTERVAL, Session};
 use crate::plan::{Claim, ClaimSource, Plan, Workload};
@@ -17,11 +18,7 @@ use crate::plan::{Claim, ClaimSource, Plan, Workload};
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Session {
-    pub(super) async fn summary(
-        &self,
-        plan: &Plan,
-        survey: &Survey,
-    ) -> anyhow::Result<Vec<String>> {
+    pub(super) async fn summary(&self, plan: &Plan, survey: &Survey) -> Result<Vec<String>> {
         let home = survey.options.home_node.as_deref().unwrap_or_default();
         let mut addresses = Vec::new();
         let pods = self.pods().await?;
@@ -37,7 +34,11 @@ impl Session {
             .await?
             .policy()
             .is_some();
-        let volumes = self.operator.volumes().await?;
+        let volumes = self
+            .operator
+            .volumes()
+            .await
+            .map_err(|error| CommandError::Volumes(error.into()))?;
         let mut covered = Vec::new();
         let mut left_out = Vec::from_iter(
             plan.left_out
@@ -87,7 +88,7 @@ impl Session {
         Ok(lines)
     }
 
-    async fn addresses(&self, workload: &Workload, pod: &Value) -> anyhow::Result<Vec<String>> {
+    async fn addresses(&self, workload: &Workload, pod: &Value) -> Result<Vec<String>> {
         let name = &workload.name;
         let mut lines = Vec::from_iter(workload.urls.iter().map(|url| format!("{name}: {url}")));
         for port in &workload.ports {
@@ -112,7 +113,7 @@ impl Session {
         Ok(lines)
     }
 
-    async fn wait_for_addresses(&self, service: &str) -> anyhow::Result<Vec<IpAddr>> {
+    async fn wait_for_addresses(&self, service: &str) -> Result<Vec<IpAddr>> {
         let began = Instant::now();
         while began.elapsed() < ADDRESS_TIMEOUT {
             let addresses =
@@ -123,7 +124,7 @@ impl Session {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.explain("service", service).await;
-        anyhow::bail!("the services run, but the ports of Service {service} are not published")
+        Err(CommandError::Unpublished(service.to_owned()))
     }
 }
 

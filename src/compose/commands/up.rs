@@ -8,10 +8,11 @@ use serde_json::Value;
 
 use super::api::{Write, title};
 use super::changes::{self, Changes};
+use super::error::{CommandError, Result};
 use super::facts::{self, Survey};
 use super::replicate::{self, Conversion};
 use super::storage::{self, VolumeCopy};
-use super::{Choices, Session, record, refuse};
+use super::{Choices, PullPolicy, Session, record, refuse};
 use crate::model::Project;
 use crate::plan::Plan;
 
@@ -27,7 +28,7 @@ pub struct UpOptions {
     pub wait_timeout: Option<Duration>,
     pub force_recreate: bool,
     pub remove_orphans: bool,
-    pub pull: Option<String>,
+    pub pull: Option<PullPolicy>,
     pub dry_run: bool,
     /// Bytes by claim, or with an empty name for all.
     pub sizes: Vec<(String, u64)>,
@@ -47,11 +48,10 @@ struct Steps<'a> {
 
 impl Session {
     /// Returns the lines of the summary.
-    pub async fn up(&self, project: &Project, options: &UpOptions) -> anyhow::Result<Vec<String>> {
-        anyhow::ensure!(
-            !project.selected.is_empty(),
-            "no service is selected; see --profile"
-        );
+    pub async fn up(&self, project: &Project, options: &UpOptions) -> Result<Vec<String>> {
+        if project.selected.is_empty() {
+            return Err(CommandError::NothingSelected);
+        }
         let mut survey = self.survey(project, &options.choices).await?;
         if !options.dry_run {
             self.confirm_directory(&survey.record, &project.directory)
@@ -91,17 +91,12 @@ impl Session {
     }
 
     /// The plan for the selected services.
-    async fn plan(
-        &self,
-        project: &Project,
-        survey: &Survey,
-        options: &UpOptions,
-    ) -> anyhow::Result<Plan> {
+    async fn plan(&self, project: &Project, survey: &Survey, options: &UpOptions) -> Result<Plan> {
         let mut facts = self.facts(project, survey).await?;
         // A file that is refused must not cost a download first.
         facts::plan(project, &survey.options, &facts)?;
         facts.images = self
-            .inspect_images(project, survey, options.pull.as_deref(), options.dry_run)
+            .inspect_images(project, survey, options.pull, options.dry_run)
             .await?;
 
         let mut plan = facts::plan(project, &survey.options, &facts)?;
@@ -125,7 +120,7 @@ impl Session {
         survey: &Survey,
         live: &'a [Value],
         options: &UpOptions,
-    ) -> anyhow::Result<Steps<'a>> {
+    ) -> Result<Steps<'a>> {
         // Before the ports: if the app still runs under Docker, that is the reason to give.
         let copies = self.check_docker(plan, survey, options).await?;
 
@@ -152,7 +147,7 @@ impl Session {
     }
 
     /// The volumes of these claims that Sampan manages or backs up.
-    pub(super) async fn volumes(&self, claims: &[Value]) -> anyhow::Result<Vec<Volume>> {
+    pub(super) async fn volumes(&self, claims: &[Value]) -> Result<Vec<Volume>> {
         let mut volumes = Volume::list(self.operator.client()).await?;
         volumes.retain(|volume| {
             claims

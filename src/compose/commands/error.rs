@@ -1,0 +1,117 @@
+//! Why a command fails.
+
+use std::io;
+
+use super::docker::DockerError;
+use super::replicate::SizeError;
+use crate::diagnostic::Diagnostics;
+use crate::plan::HostRouteError;
+
+pub(super) type Result<T, E = CommandError> = std::result::Result<T, E>;
+/// An error of the terminal, a stream or the `volumes` crate.
+type Cause = Box<dyn std::error::Error + Send + Sync>;
+
+/// The failure of a command. Its sources complete the message.
+#[derive(Debug, thiserror::Error)]
+pub enum CommandError {
+    #[error(transparent)]
+    Api(#[from] sampan_client::Error),
+    #[error("cannot {verb} {object}")]
+    Write {
+        verb: &'static str,
+        object: String,
+        source: Box<sampan_client::Error>,
+    },
+    #[error("unexpected response from the cluster")]
+    Response(#[from] serde_json::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+    #[error("cannot write the output")]
+    Output(#[source] io::Error),
+    #[error(transparent)]
+    Unconfirmed(Cause),
+
+    #[error(transparent)]
+    Project(#[from] Diagnostics),
+    #[error("nothing was changed:\n  {}", .0.join("\n  "))]
+    Refused(Vec<String>),
+    #[error("no service is selected; see --profile")]
+    NothingSelected,
+    #[error("no such service: {0}")]
+    NoSuchService(String),
+    #[error("invalid --host")]
+    Host(#[from] HostRouteError),
+    #[error(
+        "namespace {0} exists and does not belong to this project; choose another project name with -p"
+    )]
+    ForeignNamespace(String),
+    #[error("namespace {0} is being deleted; try again when it is gone")]
+    NamespaceDeleting(String),
+    #[error("a newer version of Sampan manages this project; use that version")]
+    NewerFormat,
+    #[error("the namespace has an invalid annotation {0}")]
+    Annotation(&'static str),
+
+    #[error("there is no node {node}; the nodes are: {known}")]
+    NoSuchNode { node: String, known: String },
+    #[error("no node is ready; see `sampan why`")]
+    NoReadyNode,
+    #[error("node {0} runs an older version of Sampan; upgrade it, or choose another with --node")]
+    OldNode(String),
+    #[error(
+        "node {node} lacks the image {image}, and the pull policy is never; see `sampan image import`"
+    )]
+    ImageAbsent { image: String, node: String },
+    #[error("cannot pull {image} on node {node}: {message}")]
+    Pull {
+        image: String,
+        node: String,
+        message: String,
+    },
+
+    #[error(
+        "nothing was changed: cannot tell whether Docker has or uses this project's data ({0}); run this with sudo, or add --no-docker-check"
+    )]
+    Docker(DockerError),
+    #[error("nothing was changed: cannot read Docker's volume {0}, which needs sudo")]
+    DockerVolume(String, #[source] io::Error),
+    #[error("cannot copy Docker's volume {0}")]
+    Copy(String, #[source] Cause),
+    #[error("claim {0} got no volume")]
+    Unbound(String),
+    #[error("cannot list the volumes")]
+    Volumes(#[source] Cause),
+    #[error("nothing was changed: replicated volumes are disabled in this cluster")]
+    ReplicationDisabled,
+    #[error("cannot replicate volume {0}")]
+    Replication(String, #[source] Cause),
+    #[error("--size needs --replicated, and a size from 1Gi to 1Ti")]
+    InvalidSize,
+    #[error("--size: {claim} is not among the replicated claims: {known}")]
+    NoSuchClaim { claim: String, known: String },
+    #[error("nothing was changed: claim {claim} on node {node}")]
+    Size {
+        claim: String,
+        node: String,
+        source: SizeError,
+    },
+
+    #[error(
+        "service {service} {failure}. Nothing was rolled back; see `sampan compose logs`, and run `up` again"
+    )]
+    ServiceFailed { service: String, failure: String },
+    #[error("the services run, but the ports of Service {0} are not published")]
+    Unpublished(String),
+    #[error("{0} is still being deleted; run the command again to finish")]
+    StillDeleting(String),
+    #[error("service {service} shares the network of {host}, and stops only with it")]
+    SharedPod { service: String, host: String },
+    #[error("service {0} is not running")]
+    NotRunning(String),
+    #[error("the service has no running replica {0}")]
+    NoSuchReplica(u32),
+    #[error("cannot read the log of {service}: {cause}")]
+    Log { service: String, cause: Cause },
+    #[error("the logs are incomplete")]
+    IncompleteLogs,
+}

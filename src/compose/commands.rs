@@ -13,6 +13,7 @@ mod facts;
 mod health;
 mod images;
 mod logs;
+mod originals;
 mod ports;
 mod ps;
 mod record;

@@ -14,7 +14,7 @@ use crate::plan::{HostRoute, NAME_ANNOTATION, Options, PROJECT_LABEL};
 const FORMAT: &str = "compose.sampan.io/format";
 const CURRENT_FORMAT: &str = "1";
 const DIRECTORY: &str = "compose.sampan.io/directory";
-const HOME_NODE: &str = "compose.sampan.io/home-node";
+pub(super) const HOME_NODE: &str = "compose.sampan.io/home-node";
 /// The values of `--host`, one on each line.
 const HOSTS: &str = "compose.sampan.io/hosts";
 /// The values of `--leave-out`, one on each line.

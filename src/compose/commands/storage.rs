@@ -7,15 +7,15 @@ use sampan_client::ObjectKey;
 use sampan_diagnose::json::Json as _;
 use sampan_volumes::Volume;
 use sampan_volumes::local_storage::SELECTED_NODE;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::api::{CLAIM, Write, label, pod_spec};
+use super::api::{CLAIM, Write, pod_spec};
 use super::docker::{DockerState, DockerVolume};
 use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::images::pulling_node;
 use super::{POLL_INTERVAL, Session, UpOptions, refuse};
-use crate::plan::{Claim, ClaimSource, Plan, SOURCE_ANNOTATION, VOLUME_LABEL};
+use crate::plan::{Claim, ClaimSource, Plan};
 
 /// On a claim from its creation until Docker's data is in it, so that an interruption cannot leave it empty.
 const AWAITS_COPY: &str = "compose.sampan.io/awaits-copy";
@@ -186,7 +186,7 @@ fn lacks_data(survey: &Survey, claim: &Claim) -> bool {
 }
 
 /// The paths on the home node to which the plan's services write data.
-fn writable_paths(plan: &Plan) -> Vec<&Path> {
+pub(super) fn writable_paths(plan: &Plan) -> Vec<&Path> {
     let mut paths = Vec::new();
     for claim in &plan.claims {
         if let ClaimSource::Bind { path } = &claim.source {
@@ -272,37 +272,25 @@ fn copies(
 /// Why the plan would not find the data where it is. `volumes` are those of the project.
 pub(super) fn misplaced_data(plan: &Plan, survey: &Survey, volumes: &[Volume]) -> Vec<String> {
     let mut refusals = Vec::new();
-    for live in &survey.claims {
-        let name = live.name();
-        let is_used = plan.claims.iter().any(|claim| claim.name == name);
-        if is_used && live.is_deleting() {
+    for Claim { name, .. } in &plan.claims {
+        if survey.claim(name).is_some_and(|live| live.is_deleting()) {
             refusals.push(format!(
                 "claim {name} is being deleted; run `sampan compose down` to let it go"
             ));
         }
-        let volume = volumes.iter().find(|volume| volume.claim.name == name);
-        let (Some(volume), Some(source)) = (volume, bind_source(live)) else {
-            continue;
-        };
-
-        let overlaps =
-            |path: &&Path| path.starts_with(source) || Path::new(source).starts_with(path);
-        if is_used && volume.is_static && Some(&volume.node) != survey.options.home_node.as_ref() {
+        let directory = volumes
+            .iter()
+            .find(|volume| volume.claim.name == *name && volume.is_static);
+        if let Some(Volume { node, path, .. }) = directory
+            && Some(node) != survey.options.home_node.as_ref()
+        {
             refusals.push(format!(
-                "{source} is on node {0}; use --node {0}",
-                volume.node
+                "{} is on node {node}; use --node {node}",
+                path.display()
             ));
-        } else if !is_used && !volume.is_static && writable_paths(plan).iter().any(overlaps) {
-            refusals.push(format!("{source} is out of date, because its data has moved into claim {name}; mount it as before, or delete that claim"));
         }
     }
     refusals
-}
-
-fn bind_source(claim: &Value) -> Option<&str> {
-    claim
-        .annotation(SOURCE_ANNOTATION)
-        .filter(|_| label(claim, VOLUME_LABEL) == "bind")
 }
 
 #[cfg(test)]
@@ -319,7 +307,7 @@ mod tests {
     }
 
     /// The number of copies, or `None` for a refusal.
-    fn check(docker: &DockerState, claims: &[Value]) -> Option<usize> {
+    fn check(docker: &DockerState, claims: &[serde_json::Value]) -> Option<usize> {
         let mut survey = Survey {
             local_nodes: vec!["pi".to_owned()],
             claims: claims.to_vec(),

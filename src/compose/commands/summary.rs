@@ -85,6 +85,9 @@ impl Session {
                 lines.push(format!("{heading}:\n  {}", entries.join("\n  ")));
             }
         }
+        if plan.claims.iter().any(|claim| claim.replicate) {
+            lines.push("A replicated volume does not grow by itself: use `sampan compose up --size NAME=20Gi`.".to_owned());
+        }
         Ok(lines)
     }
 

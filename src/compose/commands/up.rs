@@ -12,9 +12,9 @@ use super::error::{CommandError, Result};
 use super::facts::{self, Survey};
 use super::replicate::{self, Conversion};
 use super::storage::{self, VolumeCopy};
-use super::{Choices, PullPolicy, Session, record, refuse};
+use super::{Choices, PullPolicy, Session, originals, record, refuse};
 use crate::model::Project;
-use crate::plan::Plan;
+use crate::plan::{ClaimSource, Plan};
 
 /// The kinds that Pods and routes need until they are replaced.
 const PRUNED_LAST: [&str; 4] = ["Secret", "NetworkPolicy", "Middleware", "MiddlewareTCP"];
@@ -60,7 +60,14 @@ impl Session {
         let key_secret = self.key_secret().await?;
         survey.options.digest_key = Some(key_secret.text("data.key").into());
 
-        let plan = self.plan(project, &survey, options).await?;
+        let mut plan = self.plan(project, &survey, options).await?;
+        let unused = originals::unused_claims(&plan, &survey.claims);
+        changes::narrow(&mut plan, project);
+        refuse(&self.outdated_data(&plan, &survey, &unused).await?)?;
+        for claim in unused {
+            self.warn(&originals::describe_unused(claim));
+        }
+
         let live = self.live_objects().await?;
         let steps = self.check(project, &plan, &survey, &live, options).await?;
         if options.dry_run {
@@ -90,7 +97,7 @@ impl Session {
         self.summary(&plan, &survey).await
     }
 
-    /// The plan for the selected services.
+    /// The plan for all enabled services.
     async fn plan(&self, project: &Project, survey: &Survey, options: &UpOptions) -> Result<Plan> {
         let mut facts = self.facts(project, survey).await?;
         // A file that is refused must not cost a download first.
@@ -103,7 +110,16 @@ impl Session {
         for warning in &plan.warnings {
             self.warn(&warning.to_string());
         }
-        changes::narrow(&mut plan, project);
+        // A directory may have had its claim before it was left out.
+        for claim in &mut plan.claims {
+            if let ClaimSource::Bind { path } = &claim.source {
+                claim.replicate &= !survey
+                    .options
+                    .left_out
+                    .iter()
+                    .any(|left_out| path.starts_with(left_out));
+            }
+        }
         record::remember(
             &mut plan.namespace_object,
             &survey.record,

@@ -1,0 +1,205 @@
+//! Keeps services away from a directory whose data has moved into a claim, and names the claims that are left behind.
+
+use std::path::{Path, PathBuf};
+
+use sampan_client::ListParams;
+use sampan_diagnose::json::Json as _;
+use sampan_volumes::Volume;
+use serde_json::Value;
+
+use super::Session;
+use super::api::{CLAIM, label, pod_spec};
+use super::error::Result;
+use super::facts::Survey;
+use super::record::HOME_NODE;
+use super::storage::writable_paths;
+use crate::plan::{ClaimSource, PROJECT_LABEL, Plan, SOURCE_ANNOTATION, VOLUME_LABEL};
+
+/// A directory of the home node that a project mounts.
+struct MountedDirectory {
+    namespace: String,
+    path: PathBuf,
+    /// The claim that has the data now, if the directory is only its outdated original.
+    moved_to: Option<String>,
+}
+
+impl Session {
+    /// Why the plan would use outdated data, or leave another project with it. `unused` are the claims that the file lacks.
+    pub(super) async fn outdated_data(
+        &self,
+        plan: &Plan,
+        survey: &Survey,
+        unused: &[&Value],
+    ) -> Result<Vec<String>> {
+        let of_projects = ListParams::labels(PROJECT_LABEL);
+        let mut neighbours = self.list_in("Namespace", None, &of_projects).await?;
+        neighbours.retain(|other| {
+            other.name() == self.namespace
+                || other.annotation(HOME_NODE) == survey.options.home_node.as_deref()
+        });
+        let mut objects = self.list_in(CLAIM, None, &of_projects).await?;
+        objects.extend(self.list_in("Pod", None, &of_projects).await?);
+        objects.retain(|object| {
+            neighbours
+                .iter()
+                .any(|other| other.name() == object.namespace())
+        });
+        let volumes = Volume::list(self.operator.client()).await?;
+
+        let mut directories = Vec::new();
+        for object in &objects {
+            let has_moved = volumes
+                .iter()
+                .any(|volume| volume.name == object.text("spec.volumeName") && !volume.is_static);
+            for path in host_paths(object).into_iter().chain(bind_source(object)) {
+                directories.push(MountedDirectory {
+                    namespace: object.namespace().to_owned(),
+                    path: path.to_owned(),
+                    moved_to: has_moved.then(|| object.name().to_owned()),
+                });
+            }
+        }
+        Ok(conflicts(
+            plan,
+            &directories,
+            &Vec::from_iter(unused.iter().map(|claim| claim.name())),
+        ))
+    }
+}
+
+fn conflicts(plan: &Plan, directories: &[MountedDirectory], unused: &[&str]) -> Vec<String> {
+    let own = |path: &Path| {
+        directories
+            .iter()
+            .find(|directory| directory.namespace == plan.namespace && directory.path == path)
+    };
+    let mut written = writable_paths(plan);
+    let mut to_replicate = Vec::new();
+    for claim in &plan.claims {
+        let ClaimSource::Bind { path } = &claim.source else {
+            continue;
+        };
+        if own(path).is_some_and(|directory| directory.moved_to.is_some()) {
+            written.retain(|other| other != path);
+        } else if claim.replicate {
+            to_replicate.push(path.as_path());
+        }
+    }
+    let on_host = Vec::from_iter(
+        plan.workloads
+            .iter()
+            .flat_map(|workload| host_paths(&workload.object)),
+    );
+    // A new directory may be an original under another name.
+    let has_new_directory = to_replicate.iter().any(|path| own(path).is_none());
+
+    let mut refusals = Vec::new();
+    for MountedDirectory {
+        namespace,
+        path,
+        moved_to,
+    } in directories
+    {
+        let overlaps = |other: &&Path| other.starts_with(path) || path.starts_with(other);
+        let is_mounted =
+            written.iter().any(overlaps) || on_host.iter().any(|other| other.starts_with(path));
+        let is_own = *namespace == plan.namespace;
+        let shown = path.display();
+        match moved_to {
+            Some(claim) if is_own && unused.contains(&claim.as_str()) && (is_mounted || has_new_directory) => refusals.push(format!(
+                "the current data of {shown} is in claim {claim}, and that directory or a copy of it is out of date; mount it by that path, which need not exist, or give the data up with `kubectl delete pvc {claim} -n {namespace}`"
+            )),
+            Some(claim) if !is_own && is_mounted => refusals.push(format!(
+                "{shown} is out of date: project {namespace} has moved its data into claim {claim}. Projects can share only a directory that was kept with --leave-out"
+            )),
+            None if !is_own => refusals.extend(to_replicate.iter().copied().filter(overlaps).map(|shared| format!(
+                "project {namespace} mounts {shown}, and would not see a replicated copy; add --leave-out {}", shared.display()
+            ))),
+            _ => {}
+        }
+    }
+    refusals.dedup();
+    refusals
+}
+
+/// What a Pod or a workload mounts without a claim, other than the whole machine.
+fn host_paths(object: &Value) -> Vec<&Path> {
+    let volumes = pod_spec(object).list("volumes").iter();
+    let paths = volumes.map(|volume| Path::new(volume.text("hostPath.path")));
+    paths.filter(|path| path.parent().is_some()).collect()
+}
+
+fn bind_source(claim: &Value) -> Option<&Path> {
+    claim
+        .annotation(SOURCE_ANNOTATION)
+        .filter(|_| label(claim, VOLUME_LABEL) == "bind")
+        .map(Path::new)
+}
+
+/// The project's claims that no service of the plan mounts.
+pub(super) fn unused_claims<'a>(plan: &Plan, claims: &'a [Value]) -> Vec<&'a Value> {
+    let is_unused = |live: &&Value| {
+        !label(live, VOLUME_LABEL).is_empty()
+            && plan.claims.iter().all(|claim| claim.name != live.name())
+    };
+    claims.iter().filter(is_unused).collect()
+}
+
+pub(super) fn describe_unused(claim: &Value) -> String {
+    format!(
+        "no active service mounts claim {0}, which has the data of {1}; if it is obsolete, run `kubectl delete pvc {0} -n {2}`",
+        claim.name(),
+        claim.annotation(SOURCE_ANNOTATION).unwrap_or("a volume"),
+        claim.namespace()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::testing::{STACK, planned};
+
+    #[test]
+    fn data_is_neither_forked_nor_read_from_an_outdated_original() {
+        for (replicates, namespace, path, moved_to, is_refused) in [
+            (true, "app", "/srv/app/files", None, false),
+            (true, "app", "/srv/app/files", Some("used"), false),
+            (true, "app", "/home/app/files", Some("unused"), true),
+            (true, "app", "/home/app/files", Some("used"), false),
+            (false, "other", "/srv/app/files", None, false),
+            (true, "other", "/srv/app/files/films", None, true),
+            (false, "other", "/srv/app", Some("used"), true),
+            (true, "other", "/srv/other", Some("used"), false),
+        ] {
+            let mut plan = planned(STACK).1;
+            for claim in &mut plan.claims {
+                claim.replicate = replicates;
+            }
+            let directory = MountedDirectory {
+                namespace: namespace.to_owned(),
+                path: path.into(),
+                moved_to: moved_to.map(str::to_owned),
+            };
+            let refusals = conflicts(&plan, &[directory], &["unused"]);
+            assert_eq!(
+                !refusals.is_empty(),
+                is_refused,
+                "{namespace} {path} {moved_to:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_claim_of_a_renamed_volume_is_named() {
+        let live = Vec::from_iter(
+            planned(STACK)
+                .1
+                .claims
+                .into_iter()
+                .map(|claim| claim.object),
+        );
+        let unused = unused_claims(&planned(&STACK.replace("data:", "new:")).1, &live);
+        assert_eq!(unused.len(), 1);
+        assert!(describe_unused(unused[0]).contains("delete pvc data -n app"));
+    }
+}

@@ -117,7 +117,8 @@ impl Invocation<'_> {
                     Ok(LoadedProject { project, .. }) => {
                         self.connect(&project.name, Some(&project))
                     }
-                    Err(_) => {
+                    Err(errors) => {
+                        print_warnings(&errors.0);
                         let name = load::project_name(&self.files);
                         self.connect(
                             &name.context("cannot tell the project's name; give it with -p")?,

@@ -51,6 +51,14 @@ impl Session {
             self.confirm_directory(&record, directory).await?;
         }
 
+        if options.volumes && project.is_none() {
+            let question = format!(
+                "The files of project {} did not load. Move its volumes to the trash anyway?",
+                self.project_name
+            );
+            self.confirm(&question).await?;
+        }
+
         let live = self.live_objects().await?;
         let removed = removed_objects(&live, project, options)?;
         let (mut workloads, others): (Vec<&Value>, Vec<&Value>) =

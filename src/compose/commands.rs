@@ -24,6 +24,7 @@ mod summary;
 #[cfg(test)]
 mod testing;
 mod up;
+mod versions;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,7 +11,7 @@ use sampan_kubelet::images::inspect::{
 use super::api::{is_schedulable, is_server};
 use super::error::{CommandError, Result};
 use super::facts::Survey;
-use super::{Choices, Session};
+use super::{Choices, Session, versions};
 use crate::convert;
 use crate::model::Project;
 use crate::plan::{ImageFacts, ImageHealthcheck};
@@ -31,6 +31,7 @@ impl Session {
         let survey = self.survey(project, choices).await?;
         let node = pulling_node(&survey)?;
         let mut failures = Vec::new();
+        let mut pulled = BTreeMap::new();
         for image in convert::images(project) {
             if matches!(
                 policy_of(project, &image, None),
@@ -46,10 +47,19 @@ impl Session {
                     warning: Some(warning),
                     ..
                 }) => failures.push(format!("{image}: {warning}")),
-                Ok(_) if is_quiet => {}
-                Ok(_) => self.note(&format!("{image}: pulled on node {node}")),
+                Ok(PullResponse::Ready { image: details, .. }) => {
+                    if !is_quiet {
+                        self.note(&format!("{image}: pulled on node {node}"));
+                    }
+                    pulled.insert(image, image_facts(*details));
+                }
+                Ok(_) => failures.push(format!("{image}: not found")),
                 Err(error) => failures.push(error.to_string()),
             }
+        }
+        if !survey.record.is_null() {
+            self.record_versions(&survey.record, project, &pulled)
+                .await?;
         }
         Ok(failures)
     }
@@ -70,17 +80,17 @@ impl Session {
         for name in convert::images(project) {
             let policy = policy_of(project, &name, flag).filter(|_| !is_dry_run);
             let is_needed = policy.is_some();
+            let digest = versions::recorded(&survey.record)
+                .get(name.as_str())
+                .copied();
             match self
-                .request_image(node, &name, policy.unwrap_or(PullPolicy::Never), false)
+                .resolve_image(node, &name, digest, policy.unwrap_or(PullPolicy::Never))
                 .await?
             {
-                PullResponse::Ready { image, warning } => {
-                    if let Some(warning) = warning {
-                        self.warn(&format!("{name}: {warning}"));
-                    }
-                    facts.insert(name, image_facts(*image));
+                Some(image) => {
+                    facts.insert(name, image_facts(image));
                 }
-                _ if !is_needed => {}
+                None if !is_needed => {}
                 _ => {
                     return Err(CommandError::ImageAbsent {
                         image: name,
@@ -90,6 +100,52 @@ impl Session {
             }
         }
         Ok(facts)
+    }
+
+    /// Keeps to the `recorded` digest, unless the registry was asked for the tag or an import has taken its name.
+    async fn resolve_image(
+        &self,
+        node: &str,
+        name: &str,
+        recorded: Option<&str>,
+        policy: PullPolicy,
+    ) -> Result<Option<ImageDetails>> {
+        let tag_policy = if recorded.is_some() && policy == PullPolicy::Missing {
+            PullPolicy::Never
+        } else {
+            policy
+        };
+        if let PullResponse::Ready { image, warning } =
+            self.request_image(node, name, tag_policy, false).await?
+        {
+            if let Some(warning) = &warning {
+                self.warn(&format!("{name}: {warning}"));
+            }
+            let is_fresh = policy == PullPolicy::Always && warning.is_none();
+            if is_fresh
+                || recorded
+                    .zip(image.digest.as_deref())
+                    .is_none_or(|(recorded, cached)| recorded == cached)
+            {
+                return Ok(Some(*image));
+            }
+        }
+
+        let Some(digest) = recorded else {
+            return Ok(None);
+        };
+        Ok(
+            match self
+                .request_image(node, &format!("{name}@{digest}"), policy, false)
+                .await?
+            {
+                PullResponse::Ready { image, .. } => Some(ImageDetails {
+                    digest: Some(digest.to_owned()),
+                    ..*image
+                }),
+                _ => None,
+            },
+        )
     }
 
     /// Repeats the request until the image is ready or absent.

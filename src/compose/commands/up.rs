@@ -14,7 +14,7 @@ use super::replicate::{self, Conversion};
 use super::storage::{self, VolumeCopy};
 use super::{Choices, PullPolicy, Session, originals, record, refuse};
 use crate::model::Project;
-use crate::plan::{ClaimSource, Plan};
+use crate::plan::{ClaimSource, Facts, Plan};
 
 /// The kinds that Pods and routes need until they are replaced.
 const PRUNED_LAST: [&str; 4] = ["Secret", "NetworkPolicy", "Middleware", "MiddlewareTCP"];
@@ -60,7 +60,7 @@ impl Session {
         let key_secret = self.key_secret().await?;
         survey.options.digest_key = Some(key_secret.text("data.key").into());
 
-        let mut plan = self.plan(project, &survey, options).await?;
+        let (mut plan, facts) = self.plan(project, &survey, options).await?;
         let unused = originals::unused_claims(&plan, &survey.claims);
         changes::narrow(&mut plan, project);
         refuse(&self.outdated_data(&plan, &survey, &unused).await?)?;
@@ -81,6 +81,8 @@ impl Session {
         if !key_secret.has("metadata.uid") {
             self.write(Write::Create, &key_secret).await?;
         }
+        self.record_versions(&survey.record, project, &facts.images)
+            .await?;
         self.create_claims(&plan, &survey, &steps.copies).await?;
         self.replicate(&steps.conversions, &survey).await?;
 
@@ -98,7 +100,12 @@ impl Session {
     }
 
     /// The plan for all enabled services.
-    async fn plan(&self, project: &Project, survey: &Survey, options: &UpOptions) -> Result<Plan> {
+    async fn plan(
+        &self,
+        project: &Project,
+        survey: &Survey,
+        options: &UpOptions,
+    ) -> Result<(Plan, Facts)> {
         let mut facts = self.facts(project, survey).await?;
         // A file that is refused must not cost a download first.
         facts::plan(project, &survey.options, &facts)?;
@@ -126,7 +133,7 @@ impl Session {
             &survey.options,
             project,
         );
-        Ok(plan)
+        Ok((plan, facts))
     }
 
     async fn check<'a>(

@@ -1,0 +1,83 @@
+//! The digest that each of a project's tags stands for. Nodes cache different ones, and only a pull may change it.
+
+use std::collections::BTreeMap;
+
+use sampan_diagnose::json::Json as _;
+use serde_json::Value;
+
+use super::Session;
+use super::error::Result;
+use crate::model::Project;
+use crate::plan::ImageFacts;
+
+/// The annotation of the Namespace with `IMAGE=DIGEST` on each line.
+const IMAGES: &str = "compose.sampan.io/images";
+
+impl Session {
+    /// Writes nothing if the record has these versions.
+    pub(super) async fn record_versions(
+        &self,
+        record: &Value,
+        project: &Project,
+        images: &BTreeMap<String, ImageFacts>,
+    ) -> Result<()> {
+        let text = updated(record, project, images);
+        if text == record.annotation(IMAGES).unwrap_or_default() {
+            return Ok(());
+        }
+        self.annotate("Namespace", &self.namespace, IMAGES, Some(&text))
+            .await
+    }
+}
+
+/// The digests by image.
+pub(super) fn recorded(record: &Value) -> BTreeMap<&str, &str> {
+    let lines = record.annotation(IMAGES).unwrap_or_default().lines();
+    lines.filter_map(|line| line.split_once('=')).collect()
+}
+
+fn updated(record: &Value, project: &Project, images: &BTreeMap<String, ImageFacts>) -> String {
+    let in_use = crate::convert::images(project);
+    let mut digests = recorded(record);
+    // The images of inactive profiles are unknown.
+    digests.retain(|name, _| {
+        !images.contains_key(*name) && (in_use.contains(*name) || !project.disabled.is_empty())
+    });
+    for (name, image) in images.iter().filter(|(name, _)| !name.contains('@')) {
+        digests.extend(
+            image
+                .digest
+                .as_deref()
+                .map(|digest| (name.as_str(), digest)),
+        );
+    }
+    digests
+        .iter()
+        .map(|(name, digest)| format!("{name}={digest}\n"))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::testing::{STACK, planned};
+
+    #[test]
+    fn a_pull_changes_only_its_image_and_an_import_has_no_digest() {
+        let annotations = serde_json::json!({"compose.sampan.io/images": "db=sha256:1\ngone=sha256:2\nweb=sha256:3\n"});
+        let record = serde_json::json!({"metadata": {"annotations": annotations}});
+        let after = |digest: Option<&str>| {
+            let image = ImageFacts {
+                digest: digest.map(str::to_owned),
+                ..ImageFacts::default()
+            };
+            updated(
+                &record,
+                &planned(STACK).0,
+                &[("web".to_owned(), image)].into(),
+            )
+        };
+        assert_eq!(after(Some("sha256:4")), "db=sha256:1\nweb=sha256:4\n");
+        assert_eq!(after(None), "db=sha256:1\n");
+    }
+}

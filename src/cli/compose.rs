@@ -99,14 +99,7 @@ impl Invocation<'_> {
     fn run(&self) -> anyhow::Result<()> {
         match self.action {
             Action::Config => self.config(),
-            Action::Convert if !self.flag("inspect-images") => {
-                let own_name = sampan_ops::check::node_name(&cluster_access::installed_settings()?);
-                self.print_plan(&commands::convert_offline(
-                    &self.load()?.project,
-                    &self.choices()?,
-                    own_name,
-                )?)
-            }
+            Action::Convert if !self.flag("inspect-images") => self.convert_offline(),
             Action::Up | Action::Pull | Action::Convert => {
                 let project = self.load()?.project;
                 self.connect(&project.name, Some(&project))
@@ -240,6 +233,24 @@ impl Invocation<'_> {
             None if self.is_json() => config.to_json(),
             None => config.to_yaml(),
         })
+    }
+
+    fn convert_offline(&self) -> anyhow::Result<()> {
+        let host_name = || {
+            rustix::system::uname()
+                .nodename()
+                .to_string_lossy()
+                .to_lowercase()
+        };
+        let own_name = sampan_ops::check::node_name(&cluster_access::installed_settings()?)
+            .unwrap_or_else(host_name);
+        let plan = commands::convert_offline(&self.load()?.project, &self.choices()?, &own_name)?;
+        if self.text("node").is_none() {
+            print::warn(format_args!(
+                "warning: these manifests are for node {own_name}; --node names another"
+            ));
+        }
+        self.print_plan(&plan)
     }
 
     fn print_plan(&self, plan: &Plan) -> anyhow::Result<()> {

@@ -58,13 +58,9 @@ impl Survey {
 }
 
 /// Converts a project without a cluster, for the node of this name unless the user chose another.
-pub fn convert_offline(
-    project: &Project,
-    choices: &Choices,
-    own_name: Option<String>,
-) -> Result<Plan> {
+pub fn convert_offline(project: &Project, choices: &Choices, own_name: &str) -> Result<Plan> {
     let mut options = record::options(&Value::Null, choices, project)?;
-    options.home_node = options.home_node.or(own_name);
+    options.home_node.get_or_insert_with(|| own_name.to_owned());
     plan(project, &options, &path_facts(project, &options, true))
 }
 

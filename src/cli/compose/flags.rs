@@ -301,10 +301,7 @@ fn subcommand(action: Action, about: &'static str) -> Command {
     for (_, names, advice) in MISSING_FLAGS.iter().filter(|row| row.0 == action) {
         for name in *names {
             let refusal = UnknownArgumentValueParser::suggest(*advice);
-            let argument = option(name, "VALUE")
-                .num_args(0..=1)
-                .default_missing_value("");
-            command = command.arg(argument.value_parser(refusal).help(*advice).hide(true));
+            command = command.arg(flag(name, advice).value_parser(refusal).hide(true));
         }
     }
     command

@@ -14,6 +14,7 @@ case $user in "$(id -u)" | "$(id -un 2>/dev/null)" | "$(id -u):$(id -g)") exec "
 for tool in gosu su-exec; do command -v $tool >/dev/null && exec $tool "$user" "$@"; done
 runuser -u "$user" true 2>/dev/null && exec runuser -u "$user" -- "$@"
 chroot --userspec="$user" --skip-chdir / true 2>/dev/null && exec chroot --userspec="$user" --skip-chdir / "$@"
+case $user in [0-9]* | *:*) echo "in this image, --user takes only a user name" >&2; exit 126 ;; esac
 command -v su >/dev/null && exec su -s /bin/sh -c 'exec "$0" "$@"' -- "$user" "$@"
 echo "--user needs gosu, su-exec, runuser, chroot or su in the image" >&2; exit 126"#;
 

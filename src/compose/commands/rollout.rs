@@ -163,7 +163,7 @@ impl Session {
             let remark = if entry.is_changed { "" } else { " (unchanged)" };
             self.note(&format!(
                 "{}: {}{remark}",
-                entry.workload.name,
+                service_name(entry.workload),
                 health.text()
             ));
         }
@@ -198,18 +198,30 @@ impl Session {
         let needs =
             Vec::from_iter(dependencies.filter(|dependency| dependency.workload == workload.name));
         if !needs.is_empty() && needs.iter().all(|dependency| !dependency.required) {
-            self.warn(&format!("the optional service {} {failure}", workload.name));
+            self.warn(&format!(
+                "the optional service {} {failure}",
+                service_name(workload)
+            ));
             return Ok(());
         }
         if !waiting.is_empty() {
-            let names = Vec::from_iter(waiting.iter().map(|other| other.name.as_str()));
+            let names = Vec::from_iter(waiting.iter().map(|other| service_name(other)));
             failure.push_str(&format!("; not started or updated: {}", names.join(", ")));
         }
         Err(CommandError::ServiceFailed {
-            service: workload.name.clone(),
+            service: service_name(workload).to_owned(),
             failure,
         })
     }
+}
+
+/// The name of a workload's service, as the file spells it.
+pub(super) fn service_name(workload: &Workload) -> &str {
+    let own = workload
+        .containers
+        .iter()
+        .find(|container| container.name == workload.name);
+    own.map_or(&workload.name, |container| &container.service)
 }
 
 fn find<'a>(started: &'a [StartedWorkload<'a>], name: &str) -> Option<&'a StartedWorkload<'a>> {

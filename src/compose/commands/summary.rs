@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::api::workload_of;
 use super::error::{CommandError, Result};
 use super::facts::Survey;
+use super::rollout::service_name;
 use super::{POLL_INTERVAL, Session};
 use crate::plan::{Claim, ClaimSource, Plan, Workload};
 
@@ -69,8 +70,8 @@ impl Session {
             .workloads
             .iter()
             .filter(|workload| !workload.pins.is_empty());
-        let pinned =
-            pinned.map(|workload| format!("{}: {}", workload.name, workload.pins.join("; ")));
+        let pinned = pinned
+            .map(|workload| format!("{}: {}", service_name(workload), workload.pins.join("; ")));
         let mut lines = vec![format!(
             "Project {} is up, in namespace {}.",
             self.project_name, self.namespace
@@ -92,7 +93,7 @@ impl Session {
     }
 
     async fn addresses(&self, workload: &Workload, pod: &Value) -> Result<Vec<String>> {
-        let name = &workload.name;
+        let name = service_name(workload);
         let mut lines = Vec::from_iter(workload.urls.iter().map(|url| format!("{name}: {url}")));
         for port in &workload.ports {
             let (addresses, remark) = match &port.load_balancer {

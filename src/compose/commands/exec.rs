@@ -8,15 +8,17 @@ use super::{ContainerState, Session};
 use crate::model::Project;
 
 const IN_DIRECTORY: &str = r#"cd -- "$1" || exit 126; shift; exec "$@""#;
-const AS_USER: &str = r#"user=$1; shift
+const AS_USER: &str = r#"user=$1 found=; shift
 case $user in "$(id -u)" | "$(id -un 2>/dev/null)" | "$(id -u):$(id -g)") exec "$@" ;; esac
 [ "$(id -u)" = 0 ] || { echo "--user needs a service that runs as root" >&2; exit 126; }
 for tool in gosu su-exec; do command -v $tool >/dev/null && exec $tool "$user" "$@"; done
 runuser -u "$user" true 2>/dev/null && exec runuser -u "$user" -- "$@"
 chroot --userspec="$user" --skip-chdir / true 2>/dev/null && exec chroot --userspec="$user" --skip-chdir / "$@"
-case $user in [0-9]* | *:*) echo "in this image, --user takes only a user name" >&2; exit 126 ;; esac
-command -v su >/dev/null && exec su -s /bin/sh -c 'exec "$0" "$@"' -- "$user" "$@"
-echo "--user needs gosu, su-exec, runuser, chroot or su in the image" >&2; exit 126"#;
+while IFS=: read -r name _ uid gid _; do
+  case $user in "$name" | "$uid" | "$uid:$gid" | "$name:$gid" | "$name:$(id -gn "$name" 2>/dev/null)") found=$name; break ;; esac
+done </etc/passwd
+[ "$found" ] && command -v su >/dev/null && exec su -s /bin/sh -c 'exec "$0" "$@"' -- "$found" "$@"
+echo "without gosu or su-exec in the image, --user needs su, and a user of /etc/passwd with its own group" >&2; exit 126"#;
 
 /// The arguments of `exec`.
 #[derive(Clone, Debug, Default)]

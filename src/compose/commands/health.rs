@@ -116,13 +116,7 @@ impl Observation {
         }
 
         let pods = self.current_pods(workload);
-        let problems = pods.iter().flat_map(|pod| {
-            workload
-                .containers
-                .iter()
-                .filter_map(|container| self.problem(workload, pod, container))
-        });
-        if let Some(worst) = problems.min_by_key(|problem| !matches!(problem, Health::Failed(_))) {
+        if let Some((_, worst)) = self.worst_problem(workload) {
             return worst;
         }
         if pods.len() < workload.replicas as usize {
@@ -148,6 +142,35 @@ impl Observation {
         } else {
             Health::Ready("running")
         }
+    }
+
+    /// The services that [`Self::health`] is about: the one with the worst problem, or else all of the Pod.
+    pub(super) fn subject(&self, workload: &Workload) -> String {
+        match self.worst_problem(workload) {
+            Some((container, _)) => container.service.clone(),
+            None => Vec::from_iter(
+                workload
+                    .containers
+                    .iter()
+                    .map(|container| container.service.as_str()),
+            )
+            .join(", "),
+        }
+    }
+
+    fn worst_problem<'a>(&self, workload: &'a Workload) -> Option<(&'a Container, Health)> {
+        let mut problems = Vec::new();
+        for pod in self.current_pods(workload) {
+            for container in &workload.containers {
+                problems.extend(
+                    self.problem(workload, pod, container)
+                        .map(|problem| (container, problem)),
+                );
+            }
+        }
+        problems
+            .into_iter()
+            .min_by_key(|(_, problem)| !matches!(problem, Health::Failed(_)))
     }
 
     fn problem(&self, workload: &Workload, pod: &Value, container: &Container) -> Option<Health> {

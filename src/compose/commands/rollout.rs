@@ -56,7 +56,8 @@ impl Session {
             );
             for entry in started.iter_mut().filter(|entry| !entry.is_given_up) {
                 if let Some(failure) = self.track(entry, &observation, is_late).await? {
-                    self.give_up(entry.workload, failure, plan, &waiting)
+                    let service = observation.subject(entry.workload);
+                    self.give_up(entry.workload, service, failure, plan, &waiting)
                         .await?;
                     entry.is_given_up = true;
                 }
@@ -163,7 +164,7 @@ impl Session {
             let remark = if entry.is_changed { "" } else { " (unchanged)" };
             self.note(&format!(
                 "{}: {}{remark}",
-                service_name(entry.workload),
+                observation.subject(entry.workload),
                 health.text()
             ));
         }
@@ -187,6 +188,7 @@ impl Session {
     async fn give_up(
         &self,
         workload: &Workload,
+        service: String,
         mut failure: String,
         plan: &Plan,
         waiting: &[&Workload],
@@ -198,20 +200,14 @@ impl Session {
         let needs =
             Vec::from_iter(dependencies.filter(|dependency| dependency.workload == workload.name));
         if !needs.is_empty() && needs.iter().all(|dependency| !dependency.required) {
-            self.warn(&format!(
-                "the optional service {} {failure}",
-                service_name(workload)
-            ));
+            self.warn(&format!("the optional service {service} {failure}"));
             return Ok(());
         }
         if !waiting.is_empty() {
             let names = Vec::from_iter(waiting.iter().map(|other| service_name(other)));
             failure.push_str(&format!("; not started or updated: {}", names.join(", ")));
         }
-        Err(CommandError::ServiceFailed {
-            service: service_name(workload).to_owned(),
-            failure,
-        })
+        Err(CommandError::ServiceFailed { service, failure })
     }
 }
 

@@ -39,6 +39,8 @@ pub enum CommandError {
     NothingSelected,
     #[error("no such service: {0}")]
     NoSuchService(String),
+    #[error("--leave-out: no active service mounts {}", .0.display())]
+    NotMounted(std::path::PathBuf),
     #[error("invalid --host")]
     Host(#[from] HostRouteError),
     #[error(

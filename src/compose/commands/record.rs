@@ -122,6 +122,16 @@ pub(super) fn options(record: &Value, choices: &Choices, project: &Project) -> R
     hosts.sort_by_key(HostRoute::to_string);
     hosts.dedup();
 
+    let mounted = crate::convert::host_paths(project, &Options::default());
+    for path in choices.left_out.iter().flatten() {
+        if !mounted
+            .iter()
+            .any(|mount| mount.path.starts_with(path) || path.starts_with(&mount.path))
+        {
+            return Err(CommandError::NotMounted(path.clone()));
+        }
+    }
+
     Ok(Options {
         home_node: choices
             .node
@@ -219,6 +229,25 @@ mod tests {
         };
         assert_eq!(hosts("web=new.local"), ["db.local", "new.local"]);
         assert_eq!(hosts("web="), ["db.local"]);
+    }
+
+    #[test]
+    fn only_a_mounted_path_can_be_left_out() {
+        for (path, is_valid) in [
+            ("/srv/app/files/films", true),
+            ("/srv", true),
+            ("/srv/app/typo", false),
+        ] {
+            let choices = Choices {
+                left_out: Some(vec![path.into()]),
+                ..Choices::default()
+            };
+            assert_eq!(
+                options(&Value::Null, &choices, &planned(STACK).0).is_ok(),
+                is_valid,
+                "{path}"
+            );
+        }
     }
 
     #[test]

@@ -14,6 +14,13 @@ use crate::{cluster_access, volume};
 pub(super) const SERVICE: &str = "SERVICE";
 pub(super) const COMMAND: &str = "COMMAND";
 
+const PROJECT_FLAGS: &[&str] = &[
+    "file",
+    "project-name",
+    "profile",
+    "env-file",
+    "project-directory",
+];
 const NO_BUILD: &str = "Sampan builds no images: build it elsewhere, load it with `sampan image import`, and name it in `image`";
 const NO_ATTACH: &str = "`up` returns once the services are ready; use `sampan compose logs -f`";
 const NO_SCALE: &str = "set `deploy.replicas` in the file, and run `sampan compose up`";
@@ -298,7 +305,12 @@ fn convert() -> Command {
 
 fn subcommand(action: Action, about: &'static str) -> Command {
     let mut command = Command::new(action.name()).about(about);
-    for (_, names, advice) in MISSING_FLAGS.iter().filter(|row| row.0 == action) {
+    let misplaced = (action, PROJECT_FLAGS, "put it right after `sampan compose`");
+    for (_, names, advice) in MISSING_FLAGS
+        .iter()
+        .filter(|row| row.0 == action)
+        .chain([&misplaced])
+    {
         for name in *names {
             let refusal = UnknownArgumentValueParser::suggest(*advice);
             command = command.arg(flag(name, advice).value_parser(refusal).hide(true));

@@ -255,6 +255,11 @@ impl Invocation<'_> {
 
     fn print_plan(&self, plan: &Plan) -> anyhow::Result<()> {
         print_warnings(&plan.warnings);
+        if !self.flag("show-secrets") && plan.objects().any(|object| object["kind"] == "Secret") {
+            print::warn(
+                "warning: the Secrets are left out, and the Pods cannot start without them; --show-secrets prints them",
+            );
+        }
         print_document(&convert::render(plan, self.flag("show-secrets")))
     }
 

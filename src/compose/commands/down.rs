@@ -128,7 +128,7 @@ impl Session {
         let mut lines = Vec::new();
         if !trashed.is_empty() {
             lines.push(format!(
-                "Volumes moved to the trash: {}. See `sampan volume trash -n {}`.",
+                "Volumes moved to the trash: {}. `sampan volume restore NAME -n {}` brings one back.",
                 trashed.join(", "),
                 self.namespace
             ));

@@ -48,7 +48,7 @@ impl Session {
             )]);
         }
         if let Some(directory) = &options.directory {
-            self.confirm_directory(&record, directory).await?;
+            self.confirm_directory(&record, directory, false).await?;
         }
 
         if options.volumes && project.is_none() {

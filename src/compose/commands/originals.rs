@@ -1,5 +1,6 @@
 //! Keeps services away from a directory whose data has moved into a claim, and names the claims that are left behind.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use sampan_client::ListParams;
@@ -13,7 +14,9 @@ use super::error::Result;
 use super::facts::Survey;
 use super::record::HOME_NODE;
 use super::storage::writable_paths;
-use crate::plan::{ClaimSource, PROJECT_LABEL, Plan, SOURCE_ANNOTATION, VOLUME_LABEL};
+use crate::plan::{
+    ClaimSource, Facts, PROJECT_LABEL, PathKind, Plan, SOURCE_ANNOTATION, VOLUME_LABEL,
+};
 
 /// A directory of the home node that a project mounts.
 struct MountedDirectory {
@@ -143,6 +146,26 @@ pub(super) fn unused_claims<'a>(plan: &Plan, claims: &'a [Value]) -> Vec<&'a Val
             && plan.claims.iter().all(|claim| claim.name != live.name())
     };
     claims.iter().filter(is_unused).collect()
+}
+
+/// The missing sources of bind mounts, which may be typos. A replicated claim needs its original no more.
+pub(super) fn created_directories<'a>(
+    plan: &'a Plan,
+    facts: &Facts,
+    survey: &Survey,
+) -> BTreeSet<&'a Path> {
+    let on_host = plan
+        .claims
+        .iter()
+        .filter(|claim| !claim.replicate || survey.claim(&claim.name).is_none());
+    let mut paths = BTreeSet::from_iter(on_host.filter_map(|claim| bind_source(&claim.object)));
+    paths.extend(
+        plan.workloads
+            .iter()
+            .flat_map(|workload| host_paths(&workload.object)),
+    );
+    paths.retain(|path| facts.paths.get(*path) == Some(&PathKind::Missing));
+    paths
 }
 
 pub(super) fn describe_unused(claim: &Value) -> String {

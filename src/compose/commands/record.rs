@@ -46,15 +46,24 @@ impl Session {
     }
 
     /// Asks before a command works on the project of another directory.
-    pub(super) async fn confirm_directory(&self, record: &Value, directory: &Path) -> Result<()> {
+    pub(super) async fn confirm_directory(
+        &self,
+        record: &Value,
+        directory: &Path,
+        is_dry_run: bool,
+    ) -> Result<()> {
         match record.annotation(DIRECTORY) {
             Some(recorded) if resolved(Path::new(recorded)) != resolved(directory) => {
-                let question = format!(
-                    "Project {} was started from {recorded}, not from {}. Another project needs another name (-p). Is this the same one?",
+                let text = format!(
+                    "Project {} was started from {recorded}, not from {}. Another project needs another name (-p).",
                     self.project_name,
                     directory.display()
                 );
-                self.confirm(&question).await
+                if is_dry_run {
+                    self.warn(&text);
+                    return Ok(());
+                }
+                self.confirm(&format!("{text} Is this the same one?")).await
             }
             _ => Ok(()),
         }

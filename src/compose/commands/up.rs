@@ -53,10 +53,8 @@ impl Session {
             return Err(CommandError::NothingSelected);
         }
         let mut survey = self.survey(project, &options.choices).await?;
-        if !options.dry_run {
-            self.confirm_directory(&survey.record, &project.directory)
-                .await?;
-        }
+        self.confirm_directory(&survey.record, &project.directory, options.dry_run)
+            .await?;
         let key_secret = self.key_secret().await?;
         survey.options.digest_key = Some(key_secret.text("data.key").into());
 
@@ -64,6 +62,12 @@ impl Session {
         let unused = originals::unused_claims(&plan, &survey.claims);
         changes::narrow(&mut plan, project);
         refuse(&self.outdated_data(&plan, &survey, &unused).await?)?;
+        for path in originals::created_directories(&plan, &facts, &survey) {
+            self.warn(&format!(
+                "{} does not exist, and becomes an empty directory",
+                path.display()
+            ));
+        }
         for claim in unused {
             self.warn(&originals::describe_unused(claim));
         }

@@ -37,7 +37,7 @@ fn a_project_runs_as_under_docker_and_keeps_its_data() {
     a_failure_is_explained_and_a_corrected_file_recovers(project);
 
     down_keeps_all_data(project);
-    a_backup_restores_every_kind_of_volume(project);
+    a_backup_restores_a_bind_mount_and_a_volume(project);
     down_with_volumes_uses_the_trash(project);
 }
 
@@ -252,56 +252,51 @@ fn a_failure_is_explained_and_a_corrected_file_recovers(project: &Project) {
     wait_for_response(&project.node, "127.0.0.1:8082", "app 200");
 }
 
-/// Writes to a bind mount, an image's `VOLUME` and a named volume.
-fn write_notes(project: &Project, word: &str) {
-    project.exec("db", &format!("echo {word} | tee /data/note /state/note"));
-    project.exec("web", &format!("echo {word} >/www/note"));
-}
-
-fn assert_notes(project: &Project, word: &str) {
+/// Reads a bind mount, an image's `VOLUME`, a named volume and the copy of Docker's.
+fn assert_data_is_intact(project: &Project) {
     assert_eq!(
         project.exec("db", "cat /data/note /state/note"),
-        format!("{word}\n{word}")
+        "saved\nsaved"
     );
     assert_eq!(
         project.exec("web", "cat /www/note /uploads/photo"),
-        format!("{word}\nedited")
+        "saved\nedited"
     );
-    assert_eq!(project.read("data/note").trim(), word);
 }
 
 fn down_keeps_all_data(project: &Project) {
-    write_notes(project, "saved");
+    project.exec("db", "echo saved | tee /data/note /state/note");
+    project.exec("web", "echo saved >/www/note");
     project.sampan("compose down");
     assert!(project.containers().is_empty());
 
     assert_has(&project.sampan("compose up"), &["https://shop.test"]);
-    assert_notes(project, "saved");
+    assert_data_is_intact(project);
 }
 
-fn a_backup_restores_every_kind_of_volume(project: &Project) {
+fn a_backup_restores_a_bind_mount_and_a_volume(project: &Project) {
     let claims = project.list("persistentvolumeclaims");
     let names = claims
         .iter()
         .map(|claim| claim["metadata"]["name"].as_str().unwrap());
-    // Each run of restic is costly, and `site` stands for the named volumes.
-    let names = Vec::from_iter(names.filter(|name| *name != "uploads")).join(" ");
+    // Each run of restic is costly, so only the claims of `db` take part.
+    let names = Vec::from_iter(names.filter(|name| !["site", "uploads"].contains(name))).join(" ");
     project.sampan("backup setup $PWD/repository --max-pause=5m");
     project.sampan(&format!("volume backup -n shop {names}"));
 
-    write_notes(project, "spoiled");
+    project.exec("db", "rm /data/note /state/note");
     project.sampan(&format!("volume restore -n shop --yes {names}"));
     project.sampan("compose up");
-    assert_notes(project, "saved");
+    assert_data_is_intact(project);
 }
 
 fn down_with_volumes_uses_the_trash(project: &Project) {
     project.sampan("compose down -v");
     eventually("the volumes are in the trash", || {
         let trash = project.sampan("volume trash -n shop");
-        let has_all = ["site", "uploads", "state"]
+        let has_all = ["site", "uploads", "db-state"]
             .iter()
-            .all(|name| trash.contains(name));
+            .all(|name| trash.contains(&format!("\nshop/{name}")));
         has_all.then_some(()).ok_or(trash)
     });
     assert_eq!(project.read("data/note"), "saved\n");

@@ -12,6 +12,7 @@ mod exec;
 mod facts;
 mod health;
 mod images;
+mod isolation;
 mod logs;
 mod originals;
 mod ports;

@@ -16,6 +16,8 @@ type Cause = Box<dyn std::error::Error + Send + Sync>;
 pub enum CommandError {
     #[error(transparent)]
     Api(#[from] sampan_client::Error),
+    #[error(transparent)]
+    ClusterInfo(#[from] sampan_cluster::info::InfoError),
     #[error("cannot {verb} {object}")]
     Write {
         verb: &'static str,

@@ -55,6 +55,7 @@ impl Session {
         let mut survey = self.survey(project, &options.choices).await?;
         self.confirm_directory(&survey.record, &project.directory, options.dry_run)
             .await?;
+        self.check_isolation(project).await?;
         let key_secret = self.key_secret().await?;
         survey.options.digest_key = Some(key_secret.text("data.key").into());
 

@@ -1,7 +1,7 @@
 //! Converts a project to Kubernetes objects. Pure.
 //!
 //! The services are grouped into Pods. Their storage, routes and ports are decided next, since these say where a Pod
-//! may run. The objects are written last. A refusal stops nothing, so that all are reported at once.
+//! may run. The objects are written last. Only an exceeded limit ends this early, so that all other refusals are reported at once.
 
 mod binds;
 mod container;
@@ -10,6 +10,7 @@ mod groups;
 mod health;
 mod hosts;
 mod keys;
+mod limits;
 mod mounts;
 pub mod names;
 mod networks;
@@ -45,6 +46,9 @@ pub fn convert(
     facts: &Facts,
 ) -> Result<Plan, Vec<Diagnostic>> {
     let context = Context::new(project, options, facts);
+    if !limits::check(&context) {
+        return context.conclude(Plan::default());
+    }
     keys::check(&context);
     warn_of_images(&context);
 

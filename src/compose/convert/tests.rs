@@ -123,6 +123,21 @@ fn container(plan: &Plan, name: &str) -> Value {
 }
 
 #[test]
+fn a_project_past_a_limit_is_refused() {
+    Case::web("ports: ['10000-14096:10000-14096/udp']").assert_refused("4096 published ports");
+
+    let mounts = String::from_iter((0..2049).map(|index| format!("/data{index}, ")));
+    Case::web(&format!("volumes: [{mounts}]")).assert_refused("2048 volume mounts");
+
+    let with_services = |count| {
+        let services = (0..count).map(|index| format!("  s{index}: {{image: app}}\n"));
+        Case::new(&format!("services:\n{}", String::from_iter(services)))
+    };
+    assert_eq!(with_services(256).plan().workloads.len(), 256);
+    with_services(257).assert_refused("256 services");
+}
+
+#[test]
 fn keys_without_effect_are_named_with_their_line() {
     for keys in [
         "logging: {driver: syslog}",

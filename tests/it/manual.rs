@@ -41,6 +41,11 @@ impl Call {
             // `install` prints its help without parsing, but takes the options of a role.
             ["install", "server" | "agent", ..] => drop(words.remove(0)),
             ["install", ..] => words[0] = "server",
+            // From the service on, all words go to the container.
+            ["compose", "exec", ref rest @ ..] => {
+                let flags = rest.iter().take_while(|word| word.starts_with('-')).count();
+                words.truncate(2 + flags);
+            }
             _ => {}
         }
         // Twice, because a flag such as `--kubelet-arg` would take the first as its value.
@@ -224,6 +229,7 @@ fn a_wrong_command_line_is_noticed_wherever_it_stands() {
         "| `sudo ./sampan backup [--wrong FILE]` |",
         "Run `sampan status extra`.",
         "Run `sampan why -o wrong`.",
+        "Run `sampan compose exec --wrong db sh`.",
         "```sh\nsudo sampan install --wrong=1\n```",
         "```sh\nsudo sampan install agent --cluster-init\n```",
         "```sh\nsudo A=1 sampan install server --debug \\\n  --wrong\n```",

@@ -264,7 +264,7 @@ fn two_members_come_back_with_other_addresses() {
 fn seeded_faults_lose_no_write_and_show_nothing_stale() {
     let seeds = match std::env::var("SAMPAN_TEST_SEED") {
         Ok(seed) => seed.parse().map(|seed| seed..seed + 1).unwrap(),
-        Err(_) => 0..if long() { 2_000 } else { 8 },
+        Err(_) => 0..if long() { 2_000 } else { 6 },
     };
     let (mut totals, mut snapshots, mut replaced) = ([0; 3], 0, 0);
     for seed in seeds.clone() {

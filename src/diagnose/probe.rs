@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, ServerName};
+use sampan_ingress::traffic::PROBE_USER_AGENT;
 use sampan_net::{ClientTls, Trust};
 use sampan_pki::CertificateInfo;
 use serde::{Deserialize, Serialize};
@@ -211,7 +212,7 @@ async fn get(
         return Reply::Connected;
     }
     let request = format!(
-        "GET {} HTTP/1.1\r\nHost: {}\r\nUser-Agent: sampan-why\r\nAccept: text/html, */*\r\nConnection: close\r\n\r\n",
+        "GET {} HTTP/1.1\r\nHost: {}\r\nUser-Agent: {PROBE_USER_AGENT}\r\nAccept: text/html, */*\r\nConnection: close\r\n\r\n",
         probe.url.path,
         probe.url.authority()
     );

@@ -15,6 +15,7 @@ mod limits;
 mod logins;
 mod routing;
 mod streams;
+mod traffic;
 mod tunnels;
 mod wire;
 

@@ -11,9 +11,12 @@ use http::StatusCode;
 use parking_lot::Mutex;
 
 use crate::problem::Source;
+use crate::wire::Headers;
 
 /// The `reportingComponent` of the events.
 pub const COMPONENT: &str = "ingress";
+/// The `User-Agent` of the requests that `sampan why` and `sampan status` send.
+pub const PROBE_USER_AGENT: &str = "sampan-why";
 /// The reasons of the events.
 pub const FAILING: &str = "RequestsFailing";
 pub const RECOVERED: &str = "RequestsRecovered";
@@ -72,6 +75,12 @@ impl Fault {
 /// The address of the endpoint that the message of an event is about.
 pub fn address_in(message: &str) -> Option<&str> {
     message.split_once(REQUESTS_TO)?.1.split(' ').next()
+}
+
+/// Whether a response is counted. Our own probes are no visitors: they may end a streak, but add no failure to one.
+pub(crate) fn is_counted(status: StatusCode, request_headers: &Headers) -> bool {
+    let may_be_failure = status.is_server_error() || status == StatusCode::BAD_REQUEST;
+    !may_be_failure || request_headers.get("user-agent") != Some(PROBE_USER_AGENT.as_bytes())
 }
 
 /// The recent failures of one route's requests to one endpoint.
@@ -138,6 +147,11 @@ impl Outcomes {
                 streak.ends_with_success = true;
             }
         }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn score(&self) -> u8 {
+        self.streaks.lock().iter().map(|streak| streak.score).sum()
     }
 
     fn fail(&self, source: &Source, status: StatusCode, fault: Fault, now: Instant) {

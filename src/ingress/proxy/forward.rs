@@ -14,7 +14,7 @@ use super::windows::STREAM_WINDOW_BYTES;
 use crate::filters::{Chain, ErrorPage, Reply, Step};
 use crate::path::normalize;
 use crate::routes::Route;
-use crate::traffic::Fault;
+use crate::traffic::{Fault, is_counted};
 use crate::wire::{Channel, Error, Framing, Request, Response, Sender, http2};
 
 /// The state of a request, beside its head.
@@ -109,15 +109,13 @@ impl Responder<'_> {
 
     async fn run(&mut self, filters: &Chain, call: &mut Call<'_>) -> Option<Reply> {
         for filter in filters {
-            let step = filter.request(call);
-            let has_waited = matches!(step, Step::Wait(_));
-            let reply = match step {
-                Step::Next => None,
-                Step::Reply(reply) => Some(reply),
-                Step::Wait(future) => future.await,
+            let (reply, has_waited) = match filter.request(call) {
+                Step::Next => (None, false),
+                Step::Reply(reply) => (Some(reply), false),
+                Step::Wait(future) => (future.await, true),
             };
             if let Some(reply) = reply {
-                if has_waited {
+                if has_waited && is_counted(reply.response.status, &call.request.headers) {
                     self.count_refusal(reply.response.status);
                 }
                 return Some(reply);
@@ -159,7 +157,9 @@ impl Responder<'_> {
         add_date(response);
         let (origin, took) = (&self.route.origin, self.started.elapsed());
         origin.metrics.observe(response.status, took);
-        if let Some(endpoint) = call.counted.take() {
+        if let Some(endpoint) = call.counted.take()
+            && is_counted(response.status, &call.request.headers)
+        {
             let outcomes = &endpoint.outcomes;
             outcomes.count(&origin.source, response.status, call.fault, Instant::now);
         }

@@ -1,6 +1,6 @@
 //! # Sampan: Kubernetes in one small executable
 //!
-//! This page is the map. The executable is `src/main.rs`; everything else lives in crates directly below `src/`.
+//! This page is the map. The executable is `src/main.rs`; everything else lives in crates, which the folders of `src/` group.
 //!
 //! ## What happens on `kubectl apply`
 //!
@@ -14,42 +14,58 @@
 //! 6. The EndpointSlice controller lists the Pod; the **service proxy** (`proxy`) of every node turns that into nftables
 //!    rules; **DNS** (`dns`) answers the name.
 //!
-//! ## Layers
+//! ## Folders and layers
 //!
-//! A crate may use the crates of lower layers that its row names, and nothing else of ours. `tests/project/layers.rs` holds
-//! this table against `cargo metadata`, transitively.
+//! | folder | what it holds |
+//! |---|---|
+//! | `base/` | what every other folder uses: the Kubernetes vocabulary, the client, settings, PKI, the host |
+//! | `control-plane/` | what only a server runs |
+//! | `node/` | what runs Pods and connects them |
+//! | `builtin/` | what apps need beyond Kubernetes itself, and k3s gets from add-ons |
+//! | `operate/` | what installs, joins, backs up, upgrades and explains a cluster |
+//! | `daemon/`, `cli/` | the component table, from which server and agent are built; one file for each subcommand |
 //!
-//! | layer | crate | what lives there |
+//! A crate may use crates of lower layers. `tests/project/layers.rs` lists which, and holds that against `cargo metadata`,
+//! transitively. The actors, in layer 4, never use each other, `store` or `apiserver`.
+//!
+//! | crate | layer | what lives there |
 //! |---|---|---|
-//! | 0 | `duration` | the parser of Go durations, pure; every crate may use it (`util` re-exports it) |
-//! | 0 | `no-histogram` | takes the place of one of openraft's dependencies, which holds 25 MiB |
-//! | 0 | `yaml` | the YAML files of users: encodings, documents, and errors that quote no password; pure, and every crate may use it |
-//! | 0 | `reasons` | the texts in conditions, events and errors that `sampan why` reads, defined once for writer and reader; pure, and every crate may use it |
-//! | 0 | `api` | Kubernetes vocabulary, pure: registry table, schemas, Status, selectors, Quantity, patches, defaulting, validation, codecs, table columns |
-//! | 0 | `util` | clock, back-off, supervised tasks, shutdown, metrics, the file watcher, the LRU cache, mountinfo and resolv.conf readers |
-//! | 1 | `config` | the option table and resolved settings |
-//! | 1 | `pki` | certificate authorities, leaf certificates, tokens, kubeconfig |
-//! | 1 | `netlink` | nf_tables, conntrack, links, routes: encoders and one socket |
-//! | 1 | `cri` | generated CRI and containerd protocol code, the connection to the runtime |
-//! | 1 | `host` | journal of every change made to the host, with its inverse |
-//! | 2 | `net` | TLS, HTTP server and client, the axum adapter, health pages, the reverse proxy, upgraded streams, dialers |
-//! | 2 | `store` | revisioned key-value log with watch, on SQLite or Raft; bytes only |
-//! | 2 | `installer` | `sampan install`: option merging, service files, packages, the list of installed files; the swap of `sampan upgrade` |
-//! | 3 | `etcd` | the `store` on an external etcd: its gRPC client, the election of a leader, import and export |
-//! | 3 | `client` | `Transport`, informers, listers, work queues, events |
-//! | 3 | `apiserver` | HTTP front, filters, the generic registry, admission, watch cache, discovery, subresources |
-//! | 4 | `controllers` `scheduler` `kubelet` `proxy` `network` `dns` `ingress` `addons` | the actors: never each other, never `store` or `apiserver` |
-//! | 5 | `cluster` | joining nodes and servers, connections between servers, the tunnel, node identity, certificate life cycle, the backup file |
-//! | 5 | `failover` | early replacement of a failed node's Pods, and the servers' side of image sharing and imports; uses the filters of `scheduler`, the messages of `kubelet`, the resource of `replication` and the relay of `apiserver` |
-//! | 5 | `replication` | replicated volumes: the pure protocol and its simulation, the custom resource, and the node's side on DRBD |
-//! | 5 | `issuer` | certificates for the hosts that `ingress` lists: the home CA, ACME, DNS providers |
-//! | 6 | `diagnose` `dashboard` | `sampan why`: pure rules over gathered facts; the page that shows them, and the history that it needs. API clients like any other, which share the route compiler of `ingress`, the policy model of `network` and the tolerations of `scheduler` |
-//! | 6 | `notify` | sends the problems that `diagnose` lists to the owner, and counts them in a metric; may use `diagnose` and what that may |
-//! | 6 | `ops` | backup and restore of the cluster, upgrade, check, inspect and uninstall; may use layers 0 to 5, of the actors `kubelet`, `network` and `dns` |
-//! | 6 | `volumes` | the `local-path` and `replicated` provisioners and their trash, the restic repositories, and backup, restore and move of volumes; may use `addons`, `scheduler`, `ops` and what that may |
-//! | 6 | `migrate` | `sampan migrate`: reads a k3s machine, decides what carries over, writes a data directory and stops k3s; may use `volumes` and what that may |
-//! | 7 | `compose` | `sampan compose`: loads a Compose project, converts it to objects (pure) and applies them; a client that may use every lower layer |
-//! | 8 | `daemon` `cli` | the component table; build server and agent from settings; one file per subcommand |
+//! | `base/api` | 0 | Kubernetes vocabulary, pure: registry table, schemas, Status, selectors, Quantity, patches, defaulting, validation, codecs, table columns |
+//! | `base/util` | 0 | clock, back-off, supervised tasks, shutdown, metrics, the file watcher, the LRU cache, mountinfo and resolv.conf readers |
+//! | `base/duration` | 0 | the parser of Go durations, pure (`util` re-exports it) |
+//! | `base/yaml` | 0 | the YAML files of users: encodings, documents, and errors that quote no password; pure |
+//! | `base/reasons` | 0 | the texts in conditions, events and errors that `sampan why` reads, defined once for writer and reader; pure |
+//! | `base/no-histogram` | 0 | takes the place of one of openraft's dependencies, which holds 25 MiB |
+//! | `base/config` | 1 | the option table and resolved settings |
+//! | `base/pki` | 1 | certificate authorities, leaf certificates, tokens, kubeconfig |
+//! | `base/netlink` | 1 | nf_tables, conntrack, links, routes: encoders and one socket |
+//! | `base/host` | 1 | journal of every change made to the host, with its inverse |
+//! | `base/net` | 2 | TLS, HTTP server and client, the axum adapter, health pages, the reverse proxy, upgraded streams, dialers |
+//! | `base/client` | 3 | `Transport`, informers, listers, work queues, events |
+//! | `control-plane/store` | 2 | revisioned key-value log with watch, on SQLite or Raft; bytes only |
+//! | `control-plane/etcd` | 3 | the `store` on an external etcd: its gRPC client, the election of a leader, import and export |
+//! | `control-plane/apiserver` | 3 | HTTP front, filters, the generic registry, admission, watch cache, discovery, subresources |
+//! | `control-plane/controllers` | 4 | the controllers of kube-controller-manager, one file each |
+//! | `control-plane/scheduler` | 4 | filters, scores, preemption and binding |
+//! | `node/cri` | 1 | generated CRI and containerd protocol code, the connection to the runtime |
+//! | `node/kubelet` | 4 | Pods, their volumes, probes and images; the node's status |
+//! | `node/network` | 4 | the pod network: CNI plugin, addresses, overlay, NetworkPolicy |
+//! | `node/proxy` | 4 | Services as nftables rules |
+//! | `node/dns` | 4 | cluster DNS and mDNS |
+//! | `builtin/ingress` | 4 | Ingress and Gateway API: the route compiler and the proxy |
+//! | `builtin/addons` | 4 | manifests, Helm charts and the service load balancer |
+//! | `builtin/issuer` | 5 | certificates for the hosts that `ingress` lists: the home CA, ACME, DNS providers |
+//! | `builtin/failover` | 5 | early replacement of a failed node's Pods, and the servers' side of image sharing and imports |
+//! | `builtin/replication` | 5 | replicated volumes: the pure protocol and its simulation, the custom resource, and the node's side on DRBD |
+//! | `builtin/volumes` | 6 | the `local-path` and `replicated` provisioners and their trash, the restic repositories, and backup, restore and move of volumes |
+//! | `operate/installer` | 2 | `sampan install`: option merging, service files, packages, the list of installed files; the swap of `sampan upgrade` |
+//! | `operate/cluster` | 5 | joining nodes and servers, connections between servers, the tunnel, node identity, certificate life cycle, the backup file |
+//! | `operate/ops` | 6 | backup and restore of the cluster, upgrade, check, inspect and uninstall |
+//! | `operate/diagnose` | 6 | `sampan why`: pure rules over gathered facts. An API client like any other, which shares the route compiler of `ingress`, the policy model of `network` and the tolerations of `scheduler` |
+//! | `operate/dashboard` | 6 | the page that shows what `diagnose` finds, and the history that it needs |
+//! | `operate/notify` | 6 | sends the problems that `diagnose` lists to the owner, and counts them in a metric |
+//! | `operate/migrate` | 6 | `sampan migrate`: reads a k3s machine, decides what carries over, writes a data directory and stops k3s |
+//! | `operate/compose` | 7 | `sampan compose`: loads a Compose project, converts it to objects (pure) and applies them |
 //!
 //! ## Invariants
 //!
@@ -68,21 +84,21 @@
 //! | what | one file | one list entry |
 //! |---|---|---|
 //! | a component | `src/daemon/components/<name>.rs`: its `Component` (role, identity and permissions, bootstrap objects, health ports) and `start`; larger logic goes into a crate of layer 4, listed in the workspace | `COMPONENTS` in `src/daemon/components.rs`; `--disable`, its help, RBAC, supervision, `/readyz`, `status` and `check` follow |
-//! | a kind | – | its row in `src/api/registry/builtin.rs`, its fields as a paragraph of `src/api/data/types.txt`, its texts for `kubectl explain` by its name in `src/apiserver/build.rs`; tests ask for a sample in `tests/it/data/objects.json` |
+//! | a kind | – | its row in `src/base/api/registry/builtin.rs`, its fields as a paragraph of `src/base/api/data/types.txt`, its texts for `kubectl explain` by its name in `src/control-plane/apiserver/build.rs`; tests ask for a sample in `tests/it/data/objects.json` |
 //! | what a kind does differently | see the next table | |
-//! | a subresource or virtual resource with behaviour of its own | `src/apiserver/subresources/<name>.rs` | the lists in `src/apiserver/subresources.rs` |
-//! | a component or an option that a trial restore needs | – | `IN_TRIAL` in `src/daemon/components.rs`; `settings_of_trial` in `src/ops/trial.rs` |
-//! | a controller | `src/controllers/<name>.rs` | `CONTROLLERS` in `src/controllers/lib.rs`; its permissions, a block of `src/apiserver/auth/bootstrap/policy.txt` |
-//! | a flag | – | its row in `src/config/options.rs` (flag, environment, file key and help follow; `cluster_wide` if servers must agree on it) and its field in `src/config/settings.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
-//! | an argument of the API server | – | its row and field in `src/config/apiserver/<area>.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
+//! | a subresource or virtual resource with behaviour of its own | `src/control-plane/apiserver/subresources/<name>.rs` | the lists in `src/control-plane/apiserver/subresources.rs` |
+//! | a component or an option that a trial restore needs | – | `IN_TRIAL` in `src/daemon/components.rs`; `settings_of_trial` in `src/operate/ops/trial.rs` |
+//! | a controller | `src/control-plane/controllers/<name>.rs` | `CONTROLLERS` in `src/control-plane/controllers/lib.rs`; its permissions, a block of `src/control-plane/apiserver/auth/bootstrap/policy.txt` |
+//! | a flag | – | its row in `src/base/config/options.rs` (flag, environment, file key and help follow; `cluster_wide` if servers must agree on it) and its field in `src/base/config/settings.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
+//! | an argument of the API server | – | its row and field in `src/base/config/apiserver/<area>.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
 //! | a subcommand | `src/cli/<name>.rs` | `COMMANDS` in `src/cli/lib.rs` |
-//! | a cause for `sampan why` | a function in `src/diagnose/rules/<area>.rs`; what it reads is fetched for it | the rule table of its kind |
-//! | a filter of the ingress | `src/ingress/filters/<name>.rs` | `FILTERS` in `src/ingress/filters.rs` |
-//! | a DNS provider for ACME | `src/issuer/dns/<name>.rs` | `PROVIDERS` in `src/issuer/dns.rs` |
-//! | a kind of notification target | a function in `src/notify/kinds.rs` | `KINDS` there |
-//! | a scheduler plugin | `src/scheduler/plugins/<name>.rs` | `PLUGINS` in `src/scheduler/plugins.rs` |
-//! | an admission plugin | `src/apiserver/admission/<name>.rs` | the chain in `src/apiserver/admission.rs` |
-//! | a default role or binding | – | a block of `src/apiserver/auth/bootstrap/policy.txt` |
+//! | a cause for `sampan why` | a function in `src/operate/diagnose/rules/<area>.rs`; what it reads is fetched for it | the rule table of its kind |
+//! | a filter of the ingress | `src/builtin/ingress/filters/<name>.rs` | `FILTERS` in `src/builtin/ingress/filters.rs` |
+//! | a DNS provider for ACME | `src/builtin/issuer/dns/<name>.rs` | `PROVIDERS` in `src/builtin/issuer/dns.rs` |
+//! | a kind of notification target | a function in `src/operate/notify/kinds.rs` | `KINDS` there |
+//! | a scheduler plugin | `src/control-plane/scheduler/plugins/<name>.rs` | `PLUGINS` in `src/control-plane/scheduler/plugins.rs` |
+//! | an admission plugin | `src/control-plane/apiserver/admission/<name>.rs` | the chain in `src/control-plane/apiserver/admission.rs` |
+//! | a default role or binding | – | a block of `src/control-plane/apiserver/auth/bootstrap/policy.txt` |
 //! | an end-to-end test | `tests/it/<name>.rs` | `tests/it/main.rs` |
 //! | a measurement | `tests/bench/<name>.rs` | `MEASUREMENTS` in `tests/bench/main.rs` |
 //!
@@ -91,12 +107,12 @@
 //!
 //! | what differs | table |
 //! |---|---|
-//! | names, fields that a client may not set, deletion, subresources | `KINDS` and `RESET_FIELDS` in `src/api/kinds.rs` |
-//! | defaults that depend on other fields | `src/api/defaults/` |
-//! | validation | `RULES` in `src/api/validate/rules.rs` |
-//! | columns of `kubectl get` | `src/api/table/<area>.rs` |
-//! | a second served version | `src/api/convert.rs` |
-//! | fields of features that are off; what older servers do not serve | `src/api/kinds/gated.rs`; `src/api/kinds/skew.rs` |
-//! | priority of a new group in discovery | `src/apiserver/aggregation/priority.rs` |
+//! | names, fields that a client may not set, deletion, subresources | `KINDS` and `RESET_FIELDS` in `src/base/api/kinds.rs` |
+//! | defaults that depend on other fields | `src/base/api/defaults/` |
+//! | validation | `RULES` in `src/base/api/validate/rules.rs` |
+//! | columns of `kubectl get` | `src/base/api/table/<area>.rs` |
+//! | a second served version | `src/base/api/convert.rs` |
+//! | fields of features that are off; what older servers do not serve | `src/base/api/kinds/gated.rs`; `src/base/api/kinds/skew.rs` |
+//! | priority of a new group in discovery | `src/control-plane/apiserver/aggregation/priority.rs` |
 //!
 //! Decision records are in `docs/decisions/`.

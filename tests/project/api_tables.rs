@@ -1,4 +1,4 @@
-//! Holds `src/api/data/types.txt` against the source of k8s-openapi, so that a new Kubernetes minor lists what is missing.
+//! Holds `src/base/api/data/types.txt` against the source of k8s-openapi, so that a new Kubernetes minor lists what is missing.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,7 +8,7 @@ use crate::support::cargo_metadata;
 /// Each field as `group.version.Type.field`.
 fn fields_in_table() -> BTreeSet<String> {
     let (mut fields, mut owner) = (BTreeSet::new(), "");
-    for line in include_str!("../../src/api/data/types.txt").lines() {
+    for line in include_str!("../../src/base/api/data/types.txt").lines() {
         let name = line.split_whitespace().next().unwrap_or_default();
         if line.starts_with(' ') {
             fields.insert(format!("{owner}.{name}"));

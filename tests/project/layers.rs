@@ -244,7 +244,7 @@ fn the_tests_build_compiles_k8s_openapi_once() {
     let duplicates = crate::support::run(crate::support::cargo().args(arguments));
     assert!(
         !duplicates.contains("k8s-openapi"),
-        "see [build-dependencies] in src/apiserver/Cargo.toml:\n{duplicates}"
+        "see [build-dependencies] in src/control-plane/apiserver/Cargo.toml:\n{duplicates}"
     );
 }
 
@@ -368,7 +368,7 @@ fn imports_are_found_however_they_are_written() {
 
 #[test]
 fn imports_inside_the_api_server_run_one_way() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/apiserver");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/control-plane/apiserver");
     let lib = std::fs::read_to_string(root.join("lib.rs")).unwrap();
     let declared: BTreeSet<&str> = lib
         .lines()

@@ -29,7 +29,7 @@ pub(crate) fn render(
             systemd_unit(executable, arguments),
         )],
         Manager::OpenRc => {
-            let script = include_str!("../../packaging/sampan.openrc");
+            let script = include_str!("../../../packaging/sampan.openrc");
             // Quoted twice: OpenRC sources this file, then evaluates the options.
             let settings = format!(
                 "SAMPAN_BIN={}\nSAMPAN_ROLE={}\nSAMPAN_OPTIONS={}\n",
@@ -54,7 +54,7 @@ pub(crate) fn systemd_unit(executable: &Path, arguments: &Arguments) -> String {
         role_name(arguments.role),
         options(arguments, systemd_quote)
     );
-    include_str!("../../packaging/sampan.service").replace("@COMMAND@", &command)
+    include_str!("../../../packaging/sampan.service").replace("@COMMAND@", &command)
 }
 
 /// The flags, each after a space.

@@ -35,7 +35,7 @@ pub const ROLLOUT: &str = "rollout";
 pub const SUMS: &str = "SHA256SUMS";
 pub const SIGNATURE: &str = "SHA256SUMS.minisig";
 const DIRECTORY: &str = "release";
-const INSTALLER: &str = include_str!("../../install.sh");
+const INSTALLER: &str = include_str!("../../../install.sh");
 const MARKER: &str = "# @RELEASE@\n";
 /// Stays the running executable when an upgrade replaces the file.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";

@@ -12,15 +12,15 @@ const MAN_PAGE: &str = "man/man1/sampan.1";
 const COMPLETIONS: [(&str, &str); 3] = [
     (
         "bash-completion/completions/sampan.bash",
-        include_str!("../../packaging/deb/completion.bash"),
+        include_str!("../../../packaging/deb/completion.bash"),
     ),
     (
         "zsh/site-functions/_sampan",
-        include_str!("../../packaging/deb/completion.zsh"),
+        include_str!("../../../packaging/deb/completion.zsh"),
     ),
     (
         "fish/vendor_completions.d/sampan.fish",
-        include_str!("../../packaging/deb/completion.fish"),
+        include_str!("../../../packaging/deb/completion.fish"),
     ),
 ];
 

@@ -1,7 +1,7 @@
 //! The container runtime's protocols: CRI v1 and the parts of containerd's own API that image import needs.
 //!
 //! The code under `generated/` is generated from the `.proto` files under `proto/` and is committed, so that building
-//! needs no protocol compiler. After changing one, run `cargo run --manifest-path src/cri/generate/Cargo.toml`.
+//! needs no protocol compiler. After changing one, run `cargo run --manifest-path src/node/cri/generate/Cargo.toml`.
 //!
 //! This crate covers the protocols only, not Kubernetes: [`connect()`] opens a channel, [`Runtime`] and [`Images`] are
 //! the two CRI services with deadlines and one error type, and [`Containerd`] bundles the native services.

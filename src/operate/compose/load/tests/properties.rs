@@ -8,7 +8,7 @@ const SET: &str = "$EMPTY ${ } $$ '\"";
 const ENVIRONMENT: [(&str, &str); 2] = [("SET", SET), ("EMPTY", "")];
 
 fn seeds() -> impl Iterator<Item = StdRng> {
-    let is_long = std::env::var_os("SAMPAN_TEST_LONG").is_some();
+    let is_long = std::env::var("SAMPAN_TEST_LONG").is_ok_and(|value| value == "1");
     (0..if is_long { 20_000 } else { 200 }).map(StdRng::seed_from_u64)
 }
 

@@ -31,7 +31,7 @@
 //! | crate | layer | what lives there |
 //! |---|---|---|
 //! | `base/api` | 0 | Kubernetes vocabulary, pure: registry table, schemas, Status, selectors, Quantity, patches, defaulting, validation, codecs, table columns |
-//! | `base/util` | 0 | clock, back-off, supervised tasks, shutdown, metrics, the file watcher, the LRU cache, mountinfo and resolv.conf readers |
+//! | `base/util` | 0 | `disk`, the one way to read and replace our files; clock, back-off, supervised tasks, shutdown, metrics, the file watcher, the LRU cache, mountinfo and resolv.conf readers |
 //! | `base/duration` | 0 | the parser of Go durations, pure (`util` re-exports it) |
 //! | `base/yaml` | 0 | the YAML files of users: encodings, documents, and errors that quote no password; pure |
 //! | `base/reasons` | 0 | the texts in conditions, events and errors that `sampan why` reads, defined once for writer and reader; pure |

@@ -5,6 +5,7 @@ pub mod backoff;
 pub mod chain;
 pub mod checked;
 pub mod clock;
+pub mod disk;
 pub mod file;
 pub mod fstab;
 pub mod inbox;

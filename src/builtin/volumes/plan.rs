@@ -1,5 +1,6 @@
 //! The decisions that can lose data, as pure functions of what was observed. The operator and the controller carry them out.
 
+pub(crate) mod dating;
 pub(crate) mod deleted;
 pub(crate) mod history;
 pub(crate) mod lock;

@@ -47,14 +47,11 @@ pub(super) async fn run(
         // The deletion of a volume is itself followed by a backup.
         loop {
             let last = snapshot::latest(&all, matches.get_one(AT).copied(), |_| true);
-            let time = last
-                .with_context(|| {
-                    format!(
-                        "no backup holds anything of namespace {name}; see `sampan backup list`"
-                    )
-                })?
-                .time;
-            let download = cluster::download(&restic, &all, Some(time), &scratch_parent())?;
+            let last = last.with_context(|| {
+                format!("no backup holds anything of namespace {name}; see `sampan backup list`")
+            })?;
+            let only = std::slice::from_ref(last);
+            let download = cluster::download(&restic, only, None, &scratch_parent())?;
             let origin = terminal.describe(&download.snapshot);
             if let Some(saved) = read(name, &download.file, Some(&password))? {
                 break (saved, origin);

@@ -78,10 +78,12 @@ pub(super) fn volume_json((volume, frequency): &(Volume, Frequency)) -> Value {
 
 pub(super) fn snapshot_table(snapshots: &[Snapshot]) -> Vec<String> {
     let row = |one: &Snapshot| {
-        let (time, age) = (
-            format!("{:.0}", one.time),
-            relative(one.time, Timestamp::now()),
-        );
+        let time = format!("{:.0}", one.time);
+        let age = if one.is_misdated {
+            "misdated".to_owned()
+        } else {
+            relative(one.time, Timestamp::now())
+        };
         [
             one.short_id().to_owned(),
             one.host.clone(),

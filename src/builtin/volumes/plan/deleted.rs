@@ -54,12 +54,15 @@ impl DeletedVolumes {
                 .is_some_and(|days| days < REMEMBERED_DAYS);
             !existing.contains(volume) && (stored.contains_key(volume) || is_remembered)
         });
-        for one in self
-            .0
-            .values_mut()
-            .filter(|one| now.duration_since(one.counted).abs() >= DAY)
-        {
-            (one.days, one.counted) = (one.days.saturating_add(1), now);
+        for deleted in self.0.values_mut() {
+            let elapsed = now.duration_since(deleted.counted);
+            if elapsed.abs() < DAY {
+                continue;
+            }
+            // A wrong clock jumps once in each direction, and the two cancel out.
+            let step = if elapsed.is_positive() { 1 } else { -1 };
+            deleted.days = deleted.days.saturating_add_signed(step);
+            deleted.counted = now;
         }
     }
 
@@ -77,5 +80,25 @@ impl DeletedVolumes {
             (1..=WARNING_DAYS).contains(&left).then(|| format!("the snapshots of the deleted volume {volume} of claim {} expire in {left} days; restore it, or raise `sampan backup setup --keep-deleted`", one.claim))
         };
         self.0.iter().filter_map(warn).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn jumps_of_the_clock_count_as_no_days() {
+        let all = [Snapshot {
+            volume: "pvc-1".to_owned(),
+            cluster: "ours".to_owned(),
+            ..Snapshot::default()
+        }];
+        let mut deleted = DeletedVolumes::default();
+        for day in [20_000, 20_001, 0, 20_001, 30_000, 20_001, 20_002] {
+            let now = Timestamp::constant(day * 86_400, 0);
+            deleted.count(&all, &BTreeSet::new(), "ours", &Policy::default(), now);
+        }
+        assert_eq!(deleted.0["pvc-1"].days, 2);
     }
 }

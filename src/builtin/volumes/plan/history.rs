@@ -194,9 +194,13 @@ fn check_is_one_cluster(all: &[&Snapshot]) -> Result<(), PlanError> {
         return Ok(());
     }
     let line = |backup: &&&Snapshot| {
+        let option = if backup.is_misdated && !backup.cluster.is_empty() {
+            format!("--branch {}", lineage::branch_name(&backup.cluster))
+        } else {
+            format!("--at {}", latest_time_of(all, backup))
+        };
         format!(
-            "\n  --at {}   server {}, {} KiB",
-            latest_time_of(all, backup),
+            "\n  {option}   server {}, {} KiB",
             backup.node,
             backup.bytes >> 10
         )

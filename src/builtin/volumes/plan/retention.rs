@@ -12,6 +12,7 @@ use k8s_openapi::jiff::civil::Date;
 use k8s_openapi::jiff::{SignedDuration, Zoned};
 
 use super::PlanError;
+use super::dating::{self, MAX_GAP, PROBATION};
 use super::source::Copies;
 use crate::Volume;
 use crate::repository::config::Policy;
@@ -20,6 +21,8 @@ use crate::repository::snapshot::{CLUSTER, Consistency, Snapshot};
 
 const KEEP_LAST: usize = 3;
 const KEEP_WITHIN: SignedDuration = SignedDuration::from_hours(24);
+/// How many gaps in a row are taken for jumps of the clock. A schedule that always leaves such gaps must still expire snapshots.
+const MAX_JUMPS: usize = 6;
 
 /// Numbers the day, week or month of a date within its year.
 type Period = fn(Date) -> (i16, i16);
@@ -47,7 +50,7 @@ pub(crate) fn check_listing(
 }
 
 /// `all` are in their order, oldest first; their times only assign them to periods. Snapshots of other clusters and branches, and
-/// those that a wrong clock dated in the future, neither expire nor displace any.
+/// those dated after `now`, neither expire nor displace any. Other misdated ones displace only each other.
 pub(crate) fn plan<'a>(
     all: &'a [Snapshot],
     policy: &Policy,
@@ -66,16 +69,28 @@ pub(crate) fn plan<'a>(
             .push(one);
     }
 
+    let misdated = dating::misdated(all, now.timestamp()).into_iter();
+    let misdated = BTreeSet::from_iter(misdated.map(|index| &all[index].id));
+
     let mut plan = RetentionPlan::default();
     for mut history in histories.into_values() {
         history.reverse();
         let mut kept = kept_attempts(&history, now);
-        // Separately, so that a live snapshot never displaces a consistent one.
-        let complete = history.iter().copied().filter(|one| one.is_complete());
-        let (live, consistent): (Vec<_>, Vec<_>) =
-            complete.partition(|one| one.consistency == Consistency::Live);
-        kept.extend(kept_by_policy(&live, policy, now));
-        kept.extend(kept_by_policy(&consistent, policy, now));
+        // Each class has the policy to itself, so that a live or misdated snapshot never displaces a better one.
+        let mut classes = BTreeMap::<_, Vec<&Snapshot>>::new();
+        for &snapshot in history.iter().filter(|snapshot| snapshot.is_complete()) {
+            let is_live = snapshot.consistency == Consistency::Live;
+            let class = classes.entry((is_live, misdated.contains(&snapshot.id)));
+            class.or_default().push(snapshot);
+        }
+        for class in classes.into_values() {
+            kept.extend(kept_by_policy(&class, policy, now));
+            for jump in unproven_jumps(&class) {
+                // The first after the jump shows for how long the clock has run since.
+                kept.insert(&class[jump - 1].id);
+                kept.extend(kept_by_policy(&class[jump..], policy, now));
+            }
+        }
         if expired_volumes.contains(history[0].volume.as_str()) {
             kept.clear();
         }
@@ -119,7 +134,29 @@ fn kept_attempts<'a>(newest_first: &[&'a Snapshot], now: &Zoned) -> BTreeSet<&'a
     failed.chain(open).map(|one| &one.id).collect()
 }
 
-/// Only periods that have a snapshot count, so nothing expires while backups fail.
+/// The index of the last snapshot before each recent gap that may be a jump of the clock.
+///
+/// While a clock runs ahead, nothing tells that from a cluster that was switched off. So the snapshots after such a gap displace
+/// none of those before it until the clock has passed its probation.
+fn unproven_jumps(newest_first: &[&Snapshot]) -> Vec<usize> {
+    let mut jumps = Vec::new();
+    let mut run_time = SignedDuration::ZERO;
+    for (index, pair) in newest_first.windows(2).enumerate() {
+        let gap = pair[0].uploaded.duration_since(pair[1].uploaded);
+        if gap > MAX_GAP {
+            jumps.push(index + 1);
+            run_time = SignedDuration::ZERO;
+        } else {
+            run_time = run_time.saturating_add(gap.max(SignedDuration::ZERO));
+        }
+        if run_time >= PROBATION || jumps.len() == MAX_JUMPS {
+            break;
+        }
+    }
+    jumps
+}
+
+/// Only distinct periods that have a snapshot count, so nothing expires while backups fail.
 fn kept_by_policy<'a>(
     newest_first: &[&'a Snapshot],
     policy: &Policy,
@@ -143,14 +180,13 @@ fn kept_by_policy<'a>(
         }),
     ];
     for (count, period) in periods {
-        let mut last_of_each = newest_first.to_vec();
-        last_of_each.dedup_by_key(|one| period(now.time_zone().to_datetime(one.uploaded).date()));
-        kept.extend(
-            last_of_each
-                .into_iter()
-                .take(count as usize)
-                .map(|one| &one.id),
-        );
+        let mut seen = BTreeSet::new();
+        let last_of_each = newest_first.iter().filter(|snapshot| {
+            let date = now.time_zone().to_datetime(snapshot.uploaded).date();
+            seen.insert(period(date))
+        });
+        let counted = last_of_each.take(count as usize);
+        kept.extend(counted.map(|snapshot| &snapshot.id));
     }
     kept
 }

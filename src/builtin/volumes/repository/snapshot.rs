@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::restic::{Call, Restic};
 use super::{lineage, receipt};
-use crate::plan::history;
+use crate::plan::{dating, history};
 
 /// On all of our snapshots. No other snapshot of the repository is read or forgotten.
 pub(crate) const OURS: &str = "sampan";
@@ -133,6 +133,9 @@ pub struct Snapshot {
     /// restic's own time, at which the upload began.
     #[serde(skip)]
     pub uploaded: Timestamp,
+    /// A wrong clock has dated it, as the order of the listing shows.
+    #[serde(skip)]
+    pub is_misdated: bool,
 }
 
 #[derive(Deserialize)]
@@ -235,9 +238,11 @@ impl Snapshot {
                 receipt,
                 is_disowned: values.contains_key(Consistency::Incomplete.name()),
                 uploaded: uploaded.unwrap_or(time),
+                is_misdated: false,
             });
         }
         history::sort(&mut all);
+        dating::mark(&mut all, Timestamp::now());
         Ok(all)
     }
 
@@ -262,11 +267,12 @@ impl Snapshot {
         }
     }
 
-    /// Times are shown in seconds, so all of that second counts.
+    /// Whether it is known to have been taken by `at`. Times are shown in seconds, so all of that second counts.
     pub(crate) fn is_taken_by(&self, at: Option<Timestamp>) -> bool {
         at.is_none_or(|at| {
-            self.time <= at
-                || (at.subsec_nanosecond() == 0 && self.time.as_second() == at.as_second())
+            let is_same_second =
+                at.subsec_nanosecond() == 0 && self.time.as_second() == at.as_second();
+            !self.is_misdated && (self.time <= at || is_same_second)
         })
     }
 

@@ -35,6 +35,115 @@ fn the_last_of_each_period_is_kept() {
     assert_eq!(plan.receipts, ["02-10"].into());
 }
 
+/// A cluster that takes a snapshot and prunes, both by the same clock. An ID is the snapshot's sequence number.
+struct Pruner {
+    host: &'static str,
+    all: Vec<Snapshot>,
+    sequence: u64,
+}
+
+impl Pruner {
+    const START: Timestamp = Timestamp::constant(1_800_000_000, 0);
+
+    /// With a daily snapshot on each of the 200 days before day 0.
+    fn new(host: &'static str) -> Self {
+        let mut pruner = Self {
+            host,
+            all: Vec::new(),
+            sequence: 0,
+        };
+        (-200..0).for_each(|day| pruner.back_up(day));
+        pruner
+    }
+
+    fn back_up(&mut self, day: i64) {
+        let clock = Self::START + SignedDuration::from_hours(24 * day);
+        self.sequence += 1;
+        let mut snapshot = Snapshot {
+            id: self.sequence.to_string(),
+            host: self.host.to_owned(),
+            cluster: "ours".to_owned(),
+            time: clock,
+            uploaded: clock,
+            consistency: Consistency::Frozen,
+            ..Snapshot::default()
+        };
+        snapshot.order.sequence = self.sequence;
+        self.all.push(snapshot);
+
+        let listed = self.all.clone();
+        let now = clock.to_zoned(TimeZone::UTC);
+        let plan = plan(&listed, &Policy::default(), "ours", &BTreeSet::new(), &now);
+        self.all
+            .retain(|snapshot| !plan.snapshots.contains(snapshot.id.as_str()));
+    }
+
+    fn ids(&self) -> BTreeSet<String> {
+        let ids = self.all.iter().map(|snapshot| snapshot.id.clone());
+        ids.collect()
+    }
+}
+
+#[test]
+fn a_wrong_clock_costs_no_snapshot() {
+    const EPOCH: i64 = -20_833;
+    for seed in 0..20 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let host = ["home/photos", CLUSTER][random.random_range(0..2_usize)];
+        let mut right = Pruner::new(host);
+        let mut erring = Pruner::new(host);
+        for day in 0..40 {
+            if random.random_bool(0.2) {
+                let wrong = [EPOCH, day - 365, day - 100, day + 365, day + 3000];
+                let first = wrong[random.random_range(0..wrong.len())];
+                for wrong_day in first..first + random.random_range(1..5_i64) {
+                    erring.back_up(wrong_day);
+                    right.sequence += 1;
+                    assert!(erring.ids().is_superset(&right.ids()), "seed {seed}");
+                }
+            }
+            right.back_up(day);
+            erring.back_up(day);
+            assert!(erring.ids().is_superset(&right.ids()), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn snapshots_expire_again_after_a_long_pause() {
+    let mut pruner = Pruner::new(CLUSTER);
+    let before = pruner.ids();
+    (100..120).for_each(|day| pruner.back_up(day));
+    assert!(pruner.ids().is_superset(&before));
+    (120..320).for_each(|day| pruner.back_up(day));
+    assert!(pruner.ids().is_disjoint(&before));
+
+    // Nor does a quarterly schedule keep everything.
+    (1..40).for_each(|quarter| pruner.back_up(320 + 91 * quarter));
+    assert_eq!(pruner.all.len(), 7 + MAX_JUMPS);
+}
+
+#[test]
+fn a_period_that_comes_twice_counts_once() {
+    let days = ["01-09", "01-01", "01-02", "01-01", "01-02", "01-01"];
+    let all = Vec::from_iter(days.iter().enumerate().map(|(index, day)| Snapshot {
+        id: index.to_string(),
+        uploaded: format!("1970-{day}T12:00:00Z").parse().unwrap(),
+        ..Snapshot::default()
+    }));
+    let mut newest = all[5].clone();
+    newest.uploaded += SignedDuration::from_hours(24 * 20);
+    let newest_first = Vec::from_iter([&newest].into_iter().chain(all.iter().rev()));
+    let policy = Policy {
+        keep_daily: 4,
+        keep_weekly: 0,
+        keep_monthly: 0,
+        ..Policy::default()
+    };
+    let now = Pruner::START.to_zoned(TimeZone::UTC);
+    assert!(kept_by_policy(&newest_first, &policy, &now).contains(&&all[0].id));
+}
+
 /// Two clusters share a repository and the names of their claims. Claims are created again and moved, backups fail, and some
 /// nodes record no cluster.
 #[test]

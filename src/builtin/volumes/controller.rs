@@ -204,7 +204,7 @@ impl Controller {
             )
             .await?;
         }
-        let policy = Config::load(client).await?.policy().unwrap_or_default();
+        let policy = Config::load(client).await?.settings();
         setup::activate(client, &access, policy).await?;
         Ok(std::fs::remove_file(path)?)
     }

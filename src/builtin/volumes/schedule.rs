@@ -87,6 +87,14 @@ impl Uploads {
     }
 }
 
+/// When `interval` has passed since `last`. If a wrong clock has put that in the future, it is `now`: nothing waits for that day.
+pub(super) fn after(last: Timestamp, interval: SignedDuration, now: Timestamp) -> Timestamp {
+    if last.duration_since(now) > RETRY {
+        return now;
+    }
+    last.checked_add(interval).unwrap_or(Timestamp::MAX)
+}
+
 pub(super) struct Calendar {
     pub(super) schedule: Schedule,
     pub(super) zone: TimeZone,
@@ -145,6 +153,14 @@ mod tests {
                 "{value}"
             );
         }
+    }
+
+    #[test]
+    fn nothing_waits_for_a_day_that_a_wrong_clock_has_recorded() {
+        let hour = SignedDuration::from_hours(1);
+        let (unset, right) = (Timestamp::UNIX_EPOCH, Timestamp::constant(1_800_000_000, 0));
+        assert_eq!(after(right, hour, unset), unset);
+        assert_eq!(after(right, hour, right), right + hour);
     }
 
     #[test]

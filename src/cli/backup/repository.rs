@@ -168,7 +168,7 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     }
 
     let before = config.policy();
-    let mut policy = before.clone().unwrap_or_default();
+    let mut policy = config.settings();
     let address = matches
         .get_one::<String>(REPOSITORY)
         .or(before.as_ref().map(|policy| &policy.repository));

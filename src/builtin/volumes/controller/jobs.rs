@@ -18,7 +18,7 @@ use crate::repository::config::{ClusterJob, Config, Policy, SCHEDULE, VOLUMES};
 use crate::repository::control::{Control, Job};
 use crate::repository::restic::{self, Restic};
 use crate::repository::{Repository, blocking, cluster, maintenance, offsite, setup, sha256};
-use crate::schedule::{Calendar, Frequency, Uploads};
+use crate::schedule::{self, Calendar, Frequency, Uploads};
 
 const DAY: SignedDuration = SignedDuration::from_hours(24);
 /// Prune and check lock the repository, so the first ones wait until the first backups are likely done.
@@ -113,7 +113,7 @@ impl Jobs {
             Arc::clone(&self.settings),
             Arc::clone(&self.store),
         );
-        let policy = config.policy().unwrap_or_default();
+        let policy = config.settings();
         let schedule = settings.backups.schedule.clone();
         self.last = Some((version.clone(), Instant::now()));
         self.running = Some(Job::spawn(api.waker(), |control| async move {
@@ -190,18 +190,15 @@ impl Jobs {
                 return None;
             }
             _ if status.last_attempt.is_none() => {
-                return config
-                    .0
-                    .metadata
-                    .creation_timestamp
-                    .as_ref()?
-                    .0
-                    .checked_add(FIRST_MAINTENANCE)
-                    .ok();
+                return Some(schedule::after(config.set_up_at()?, FIRST_MAINTENANCE, now));
             }
             // Not every ten minutes: these are heavy, and what fails them does not heal.
             _ if status.failures > 0 => {
-                return status.last_attempt?.checked_add(FIRST_MAINTENANCE).ok();
+                return Some(schedule::after(
+                    status.last_attempt?,
+                    FIRST_MAINTENANCE,
+                    now,
+                ));
             }
             ClusterJob::Prune => Frequency::Every(DAY),
             ClusterJob::Check | ClusterJob::OffsiteCheck => Frequency::Every(DAY * 7),

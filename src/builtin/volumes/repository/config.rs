@@ -11,6 +11,10 @@ use super::{NAME, NAMESPACE, unless_gone};
 use crate::plan::deleted::DeletedVolumes;
 
 pub(crate) const POLICY: &str = "policy";
+/// The policy as it was when backups were turned off. The next setup starts from it.
+pub(crate) const LAST_POLICY: &str = "last-policy";
+/// When the present repository was set up.
+pub(crate) const SET_UP: &str = "set-up";
 /// A digest of the volumes that the cluster's last backup knew.
 pub(crate) const VOLUMES: &str = "volumes";
 /// The cron schedule as of the cluster's last backup, by which the list of problems tells that one is overdue.
@@ -165,6 +169,32 @@ impl Config {
         serde_json::from_str(self.text(POLICY)).ok()
     }
 
+    /// What a setup starts from: the policy, or else the settings from before `setup --off`, or else the defaults.
+    pub fn settings(&self) -> Policy {
+        let last = || serde_json::from_str(self.text(LAST_POLICY)).ok();
+        self.policy().or_else(last).unwrap_or_default()
+    }
+
+    /// When the present repository was set up. Up to version 0.4, only the ConfigMap's age tells that.
+    pub(crate) fn set_up_at(&self) -> Option<Timestamp> {
+        let created = self.0.metadata.creation_timestamp.as_ref();
+        let recorded = self.text(SET_UP).parse().ok();
+        recorded.or(created.map(|time| time.0))
+    }
+
+    /// The change that turns backups off. It removes all but the owner's settings.
+    pub(crate) fn turn_off(&self) -> serde_json::Value {
+        let keys = self.0.data.iter().flat_map(|data| data.keys());
+        let mut change = serde_json::Value::from_iter(keys.map(|key| (key.clone(), ())));
+        let settings = Policy {
+            repository: String::new(),
+            options: None,
+            ..self.settings()
+        };
+        change[LAST_POLICY] = json!(settings).to_string().into();
+        change
+    }
+
     pub(crate) fn deleted(&self) -> DeletedVolumes {
         serde_json::from_str(self.text(DELETED)).unwrap_or_default()
     }
@@ -212,5 +242,31 @@ impl Config {
                 .failed(Timestamp::now(), format!("{error:#}")),
         };
         Self::write(client, json!({job.name(): json!(status).to_string()})).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn config(data: serde_json::Value) -> Config {
+        Config(serde_json::from_value(json!({"data": data})).unwrap())
+    }
+
+    #[test]
+    fn the_settings_survive_turning_backups_off() {
+        let policy = r#"{"repository":"/mnt/usb","keepMonthly":24,"options":"digest"}"#;
+        let change = config(json!({POLICY: policy, DAMAGE: "a pack"})).turn_off();
+        assert_eq!(change.get(POLICY), Some(&serde_json::Value::Null));
+        assert_eq!(change.get(DAMAGE), Some(&serde_json::Value::Null));
+
+        let off = config(json!({LAST_POLICY: change[LAST_POLICY]}));
+        let expected = Policy {
+            keep_monthly: 24,
+            ..Policy::default()
+        };
+        assert_eq!(off.policy(), None);
+        assert_eq!(off.settings(), expected);
     }
 }

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use anyhow::Context as _;
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::jiff::Timestamp;
 use sampan_client::{Client, DeleteOptions};
 use serde_json::{Value, json};
 
-use super::config::{ClusterJob, Config, DAMAGE, POLICY, Policy};
+use super::config::{ClusterJob, Config, DAMAGE, LAST_POLICY, POLICY, Policy, SET_UP};
 use super::restic::{Call, Error, Restic, memory_file};
 use super::{NAME, NAMESPACE, PASSWORD_SECRET, Repository, sha256, unless_gone};
 
@@ -103,7 +104,7 @@ pub async fn activate(
     write_secret(client, PASSWORD_SECRET, password).await?;
     write_secret(client, NAME, prepared.repository.to_data()).await?;
     policy.repository = prepared.repository.address.clone();
-    let mut data = json!({POLICY: json!(policy).to_string(), ClusterJob::Setup.name(): null});
+    let mut data = json!({POLICY: json!(policy).to_string(), LAST_POLICY: null, ClusterJob::Setup.name(): null});
     if Config::load(client)
         .await?
         .policy()
@@ -112,6 +113,7 @@ pub async fn activate(
         // What another repository holds says nothing about this one.
         crate::forget_statuses(client).await?;
         data[DAMAGE] = Value::Null;
+        data[SET_UP] = json!(Timestamp::now());
         for job in ClusterJob::ALL {
             data[job.name()] = Value::Null;
         }
@@ -119,14 +121,10 @@ pub async fn activate(
     Ok(Config::write(client, data).await?)
 }
 
-/// The repository stays as it is.
+/// The repository stays as it is, and so do the owner's settings: with the defaults, the next setup would prune what those retain.
 pub async fn deactivate(client: &Client) -> anyhow::Result<()> {
+    Config::write(client, Config::load(client).await?.turn_off()).await?;
     let options = DeleteOptions::default();
-    unless_gone(
-        client
-            .delete::<ConfigMap>(Some(NAMESPACE), NAME, &options)
-            .await,
-    )?;
     for name in [NAME, PASSWORD_SECRET, super::offsite::SECRET] {
         unless_gone(
             client

@@ -148,7 +148,7 @@ pub(super) fn for_missing_claim(
 ) -> Finding {
     let mut all = copies(reader, namespace, name);
     all.extend(of_deleted_volume(reader, namespace, name));
-    if all.is_empty() && backup::config(reader).is_some() {
+    if all.is_empty() && backup::config(reader).is_some_and(|config| config.has("data.policy")) {
         return finding.with(format!(
             "the repository may have its data: `sampan volume snapshots {name} -n {namespace}`"
         ));

@@ -157,7 +157,8 @@ impl<'a> Outlook<'_, 'a> {
             return;
         };
         let scheduled = interval_of(config.text("data.schedule"), reader.facts.now).unwrap_or(DAY);
-        let enabled = config.time("metadata.creationTimestamp");
+        let created = config.time("metadata.creationTimestamp");
+        let enabled = config.time("data.set-up").or(created);
         let overdue = |what: String, next: String, status: &Value, start: Option<i64>, interval| {
             let last = status.time("lastSuccess");
             let due = last.or(start)?.saturating_add(interval);

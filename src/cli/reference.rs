@@ -25,6 +25,7 @@ const OURS_ONLY: &[&str] = &[
     "link",
     "node-failover",
     "raft-profile",
+    "shutdown-flush-timeout",
     "witness",
 ];
 

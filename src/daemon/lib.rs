@@ -191,11 +191,13 @@ where
             tracing::warn!("cannot raise the inotify limits: {error:#}");
         }
     }
-    shutdown_unit::leave(&data_dir);
+    let agent_dir = settings.agent_dir();
+    let stop_timeout = shutdown_unit::stop_timeout(settings.shutdown_flush_timeout);
+    shutdown_unit::leave(&data_dir, stop_timeout);
     let runtime = process::runtime().context("cannot start the asynchronous runtime")?;
     let result = runtime.block_on(async {
         let shutdown = sampan_util::Shutdown::new();
-        process::shut_down_on_signals(&shutdown)?;
+        process::shut_down_on_signals(&shutdown, agent_dir)?;
         sampan_util::task::spawn_plain(process::code_pages::release_periodically());
         main(settings, node, shutdown).await
     });
@@ -203,9 +205,10 @@ where
     runtime.shutdown_timeout(std::time::Duration::from_secs(2));
     // Containers outlive sampan, but at machine shutdown nothing else would stop them gracefully.
     if process::is_machine_shutting_down() {
+        notify::notify(&format!("EXTEND_TIMEOUT_USEC={}", stop_timeout.as_micros()));
         uninstall::end_containers(&data_dir);
     } else {
-        shutdown_unit::leave(&data_dir);
+        shutdown_unit::leave(&data_dir, stop_timeout);
     }
     result
 }

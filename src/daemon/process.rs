@@ -5,7 +5,7 @@ mod huge_pages;
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -93,6 +93,13 @@ pub(crate) fn is_systemd_stopping() -> bool {
     }
 }
 
+/// Whether this is an OpenRC service, and the machine is shutting down or rebooting.
+pub(crate) fn is_openrc_stopping() -> bool {
+    let runlevel = || std::fs::read_to_string("/run/openrc/softlevel");
+    std::env::var_os("RC_SVCNAME").is_some()
+        && runlevel().is_ok_and(|name| matches!(name.trim(), "shutdown" | "reboot"))
+}
+
 /// Turns true when the machine shuts down. The kubelet drops its receiver once it has stopped its Pods.
 pub(crate) static HOST_SHUTDOWN: LazyLock<watch::Sender<bool>> =
     LazyLock::new(watch::Sender::default);
@@ -101,15 +108,22 @@ pub(crate) static HOST_SHUTDOWN: LazyLock<watch::Sender<bool>> =
 pub(crate) static LEAVING: LazyLock<watch::Sender<bool>> = LazyLock::new(watch::Sender::default);
 
 /// What must happen while all components still run.
-async fn prepare_to_stop() {
+async fn prepare_to_stop(agent_dir: PathBuf) {
     const HANDOVER_TIMEOUT: Duration = Duration::from_secs(4);
     LEAVING.send_replace(true);
+    let announced = task::spawn_blocking(move || {
+        let has_volumes = sampan_replication::host::is_in_use_by(&agent_dir);
+        if has_volumes && (is_machine_shutting_down() || is_openrc_stopping()) {
+            sampan_replication::host::announce_stop(&agent_dir);
+        }
+    });
     if tokio::time::timeout(HANDOVER_TIMEOUT, LEAVING.closed())
         .await
         .is_err()
     {
         tracing::warn!("no other node took over the pool addresses in time");
     }
+    drop(announced.await);
     stop_pods_with_machine().await;
 }
 
@@ -148,7 +162,7 @@ pub(crate) fn restart() -> io::Result<()> {
 }
 
 /// SIGTERM and SIGINT trigger a graceful shutdown; a second signal exits at once.
-pub(crate) fn shut_down_on_signals(shutdown: &Shutdown) -> anyhow::Result<()> {
+pub(crate) fn shut_down_on_signals(shutdown: &Shutdown, agent_dir: PathBuf) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let shutdown = shutdown.clone();
@@ -164,7 +178,7 @@ pub(crate) fn shut_down_on_signals(shutdown: &Shutdown) -> anyhow::Result<()> {
         tracing::info!("shutting down");
         crate::notify::notify("STOPPING=1");
         tokio::select! {
-            () = prepare_to_stop() => shutdown.trigger(),
+            () = prepare_to_stop(agent_dir) => shutdown.trigger(),
             () = next() => std::process::exit(1),
         }
         next().await;

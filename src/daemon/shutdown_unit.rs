@@ -1,9 +1,10 @@
 //! Ends the containers at a shutdown that finds Sampan stopped. systemd would otherwise wait 90 s for them.
-//! The same unit keeps the disks mounted until the containers have ended.
+//! The same unit keeps the disks mounted until the containers have ended. OpenRC's script runs the same program.
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+use std::time::Duration;
 
 use sampan_installer::SHUTDOWN_UNIT;
 
@@ -11,8 +12,13 @@ use sampan_installer::SHUTDOWN_UNIT;
 pub const PROGRAM_NAME: &str = "sampan-end-containers";
 const DATA_DIR: &str = "SAMPAN_DATA_DIR";
 
+/// How long systemd has to wait while the containers end, and then the replicated volumes are flushed and stopped.
+pub(crate) fn stop_timeout(flush_timeout: Duration) -> Duration {
+    flush_timeout.saturating_add(Duration::from_secs(120))
+}
+
 /// Leaves a transient unit that has no process, and that systemd stops after Sampan's own.
-pub(crate) fn leave(data_dir: &Path) {
+pub(crate) fn leave(data_dir: &Path, stop_timeout: Duration) {
     let is_systemd_service =
         ["NOTIFY_SOCKET", "INVOCATION_ID"].map(|name| std::env::var_os(name).is_some());
     let ([true, true], Some(executable)) = (
@@ -41,6 +47,10 @@ pub(crate) fn leave(data_dir: &Path) {
                 .map(|unit| format!("--property=After={}", unit.replace('\\', r"\\"))),
         )
         .arg(format!("--property=ExecStop={program} {PROGRAM_NAME}"))
+        .arg(format!(
+            "--property=TimeoutStopSec={}",
+            stop_timeout.as_secs()
+        ))
         .arg(variable)
         .arg("true")
         .output();
@@ -61,12 +71,13 @@ fn mount_units() -> String {
 
 /// The unit's stop command. Stopping the unit by hand leaves the containers alone.
 pub fn main() -> ExitCode {
-    let Some(data_dir) = std::env::var_os(DATA_DIR) else {
+    let data_dir = std::env::var_os(DATA_DIR).map(PathBuf::from);
+    let Some(data_dir) = data_dir.or_else(sampan_ops::uninstall::installed_data_dir) else {
         return ExitCode::FAILURE;
     };
     crate::logging::init(false);
-    if crate::process::is_systemd_stopping() {
-        sampan_ops::uninstall::end_containers(Path::new(&data_dir));
+    if crate::process::is_openrc_stopping() || crate::process::is_systemd_stopping() {
+        sampan_ops::uninstall::end_containers(&data_dir);
     }
     ExitCode::SUCCESS
 }

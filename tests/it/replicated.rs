@@ -65,7 +65,7 @@ impl Scene {
         };
         let report = json!({
             "timeline": state["timeline"], "assignment": state["assignment"], "mounted": is_primary, "filesystemBytes": 1 << 30,
-            "device": {"link": link, "primary": is_primary, "disk": "UpToDate", "peerDisk": peer_disk},
+            "device": {"link": link, "primary": is_primary, "peerPrimary": link == "Connected" && !is_primary, "disk": "UpToDate", "peerDisk": peer_disk},
             "trust": {"verified": true, "attachments": 1}, "trustEpoch": state["assignment"]["epoch"],
         });
         self.patch_as(node, &json!({"reports": {node: report}}))
@@ -144,7 +144,13 @@ fn a_claim_waits_for_two_nodes_fails_over_and_ends_in_the_trash() {
         assert!(refusal.contains("only change its own report"), "{refusal}");
     }
 
+    // A primary that has announced its shutdown keeps the volume while it is connected.
+    scene
+        .patch_as("a", &json!({"reports": {"a": {"flushing": true}}}))
+        .unwrap();
     scene.node("a", "Unknown");
+    scene.shows("rv", "may still be writing the app's data to disk");
+    scene.shows(ROLES, "Paired/a");
     scene.report("b", "Connecting", false);
     scene.shows(ROLES, "IsolatingStandby/a");
     scene.report("b", "StandAlone", false);

@@ -898,6 +898,19 @@ pub static OPTIONS: &[OptionDef] = &[
         },
     ),
     row(
+        "shutdown-flush-timeout",
+        Group::Node,
+        One,
+        "DURATION",
+        Some("10m"),
+        Both,
+        "Max time that a shutdown waits for replicated volumes to write their data to disk",
+        |s, v| {
+            s.shutdown_flush_timeout = crate::values::duration(v)?;
+            Ok(())
+        },
+    ),
+    row(
         "lb-pool",
         Group::Network,
         List,

@@ -65,6 +65,7 @@ pub struct Settings {
     pub disable: Vec<String>,
     /// `--default-local-storage-path`.
     pub local_storage_path: Option<PathBuf>,
+    pub shutdown_flush_timeout: Duration,
     pub lb_pool: Vec<RangeInclusive<IpAddr>>,
     pub api_vip: Option<IpAddr>,
     pub container_runtime_endpoint: Option<PathBuf>,

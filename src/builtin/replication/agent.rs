@@ -5,6 +5,7 @@ mod maintenance;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -21,7 +22,8 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
-use crate::host::REPLICAS;
+use crate::host::progress::Progress;
+use crate::host::{REPLICAS, Slot};
 use crate::protocol::Report;
 use crate::resource::{NODE_LABEL_PREFIX, Phase, ReplicatedVolume};
 use worker::Worker;
@@ -29,6 +31,8 @@ use worker::Worker;
 /// After this a node goes by its own records. The owner may have promoted the other copy while the node was off.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(15);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a volume's progress is checked while a step waits for the disk.
+const BLOCKED_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_secs(5);
 
 /// The free space that the node's disks must keep.
@@ -48,6 +52,7 @@ pub struct Settings {
     pub journal: Journal,
     /// Only an installed service adds packages.
     pub may_install: bool,
+    pub shutdown_flush_timeout: Duration,
 }
 
 struct Api {
@@ -119,6 +124,17 @@ async fn await_first_volume(node: &str, client: Client, scope: Shutdown) {
         .wait_until(|nodes| nodes.get(None, node).is_some_and(has_label))
         .await;
     scope.trigger();
+}
+
+/// Whether the datastore lacks this report. The schema of 0.4.0 prunes `flushing`, which is no reason to send it every second.
+fn is_news(report: Option<&Report>, stored: Option<&Report>, last: Option<&Report>) -> bool {
+    let is_repeated_idle =
+        |report: &&Report| report.flushing == Some(false) && last == Some(*report);
+    let pruned = report.filter(is_repeated_idle).map(|report| Report {
+        flushing: None,
+        ..report.clone()
+    });
+    stored != report && pruned.is_none_or(|pruned| stored != Some(&pruned))
 }
 
 impl Agent {
@@ -205,25 +221,52 @@ impl Agent {
     async fn run_volume(self: Arc<Self>, name: String) -> Result<String, JoinError> {
         let mut changed = self.changed.subscribe();
         let mut worker = Worker::new(Arc::clone(&self), &name).await;
+        let mut last_report: Option<Report> = None;
         loop {
             changed.mark_unchanged();
             let volume = self.api.get().and_then(|api| api.volumes.get(None, &name));
-            let (seen, step) = (volume.clone(), tokio::task::spawn_blocking);
+            let seen = volume.clone();
+            let step = tokio::task::spawn_blocking(move || (worker.step(seen.as_deref()), worker));
             let outcome;
-            (outcome, worker) = step(move || (worker.step(seen.as_deref()), worker)).await?;
+            (outcome, worker) = tokio::select! {
+                done = step => done?,
+                never = self.report_progress(&name, last_report.as_ref()) => match never {},
+            };
 
             let reported = volume.as_deref().and_then(|volume| self.own_report(volume));
             if reported.is_none() && outcome.report.is_none() {
                 return Ok(name);
             }
-            if volume
+            let has_state = volume
                 .as_ref()
-                .is_some_and(|volume| volume.state().is_some())
-                && reported != outcome.report.as_ref()
-            {
-                self.send(&name, outcome.report).await;
+                .is_some_and(|volume| volume.state().is_some());
+            if has_state && is_news(outcome.report.as_ref(), reported, last_report.as_ref()) {
+                self.send(&name, outcome.report.clone()).await;
             }
+            last_report = outcome.report;
             drop(timeout(outcome.pause, changed.changed()).await);
+        }
+    }
+
+    /// Speaks for a primary whose step is blocked. Behind a full queue, a slow disk takes minutes to record an epoch, and the
+    /// leader would take that silence for a hang.
+    async fn report_progress(&self, name: &str, last_report: Option<&Report>) -> Infallible {
+        let mut progress = Progress::default();
+        loop {
+            tokio::time::sleep(BLOCKED_INTERVAL).await;
+            let volume = self.api.get().and_then(|api| api.volumes.get(None, name));
+            let reported = volume.as_deref().and_then(|volume| self.own_report(volume));
+            let (Some(reported), Some(slot)) = (reported, Slot::of(name)) else {
+                continue;
+            };
+
+            let mut report = last_report.unwrap_or(reported).clone();
+            let is_primary = report.device.is_some_and(|device| device.primary);
+            let is_advancing = progress.check(&slot);
+            report.flushing = Some(is_advancing || slot.is_stopping().unwrap_or(false));
+            if is_primary && report.flushing != reported.flushing {
+                self.send(name, Some(report)).await;
+            }
         }
     }
 
@@ -243,5 +286,24 @@ impl Agent {
             tracing::warn!(volume = name, %error, "cannot report the state of a replicated volume");
             tokio::time::sleep(RETRY).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_report_that_an_older_schema_prunes_is_sent_once() {
+        let [old, idle, busy] = [None, Some(false), Some(true)].map(|flushing| Report {
+            flushing,
+            ..Report::default()
+        });
+        assert!(is_news(Some(&idle), Some(&old), None));
+        assert!(!is_news(Some(&idle), Some(&old), Some(&idle)));
+        assert!(is_news(Some(&idle), Some(&busy), Some(&idle)));
+        assert!(is_news(Some(&idle), None, Some(&idle)));
+        assert!(is_news(Some(&busy), Some(&old), Some(&busy)));
+        assert!(is_news(None, Some(&idle), None));
     }
 }

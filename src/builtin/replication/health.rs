@@ -127,6 +127,68 @@ pub fn assess(
     }
 }
 
+/// Why a standby that could take over waits for the primary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Handover {
+    /// The primary makes progress.
+    Flushing,
+    /// It was flushing or about to, and its node has fallen silent, as in a shutdown.
+    Silent,
+    /// It reports no progress.
+    Blocked,
+}
+
+impl Handover {
+    /// `presences` are those of the primary and the standby.
+    pub fn of(state: &State, presences: [Presence; 2]) -> Option<Self> {
+        let primary = state.last_device(&state.assignment.primary)?;
+        if !state.awaits_primary() || primary.hung || presences[1] != Presence::Ready {
+            return None;
+        }
+        match (presences[0], state.flushing()) {
+            (Presence::Ready, Some(true)) => Some(Self::Flushing),
+            (Presence::Ready, _) => Some(Self::Blocked),
+            (_, Some(true)) => Some(Self::Silent),
+            _ => None,
+        }
+    }
+
+    /// `is_stuck` once the owner is offered the command that forces it.
+    pub fn message(self, state: &State, is_stuck: bool) -> String {
+        let [primary, standby] = state.assignment.nodes();
+        let error = state
+            .report(primary)
+            .and_then(|report| report.error.as_ref());
+        let cause = match (self, error) {
+            (Self::Flushing, _) => "is still writing the app's data to disk".to_owned(),
+            (Self::Silent, _) => {
+                "is not ready, and may still be writing the app's data to disk, as in a shutdown"
+                    .to_owned()
+            }
+            (Self::Blocked, _) if state.flushing().is_none() => {
+                "may still be writing the app's data to disk, but its version reports no progress"
+                    .to_owned()
+            }
+            (Self::Blocked, Some(error)) => {
+                format!(
+                    "cannot release the volume, which a backup or a shell may be using: {error}"
+                )
+            }
+            (Self::Blocked, None) => "has yet to release the volume".to_owned(),
+        };
+
+        if is_stuck {
+            format!(
+                "the switchover to node {standby} is stuck, and forcing it loses what is not yet written: node {primary} {cause}"
+            )
+        } else if state.assignment.mode == Mode::Releasing {
+            format!("it is switching over to node {standby}: node {primary} {cause}")
+        } else {
+            format!("node {primary} {cause}")
+        }
+    }
+}
+
 /// The nodes whose copies the owner could promote: the primary, the standby, and then those with former copies.
 fn whole_copies(state: &State, presences: [Presence; 2]) -> Vec<(&str, &Report)> {
     let assigned = state.assignment.nodes();

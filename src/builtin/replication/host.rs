@@ -4,7 +4,9 @@ pub(crate) mod device;
 pub(crate) mod files;
 mod filesystem;
 mod firewall;
+pub(crate) mod progress;
 pub(crate) mod setup;
+mod shutdown;
 mod status;
 
 use std::io::{self, Read as _};
@@ -15,6 +17,7 @@ use std::time::{Duration, Instant};
 
 pub(crate) use device::Slot;
 pub use device::port;
+pub use shutdown::{FlushFailure, StopReason, announce_stop, stop_all, stop_frozen};
 
 /// A tmpfs of our own, because the kernel runs a helper from it and `/run` may forbid that.
 const RUNTIME: &str = "/run/sampan-replicas";
@@ -27,6 +30,7 @@ pub const REPLICAS: &str = "replicas";
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -58,6 +62,16 @@ pub enum Error {
     SlotTaken(String),
     #[error("{} is damaged, or from a newer version", .0.display())]
     Record(PathBuf),
+    #[error(
+        "volume {volume} was stopped as in a power cut, because {cause}: what the app had not flushed itself may be lost"
+    )]
+    NotFlushed { volume: String, cause: FlushFailure },
+    #[error(
+        "volume {0} has lost its standby before all data was written; start Sampan again to keep that data, or repeat this command to give it up"
+    )]
+    FrozenInFlush(String),
+    #[error(transparent)]
+    Disk(#[from] sampan_util::disk::Error),
     #[error("cannot restrict the volume's port: {0}")]
     Firewall(#[from] sampan_netlink::Error),
     #[error(transparent)]
@@ -151,7 +165,9 @@ fn run_within(timeout: Duration, command: &mut Command) -> Result<(), Error> {
             .try_wait()
             .map_err(|error| failed(None, error.to_string()))?
         {
-            None => std::thread::sleep(POLL_INTERVAL),
+            None => {
+                std::thread::sleep((started.elapsed() / 10).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL))
+            }
             Some(status) if status.success() => return Ok(()),
             Some(status) => {
                 let mut output = String::new();
@@ -172,33 +188,6 @@ fn run_within(timeout: Duration, command: &mut Command) -> Result<(), Error> {
     drop(child.kill());
     drop(std::thread::Builder::new().spawn(move || child.wait()));
     Err(failed(None, format!("no result within {timeout:?}")))
-}
-
-/// Fails the writes of frozen volumes, whose users could not exit otherwise. It comes before the containers are stopped.
-pub fn stop_frozen(agent_dir: &Path) {
-    for slot in Slot::all().into_iter().filter(|_| is_in_use_by(agent_dir)) {
-        if slot
-            .observe()
-            .is_ok_and(|device| device.is_some_and(|one| one.frozen))
-            && let Err(error) = slot.stop()
-        {
-            tracing::warn!(%error, "cannot stop a frozen replicated volume");
-        }
-    }
-}
-
-/// Unmounts and stops all volumes once their containers have ended, for a shutdown or an uninstall. The copies stay.
-pub fn stop_all(agent_dir: &Path) -> Result<(), Error> {
-    if !is_in_use_by(agent_dir) {
-        return Ok(());
-    }
-    let stopped = Vec::from_iter(Slot::all().iter().map(|slot| {
-        slot.release()
-            .and_then(|()| slot.down(slot.observe()?.unwrap_or_default()))
-            .or_else(|_| slot.stop())
-    }));
-    stopped.into_iter().collect::<Result<(), _>>()?;
-    setup::undo()
 }
 
 pub fn is_in_use_by(agent_dir: &Path) -> bool {

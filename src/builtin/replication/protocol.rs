@@ -32,7 +32,7 @@ pub enum Mode {
     Creating,
     /// The copies connect. The kernel freezes writes when it loses a standby that is up to date.
     Paired,
-    /// The primary unmounts and steps down, for a switchover.
+    /// The primary flushes, unmounts and steps down, for a switchover.
     Releasing,
     /// The primary disconnects, so that what it then reports of its copy stays true.
     IsolatingPrimary,
@@ -178,6 +178,24 @@ impl State {
             .is_some_and(|one| one.assignment.is_none() && one.error.is_none())
     }
 
+    /// The primary's last word on [`Report::flushing`].
+    pub fn flushing(&self) -> Option<bool> {
+        self.report_of(&self.assignment.primary)?.flushing
+    }
+
+    /// Whether the standby could take over, and waits only because the primary may have writes in its page cache.
+    pub fn awaits_primary(&self) -> bool {
+        let is_standby_ready = self
+            .device(&self.assignment.standby)
+            .is_some_and(|device| device.is_proven() && device.peer_primary);
+        let is_waiting = match self.assignment.mode {
+            Mode::Releasing => true,
+            Mode::Paired => self.flushing() == Some(true),
+            _ => false,
+        };
+        is_waiting && is_standby_ready && self.in_sync && !self.recovering
+    }
+
     /// Whether Pods can use the volume on the primary.
     pub fn is_mounted(&self) -> bool {
         self.assignment.mode != Mode::Releasing
@@ -200,6 +218,9 @@ pub struct Report {
     pub trust_epoch: u64,
     pub endpoint: Option<Endpoint>,
     pub mounted: bool,
+    /// The primary is writing out its page cache and makes progress, or its node is stopping and does that next. `None` from a
+    /// release before 0.5.0, which cannot tell.
+    pub flushing: Option<bool>,
     pub file_bytes: u64,
     /// 0 until this node has formatted or resized the file system.
     pub filesystem_bytes: u64,

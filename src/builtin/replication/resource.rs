@@ -21,7 +21,7 @@ pub const NAME_PREFIX: &str = "rv-";
 /// Annotates the CRD with [`SCHEMA_REVISION`]. 0.3.0's has none.
 const SCHEMA_ANNOTATION: &str = "storage.sampan.io/schema-revision";
 /// Raised with each new field, which an earlier schema would prune.
-const SCHEMA_REVISION: u32 = 2;
+const SCHEMA_REVISION: u32 = 3;
 pub const MAX_VOLUMES: u16 = 100;
 pub const MIN_BYTES: u64 = 32 << 20;
 /// DRBD's metadata has a fixed size, which covers this much.
@@ -74,6 +74,8 @@ pub struct Status {
     pub message: String,
     /// The command that helps, if the volume needs its owner.
     pub remedy: Option<String>,
+    /// A switchover makes no progress, and the remedy forces it.
+    pub stuck: bool,
     /// `None` until two nodes are found.
     pub replication: Option<State>,
     /// Determines the port and the device.
@@ -246,7 +248,7 @@ fn schema() -> Value {
     let report = object(json!({
         "timeline": number, "assignment": assignment, "device": device, "endpoint": whole(json!({"address": text, "publicKey": text})),
         "mounted": flag, "fileBytes": bytes, "filesystemBytes": bytes, "comparedAt": number, "diskPressure": flag,
-        "trust": trust, "trustEpoch": number,
+        "trust": trust, "trustEpoch": number, "flushing": flag,
         "error": {"type": "string", "maxLength": 1024},
     }));
     let replication = object(json!({
@@ -264,7 +266,7 @@ fn schema() -> Value {
             "phase": one_of("Pending Bound Trashed Deleting"), "health": one_of("Creating Healthy Degraded Unavailable"),
             "message": text, "remedy": text, "replication": replication, "slot": between(0, (MAX_VOLUMES - 1).into()), "bytes": bytes,
             "directory": text, "movedAt": time, "degradedAt": time, "trashedAt": time, "replaced": flag, "skipsTrash": flag,
-            "kept": flag, "differed": flag, "claimTemplate": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
+            "kept": flag, "differed": flag, "stuck": flag, "claimTemplate": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
         })),
     }))
 }

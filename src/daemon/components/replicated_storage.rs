@@ -72,6 +72,7 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
                 storage_path: given.local_storage_path.clone(),
                 default_storage_path: given.storage_dir(),
                 space: Box::new(Reserve::of(given)),
+                shutdown_flush_timeout: given.shutdown_flush_timeout,
                 journal: host.journal.clone(),
                 may_install: sampan_ops::uninstall::installed_data_dir().as_ref()
                     == Some(&given.data_dir),

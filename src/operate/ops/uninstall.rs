@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use sampan_installer::Manifest;
 pub use sampan_installer::manifest::{DEFAULT_DATA_DIR, MANIFEST as INSTALLED};
+use sampan_replication::host::StopReason;
 
 /// The data directory of the installed service, if there is one.
 pub fn installed_data_dir() -> Option<PathBuf> {
@@ -46,7 +47,8 @@ pub fn end_containers(data_dir: &Path) {
     }
 
     // While the network is still up, so that the peers get the last writes.
-    if let Err(error) = sampan_replication::host::stop_all(&agent_dir) {
+    let say = &mut |line| tracing::info!("{line}");
+    if let Err(error) = sampan_replication::host::stop_all(&agent_dir, StopReason::Shutdown, say) {
         tracing::warn!(%error, "cannot stop the replicated volumes before shutdown");
     }
 }
@@ -116,6 +118,7 @@ pub fn run(
     if request.purge && found.data {
         confirm(&plan::destroyed(&found))?;
     }
+    sampan_replication::host::announce_stop(&data_dir.join("agent"));
     let stopped = act::execute(&found, &plan::stop(&found), 0, say)?;
     // sampan may have changed the host until it exited. Take the lock, and inspect the host again.
     let lock = match found.data {

@@ -5,6 +5,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from database import Database, create_claim
+from flush import a_drain_waits_for_a_slow_disk, a_stuck_switchover_is_forced
 from machines import IMAGE, Cluster, get, say, shell, wait
 
 
@@ -231,6 +232,8 @@ STEPS = [
     the_size_is_enforced_and_grows,
     an_image_that_the_standby_cannot_get_is_reported,
     a_drain_switches_over,
+    a_drain_waits_for_a_slow_disk,
+    a_stuck_switchover_is_forced,
     it_moves_to_a_third_node,
     a_copy_that_stays_away_is_rebuilt,
     a_comparison_finds_a_changed_block,

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from database import Database
 from faults import await_failover
+from flush import a_drain_waits_for_a_slow_disk, a_shutdown_waits_for_a_slow_disk, a_stuck_switchover_is_forced
 from machines import HERE, IMAGE, REPOSITORY, Cluster, Guest, cached_image, say, shell, wait
 
 # The nodes install these themselves, from a repository on their own disk.
@@ -87,14 +88,32 @@ def shutdown_without_quorum(database: Database, primary: Guest, standby: Guest) 
     database.await_commits()
 
 
-def run(cluster: Cluster) -> None:
+def slow_drain(database: Database, *_: Guest) -> None:
+    a_drain_waits_for_a_slow_disk(database)
+
+
+def stuck_drain(database: Database, *_: Guest) -> None:
+    a_stuck_switchover_is_forced(database)
+
+
+def slow_shutdown(database: Database, *_: Guest) -> None:
+    a_shutdown_waits_for_a_slow_disk(database)
+
+
+STEPS = [shutdown_of_primary, shutdown_without_quorum, reboot_of_both, shutdown_of_standby, slow_drain, slow_shutdown, stuck_drain, upgrade]
+
+
+def run(cluster: Cluster, names: list[str]) -> None:
+    """Runs the named steps, or all, and then the uninstall."""
+    known = {step.__name__: step for step in STEPS}
+    steps = [known[name] for name in names] or STEPS
     say("the first volume installs the tools")
     for guest in cluster.guests.values():
         guest.run("! command -v drbdsetup")
     database = Database(cluster, "db")
     database.await_health()
 
-    for step in (shutdown_of_primary, shutdown_without_quorum, reboot_of_both, shutdown_of_standby, upgrade):
+    for step in steps:
         primary, standby = database.pair()
         say(f"{step.__name__} ({primary.name}, {standby.name})")
         step(database, primary, standby)

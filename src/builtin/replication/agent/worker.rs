@@ -16,6 +16,7 @@ use super::Agent;
 use super::maintenance::{self, Maintenance};
 use crate::host::device::Connection;
 use crate::host::files::{self, StoredRecord};
+use crate::host::progress::{HUNG_TIMEOUT, Progress};
 use crate::host::{Error, REPLICAS, Slot};
 use crate::protocol::replica::{self, Action, Observed};
 use crate::protocol::{Device, Endpoint, Link, Report};
@@ -26,8 +27,6 @@ const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Longer than DRBD takes to notice a broken link.
 const SETTLE_TIME: Duration = Duration::from_secs(6);
-/// A disk that completes no request for this long has hung. Linux resets a SATA or USB disk after half of it.
-const HUNG_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_INTERVAL: Duration = Duration::from_secs(10);
 const FIREWALL_INTERVAL: Duration = Duration::from_secs(30);
 /// Events expire after an hour.
@@ -86,6 +85,7 @@ struct Job {
     /// The size of the file system afterwards, if the job sets that.
     bytes: Option<u64>,
     thread: JoinHandle<Result<(), Error>>,
+    progress: Progress,
 }
 
 pub(super) struct Worker {
@@ -103,6 +103,9 @@ pub(super) struct Worker {
     rests: Vec<Instant>,
     /// The disk's count of completed requests, and since when others have been waiting at that count.
     last_progress: Option<(u64, Instant)>,
+    /// This worker has prepared the present device for a shutdown.
+    is_prepared: bool,
+    is_flushing: bool,
 }
 
 impl Drop for Worker {
@@ -129,6 +132,8 @@ impl Worker {
             timers: Timers::default(),
             rests: Vec::new(),
             last_progress: None,
+            is_prepared: false,
+            is_flushing: false,
         }
     }
 
@@ -158,9 +163,11 @@ impl Worker {
             pause = BUSY_POLL_INTERVAL;
         }
 
+        let followed = self.follow_flush(volume);
         let error = observed
             .and(loaded)
             .and(tracked)
+            .and(followed)
             .err()
             .map(|error| error.to_string());
         let error = error.or_else(|| Some(self.failure.as_ref()?.message.clone()));
@@ -277,7 +284,9 @@ impl Worker {
                 address: settings.address,
                 public_key: one.public_key.clone(),
             }),
-            mounted: self.slot.as_ref().is_some_and(Slot::is_mounted),
+            // A release goes on although the switchover was called off, so no Pod may start meanwhile.
+            mounted: self.slot.as_ref().is_some_and(Slot::is_mounted) && !self.is_releasing(),
+            flushing: Some(self.is_flushing),
             file_bytes: self.slot.as_ref().map_or(0, Slot::image_bytes),
             filesystem_bytes: stored.map_or(0, |one| one.filesystem_bytes),
             compared_at: stored.map_or(0, |one| one.compared_at),
@@ -387,6 +396,7 @@ impl Worker {
             step,
             bytes,
             thread,
+            ..
         }) = self.job.take_if(|job| job.thread.is_finished())
         else {
             return;
@@ -400,11 +410,43 @@ impl Worker {
         self.finish(step, result);
     }
 
+    fn is_releasing(&self) -> bool {
+        self.job
+            .as_ref()
+            .is_some_and(|job| job.step == Step::Protocol(Action::Release))
+    }
+
+    /// Finds out whether the standby has to wait for this node's page cache.
+    fn follow_flush(&mut self, volume: Option<&ReplicatedVolume>) -> Result<(), Error> {
+        let is_primary = self.device.is_some_and(|device| device.primary);
+        let Some(slot) = self.slot.clone().filter(|_| is_primary) else {
+            self.is_flushing = false;
+            return Ok(());
+        };
+
+        // A release that has failed once is blocked by a process, whose requests are no progress.
+        let is_first_release = self.is_releasing() && self.failure.is_none();
+        let job = self.job.as_mut().filter(|_| is_first_release);
+        let is_advancing = job.is_some_and(|job| job.progress.check(&slot));
+        let is_stopping = slot.is_stopping()?;
+        self.is_flushing = is_advancing || is_stopping;
+
+        let reported = volume.and_then(|volume| self.agent.own_report(volume));
+        if is_stopping && reported.is_some_and(|report| report.flushing == Some(true)) {
+            slot.confirm_announcement()?;
+        }
+        Ok(())
+    }
+
     /// What depends on the passing of time.
     fn track(&mut self) -> Result<(), Error> {
         let (Some(slot), Some(device)) = (self.slot.clone(), self.device) else {
             return Ok(());
         };
+        if !self.is_prepared {
+            slot.prepare_for_shutdown(self.agent.settings.shutdown_flush_timeout)?;
+            self.is_prepared = true;
+        }
         if !slot.is_linked() && self.stored.is_some() {
             self.prepare_host()?;
             slot.link(&self.directory)?;

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use sampan_installer::programs::command;
+use sampan_util::disk;
 
 use super::files::{self, IMAGE, METADATA};
 use super::{
@@ -77,7 +78,7 @@ impl Slot {
         Path::new(RUNTIME).join(self.number.to_string()).join(name)
     }
 
-    fn remove(&self, name: &str) -> Result<(), Error> {
+    pub(super) fn remove(&self, name: &str) -> Result<(), Error> {
         at(self.file(name), |path| {
             unless_missing(fs::remove_file(path))
         })
@@ -153,11 +154,16 @@ impl Slot {
 
     /// The requests that the image and the metadata have completed, if some are waiting.
     pub(crate) fn progress_while_busy(&self) -> Option<u64> {
-        let [image, metadata] = self.loop_devices().map(|device| {
-            let text = fs::read_to_string(format!("/sys/block/{device}/stat"));
-            status::parse_requests(&text.unwrap_or_default())
-        });
+        let [image, metadata] = self.loop_devices().map(|device| requests_of(&device));
+        let (image, metadata) = (image.ok()?, metadata.ok()?);
         (image.in_flight + metadata.in_flight > 0).then_some(image.completed + metadata.completed)
+    }
+
+    /// Counts those of the image and of DRBD, which also waits for the standby: either may be the slow one.
+    pub(super) fn completed_requests(&self) -> Result<u64, Error> {
+        let image = requests_of(&self.loop_devices()[0])?;
+        let device = requests_of(&format!("drbd{}", self.number))?;
+        Ok(image.completed + device.completed)
     }
 
     pub(crate) fn attach(&self, directory: &Path) -> Result<(), Error> {
@@ -309,6 +315,18 @@ impl Slot {
     /// Removes the device, even if it is in use.
     pub(crate) fn stop(&self) -> Result<(), Error> {
         let device = self.observe()?.unwrap_or_default();
+        self.fail_writes(device)?;
+        self.down(device)
+    }
+
+    /// Like [`Self::stop`], without waiting for the disk. The copy is compared when it is next attached.
+    pub(super) fn abandon(&self) -> Result<(), Error> {
+        self.fail_writes(self.observe()?.unwrap_or_default())?;
+        self.down(Device::default())
+    }
+
+    /// Ends all use of a primary.
+    fn fail_writes(&self, device: Device) -> Result<(), Error> {
         if device.primary {
             self.kill_users();
             if device.link != Link::StandAlone {
@@ -321,9 +339,9 @@ impl Slot {
             // kubelet has just restarted.
             self.kill_users();
             self.resume()?;
-            self.unmount_everywhere()?;
+            self.unmount_everywhere(COMMAND_TIMEOUT)?;
         }
-        self.down(device)
+        Ok(())
     }
 
     /// `before` is the device before it was stopped. A copy whose disk had failed is not clean.
@@ -339,6 +357,12 @@ impl Slot {
         firewall::remove(port(self.number))?;
         at(self.file(""), |path| fs::remove_dir_all(path))
     }
+}
+
+/// A device that does not exist has none.
+fn requests_of(device: &str) -> Result<status::Requests, Error> {
+    let text = disk::read_text(format!("/sys/block/{device}/stat").as_ref())?;
+    Ok(status::parse_requests(&text.unwrap_or_default()))
 }
 
 fn bytes_of(device: &str) -> u64 {

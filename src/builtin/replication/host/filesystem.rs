@@ -10,13 +10,13 @@ use sampan_installer::programs::command;
 use sampan_util::mountinfo::{self, MountInfo};
 
 use super::setup::MOUNT_POINTS;
-use super::{
-    COMMAND_TIMEOUT, DATA, Error, Slot, VOLUMES, at, make_directory, run_within, unless_missing,
-};
+use super::{DATA, Error, Slot, VOLUMES, at, make_directory, run_within, unless_missing};
 
 const DRBD_MAJOR: u32 = 147;
 /// A check or a resize of a large file system takes long, and should not be interrupted.
 const TIMEOUT: Duration = Duration::from_hours(6);
+/// A flush ends when it is done. Its caller follows the progress.
+const FLUSH_TIMEOUT: Duration = Duration::MAX;
 /// The image starts as zeros, so neither inode tables nor the journal need to be cleared.
 const FORMAT: &str = "mke2fs -q -F -t ext4 -T default -b 4096 -I 256 -m 0 -E nodiscard,lazy_itable_init=1,lazy_journal_init=1";
 /// The same on every distribution, so that the standby's tools can check what the primary's have made.
@@ -92,17 +92,24 @@ impl Slot {
         run_within(TIMEOUT, command("resize2fs").arg(self.device_path()))
     }
 
-    /// Unmounts and demotes. The kernel refuses the demotion while a container still uses the volume.
+    /// Flushes, unmounts and demotes, however long that takes. The kernel refuses the demotion while a process still uses the
+    /// volume, and so proves that all data is written.
     pub(crate) fn release(&self) -> Result<(), Error> {
-        self.unmount_everywhere()?;
+        // An unmount flushes only if it ends the last use, and a backup or a shell may outlast it.
+        if let Some(mount) = self.mounts_of("self".as_ref()).into_iter().next()
+            && let Err(error) = run_within(FLUSH_TIMEOUT, command("sync -f").arg(mount.mount_point))
+        {
+            tracing::warn!(volume = self.volume, %error, "cannot flush a replicated volume");
+        }
+        self.unmount_everywhere(FLUSH_TIMEOUT)?;
         self.setup("secondary")
     }
 
     /// That includes the kubelet's mounts for `subPath`.
-    pub(super) fn unmount_everywhere(&self) -> Result<(), Error> {
+    pub(super) fn unmount_everywhere(&self, timeout: Duration) -> Result<(), Error> {
         // One unmount can take others with it, through propagation.
         while let Some(mount) = self.mounts_of("self".as_ref()).pop() {
-            run_within(COMMAND_TIMEOUT, command("umount -l").arg(mount.mount_point))?;
+            run_within(timeout, command("umount -l").arg(mount.mount_point))?;
         }
         // This also detaches the copies in other mount namespaces, as of a monitoring Pod that mounts the host's root.
         at(Path::new(MOUNT_POINTS).join(&self.volume), |path| {

@@ -9,8 +9,8 @@ const NOW: Duration = Duration::ZERO;
 const GRACE: Duration = Duration::from_secs(8);
 /// A node that does not respond to a request for this long is passed over.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A primary that cannot release the volume, as during a backup, loses it. The kernel has written its dirty pages by then.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A primary that neither records an epoch nor reports progress for this long has a disk that hangs.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Exceeds the epochs that a lost datastore may have issued, but no disk has recorded.
 const EPOCH_GAP: u64 = 1000;
 const MAX_SUPERSEDED: usize = 16;
@@ -210,16 +210,23 @@ fn isolate(state: &State, observed: &Observed) -> Proposal {
     }
 
     let standby = standby?;
+    // A takeover would drop the primary's page cache. Its death or its own timeout ends the link, and so this wait.
+    if state.flushing() == Some(true) && standby.peer_primary && !has_lost_disk {
+        return None;
+    }
+
     // The kernel may not notice the failed disk of an idle volume, but its node can record no new epoch.
     let is_behind = state.device(&state.assignment.primary).is_none();
     let has_error = state
         .report(&state.assignment.primary.node)
         .is_some_and(|report| report.error.is_some());
+    // Before 0.5.0, a node whose disk is busy is as silent as one whose disk hangs.
+    let may_be_busy = state.assignment.mode == Mode::Releasing && state.flushing().is_none();
     let delay = match observed.primary {
         Presence::Gone => NOW,
         _ if has_lost_disk || !standby.is_connected() => GRACE,
         Presence::Ready if is_behind && has_error => GRACE,
-        Presence::Ready if is_behind => RELEASE_TIMEOUT,
+        Presence::Ready if is_behind && !may_be_busy => RECORD_TIMEOUT,
         // Only Sampan is down there, so the app keeps its volume until it is evicted.
         Presence::NotReady if observed.wanted == Some(Move::SwitchOver) => RESPONSE_TIMEOUT,
         _ => return None,
@@ -256,15 +263,20 @@ fn advance(state: &State, observed: &Observed) -> Proposal {
         .device(&state.assignment.standby)
         .filter(Device::is_proven);
     let Some((primary, _)) = primary.zip(standby) else {
-        return is_releasing.then_some((Decision::Enter(Mode::Paired), RESPONSE_TIMEOUT));
+        // A new epoch would only be one more write for a busy disk.
+        let may_be_flushing = state.flushing() != Some(false)
+            && state
+                .last_device(&state.assignment.primary)
+                .is_some_and(|device| device.primary);
+        return (is_releasing && !may_be_flushing)
+            .then_some((Decision::Enter(Mode::Paired), RESPONSE_TIMEOUT));
     };
     match (state.in_sync, is_releasing) {
         (false, _) if can_confirm(state) => Some((Decision::ConfirmSync, NOW)),
         (false, _) => is_releasing.then_some((Decision::Enter(Mode::Paired), NOW)),
         (true, false) => may_switch.then_some((Decision::Enter(Mode::Releasing), NOW)),
-        (true, true) if primary.primary => {
-            Some((Decision::Enter(Mode::IsolatingStandby), RELEASE_TIMEOUT))
-        }
+        // Only the demotion proves that all data is written. No timeout replaces it, but the owner can.
+        (true, true) if primary.primary => None,
         (true, true) => Some((Decision::Swap(Mode::Paired), NOW)),
     }
 }
@@ -382,6 +394,12 @@ impl State {
         self.rejected = None;
         self.superseded.clear();
         Some(())
+    }
+
+    /// The owner's choice not to wait for the primary's page cache. `None` unless the standby on this node waits for that.
+    pub fn force_switchover(&mut self, node: &str) -> Option<()> {
+        (self.awaits_primary() && self.assignment.standby.node == node)
+            .then(|| self.enter(Mode::IsolatingStandby, 1))
     }
 
     /// Whether the kernels have refused each other, because each copy has writes of its own.

@@ -61,7 +61,7 @@ pub enum Action {
     Resume,
     Format,
     Mount,
-    /// Unmounts and demotes. Fails while the volume is in use.
+    /// Flushes, unmounts and demotes. Fails while the volume is in use.
     Release,
 }
 

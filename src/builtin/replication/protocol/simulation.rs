@@ -1,10 +1,13 @@
-//! A seeded simulation of power cuts, partitions, delayed messages, lost disks and restores. It has to pass with the protocol as it
+//! A seeded simulation of power cuts, partitions, delayed messages, slow and lost disks, and restores. It has to pass with the protocol as it
 //! is, and to fail without each of its rules.
 
 #![allow(clippy::unwrap_used)]
 
 mod cluster;
 mod kernel;
+
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 
 use super::arbiter::{Move, has_quorum_without};
 use super::replica::{Action, Record};
@@ -36,6 +39,10 @@ enum Removed {
     Agreement,
     /// An interrupted resync is done again in full, and a copy that lost power is compared. 0.3.0 lacked this.
     DistrustAfterPowerCut,
+    /// A switchover waits for the primary's demotion. 0.4.0 forced it after a minute.
+    NoReleaseTimeout,
+    /// A primary that is flushing keeps the volume, although it records nothing or its node has stopped. 0.4.0 lacked this.
+    FlushReports,
 }
 
 type Scenario = fn(u64, Option<Removed>) -> Result<(), String>;
@@ -106,6 +113,37 @@ fn fails_over(cluster: &mut Cluster) -> Result<(), String> {
     cluster.settle();
     let is_writable = cluster.kernels.write(standby);
     verdict(cluster, is_writable, "the standby did not take over")
+}
+
+/// A drain, a shutdown or both find dirty pages in front of a slow disk, and the standby gets every one of them.
+fn planned_move(seed: u64, removed: Option<Removed>) -> Result<(), String> {
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut cluster = Cluster::new(seed, removed, ["a", "b"]);
+    let shuts_down = random.random_bool(0.5);
+    cluster.faults[0].is_outdated = !shuts_down && random.random_bool(0.3);
+    cluster.settle();
+
+    let pages = random.random_range(1..60);
+    cluster.kernels.hosts[0].dirty_pages = pages;
+    for faults in &mut cluster.faults[..2] {
+        faults.records_below = random
+            .random_bool(0.5)
+            .then(|| random.random_range(0..pages));
+    }
+    // The Pod is evicted by a drain, or else because its node is silent.
+    cluster.wanted = Some(Move::SwitchOver);
+    if shuts_down {
+        for _ in 0..random.random_range(0..6) {
+            cluster.round(false);
+        }
+        cluster.begin_shutdown(0);
+    }
+    cluster.settle();
+
+    let is_writable = cluster.kernels.write(1);
+    verdict(&cluster, is_writable, "the standby did not take over")?;
+    let is_whole = cluster.kernels.dropped_pages + cluster.kernels.hosts[0].dirty_pages == 0;
+    verdict(&cluster, is_whole, "a planned move dropped dirty pages")
 }
 
 /// A volume of 0.3.0, whose standby may be blank or have holes, heals and then fails over.
@@ -203,6 +241,7 @@ fn single_death(seed: u64, removed: Option<Removed>) -> Result<(), String> {
 fn no_acknowledged_write_is_lost_and_volumes_heal() {
     for (scenario, seeds) in [
         (safety_and_healing as Scenario, seeds()),
+        (planned_move, 300),
         (reunion, 30),
         (single_death, 10),
         (upgrade, 60),
@@ -230,6 +269,43 @@ fn a_ready_node_that_records_nothing_does_not_block_a_switchover() {
             "{:#?}",
             cluster.trace
         );
+    }
+}
+
+#[test]
+fn a_switchover_that_is_stuck_waits_until_the_owner_forces_it() {
+    let mut cluster = Cluster::new(0, None, ["a", "b"]);
+    assert_eq!(cluster.state.force_switchover("b"), None);
+    cluster.faults[0].cannot_release = true;
+    cluster.wanted = Some(Move::SwitchOver);
+    cluster.settle();
+    assert_eq!(cluster.state.assignment.mode, Mode::Releasing);
+    assert_eq!(cluster.state.force_switchover("a"), None);
+
+    cluster.state.force_switchover("b").unwrap();
+    cluster.settle();
+    assert!(cluster.kernels.write(1) && cluster.state.in_sync);
+    assert!(!cluster.trace.contains(&"a: MoveAside".to_owned()));
+    assert_eq!(cluster.kernels.violation, None);
+}
+
+#[test]
+fn a_primary_that_dies_or_hangs_while_it_flushes_is_replaced() {
+    for dies in [true, false] {
+        let mut cluster = Cluster::new(0, None, ["a", "b"]);
+        cluster.kernels.hosts[0].dirty_pages = 1000;
+        cluster.wanted = Some(Move::SwitchOver);
+        cluster.settle();
+        assert_eq!(cluster.state.flushing(), Some(true));
+
+        if dies {
+            cluster.kernels.crash(0);
+            cluster.faults[0].is_off = true;
+        } else {
+            cluster.kernels.hosts[0].device.as_mut().unwrap().hung = true;
+        }
+        cluster.settle();
+        assert!(cluster.kernels.write(1), "{:#?}", cluster.trace);
     }
 }
 
@@ -369,11 +445,14 @@ fn the_removal_of_each_rule_is_caught() {
         ThirdVote,
         Agreement,
         DistrustAfterPowerCut,
+        NoReleaseTimeout,
+        FlushReports,
     ];
     let is_missed = |removed: &Removed| {
         let scenario: Scenario = match removed {
             ClaimsMoveTogether => reunion,
             ThirdVote => single_death,
+            NoReleaseTimeout | FlushReports => planned_move,
             _ => safety,
         };
         let caught = (0..seeds()).find(|seed| scenario(*seed, Some(*removed)).is_err());

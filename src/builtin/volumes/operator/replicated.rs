@@ -68,17 +68,19 @@ impl Operator {
         for name in names {
             self.wait_for(name, is_there).await?;
             let volume = self.mounted(name).await?;
+            // A failover or a forced switchover leaves the standby behind.
+            let source = if volume.state().is_some_and(|state| state.in_sync) {
+                "all of its data"
+            } else {
+                "all that had been flushed"
+            };
             crate::annotate(
                 &self.client,
                 &volume.spec.persistent_volume,
                 json!({local_storage::NODE_ANNOTATION: to}),
             )
             .await?;
-            all.push(placed(
-                &volume.spec.claim,
-                &volume,
-                "all of its data".to_owned(),
-            ));
+            all.push(placed(&volume.spec.claim, &volume, source.to_owned()));
         }
         self.start_pods(hold).await?;
         Ok(all)
@@ -203,8 +205,14 @@ impl Operator {
             if is_done(&volume)? {
                 return Ok(volume);
             }
-            if volume.status.message != message {
-                (message, since) = (volume.status.message, Instant::now());
+            let status = volume.status;
+            let latest = match status.remedy.filter(|_| status.stuck) {
+                Some(command) => format!("{}; `{command}` forces it", status.message),
+                None => status.message,
+            };
+            if latest != message {
+                message = latest;
+                since = Instant::now();
             }
             match !message.is_empty() && since.elapsed() > MESSAGE_DELAY {
                 true => self.phase(&format!("waiting for the replicated volume: {message}")),

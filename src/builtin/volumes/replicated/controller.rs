@@ -14,10 +14,10 @@ use sampan_addons::warnings::Warnings;
 use sampan_client::{
     Client, DeleteOptions, Error, ListParams, ObjectKey, Reconcile, Reconciler, Recorder,
 };
-use sampan_replication::health::{self, Health};
+use sampan_replication::health::{self, Handover, Health};
 use sampan_replication::host::port;
 use sampan_replication::protocol::Mode;
-use sampan_replication::protocol::arbiter::{self, Decision, has_quorum_without};
+use sampan_replication::protocol::arbiter::{self, Decision, Move, has_quorum_without};
 use sampan_replication::resource::{CRD_NAME, Phase, ReplicatedVolume, Spec};
 use sampan_store::Store;
 use sampan_util::Shutdown;
@@ -31,6 +31,8 @@ use crate::{claim_name, claims_of};
 
 /// For a fault that is unlikely to pass by itself.
 const GRACE: Duration = Duration::from_secs(5);
+/// A switchover without progress for this long needs its owner.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
 /// How long a node that could not hold a volume is not tried again.
 const FAILURE_TTL: Duration = Duration::from_mins(30);
 
@@ -101,6 +103,12 @@ struct Controller {
 
 fn is_waiting(claim: &PersistentVolumeClaim) -> bool {
     awaited_provisioner(claim) == Some(PROVISIONER)
+}
+
+/// `claim` is `NAMESPACE/NAME`.
+fn promote_command(claim: &str, node: &str) -> String {
+    let (namespace, name) = claim.split_once('/').unwrap_or_default();
+    format!("sampan volume promote {name} -n {namespace} --node {node}")
 }
 
 impl Reconcile for Controller {
@@ -380,10 +388,9 @@ impl Controller {
                 port(status.slot),
                 status.differed,
             );
-            let (namespace, claim) = volume.spec.claim.split_once('/').unwrap_or_default();
             status.remedy = assessment
                 .promotable
-                .map(|node| format!("sampan volume promote {claim} -n {namespace} --node {node}"));
+                .map(|node| promote_command(&volume.spec.claim, &node));
             (status.health, status.message) = match assessment.health {
                 Health::Healthy
                     if !nodes
@@ -395,6 +402,7 @@ impl Controller {
                 health => (health, assessment.message),
             };
         }
+        self.explain_handover(cluster, volume);
         advice::flag_drained_copy(cluster, volume);
 
         let Some(claim) = cluster.claim(volume) else {
@@ -434,6 +442,35 @@ impl Controller {
         }
     }
 
+    /// Says what the standby of an unavailable volume waits for, and offers the way out if that makes no progress.
+    fn explain_handover(&mut self, cluster: &Cluster, volume: &mut ReplicatedVolume) {
+        volume.status.stuck = false;
+        let is_unavailable = volume.status.health == Health::Unavailable;
+        let Some(state) = volume.state().filter(|_| is_unavailable) else {
+            return;
+        };
+        let presences = state.assignment.nodes().map(|node| cluster.presence(node));
+        let Some(handover) = Handover::of(state, presences) else {
+            return;
+        };
+
+        let is_in_doubt = match handover {
+            Handover::Flushing => false,
+            Handover::Blocked => true,
+            // A shutdown is not hurried before a Pod waits for the other node.
+            Handover::Silent => {
+                self.placement(cluster, volume).next_move() == Some(Move::SwitchOver)
+            }
+        };
+        let is_stuck = is_in_doubt && self.timers.has_lasted(volume, "handover", STUCK_AFTER);
+        let message = handover.message(state, is_stuck);
+        let command = promote_command(&volume.spec.claim, &state.assignment.standby.node);
+
+        volume.status.message = message;
+        volume.status.remedy = is_stuck.then_some(command);
+        volume.status.stuck = is_stuck;
+    }
+
     fn announce(
         &self,
         cluster: &Cluster,
@@ -467,7 +504,12 @@ impl Controller {
             Decision::Swap(Mode::Alone) => recorder.warning(
                 claim,
                 "VolumeFailedOver",
-                format!("node {node} has taken over, with all acknowledged writes"),
+                format!("node {node} has taken over, with all writes that had been flushed to disk; any that were only in the other node's memory are lost"),
+            ),
+            Decision::Enter(Mode::Releasing) => recorder.normal(
+                claim,
+                "VolumeReleasing",
+                format!("the volume moves once node {node} has written all of its data to disk"),
             ),
             Decision::Swap(_) => recorder.normal(
                 claim,

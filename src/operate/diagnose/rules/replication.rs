@@ -44,8 +44,14 @@ fn with_health(reader: &Reader<'_>, claim: &Value, health: &str) -> Outcome {
         .unwrap_or("kubectl get replicatedvolumes");
     let [primary, standby] = ["primary", "standby"]
         .map(|role| volume.at("status.replication.assignment")[role].text("node"));
+    // A problem of its own, so that an owner who has heard of the wait also gets the command that ends it.
+    let kind = if volume.at("status.stuck") == true {
+        "switchover"
+    } else {
+        "replication"
+    };
     let finding = Finding::new(Layer::Storage, cause, next).keyed(format!(
-        "replication/{}/{}",
+        "{kind}/{}/{}",
         claim.namespace(),
         claim.name()
     ));

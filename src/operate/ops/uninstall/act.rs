@@ -58,7 +58,7 @@ pub(super) fn execute(
             say(format!("left for the next run: {what}"));
             continue;
         }
-        match act(found, step) {
+        match act(found, step, say) {
             Result::Done => say(what),
             Result::Left(why) => say(format!("left: {what}: {why}")),
             Result::Failed(why) => {
@@ -126,7 +126,7 @@ fn text(found: &Footprint, step: &Step) -> String {
     }
 }
 
-fn act(found: &Footprint, step: &Step) -> Result {
+fn act(found: &Footprint, step: &Step, say: &mut dyn FnMut(String)) -> Result {
     match step {
         Step::StopService(manager) => stop_service(*manager),
         Step::StopSampan(pid) => stop_sampan(*pid),
@@ -136,8 +136,11 @@ fn act(found: &Footprint, step: &Step) -> Result {
             Result::Done
         }
         Step::StopReplicatedVolumes => {
-            of(replication::stop_all(&found.data_dir.join("agent"))
-                .map_err(|error| error.to_string()))
+            let reason = replication::StopReason::Uninstall;
+            of(
+                replication::stop_all(&found.data_dir.join("agent"), reason, say)
+                    .map_err(|error| error.to_string()),
+            )
         }
         Step::EndRuntime(pid) => all_ended(processes::end(&[*pid], SAMPAN_GRACE)),
         Step::Unmount(path) => of(sampan_host::unmount(path)),

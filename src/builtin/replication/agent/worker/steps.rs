@@ -8,6 +8,7 @@ use sampan_util::Backoff;
 use super::{Job, Step, Timers, Worker};
 use crate::agent::maintenance::Maintenance;
 use crate::host::files::{self, StoredRecord};
+use crate::host::progress::Progress;
 use crate::host::{Error, Slot, at, setup};
 use crate::protocol::replica::{Action, Record};
 use crate::resource::ReplicatedVolume;
@@ -150,6 +151,7 @@ impl Worker {
 
     fn attach(&mut self) -> Result<(), Error> {
         self.timers = Timers::default();
+        self.is_prepared = false;
         self.prepare_host()?;
         self.note_attachment()?;
         self.stored
@@ -199,6 +201,7 @@ impl Worker {
             step: step.clone(),
             bytes,
             thread,
+            progress: Progress::default(),
         });
         Ok(())
     }

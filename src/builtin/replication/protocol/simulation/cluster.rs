@@ -21,6 +21,14 @@ pub(super) struct Faults {
     /// The leader's verdict on the node is wrong.
     pub(super) is_misjudged: bool,
     pub(super) cannot_mount: bool,
+    /// A process keeps the volume open.
+    pub(super) cannot_release: bool,
+    /// A record waits for the disk while any node has more dirty pages than this.
+    pub(super) records_below: Option<u32>,
+    /// The node has announced its shutdown or uninstall.
+    is_stopping: bool,
+    /// It runs 0.4.0, which reports no progress.
+    pub(super) is_outdated: bool,
 }
 
 pub(super) struct Cluster {
@@ -106,7 +114,12 @@ impl Cluster {
             7 => self.faults[node].is_stopped = true,
             8 => self.faults[node].is_misjudged = true,
             9 | 10 => self.kernels.degrade(node, Disk::Diskless),
-            11 => self.wanted = Move::towards(&self.state.assignment, NODES[node], None),
+            11 => {
+                self.wanted = Move::towards(&self.state.assignment, NODES[node], None);
+                for host in self.kernels.hosts.iter_mut().filter(|host| host.is_mounted) {
+                    host.dirty_pages = 1;
+                }
+            }
             12..=14 => self.faults[node] = Faults::default(),
             15..=17 => self.faults = Default::default(),
             18 => {
@@ -129,6 +142,13 @@ impl Cluster {
         for report in self.state.reports.values_mut() {
             report.trust = Trust::default();
         }
+    }
+
+    /// Begins a shutdown or an uninstall: Sampan announces it and stops, and the device goes once it is flushed.
+    pub(super) fn begin_shutdown(&mut self, node: usize) {
+        self.faults[node].is_stopping = true;
+        self.round(false);
+        self.faults[node].is_stopped = true;
     }
 
     fn restore(&mut self) {
@@ -184,29 +204,54 @@ impl Cluster {
     pub(super) fn settle(&mut self) {
         let mut idle_rounds = 0;
         for _ in 0..200 {
-            let (events, had_data) = (self.trace.len(), self.kernels.has_data());
-            for node in 0..NODES.len() {
-                self.run_node(node, true);
-                self.run_kernel(node, true);
-            }
-            for (node, report) in self.in_flight.drain(..) {
-                self.state.reports.insert(NODES[node].into(), report);
-            }
-            self.run_arbiter(idle_rounds >= 3);
-            self.check(had_data);
+            let events = self.trace.len();
+            self.round(idle_rounds >= 3);
 
             idle_rounds = if self.trace.len() == events {
                 idle_rounds + 1
             } else {
                 0
             };
-            if idle_rounds > 4 {
+            if idle_rounds > 4 && !(0..NODES.len()).any(|node| self.kernels.is_writing_back(node)) {
                 return;
             }
         }
     }
 
+    /// One step of every node and kernel, and then of the leader. `has_waited` ends any of its timeouts.
+    pub(super) fn round(&mut self, has_waited: bool) {
+        let had_data = self.kernels.has_data();
+        for node in 0..NODES.len() {
+            self.run_node(node, true);
+            self.run_kernel(node, true);
+        }
+        for (node, report) in self.in_flight.drain(..) {
+            self.state.reports.insert(NODES[node].into(), report);
+        }
+        self.run_arbiter(has_waited);
+        self.check(had_data);
+    }
+
     fn run_kernel(&mut self, node: usize, is_heard: bool) {
+        if self.kernels.is_writing_back(node) {
+            self.kernels.hosts[node].dirty_pages -= 1;
+            if self.kernels.hosts[node].dirty_pages == 0 {
+                self.trace.push(format!("{}: flushed", NODES[node]));
+            }
+        }
+
+        let Faults {
+            is_stopping,
+            is_stopped,
+            is_off,
+            ..
+        } = self.faults[node];
+        if is_stopping && is_stopped && !is_off && !self.kernels.is_writing_back(node) {
+            self.trace.push(format!("{}: off", NODES[node]));
+            self.kernels.stop(node);
+            self.faults[node].is_off = true;
+        }
+
         if self.one_in(3) {
             self.kernels.deliver_late_packet(node);
         }
@@ -231,7 +276,12 @@ impl Cluster {
         if let Some(files) = &mut self.kernels.hosts[node].files {
             files.is_clean |= trusts_metadata;
         }
-        if let Some(action) = self.plan(node) {
+        let action = self.plan(node);
+        let is_blocked = action
+            .as_ref()
+            .is_some_and(|action| self.is_blocked(node, action));
+        let is_flushing = (is_blocked && self.kernels.is_writing_back(node)) || faults.is_stopping;
+        if let Some(action) = action.filter(|_| !is_blocked) {
             self.trace.push(format!("{}: {action:?}", NODES[node]));
             self.kernels.act(node, action);
         }
@@ -251,6 +301,7 @@ impl Cluster {
             filesystem_bytes: files.is_some_and(|files| files.is_formatted).into(),
             device: host.device,
             mounted: host.is_mounted,
+            flushing: (!faults.is_outdated).then_some(is_flushing),
             trust: files.map(|files| files.record.trust).unwrap_or_default(),
             trust_epoch: files.map_or(0, |files| files.record.assignment.epoch),
             error: faults.cannot_mount.then(|| "e2fsck failed".to_owned()),
@@ -258,6 +309,19 @@ impl Cluster {
         };
         if view.reports.get(NODES[node]) != Some(&report) {
             self.in_flight.push((node, report));
+        }
+    }
+
+    /// Whether the action has to wait, for a slow disk or for a process.
+    fn is_blocked(&self, node: usize, action: &Action) -> bool {
+        let faults = self.faults[node];
+        let hosts = &self.kernels.hosts;
+        match action {
+            Action::Release => faults.cannot_release || hosts[node].dirty_pages > 0,
+            Action::Record(_) => faults
+                .records_below
+                .is_some_and(|max| hosts.iter().any(|host| host.dirty_pages > max)),
+            _ => false,
         }
     }
 
@@ -316,10 +380,17 @@ impl Cluster {
             wanted: self.wanted.clone(),
         };
         let proposal = arbiter::decide(&self.distorted_state(), &observed);
+        let has_timed_out = has_waited
+            && self.state.assignment.mode == Mode::Releasing
+            && self.state.awaits_primary()
+            && self.state.do_kernels_agree();
         let decision = match (self.removed, &self.wanted, proposal) {
             _ if !self.has_quorum => return,
             (Some(Removed::DiscardOnlyAfterPromotion), Some(Move::Rebuild(_)), _) => {
                 Decision::Rebuild(self.state.assignment.standby.node.clone())
+            }
+            (Some(Removed::NoReleaseTimeout), _, None) if has_timed_out => {
+                Decision::Enter(Mode::IsolatingStandby)
             }
             (_, _, Some((decision, delay))) if has_waited || delay.is_zero() => decision,
             _ => return,
@@ -378,6 +449,7 @@ impl Cluster {
                 Some(Removed::Proof) if device.disk == Disk::Consistent => {
                     (device.disk, device.unsettled) = (Disk::UpToDate, false)
                 }
+                Some(Removed::FlushReports) => report.flushing = Some(false),
                 Some(Removed::Settling) => device.unsettled = false,
                 Some(Removed::Isolation) if is_isolating => {
                     (device.link, report.assignment) =

@@ -35,6 +35,8 @@ pub(super) struct Host {
     pub(super) files: Option<Files>,
     pub(super) device: Option<Device>,
     pub(super) is_mounted: bool,
+    /// What the app has written without a flush. The disk takes one page in each step of the kernel.
+    pub(super) dirty_pages: u32,
     /// The key that the kernel expects of its peer.
     pub(super) peer_key: Option<String>,
     pub(super) has_skipped_sync: bool,
@@ -53,6 +55,8 @@ pub(super) struct Kernels {
     pub(super) hosts: [Host; 3],
     /// The last write that an app saw succeed.
     pub(super) acknowledged: u64,
+    /// The dirty pages that never reached a disk.
+    pub(super) dropped_pages: u32,
     pub(super) violation: Option<&'static str>,
     counter: u64,
 }
@@ -125,6 +129,7 @@ impl Kernels {
     /// A power cut, which loses the disk's cache.
     pub(super) fn crash(&mut self, node: usize) {
         self.cut(node);
+        self.dropped_pages += std::mem::take(&mut self.hosts[node].dirty_pages);
         self.hosts[node].device = None;
         self.hosts[node].is_mounted = false;
         self.lose_cache(node);
@@ -333,6 +338,15 @@ impl Kernels {
         }
     }
 
+    /// Whether the node has dirty pages, and its disk takes them.
+    pub(super) fn is_writing_back(&self, node: usize) -> bool {
+        let host = &self.hosts[node];
+        host.dirty_pages > 0
+            && host
+                .device
+                .is_some_and(|device| !device.frozen && !device.hung)
+    }
+
     /// Returns whether the write was acknowledged.
     pub(super) fn write(&mut self, node: usize) -> bool {
         if !self.hosts[node].is_mounted || self.device(node).frozen {
@@ -437,6 +451,7 @@ impl Kernels {
                 }
             }
             Action::Mount => self.hosts[node].is_mounted = true,
+            Action::Release if self.hosts[node].dirty_pages > 0 => {}
             Action::Release => {
                 (self.hosts[node].is_mounted, self.device(node).primary) = (false, false)
             }

@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_client::{ObjectKey, Patch};
 use sampan_replication::health::Health;
+use sampan_replication::protocol::{Mode, State};
 use sampan_replication::resource::ReplicatedVolume;
 use serde_json::json;
 
@@ -38,6 +39,11 @@ impl Operator {
             && seen.state().is_some_and(|state| !state.recovering);
         if seen.status.differed && is_serving {
             return self.accept(&bound.claim_name(), name).await;
+        }
+
+        let is_awaited = |mut state: State| state.force_switchover(node).is_some();
+        if seen.state().cloned().is_some_and(is_awaited) {
+            return self.force_switchover(&seen, node).await;
         }
 
         let seen = self.search(seen, node).await?;
@@ -87,6 +93,51 @@ impl Operator {
             &self.mounted(name).await?,
             "the copy that it had".to_owned(),
         )])
+    }
+
+    /// Lets the standby take over as after a power cut of the primary, whose copy then only has to catch up.
+    async fn force_switchover(
+        &self,
+        seen: &ReplicatedVolume,
+        node: &str,
+    ) -> anyhow::Result<Vec<RestoredVolume>> {
+        self.confirm(format!(
+            "Node {} may not have written all data to disk. What the app did not flush itself, even in closed files, may be LOST. Continue on node {node}?",
+            seen.primary().unwrap_or_default()
+        ))
+        .await?;
+
+        let name = seen.name();
+        loop {
+            let mut volume: ReplicatedVolume = self.client.get(None, name).await?;
+            if volume.primary() == Some(node) {
+                break;
+            }
+            let state = volume.status.replication.as_mut();
+            state
+                .and_then(|state| state.force_switchover(node))
+                .context(
+                    "nothing was promoted, because the volume's state has changed meanwhile",
+                )?;
+            match self.client.update(&volume).await {
+                Err(error) if error.is_conflict() => {}
+                updated => break updated.map(drop)?,
+            }
+        }
+
+        self.wait_for(name, |volume| {
+            let has_moved = volume.primary() == Some(node);
+            let mode = volume.state().map(|state| state.assignment.mode);
+            anyhow::ensure!(
+                has_moved || mode == Some(Mode::IsolatingStandby),
+                "node {node} did not take over; run the command again"
+            );
+            Ok(has_moved)
+        })
+        .await?;
+        let volume = self.mounted(name).await?;
+        let source = "all that had been flushed".to_owned();
+        Ok(vec![placed(&seen.spec.claim, &volume, source)])
     }
 
     /// Ends the warning about a difference, after which the standby is built anew in any case.

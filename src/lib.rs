@@ -39,7 +39,7 @@
 //! | `base/config` | 1 | the option table and resolved settings |
 //! | `base/pki` | 1 | certificate authorities, leaf certificates, tokens, kubeconfig |
 //! | `base/netlink` | 1 | nf_tables, conntrack, links, routes: encoders and one socket |
-//! | `base/host` | 1 | journal of every change made to the host, with its inverse |
+//! | `base/host` | 1 | journal of every change made to the host, with its inverse; a deadline for mounts that hang |
 //! | `base/net` | 2 | TLS, HTTP server and client, the axum adapter, health pages, the reverse proxy, upgraded streams, dialers |
 //! | `base/client` | 3 | `Transport`, informers, listers, work queues, events |
 //! | `control-plane/store` | 2 | revisioned key-value log with watch, on SQLite or Raft; bytes only |
@@ -57,7 +57,9 @@
 //! | `builtin/issuer` | 5 | certificates for the hosts that `ingress` lists: the home CA, ACME, DNS providers |
 //! | `builtin/failover` | 5 | early replacement of a failed node's Pods, and the servers' side of image sharing and imports |
 //! | `builtin/replication` | 5 | replicated volumes: the pure protocol and its simulation, the custom resource, and the node's side on DRBD |
-//! | `builtin/volumes` | 6 | the `local-path` and `replicated` provisioners and their trash, the restic repositories, and backup, restore and move of volumes |
+//! | `builtin/volumes` | 5 | the `local-path` provisioner, its trash, and the list of directories that no claim uses |
+//! | `builtin/volumes-replicated` | 6 | the class `replicated`: ties the volumes of `replication` to claims, nodes and Pods |
+//! | `builtin/volumes-backup` | 7 | the restic repositories; backup, restore and move of volumes; the order of a claim's copies |
 //! | `operate/installer` | 2 | `sampan install`: option merging, service files, packages, the list of installed files; the swap of `sampan upgrade` |
 //! | `operate/cluster` | 5 | joining nodes and servers, connections between servers, the tunnel, node identity, certificate life cycle, the backup file |
 //! | `operate/ops` | 6 | backup and restore of the cluster, upgrade, check, inspect and uninstall |
@@ -65,7 +67,7 @@
 //! | `operate/dashboard` | 6 | the page that shows what `diagnose` finds, and the history that it needs |
 //! | `operate/notify` | 6 | sends the problems that `diagnose` lists to the owner, and counts them in a metric |
 //! | `operate/migrate` | 6 | `sampan migrate`: reads a k3s machine, decides what carries over, writes a data directory and stops k3s |
-//! | `operate/compose` | 7 | `sampan compose`: loads a Compose project, converts it to objects (pure) and applies them |
+//! | `operate/compose` | 8 | `sampan compose`: loads a Compose project, converts it to objects (pure) and applies them |
 //!
 //! ## Invariants
 //!

@@ -190,8 +190,8 @@ pub fn main(mut arguments: Vec<OsString>) -> ExitCode {
     if sampan_network::shim::is_plugin_name(called_as) {
         return sampan_network::shim::main(called_as);
     }
-    if called_as == sampan_volumes::freezer::WATCHDOG_NAME {
-        return sampan_volumes::freezer::watchdog(&arguments[1..]);
+    if called_as == sampan_volumes_backup::freezer::WATCHDOG_NAME {
+        return sampan_volumes_backup::freezer::watchdog(&arguments[1..]);
     }
     if let Some(tool) = tools::named(called_as) {
         return exit_code(tool.run_as_link(&arguments[1..]));

@@ -16,10 +16,10 @@ use sampan_installer::arguments::ARGUMENTS_FILE;
 use sampan_ops::backup::{self, Restore, Restored, RestoredRevocations};
 use sampan_ops::uninstall::DEFAULT_DATA_DIR;
 use sampan_pki::rotation::RestoredKeys;
-use sampan_volumes::repository::cluster::{self, Download, Recovery};
-use sampan_volumes::repository::control::Control;
-use sampan_volumes::repository::restic::Restic;
-use sampan_volumes::repository::snapshot::CLUSTER;
+use sampan_volumes_backup::repository::cluster::{self, Download, Recovery};
+use sampan_volumes_backup::repository::control::Control;
+use sampan_volumes_backup::repository::restic::Restic;
+use sampan_volumes_backup::repository::snapshot::CLUSTER;
 
 use crate::backup::{
     FILE, NO_VOLUMES, describe, file_argument, passphrase, passphrase_argument, repository,

@@ -14,11 +14,13 @@ use sampan_config::Settings;
 use sampan_diagnose::kind::check_name;
 use sampan_duration::Syntax;
 use sampan_volumes::local_storage::inventory::UnusedVolume;
-use sampan_volumes::operator::{Console as _, Operator, RestoredVolume, Selection};
-use sampan_volumes::repository::config::Config;
-use sampan_volumes::repository::snapshot::CLUSTER;
-use sampan_volumes::task::Extent;
-use sampan_volumes::{claim_name, local_storage, relative_path, replicated};
+use sampan_volumes::{claim_name, local_storage};
+use sampan_volumes_backup::operator::{Console as _, Operator, RestoredVolume, Selection};
+use sampan_volumes_backup::relative_path;
+use sampan_volumes_backup::repository::config::Config;
+use sampan_volumes_backup::repository::snapshot::CLUSTER;
+use sampan_volumes_backup::task::Extent;
+use sampan_volumes_replicated as replicated;
 use serde_json::{Value, json};
 
 use crate::action::actions;
@@ -446,7 +448,7 @@ impl Invocation<'_> {
             let all = self.operator.volumes().await?.into_iter();
             let wanted = all.filter(|(volume, frequency)| {
                 volume.claim.namespace == namespace
-                    && *frequency != sampan_volumes::schedule::Frequency::Never
+                    && *frequency != sampan_volumes_backup::schedule::Frequency::Never
             });
             claims.extend(wanted.map(|(volume, _)| volume.claim));
             anyhow::ensure!(
@@ -457,7 +459,7 @@ impl Invocation<'_> {
         let (captured, mut errors) = self.operator.back_up(&claims).await?;
         if claims.is_empty() {
             self.terminal.note("uploading the cluster's backup");
-            sampan_volumes::repository::lineage::await_branch(self.settings).await?;
+            sampan_volumes_backup::repository::lineage::await_branch(self.settings).await?;
             let capture = crate::backup::capture(self.settings).await?;
             errors.extend(
                 crate::backup::repository::upload(self.settings, capture)
@@ -466,7 +468,7 @@ impl Invocation<'_> {
                     .map(|error| format!("{error:#}")),
             );
         }
-        let line = |one: &sampan_volumes::task::Captured| {
+        let line = |one: &sampan_volumes_backup::task::Captured| {
             let snapshot = &one.snapshot;
             format!(
                 "{}: {} snapshot {}, {}, paused for {} ms",

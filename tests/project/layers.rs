@@ -95,7 +95,35 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("ops", OPERATIONS),
-    ("volumes", OPERATIONS),
+    (
+        "volumes",
+        &[
+            "api", "util", "config", "pki", "netlink", "cri", "host", "net", "client", "kubelet",
+            "addons",
+        ],
+    ),
+    (
+        "volumes-replicated",
+        &[
+            "api",
+            "util",
+            "config",
+            "pki",
+            "netlink",
+            "cri",
+            "host",
+            "net",
+            "store",
+            "installer",
+            "client",
+            "kubelet",
+            "addons",
+            "scheduler",
+            "replication",
+            "volumes",
+        ],
+    ),
+    ("volumes-backup", OPERATIONS),
     ("migrate", OPERATIONS),
     ("notify", DIAGNOSIS),
     ("diagnose", DIAGNOSIS),
@@ -146,6 +174,7 @@ const OPERATIONS: &[&str] = &[
     "replication",
     "ops",
     "volumes",
+    "volumes-replicated",
 ];
 
 /// What a pure crate must not reach, by any way.

@@ -20,3 +20,6 @@ pub mod values;
 pub use options::{Arity, Group, OPTIONS, OptionDef, Role};
 pub use resolve::{ConfigError, Sources, resolve, resolve_leniently};
 pub use settings::Settings;
+
+/// The reclaimed volumes, beside the directories of the others.
+pub const VOLUME_TRASH_DIRECTORY: &str = ".sampan-trash";

@@ -9,6 +9,7 @@
 
 pub mod change;
 pub mod journal;
+pub mod mounts;
 pub mod sysctl;
 pub mod undo;
 

@@ -2,7 +2,7 @@
 //! See `docs/decisions/0340-replicated-volumes.md`.
 //!
 //! The [`protocol`] is pure. Its state is stored in a [`resource::ReplicatedVolume`], and [`health`] explains it. Each node's
-//! [`agent`] carries it out on the [`host`]. The controller, which also knows claims and Pods, is in `sampan-volumes`.
+//! [`agent`] carries it out on the [`host`]. The controller, which also knows claims and Pods, is in `sampan-volumes-replicated`.
 
 pub mod agent;
 pub mod health;

@@ -11,9 +11,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Fails only if the file system of `path` hangs. Other errors are left to the operation that follows.
-pub(crate) async fn check(path: &Path) -> io::Result<()> {
+pub async fn check(path: &Path) -> io::Result<()> {
     let path = path.to_owned();
-    let stat = move || sampan_ops::mounts::stat(&path, TIMEOUT).map(drop);
+    let stat = move || sampan_host::mounts::stat(&path, TIMEOUT).map(drop);
     match tokio::task::spawn_blocking(stat).await? {
         Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(error),
         _ => Ok(()),
@@ -29,7 +29,7 @@ async fn check_all(paths: &[PathBuf]) -> io::Result<()> {
 
 /// Gives `work` up once the file system of one of the paths hangs. Its thread goes on if that comes back, so this is
 /// only for work that does no harm then.
-pub(crate) async fn watch<T>(paths: &[PathBuf], work: impl Future<Output = T>) -> io::Result<T> {
+pub async fn watch<T>(paths: &[PathBuf], work: impl Future<Output = T>) -> io::Result<T> {
     check_all(paths).await?;
     let hang = async {
         loop {

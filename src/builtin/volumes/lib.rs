@@ -1,137 +1,25 @@
-//! Volumes on the disks of nodes: the [`local_storage`] and [`replicated`] provisioners, and backup, restore and move through the [`repository`].
-//! See `docs/decisions/0220-volume-backups.md`.
-//!
-//! The [`controller`] (on a schedule) and the [`operator`] (for `sampan volume`) post [`task`]s on a Node. The [`node`] runs them:
-//! it takes snapshots (`capture`, with `stage` and [`freezer`]) and brings them back (`fetch`).
+//! Volumes on the disks of nodes: the [`local_storage`] provisioner with its trash, and what `sampan-volumes-replicated` and
+//! `sampan-volumes-backup` share with it.
 
-mod capture;
-pub mod controller;
-pub mod coverage;
-mod deadline;
-mod fetch;
-mod foreign;
-pub mod freezer;
+pub mod deadline;
 pub mod local_storage;
-pub mod metrics;
-pub mod node;
-pub mod operator;
-mod outage;
-mod plan;
-pub mod replicated;
-pub mod repository;
-pub mod schedule;
-mod sharing;
-mod stage;
-mod static_volume;
-pub mod task;
+pub mod sharing;
+pub mod static_volume;
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
-
-use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use k8s_openapi::jiff::Timestamp;
 use sampan_client::nodes::annotation;
-use sampan_client::{Client, Error, ListParams, ObjectKey, Patch};
+use sampan_client::{Error, ObjectKey};
 use sampan_kubelet::pod;
-use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
-use sampan_ops::data_dir::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
-use serde_json::{Value, json};
 
-pub use crate::local_storage::trash::TrashedVolume;
-use crate::local_storage::{NODE_ANNOTATION, is_ours};
-use crate::repository::config::Status;
-use crate::repository::unless_gone;
-pub use fetch::relative_path;
-use task::{Captured, Outcome};
-
-/// On a PersistentVolume: its [`Status`].
-const STATUS_ANNOTATION: &str = "sampan.io/backup-status";
+pub const SYSTEM_NAMESPACE: &str = "kube-system";
 /// On a PersistentVolume after `sampan restore --from`, until its data is there: the time to restore, or `latest`.
-const RECOVER_ANNOTATION: &str = "sampan.io/recover";
-/// The one entry at the top of a volume's snapshot. It carries the owner and mode of the volume's own directory.
-const DATA: &str = "data";
-
-/// A PersistentVolume that has, or had, a claim: of `local-path` or `replicated`, or a static one that has opted in.
-#[derive(Debug, Clone)]
-pub struct Volume {
-    pub name: String,
-    pub claim: ObjectKey,
-    pub node: String,
-    pub path: PathBuf,
-    pub is_static: bool,
-    pub object: PersistentVolume,
-}
-
-impl Volume {
-    pub fn of(object: &PersistentVolume) -> Option<Self> {
-        let spec = object.spec.as_ref()?;
-        let is_provisioned = is_ours(object) || replicated::name_in(object).is_some();
-        let (node, path) = match is_provisioned {
-            true => (
-                annotation(&object.metadata, NODE_ANNOTATION)?,
-                spec.local.as_ref()?.path.as_str(),
-            ),
-            false => static_volume::locate(object).ok()?,
-        };
-        Some(Self {
-            name: object.metadata.name.clone()?,
-            claim: claim_of(object)?,
-            node: node.to_owned(),
-            path: path.into(),
-            is_static: !is_provisioned,
-            object: object.clone(),
-        })
-    }
-
-    pub async fn list(client: &Client) -> Result<Vec<Self>, Error> {
-        let all: Vec<PersistentVolume> = client.list(None, &ListParams::default()).await?;
-        let mut all = Vec::from_iter(all.iter().filter_map(Self::of));
-        all.sort_by_key(Self::claim_name);
-        Ok(all)
-    }
-
-    async fn get(client: &Client, name: &str) -> Result<Option<Self>, Error> {
-        Ok(unless_gone(client.get(None, name).await)?
-            .as_ref()
-            .and_then(Self::of))
-    }
-
-    /// The name of its claim, as `NAMESPACE/CLAIM`.
-    pub fn claim_name(&self) -> String {
-        claim_name(&self.claim)
-    }
-
-    /// The name of its ReplicatedVolume. Its node is then the primary.
-    pub fn replicated(&self) -> Option<&str> {
-        replicated::name_in(&self.object)
-    }
-
-    pub fn status(&self) -> Status {
-        let text = annotation(&self.object.metadata, STATUS_ANNOTATION);
-        serde_json::from_str(text.unwrap_or_default()).unwrap_or_default()
-    }
-
-    /// Why Pods may not mount it now.
-    pub fn hold(&self) -> Option<&str> {
-        annotation(&self.object.metadata, HOLD_ANNOTATION)
-    }
-
-    pub fn awaits_recovery(&self) -> bool {
-        annotation(&self.object.metadata, RECOVER_ANNOTATION).is_some()
-    }
-
-    fn claim_reference(&self) -> ObjectReference {
-        self.object
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.claim_ref.clone())
-            .unwrap_or_default()
-    }
-}
+pub const RECOVER_ANNOTATION: &str = "sampan.io/recover";
+/// Beside the directories of volumes.
+pub const REPLACED: &str = "replaced";
 
 /// The claim that a PersistentVolume has, had, or is reserved for.
-fn claim_of(object: &PersistentVolume) -> Option<ObjectKey> {
+pub fn claim_of(object: &PersistentVolume) -> Option<ObjectKey> {
     let claim = object.spec.as_ref()?.claim_ref.as_ref()?;
     Some(ObjectKey::new(
         claim.namespace.clone()?,
@@ -145,80 +33,13 @@ pub fn claim_name(claim: &ObjectKey) -> String {
 }
 
 /// Whether an annotation that opts in to something is set.
-fn is_enabled(metadata: &ObjectMeta, key: &str) -> bool {
+pub fn is_enabled(metadata: &ObjectMeta, key: &str) -> bool {
     let value = annotation(metadata, key).unwrap_or_default();
     ["true", "yes", "on", "1"].contains(&value.trim().to_ascii_lowercase().as_str())
 }
 
-async fn annotate(client: &Client, volume: &str, annotations: Value) -> Result<(), Error> {
-    let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
-    unless_gone(client.patch::<PersistentVolume>(None, volume, &patch).await).map(drop)
-}
-
-pub(crate) async fn forget_statuses(client: &Client) -> Result<(), Error> {
-    for volume in Volume::list(client).await? {
-        // A volume that waits for its data must not start empty because another repository lacks that.
-        let kept = Status {
-            had_snapshot: volume.awaits_recovery() && volume.status().expects_snapshot(),
-            ..Status::default()
-        };
-        if volume.status() != kept {
-            let text = kept.had_snapshot.then(|| json!(kept).to_string());
-            annotate(client, &volume.name, json!({STATUS_ANNOTATION: text})).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Notes how a backup went. A node speaks only for its own volumes.
-async fn record(
-    client: &Client,
-    node: &str,
-    volumes: &[String],
-    outcome: &Outcome,
-) -> Result<(), Error> {
-    let now = Timestamp::now();
-    for name in volumes {
-        let Some(volume) = Volume::get(client, name)
-            .await?
-            .filter(|volume| volume.node == node)
-        else {
-            continue;
-        };
-        let status = match outcome
-            .captured
-            .iter()
-            .find(|one| one.snapshot.volume == *name)
-        {
-            Some(Captured {
-                snapshot,
-                pause_millis,
-                warning,
-            }) => Status {
-                last_success: Some(snapshot.time),
-                consistency: Some(snapshot.consistency),
-                warning: warning.clone(),
-                bytes: Some(snapshot.allocated_bytes),
-                pause_millis: Some(*pause_millis),
-                position: snapshot.is_numbered().then(|| snapshot.position()),
-                ..Status::succeeded(now)
-            },
-            None => volume
-                .status()
-                .failed(now, outcome.error.clone().unwrap_or_default()),
-        };
-        annotate(
-            client,
-            name,
-            json!({STATUS_ANNOTATION: json!(status).to_string()}),
-        )
-        .await?;
-    }
-    Ok(())
-}
-
 /// The claims of a Pod that has not ended.
-fn claims_of(pod: &Pod) -> Vec<ObjectKey> {
+pub fn claims_of(pod: &Pod) -> Vec<ObjectKey> {
     let volumes = pod::spec(pod).volumes.iter().flatten();
     let names = volumes.filter_map(|volume| pod::claim_name(pod, volume));
     let names = names.filter(|_| !pod::is_terminal_phase(pod::phase(pod)));
@@ -227,7 +48,7 @@ fn claims_of(pod: &Pod) -> Vec<ObjectKey> {
         .collect()
 }
 
-fn has_controller(pod: &Pod) -> bool {
+pub fn has_controller(pod: &Pod) -> bool {
     pod.metadata
         .owner_references
         .iter()
@@ -235,83 +56,9 @@ fn has_controller(pod: &Pod) -> bool {
         .any(|owner| owner.controller == Some(true))
 }
 
-fn uses_any(pod: &Pod, volumes: &[Volume]) -> bool {
-    claims_of(pod)
-        .iter()
-        .any(|claim| volumes.iter().any(|volume| volume.claim == *claim))
-}
-
-/// Those of `all` that are tied to `first` by Pods, itself included.
-fn group_of(first: &Volume, all: &[Volume], pods: &[Pod]) -> Vec<Volume> {
-    let (mut group, mut names) = (vec![first.clone()], BTreeSet::from([&first.name]));
-    loop {
-        let claims = Vec::from_iter(
-            pods.iter()
-                .filter(|pod| uses_any(pod, &group))
-                .flat_map(claims_of),
-        );
-        let before = group.len();
-        let tied = all
-            .iter()
-            .filter(|one| one.node == first.node && claims.contains(&one.claim));
-        group.extend(tied.filter(|one| names.insert(&one.name)).cloned());
-        if group.len() == before {
-            return group;
-        }
-    }
-}
-
-fn names(volumes: &[Volume]) -> Vec<String> {
-    volumes.iter().map(|volume| volume.name.clone()).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    pub(super) fn volume(claim: &str) -> Volume {
-        Volume {
-            name: format!("pvc-{claim}"),
-            claim: ObjectKey::new("home", claim),
-            node: "pi".into(),
-            path: PathBuf::new(),
-            is_static: false,
-            object: PersistentVolume::default(),
-        }
-    }
-
-    #[test]
-    fn pods_tie_their_claims_together() {
-        let pod = |claims: [&str; 2], phase: &str| -> Pod {
-            let volumes = claims
-                .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
-            serde_json::from_value(json!({"metadata": {"namespace": "home"}, "spec": {"containers": [], "volumes": volumes}, "status": {"phase": phase}})).unwrap()
-        };
-        let pods = [
-            pod(["c", "b"], "Running"),
-            pod(["a", "b"], "Running"),
-            pod(["c", "d"], "Succeeded"),
-        ];
-        let all = ["a", "b", "c", "d"].map(volume);
-        assert_eq!(
-            names(&group_of(&all[0], &all, &pods)),
-            ["pvc-a", "pvc-b", "pvc-c"]
-        );
-        assert_eq!(names(&group_of(&all[3], &all, &pods)), ["pvc-d"]);
-    }
-
-    /// `sampan why` and the dashboard read these fields too.
-    #[test]
-    fn a_stored_status_is_read() {
-        let stored = r#"{"lastSuccess":"2026-07-01T00:00:00Z","lastAttempt":"2026-07-02T00:00:00Z","failures":2,"error":"e",
-            "consistency":"live","warning":"w","bytes":7,"pauseMillis":5000}"#;
-        let mut volume = volume("a");
-        volume.object.metadata.annotations =
-            Some([(STATUS_ANNOTATION.to_owned(), stored.to_owned())].into());
-        assert_eq!(
-            json!(volume.status()),
-            serde_json::from_str::<Value>(stored).unwrap()
-        );
+pub fn unless_gone<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
+        Err(error) if error.is_not_found() => Ok(None),
+        result => result.map(Some),
     }
 }

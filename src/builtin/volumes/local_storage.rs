@@ -28,12 +28,12 @@ use sampan_client::{Client, DeleteOptions, Error, ListParams, Patch, Reconciler}
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::SYSTEM_NAMESPACE;
 use crate::is_enabled;
-use crate::repository::NAMESPACE as SYSTEM_NAMESPACE;
 use crate::sharing::is_shared;
 
 pub const CLASS: &str = "local-path";
-pub(crate) const PROVISIONER: &str = "sampan.io/local-path";
+pub const PROVISIONER: &str = "sampan.io/local-path";
 /// What StorageClasses written for k3s name.
 const K3S_PROVISIONER: &str = "rancher.io/local-path";
 const IS_DEFAULT: [&str; 2] = [
@@ -42,7 +42,7 @@ const IS_DEFAULT: [&str; 2] = [
 ];
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const WANTED_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
-pub(crate) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// On a PersistentVolume.
 pub const NODE_ANNOTATION: &str = "sampan.io/node";
 /// On a StorageClass: `true` accepts `ReadWriteMany` claims, whose Pods then all run on one node.
@@ -121,7 +121,7 @@ pub async fn remove_class(client: &Client) -> Result<(), Error> {
 }
 
 fn unless_gone<T>(result: Result<T, Error>) -> Result<(), Error> {
-    crate::repository::unless_gone(result).map(drop)
+    crate::unless_gone(result).map(drop)
 }
 
 /// A claim that waits for a volume from us.
@@ -165,12 +165,12 @@ impl UnprovisionedClaim {
     }
 }
 
-pub(crate) fn volume_name(claim: &PersistentVolumeClaim) -> String {
+pub fn volume_name(claim: &PersistentVolumeClaim) -> String {
     format!("pvc-{}", claim.metadata.uid.as_deref().unwrap_or_default())
 }
 
 /// The provisioner that an unbound claim waits for.
-pub(crate) fn awaited_provisioner(claim: &PersistentVolumeClaim) -> Option<&str> {
+pub fn awaited_provisioner(claim: &PersistentVolumeClaim) -> Option<&str> {
     let volume = claim
         .spec
         .as_ref()
@@ -195,7 +195,7 @@ fn is_to_be_deleted(volume: &PersistentVolume) -> bool {
     is_ours(volume) && is_reclaimed(volume)
 }
 
-pub(crate) fn is_reclaimed(volume: &PersistentVolume) -> bool {
+pub fn is_reclaimed(volume: &PersistentVolume) -> bool {
     let phase = volume
         .status
         .as_ref()

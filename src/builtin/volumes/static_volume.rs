@@ -1,29 +1,17 @@
-//! Static `local` and hostPath PersistentVolumes that have opted in to backups.
-//!
-//! Their directories are the owner's. One may be a mount point and hold excluded files, so a restore exchanges its content and
-//! leaves the directory itself.
-
-pub(crate) mod excludes;
-
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+//! Where a static `local` or hostPath PersistentVolume is that has opted in to backups.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec};
 use sampan_client::nodes::annotation;
 
+use crate::is_enabled;
 use crate::local_storage::NODE_ANNOTATION;
-use crate::repository::snapshot::Snapshot;
-use crate::schedule::ENABLED_ANNOTATION;
-use crate::stage::entry::{Entry, check_depth, unless_gone};
-use crate::{DATA, Volume, WORK_DIRECTORY, is_enabled};
-use excludes::Excludes;
+
+/// On a claim: `false` opts out. On a static PersistentVolume: `true` opts in.
+pub const ENABLED_ANNOTATION: &str = "sampan.io/backup";
 
 /// Why a PersistentVolume is not backed up. Each message follows the volume's name.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NotCovered {
+pub enum NotCovered {
     #[error("is not a local-path volume")]
     NoDirectory,
     #[error(
@@ -35,7 +23,7 @@ pub(crate) enum NotCovered {
 }
 
 /// The volume's node and directory.
-pub(crate) fn locate(object: &PersistentVolume) -> Result<(&str, &str), NotCovered> {
+pub fn locate(object: &PersistentVolume) -> Result<(&str, &str), NotCovered> {
     let spec = object
         .spec
         .as_ref()
@@ -77,158 +65,4 @@ fn pinned_node(spec: &PersistentVolumeSpec) -> Option<&str> {
             _ => None,
         }
     })
-}
-
-/// Snapshots of the empty mount point of a missing disk would displace those of its files.
-pub(crate) fn check_is_present(volume: &Volume) -> anyhow::Result<()> {
-    sampan_util::fstab::check_volume(&volume.path)?;
-    let excludes = Excludes::of_owner(volume)?;
-    let had_files = volume.status().bytes > Some(volume.path.metadata()?.blocks() * 512);
-    anyhow::ensure!(
-        !had_files
-            || volume
-                .path
-                .read_dir()?
-                .flatten()
-                .any(|entry| !excludes.covers(entry.file_name().as_ref())),
-        "{} is empty, so its disk may not be mounted; if it is meant to be, create any file in it",
-        volume.path.display()
-    );
-    Ok(())
-}
-
-/// After the restore of a cluster. Only the owner knows whether the volume's disk is lost or just not mounted yet, and a Pod may
-/// have filled the bare directory meanwhile.
-pub(crate) fn check_has_survived(volume: &Volume, all: &[Snapshot]) -> anyhow::Result<()> {
-    let Some(last) = all
-        .iter()
-        .rfind(|one| one.volume == volume.name)
-        .filter(|last| last.bytes > 0)
-    else {
-        return Ok(());
-    };
-    let entries = volume.path.read_dir().into_iter().flatten().flatten();
-    let mut times = entries
-        .filter_map(|entry| entry.metadata().ok())
-        .flat_map(|file| [file.created(), file.modified()])
-        .flatten();
-    anyhow::ensure!(
-        times.any(|time| time <= SystemTime::from(last.time)),
-        "{} lacks the data of this static volume; mount its disk, or run `sampan volume restore {} -n {}`",
-        volume.path.display(),
-        volume.claim.name,
-        volume.claim.namespace
-    );
-    Ok(())
-}
-
-/// Checks, while no Pod runs, that renames can exchange the content.
-pub(crate) fn prepare_restore(root: &Path, excludes: &Excludes) -> anyhow::Result<()> {
-    for mount in sampan_util::mountinfo::read()? {
-        let inside = mount
-            .mount_point
-            .strip_prefix(root)
-            .ok()
-            .filter(|path| path.file_name().is_some());
-        anyhow::ensure!(
-            inside.is_none_or(|path| excludes.covers(path)),
-            "{} is a mount point inside the volume; restore with --to-claim",
-            mount.mount_point.display()
-        );
-    }
-    let work = root.join(WORK_DIRECTORY);
-    anyhow::ensure!(
-        !work.is_symlink(),
-        "{} is a symbolic link; remove it",
-        work.display()
-    );
-    Ok(())
-}
-
-/// Replaces `part` of a volume, or all of it if that is empty. It can be run again after a crash.
-pub(crate) struct Exchange<'a> {
-    pub(crate) root: &'a Path,
-    pub(crate) fetched: PathBuf,
-    pub(crate) aside: PathBuf,
-    pub(crate) excludes: &'a Excludes,
-}
-
-impl Exchange<'_> {
-    /// Returns where the earlier content is.
-    pub(crate) fn run(self, part: &Path) -> io::Result<Option<PathBuf>> {
-        let (cleared, disk) = (self.fetched.join("cleared"), File::open(self.root)?);
-        if !cleared.exists() {
-            self.clear(part)?;
-            rustix::fs::syncfs(&disk)?;
-            File::create(cleared)?.sync_all()?;
-        }
-        self.fill(part)?;
-        rustix::fs::syncfs(&disk)?;
-        Ok(self.aside.exists().then_some(self.aside))
-    }
-
-    fn holds_excluded(&self, part: &Path) -> io::Result<bool> {
-        for child in children(self.root, part)? {
-            if self.excludes.covers(&child) || self.holds_excluded(&child)? {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    fn clear(&self, part: &Path) -> io::Result<()> {
-        let (present, aside) = (self.root.join(part), self.aside.join(part));
-        if self.excludes.covers(part) || unless_gone(present.symlink_metadata())?.is_none() {
-            return Ok(());
-        }
-        // The root always does: it holds the work directory.
-        if self.holds_excluded(part)? {
-            return children(self.root, part)?
-                .iter()
-                .try_for_each(|child| self.clear(child));
-        }
-        fs::create_dir_all(aside.with_file_name(""))?;
-        fs::rename(present, aside)
-    }
-
-    fn fill(&self, part: &Path) -> io::Result<()> {
-        let (data, target) = (self.fetched.join(DATA), self.root.join(part));
-        let Some(wanted) = unless_gone(data.join(part).symlink_metadata())? else {
-            return Ok(());
-        };
-        match unless_gone(target.symlink_metadata())? {
-            None => fs::rename(data.join(part), target),
-            Some(_) if self.excludes.covers(part) => Ok(()),
-            Some(present) if present.is_dir() && wanted.is_dir() => {
-                children(&data, part)?
-                    .iter()
-                    .try_for_each(|child| self.fill(child))?;
-                if (present.uid(), present.gid(), present.mode())
-                    != (wanted.uid(), wanted.gid(), wanted.mode())
-                {
-                    std::os::unix::fs::chown(&target, Some(wanted.uid()), Some(wanted.gid()))?;
-                    fs::set_permissions(&target, wanted.permissions())?;
-                }
-                Ok(())
-            }
-            Some(_) => Err(io::Error::other(format!(
-                "{} is in the way; move it",
-                target.display()
-            ))),
-        }
-    }
-}
-
-/// Relative to `root`. A link has none.
-fn children(root: &Path, part: &Path) -> io::Result<Vec<PathBuf>> {
-    check_depth(part.components().count())?;
-    let entry = Entry::open(&root.join(part))?;
-    if !entry.metadata.is_dir() {
-        return Ok(Vec::new());
-    }
-    Ok(entry
-        .children()?
-        .into_iter()
-        .map(|(name, _)| part.join(name))
-        .collect())
 }

@@ -2,10 +2,10 @@
 
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
 use sampan_config::Settings;
-use sampan_volumes::repository::config::{ClusterJob, Config};
-use sampan_volumes::repository::control::Control;
-use sampan_volumes::repository::offsite;
-use sampan_volumes::repository::restic::Restic;
+use sampan_volumes_backup::repository::config::{ClusterJob, Config};
+use sampan_volumes_backup::repository::control::Control;
+use sampan_volumes_backup::repository::offsite;
+use sampan_volumes_backup::repository::restic::Restic;
 
 use super::Action;
 use super::repository::{access_arguments, client, without_password};

@@ -10,14 +10,14 @@ use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_duration::Syntax;
 use sampan_ops::backup::Capture;
-use sampan_volumes::Volume;
-use sampan_volumes::operator::Operator;
-use sampan_volumes::repository::config::{ClusterJob, Config, Policy};
-use sampan_volumes::repository::control::Control;
-use sampan_volumes::repository::maintenance::CheckScope;
-use sampan_volumes::repository::restic::{self, Restic};
-use sampan_volumes::repository::snapshot::CLUSTER;
-use sampan_volumes::repository::{
+use sampan_volumes_backup::Volume;
+use sampan_volumes_backup::operator::Operator;
+use sampan_volumes_backup::repository::config::{ClusterJob, Config, Policy};
+use sampan_volumes_backup::repository::control::Control;
+use sampan_volumes_backup::repository::maintenance::CheckScope;
+use sampan_volumes_backup::repository::restic::{self, Restic};
+use sampan_volumes_backup::repository::snapshot::CLUSTER;
+use sampan_volumes_backup::repository::{
     Repository, cluster, if_set_up, maintenance, owner_password, setup,
 };
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use sampan_ops::backup::Restore;
 use sampan_ops::trial::{self, TrialClaim, TrialRecord, TrialResult, WAY_OUT};
-use sampan_volumes::operator::trial::{self as volumes, SavedClaim, VolumeTrial};
+use sampan_volumes_backup::operator::trial::{self as volumes, SavedClaim, VolumeTrial};
 
 use super::Remote;
 use crate::print;

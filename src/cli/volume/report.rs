@@ -2,11 +2,12 @@
 
 use jiff::Timestamp;
 use sampan_volumes::local_storage::inventory::UnusedVolume;
-use sampan_volumes::operator::RestoredVolume;
-use sampan_volumes::repository::config::{ClusterJob, Config, Status};
-use sampan_volumes::repository::snapshot::{Consistency, Snapshot};
-use sampan_volumes::schedule::Frequency;
-use sampan_volumes::{TrashedVolume, Volume};
+use sampan_volumes::local_storage::trash::TrashedVolume;
+use sampan_volumes_backup::Volume;
+use sampan_volumes_backup::operator::RestoredVolume;
+use sampan_volumes_backup::repository::config::{ClusterJob, Config, Status};
+use sampan_volumes_backup::repository::snapshot::{Consistency, Snapshot};
+use sampan_volumes_backup::schedule::Frequency;
 use serde_json::{Value, json};
 
 use crate::backup::{relative, size};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use sampan_volumes::local_storage::trash::Trash;
 use sampan_volumes::local_storage::{self, controller, node};
-use sampan_volumes::replicated;
-use sampan_volumes::repository::control::Reserve;
+use sampan_volumes_backup::repository::control::Reserve;
+use sampan_volumes_replicated as replicated;
 
 use super::addon::{self, EVENTS};
 use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use sampan_replication::agent;
-use sampan_volumes::replicated::controller::{self, Datastore};
-use sampan_volumes::repository::control::Reserve;
+use sampan_volumes_backup::repository::control::Reserve;
+use sampan_volumes_replicated::controller::{self, Datastore};
 
 use super::addon::{self, EVENTS};
 use super::{Component, Context, Disable, Grant, Identity, Instance, Role};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use sampan_volumes::metrics::Metrics;
-use sampan_volumes::{controller, node};
+use sampan_volumes_backup::metrics::Metrics;
+use sampan_volumes_backup::{controller, node};
 use tokio::sync::OnceCell;
 
 use super::addon::EVENTS;

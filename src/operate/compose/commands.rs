@@ -33,8 +33,8 @@ use std::time::Duration;
 use sampan_client::{Client, HttpsTransport};
 use sampan_config::Settings;
 use sampan_diagnose::{LocalNode, Source};
-use sampan_volumes::operator::{Console, Operator};
-use sampan_volumes::repository::control::Progress;
+use sampan_volumes_backup::operator::{Console, Operator};
+use sampan_volumes_backup::repository::control::Progress;
 
 pub use sampan_kubelet::images::inspect::PullPolicy;
 

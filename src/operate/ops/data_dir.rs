@@ -19,8 +19,6 @@ pub const VOLUME_WORK_DIRECTORY: &str = ".sampan-backup";
 pub const RECOVERY_FILE: &str = "recover-volumes.json";
 /// In the server directory, from any restore until the cluster has started a branch of its own in the backup repository.
 pub const NEW_BRANCH_FILE: &str = "new-backup-branch";
-/// The reclaimed volumes, beside the directories of the others.
-pub const VOLUME_TRASH_DIRECTORY: &str = ".sampan-trash";
 /// In the data directory: one line for each failing component, with the reason.
 pub const FAILING: &str = "failing-parts";
 /// Advice on changing a machine's role without losing data, such as its volumes.

@@ -8,7 +8,6 @@ pub mod data_dir;
 pub mod encryption;
 pub mod host_facts;
 pub mod inspect;
-pub mod mounts;
 pub mod trial;
 pub mod uninstall;
 pub mod upgrade;

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde::{Deserialize, Serialize};
 
 /// Annotations with these prefixes describe the binding to a volume, which a new claim does not share.
-pub(crate) const BINDING_PREFIXES: [&str; 3] = [
+pub const BINDING_PREFIXES: [&str; 3] = [
     "pv.kubernetes.io/",
     "volume.kubernetes.io/",
     "volume.beta.kubernetes.io/",

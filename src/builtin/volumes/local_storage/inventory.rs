@@ -20,12 +20,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::trash::{Trash, TrashedVolume};
-pub(crate) use plan::{KnownVolume, Survey};
+pub use plan::{KnownVolume, Survey};
 
 /// On a Node: its [`Inventory`]. `sampan why` reads it too.
 pub const ANNOTATION: &str = "sampan.io/unused-volumes";
 /// How the ID of an unclaimed directory begins.
-pub(crate) const UNCLAIMED_PREFIX: &str = "unclaimed-";
+pub const UNCLAIMED_PREFIX: &str = "unclaimed-";
 /// All annotations of a Node share 256 KiB.
 const MAX_REPORTED: usize = 100;
 /// Lets a volume that is being created or exchanged get its PersistentVolume.
@@ -116,12 +116,12 @@ impl UnusedVolume {
     }
 
     /// Whether it is where it was created, and not in `replaced` or the trash.
-    pub(crate) fn is_in_place(&self) -> bool {
+    pub fn is_in_place(&self) -> bool {
         self.path.parent() == Some(&plan::root_of(&self.path))
     }
 
     /// An unclaimed directory is restored like a volume of the trash, but only by its ID.
-    pub(crate) fn as_source(&self) -> TrashedVolume {
+    pub fn as_source(&self) -> TrashedVolume {
         let root = plan::root_of(&self.path);
         TrashedVolume {
             volume: self.id.clone(),

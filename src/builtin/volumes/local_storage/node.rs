@@ -323,7 +323,7 @@ fn is_bound(volume: &PersistentVolume) -> bool {
 }
 
 /// Without an annotation, only a Pod's ephemeral volume does.
-pub(crate) fn skips_trash(
+pub fn skips_trash(
     volume: &PersistentVolume,
     class: Option<&StorageClass>,
     claim: Option<&PersistentVolumeClaim>,

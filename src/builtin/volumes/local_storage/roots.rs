@@ -11,7 +11,6 @@ use sampan_pki::files::write_atomic;
 
 use super::k3s::K3sConfig;
 use super::node::{Settings, root};
-use crate::plan::presence::Presence;
 
 /// In the agent directory: one path on each line.
 const FILE: &str = "volume-roots";
@@ -41,7 +40,7 @@ impl Roots {
     }
 
     fn read(file: PathBuf, default: PathBuf, mut all: BTreeSet<PathBuf>) -> Self {
-        let text = Presence::on_disk(&file, std::fs::read_to_string(&file)).known();
+        let text = sampan_util::disk::read_text(&file);
         if let Err(error) = &text {
             tracing::warn!(%error, "cannot look for unclaimed volumes in former directories");
         }

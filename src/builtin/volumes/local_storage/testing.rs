@@ -1,14 +1,26 @@
 //! Helpers for unit tests.
 #![allow(clippy::unwrap_used)]
 
+use std::path::PathBuf;
 use std::sync::Arc;
-
-use sampan_ops::backup::Scratch;
 
 pub(super) fn object<K: serde::de::DeserializeOwned>(value: serde_json::Value) -> Arc<K> {
     Arc::new(serde_json::from_value(value).unwrap())
 }
 
+/// A temporary directory, which is removed when this is dropped.
+pub(super) struct Scratch {
+    pub(super) path: PathBuf,
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        drop(std::fs::remove_dir_all(&self.path));
+    }
+}
+
 pub(super) fn scratch(name: &str) -> Scratch {
-    Scratch::create(&std::env::temp_dir(), name).unwrap()
+    let path = std::env::temp_dir().join(format!("{name}-{:016x}", rand::random::<u64>()));
+    std::fs::create_dir(&path).unwrap();
+    Scratch { path }
 }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
-use sampan_ops::data_dir::VOLUME_TRASH_DIRECTORY as DIRECTORY;
+use sampan_config::VOLUME_TRASH_DIRECTORY as DIRECTORY;
 use sampan_pki::files::{create_private_dir, write_atomic};
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +24,7 @@ use super::{directory, inventory};
 /// On a StorageClass or a PersistentVolume: `false` deletes the data at once.
 pub(super) const ENABLED_ANNOTATION: &str = "sampan.io/trash";
 pub(super) const FORMAT: u32 = 1;
-pub(crate) const TTL: SignedDuration = SignedDuration::from_hours(7 * 24);
+pub const TTL: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// The extensions of a record: while the volume is whole, and once its deletion has begun.
 const KEPT: &str = "json";
 const CONDEMNED: &str = "deleting";

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use sampan_client::ListParams;
 use sampan_diagnose::json::Json as _;
-use sampan_volumes::Volume;
+use sampan_volumes_backup::Volume;
 use serde_json::Value;
 
 use super::Session;

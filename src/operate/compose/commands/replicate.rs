@@ -9,7 +9,8 @@ use sampan_cluster::ha::members::{MemberList, PATH as MEMBERS_PATH};
 use sampan_diagnose::json::Json as _;
 use sampan_replication::protocol::arbiter::has_quorum_without;
 use sampan_replication::resource::MAX_BYTES;
-use sampan_volumes::{Volume, replicated};
+use sampan_volumes_backup::Volume;
+use sampan_volumes_replicated as replicated;
 use serde_json::Value;
 
 use super::api::{is_schedulable, is_server};

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use sampan_client::ObjectKey;
 use sampan_diagnose::json::Json as _;
-use sampan_volumes::Volume;
 use sampan_volumes::local_storage::SELECTED_NODE;
+use sampan_volumes_backup::Volume;
 use serde_json::json;
 
 use super::api::{CLAIM, Write, pod_spec};

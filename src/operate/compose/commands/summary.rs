@@ -4,9 +4,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use sampan_diagnose::json::Json as _;
-use sampan_volumes::Volume;
-use sampan_volumes::repository::config::Config;
-use sampan_volumes::schedule::Frequency;
+use sampan_volumes_backup::Volume;
+use sampan_volumes_backup::repository::config::Config;
+use sampan_volumes_backup::schedule::Frequency;
 use serde_json::Value;
 
 use super::api::workload_of;

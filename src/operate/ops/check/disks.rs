@@ -114,9 +114,9 @@ impl Disks {
         let mounts = watched(mountinfo::read().unwrap_or_default(), &fstab);
         // All at once, as the mounts of one NAS hang together.
         let results: Vec<_> = std::thread::scope(|scope| {
-            let calls = mounts
-                .iter()
-                .map(|mount| scope.spawn(move || crate::mounts::stat(&mount.mount_point, timeout)));
+            let calls = mounts.iter().map(|mount| {
+                scope.spawn(move || sampan_host::mounts::stat(&mount.mount_point, timeout))
+            });
             let calls: Vec<_> = calls.collect();
             calls.into_iter().map(|call| call.join()).collect()
         });

@@ -102,7 +102,7 @@ pub(super) fn remove(found: &Footprint, purge: bool) -> Vec<Step> {
 /// Describes an entry of the storage directory.
 fn volume_data(path: &Path) -> String {
     let what = match path.file_name().and_then(|name| name.to_str()) {
-        Some(crate::data_dir::VOLUME_TRASH_DIRECTORY) => "the trash of deleted volumes in",
+        Some(sampan_config::VOLUME_TRASH_DIRECTORY) => "the trash of deleted volumes in",
         Some("replaced") => "the data that restores and moves set aside in",
         Some(sampan_replication::host::REPLICAS) => "this node's copies of replicated volumes in",
         _ => "the volume",

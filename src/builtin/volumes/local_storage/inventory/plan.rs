@@ -6,43 +6,43 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_client::nodes::annotation;
-use sampan_ops::data_dir::VOLUME_TRASH_DIRECTORY as TRASH;
+use sampan_config::VOLUME_TRASH_DIRECTORY as TRASH;
 
 use super::{Reason, UNCLAIMED_PREFIX, UnusedVolume};
-use crate::fetch::REPLACED;
+use crate::REPLACED;
 use crate::local_storage::trash::TrashedVolume;
 use crate::local_storage::{NODE_ANNOTATION, directory, is_ours, is_reclaimed};
 
 /// What the cluster expects on a node.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Survey {
-    pub(crate) node: String,
+pub struct Survey {
+    pub node: String,
     /// The directories that hold volumes, or once did.
-    pub(crate) roots: BTreeSet<PathBuf>,
+    pub roots: BTreeSet<PathBuf>,
     /// The one that gets a volume which moves here.
-    pub(crate) default_root: PathBuf,
+    pub default_root: PathBuf,
     /// Those of all nodes.
-    pub(crate) volumes: Vec<KnownVolume>,
+    pub volumes: Vec<KnownVolume>,
     /// The names of the volumes that are being provisioned.
-    pub(crate) pending: Vec<String>,
+    pub pending: Vec<String>,
 }
 
 /// A PersistentVolume.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct KnownVolume {
-    pub(crate) name: String,
+pub struct KnownVolume {
+    pub name: String,
     /// Empty unless it is `local` or `hostPath`.
-    pub(crate) path: PathBuf,
+    pub path: PathBuf,
     /// Set for a `local-path` volume.
-    pub(crate) node: Option<String>,
+    pub node: Option<String>,
     /// `NAMESPACE/NAME`; `None` once that is gone.
-    pub(crate) claim: Option<String>,
+    pub claim: Option<String>,
     /// Its claim is gone, and it is on its way to the trash.
-    pub(crate) is_reclaimed: bool,
+    pub is_reclaimed: bool,
 }
 
 impl KnownVolume {
-    pub(crate) fn of(volume: &PersistentVolume) -> Self {
+    pub fn of(volume: &PersistentVolume) -> Self {
         let path = volume.spec.as_ref().and_then(|spec| {
             let local = spec.local.as_ref().map(|local| &local.path);
             local.or(spec.host_path.as_ref().map(|host| &host.path))

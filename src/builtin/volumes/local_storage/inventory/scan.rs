@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use sampan_ops::data_dir::VOLUME_TRASH_DIRECTORY as TRASH;
+use sampan_config::VOLUME_TRASH_DIRECTORY as TRASH;
 
 use super::plan::FoundDirectory;
-use crate::fetch::REPLACED;
+use crate::REPLACED;
 
 /// Long enough for a NAS to spin up its disks.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -102,7 +102,7 @@ fn inspect(path: PathBuf, is_on_network: bool) -> io::Result<Option<FoundDirecto
 
 /// Whether the path exists. Fails if its file system hangs.
 fn responds(path: &Path) -> io::Result<bool> {
-    match sampan_ops::mounts::stat(path, TIMEOUT) {
+    match sampan_host::mounts::stat(path, TIMEOUT) {
         Err(error) if is_absent(&error) => Ok(false),
         result => result.map(|_| true),
     }

@@ -1,11 +1,10 @@
 #![allow(clippy::unwrap_used)]
 
-use sampan_ops::backup::Scratch;
 use serde_json::json;
 
 use super::expiry::{Removal, TrashClock, sweep};
 use super::*;
-use crate::local_storage::testing::scratch;
+use crate::local_storage::testing::{Scratch, scratch};
 
 /// From a record of format 1.
 fn trashed(scratch: &Scratch, day: u8) -> TrashedVolume {

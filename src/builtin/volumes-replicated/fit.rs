@@ -2,15 +2,18 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use sampan_client::nodes::annotation;
 use sampan_kubelet::pod;
 use sampan_replication::resource::ReplicatedVolume;
 use sampan_scheduler::decide::{self, Request};
 use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::snapshot::Snapshot;
+use sampan_volumes::local_storage::{NODE_ANNOTATION, is_ours};
+use sampan_volumes::{claim_name, claim_of, claims_of, static_volume};
 
 use super::cluster::Cluster;
-use crate::{Volume, claims_of};
+use super::name_in;
 
 /// A Pod without its node and its volumes.
 struct MovingPod {
@@ -93,15 +96,15 @@ impl MovingPod {
         }
 
         let claims = claims_of(pod);
-        let mut volumes = cluster.persistent_volumes.iter().filter_map(Volume::of);
-        let local = volumes.find(|other| {
-            other.replicated().is_none()
-                && other.claim_name() != volume.spec.claim
-                && claims.contains(&other.claim)
+        let mut local = cluster.persistent_volumes.iter().filter(|other| {
+            name_in(other).is_none()
+                && claim_of(other).is_some_and(|claim| {
+                    claim_name(&claim) != volume.spec.claim && claims.contains(&claim)
+                })
         });
         Self {
             info: Arc::new(info),
-            pinned_to: local.map(|local| local.node),
+            pinned_to: local.find_map(node_of).map(str::to_owned),
         }
     }
 
@@ -111,4 +114,12 @@ impl MovingPod {
             .index_of(node)
             .is_some_and(|index| feasible.contains(&index))
     }
+}
+
+/// The node of a `local-path` volume, or of a static one that is backed up.
+fn node_of(volume: &PersistentVolume) -> Option<&str> {
+    if is_ours(volume) {
+        return annotation(&volume.metadata, NODE_ANNOTATION);
+    }
+    static_volume::locate(volume).ok().map(|(node, _)| node)
 }

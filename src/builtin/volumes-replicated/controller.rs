@@ -21,13 +21,13 @@ use sampan_replication::protocol::arbiter::{self, Decision, Move, has_quorum_wit
 use sampan_replication::resource::{CRD_NAME, Phase, ReplicatedVolume, Spec};
 use sampan_store::Store;
 use sampan_util::Shutdown;
+use sampan_volumes::local_storage::{self, awaited_provisioner, volume_name};
+use sampan_volumes::unless_gone;
+use sampan_volumes::{claim_name, claims_of};
 
 use super::cluster::Cluster;
 use super::placement::Obstacle;
 use super::{FINALIZER, PROVISIONER, advice, lifecycle, name_in, new_volume, publish};
-use crate::local_storage::{self, awaited_provisioner, volume_name};
-use crate::repository::unless_gone;
-use crate::{claim_name, claims_of};
 
 /// For a fault that is unlikely to pass by itself.
 const GRACE: Duration = Duration::from_secs(5);

@@ -19,10 +19,11 @@ use super::presence::Presence;
 use super::selection::Selection;
 use super::source::{Copies, Source};
 use super::{PlanError, history, protection, relocate, restore, retention};
+use crate::local_storage::trash::TrashedVolume;
 use crate::repository::config::{Policy, Status};
 use crate::repository::snapshot::{CLUSTER, Consistency, Snapshot};
 use crate::tests::volume;
-use crate::{STATUS_ANNOTATION, TrashedVolume, Volume, claim_name};
+use crate::{STATUS_ANNOTATION, Volume, claim_name};
 
 const CLAIMS: [&str; 2] = ["photos", "db"];
 const OURS: &str = "ours";

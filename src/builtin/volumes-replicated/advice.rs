@@ -5,9 +5,9 @@ use sampan_kubelet::pod;
 use sampan_replication::health::Health;
 use sampan_replication::protocol::arbiter::Presence;
 use sampan_replication::resource::ReplicatedVolume;
+use sampan_volumes::sharing::is_shared;
 
 use super::cluster::{Cluster, node_of};
-use crate::sharing::is_shared;
 
 /// The reason and the message of a Warning about the volume's claim.
 #[derive(Debug, PartialEq, Eq)]

@@ -12,9 +12,6 @@ mod publish;
 #[cfg(test)]
 mod tests;
 
-use std::io;
-use std::path::Path;
-
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -22,18 +19,16 @@ use sampan_client::client::target_of;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, DeleteOptions, Error};
 use sampan_kubelet::volumes::hold::MOVED_TO_ANNOTATION;
-use sampan_replication::agent::DiskSpace;
 use sampan_replication::host::{data_path, volume_at};
 use sampan_replication::resource::{NAME_PREFIX, NODE_LABEL_PREFIX, ReplicatedVolume, Spec};
+use sampan_volumes::local_storage::{NODE_ANNOTATION, PROVISIONED_BY};
+use sampan_volumes::unless_gone;
 use serde_json::json;
 
-use crate::local_storage::{NODE_ANNOTATION, PROVISIONED_BY};
-use crate::repository::control::Reserve;
-use crate::repository::unless_gone;
-pub(crate) use lifecycle::is_deletion_wanted;
+pub use lifecycle::is_deletion_wanted;
 
 pub const CLASS: &str = "replicated";
-pub(crate) const PROVISIONER: &str = "sampan.io/replicated";
+pub const PROVISIONER: &str = "sampan.io/replicated";
 /// Keeps a ReplicatedVolume while a PersistentVolume refers to it, and until its nodes have deleted their copies.
 const FINALIZER: &str = "sampan.io/replicas";
 /// The values of a Node's label for a volume.
@@ -68,16 +63,16 @@ pub async fn remove_class(client: &Client) -> Result<(), Error> {
 }
 
 /// The ReplicatedVolume that a PersistentVolume refers to.
-pub(crate) fn name_in(volume: &PersistentVolume) -> Option<&str> {
+pub fn name_in(volume: &PersistentVolume) -> Option<&str> {
     annotation(&volume.metadata, PROVISIONED_BY).filter(|by| *by == PROVISIONER)?;
     volume_at(volume.spec.as_ref()?.local.as_ref()?.path.as_ref())
 }
 
-pub(crate) fn is_name(name: &str) -> bool {
+pub fn is_name(name: &str) -> bool {
     name.starts_with(NAME_PREFIX)
 }
 
-pub(crate) fn new_volume(id: &str, spec: Spec) -> ReplicatedVolume {
+pub fn new_volume(id: &str, spec: Spec) -> ReplicatedVolume {
     let mut volume = ReplicatedVolume {
         spec,
         ..ReplicatedVolume::default()
@@ -88,7 +83,7 @@ pub(crate) fn new_volume(id: &str, spec: Spec) -> ReplicatedVolume {
 }
 
 /// Makes a PersistentVolume that is yet to be created refer to `volume`.
-pub(crate) fn refer(persistent: &mut PersistentVolume, volume: &ReplicatedVolume) {
+pub fn refer(persistent: &mut PersistentVolume, volume: &ReplicatedVolume) {
     let annotations = persistent.metadata.annotations.get_or_insert_default();
     annotations.insert(PROVISIONED_BY.to_owned(), PROVISIONER.to_owned());
     annotations.insert(
@@ -113,7 +108,7 @@ pub fn parse_size(text: &str) -> Option<u64> {
         .filter(|bytes| *bytes > 0)
 }
 
-pub(crate) fn storage_in(resources: Option<&std::collections::BTreeMap<String, Quantity>>) -> u64 {
+pub fn storage_in(resources: Option<&std::collections::BTreeMap<String, Quantity>>) -> u64 {
     resources
         .and_then(|all| parse_size(&all.get("storage")?.0))
         .unwrap_or(0)
@@ -129,16 +124,6 @@ fn requested_bytes(claim: &PersistentVolumeClaim) -> u64 {
 }
 
 /// Sizes are whole mebibytes.
-pub(crate) fn quantity(bytes: u64) -> String {
+pub fn quantity(bytes: u64) -> String {
     format!("{}Mi", bytes >> 20)
-}
-
-impl DiskSpace for Reserve {
-    fn check(&self, path: &Path, needed: u64) -> io::Result<()> {
-        Ok(Reserve::check(self, path, needed)?)
-    }
-
-    fn is_low(&self, path: &Path) -> bool {
-        self.is_near(path)
-    }
 }

@@ -7,10 +7,10 @@ use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
 use sampan_replication::protocol::State;
 use sampan_replication::protocol::arbiter::{Move, Presence, has_quorum_without};
 use sampan_replication::resource::{MAX_VOLUMES, Phase, ReplicatedVolume};
+use sampan_volumes::local_storage::SELECTED_NODE;
 
 use super::cluster::{Cluster, is_left_behind, node_of};
 use super::fit::SchedulingTrial;
-use crate::local_storage::SELECTED_NODE;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Obstacle {

@@ -3,15 +3,16 @@
 use std::time::{Duration, Instant};
 
 use rand::seq::IteratorRandom as _;
+use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error};
 use sampan_replication::protocol::arbiter::{Move, Presence};
 use sampan_replication::protocol::{Mode, State};
 use sampan_replication::resource::{MAX_VOLUMES, ReplicatedVolume};
+use sampan_volumes::{RECOVER_ANNOTATION, local_storage};
 
 use super::{Controller, GRACE};
-use crate::replicated::cluster::Cluster;
-use crate::replicated::placement::{Obstacle, Placement};
-use crate::{Volume, local_storage};
+use crate::cluster::Cluster;
+use crate::placement::{Obstacle, Placement};
 
 /// A copy that is away for this long is built anew. A reboot or an upgrade takes less.
 const REBUILD_AFTER_SECONDS: u32 = 600;
@@ -189,8 +190,7 @@ impl Controller {
 fn is_lost_with_backup(cluster: &Cluster, volume: &ReplicatedVolume, state: &State) -> bool {
     cluster
         .persistent_volume(volume)
-        .and_then(Volume::of)
-        .is_some_and(|one| one.awaits_recovery())
+        .is_some_and(|bound| annotation(&bound.metadata, RECOVER_ANNOTATION).is_some())
         && state
             .assignment
             .nodes()

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
-use sampan_client::ObjectKey;
 use sampan_replication::health::Health;
 use sampan_replication::protocol::State;
 use sampan_replication::protocol::arbiter::{Decision, Move};
@@ -13,9 +12,6 @@ use serde_json::{Value, from_value, json};
 use super::cluster::Cluster;
 use super::placement::{Obstacle, Placement};
 use super::{advice, lifecycle, new_volume, refer};
-use crate::TrashedVolume;
-use crate::plan::selection::Selection;
-use crate::plan::source::Copies;
 
 /// Three servers, and a bound claim for each pair of nodes.
 fn cluster(pairs: &[[&str; 2]]) -> Cluster {
@@ -135,35 +131,6 @@ fn a_volume_returns_to_a_pod_that_no_controller_would_replace() {
     assert_eq!(
         moves(&mut cluster, json!({"nodeName": "a"})),
         [Some(Move::SwitchOver)]
-    );
-}
-
-#[test]
-fn a_replaced_volume_is_restored_only_by_name() {
-    let entry = TrashedVolume {
-        volume: "rv-old".into(),
-        claim: "home/db".into(),
-        is_replaced: true,
-        ..TrashedVolume::default()
-    };
-    let (copies, claim) = (
-        Copies {
-            trash: vec![entry],
-            ..Copies::default()
-        },
-        ObjectKey::new("home", "db"),
-    );
-    assert!(copies.choose(&claim, &Selection::default()).is_err());
-    assert!(
-        copies
-            .choose(
-                &claim,
-                &Selection {
-                    trashed: Some("rv-old".into()),
-                    ..Selection::default()
-                }
-            )
-            .is_ok()
     );
 }
 
@@ -324,7 +291,7 @@ fn a_new_shared_volume_goes_where_all_of_its_pods_fit() {
     cluster.volumes[0].status.replication = None;
     share(&mut cluster, &[json!({}), json!({})]);
     Arc::make_mut(&mut cluster.claims[0]).metadata.annotations =
-        from_value(json!({crate::local_storage::SELECTED_NODE: "c"})).unwrap();
+        from_value(json!({sampan_volumes::local_storage::SELECTED_NODE: "c"})).unwrap();
     assert_eq!(placement(&cluster).pair(), Ok(["c", "a"]));
     limit_pods(&mut cluster, "c", "1");
     assert_eq!(placement(&cluster).pair(), Ok(["a", "b"]));

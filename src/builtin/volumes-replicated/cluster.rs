@@ -10,10 +10,10 @@ use sampan_client::nodes::{annotation, is_ready};
 use sampan_kubelet::pod;
 use sampan_replication::protocol::arbiter::Presence;
 use sampan_replication::resource::{Phase, ReplicatedVolume};
+use sampan_volumes::local_storage::volume_name;
+use sampan_volumes::{claim_name, claims_of, has_controller};
 
 use super::name_in;
-use crate::local_storage::volume_name;
-use crate::{claim_name, claims_of, has_controller};
 
 #[derive(Default)]
 pub(super) struct Cluster {

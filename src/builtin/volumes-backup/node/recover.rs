@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use k8s_openapi::jiff::Timestamp;
-use sampan_ops::data_dir::VOLUME_TRASH_DIRECTORY;
+use sampan_config::VOLUME_TRASH_DIRECTORY;
 
 use super::TaskRun;
 use crate::fetch::Directory;

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use sampan_config::Settings;
 use sampan_kubelet::eviction::{EvictionPolicy, Signal};
+use sampan_replication::agent::DiskSpace;
 use serde::{Deserialize, Serialize};
 
 const MAX_HEADROOM_BYTES: u64 = 5 << 30;
@@ -156,6 +157,16 @@ impl Reserve {
                 spare,
             }),
         }
+    }
+}
+
+impl DiskSpace for Reserve {
+    fn check(&self, path: &Path, needed: u64) -> io::Result<()> {
+        Ok(Reserve::check(self, path, needed)?)
+    }
+
+    fn is_low(&self, path: &Path) -> bool {
+        self.is_near(path)
     }
 }
 

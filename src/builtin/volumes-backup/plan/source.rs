@@ -360,4 +360,33 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn a_replaced_volume_is_restored_only_by_name() {
+        let entry = TrashedVolume {
+            volume: "rv-old".into(),
+            claim: "home/db".into(),
+            is_replaced: true,
+            ..TrashedVolume::default()
+        };
+        let (copies, claim) = (
+            Copies {
+                trash: vec![entry],
+                ..Copies::default()
+            },
+            ObjectKey::new("home", "db"),
+        );
+        assert!(copies.choose(&claim, &Selection::default()).is_err());
+        assert!(
+            copies
+                .choose(
+                    &claim,
+                    &Selection {
+                        trashed: Some("rv-old".into()),
+                        ..Selection::default()
+                    }
+                )
+                .is_ok()
+        );
+    }
 }

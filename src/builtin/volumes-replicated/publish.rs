@@ -8,14 +8,14 @@ use sampan_client::{Client, DeleteOptions, Error, ObjectKey, Patch, Recorder};
 use sampan_kubelet::pod;
 use sampan_replication::protocol::State;
 use sampan_replication::resource::{NODE_LABEL_PREFIX, Phase, ReplicatedVolume};
+use sampan_volumes::local_storage::controller::persistent_volume;
+use sampan_volumes::local_storage::{NODE_ANNOTATION, is_reclaimed};
+use sampan_volumes::sharing;
+use sampan_volumes::unless_gone;
 use serde_json::json;
 
 use super::cluster::{Cluster, is_left_behind};
 use super::{COPY, MOUNTED, quantity, refer, storage_in};
-use crate::local_storage::controller::persistent_volume;
-use crate::local_storage::{NODE_ANNOTATION, is_reclaimed};
-use crate::repository::unless_gone;
-use crate::sharing;
 
 pub(super) async fn label_node(
     client: &Client,

@@ -6,14 +6,14 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_replication::resource::{MAX_BYTES, MIN_BYTES, Phase, ReplicatedVolume};
+use sampan_volumes::local_storage::claim::ClaimTemplate;
+use sampan_volumes::local_storage::node::skips_trash;
+use sampan_volumes::local_storage::{is_reclaimed, trash};
+use sampan_volumes::{claim_name, claim_of};
 use serde_json::json;
 
 use super::cluster::Cluster;
 use super::requested_bytes;
-use crate::Volume;
-use crate::local_storage::claim::ClaimTemplate;
-use crate::local_storage::node::skips_trash;
-use crate::local_storage::{is_reclaimed, trash};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unsupported {
@@ -68,7 +68,7 @@ pub(super) fn phase(cluster: &Cluster, volume: &ReplicatedVolume) -> Phase {
 
 /// Whether the ReplicatedVolume was deleted in order to delete its data. An older API server also accepts the deletion of
 /// one that is in use, and that must not empty the trash later.
-pub(crate) fn is_deletion_wanted(volume: &ReplicatedVolume) -> bool {
+pub fn is_deletion_wanted(volume: &ReplicatedVolume) -> bool {
     let deleted_at = &volume.metadata.deletion_timestamp;
     deleted_at.is_some() && *deleted_at >= volume.status.trashed_at
 }
@@ -106,8 +106,11 @@ pub(super) fn follow(
     volume.status.trashed_at = (volume.status.phase == Phase::Trashed).then_some(trashed_at);
 
     let persistent = cluster.persistent_volume(volume);
-    if let Some(bound) = persistent.and_then(Volume::of) {
-        (volume.spec.claim, volume.spec.persistent_volume) = (bound.claim_name(), bound.name);
+    if let Some(bound) = persistent
+        && let Some(claim) = claim_of(bound)
+    {
+        volume.spec.claim = claim_name(&claim);
+        volume.spec.persistent_volume = bound.metadata.name.clone().unwrap_or_default();
     }
     let claim = cluster.claim(volume);
     if let (Some(claim), Some(persistent)) = (claim, persistent) {

@@ -26,9 +26,10 @@ use k8s_openapi::api::core::v1::Secret;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use sampan_client::Client;
 use sampan_config::settings::S3;
+pub use sampan_volumes::SYSTEM_NAMESPACE as NAMESPACE;
+pub(crate) use sampan_volumes::unless_gone;
 use serde::{Deserialize, Serialize};
 
-pub const NAMESPACE: &str = "kube-system";
 /// Of the ConfigMap, and of the Secret that nodes read.
 pub const NAME: &str = "sampan-backup";
 /// The Secret with the owner's password.
@@ -272,15 +273,6 @@ pub async fn blocking<T: Send + 'static>(
 pub fn if_set_up<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
     match result {
         Err(error) if error.is::<NotSetUp>() => Ok(None),
-        result => result.map(Some),
-    }
-}
-
-pub(crate) fn unless_gone<T>(
-    result: Result<T, sampan_client::Error>,
-) -> Result<Option<T>, sampan_client::Error> {
-    match result {
-        Err(error) if error.is_not_found() => Ok(None),
         result => result.map(Some),
     }
 }

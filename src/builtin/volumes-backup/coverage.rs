@@ -6,11 +6,12 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use sampan_client::ObjectKey;
 use sampan_kubelet::pod;
+use sampan_volumes::static_volume::NotCovered;
 
 use super::claim_name;
 use super::schedule::Frequency;
 use crate::local_storage::is_ours;
-use crate::static_volume::{self, NotCovered};
+use crate::static_volume;
 
 /// What Pods mount from here is the state of the system, not their data.
 const SYSTEM_PATHS: [&str; 7] = [

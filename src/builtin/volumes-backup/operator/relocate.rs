@@ -10,7 +10,7 @@ use sampan_kubelet::volumes::hold::MOVED_TO_ANNOTATION;
 
 use super::hold::{Hold, authored};
 use super::{Operator, RestoredVolume, Selection, destination};
-use crate::fetch::REPLACED;
+use crate::REPLACED;
 use crate::local_storage::{
     NODE_ANNOTATION, PROVISIONED_BY, PROVISIONER, controller::node_affinity,
 };

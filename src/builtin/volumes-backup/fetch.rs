@@ -16,6 +16,7 @@ use super::stage::entry::{Entry, check_depth, unless_gone};
 use super::stage::file::Copier;
 use super::task::{Damage, Extent};
 use super::{DATA, WORK_DIRECTORY};
+use crate::REPLACED;
 use crate::local_storage::directory;
 use crate::local_storage::trash::{Trash, TrashedVolume};
 use crate::repository::control::{Control, Reserve};
@@ -25,8 +26,6 @@ use crate::static_volume::excludes::Excludes;
 use crate::static_volume::{self, Exchange};
 use space::{Headroom, Situation};
 
-/// Beside the directories of volumes.
-pub(super) const REPLACED: &str = "replaced";
 /// Leaves room for a timestamp in a file name.
 const MAX_NAME_CHARS: usize = 220;
 /// A report has to fit into an annotation.

@@ -6,11 +6,10 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_api::cron::Schedule;
 use sampan_client::nodes::annotation;
 use sampan_duration::Syntax;
+pub(crate) use sampan_volumes::static_volume::ENABLED_ANNOTATION;
 
 use crate::repository::config::{ClusterJob, Status};
 
-/// On a claim: `false` opts out. On a static PersistentVolume: `true` opts in.
-pub(super) const ENABLED_ANNOTATION: &str = "sampan.io/backup";
 const INTERVAL_ANNOTATION: &str = "sampan.io/backup-interval";
 const MIN_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 /// After a failure, and before a new volume's first backup.

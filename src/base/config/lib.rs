@@ -23,3 +23,5 @@ pub use settings::Settings;
 
 /// The reclaimed volumes, beside the directories of the others.
 pub const VOLUME_TRASH_DIRECTORY: &str = ".sampan-trash";
+/// Beside the directories of volumes, so that renames and reflinks work.
+pub const VOLUME_WORK_DIRECTORY: &str = ".sampan-backup";

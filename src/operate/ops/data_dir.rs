@@ -10,11 +10,10 @@ use anyhow::Context;
 use sampan_api::user::well_known;
 use sampan_cluster::ha::record;
 use sampan_config::Settings;
+pub use sampan_config::VOLUME_WORK_DIRECTORY;
 use sampan_installer::data_disk;
 use sampan_pki::CertificateInfo;
 
-/// Beside the directories of volumes, so that renames and reflinks work.
-pub const VOLUME_WORK_DIRECTORY: &str = ".sampan-backup";
 /// In the server directory, from `sampan restore --from` until the controller has marked all volumes.
 pub const RECOVERY_FILE: &str = "recover-volumes.json";
 /// In the server directory, from any restore until the cluster has started a branch of its own in the backup repository.

@@ -111,7 +111,10 @@ pub fn assess(
         ),
         _ if !is_serving && !has_proof => (
             impaired,
-            format!("no reachable copy is proven to be current: {cause}"),
+            format!(
+                "no reachable copy is proven to be current: {cause}{}",
+                former_copies(state)
+            ),
             whole,
         ),
         _ if is_serving && is_protected && has_differed => (impaired, REPLACED.to_owned(), whole),
@@ -205,6 +208,15 @@ fn whole_copies(state: &State, presences: [Presence; 2]) -> Vec<(&str, &Report)>
                 .device
                 .is_some_and(|device| device.disk > Disk::Inconsistent)
         })
+        .collect()
+}
+
+/// Names the nodes that keep a superseded copy, as the end of a message.
+fn former_copies(state: &State) -> String {
+    let reports = state.reports.iter();
+    reports
+        .filter(|(_, report)| report.proof_request.is_some())
+        .map(|(node, _)| format!("; node {node} keeps an older copy"))
         .collect()
 }
 

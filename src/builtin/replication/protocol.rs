@@ -196,6 +196,24 @@ impl State {
         is_waiting && is_standby_ready && self.in_sync && !self.recovering
     }
 
+    /// The requests that a serving primary confirms; see [`Report::proof_request`].
+    pub fn proof_requests(&self) -> Vec<u32> {
+        let reports = self.reports.values();
+        reports.filter_map(|report| report.proof_request).collect()
+    }
+
+    /// Whether the primary was serving after this request was made. Any other report may be from a node that has died since.
+    pub fn has_proof(&self, request: u32) -> bool {
+        let primary = &self.assignment.primary;
+        let is_serving = self
+            .device(primary)
+            .is_some_and(|device| device.is_writable() && !device.hung);
+        let has_confirmed = self
+            .report_of(primary)
+            .is_some_and(|report| report.proofs.contains(&request));
+        has_confirmed && is_serving && self.is_mounted() && !self.is_suspect(primary)
+    }
+
     /// Whether Pods can use the volume on the primary.
     pub fn is_mounted(&self) -> bool {
         self.assignment.mode != Mode::Releasing
@@ -221,6 +239,10 @@ pub struct Report {
     /// The primary is writing out its page cache and makes progress, or its node is stopping and does that next. `None` from a
     /// release before 0.5.0, which cannot tell.
     pub flushing: Option<bool>,
+    /// A random number from a node with a superseded copy, which it deletes only once the primary has repeated that number.
+    pub proof_request: Option<u32>,
+    /// The requests that the primary has seen.
+    pub proofs: Vec<u32>,
     pub file_bytes: u64,
     /// 0 until this node has formatted or resized the file system.
     pub filesystem_bytes: u64,

@@ -249,6 +249,7 @@ fn schema() -> Value {
         "timeline": number, "assignment": assignment, "device": device, "endpoint": whole(json!({"address": text, "publicKey": text})),
         "mounted": flag, "fileBytes": bytes, "filesystemBytes": bytes, "comparedAt": number, "diskPressure": flag,
         "trust": trust, "trustEpoch": number, "flushing": flag,
+        "proofRequest": number, "proofs": {"type": "array", "items": number},
         "error": {"type": "string", "maxLength": 1024},
     }));
     let replication = object(json!({

@@ -19,7 +19,7 @@ use crate::host::files::{self, StoredRecord};
 use crate::host::progress::{HUNG_TIMEOUT, Progress};
 use crate::host::{Error, REPLICAS, Slot};
 use crate::protocol::replica::{self, Action, Observed};
-use crate::protocol::{Device, Endpoint, Link, Report};
+use crate::protocol::{Device, Endpoint, Link, Report, State};
 use crate::resource::{Phase, ReplicatedVolume};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,6 +31,8 @@ const CONNECT_INTERVAL: Duration = Duration::from_secs(10);
 const FIREWALL_INTERVAL: Duration = Duration::from_secs(30);
 /// Events expire after an hour.
 const WARNING_INTERVAL: Duration = Duration::from_mins(50);
+/// A proof is only as recent as its request, and the node may have been cut off since.
+const PROOF_TTL: Duration = Duration::from_secs(60);
 const MAX_ERROR_CHARS: usize = 500;
 
 /// The volumes that have a worker. A step can outlive the run of the component that began it.
@@ -106,6 +108,8 @@ pub(super) struct Worker {
     /// This worker has prepared the present device for a shutdown.
     is_prepared: bool,
     is_flushing: bool,
+    /// For a superseded copy: the present request, and when it was made.
+    proof_request: Option<(u32, Instant)>,
 }
 
 impl Drop for Worker {
@@ -134,6 +138,7 @@ impl Worker {
             last_progress: None,
             is_prepared: false,
             is_flushing: false,
+            proof_request: None,
         }
     }
 
@@ -144,6 +149,7 @@ impl Worker {
         let mut pause = POLL_INTERVAL;
         // Before the planner, which would repeat a comparison whose result is not recorded.
         let tracked = self.track();
+        self.request_proof(volume);
         if observed.is_ok() {
             self.collect_job();
             let step = self.plan(volume);
@@ -272,10 +278,10 @@ impl Worker {
 
     fn report(&self, volume: Option<&ReplicatedVolume>) -> Report {
         let (settings, stored) = (&self.agent.settings, self.stored.as_ref());
+        let is_primary = self.device.is_some_and(|device| device.primary);
+        let state = volume.and_then(ReplicatedVolume::state);
         Report {
-            timeline: volume
-                .and_then(ReplicatedVolume::state)
-                .map_or(0, |state| state.timeline),
+            timeline: state.map_or(0, |state| state.timeline),
             assignment: stored.map(|one| one.record.assignment.clone()),
             device: self.device,
             trust: stored.map(|stored| stored.record.trust).unwrap_or_default(),
@@ -287,6 +293,11 @@ impl Worker {
             // A release goes on although the switchover was called off, so no Pod may start meanwhile.
             mounted: self.slot.as_ref().is_some_and(Slot::is_mounted) && !self.is_releasing(),
             flushing: Some(self.is_flushing),
+            proof_request: self.proof_request.map(|(request, _)| request),
+            proofs: state
+                .filter(|_| is_primary)
+                .map(State::proof_requests)
+                .unwrap_or_default(),
             file_bytes: self.slot.as_ref().map_or(0, Slot::image_bytes),
             filesystem_bytes: stored.map_or(0, |one| one.filesystem_bytes),
             compared_at: stored.map_or(0, |one| one.compared_at),
@@ -334,6 +345,7 @@ impl Worker {
                 && is_due(self.timers.connected, CONNECT_INTERVAL),
             has_skipped_sync: self.slot.as_ref().is_some_and(Slot::has_skipped_sync),
             has_interrupted_resync: self.slot.as_ref().is_some_and(Slot::has_interrupted_resync),
+            proof_request: report.proof_request,
         });
         // A comparison may wait hours for those of other volumes, and must not hold up growth.
         let action = action
@@ -482,6 +494,38 @@ impl Worker {
             }
         }
         Ok(())
+    }
+
+    /// Keeps a superseded copy's request fresh, and names the copy if the primary does not respond.
+    fn request_proof(&mut self, volume: Option<&ReplicatedVolume>) {
+        let known = volume
+            .and_then(ReplicatedVolume::state)
+            .zip(self.stored.as_ref());
+        let node = &self.agent.settings.node;
+        let Some((state, stored)) =
+            known.filter(|(state, stored)| replica::is_superseded(node, &stored.record, state))
+        else {
+            self.proof_request = None;
+            return;
+        };
+
+        let expired = self
+            .proof_request
+            .take_if(|(_, made)| made.elapsed() > PROOF_TTL);
+        if expired.is_some_and(|(request, _)| !state.has_proof(request))
+            && is_due(self.timers.warned, WARNING_INTERVAL)
+        {
+            self.timers.warned = Some(Instant::now());
+            let message = format!(
+                "an older copy of claim {} is kept in {}, until node {} confirms that it has the current one",
+                stored.claim,
+                self.directory.display(),
+                state.assignment.primary.node
+            );
+            self.warn("ReplicaKept", message);
+        }
+        self.proof_request
+            .get_or_insert_with(|| (rand::random(), Instant::now()));
     }
 
     /// A cluster that is restored from before a volume was replaced puts the claim back on the former one. Returns a message if

@@ -370,6 +370,10 @@ impl State {
             self.supersede(self.assignment.primary.clone());
             self.supersede(self.assignment.standby.clone());
         }
+        // The new copies get a snapshot, which may be older than a former standby.
+        if self.recovering {
+            self.superseded.clear();
+        }
         self.enter(Mode::Creating, if self.recovering { EPOCH_GAP } else { 1 });
         (self.assignment.primary, self.assignment.standby) =
             (self.new_replica(primary), self.new_replica(standby));

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Assignment, Device, Disk, Endpoint, Link, Mode, Replica, State, Trust};
+use super::{Assignment, Device, Disk, Endpoint, Link, Mode, State, Trust};
 
 /// What a node has recorded beside its copy. It is all that an offline boot goes by.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +30,8 @@ pub struct Observed<'a> {
     pub has_skipped_sync: bool,
     /// The copy was stopped before the blocks of its last resync were flushed, and has not connected since.
     pub has_interrupted_resync: bool,
+    /// The node's recent [`super::Report::proof_request`].
+    pub proof_request: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,7 +128,7 @@ fn adopt(observed: &Observed<'_>, record: &Record, state: &State) -> Option<Acti
     let is_chosen = new.forced && new.primary.node == node;
     let is_assigned = own.map_or(is_chosen, |own| new.replica_on(node) == Some(own));
     if !is_assigned {
-        return retire(observed, own, state);
+        return retire(observed, record, state);
     }
 
     // This comes before any write to the disk, which may be what has failed.
@@ -149,23 +151,40 @@ fn adopt(observed: &Observed<'_>, record: &Record, state: &State) -> Option<Acti
     }))
 }
 
+/// Whether this copy is a former standby, which may be deleted once the primary proves to be there.
+pub fn is_superseded(node: &str, record: &Record, state: &State) -> bool {
+    let own = record.assignment.replica_on(node);
+    own.is_some_and(|own| state.superseded.contains(own))
+}
+
 /// The steps for a copy that is no longer one of the volume's two.
-fn retire(observed: &Observed<'_>, own: Option<&Replica>, state: &State) -> Option<Action> {
-    let is_superseded = own.is_some_and(|own| state.superseded.contains(own));
+fn retire(observed: &Observed<'_>, record: &Record, state: &State) -> Option<Action> {
+    let own = record.assignment.replica_on(observed.node);
+    let is_superseded = is_superseded(observed.node, record, state);
+    // Copies that were superseded during the creation have never held data.
+    let is_proven = state.assignment.mode == Mode::Creating
+        || observed
+            .proof_request
+            .is_some_and(|request| state.has_proof(request));
+    let awaits_proof = is_superseded && !is_proven;
+
     let needs_space = state.assignment.replica_on(observed.node).is_some();
     // The owner may have to promote it: until the primary is mounted and, if it can stay, until its successor is whole.
     let is_spare = if needs_space {
-        state.assignment.mode != Mode::Creating && !state.is_mounted()
+        // A primary of 0.4.0 gives no proof, and must not stay without a standby for that.
+        let can_prove = state.flushing().is_some();
+        state.assignment.mode != Mode::Creating
+            && (!state.is_mounted() || (awaits_proof && can_prove))
     } else {
         // Only the owner knows why another machine's disk is here.
-        own.is_none() || (!state.in_sync && (is_superseded || !state.is_mounted()))
+        own.is_none() || awaits_proof || (!state.in_sync && (is_superseded || !state.is_mounted()))
     };
     match observed.device {
         Some(device) => {
             (!is_spare || device.primary || device.link != Link::StandAlone).then_some(Action::Stop)
         }
         None if is_spare => Some(Action::Attach),
-        None if is_superseded => Some(Action::Delete),
+        None if is_superseded && is_proven => Some(Action::Delete),
         None => Some(Action::MoveAside),
     }
 }

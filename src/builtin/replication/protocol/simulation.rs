@@ -43,6 +43,8 @@ enum Removed {
     NoReleaseTimeout,
     /// A primary that is flushing keeps the volume, although it records nothing or its node has stopped. 0.4.0 lacked this.
     FlushReports,
+    /// A former standby is deleted only once the primary has responded. 0.4.0 believed the last reports.
+    ProofBeforeDeletion,
 }
 
 type Scenario = fn(u64, Option<Removed>) -> Result<(), String>;
@@ -146,6 +148,33 @@ fn planned_move(seed: u64, removed: Option<Removed>) -> Result<(), String> {
     verdict(&cluster, is_whole, "a planned move dropped dirty pages")
 }
 
+/// A standby that was replaced returns. It keeps its copy while both current nodes are dead, although they still count as ready.
+fn former_standby_returns(seed: u64, removed: Option<Removed>) -> Result<(), String> {
+    let mut cluster = Cluster::new(seed, removed, ["a", "b"]);
+    let switch_off = |cluster: &mut Cluster, node: usize| {
+        cluster.kernels.crash(node);
+        cluster.faults[node].is_off = true;
+    };
+    switch_off(&mut cluster, 1);
+    cluster.wanted = Some(Move::Rebuild("c".into()));
+    cluster.settle();
+    verdict(&cluster, cluster.state.in_sync, "no new standby was built")?;
+
+    for node in [0, 2] {
+        switch_off(&mut cluster, node);
+        cluster.faults[node].is_misjudged = seed % 2 == 1;
+    }
+    cluster.faults[1].is_off = false;
+    cluster.settle();
+    let can_promote = cluster.state.clone().force("b").is_some();
+    verdict(&cluster, can_promote, "the last reachable copy is gone")?;
+
+    cluster.faults = Default::default();
+    cluster.settle();
+    let is_deleted = cluster.trace.contains(&"b: Delete".to_owned());
+    verdict(&cluster, is_deleted, "the former copy was never deleted")
+}
+
 /// A volume of 0.3.0, whose standby may be blank or have holes, heals and then fails over.
 fn upgrade(seed: u64, _: Option<Removed>) -> Result<(), String> {
     let mut cluster = Cluster::new(seed, Some(Removed::Agreement), ["a", "b"]);
@@ -242,6 +271,7 @@ fn no_acknowledged_write_is_lost_and_volumes_heal() {
     for (scenario, seeds) in [
         (safety_and_healing as Scenario, seeds()),
         (planned_move, 300),
+        (former_standby_returns, 4),
         (reunion, 30),
         (single_death, 10),
         (upgrade, 60),
@@ -306,6 +336,17 @@ fn a_primary_that_dies_or_hangs_while_it_flushes_is_replaced() {
         }
         cluster.settle();
         assert!(cluster.kernels.write(1), "{:#?}", cluster.trace);
+    }
+}
+
+#[test]
+fn a_standby_that_is_rebuilt_in_place_is_deleted_only_with_a_proof() {
+    for (is_primary_outdated, expected) in [(false, "b: Delete"), (true, "b: MoveAside")] {
+        let mut cluster = Cluster::new(0, None, ["a", "b"]);
+        cluster.faults[0].is_outdated = is_primary_outdated;
+        cluster.wanted = Some(Move::Rebuild("b".into()));
+        cluster.settle();
+        assert!(cluster.state.in_sync && cluster.trace.contains(&expected.to_owned()));
     }
 }
 
@@ -447,11 +488,13 @@ fn the_removal_of_each_rule_is_caught() {
         DistrustAfterPowerCut,
         NoReleaseTimeout,
         FlushReports,
+        ProofBeforeDeletion,
     ];
     let is_missed = |removed: &Removed| {
         let scenario: Scenario = match removed {
             ClaimsMoveTogether => reunion,
             ThirdVote => single_death,
+            ProofBeforeDeletion => former_standby_returns,
             NoReleaseTimeout | FlushReports => planned_move,
             _ => safety,
         };

@@ -47,6 +47,8 @@ pub(super) struct Cluster {
     /// What each node has read last.
     views: [Option<State>; 3],
     in_flight: Vec<(usize, Report)>,
+    /// Each node's request for a proof. It expires while the node is away.
+    proof_requests: [u32; 3],
 }
 
 pub(super) fn index(node: &str) -> usize {
@@ -69,6 +71,7 @@ impl Cluster {
             backups: Vec::new(),
             views: Default::default(),
             in_flight: Vec::new(),
+            proof_requests: [0, 1, 2],
         };
         cluster.state.create(primary, standby);
         cluster.backups.push(cluster.state.clone());
@@ -265,11 +268,19 @@ impl Cluster {
 
     fn run_node(&mut self, node: usize, is_fresh: bool) {
         let faults = self.faults[node];
+        if faults.is_off || faults.is_stopped || faults.is_offline {
+            self.proof_requests[node] += 3;
+        }
         if faults.is_off || faults.is_stopped {
             return;
         }
         if is_fresh && !faults.is_offline {
-            self.views[node] = Some(self.state.clone());
+            let view = self.views[node].insert(self.state.clone());
+            if self.removed == Some(Removed::ProofBeforeDeletion) {
+                for report in view.reports.values_mut() {
+                    report.proofs.push(self.proof_requests[node]);
+                }
+            }
         }
 
         let trusts_metadata = self.removed == Some(Removed::DistrustAfterPowerCut);
@@ -291,7 +302,16 @@ impl Cluster {
         };
         let host = &self.kernels.hosts[node];
         let files = host.files.as_ref();
+        let is_superseded =
+            files.is_some_and(|files| replica::is_superseded(NODES[node], &files.record, view));
+        let gives_proof = !faults.is_outdated && host.device.is_some_and(|device| device.primary);
         let report = Report {
+            proof_request: is_superseded.then_some(self.proof_requests[node]),
+            proofs: if gives_proof {
+                view.proof_requests()
+            } else {
+                Vec::new()
+            },
             timeline: view.timeline,
             assignment: files.map(|files| files.record.assignment.clone()),
             endpoint: files.map(|files| Endpoint {
@@ -338,6 +358,7 @@ impl Cluster {
             is_link_current: host.peer_key.as_ref()
                 == record.and_then(|record| Some(&record.peer.as_ref()?.public_key)),
             may_connect: true,
+            proof_request: Some(self.proof_requests[node]),
             has_skipped_sync: host.has_skipped_sync && self.removed != Some(Removed::Agreement),
             has_interrupted_resync: host.has_interrupted_resync
                 && self.removed != Some(Removed::DistrustAfterPowerCut),

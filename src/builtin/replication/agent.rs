@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
 use sampan_client::{Client, Informers, ListParams, Lister, ObjectKey, Patch, Recorder};
 use sampan_host::Journal;
-use sampan_util::Shutdown;
+use sampan_util::{Shutdown, disk};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
@@ -97,7 +97,7 @@ where
         Ok(())
     };
     let work = async {
-        if agent.stored().is_empty() {
+        if agent.stored().is_ok_and(|names| names.is_empty()) {
             await_first_volume(&agent.settings.node, node_client, stop.child()).await;
         }
         tokio::try_join!(follow, Arc::clone(&agent).supervise()).map(drop)
@@ -154,14 +154,10 @@ impl Agent {
     }
 
     /// The volumes that have a link in the agent directory.
-    fn stored(&self) -> Vec<String> {
-        let links = std::fs::read_dir(self.settings.agent_dir.join(REPLICAS))
-            .into_iter()
-            .flatten()
-            .flatten();
-        links
-            .filter_map(|link| link.file_name().into_string().ok())
-            .collect()
+    fn stored(&self) -> Result<Vec<String>, disk::Error> {
+        let links = disk::list(&self.settings.agent_dir.join(REPLICAS))?.unwrap_or_default();
+        let names = links.iter().filter_map(|link| link.file_name()?.to_str());
+        Ok(names.map(str::to_owned).collect())
     }
 
     /// Not so for a volume that merely does not decode.
@@ -193,8 +189,23 @@ impl Agent {
             .await,
         );
 
-        let (mut loops, mut running, mut stored) = (JoinSet::new(), BTreeSet::new(), self.stored());
+        let mut loops = JoinSet::new();
+        let mut running = BTreeSet::new();
+        let mut has_listed = false;
         loop {
+            let mut stored = Vec::new();
+            if !has_listed {
+                match self.stored() {
+                    Ok(names) => {
+                        stored = names;
+                        has_listed = true;
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot find this node's replicated volumes; retrying")
+                    }
+                }
+            }
+
             let listed = self
                 .api
                 .get()
@@ -203,13 +214,17 @@ impl Agent {
             let own = listed
                 .iter()
                 .filter(|one| self.is_assigned(one) || self.own_report(one).is_some());
-            for name in stored.drain(..).chain(own.map(|one| one.name().to_owned())) {
+            for name in stored
+                .into_iter()
+                .chain(own.map(|one| one.name().to_owned()))
+            {
                 if running.insert(name.clone()) {
                     loops.spawn(Arc::clone(&self).run_volume(name));
                 }
             }
             tokio::select! {
                 _ = changed.changed() => {}
+                () = tokio::time::sleep(RETRY), if !has_listed => {}
                 Some(ended) = loops.join_next() => {
                     running.remove(&ended??);
                 }
@@ -256,7 +271,7 @@ impl Agent {
             tokio::time::sleep(BLOCKED_INTERVAL).await;
             let volume = self.api.get().and_then(|api| api.volumes.get(None, name));
             let reported = volume.as_deref().and_then(|volume| self.own_report(volume));
-            let (Some(reported), Some(slot)) = (reported, Slot::of(name)) else {
+            let (Some(reported), Ok(Some(slot))) = (reported, Slot::of(name)) else {
                 continue;
             };
 

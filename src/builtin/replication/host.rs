@@ -15,6 +15,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use sampan_util::disk;
+
 pub(crate) use device::Slot;
 pub use device::port;
 pub use shutdown::{FlushFailure, StopReason, announce_stop, stop_all, stop_frozen};
@@ -71,7 +73,7 @@ pub enum Error {
     )]
     FrozenInFlush(String),
     #[error(transparent)]
-    Disk(#[from] sampan_util::disk::Error),
+    Disk(#[from] disk::Error),
     #[error("cannot restrict the volume's port: {0}")]
     Firewall(#[from] sampan_netlink::Error),
     #[error(transparent)]
@@ -91,6 +93,20 @@ pub(crate) fn at<T, E: Into<io::Error>>(
         path: path.as_ref().to_owned(),
         cause: error.into(),
     })
+}
+
+fn read_required(path: &Path) -> Result<String, Error> {
+    let text = disk::read_text(path)?;
+    at(path, |_| text.ok_or(io::ErrorKind::NotFound))
+}
+
+/// The target of a symbolic link, or `None` if there is no link.
+pub(crate) fn read_link(path: &Path) -> Result<Option<PathBuf>, Error> {
+    if disk::entry(path)?.is_some_and(|entry| entry.is_symlink()) {
+        at(path, |path| path.read_link()).map(Some)
+    } else {
+        Ok(None)
+    }
 }
 
 fn write(path: impl AsRef<Path>, text: &str) -> Result<(), Error> {
@@ -125,8 +141,10 @@ pub fn volume_at(path: &Path) -> Option<&str> {
     (data_path(volume) == path).then_some(volume)
 }
 
+/// False if that is unknown, so that nothing is read from or written to the bare mount point.
 pub fn is_mounted(volume: &str) -> bool {
-    Slot::of(volume).is_some_and(|slot| slot.is_mounted())
+    let slot = Slot::of(volume).ok().flatten();
+    slot.is_some_and(|slot| slot.details().is_ok_and(|details| details.is_mounted))
 }
 
 /// Runs a line of plain words.
@@ -190,6 +208,12 @@ fn run_within(timeout: Duration, command: &mut Command) -> Result<(), Error> {
     Err(failed(None, format!("no result within {timeout:?}")))
 }
 
+/// Whether this agent has prepared the machine. True if that is unknown, so that a stop is tried and names the error.
 pub fn is_in_use_by(agent_dir: &Path) -> bool {
-    std::fs::read_link(Path::new(RUNTIME).join(setup::OWNER)).is_ok_and(|owner| owner == agent_dir)
+    is_owned_by(agent_dir).unwrap_or(true)
+}
+
+fn is_owned_by(agent_dir: &Path) -> Result<bool, Error> {
+    let owner = read_link(&Path::new(RUNTIME).join(setup::OWNER))?;
+    Ok(owner.is_some_and(|owner| owner == agent_dir))
 }

@@ -4,6 +4,8 @@
 //! The [`protocol`] is pure. Its state is stored in a [`resource::ReplicatedVolume`], and [`health`] explains it. Each node's
 //! [`agent`] carries it out on the [`host`]. The controller, which also knows claims and Pods, is in `sampan-volumes-replicated`.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod agent;
 pub mod health;
 pub mod host;

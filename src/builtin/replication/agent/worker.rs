@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::Mutex;
-use sampan_util::Backoff;
+use sampan_util::{Backoff, disk};
 
 use super::Agent;
 use super::maintenance::{self, Maintenance};
-use crate::host::device::Connection;
+use crate::host::device::{Connection, Details};
 use crate::host::files::{self, StoredRecord};
 use crate::host::progress::{HUNG_TIMEOUT, Progress};
-use crate::host::{Error, REPLICAS, Slot};
+use crate::host::{Error, REPLICAS, Slot, read_link};
 use crate::protocol::replica::{self, Action, Observed};
 use crate::protocol::{Device, Endpoint, Link, Report, State};
 use crate::resource::{Phase, ReplicatedVolume};
@@ -98,6 +98,7 @@ pub(super) struct Worker {
     connection: Option<Connection>,
     slot: Option<Slot>,
     device: Option<Device>,
+    details: Details,
     job: Option<Job>,
     failure: Option<Failure>,
     timers: Timers,
@@ -131,6 +132,7 @@ impl Worker {
             connection: None,
             slot: None,
             device: None,
+            details: Details::default(),
             job: None,
             failure: None,
             timers: Timers::default(),
@@ -144,14 +146,24 @@ impl Worker {
 
     /// Takes at most one step. The report is of the state after it.
     pub(super) fn step(&mut self, volume: Option<&ReplicatedVolume>) -> Outcome {
+        // Before the observation, which must show the job's result.
+        let has_job_ended = self
+            .job
+            .as_ref()
+            .is_some_and(|job| job.thread.is_finished());
         let mut observed = self.observe();
         let loaded = self.load(volume);
         let mut pause = POLL_INTERVAL;
         // Before the planner, which would repeat a comparison whose result is not recorded.
         let tracked = self.track();
         self.request_proof(volume);
-        if observed.is_ok() {
-            self.collect_job();
+        // A failed read is no reason to stop an app, nor to act on a directory that is not known.
+        let is_serving = self.device.is_some_and(|device| device.is_writable());
+        let must_wait = loaded.is_err() && (is_serving || self.directory.as_os_str().is_empty());
+        if observed.is_ok() && !must_wait {
+            if has_job_ended {
+                self.collect_job();
+            }
             let step = self.plan(volume);
             self.failure.take_if(|failure| {
                 step.as_ref()
@@ -212,8 +224,14 @@ impl Worker {
 
     fn observe(&mut self) -> Result<(), Error> {
         if self.device.take().is_none() {
-            self.slot = Slot::of(&self.name);
+            self.slot = Slot::of(&self.name)?;
         }
+        self.details = self
+            .slot
+            .as_ref()
+            .map(Slot::details)
+            .transpose()?
+            .unwrap_or_default();
         self.device = self.slot.as_ref().map(Slot::observe).transpose()?.flatten();
 
         let progress = self.slot.as_ref().and_then(Slot::progress_while_busy);
@@ -231,7 +249,8 @@ impl Worker {
         if self.stored.is_some() && self.device.is_some() {
             return Ok(());
         }
-        let (settings, linked) = (&self.agent.settings, self.link().read_link().ok());
+        let settings = &self.agent.settings;
+        let linked = read_link(&self.link())?;
         let root = settings
             .storage_path
             .clone()
@@ -240,11 +259,7 @@ impl Worker {
             .unwrap_or_else(|| settings.default_storage_path.clone())
             .join(REPLICAS)
             .join(&self.name);
-        // The owner may have moved the whole directory to another disk.
-        self.directory = linked
-            .clone()
-            .filter(|linked| linked.exists() || !configured.exists())
-            .unwrap_or(configured);
+        self.directory = files::locate(linked.clone(), configured);
 
         self.stored = None;
         if let Some(stored) = StoredRecord::load(&self.directory)? {
@@ -291,14 +306,14 @@ impl Worker {
                 public_key: one.public_key.clone(),
             }),
             // A release goes on although the switchover was called off, so no Pod may start meanwhile.
-            mounted: self.slot.as_ref().is_some_and(Slot::is_mounted) && !self.is_releasing(),
+            mounted: self.details.is_mounted && !self.is_releasing(),
             flushing: Some(self.is_flushing),
             proof_request: self.proof_request.map(|(request, _)| request),
             proofs: state
                 .filter(|_| is_primary)
                 .map(State::proof_requests)
                 .unwrap_or_default(),
-            file_bytes: self.slot.as_ref().map_or(0, Slot::image_bytes),
+            file_bytes: self.details.image_bytes,
             filesystem_bytes: stored.map_or(0, |one| one.filesystem_bytes),
             compared_at: stored.map_or(0, |one| one.compared_at),
             disk_pressure: volume.is_some_and(|one| one.status.phase == Phase::Trashed)
@@ -313,10 +328,8 @@ impl Worker {
             return Some(Step::Protocol(Action::Stop));
         }
         if is_deleted {
-            return self
-                .directory
-                .exists()
-                .then_some(Step::Protocol(Action::Delete));
+            let is_gone = matches!(disk::exists(&self.directory), Ok(false));
+            return (!is_gone).then_some(Step::Protocol(Action::Delete));
         }
 
         // Nothing would resume an orphan after a freeze.
@@ -343,8 +356,8 @@ impl Worker {
                 .is_some_and(|(slot, wanted)| slot.has(wanted)),
             may_connect: self.connection.is_some()
                 && is_due(self.timers.connected, CONNECT_INTERVAL),
-            has_skipped_sync: self.slot.as_ref().is_some_and(Slot::has_skipped_sync),
-            has_interrupted_resync: self.slot.as_ref().is_some_and(Slot::has_interrupted_resync),
+            has_skipped_sync: self.details.has_skipped_sync,
+            has_interrupted_resync: self.details.has_interrupted_resync,
             proof_request: report.proof_request,
         });
         // A comparison may wait hours for those of other volumes, and must not hold up growth.
@@ -409,7 +422,7 @@ impl Worker {
             bytes,
             thread,
             ..
-        }) = self.job.take_if(|job| job.thread.is_finished())
+        }) = self.job.take()
         else {
             return;
         };
@@ -459,7 +472,7 @@ impl Worker {
             slot.prepare_for_shutdown(self.agent.settings.shutdown_flush_timeout)?;
             self.is_prepared = true;
         }
-        if !slot.is_linked() && self.stored.is_some() {
+        if !slot.is_linked()? && self.stored.is_some() {
             self.prepare_host()?;
             slot.link(&self.directory)?;
         }
@@ -482,7 +495,10 @@ impl Worker {
             self.timers.restricted = Some(Instant::now());
         }
 
-        if let Some(token) = slot.comparison().filter(|_| device.link != Link::Comparing) {
+        if let Some(token) = slot
+            .comparison()?
+            .filter(|_| device.link != Link::Comparing)
+        {
             slot.forget_comparison()?;
             if device.primary && device.is_synchronised() {
                 self.update(|stored| {

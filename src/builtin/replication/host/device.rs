@@ -2,15 +2,17 @@
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use sampan_installer::programs::command;
 use sampan_util::disk;
 
 use super::files::{self, IMAGE, METADATA};
+use super::filesystem::DRBD_MAJOR;
 use super::{
-    COMMAND_TIMEOUT, Error, RUNTIME, at, firewall, make_directory, run, run_within, status,
-    unless_missing, write,
+    COMMAND_TIMEOUT, Error, RUNTIME, at, firewall, make_directory, read_required, run, run_within,
+    status, unless_missing, write,
 };
 use crate::protocol::{Device, Link};
 
@@ -33,6 +35,15 @@ pub(crate) struct Connection {
     pub(crate) secret: String,
 }
 
+/// What a node knows about its device beyond the [`Device`] that it reports.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Details {
+    pub(crate) is_mounted: bool,
+    pub(crate) image_bytes: u64,
+    pub(crate) has_skipped_sync: bool,
+    pub(crate) has_interrupted_resync: bool,
+}
+
 /// A device number and a port, held by one volume.
 #[derive(Clone)]
 pub(crate) struct Slot {
@@ -41,23 +52,27 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    pub(super) fn all() -> Vec<Self> {
-        let entries = fs::read_dir(RUNTIME).into_iter().flatten().flatten();
-        let read = |entry: fs::DirEntry| {
-            Some(Self {
-                number: entry.file_name().to_str()?.parse().ok()?,
-                volume: fs::read_to_string(entry.path().join("volume")).ok()?,
-            })
-        };
-        entries.filter_map(read).collect()
+    pub(super) fn all() -> Result<Vec<Self>, Error> {
+        let mut slots = Vec::new();
+        for path in disk::list(RUNTIME.as_ref())?.unwrap_or_default() {
+            let number = path
+                .file_name()
+                .and_then(|name| name.to_str()?.parse().ok());
+            if let Some(number) = number
+                && let Some(volume) = disk::read_text(&path.join("volume"))?
+            {
+                slots.push(Self { number, volume });
+            }
+        }
+        Ok(slots)
     }
 
-    pub(crate) fn of(volume: &str) -> Option<Self> {
-        Self::all().into_iter().find(|slot| slot.volume == volume)
+    pub(crate) fn of(volume: &str) -> Result<Option<Self>, Error> {
+        Ok(Self::all()?.into_iter().find(|slot| slot.volume == volume))
     }
 
     pub(crate) fn check_is_free(number: u16, volume: &str) -> Result<(), Error> {
-        let holder = Self::all()
+        let holder = Self::all()?
             .into_iter()
             .find(|slot| slot.number == number && slot.volume != volume);
         holder.map_or(Ok(()), |holder| Err(Error::SlotTaken(holder.volume)))
@@ -95,17 +110,32 @@ impl Slot {
     }
 
     pub(crate) fn observe(&self) -> Result<Option<Device>, Error> {
-        Ok(
-            status::parse(&status::read()?, self.number).map(|device| Device {
-                unsettled: self.file("unsettled").exists(),
-                diverged: self.file("diverged").exists() && !device.is_connected(),
-                bytes: bytes_of(&format!("drbd{}", self.number)),
-                ..device
-            }),
-        )
+        let Some(device) = status::parse(&status::read()?, self.number) else {
+            return Ok(None);
+        };
+        Ok(Some(Device {
+            unsettled: self.has_mark("unsettled")?,
+            diverged: self.has_mark("diverged")? && !device.is_connected(),
+            bytes: bytes_of(&format!("drbd{}", self.number))?,
+            ..device
+        }))
     }
 
-    pub(crate) fn image_bytes(&self) -> u64 {
+    pub(super) fn has_mark(&self, name: &str) -> Result<bool, Error> {
+        Ok(disk::entry(&self.file(name))?.is_some())
+    }
+
+    pub(crate) fn details(&self) -> Result<Details, Error> {
+        let mounted_from = disk::metadata(&self.mount_point())?.map(|root| root.dev());
+        Ok(Details {
+            is_mounted: mounted_from.is_some_and(|device| rustix::fs::major(device) == DRBD_MAJOR),
+            image_bytes: self.image_bytes()?,
+            has_skipped_sync: self.has_mark("initialised")?,
+            has_interrupted_resync: self.has_mark("interrupted")?,
+        })
+    }
+
+    pub(crate) fn image_bytes(&self) -> Result<u64, Error> {
         bytes_of(&self.loop_devices()[0])
     }
 
@@ -120,8 +150,8 @@ impl Slot {
     }
 
     /// False for a device that 0.3.0 has attached.
-    pub(crate) fn is_linked(&self) -> bool {
-        self.copy().is_symlink()
+    pub(crate) fn is_linked(&self) -> Result<bool, Error> {
+        self.has_mark("copy")
     }
 
     pub(crate) fn link(&self, directory: &Path) -> Result<(), Error> {
@@ -141,10 +171,6 @@ impl Slot {
     pub(crate) fn settle(&self) -> Result<(), Error> {
         self.flush()?;
         self.remove("unsettled")
-    }
-
-    pub(crate) fn has_interrupted_resync(&self) -> bool {
-        self.file("interrupted").exists()
     }
 
     pub(crate) fn invalidate(&self) -> Result<(), Error> {
@@ -169,7 +195,7 @@ impl Slot {
     pub(crate) fn attach(&self, directory: &Path) -> Result<(), Error> {
         write(self.file("unsettled"), "")?;
         self.link(directory)?;
-        if files::is_resyncing(directory) {
+        if files::is_resyncing(directory)? {
             write(self.file("interrupted"), "")?;
         }
         self.detach_loop_devices()?;
@@ -197,11 +223,12 @@ impl Slot {
     }
 
     fn detach_loop_devices(&self) -> Result<(), Error> {
-        let mut attached = self
-            .loop_devices()
-            .into_iter()
-            .filter(|device| bytes_of(device) > 0);
-        attached.try_for_each(|device| run(&format!("losetup --detach /dev/{device}")))
+        for device in self.loop_devices() {
+            if bytes_of(&device)? > 0 {
+                run(&format!("losetup --detach /dev/{device}"))?;
+            }
+        }
+        Ok(())
     }
 
     fn arguments(&self, connection: &Connection) -> String {
@@ -216,8 +243,9 @@ impl Slot {
     }
 
     pub(crate) fn has(&self, connection: &Connection) -> bool {
-        fs::read_to_string(self.file("connection"))
-            .is_ok_and(|text| text == self.arguments(connection))
+        // One that cannot be read is made anew.
+        disk::read_text(&self.file("connection"))
+            .is_ok_and(|text| text == Some(self.arguments(connection)))
     }
 
     pub(crate) fn connect(&self, connection: &Connection) -> Result<(), Error> {
@@ -243,7 +271,7 @@ impl Slot {
 
     /// Without `--force`, the two kernels would agree that the standby is outdated.
     pub(crate) fn disconnect(&self) -> Result<(), Error> {
-        let arguments = at(self.file("connection"), |path| fs::read_to_string(path))?;
+        let arguments = read_required(&self.file("connection"))?;
         run(&format!(
             "drbdsetup disconnect {} --force",
             arguments.rsplit_once(' ').unwrap_or_default().0
@@ -253,10 +281,6 @@ impl Slot {
     pub(crate) fn initialise(&self) -> Result<(), Error> {
         write(self.file("initialised"), "")?;
         self.setup("new-current-uuid --clear-bitmap")
-    }
-
-    pub(crate) fn has_skipped_sync(&self) -> bool {
-        self.file("initialised").exists()
     }
 
     pub(crate) fn promote(&self) -> Result<(), Error> {
@@ -285,11 +309,9 @@ impl Slot {
     }
 
     /// The standby's token, if a comparison has begun and the link has held since.
-    pub(crate) fn comparison(&self) -> Option<u32> {
-        fs::read_to_string(self.file("comparison"))
-            .ok()?
-            .parse()
-            .ok()
+    pub(crate) fn comparison(&self) -> Result<Option<u32>, Error> {
+        let text = disk::read_text(&self.file("comparison"))?;
+        Ok(text.and_then(|text| text.parse().ok()))
     }
 
     pub(crate) fn forget_comparison(&self) -> Result<(), Error> {
@@ -328,7 +350,7 @@ impl Slot {
     /// Ends all use of a primary.
     fn fail_writes(&self, device: Device) -> Result<(), Error> {
         if device.primary {
-            self.kill_users();
+            self.kill_users()?;
             if device.link != Link::StandAlone {
                 self.disconnect()?;
             }
@@ -337,7 +359,7 @@ impl Slot {
             }
             // The resume can report frozen writes as done, so no process may be left to hear that: not even one that the
             // kubelet has just restarted.
-            self.kill_users();
+            self.kill_users()?;
             self.resume()?;
             self.unmount_everywhere(COMMAND_TIMEOUT)?;
         }
@@ -349,7 +371,7 @@ impl Slot {
         run(&format!("drbdsetup down sampan-{}", self.number))?;
         self.detach_loop_devices()?;
         if before.is_attached()
-            && self.is_linked()
+            && self.is_linked()?
             && let Err(error) = files::mark_clean(&self.copy())
         {
             tracing::warn!(volume = self.volume, %error, "this copy will be compared when it is next attached");
@@ -365,7 +387,8 @@ fn requests_of(device: &str) -> Result<status::Requests, Error> {
     Ok(status::parse_requests(&text.unwrap_or_default()))
 }
 
-fn bytes_of(device: &str) -> u64 {
-    let sectors = fs::read_to_string(format!("/sys/block/{device}/size")).unwrap_or_default();
-    sectors.trim().parse().unwrap_or(0) * 512
+/// A device that does not exist has none.
+fn bytes_of(device: &str) -> Result<u64, Error> {
+    let sectors = disk::read_text(format!("/sys/block/{device}/size").as_ref())?;
+    Ok(sectors.unwrap_or_default().trim().parse().unwrap_or(0) * 512)
 }

@@ -1,7 +1,7 @@
 //! The directory of a copy: the image, DRBD's metadata, and the node's record.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -11,6 +11,7 @@ use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use sampan_installer::programs::command;
 use sampan_pki::join::authority_hash as sha256;
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 use x25519_dalek::{X25519_BASEPOINT_BYTES, x25519};
 
@@ -79,23 +80,25 @@ impl StoredRecord {
 
     /// `None` if there is no copy.
     pub(crate) fn load(directory: &Path) -> Result<Option<Self>, Error> {
-        match fs::metadata(directory) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                return Ok(sampan_util::fstab::check_volume(directory).map(|()| None)?);
-            }
-            found => at(directory, |_| found)?,
-        };
-        let [first, second] =
-            RECORDS.map(|name| Self::decode(&fs::read_to_string(directory.join(name)).ok()?));
-        let are_equal = first == second;
-        let found = first
-            .or(second)
-            .ok_or_else(|| Error::Record(directory.join(RECORDS[0])))?;
+        if !disk::exists(directory)? {
+            sampan_util::fstab::check_volume(directory)?;
+            return Ok(None);
+        }
+
+        // Either will do: a node acts on a record only once both files have it.
+        let [first, second] = RECORDS.map(|name| Self::read(&directory.join(name)));
+        let are_equal = matches!((&first, &second), (Ok(first), Ok(second)) if first == second);
+        let found = first.or_else(|error| second.map_err(|_| error))?;
         // The node is about to act on it, and must never fall back on an older one afterwards.
         if !are_equal {
             found.save(directory)?;
         }
         Ok(Some(found))
+    }
+
+    fn read(path: &Path) -> Result<Self, Error> {
+        let text = disk::read_text(path)?.unwrap_or_default();
+        Self::decode(&text).ok_or_else(|| Error::Record(path.to_owned()))
     }
 
     fn decode(text: &str) -> Option<Self> {
@@ -187,7 +190,7 @@ pub(crate) fn create(
 
 pub(crate) fn delete(directory: &Path) -> Result<(), Error> {
     let scratch = clear_scratch(directory)?;
-    if directory.exists() {
+    if disk::exists(directory)? {
         rename(directory, &scratch)?;
     }
     clear_scratch(directory).map(drop)
@@ -202,9 +205,9 @@ pub(crate) fn move_aside(directory: &Path) -> Result<PathBuf, Error> {
 /// The oldest copy of this volume that was moved aside.
 pub(crate) fn find_replaced(directory: &Path) -> Option<PathBuf> {
     let prefix = directory.with_added_extension(REPLACED);
-    let entries = fs::read_dir(directory.parent()?).ok()?.flatten();
+    let entries = disk::list(directory.parent()?).ok()??;
     entries
-        .map(|entry| entry.path())
+        .into_iter()
         .filter(|path| {
             path.to_string_lossy()
                 .starts_with(&*prefix.to_string_lossy())
@@ -225,8 +228,8 @@ pub(super) fn flush_image(directory: &Path) -> Result<(), Error> {
     sync(&directory.join(IMAGE))
 }
 
-pub(crate) fn is_clean(directory: &Path) -> bool {
-    directory.join(CLEAN).exists()
+pub(crate) fn is_clean(directory: &Path) -> Result<bool, Error> {
+    Ok(disk::exists(&directory.join(CLEAN))?)
 }
 
 pub(super) fn mark_clean(directory: &Path) -> Result<(), Error> {
@@ -239,8 +242,8 @@ pub(crate) fn mark_in_use(directory: &Path) -> Result<(), Error> {
     remove_mark(directory, CLEAN)
 }
 
-pub(super) fn is_resyncing(directory: &Path) -> bool {
-    directory.join(RESYNCING).exists()
+pub(super) fn is_resyncing(directory: &Path) -> Result<bool, Error> {
+    Ok(disk::exists(&directory.join(RESYNCING))?)
 }
 
 pub(super) fn end_resync(directory: &Path) -> Result<(), Error> {
@@ -252,6 +255,16 @@ fn remove_mark(directory: &Path, name: &str) -> Result<(), Error> {
         unless_missing(fs::remove_file(path))
     })?;
     sync(directory)
+}
+
+/// Where a volume's copy is: behind its link, unless the owner has moved it to the configured directory.
+pub(crate) fn locate(linked: Option<PathBuf>, configured: PathBuf) -> PathBuf {
+    let has_moved = |linked: &PathBuf| {
+        matches!(disk::exists(linked), Ok(false)) && matches!(disk::exists(&configured), Ok(true))
+    };
+    linked
+        .filter(|linked| !has_moved(linked))
+        .unwrap_or(configured)
 }
 
 /// Lets an offline boot find the copy.
@@ -323,6 +336,34 @@ mod tests {
         let aside = move_aside(&directory).unwrap();
         assert_eq!(find_replaced(&directory), Some(aside));
         assert_eq!(find_replaced(&root.join("rv-2")), None);
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn what_cannot_be_read_is_not_taken_for_absent() {
+        let root = std::env::temp_dir().join(format!("sampan-marks-{}", std::process::id()));
+        let directory = root.join("rv-1");
+        make_directory(&directory).unwrap();
+        // Every access to a link to itself fails.
+        let spoil = |path: &Path| std::os::unix::fs::symlink(path, path).unwrap();
+
+        assert!(!is_resyncing(&directory).unwrap() && !is_clean(&directory).unwrap());
+        for name in [RESYNCING, CLEAN, RECORDS[0]] {
+            spoil(&directory.join(name));
+        }
+        let error = is_resyncing(&directory).unwrap_err().to_string();
+        assert!(error.contains("rv-1/resyncing"), "{error}");
+        assert!(is_clean(&directory).is_err());
+        assert!(matches!(
+            StoredRecord::load(&directory),
+            Err(Error::Disk(_))
+        ));
+
+        let linked = root.join("rv-2");
+        assert_eq!(locate(Some(linked.clone()), directory.clone()), directory);
+        spoil(&linked);
+        assert_eq!(locate(Some(linked.clone()), directory), linked);
+        assert!(StoredRecord::load(&linked).is_err() && delete(&linked).is_err());
         fs::remove_dir_all(root).unwrap();
     }
 

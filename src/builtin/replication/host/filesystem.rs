@@ -1,18 +1,21 @@
 //! The ext4 file system on a volume's device, and the processes that use it.
 
 use std::fs::{self, Permissions};
+use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use sampan_installer::programs::command;
+use sampan_util::disk;
 use sampan_util::mountinfo::{self, MountInfo};
 
 use super::setup::MOUNT_POINTS;
 use super::{DATA, Error, Slot, VOLUMES, at, make_directory, run_within, unless_missing};
 
-const DRBD_MAJOR: u32 = 147;
+pub(super) const DRBD_MAJOR: u32 = 147;
 /// A check or a resize of a large file system takes long, and should not be interrupted.
 const TIMEOUT: Duration = Duration::from_hours(6);
 /// A flush ends when it is done. Its caller follows the progress.
@@ -34,14 +37,8 @@ impl Slot {
         format!("/dev/drbd{}", self.number)
     }
 
-    fn mount_point(&self) -> PathBuf {
+    pub(super) fn mount_point(&self) -> PathBuf {
         Path::new(VOLUMES).join(&self.volume)
-    }
-
-    pub(crate) fn is_mounted(&self) -> bool {
-        self.mount_point()
-            .metadata()
-            .is_ok_and(|root| rustix::fs::major(root.dev()) == DRBD_MAJOR)
     }
 
     pub(crate) fn format(&self, creates_data_directory: bool) -> Result<(), Error> {
@@ -96,7 +93,7 @@ impl Slot {
     /// volume, and so proves that all data is written.
     pub(crate) fn release(&self) -> Result<(), Error> {
         // An unmount flushes only if it ends the last use, and a backup or a shell may outlast it.
-        if let Some(mount) = self.mounts_of("self".as_ref()).into_iter().next()
+        if let Some(mount) = self.mounts_of("self".as_ref())?.into_iter().next()
             && let Err(error) = run_within(FLUSH_TIMEOUT, command("sync -f").arg(mount.mount_point))
         {
             tracing::warn!(volume = self.volume, %error, "cannot flush a replicated volume");
@@ -108,7 +105,7 @@ impl Slot {
     /// That includes the kubelet's mounts for `subPath`.
     pub(super) fn unmount_everywhere(&self, timeout: Duration) -> Result<(), Error> {
         // One unmount can take others with it, through propagation.
-        while let Some(mount) = self.mounts_of("self".as_ref()).pop() {
+        while let Some(mount) = self.mounts_of("self".as_ref())?.pop() {
             run_within(timeout, command("umount -l").arg(mount.mount_point))?;
         }
         // This also detaches the copies in other mount namespaces, as of a monitoring Pod that mounts the host's root.
@@ -118,7 +115,7 @@ impl Slot {
     }
 
     /// Kills the containers that have the volume, or a part of it, as one of their own mounts.
-    pub(super) fn kill_users(&self) {
+    pub(super) fn kill_users(&self) -> Result<(), Error> {
         let namespace = |process: &Path| {
             fs::metadata(process.join("ns/mnt"))
                 .map(|one| one.ino())
@@ -126,12 +123,9 @@ impl Slot {
         };
         let own = namespace("/proc/self".as_ref());
 
-        for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-            let Some(pid) = entry
-                .file_name()
-                .to_str()
-                .and_then(|name| Pid::from_raw(name.parse().ok()?))
-            else {
+        for process in disk::list("/proc".as_ref())?.unwrap_or_default() {
+            let name = process.file_name().and_then(|name| name.to_str());
+            let Some(pid) = name.and_then(|name| Pid::from_raw(name.parse().ok()?)) else {
                 continue;
             };
             // Services of the host with a mount namespace of their own see the mounts for `subPath` too.
@@ -142,23 +136,32 @@ impl Slot {
                         .iter()
                         .any(|name| name == "volume-subpaths")
             };
-            if namespace(&entry.path()) != own && self.mounts_of(&entry.path()).iter().any(is_users)
-            {
+            if namespace(&process) != own && self.mounts_of(&process)?.iter().any(is_users) {
                 let _ = kill_process(pid, Signal::KILL);
             }
         }
+        Ok(())
     }
 
-    fn mounts_of(&self, process: &Path) -> Vec<MountInfo> {
-        let table =
-            fs::read(Path::new("/proc").join(process).join("mountinfo")).unwrap_or_default();
+    /// A process that has ended has none.
+    fn mounts_of(&self, process: &Path) -> Result<Vec<MountInfo>, Error> {
+        let has_ended = |cause: &io::Error| {
+            matches!(
+                Errno::from_io_error(cause),
+                Some(Errno::SRCH | Errno::INVAL)
+            )
+        };
+        let table = match disk::read(&Path::new("/proc").join(process).join("mountinfo")) {
+            Err(disk::Error::Unreadable { cause, .. }) if has_ended(&cause) => Vec::new(),
+            table => table?.unwrap_or_default(),
+        };
         let device = format!("{DRBD_MAJOR}:{}", self.number);
         let is_of_device =
             |line: &&[u8]| line.split(|byte| *byte == b' ').nth(2) == Some(device.as_bytes());
-        table
+        Ok(table
             .split(|byte| *byte == b'\n')
             .filter(is_of_device)
             .flat_map(mountinfo::parse)
-            .collect()
+            .collect())
     }
 }

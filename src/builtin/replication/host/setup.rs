@@ -7,8 +7,9 @@ use std::path::Path;
 use parking_lot::Mutex;
 use rustix::mount::{self, MountFlags, MountPropagationFlags, UnmountFlags};
 use sampan_host::{Change, Journal};
+use sampan_util::disk;
 
-use super::{Error, RUNTIME, VOLUMES, at, is_in_use_by, make_directory, run, status, write};
+use super::{Error, RUNTIME, VOLUMES, at, is_owned_by, make_directory, run, status, write};
 
 /// A link to the agent directory, made last.
 pub(super) const OWNER: &str = "owner";
@@ -39,12 +40,12 @@ esac
 pub(crate) fn prepare(agent_dir: &Path, journal: &Journal, may_install: bool) -> Result<(), Error> {
     static PREPARING: Mutex<()> = Mutex::new(());
     let _preparing = PREPARING.lock();
-    if !Path::new(status::PATH).exists() {
+    if !disk::exists(status::PATH.as_ref())? {
         run(&format!("modprobe {MODULE_OPTIONS}"))
             .map_err(|error| Error::NoModule(error.to_string()))?;
     }
 
-    if !is_in_use_by(agent_dir) {
+    if !is_owned_by(agent_dir)? {
         check_module(&status::read()?)?;
         if may_install {
             install(journal)?;
@@ -85,7 +86,7 @@ fn write_helper() -> Result<(), Error> {
 }
 
 fn install(journal: &Journal) -> Result<(), Error> {
-    if !Path::new(MODULE_FILE).exists() {
+    if !disk::exists(MODULE_FILE.as_ref())? {
         journal.record(Change::File {
             path: MODULE_FILE.into(),
         })?;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use sampan_util::disk;
 
 use super::progress::{HUNG_TIMEOUT, Progress};
-use super::{Error, POLL_INTERVAL, Slot, at, is_in_use_by, setup, write};
+use super::{Error, POLL_INTERVAL, Slot, at, is_owned_by, setup, write};
 
 /// For a device that a release before 0.5.0 has left.
 const DEFAULT_TIMEOUT: Duration = Duration::from_mins(10);
@@ -61,7 +61,7 @@ impl Slot {
     }
 
     pub(crate) fn is_stopping(&self) -> Result<bool, Error> {
-        Ok(disk::exists(&self.file(STOPPING))?)
+        self.has_mark(STOPPING)
     }
 
     /// Notes that the datastore has the report of the stop.
@@ -141,9 +141,10 @@ impl Slot {
     }
 }
 
+/// For the steps before [`stop_all`], which names an error.
 fn own_slots(agent_dir: &Path) -> Vec<Slot> {
-    if is_in_use_by(agent_dir) {
-        Slot::all()
+    if is_owned_by(agent_dir).unwrap_or(false) {
+        Slot::all().unwrap_or_default()
     } else {
         Vec::new()
     }
@@ -158,7 +159,7 @@ pub fn announce_stop(agent_dir: &Path) {
     let began = Instant::now();
     while !pending.is_empty() && began.elapsed() < ANNOUNCE_TIMEOUT {
         std::thread::sleep(POLL_INTERVAL);
-        pending.retain(|slot| !disk::exists(&slot.file(ANNOUNCED)).unwrap_or(false));
+        pending.retain(|slot| !slot.has_mark(ANNOUNCED).unwrap_or(false));
     }
 }
 
@@ -177,12 +178,12 @@ pub fn stop_all(
     reason: StopReason,
     say: &mut dyn FnMut(String),
 ) -> Result<(), Error> {
-    if !is_in_use_by(agent_dir) {
+    if !is_owned_by(agent_dir)? {
         return Ok(());
     }
 
     // All at once: they share the time limit, and one that is done can be taken over.
-    let slots = Slot::all();
+    let slots = Slot::all()?;
     let (sender, messages) = mpsc::channel();
     let results = std::thread::scope(|scope| {
         let threads = Vec::from_iter(slots.iter().map(|slot| {

@@ -1,12 +1,12 @@
 //! Reads `/proc/drbd`, and a block device's statistics.
 
-use super::{Error, at};
+use super::{Error, read_required};
 use crate::protocol::{Device, Disk, Link};
 
 pub(super) const PATH: &str = "/proc/drbd";
 
 pub(super) fn read() -> Result<String, Error> {
-    at(PATH, |path| std::fs::read_to_string(path))
+    read_required(PATH.as_ref())
 }
 
 pub(super) fn parse(text: &str, minor: u16) -> Option<Device> {

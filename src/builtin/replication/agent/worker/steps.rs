@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use sampan_util::Backoff;
+use sampan_util::{Backoff, disk};
 
 use super::{Job, Step, Timers, Worker};
 use crate::agent::maintenance::Maintenance;
@@ -80,7 +80,7 @@ impl Worker {
                 | Action::Track,
             ) => Ok(()),
             Step::Maintenance(Maintenance::GrowImage(wanted)) => {
-                let needed = wanted.saturating_sub(slot.image_bytes());
+                let needed = wanted.saturating_sub(slot.image_bytes()?);
                 self.agent
                     .settings
                     .space
@@ -119,7 +119,7 @@ impl Worker {
         self.prepare_host()?;
         check_is_private(self.agent.settings.address)?;
         Slot::check_is_free(volume.status.slot, &self.name)?;
-        if self.directory.exists() {
+        if disk::exists(&self.directory)? {
             self.move_aside()?;
         }
 
@@ -160,7 +160,7 @@ impl Worker {
     }
 
     fn note_attachment(&mut self) -> Result<(), Error> {
-        let is_clean = files::is_clean(&self.directory);
+        let is_clean = files::is_clean(&self.directory)?;
         self.update(|stored| {
             stored
                 .record

@@ -540,6 +540,24 @@ fn a_server_waits_for_its_data_disk() {
         let said = fails(&mut machine.sampan(&[command]));
         assert!(said.contains(&reason), "{said}");
     }
+    // A record that is empty, cut or unreadable does not end the wait.
+    let record = "/etc/sampan/installed";
+    machine.shell(&format!("cp {record} /var/lib/whole"));
+    for damage in [
+        format!("truncate -s 30 {record}"),
+        format!("truncate -s 0 {record}"),
+        format!("ln -sfT /etc {record}"),
+    ] {
+        machine.shell(&damage);
+        let said = fails(&mut machine.sampan(&["status", "--data-dir", point]));
+        assert!(
+            said.contains("cannot tell") && said.contains(record),
+            "{said}"
+        );
+    }
+    machine.shell(&format!(
+        "cp /var/lib/whole {record}.new; mv -T {record}.new {record}"
+    ));
     assert_eq!(machine.shell(&format!("ls -A {point}")), "");
 
     machine.shell(&mount);

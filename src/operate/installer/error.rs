@@ -61,7 +61,7 @@ pub enum Refusal {
     #[error("{0}")]
     InvalidOptions(String),
     #[error(transparent)]
-    DataDisk(crate::data_disk::NotMounted),
+    DataDisk(crate::data_disk::Error),
     #[error(
         "this machine's cluster is in {old}, and {new} would be another one: give --data-dir={old}, or run `sampan uninstall` first (it keeps the data)"
     )]
@@ -78,6 +78,8 @@ pub enum Error {
         path: PathBuf,
         source: io::Error,
     },
+    #[error(transparent)]
+    Disk(#[from] sampan_util::disk::Error),
     #[error("`{command}` failed: {output}")]
     Command { command: String, output: String },
     #[error("cannot install {packages}: {reason}; install them manually and run this again")]

@@ -110,8 +110,11 @@ pub fn install(
         manifest.packages.extend(added);
     }
     let manager = Manager::detect();
-    (manifest.manager, manifest.data_dir) = (manager, data_dir.clone());
-    manifest.data_mount = data_disk::mount_point_of(&data_dir);
+    let recorded = manifest.data_mount.take();
+    let recorded = recorded.filter(|_| manifest.data_dir == data_dir);
+    manifest.data_mount = data_disk::mount_point_of(&data_dir, recorded.as_deref())?;
+    manifest.manager = manager;
+    manifest.data_dir = data_dir.clone();
     manifest.k3s_service = k3s_mode.map(|mode| mode.service.clone());
     let bin_dir = path_in(environment::BIN_DIR).map(absolute).transpose()?;
     let destination = Destination::choose(&running, bin_dir.as_deref(), &manifest);

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use sampan_util::disk;
+
 use crate::k3s::Alias;
 use crate::{Error, files};
 
@@ -58,9 +60,57 @@ impl Default for Manifest {
     }
 }
 
+/// Where the installed service has its data, as the start of the manifest says.
+#[derive(Debug, PartialEq, Eq)]
+pub struct DataLocation {
+    pub directory: PathBuf,
+    /// The mount point of its file system, unless that is `/`.
+    pub mount: Option<PathBuf>,
+}
+
+impl DataLocation {
+    /// Also reads a manifest that is cut further down, which must not keep the node from starting.
+    pub fn read() -> Result<Option<Self>, disk::Error> {
+        let text = disk::read_text(Path::new(MANIFEST))?;
+        text.as_deref().map(Self::parse).transpose()
+    }
+
+    /// Every release writes more lines after `data-dir`, and `data-mount` is the next. Without one it may have been cut off.
+    fn parse(text: &str) -> Result<Self, disk::Error> {
+        let whole_lines = &text[..text.rfind('\n').unwrap_or(0)];
+        let lines = whole_lines.lines();
+        let mut rest = lines.skip_while(|line| !line.starts_with("data-dir "));
+        if rest.nth(1).is_none() || whole_lines.contains('\0') {
+            return Err(damaged());
+        }
+        let manifest = Manifest::parse(whole_lines);
+        Ok(Self {
+            directory: manifest.data_dir,
+            mount: manifest.data_mount,
+        })
+    }
+}
+
+fn damaged() -> disk::Error {
+    disk::Error::damaged(
+        Path::new(MANIFEST),
+        "it is empty or cut off. Make sure that the disk with the data is mounted, move the file aside, and run `sampan install`",
+    )
+}
+
 impl Manifest {
     pub fn read() -> Result<Option<Self>, Error> {
-        Ok(files::read(MANIFEST)?.as_deref().map(Self::parse))
+        let text = files::read(MANIFEST)?;
+        Ok(text.as_deref().map(Self::parse_whole).transpose()?)
+    }
+
+    /// A path that is cut off names a directory above ours.
+    fn parse_whole(text: &str) -> Result<Self, disk::Error> {
+        let has_data_dir = text.lines().any(|line| line.starts_with("data-dir "));
+        if !has_data_dir || !text.ends_with('\n') || text.contains('\0') {
+            return Err(damaged());
+        }
+        Ok(Self::parse(text))
     }
 
     pub(crate) fn write(&self) -> Result<(), Error> {
@@ -142,6 +192,7 @@ impl Manifest {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]
@@ -166,5 +217,31 @@ mod tests {
         let targets = manifest.aliases.iter().map(|alias| alias.target.as_deref());
         assert!(targets.eq([Some(Path::new("/my bin/sampan")), None]));
         assert_eq!(manifest.render(), text);
+    }
+
+    #[test]
+    fn no_cut_loses_the_data_mount_or_shortens_a_path() {
+        let text =
+            "service none\ndata-dir /var/lib/sampan\ndata-mount /var/lib\nfile /bin/sampan\n";
+        let whole = DataLocation::parse(text).unwrap();
+        assert_eq!(whole.mount, Some("/var/lib".into()));
+        assert_eq!(
+            DataLocation::parse(&text.replace('\n', "\r\n")).unwrap(),
+            whole
+        );
+        assert_eq!(DataLocation::parse(&text[..text.len() - 3]).unwrap(), whole);
+
+        for cut in 0..text.len() {
+            let zeroed = text[..cut].to_owned() + &"\0".repeat(text.len() - cut);
+            for text in [&text[..cut], &zeroed] {
+                match DataLocation::parse(text) {
+                    Ok(found) => assert_eq!(found, whole, "{text:?}"),
+                    Err(error) => assert!(error.to_string().contains(MANIFEST)),
+                }
+                if let Ok(found) = Manifest::parse_whole(text) {
+                    assert_eq!(found.data_dir, whole.directory, "{text:?}");
+                }
+            }
+        }
     }
 }

@@ -78,7 +78,7 @@ impl Access {
         let words = ["why".to_owned()].into_iter().chain(flag);
         let installed = local_command("why", &[]).try_get_matches_from(words)?;
         let settings = Installation::of(&installed)?.settings;
-        if sampan_ops::trial::is_active(&settings.data_dir) {
+        if settings.is_trial {
             crate::print::warn(
                 "sampan: warning: this machine holds a trial restore, in which no node reports and no Pod runs; that says nothing about the real cluster",
             );

@@ -23,7 +23,7 @@ pub(crate) fn settings(matches: &ArgMatches) -> anyhow::Result<Settings> {
 
 pub(crate) fn refuse_trial(settings: &Settings) -> anyhow::Result<()> {
     anyhow::ensure!(
-        !trial::is_active(&settings.data_dir),
+        !trial::is_active(&settings.data_dir)?,
         "nothing was changed: this machine holds a trial restore, which only reads. {}",
         trial::WAY_OUT
     );

@@ -140,8 +140,8 @@ pub(crate) fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> 
     adopt_environment(&config.environment);
     let matches = parse(role, &config.arguments.words()[1..])?;
     let settings = options::settings(&matches, role)
-        .map(sampan_ops::trial::confine)
         .map_err(|error| Refusal::InvalidOptions(sampan_util::chain(&*error)))?;
+    let settings = sampan_ops::trial::confine(settings)?;
     for name in &removed {
         let Some(path) = options::file_that_sets(&matches, name) else {
             continue;
@@ -296,7 +296,7 @@ fn next_steps(role: Role, settings: &Settings) -> String {
         return ": the agent runs and has joined. On the server: sudo sampan status".to_owned();
     }
     let has_kubectl = tools::has_kubectl(settings);
-    if sampan_ops::trial::is_active(&settings.data_dir) {
+    if settings.is_trial {
         let objects = if has_kubectl {
             "; sudo sampan kubectl get all -A"
         } else {

@@ -247,7 +247,7 @@ impl Installation {
         }
         settings.witness |= sampan_ops::data_dir::is_witness(&settings.data_dir);
         settings.disable_agent |= settings.witness;
-        let settings = sampan_ops::trial::confine(settings);
+        let settings = sampan_ops::trial::confine(settings)?;
         Ok(Self { settings, problems })
     }
 }

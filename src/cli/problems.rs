@@ -21,7 +21,7 @@ pub(crate) async fn fetch(settings: &Settings) -> Result<ProblemList, String> {
     if check::stopped(settings).is_some() {
         return Err("sampan does not run".to_owned());
     }
-    if sampan_ops::trial::is_active(&settings.data_dir) {
+    if settings.is_trial {
         return Err("nothing runs in a trial restore".to_owned());
     }
     let config = ClientConfig::of(settings).ok();

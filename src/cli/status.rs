@@ -50,7 +50,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     for problem in problems.iter().filter(|_| !is_quiet) {
         print::warn(format_args!("sampan: warning: {problem}"));
     }
-    if !is_quiet {
+    if !is_quiet && settings.is_trial {
         let lines = crate::restore::trial::status(&settings.data_dir);
         lines.iter().for_each(print::say);
     }
@@ -130,7 +130,7 @@ async fn show_readiness(settings: &Settings, ready_word: Option<&str>) -> anyhow
         tunnel_status(settings).iter().for_each(print::say);
     }
     let (health, nodes) = fetch_health(&client_config).await?;
-    if sampan_ops::trial::is_active(&settings.data_dir) {
+    if settings.is_trial {
         // Its nodes and backups are the real cluster's.
         ready_word.inspect(|word| print::say(format_args!("server: {word}")));
         return Ok(());

@@ -223,7 +223,7 @@ pub(crate) fn node_users() -> impl Iterator<Item = String> {
 }
 
 fn enabled(disabled: &Disabled, settings: &Settings) -> impl Iterator<Item = &'static Component> {
-    let is_trial = sampan_ops::trial::is_active(&settings.data_dir);
+    let is_trial = settings.is_trial;
     COMPONENTS.iter().filter(move |component| {
         !disabled.contains(component.name) && (!is_trial || IN_TRIAL.contains(&component.name))
     })

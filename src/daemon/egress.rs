@@ -10,7 +10,7 @@ use sampan_config::Settings;
 use sampan_net::{BoxedIo, Dialer};
 
 pub(crate) fn of(settings: &Settings, tunnels: &Tunnels) -> Arc<dyn Egress> {
-    if sampan_ops::trial::is_active(&settings.data_dir) {
+    if settings.is_trial {
         Arc::new(NoEgress)
     } else {
         Arc::new(TunnelEgress(tunnels.clone()))

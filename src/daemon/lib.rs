@@ -105,7 +105,7 @@ pub fn check_agent(settings: Settings) -> anyhow::Result<()> {
 
 /// Makes paths absolute and reads the token files, which may be pipes and so are read only once.
 fn prepared(settings: Settings) -> anyhow::Result<Settings> {
-    let mut settings = trial::confine(process::with_absolute_paths(settings)?);
+    let mut settings = trial::confine(process::with_absolute_paths(settings)?)?;
     // Owners delete or empty a token file once the machine has joined, and power cuts do the latter.
     let has_joined = preflight::has_joined(&settings) || settings.server_dir().join("db").exists();
     settings.token = token::take(
@@ -169,7 +169,7 @@ where
             "an upgrade of the container runtime was interrupted; the previous runtime is back"
         );
     }
-    if trial::is_active(&settings.data_dir) {
+    if settings.is_trial {
         tracing::warn!(
             "this server is a trial restore, and ignores most of its options; {}",
             trial::WAY_OUT

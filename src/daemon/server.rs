@@ -71,7 +71,7 @@ pub(crate) async fn run(
     let parts = ComponentSupervisor::default();
     parts::follow(&parts, &settings.data_dir, &shutdown)?;
     // The kubeconfig of a trial opens the real cluster too, so an uninstall has to find it.
-    let has_journal = node.is_some() || crate::trial::is_active(&settings.data_dir);
+    let has_journal = node.is_some() || settings.is_trial;
     let journal = has_journal.then(|| crate::agent::open_journal(&settings));
     let journal = journal.transpose()?;
     let started =

@@ -89,6 +89,8 @@ pub struct Settings {
     pub config_files: Vec<PathBuf>,
     /// The node was installed as k3s is, and follows k3s where playbooks rely on that.
     pub is_k3s_mode: bool,
+    /// The data directory holds a trial restore, and these settings are confined to it. No option sets this.
+    pub is_trial: bool,
     /// In k3s mode, the directory whose manifests are applied beside our own.
     pub k3s_manifests_dir: Option<PathBuf>,
 }

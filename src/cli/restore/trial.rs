@@ -14,11 +14,11 @@ const LIMITS: &str = "this server is a TRIAL restore: it starts no Pod, accepts 
 
 /// A trial in the place of a server would stop that server's cluster.
 pub(super) fn check_is_spare(data_dir: &Path) -> anyhow::Result<()> {
-    if trial::is_active(data_dir) {
+    if trial::is_active(data_dir)? {
         return Ok(());
     }
     anyhow::ensure!(
-        !data_dir.join("server").exists()
+        !sampan_util::disk::exists(&data_dir.join("server"))?
             && volumes::volume_directories(&data_dir.join(STORAGE))?.is_empty(),
         "nothing was changed: {} holds a server or its volumes; run the trial on a spare machine. `sampan backup rehearse` tests the \
          backups from here",
@@ -29,7 +29,7 @@ pub(super) fn check_is_spare(data_dir: &Path) -> anyhow::Result<()> {
 
 /// Before a restore replaces a trial.
 pub(super) fn leave(data_dir: &Path) -> anyhow::Result<()> {
-    if trial::is_active(data_dir) {
+    if trial::is_active(data_dir)? {
         for path in volumes::set_aside(&data_dir.join(STORAGE))? {
             print::say(format_args!(
                 "a volume of the trial is kept in {} until you remove it",
@@ -101,11 +101,8 @@ impl Trial {
     }
 }
 
-/// For `sampan status`.
+/// The lines of `sampan status` in a trial.
 pub(crate) fn status(data_dir: &Path) -> Vec<String> {
-    if !trial::is_active(data_dir) {
-        return Vec::new();
-    }
     let mut lines = vec![LIMITS.to_owned()];
     match TrialRecord::read(data_dir) {
         Ok(record) => {

@@ -13,6 +13,7 @@ use sampan_config::Settings;
 pub use sampan_config::VOLUME_WORK_DIRECTORY;
 use sampan_installer::data_disk;
 use sampan_pki::CertificateInfo;
+use sampan_util::disk;
 
 /// In the server directory, from `sampan restore --from` until the controller has marked all volumes.
 pub const RECOVERY_FILE: &str = "recover-volumes.json";
@@ -156,6 +157,17 @@ pub fn stored_node_name(settings: &Settings) -> Option<String> {
     let user = CertificateInfo::from_pem(&text).ok()?.common_name;
     let name = user.strip_prefix(well_known::NODE_USER_PREFIX);
     name.map(str::to_owned)
+}
+
+/// Takes a file for absent if the data directory is none that this user could run a node on, which is reported elsewhere.
+pub(crate) fn unless_foreign<T>(
+    read: Result<Option<T>, disk::Error>,
+) -> Result<Option<T>, disk::Error> {
+    match read.as_ref().map_err(disk::Error::kind) {
+        Err(io::ErrorKind::NotADirectory) => Ok(None),
+        Err(io::ErrorKind::PermissionDenied) if !rustix::process::geteuid().is_root() => Ok(None),
+        _ => read,
+    }
 }
 
 /// Whether the data directory is a witness's.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use sampan_config::{Role, Settings, Sources};
 use sampan_pki::files::write_atomic;
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
 /// In the server directory. It makes the server a trial, whatever its record holds, and arrives and leaves with the restored state.
@@ -16,17 +17,18 @@ const FORMAT: u32 = 1;
 /// How a trial ends.
 pub const WAY_OUT: &str = "`sampan uninstall --purge` removes the trial; `sampan restore` without --trial replaces it with a real restore";
 
-pub fn is_active(data_dir: &Path) -> bool {
+/// Whether the data directory holds a trial. With settings at hand, ask [`Settings::is_trial`], which is decided once.
+pub fn is_active(data_dir: &Path) -> Result<bool, disk::Error> {
     let directory = data_dir.join("server").join(DIRECTORY);
-    directory.symlink_metadata().is_ok()
+    Ok(crate::data_dir::unless_foreign(disk::entry(&directory))?.is_some())
 }
 
 /// The settings in effect on this data directory: those that were given, unless it holds a trial.
-pub fn confine(given: Settings) -> Settings {
-    if is_active(&given.data_dir) {
-        settings_of_trial(given)
+pub fn confine(given: Settings) -> Result<Settings, disk::Error> {
+    if is_active(&given.data_dir)? {
+        Ok(settings_of_trial(given))
     } else {
-        given
+        Ok(given)
     }
 }
 
@@ -37,6 +39,7 @@ fn settings_of_trial(given: Settings) -> Settings {
     let mut settings = Settings {
         bind_addresses: vec![loopback.copied().unwrap_or(Ipv4Addr::LOCALHOST.into())],
         disable_agent: true,
+        is_trial: true,
         data_dir: given.data_dir,
         https_listen_port: given.https_listen_port,
         certificate_lifetime: given.certificate_lifetime,
@@ -120,15 +123,8 @@ impl TrialRecord {
 
     pub fn read(data_dir: &Path) -> anyhow::Result<Self> {
         let path = data_dir.join("server").join(DIRECTORY).join(RECORD);
-        let context = || format!("cannot read {}", path.display());
-        let stored = std::fs::read(&path).with_context(context)?;
-        let record: Self = serde_json::from_slice(&stored).with_context(context)?;
-        anyhow::ensure!(
-            record.format == FORMAT,
-            "{} is of a newer version",
-            path.display()
-        );
-        Ok(record)
+        let record = disk::read_record(&path, FORMAT.into())?;
+        record.with_context(|| format!("{} is missing", path.display()))
     }
 
     pub fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
@@ -207,5 +203,27 @@ mod tests {
         ]});
         let record: TrialRecord = serde_json::from_value(stored.clone()).unwrap();
         assert_eq!(json!(record), stored);
+    }
+
+    #[test]
+    fn a_marker_that_cannot_be_read_starts_no_real_server() {
+        let scratch =
+            crate::backup::Scratch::create(&std::env::temp_dir(), "sampan-trial").unwrap();
+        let server_dir = scratch.path.join("server");
+        let confined = || {
+            confine(Settings {
+                data_dir: scratch.path.clone(),
+                ..defaults()
+            })
+        };
+        assert!(!confined().unwrap().is_trial);
+
+        std::os::unix::fs::symlink("server", &server_dir).unwrap();
+        let error = confined().unwrap_err().to_string();
+        assert!(error.contains("server/trial"), "{error}");
+
+        std::fs::remove_file(&server_dir).unwrap();
+        std::fs::create_dir_all(server_dir.join(DIRECTORY)).unwrap();
+        assert!(confined().unwrap().is_trial);
     }
 }

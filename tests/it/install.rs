@@ -576,6 +576,18 @@ fn an_uninstall_that_failed_goes_on_later() {
     run(machine
         .install(&["server", "--disable-agent", &data])
         .env("SAMPAN_SKIP_START", "1"));
+    // Neither a record that is cut nor a slip purges the directory above.
+    let record = "/etc/sampan/installed";
+    machine.shell(&format!(
+        "mv {record} /var/lib/whole; printf 'service none\\ndata-dir /var/lib' >{record}"
+    ));
+    let told = fails(&mut machine.sampan(&["uninstall", "--purge"]));
+    assert!(told.contains(&format!("{record} is damaged")), "{told}");
+    machine.shell(&format!("cp /var/lib/whole {record}"));
+    let told = fails(&mut machine.sampan(&["uninstall", "--purge", "--data-dir=/var/lib"]));
+    assert!(told.contains("is not a data directory"), "{told}");
+    machine.shell("rm /var/lib/whole");
+
     let disk = format!("{}/server/disk", machine.data_dir);
     machine.shell(&format!(
         "mkdir -p {disk} && mount -t tmpfs disk {disk} && touch {disk}/theirs"

@@ -208,19 +208,19 @@ fn remove_directory(path: &Path, recursive: bool) -> io::Result<()> {
         return fs::remove_dir(path);
     }
     // Never delete the contents of a file system that is mounted below.
-    if let Some(mount) = mount_below(path) {
+    if let Some(mount) = mount_below(path)? {
         let text = format!("something is mounted at {mount}");
         return Err(io::Error::other(text));
     }
     fs::remove_dir_all(path)
 }
 
-fn mount_below(path: &Path) -> Option<String> {
-    let mounts = mountinfo::read().ok()?;
+fn mount_below(path: &Path) -> io::Result<Option<String>> {
+    let mounts = mountinfo::read()?;
     let below = mounts
         .iter()
-        .find(|mount| mount.mount_point.starts_with(path))?;
-    Some(below.mount_point.display().to_string())
+        .find(|mount| mount.mount_point.starts_with(path));
+    Ok(below.map(|mount| mount.mount_point.display().to_string()))
 }
 
 /// Unmounts all mounts stacked at `target`. A busy mount is detached lazily: it leaves the tree immediately, and is

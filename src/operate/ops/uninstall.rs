@@ -2,7 +2,7 @@
 //!
 //! [`observe`] inspects the host, [`plan`] derives the steps (pure), and [`act`] runs them in order. Every step is
 //! idempotent, so the next run finishes an interrupted uninstall. Data is removed only with `purge`, which never
-//! crosses a mount.
+//! crosses a mount, and removes only what is provably Sampan's.
 
 mod act;
 mod observe;
@@ -38,7 +38,7 @@ pub struct Request {
 pub fn end_containers(data_dir: &Path) {
     let agent_dir = data_dir.join("agent");
     sampan_replication::host::stop_frozen(&agent_dir);
-    let ended = observe::inspect_host(data_dir, None).and_then(|found| {
+    let ended = observe::inspect_host(data_dir, None, &[]).and_then(|found| {
         tracing::info!(shims = found.shims.len(), "stopping all containers");
         act::end_containers(&found).map_err(anyhow::Error::msg)
     });
@@ -68,7 +68,8 @@ pub fn clean_up_previous_locations(data_dir: &Path) -> anyhow::Result<()> {
         );
     }
     tracing::info!(path = %data_dir.display(), "the data directory has moved; restarting its Pods");
-    let found = observe::inspect_locations(&places, data_dir, journal);
+    let mount_table = sampan_util::mountinfo::read()?;
+    let found = observe::inspect_locations(&places, data_dir, journal, &mount_table);
     let steps = plan::leave(&found, &places);
     let failures = act::execute(&found, &steps, 0, &mut |line| tracing::info!("{line}"))
         .context("Pods are still running from the previous data directory")?;
@@ -102,7 +103,8 @@ pub fn run(
         std::path::absolute(&data_dir).context("the working directory cannot be read")?;
     // The manifest applies only to its own data directory.
     let installed = installed.filter(|list| list.data_dir == data_dir);
-    let found = observe::inspect_host(&data_dir, installed.clone())?;
+    let found = observe::inspect(&data_dir, installed.clone(), request.purge)
+        .context("nothing was changed")?;
     let steps = plan::plan(&found, request.purge);
     if steps.is_empty() {
         say(format!(
@@ -125,7 +127,7 @@ pub fn run(
         true => Some(crate::data_dir::lock(&data_dir)?),
         false => None,
     };
-    let found = observe::inspect_host(&data_dir, installed)?;
+    let found = observe::inspect(&data_dir, installed, request.purge)?;
     let steps = plan::remove(&found, request.purge);
     let failures = act::execute(&found, &steps, stopped, say)?;
     drop(lock);

@@ -148,13 +148,24 @@ fn act(found: &Footprint, step: &Step, say: &mut dyn FnMut(String)) -> Result {
         Step::RemoveAlias(alias) => remove_alias(alias),
         Step::Undo(change) => undo(found, change),
         Step::RemoveDirectory(path) => remove_directory(path),
-        Step::Purge(path) => of(purge(path)),
+        Step::Purge(path) => purge_data(path),
         Step::Keep { .. } | Step::Print(_) => Result::Done,
     }
 }
 
 fn of(result: std::result::Result<(), String>) -> Result {
     result.map_or_else(Result::Failed, |()| Result::Done)
+}
+
+fn purge_data(path: &Path) -> Result {
+    match purge(path) {
+        Ok(others) if others.is_empty() => Result::Done,
+        Ok(others) => Result::Left(format!(
+            "Sampan's data is gone, but it did not create {}",
+            Vec::from_iter(others.iter().map(|path| path.display().to_string())).join(", ")
+        )),
+        Err(error) => Result::Failed(error.to_string()),
+    }
 }
 
 fn all_ended(ended: bool) -> Result {

@@ -10,6 +10,8 @@ use sampan_kubelet::cgroup::Cgroups;
 use sampan_kubelet::dirs::Dirs;
 use sampan_kubelet::runtime::shims::Shims;
 use sampan_kubelet::runtime::supervisor::{self, RuntimeSettings};
+use sampan_util::disk;
+use sampan_util::mountinfo::{self, MountInfo};
 
 use super::processes::{self, Process};
 use crate::cni_results as results;
@@ -49,9 +51,35 @@ impl Footprint {
     }
 }
 
+/// All that an uninstall acts on. A directory that is not Sampan's counts as no data, and refuses a purge.
+pub(super) fn inspect(
+    data_dir: &Path,
+    installed: Option<Manifest>,
+    purge: bool,
+) -> anyhow::Result<Footprint> {
+    let exists = disk::exists(data_dir)?;
+    let data = exists && super::purge::is_data_dir(data_dir, installed.is_some())?;
+    anyhow::ensure!(
+        data || !exists || !purge,
+        "{} is not a data directory of Sampan, so --purge does not touch it: name the right one with --data-dir, or leave out --purge",
+        data_dir.display()
+    );
+    Ok(Footprint {
+        data,
+        volumes: if purge {
+            volumes(data_dir)?
+        } else {
+            Vec::new()
+        },
+        ..inspect_host(data_dir, installed, &mountinfo::read()?)?
+    })
+}
+
+/// All but the data.
 pub(super) fn inspect_host(
     data_dir: &Path,
     installed: Option<Manifest>,
+    mount_table: &[MountInfo],
 ) -> anyhow::Result<Footprint> {
     let agent_dir = data_dir.join("agent");
     let runtime = runtime_settings(data_dir);
@@ -62,16 +90,19 @@ pub(super) fn inspect_host(
         state: runtime.state_dir(),
         cgroups: cgroups.unwrap_or_default(),
     });
-    let found = inspect_locations(&places, data_dir, journal);
+    let found = inspect_locations(&places, data_dir, journal, mount_table);
     // Do not unmount a disk that the user has mounted elsewhere in the data directory.
     let containerd =
         fs::canonicalize(runtime.containerd_dir()).unwrap_or_else(|_| runtime.containerd_dir());
     let dirs = Dirs::new(&agent_dir);
-    let mounts = mounts_below(&[
-        &dirs.pods,
-        &dirs.root.join(sampan_kubelet::plugins::PLUGINS),
-        &containerd,
-    ]);
+    let mounts = mounts_below(
+        mount_table,
+        &[
+            &dirs.pods,
+            &dirs.root.join(sampan_kubelet::plugins::PLUGINS),
+            &containerd,
+        ],
+    );
     let mut containerds = processes::all();
     containerds.retain(|one| one.has_argument(&config) || found.runtime.contains(one));
     Ok(Footprint {
@@ -84,21 +115,15 @@ pub(super) fn inspect_host(
     })
 }
 
-fn volumes(data_dir: &Path) -> Vec<PathBuf> {
+fn volumes(data_dir: &Path) -> Result<Vec<PathBuf>, disk::Error> {
     let storage = data_dir.join("storage");
     // A purge removes a symlink, not its target.
-    let entries = std::fs::read_dir(&storage)
-        .ok()
-        .filter(|_| !storage.is_symlink());
-    let mut volumes: Vec<PathBuf> = entries
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path())
-        .filter(|path| !path.ends_with(crate::data_dir::VOLUME_WORK_DIRECTORY))
-        .collect();
-    volumes.sort();
-    volumes
+    if !disk::entry(&storage)?.is_some_and(|entry| entry.is_dir()) {
+        return Ok(Vec::new());
+    }
+    let mut volumes = disk::list(&storage)?.unwrap_or_default();
+    volumes.retain(|path| !path.ends_with(crate::data_dir::VOLUME_WORK_DIRECTORY));
+    Ok(volumes)
 }
 
 fn runtime_settings(data_dir: &Path) -> RuntimeSettings {
@@ -129,7 +154,8 @@ pub(super) fn previous_locations(
     data_dir: &Path,
 ) -> anyhow::Result<(Vec<RuntimeLocation>, Option<Journal>)> {
     let path = data_dir.join("agent/host-journal");
-    let journal = path.exists().then(|| Journal::open(path)).transpose()?;
+    let exists = crate::data_dir::unless_foreign(disk::metadata(&path))?.is_some();
+    let journal = exists.then(|| Journal::open(path)).transpose()?;
     let entries = journal.as_ref().map(Journal::entries).unwrap_or_default();
     let changes: Vec<Change> = entries.into_iter().map(|entry| entry.change).collect();
     let own = runtime_settings(data_dir).state_dir();
@@ -164,6 +190,7 @@ pub(super) fn inspect_locations(
     places: &[RuntimeLocation],
     data_dir: &Path,
     journal: Option<Journal>,
+    mount_table: &[MountInfo],
 ) -> Footprint {
     let sockets: Vec<PathBuf> = places.iter().map(RuntimeLocation::socket).collect();
     let is_shim = |process: &Process| {
@@ -184,11 +211,11 @@ pub(super) fn inspect_locations(
             .collect(),
         shims: processes::all().into_iter().filter(is_shim).collect(),
         cgroups: cgroups.filter(|path| path.exists()).cloned().collect(),
-        mounts: pinned.chain(mounts_below(&states)).collect(),
+        mounts: pinned.chain(mounts_below(mount_table, &states)).collect(),
         leftovers: states.iter().flat_map(leftovers).collect(),
         journal,
-        data: data_dir.exists(),
-        volumes: volumes(data_dir),
+        data: false,
+        volumes: Vec::new(),
         has_replicated_volumes: false,
     }
 }
@@ -207,11 +234,10 @@ fn holder(data_dir: &Path) -> Option<i32> {
     }
 }
 
-pub(super) fn mounts_below(folders: &[&Path]) -> Vec<PathBuf> {
-    let mut mounts: Vec<PathBuf> = sampan_util::mountinfo::read()
-        .unwrap_or_default()
-        .into_iter()
-        .map(|mount| mount.mount_point)
+pub(super) fn mounts_below(mount_table: &[MountInfo], folders: &[&Path]) -> Vec<PathBuf> {
+    let mut mounts: Vec<PathBuf> = mount_table
+        .iter()
+        .map(|mount| mount.mount_point.clone())
         .filter(|path| {
             let below = |folder: &&Path| path.starts_with(folder) && path != *folder;
             folders.iter().any(below)

@@ -15,6 +15,7 @@ use sampan_client::HttpsTransport;
 use sampan_cluster::backup::{Error, Manifest, read_manifest};
 use sampan_config::Settings;
 use sampan_ops::backup::{self, Capture, FLUSH_PATH, Flushed, Sources, Verified};
+use sampan_util::disk;
 use sampan_volumes_backup::repository::config::ClusterJob;
 use sampan_volumes_backup::repository::lineage;
 
@@ -88,7 +89,7 @@ pub(crate) fn output(matches: &ArgMatches) -> anyhow::Result<Option<PathBuf>> {
         directory.display()
     );
     let mut start = Vec::new();
-    if path.is_file() {
+    if disk::is_file(path)? {
         File::open(path)?.take(32).read_to_end(&mut start)?;
     }
     let is_archive = start.starts_with(&[0x1f, 0x8b]) || start.starts_with(b"age-encryption.org/");
@@ -184,13 +185,24 @@ fn save(matches: &ArgMatches) -> anyhow::Result<()> {
         }
         Ok((address, capture(&settings).await?))
     })?;
-    let path = output(matches)?.unwrap_or_else(|| {
-        let path = backup::default_path(&settings, "manual", &capture.manifest.server);
-        match passphrase {
-            Some(_) => path.with_added_extension("age"),
-            None => path,
+    let problem = capture.problem();
+    let path = match output(matches)? {
+        // A script that overwrites its last archive must not lose its last good one.
+        Some(path)
+            if problem.is_some() && disk::metadata(&path)?.is_some_and(|old| old.len() > 0) =>
+        {
+            path.with_added_extension("damaged")
         }
-    });
+        Some(path) => path,
+        None => {
+            let kind = backup::kind_of("manual", &capture);
+            let path = backup::default_path(&settings, &kind, &capture.manifest.server);
+            match passphrase {
+                Some(_) => path.with_added_extension("age"),
+                None => path,
+            }
+        }
+    };
     let bytes = capture.write(&path, passphrase.as_deref())?;
     let (objects, size) = (capture.manifest.objects, size(bytes));
     print::say(format_args!(
@@ -201,6 +213,9 @@ fn save(matches: &ArgMatches) -> anyhow::Result<()> {
         print::say(
             "The file holds the cluster's keys unencrypted. Copy it to a safe place off this machine.",
         );
+    }
+    if let Some(problem) = problem {
+        anyhow::bail!("{} is marked as damaged, because {problem}", path.display());
     }
     connection::block_on(async {
         if let Some(address) = address {
@@ -292,6 +307,11 @@ pub(crate) fn describe(verified: &Verified) {
         verified.decrypted,
         verified.files.len(),
     ));
+    for damage in &verified.damage {
+        print::warn(format_args!(
+            "sampan: warning: a file in the backup is damaged: {damage}"
+        ));
+    }
     if verified.foreign > 0 {
         print::warn(format_args!(
             "sampan: warning: {} objects are encrypted with keys that are not in the backup; the server needs its \
@@ -303,13 +323,14 @@ pub(crate) fn describe(verified: &Verified) {
 
 fn list(settings: &Settings) -> anyhow::Result<()> {
     let directory = settings.backup_dir();
-    let entries = match std::fs::read_dir(&directory) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-        read => Some(read.with_context(|| format!("cannot read {}", directory.display()))?),
-    };
     let row = |path: PathBuf| {
         let metadata = path.metadata().ok().filter(|found| found.is_file())?;
         let about = match File::open(&path).map(|file| read_manifest(file, None)) {
+            Ok(Ok(manifest)) if !manifest.damaged_files.is_empty() => format!(
+                "{} objects, {}, DAMAGED KEYS",
+                manifest.objects,
+                taken(&manifest)
+            ),
             Ok(Ok(manifest)) => format!("{} objects, {}", manifest.objects, taken(&manifest)),
             Ok(Err(Error::NotABackup)) => return None,
             Ok(Err(Error::NeedsPassphrase)) => "encrypted".to_owned(),
@@ -319,9 +340,15 @@ fn list(settings: &Settings) -> anyhow::Result<()> {
         let line = format!("{}  {}, {about}", path.display(), size(metadata.len()));
         Some((metadata.modified().ok(), line))
     };
-    let entries = entries.into_iter().flatten().flatten();
-    let visible = entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
-    let mut rows: Vec<_> = visible.filter_map(|entry| row(entry.path())).collect();
+    let paths = disk::list(&directory)?.unwrap_or_default().into_iter();
+    let is_hidden = |path: &Path| {
+        path.file_name()
+            .is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+    };
+    let mut rows: Vec<_> = paths
+        .filter(|path| !is_hidden(path))
+        .filter_map(row)
+        .collect();
     rows.sort();
     if rows.is_empty() {
         print::warn(format_args!("no backups in {}", directory.display()));

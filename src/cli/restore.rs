@@ -16,6 +16,7 @@ use sampan_installer::arguments::ARGUMENTS_FILE;
 use sampan_ops::backup::{self, Restore, Restored, RestoredRevocations};
 use sampan_ops::uninstall::DEFAULT_DATA_DIR;
 use sampan_pki::rotation::RestoredKeys;
+use sampan_util::disk;
 use sampan_volumes_backup::repository::cluster::{self, Download, Recovery};
 use sampan_volumes_backup::repository::control::Control;
 use sampan_volumes_backup::repository::restic::Restic;
@@ -210,29 +211,36 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
     let installed = sampan_installer::Manifest::read()?;
     let data_dir = match request.is_data_dir_named || installed.is_some() {
         true => std::path::absolute(&settings.data_dir)?,
-        false => unnamed_data_dir(settings, &manifest),
+        false => unnamed_data_dir(settings, &manifest)?,
     };
     if request.is_trial {
         trial::check_is_spare(&data_dir)?;
     }
     let mut restore = Restore::prepare(file, passphrase, &data_dir).with_context(refused)?;
     describe(&restore.verified);
+    for path in &restore.repaired {
+        print::say(format_args!(
+            "{} is damaged in the backup; this machine's copy stays",
+            path.display()
+        ));
+    }
     let is_other_server =
         choose_server(settings, &mut restore, request.server).with_context(refused)?;
     let trial = stage(settings, &restore, request).with_context(refused)?;
-    if request.asks && data_dir.join("server").exists() {
+    let service = installed.as_ref().filter(|it| it.data_dir == data_dir);
+    // The configuration of a service with another data directory is not ours to replace.
+    let with_config =
+        request.with_config && !is_other_server && (service.is_some() || installed.is_none());
+    restore.check(with_config).with_context(refused)?;
+    if request.asks && disk::exists(&data_dir.join("server"))? {
         losses::confirm(&restore, &data_dir, request.with_config)?;
     }
 
-    let service = installed.as_ref().filter(|it| it.data_dir == data_dir);
     if let Some(service) = service {
         print::say("stopping the service; containers keep running");
         service.manager.stop()?;
     }
     trial::leave(&data_dir)?;
-    // The configuration of a service with another data directory is not ours to replace.
-    let with_config =
-        request.with_config && !is_other_server && (service.is_some() || installed.is_none());
     let revision = restore.verified.revision;
     let restored = restore.apply(with_config)?;
     print::say(format_args!(
@@ -309,6 +317,12 @@ fn report_consequences(restored: &Restored, manifest: &Manifest, settings: &Sett
             "sampan: warning: the files of this server's CA rotation are damaged, so the backup's CAs are in use. If they were rotated after the backup, credentials from before are valid again: run `sampan certificate rotate-ca` and join the other nodes again",
         ),
     }
+    if let Some(path) = &restored.damaged_name_key {
+        print::warn(format_args!(
+            "sampan: warning: {} is damaged, and the backup has no key of this node: copy it from a backup of this server, or remove it and delete the Node",
+            path.display()
+        ));
+    }
     report_revocations(&restored.revocations);
     for (secret, notice) in RESTORED_ACCESS {
         if restored.system_secrets.contains(secret) {
@@ -334,10 +348,8 @@ fn choose_server(
     restore: &mut Restore,
     wanted: Option<&String>,
 ) -> anyhow::Result<bool> {
-    let (own, taker) = (
-        sampan_ops::data_dir::stored_node_name(settings),
-        restore.verified.manifest.server.clone(),
-    );
+    let own = sampan_ops::data_dir::stored_node_name(settings);
+    let taker = restore.verified.manifest.server.clone();
     let Some(wanted) = wanted else {
         let servers = Vec::from_iter(restore.servers().unwrap_or_default());
         if own.is_none() && servers.len() > 1 {
@@ -391,10 +403,11 @@ fn report_revocations(revocations: &RestoredRevocations) {
 }
 
 /// A machine without any trace of Sampan gets the backup's data directory, which its volumes' paths may name.
-fn unnamed_data_dir(settings: &Settings, manifest: &Manifest) -> PathBuf {
+fn unnamed_data_dir(settings: &Settings, manifest: &Manifest) -> anyhow::Result<PathBuf> {
     let data_dir = &settings.data_dir;
-    match data_dir == Path::new(DEFAULT_DATA_DIR) && !data_dir.join("server").exists() {
-        true => manifest.data_dir.clone(),
-        false => data_dir.clone(),
+    if data_dir == Path::new(DEFAULT_DATA_DIR) && !disk::exists(&data_dir.join("server"))? {
+        Ok(manifest.data_dir.clone())
+    } else {
+        Ok(data_dir.clone())
     }
 }

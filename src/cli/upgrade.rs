@@ -458,11 +458,12 @@ fn restart(upgrade: &mut Upgrade) -> anyhow::Result<()> {
 }
 
 async fn back_up(gate: &Gate<'_>) -> anyhow::Result<std::path::PathBuf> {
-    let capture = crate::backup::capture(gate.settings).await?;
-    let server = &capture.manifest.server;
-    let path = backup::default_path(gate.settings, BACKUP_KIND, server);
-    capture.write(&path, None)?;
-    backup::prune(&path, BACKUP_KIND, server, BACKUP_RETENTION)?;
+    let mut capture = crate::backup::capture(gate.settings).await?;
+    let path = backup::save(&mut capture, gate.settings, BACKUP_KIND, BACKUP_RETENTION)?.path;
     say(format!("backed up to {}", path.display()));
+    // Neither the new executable nor the old one would start again.
+    if let Some(problem) = capture.problem() {
+        anyhow::bail!(problem);
+    }
     Ok(path)
 }

@@ -177,6 +177,23 @@ fn a_bad_backup_touches_nothing_and_a_good_one_keeps_what_it_replaces() {
     assert!(said.contains("(1 decrypted"), "{said}");
     let said = fails(&mut sampan(&plane.sampan, &format!("restore {good}")));
     assert!(said.contains("another sampan already runs"), "{said}");
+
+    // A key rots while the server runs from memory.
+    let key = data.join("server/tls/server-ca.key");
+    let whole = std::fs::read(&key).unwrap();
+    std::fs::write(&key, &whole[..whole.len() / 2]).unwrap();
+    let status = format!("status --disable-agent --https-listen-port={port} 2>&1; true");
+    for said in [
+        fails(&mut sampan(&plane.sampan, &backup)),
+        fails(&mut sampan(
+            &plane.sampan,
+            &format!("backup verify {good}.damaged"),
+        )),
+        run(&mut sampan(&plane.sampan, &status)),
+    ] {
+        assert!(said.contains("server/tls/server-ca.key"), "{said}");
+    }
+    std::fs::write(&key, whole).unwrap();
     plane.sampan.terminate();
 
     let (bytes, before) = (std::fs::read(&good).unwrap(), picture(&data));

@@ -82,6 +82,12 @@ pub struct Manifest {
     pub objects: u64,
     /// Equal for two backups between which nothing durable changed.
     pub fingerprint: String,
+    /// The entries whose keys did not load when the backup was taken. One that was unreadable is missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged_files: Vec<PathBuf>,
+    /// Orders the backups of one kind in a directory whatever the clock said. Releases up to 0.4.0 wrote none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,10 +6,14 @@
 mod create;
 mod credentials;
 mod database;
+mod keys;
 mod restore;
+mod retention;
 pub mod schedule;
 mod sources;
 mod stage;
+#[cfg(test)]
+mod tests;
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -27,9 +31,12 @@ use sampan_store::{SqliteOptions, Store};
 use serde::{Deserialize, Serialize};
 
 pub use create::Capture;
+pub(crate) use create::recorded_damage;
 pub use credentials::RestoredRevocations;
 pub(crate) use database::StoreCopy;
+pub use keys::Damage;
 pub use restore::{Restore, Restored, verify_checksums};
+pub use retention::{Saved, kind_of, save};
 pub use sources::Sources;
 pub use stage::Scratch;
 pub use stage::{Verified, objects, rehearse};
@@ -114,61 +121,4 @@ pub fn timestamp(at: Timestamp) -> String {
 pub fn default_path(settings: &Settings, kind: &str, server: &str) -> PathBuf {
     let name = format!("{kind}-{server}-{}{SUFFIX}", timestamp(Timestamp::now()));
     settings.backup_dir().join(name)
-}
-
-/// Deletes all but the newest `retention` backups of a kind, and never `latest`: the clock may have been wrong.
-pub fn prune(latest: &Path, kind: &str, server: &str, retention: usize) -> std::io::Result<()> {
-    let mut others = of_kind(latest.parent().unwrap_or(latest), kind, server);
-    others.retain(|path| path != latest);
-    let Some(retained) = retention.checked_sub(1) else {
-        return Ok(());
-    };
-    let mut expired = others.iter().rev().skip(retained);
-    expired.try_for_each(std::fs::remove_file)
-}
-
-/// The files that [`default_path`] has named, oldest first.
-fn of_kind(directory: &Path, kind: &str, server: &str) -> Vec<PathBuf> {
-    let prefix = format!("{kind}-{server}-");
-    let is_ours = |name: &str| {
-        let time = name.strip_prefix(&prefix)?.strip_suffix(SUFFIX)?;
-        let shape = time.replace(|letter: char| letter.is_ascii_digit(), "0");
-        (shape == "00000000T000000Z").then_some(())
-    };
-    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let ours = entries.filter(|entry| entry.file_name().to_str().and_then(is_ours).is_some());
-    let mut paths: Vec<PathBuf> = ours.map(|entry| entry.path()).collect();
-    paths.sort();
-    paths
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn pruning_spares_the_latest_and_the_files_of_others() {
-        let directory = std::env::temp_dir().join(format!("sampan-prune-{}", std::process::id()));
-        std::fs::create_dir_all(&directory).unwrap();
-        let names = [
-            "scheduled-pi-19700101T000000Z.tar.gz",
-            "scheduled-pi-20260701T000000Z.tar.gz",
-            "scheduled-pi-20260702T000000Z.tar.gz",
-            "scheduled-pi-2-20260101T000000Z.tar.gz",
-            "scheduled-pi-mine.tar.gz",
-            "manual-pi-20260101T000000Z.tar.gz",
-            "etcd-snapshot-pi-1700000000",
-        ];
-        let paths = names.map(|name| directory.join(name));
-        for path in &paths {
-            std::fs::write(path, "").unwrap();
-        }
-        let gone = || Vec::from_iter(paths.iter().filter(|path| !path.exists()));
-        prune(&paths[0], "scheduled", "pi", 0).unwrap();
-        assert!(gone().is_empty());
-        prune(&paths[0], "scheduled", "pi", 2).unwrap();
-        assert_eq!(gone(), [&paths[1]]);
-        std::fs::remove_dir_all(directory).unwrap();
-    }
 }

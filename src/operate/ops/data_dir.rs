@@ -147,14 +147,41 @@ pub fn read_failing(data_dir: &Path) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-/// The node name in the kubelet's certificate. `None` before the node's first start.
+/// For display: `None` also if [`read_node_name`] fails.
 pub fn stored_node_name(settings: &Settings) -> Option<String> {
-    let folder = settings.agent_dir().join("tls");
-    let read = |name| std::fs::read_to_string(folder.join(name)).ok();
-    let Some(text) = read("client-kubelet.crt").or_else(|| read("serving-kubelet.crt")) else {
-        return std::fs::read_to_string(settings.data_dir.join(RESTORED_NODE_NAME)).ok();
-    };
-    let user = CertificateInfo::from_pem(&text).ok()?.common_name;
+    read_node_name(&settings.data_dir).ok()?
+}
+
+/// The node name in the kubelet's certificates. `None` before the node's first start, and if they are all damaged.
+///
+/// Fails if only a file that is unreadable could have told, because a node under another name is another node.
+pub fn read_node_name(data_dir: &Path) -> Result<Option<String>, disk::Error> {
+    let mut outcome = Ok(None);
+    for name in [
+        "agent/tls/client-kubelet.crt",
+        "agent/tls/serving-kubelet.crt",
+        RESTORED_NODE_NAME,
+    ] {
+        let found = match unless_foreign(disk::read_text(&data_dir.join(name))) {
+            Err(error @ disk::Error::Unreadable { .. }) => {
+                outcome = Err(error);
+                continue;
+            }
+            Ok(Some(text)) if name == RESTORED_NODE_NAME => {
+                Some(text).filter(|text| sampan_config::values::is_node_name(text))
+            }
+            Ok(Some(text)) => node_name_in(&text),
+            Ok(None) | Err(_) => None,
+        };
+        if found.is_some() {
+            return Ok(found);
+        }
+    }
+    outcome
+}
+
+fn node_name_in(certificate: &str) -> Option<String> {
+    let user = CertificateInfo::from_pem(certificate).ok()?.common_name;
     let name = user.strip_prefix(well_known::NODE_USER_PREFIX);
     name.map(str::to_owned)
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use sampan_apiserver::encryption::{Keyring, Keys, Rules};
-use sampan_util::file;
+use sampan_util::{disk, file};
 
 /// For reading a store without a server: creates no key.
 pub(crate) fn existing_keys(
@@ -13,7 +13,7 @@ pub(crate) fn existing_keys(
 ) -> anyhow::Result<Keys> {
     let directory = server_dir.join("cred");
     anyhow::ensure!(
-        directory.join("encryption-keys").exists(),
+        disk::exists(&directory.join("encryption-keys"))?,
         "server/cred/encryption-keys is missing"
     );
     let rules = configuration

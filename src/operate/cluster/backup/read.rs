@@ -125,11 +125,14 @@ fn parse_manifest(file: &File) -> Result<Manifest, Error> {
         return Err(Error::Format(format));
     }
     let manifest: Manifest = serde_json::from_slice(&file.content).map_err(damaged)?;
-    let names_a_file = manifest.encryption_config.as_deref();
-    match manifest.revision < MAX_REVISION && names_a_file.is_none_or(is_file_name) {
-        true => Ok(manifest),
-        false => Err(damaged("invalid manifest")),
+    let mut names = manifest
+        .encryption_config
+        .iter()
+        .chain(&manifest.damaged_files);
+    if manifest.revision >= MAX_REVISION || !names.all(|name| is_file_name(name)) {
+        return Err(damaged("invalid manifest"));
     }
+    Ok(manifest)
 }
 
 /// Rejects names that could escape the directory in which the backup is unpacked.

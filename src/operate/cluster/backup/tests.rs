@@ -19,6 +19,8 @@ fn manifest() -> Manifest {
         revision: 9,
         objects: 1,
         fingerprint: "00".into(),
+        damaged_files: Vec::new(),
+        sequence: None,
     }
 }
 
@@ -68,6 +70,18 @@ fn content(bytes: &[u8], passphrase: Option<&str>) -> Result<(Manifest, Vec<Item
 #[test]
 fn format_1_is_read() {
     assert_eq!(content(FORMAT_1, None).unwrap(), (manifest(), items()));
+}
+
+#[test]
+fn the_optional_fields_of_format_1_are_read() {
+    let stored = r#"{"format":1,"version":"0.1.0","created":1790000000,"server":"pi","replicated":true,"dataDir":"/var/lib/sampan",
+        "revision":9,"objects":1,"fingerprint":"00","damagedFiles":["data/server/tls/server-ca.key"],"sequence":7}"#;
+    let expected = Manifest {
+        damaged_files: vec!["data/server/tls/server-ca.key".into()],
+        sequence: Some(7),
+        ..manifest()
+    };
+    assert_eq!(serde_json::from_str::<Manifest>(stored).unwrap(), expected);
 }
 
 #[test]

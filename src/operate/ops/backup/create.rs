@@ -8,48 +8,113 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
-use sampan_cluster::backup::{self, Checksum, Error, MAX_ENTRY_BYTES, Manifest};
+use sampan_cluster::backup::{self, Checksum, DATA, Error, MAX_ENTRY_BYTES, Manifest};
 use sampan_store::Record;
+use sampan_util::disk;
 use serde_json::Value;
 
+use super::keys::{self, Damage, ENCRYPTION_KEYS};
 use super::{Sources, StoreCopy};
 
 /// Free space that a backup leaves to the datastore.
 const RESERVE_BYTES: u64 = 32 << 20;
+/// Below the data directory: the keys that the last backup found damaged, until one finds none.
+const DAMAGE_FILE: &str = "backup-damage";
 
 /// One consistent state of a server, ready to be written.
 pub struct Capture {
     pub manifest: Manifest,
     store: StoreCopy,
     files: BTreeMap<PathBuf, PathBuf>,
-    /// As they were when the snapshot was taken.
-    keys: BTreeMap<PathBuf, backup::File>,
+    keys: KeyFiles,
+    /// What keeps a server from starting from it as it is.
+    damage: Vec<Damage>,
+}
+
+/// The keys, certificates and tokens by their names in the backup. They are read once, so that what is checked is what is written.
+#[derive(Default, PartialEq, Eq)]
+struct KeyFiles {
+    read: BTreeMap<PathBuf, backup::File>,
+    unreadable: Vec<Damage>,
+}
+
+impl KeyFiles {
+    fn read(sources: &Sources) -> Self {
+        let path_of = |name: PathBuf| {
+            sources
+                .data_dir
+                .join(name.strip_prefix(DATA).unwrap_or(&name))
+        };
+        let mut files = Self::default();
+        for path in keys::names()
+            .map(path_of)
+            .chain(sources.encryption_config.clone())
+        {
+            let name = sources.name_of(&path);
+            let found = disk::is_file(&path).map_err(io::Error::from);
+            match found.and_then(|is_file| is_file.then(|| load(&name, &path)).transpose()) {
+                Ok(file) => files.read.extend(file.map(|file| (name, file))),
+                Err(error) => files.unreadable.push(Damage::new(name, error)),
+            }
+        }
+        files
+    }
+
+    fn is_unreadable(&self, name: &Path) -> bool {
+        self.unreadable.iter().any(|damage| damage.file == name)
+    }
+
+    fn damage(&self) -> Vec<Damage> {
+        let contents = self
+            .read
+            .iter()
+            .map(|(name, file)| (name.clone(), &file.content[..]));
+        let mut damage = keys::find_damage(&contents.collect());
+        damage.retain(|found| !self.is_unreadable(&found.file));
+        damage.extend(self.unreadable.iter().cloned());
+        damage.retain(|found| !found.is_derived());
+        damage
+    }
 }
 
 impl Capture {
+    /// A damaged key does not fail it, as the objects are still worth having; see [`Capture::problem`].
     pub fn take(sources: &Sources) -> anyhow::Result<Self> {
         let server_dir = sources.data_dir.join("server");
         let database = super::database(&server_dir);
         anyhow::ensure!(
-            database.directory.is_dir(),
+            crate::data_dir::unless_foreign(disk::metadata(&database.directory))?.is_some(),
             "there is no datastore in {}: run this on a server, as root",
             server_dir.display()
         );
-        let read_keys = || -> anyhow::Result<BTreeMap<PathBuf, backup::File>> {
-            let own = server_dir.join("cred/encryption-keys");
-            let paths = [&own].into_iter().chain(&sources.encryption_config);
-            let read = |path: &PathBuf| Ok((path.clone(), load(&sources.name_of(path), path)?));
-            paths.filter(|path| path.is_file()).map(read).collect()
-        };
+
         // A key rotation must not come between the keys and the values that they encrypt.
-        let (keys, store) = loop {
-            let keys = read_keys()?;
+        let (keys, store, encryption_config, keyring) = loop {
+            let keys = KeyFiles::read(sources);
             let store = StoreCopy::open(&sources.data_dir).context("cannot read the datastore")?;
-            if keys == read_keys()? {
-                break (keys, store);
+            let configuration = sources.encryption_config.as_deref();
+            let configuration =
+                configuration.filter(|path| keys.read.contains_key(&sources.name_of(path)));
+            let keyring = crate::encryption::existing_keys(&server_dir, configuration);
+            if keys == KeyFiles::read(sources) {
+                break (keys, store, configuration, keyring);
             }
         };
-        let encryption_config = sources.encryption_config.as_ref();
+        let mut damage = keys.damage();
+        let decrypted = keyring.and_then(|keyring| {
+            keys::decrypt_all(
+                &store.snapshot,
+                &keyring,
+                encryption_config.is_some(),
+                &server_dir,
+            )
+        });
+        if let Err(error) = decrypted
+            && !keys.is_unreadable(ENCRYPTION_KEYS.as_ref())
+        {
+            damage.push(Damage::new(ENCRYPTION_KEYS, sampan_util::chain(&*error)));
+        }
+
         let manifest = Manifest {
             format: backup::FORMAT,
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -59,19 +124,47 @@ impl Capture {
             etcd: store.is_from_etcd(),
             members: super::member_addresses(&sources.data_dir.join("server")),
             data_dir: sources.data_dir.clone(),
-            encryption_config: encryption_config
-                .and_then(|path| Some(keys.get(path)?.name.clone())),
+            encryption_config: encryption_config.map(|path| sources.name_of(path)),
+            damaged_files: damage.iter().map(|found| found.file.clone()).collect(),
             revision: store.snapshot.check()?,
             ..Manifest::default()
         };
         let mut capture = Self {
             manifest,
             store,
-            files: sources.files()?,
+            files: sources
+                .files_except(&|name| keys.read.contains_key(name) || keys.is_unreadable(name))?,
             keys,
+            damage,
         };
         (capture.manifest.objects, capture.manifest.fingerprint) = capture.summarize()?;
+        capture.record_damage();
         Ok(capture)
+    }
+
+    /// Why no server would start from this backup as it is, and the way out.
+    pub fn problem(&self) -> Option<String> {
+        (!self.damage.is_empty()).then(|| {
+            format!(
+                "files in {} are damaged: {}. Do not restart this server; copy them from another server or from an earlier backup, \
+                 and run `sampan backup`",
+                self.manifest.data_dir.display(),
+                Damage::list(&self.damage)
+            )
+        })
+    }
+
+    /// For the node's checks, through which the owner hears of it.
+    fn record_damage(&self) {
+        let path = self.manifest.data_dir.join(DAMAGE_FILE);
+        let recorded = match self.problem() {
+            Some(problem) => disk::write(&path, disk::PRIVATE, problem.as_bytes()),
+            None => disk::remove(&path),
+        };
+        // A data disk that takes no writes has a check of its own.
+        if let Err(error) = recorded {
+            tracing::warn!(%error, "cannot record the state of the keys");
+        }
     }
 
     /// Why it lacks some of what a stopped member has in its Raft log.
@@ -105,11 +198,8 @@ impl Capture {
     }
 
     fn files(&self) -> impl Iterator<Item = io::Result<backup::File>> {
-        let files = self.files.iter();
-        files.map(|(name, path)| match self.keys.get(path) {
-            Some(keys) => Ok(keys.clone()),
-            None => load(name, path),
-        })
+        let others = self.files.iter().map(|(name, path)| load(name, path));
+        self.keys.read.values().cloned().map(Ok).chain(others)
     }
 
     /// The file appears whole or not at all, with mode 0600. Returns its size.
@@ -122,7 +212,7 @@ impl Capture {
         let temporary = directory.join(format!(".backup-{}.partial", self.manifest.server));
         let written = self.write_through(&temporary, &path, passphrase);
         let size = written.with_context(|| format!("cannot write {}", path.display()))?;
-        File::open(directory)?.sync_all()?;
+        disk::sync_parent(&path)?;
         Ok(size)
     }
 
@@ -145,6 +235,19 @@ impl Capture {
             Ok(file.metadata()?.len())
         };
         write().inspect_err(|_| drop(fs::remove_file(temporary)))
+    }
+}
+
+/// What the last backup found wrong with the keys.
+pub(crate) fn recorded_damage(data_dir: &Path) -> Option<String> {
+    match crate::data_dir::unless_foreign(disk::read_text(&data_dir.join(DAMAGE_FILE))) {
+        Ok(problem) => problem.map(|problem| {
+            format!(
+                "the last backup is marked as damaged, because {}",
+                problem.replace('\n', " ")
+            )
+        }),
+        Err(error) => Some(error.to_string()),
     }
 }
 

@@ -10,6 +10,7 @@ use sampan_pki::JoinToken;
 use sampan_pki::files::{PRIVATE, write_atomic};
 use sampan_store::Record;
 use sampan_store::sqlite::{Loader, Snapshot};
+use sampan_util::disk;
 
 use super::StoreCopy;
 
@@ -129,15 +130,18 @@ fn is_behind(current: &Snapshot, backup: &Snapshot) -> bool {
 
 /// The files of the permanent tokens, which only fit together: all or none.
 fn read_tokens(server_dir: &Path) -> anyhow::Result<Vec<(&'static str, String)>> {
-    let read = |name| Some((name, fs::read_to_string(server_dir.join(name)).ok()?));
-    let mut files: Vec<_> = TOKEN_FILES.into_iter().filter_map(read).collect();
+    let read = |name| anyhow::Ok(disk::read_text(&server_dir.join(name))?.map(|text| (name, text)));
+    let mut files = Vec::new();
+    for name in TOKEN_FILES {
+        files.extend(read(name)?);
+    }
     // A server writes full tokens, while any garbage would pass for a bare password.
     let is_full =
         |text: &str| JoinToken::parse(text).is_ok_and(|token| token.authority_hash.is_some());
     let is_whole = files.iter().any(|(name, _)| *name == "token")
         && files.iter().all(|(_, text)| is_full(text));
     anyhow::ensure!(is_whole, "a token file is missing or damaged");
-    files.extend(read("token.digest"));
+    files.extend(read("token.digest")?);
     Ok(files)
 }
 

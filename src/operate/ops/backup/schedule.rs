@@ -1,20 +1,18 @@
 //! Scheduled backups.
 
-use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use k8s_openapi::jiff::tz::TimeZone;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_api::cron::Schedule;
-use sampan_cluster::backup::{Manifest, read_manifest};
 use sampan_config::Settings;
 use sampan_store::Store;
 use sampan_util::clock::wall_clock_reaches;
-use sampan_util::task;
+use sampan_util::{disk, task};
 
-use super::{Capture, Sources};
+use super::{Capture, Saved, Sources, retention};
 
 const KIND: &str = "scheduled";
 /// Below the data directory, the error of the last backup until one succeeds. The component itself is restarted at once.
@@ -37,7 +35,12 @@ pub async fn run(settings: Settings, store: Arc<dyn Store>) -> anyhow::Result<()
     let (schedule, settings) = (parse(&settings)?, Arc::new(settings));
     let zone = local_zone();
     let modified = |path: PathBuf| path.metadata().ok()?.modified().ok()?.try_into().ok();
-    let mut last = latest(&settings, &Sources::of(&settings)).and_then(modified);
+    // A directory that cannot be read fails the first backup, which is then due soon.
+    let earlier = retention::list(&settings.backup_dir(), KIND, &Sources::of(&settings).server);
+    let mut last = earlier
+        .unwrap_or_default()
+        .pop()
+        .and_then(|(path, _)| modified(path));
     loop {
         let due = next_due(&schedule, &zone, last, Timestamp::now());
         wall_clock_reaches(due.into()).await?;
@@ -67,7 +70,9 @@ fn recorded(settings: &Settings, result: anyhow::Result<()>) -> anyhow::Result<(
 
 /// Why the last scheduled backup failed, if it did.
 pub(crate) fn failure(settings: &Settings) -> Option<String> {
-    let error = std::fs::read_to_string(settings.data_dir.join(FAILURE_FILE)).ok()?;
+    let recorded =
+        crate::data_dir::unless_foreign(disk::read_text(&settings.data_dir.join(FAILURE_FILE)));
+    let error = recorded.unwrap_or_else(|error| Some(error.to_string()))?;
     let error = error.replace('\n', " ");
     Some(format!(
         "the last one to {} failed: {error}. It is tried again every ten minutes, and this warning stays until that succeeds",
@@ -77,7 +82,7 @@ pub(crate) fn failure(settings: &Settings) -> Option<String> {
 
 pub fn local_zone() -> TimeZone {
     // Not `TimeZone::system`, which would hold an index of all zones in memory.
-    let zone = std::fs::read("/etc/localtime").ok();
+    let zone = disk::read(Path::new("/etc/localtime")).ok().flatten();
     let zone = zone.and_then(|data| TimeZone::tzif("local", &data).ok());
     zone.unwrap_or(TimeZone::UTC)
 }
@@ -95,30 +100,29 @@ fn next_due(
     }
 }
 
-fn latest(settings: &Settings, sources: &Sources) -> Option<PathBuf> {
-    super::of_kind(&settings.backup_dir(), KIND, &sources.server).pop()
-}
-
 fn take(settings: &Settings) -> anyhow::Result<()> {
     let sources = Sources::of(settings);
-    let capture = Capture::take(&sources)?;
-    let is_current = |path: &PathBuf| {
-        let has_same_state = |old: Manifest| old.fingerprint == capture.manifest.fingerprint;
-        let head = File::open(path).ok().map(|file| read_manifest(file, None));
-        // A backup that has rotted on the disk is no reason to skip one.
-        head.is_some_and(|head| head.is_ok_and(has_same_state))
-            && super::verify_checksums(path, None).is_ok()
-    };
-    if let Some(path) = latest(settings, &sources).filter(is_current) {
+    let mut capture = Capture::take(&sources)?;
+    if let Some(problem) = capture.problem() {
+        tracing::error!("the backup is marked as damaged, because {problem}");
+    }
+
+    let kind = retention::kind_of(KIND, &capture);
+    // A backup that has rotted on the disk is no reason to skip one.
+    if let Some((path, latest)) =
+        retention::list(&settings.backup_dir(), &kind, &sources.server)?.pop()
+        && latest.fingerprint == capture.manifest.fingerprint
+        && super::verify_checksums(&path, None).is_ok()
+    {
         tracing::info!(path = %path.display(), "skipping the scheduled backup: nothing has changed since the last one");
         return Ok(());
     }
-    let path = super::default_path(settings, KIND, &sources.server);
-    let bytes = capture.write(&path, None)?;
+
+    let Saved { path, bytes } =
+        retention::save(&mut capture, settings, KIND, settings.backups.retention)?;
     let objects = capture.manifest.objects;
     tracing::info!(path = %path.display(), objects, bytes, "wrote a backup; volume data is not included");
-    super::prune(&path, KIND, &sources.server, settings.backups.retention)
-        .context("cannot delete old backups")
+    Ok(())
 }
 
 #[cfg(test)]

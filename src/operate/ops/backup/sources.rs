@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::Context as _;
 use sampan_cluster::backup::{CONFIG, DATA};
 use sampan_config::Settings;
 use sampan_installer::arguments::ARGUMENTS_FILE;
 use sampan_installer::environment::ENVIRONMENT_FILE;
+use sampan_installer::manifest::DataLocation;
 use sampan_installer::signature::KEY_FILE;
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
 /// Below the data directory, with everything in them. The certificate records the node's name.
@@ -61,8 +62,11 @@ impl Sources {
         }
     }
 
-    /// The regular files that exist, by their names in the backup.
-    pub(super) fn files(&self) -> anyhow::Result<BTreeMap<PathBuf, PathBuf>> {
+    /// The regular files that exist, by their names in the backup. Those that `is_known` selects are not touched.
+    pub(super) fn files_except(
+        &self,
+        is_known: &dyn Fn(&Path) -> bool,
+    ) -> anyhow::Result<BTreeMap<PathBuf, PathBuf>> {
         let mut roots: Vec<(PathBuf, usize)> = Vec::new();
         roots.extend(
             TREES
@@ -74,17 +78,28 @@ impl Sources {
         if let Some(directory) = &self.k3s_manifests_dir {
             roots.push((directory.clone(), MAX_DEPTH));
         }
-        if crate::uninstall::installed_data_dir().as_ref() == Some(&self.data_dir) {
+        // If the installer's record is damaged, a few files too many are better than none.
+        let is_installed = match DataLocation::read() {
+            Ok(location) => location.is_some_and(|location| location.directory == self.data_dir),
+            Err(_) => rustix::process::geteuid().is_root(),
+        };
+        if is_installed {
             let installed = [ARGUMENTS_FILE, ENVIRONMENT_FILE, KEY_FILE];
             roots.extend(installed.map(|path| (path.into(), 0)));
         }
+
+        let transient = Vec::from_iter(
+            TRANSIENT
+                .iter()
+                .map(|name| self.data_dir.join("server").join(name)),
+        );
+        let is_wanted = |path: &Path| {
+            !transient.iter().any(|other| other == path) && !is_known(&self.name_of(path))
+        };
         let mut paths = Vec::new();
         for (root, depth) in roots {
-            walk(&root, depth, &mut paths)
-                .with_context(|| format!("cannot read {}", root.display()))?;
+            walk(&root, depth, &is_wanted, &mut paths)?;
         }
-        let transient = |name| self.data_dir.join("server").join(name);
-        paths.retain(|path| !TRANSIENT.iter().any(|name| *path == transient(name)));
         let named = paths.into_iter().map(|path| (self.name_of(&path), path));
         Ok(named.collect())
     }
@@ -106,20 +121,30 @@ pub(super) fn absolute(path: &Path) -> PathBuf {
     resolved.unwrap_or_else(|_| path.to_owned())
 }
 
-fn walk(path: &Path, depth: usize, found: &mut Vec<PathBuf>) -> io::Result<()> {
-    match fs::metadata(path) {
-        Ok(metadata) if metadata.is_file() => found.push(path.to_owned()),
-        Ok(metadata) if metadata.is_dir() && depth > 0 => {
-            for entry in fs::read_dir(path)? {
-                let entry = entry?;
-                // Editors' and our own temporary files, and `.git`.
-                if !entry.file_name().as_encoded_bytes().starts_with(b".") {
-                    walk(&entry.path(), depth - 1, found)?;
-                }
+fn walk(
+    path: &Path,
+    depth: usize,
+    is_wanted: &dyn Fn(&Path) -> bool,
+    found: &mut Vec<PathBuf>,
+) -> Result<(), disk::Error> {
+    if !is_wanted(path) {
+        return Ok(());
+    }
+    let metadata = match fs::metadata(path) {
+        // Also a link that leads nowhere, such as one to a manifest that was deleted.
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        metadata => metadata.map_err(|cause| disk::Error::unreadable(path, cause))?,
+    };
+    if metadata.is_file() {
+        found.push(path.to_owned());
+    } else if metadata.is_dir() && depth > 0 {
+        for child in disk::list(path)?.unwrap_or_default() {
+            // Editors' and our own temporary files, and `.git`.
+            let name = child.file_name().unwrap_or_default();
+            if !name.as_encoded_bytes().starts_with(b".") {
+                walk(&child, depth - 1, is_wanted, found)?;
             }
         }
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-        _ => {}
     }
     Ok(())
 }
@@ -142,7 +167,7 @@ mod tests {
             ..Settings::default()
         };
 
-        let files = Sources::of(&settings).files().unwrap();
+        let files = Sources::of(&settings).files_except(&|_| false).unwrap();
         assert!(files.values().any(|path| *path == manifest), "{files:?}");
         fs::remove_dir_all(directory).unwrap();
     }

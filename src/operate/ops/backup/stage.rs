@@ -1,5 +1,6 @@
 //! Unpacks a backup into a directory of its own, and verifies that a server could start from it.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -10,17 +11,11 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_cluster::backup::{self, DATA, Item, Manifest};
 use sampan_store::Revision;
 use sampan_store::sqlite::{Loader, Snapshot};
+use sampan_util::disk;
 use serde_json::Value;
 
-/// Without one of these a server would generate a new one, and lose its nodes or Secrets.
-const REQUIRED: &[&str] = &[
-    "tls/server-ca.crt",
-    "tls/server-ca.key",
-    "tls/client-ca.crt",
-    "tls/client-ca.key",
-    "tls/service.key",
-    "token",
-];
+use super::keys::{self, Damage};
+
 /// More than a cluster writes. Each restore of one backup thus starts above the revisions of the one before.
 const REVISIONS_PER_SECOND: Revision = 10_000;
 const MAX_AGE_SECONDS: i64 = 100 * 366 * 86_400;
@@ -35,6 +30,8 @@ pub struct Verified {
     pub decrypted: u64,
     /// Objects whose keys are not in the backup: a KMS plugin has them, or an EncryptionConfiguration that is missing.
     pub foreign: u64,
+    /// The files that do not load, and without which the cluster still comes back.
+    pub damage: Vec<Damage>,
 }
 
 /// A new private directory that is removed with this value, unless it is retained.
@@ -64,10 +61,13 @@ impl Drop for Scratch {
     }
 }
 
-/// Restores into a temporary directory below `parent`.
+/// Restores into a temporary directory below `parent`. Fails if a file is damaged that a server does not rebuild.
 pub fn rehearse(file: &Path, passphrase: Option<&str>, parent: &Path) -> anyhow::Result<Verified> {
     let scratch = Scratch::create(parent, "sampan-verify")?;
-    unpack(file, passphrase, &scratch.path, 0)
+    let verified = unpack(file, passphrase, &scratch.path, 0)?.verify()?;
+    let lasting = Damage::list(verified.damage.iter().filter(|damage| !damage.is_derived()));
+    anyhow::ensure!(lasting.is_empty(), "it has damaged files: {lasting}");
+    Ok(verified)
 }
 
 /// The decrypted objects of a backup whose keys are wanted, each with its key in the store.
@@ -78,8 +78,8 @@ pub fn objects(
     is_wanted: &dyn Fn(&str) -> bool,
 ) -> anyhow::Result<Vec<(String, Value)>> {
     let scratch = Scratch::create(parent, "sampan-objects")?;
-    let verified = unpack(file, passphrase, &scratch.path, 0)?;
-    unpacked_objects(&scratch.path, &verified.manifest, is_wanted)
+    let unpacked = unpack(file, passphrase, &scratch.path, 0)?;
+    unpacked_objects(&scratch.path, &unpacked.manifest, is_wanted)
 }
 
 pub(super) fn unpacked_objects(
@@ -116,7 +116,7 @@ pub(super) fn unpack(
     passphrase: Option<&str>,
     directory: &Path,
     seen: Revision,
-) -> anyhow::Result<Verified> {
+) -> anyhow::Result<Unpacked> {
     let server_dir = directory.join(DATA).join("server");
     sampan_pki::files::create_private_dir(&server_dir)?;
     let database = super::database(&server_dir);
@@ -125,7 +125,9 @@ pub(super) fn unpack(
         match item {
             Item::Record(record) => loader.insert(record)?,
             Item::File(file) => {
-                write_new(&directory.join(&file.name), &file)?;
+                let path = directory.join(&file.name);
+                write_new(&path, &file)
+                    .map_err(|cause| std::io::Error::from(disk::Error::unwritable(&path, cause)))?;
                 files.push(file.name);
             }
         }
@@ -142,39 +144,87 @@ pub(super) fn unpack(
         0
     });
     let revision = loader.finish(seen.max(manifest.revision + since))?;
-    if let Some(missing) = REQUIRED.iter().find(|name| !server_dir.join(name).exists()) {
-        anyhow::bail!("it lacks server/{missing}");
-    }
-
-    let configuration = manifest.encryption_config.as_ref();
-    let configuration = configuration.map(|name| directory.join(name));
-    let keys = crate::encryption::existing_keys(&server_dir, configuration.as_deref())?;
-    let bears_loss = server_dir.join("cred/start-without-lost-objects").exists();
-    let snapshot = Snapshot::open(&database)?;
-    snapshot.check()?;
-    let (mut decrypted, mut foreign) = (0, 0);
-    snapshot.scan(|record| {
-        let value = &record.value;
-        let is_foreign = value.starts_with(b"k8s:enc:kms:")
-            || (value.starts_with(b"k8s:enc:") && manifest.encryption_config.is_none());
-        if is_foreign {
-            foreign += 1;
-        } else if !value.starts_with(b"{") {
-            match keys.open(&record.key, value) {
-                Ok(_) => decrypted += 1,
-                Err(_) if bears_loss => foreign += 1,
-                Err(error) => anyhow::bail!("cannot decrypt {}: {error}", record.key),
-            }
-        }
-        Ok(())
-    })?;
-    Ok(Verified {
+    Ok(Unpacked {
+        directory: directory.to_owned(),
         manifest,
         revision,
         files,
-        decrypted,
-        foreign,
     })
+}
+
+/// A backup whose checksums are right, and whose keys have not been loaded yet.
+pub(super) struct Unpacked {
+    directory: PathBuf,
+    pub(super) manifest: Manifest,
+    revision: Revision,
+    files: Vec<PathBuf>,
+}
+
+impl Unpacked {
+    /// The files that do not load, and those that the backup lacks because they were unreadable.
+    pub(super) fn damage(&self) -> Result<Vec<Damage>, disk::Error> {
+        let mut contents = BTreeMap::new();
+        for name in keys::names() {
+            contents
+                .extend(disk::read(&self.directory.join(&name))?.map(|content| (name, content)));
+        }
+        let borrowed = contents
+            .iter()
+            .map(|(name, content)| (name.clone(), &content[..]));
+        let mut damage = keys::find_damage(&borrowed.collect());
+
+        for name in &self.manifest.damaged_files {
+            let is_listed = damage.iter().any(|found| found.file == *name);
+            if !is_listed && !disk::exists(&self.directory.join(name))? {
+                damage.push(Damage::new(
+                    name,
+                    "it could not be read when the backup was taken",
+                ));
+            }
+        }
+        Ok(damage)
+    }
+
+    /// Loads every key, and decrypts every object. Removes the damaged files that a server issues again.
+    pub(super) fn verify(mut self) -> anyhow::Result<Verified> {
+        let damage = self.damage()?;
+        let fatal = Damage::list(damage.iter().filter(|found| found.is_fatal()));
+        anyhow::ensure!(
+            fatal.is_empty(),
+            "it has damaged files: {fatal}. To get its objects, restore an earlier backup and then this one, which takes those \
+             files from there"
+        );
+        for derived in damage.iter().filter(|found| found.is_derived()) {
+            disk::remove(&self.directory.join(&derived.file))?;
+            self.files.retain(|name| *name != derived.file);
+            if derived.file == Path::new(keys::KUBELET_CERTIFICATE) {
+                let record = Path::new(DATA).join(crate::data_dir::RESTORED_NODE_NAME);
+                disk::write(
+                    &self.directory.join(&record),
+                    disk::PRIVATE,
+                    self.manifest.server.as_bytes(),
+                )?;
+                self.files.push(record);
+            }
+        }
+
+        let server_dir = self.directory.join(DATA).join("server");
+        let configuration = self.manifest.encryption_config.as_ref();
+        let configuration = configuration.map(|name| self.directory.join(name));
+        let keyring = crate::encryption::existing_keys(&server_dir, configuration.as_deref())?;
+        let snapshot = Snapshot::open(&super::database(&server_dir))?;
+        snapshot.check()?;
+        let encrypted =
+            keys::decrypt_all(&snapshot, &keyring, configuration.is_some(), &server_dir)?;
+        Ok(Verified {
+            manifest: self.manifest,
+            revision: self.revision,
+            files: self.files,
+            decrypted: encrypted.decrypted,
+            foreign: encrypted.foreign,
+            damage,
+        })
+    }
 }
 
 fn write_new(path: &Path, file: &backup::File) -> std::io::Result<()> {

@@ -127,8 +127,7 @@ impl Facts {
             default_interface: sampan_kubelet::node::traffic::uplink(),
             waiting: super::waiting(settings),
             failing_components: crate::data_dir::read_failing(&settings.data_dir),
-            backup_failures: (!is_agent(settings) && !settings.backups.disabled)
-                .then(|| Vec::from_iter(crate::backup::schedule::failure(settings))),
+            backup_failures: backup_failures(settings),
             clock: Clock::read(settings),
             addresses: Addresses::read(settings),
             node: has_node.then(|| Node::read(settings, needs_plugin)),
@@ -139,6 +138,16 @@ impl Facts {
             probes,
         }
     }
+}
+
+/// `None` on a machine that takes no scheduled backups, unless another backup has found damaged keys.
+fn backup_failures(settings: &Settings) -> Option<Vec<String>> {
+    let mut failures = Vec::from_iter(crate::backup::recorded_damage(&settings.data_dir));
+    if is_agent(settings) || settings.backups.disabled {
+        return Some(failures).filter(|failures| !failures.is_empty());
+    }
+    failures.extend(crate::backup::schedule::failure(settings));
+    Some(failures)
 }
 
 impl Clock {

@@ -68,6 +68,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 }
 
 pub(crate) fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> {
+    sampan_installer::restrict_umask();
     let previous = PreviousInstallation::read()?;
     let mut caller = environment::current();
     let mut report = |line: String| print::say(format_args!("sampan: {line}"));
@@ -80,7 +81,7 @@ pub(crate) fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> 
         .map(String::as_str)
         .chain(words.iter().copied())
         .collect();
-    let host = k3s::Host::inspect(&expected_data_dir(&words));
+    let host = k3s::Host::inspect(&expected_data_dir(&words))?;
     let is_k3s_mode = k3s::applies(&caller, &previous, &host)?;
     let default_role = k3s::default_role(&caller, &previous).filter(|_| is_k3s_mode);
     let named = named.or(exec_role).or(default_role);

@@ -70,6 +70,7 @@ fn assignment(text: &str) -> Result<(String, String), &'static str> {
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    sampan_installer::restrict_umask();
     let request = Request {
         data_dir: std::path::absolute(
             matches

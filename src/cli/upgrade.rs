@@ -109,6 +109,7 @@ fn say(line: String) {
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    sampan_installer::restrict_umask();
     if matches.get_flag(CLUSTER) {
         return cluster::run(matches);
     }

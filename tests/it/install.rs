@@ -500,6 +500,18 @@ fn options_that_are_not_given_again_stay() {
     run(install(&["--https-listen-port="]).env("SAMPAN_NODE_LABEL", "x=z"));
     assert_eq!(kept().trim(), format!("{base} --tls-san=b"));
 
+    // Options that are unknown are not dropped.
+    machine.shell("mv /etc/sampan/arguments /var/lib/whole; touch /etc/sampan/arguments");
+    let told = fails(&mut install(&[]));
+    assert!(told.contains("/etc/sampan/arguments is damaged"), "{told}");
+    machine.shell("mv /var/lib/whole /etc/sampan/arguments");
+
+    machine.shell("umask 000; SAMPAN_SKIP_START=1 SAMPAN_BIN_DIR=/var/lib/new/bin sampan install");
+    assert_eq!(
+        machine.shell("find /var/lib/new /etc/sampan -perm /022"),
+        ""
+    );
+
     // Other data would be another cluster, and nobody would look after the containers of this one.
     machine.shell(&format!("mkdir -p {folder}/server"));
     let told = fails(&mut install(&["--data-dir=/var/lib/elsewhere"]));

@@ -159,8 +159,8 @@ impl K3sSources {
 
 /// Playbooks name k3s's data directory, in which Sampan would write over k3s's files of the same names.
 pub(crate) fn refuse_data_of_k3s(settings: &Settings) -> anyhow::Result<()> {
-    if let Some(path) = k3s::real_data(&settings.data_dir)
-        && settings.is_k3s_mode
+    if settings.is_k3s_mode
+        && let Some(path) = k3s::real_data(&settings.data_dir)?
     {
         anyhow::bail!(
             "{} belongs to k3s: take its cluster over with `sampan migrate`, or give another --data-dir",

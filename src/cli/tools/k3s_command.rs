@@ -40,7 +40,7 @@ fn enter_k3s_mode() -> anyhow::Result<()> {
     if std::env::var_os(k3s::SERVICE_VARIABLE).is_some() || Manifest::read()?.is_some() {
         return Ok(());
     }
-    if let Some(path) = k3s::real_data(Path::new(k3s::DATA_DIR)) {
+    if let Some(path) = k3s::real_data(Path::new(k3s::DATA_DIR))? {
         anyhow::bail!(
             "this executable is Sampan, and {} belongs to k3s: put k3s back, and take its cluster over with `sampan migrate`",
             path.display()

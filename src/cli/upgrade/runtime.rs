@@ -89,7 +89,7 @@ pub(super) async fn trial(
     drop(trial);
     let rollback = async {
         anyhow::ensure!(
-            runtime.recover()? || !runtime.is_on_trial(),
+            runtime.recover()? || !runtime.is_on_trial()?,
             "another process holds the runtime's directory"
         );
         restart(upgrade)?;

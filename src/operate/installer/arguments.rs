@@ -1,8 +1,10 @@
 //! The service's command line, stored one word per line so that the next run can start from it.
 
 use std::fmt;
+use std::path::Path;
 
 use sampan_config::Role;
+use sampan_util::disk;
 
 pub const ARGUMENTS_FILE: &str = "/etc/sampan/arguments";
 
@@ -61,6 +63,23 @@ pub fn parse_role(word: &str) -> Option<Role> {
 }
 
 impl Arguments {
+    /// The stored arguments. Those of a file that is empty or cut off are unknown, and an installation would drop them.
+    pub fn read() -> Result<Option<Self>, disk::Error> {
+        let text = disk::read_text(Path::new(ARGUMENTS_FILE))?;
+        text.as_deref().map(Self::parse_whole).transpose()
+    }
+
+    fn parse_whole(text: &str) -> Result<Self, disk::Error> {
+        let is_whole = text.ends_with('\n') && !text.contains('\0');
+        Self::parse(text).filter(|_| is_whole).ok_or_else(|| {
+            disk::Error::damaged(
+                Path::new(ARGUMENTS_FILE),
+                "expected the role and then one option per line, each with its line break. Repair it, or move it aside and give \
+                 `sampan install` all options again",
+            )
+        })
+    }
+
     /// Does not consult the option table, so that an option which is no longer valid can still be removed with
     /// `--NAME=`. A value may be on the line after its option. `None` if the first line is not a role.
     pub(crate) fn parse(text: &str) -> Option<Self> {
@@ -118,5 +137,23 @@ mod tests {
     fn a_file_without_a_role_is_not_guessed_at() {
         assert_eq!(Arguments::parse(""), None);
         assert_eq!(Arguments::parse("--server=https://a\n"), None);
+    }
+
+    #[test]
+    fn a_file_that_is_empty_or_cut_off_is_named() {
+        for text in [
+            "",
+            "\n",
+            "serv",
+            "server\n--data-dir=/var/l",
+            "server\n\0\0\n",
+        ] {
+            let error = Arguments::parse_whole(text).unwrap_err().to_string();
+            assert!(error.contains(ARGUMENTS_FILE), "{error}");
+        }
+        assert_eq!(
+            Arguments::parse_whole("agent\r\n").unwrap().role,
+            Role::Agent
+        );
     }
 }

@@ -1,39 +1,71 @@
 //! File access. Every write is atomic, so a power cut leaves the old file or the new one.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, Read};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::path::Path;
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::Mode;
+use sampan_util::disk;
+pub(crate) use sampan_util::disk::{EXECUTABLE, PRIVATE, PUBLIC};
 
 use crate::Error;
 
-pub(crate) const PRIVATE: u32 = 0o600;
-pub(crate) const PUBLIC: u32 = 0o644;
-pub(crate) const EXECUTABLE: u32 = 0o755;
+/// Keeps other users from writing to what this process and its children create, whatever the caller's umask.
+pub fn restrict_umask() {
+    let others = Mode::WGRP | Mode::WOTH;
+    rustix::process::umask(rustix::process::umask(others) | others);
+}
 
 /// The text without a byte order mark, or `None` if the file does not exist.
 pub(crate) fn read(path: impl AsRef<Path>) -> Result<Option<String>, Error> {
-    match fs::read_to_string(&path) {
-        Ok(text) => Ok(Some(text.trim_start_matches('\u{feff}').to_owned())),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Error::io("read", path.as_ref())(error)),
-    }
+    Ok(disk::read_text(path.as_ref())?)
 }
 
+/// Creates the missing directories too.
 pub(crate) fn write(path: impl AsRef<Path>, mode: u32, content: impl Read) -> Result<(), Error> {
     let path = path.as_ref();
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let temporary = path.with_file_name(format!(".{name}.new"));
-    let written = replace(path, &temporary, mode, content);
-    if written.is_err() {
-        drop(fs::remove_file(&temporary));
-    }
-    written.map_err(Error::io("write", path))
+    create_parent(path)?;
+    Ok(disk::write(path, mode, content)?)
+}
+
+pub(crate) fn create_parent(path: &Path) -> Result<(), disk::Error> {
+    disk::create_dir(path.parent().unwrap_or(path), EXECUTABLE)
 }
 
 pub(crate) fn copy_executable(from: &Path, to: &Path) -> Result<(), Error> {
     let source = File::open(from).map_err(Error::io("read", from))?;
     write(to, EXECUTABLE, source)
+}
+
+/// Unlike [`disk::exists`], false for a link that leads nowhere, as k3s's aliases and the runtime's links may.
+pub(crate) fn exists(path: &Path) -> Result<bool, disk::Error> {
+    match path.try_exists() {
+        Err(error) if error.kind() == ErrorKind::NotADirectory => Ok(false),
+        found => found.map_err(|cause| disk::Error::unreadable(path, cause)),
+    }
+}
+
+/// The first of the paths that [`exists`].
+pub(crate) fn first_existing(
+    paths: impl IntoIterator<Item = PathBuf>,
+) -> Result<Option<PathBuf>, disk::Error> {
+    for path in paths {
+        if exists(&path)? {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
+}
+
+/// The target of a symbolic link; `None` if the path is absent or something else.
+pub(crate) fn link_target(path: &Path) -> Result<Option<PathBuf>, disk::Error> {
+    if !disk::entry(path)?
+        .as_ref()
+        .is_some_and(Metadata::is_symlink)
+    {
+        return Ok(None);
+    }
+    disk::optional(path, fs::read_link(path))
 }
 
 /// SHA-256, in hex.
@@ -60,17 +92,4 @@ pub fn checksum(path: &Path) -> io::Result<String> {
 pub(crate) fn is_same(one: &Path, other: &Path) -> bool {
     let resolve = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     resolve(one) == resolve(other)
-}
-
-fn replace(path: &Path, temporary: &Path, mode: u32, mut content: impl Read) -> io::Result<()> {
-    let directory = path.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(directory)?;
-    let mut options = File::options();
-    options.write(true).create(true).truncate(true);
-    let mut file = options.mode(PRIVATE).open(temporary)?;
-    io::copy(&mut content, &mut file)?;
-    file.set_permissions(Permissions::from_mode(mode))?;
-    file.sync_all()?;
-    fs::rename(temporary, path)?;
-    File::open(directory)?.sync_all()
 }

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use sampan_config::settings::FlannelBackend;
 use sampan_config::{Role, Settings};
+use sampan_util::disk;
 
 use crate::arguments::{ARGUMENTS_FILE, Arguments};
 use crate::environment::{self, ENVIRONMENT_FILE, Variables};
@@ -36,11 +37,15 @@ impl PreviousInstallation {
             return Err(Refusal::NotRoot.into());
         }
         let manifest = Manifest::read()?;
-        let has_agent_data = manifest.as_ref().is_some_and(|Manifest { data_dir, .. }| {
-            data_dir.join("agent/tls/server-ca.crt").exists() && !data_dir.join("server").exists()
-        });
+        let has_agent_data = match &manifest {
+            Some(Manifest { data_dir, .. }) => {
+                files::exists(&data_dir.join("agent/tls/server-ca.crt"))?
+                    && !files::exists(&data_dir.join("server"))?
+            }
+            None => false,
+        };
         Ok(Self {
-            arguments: files::read(ARGUMENTS_FILE)?.and_then(|text| Arguments::parse(&text)),
+            arguments: Arguments::read()?,
             environment: environment::installed()?,
             manifest,
             has_agent_data,
@@ -120,7 +125,7 @@ pub fn install(
     let destination = Destination::choose(&running, bin_dir.as_deref(), &manifest);
     let links_kubectl = k3s_mode.is_some_and(|mode| mode.links_kubectl);
     let kubectl = path_in(environment::KUBECTL_BINARY);
-    let kubectl = kubectl.zip(kubectl_path(&destination, links_kubectl));
+    let kubectl = kubectl.zip(kubectl_path(&destination, links_kubectl)?);
     install_files(
         &running,
         kubectl,
@@ -202,7 +207,7 @@ pub fn install(
 fn install_runtime(archive: &Path, data_dir: &Path, report: Report) -> Result<(), Error> {
     let runtime = PrivateRuntime::of(data_dir);
     runtime.recover()?;
-    if runtime.is_chosen() {
+    if runtime.is_chosen()? {
         report(
             "this node keeps its container runtime; `sampan upgrade --runtime` changes it".into(),
         );
@@ -225,18 +230,19 @@ fn lacks_join_options(role: Role, settings: &Settings) -> bool {
 }
 
 /// Where kubectl is installed; `None` if it is there already. It gives way to a link under its name.
-fn kubectl_path(destination: &Destination, links_kubectl: bool) -> Option<PathBuf> {
+fn kubectl_path(destination: &Destination, links_kubectl: bool) -> Result<Option<PathBuf>, Error> {
     let public = destination.kubectl();
-    let is_link = public.is_symlink() && files::is_same(&public, &destination.executable);
-    if public.exists() && !is_link {
-        return None;
+    let is_link =
+        files::link_target(&public)?.is_some() && files::is_same(&public, &destination.executable);
+    if files::exists(&public)? && !is_link {
+        return Ok(None);
     }
     let path = if is_link || links_kubectl {
         destination.private_kubectl()
     } else {
         public
     };
-    (!path.exists()).then_some(path)
+    Ok((!files::exists(&path)?).then_some(path))
 }
 
 /// Runs `sampan ROLE --check`, so that a running service is not stopped for options that cannot start.
@@ -276,7 +282,7 @@ fn keys_to_record(caller: &Variables, report: Report) -> Result<Option<Keys>, Er
 }
 
 /// Another data directory is another cluster, and the containers of the old one would be left unmanaged.
-fn refuse_data_dir_change(previous: &PreviousInstallation, new: &Path) -> Result<(), Refusal> {
+fn refuse_data_dir_change(previous: &PreviousInstallation, new: &Path) -> Result<(), Error> {
     let Some(old) = previous
         .manifest
         .as_ref()
@@ -284,12 +290,13 @@ fn refuse_data_dir_change(previous: &PreviousInstallation, new: &Path) -> Result
     else {
         return Ok(());
     };
-    let is_in_use = old.join("server").is_dir() || old.join("agent").is_dir();
+    let is_in_use = files::exists(&old.join("server"))? || files::exists(&old.join("agent"))?;
     if is_in_use && !files::is_same(old, new) {
         return Err(Refusal::DataDirChange {
             old: old.clone(),
             new: new.to_owned(),
-        });
+        }
+        .into());
     }
     Ok(())
 }
@@ -307,8 +314,7 @@ fn install_files(
     let mut copies = Vec::new();
     if !destination.is_packaged {
         manifest.files.insert(0, executable.clone());
-        let created = executable.ancestors().skip(1).filter(|dir| !dir.exists());
-        manifest.directories.extend(created.map(Path::to_owned));
+        manifest.add_missing_directories(executable.parent().unwrap_or(executable))?;
     }
     if !files::is_same(running, executable) {
         copies.push((running, executable.clone()));
@@ -343,10 +349,12 @@ fn store(arguments: &Arguments, variables: &Variables) -> Result<(), Error> {
     files::write(ARGUMENTS_FILE, PRIVATE, arguments.render().as_bytes())
 }
 
-/// The cluster's settings as this node last received them; null before it has joined.
+/// The cluster's settings as this node last received them; null before it has joined, and if that cache is unusable.
 fn joined_cluster(data_dir: &Path) -> serde_json::Value {
-    let bytes = std::fs::read(data_dir.join("agent/cluster.json")).unwrap_or_default();
-    serde_json::from_slice(&bytes).unwrap_or_default()
+    let bytes = disk::read(&data_dir.join("agent/cluster.json"))
+        .ok()
+        .flatten();
+    serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default()
 }
 
 /// A copy that we installed elsewhere before could hide the current one on `PATH`.

@@ -5,6 +5,8 @@
 //! removes. A new node that is installed as k3s would be also gets k3s's names ([`k3s`]).
 //! An [`Upgrade`] replaces the executable on trial, once its [`signature`] is verified.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod arguments;
 pub mod data_disk;
 pub mod environment;
@@ -27,7 +29,7 @@ mod upgrade;
 mod wait;
 
 pub use error::{Error, Refusal};
-pub use files::checksum;
+pub use files::{checksum, restrict_umask};
 pub use install::{Outcome, PreviousInstallation, install};
 pub use manifest::{Manager, Manifest};
 pub use packages::{ensure_drbd, ensure_restic, ensure_runtime};

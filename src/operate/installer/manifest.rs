@@ -118,11 +118,16 @@ impl Manifest {
     }
 
     /// Lists `directory` and those above it, as far as they do not exist yet. Directories are removed in order, so the deepest is first.
-    pub(crate) fn add_missing_directories(&mut self, directory: &Path) {
-        let missing = directory.ancestors().filter(|above| !above.exists());
-        self.directories.extend(missing.map(Path::to_owned));
+    pub(crate) fn add_missing_directories(&mut self, directory: &Path) -> Result<(), Error> {
+        for above in directory.ancestors() {
+            if files::exists(above)? {
+                break;
+            }
+            self.directories.push(above.to_owned());
+        }
         self.directories
             .sort_by_key(|path| std::cmp::Reverse(path.components().count()));
+        Ok(())
     }
 
     /// The installed copies of the executable. OpenRC's files in `/etc` have the same name.

@@ -32,13 +32,13 @@ pub(crate) fn install(
 ) -> Result<(), Error> {
     for (name, text) in [(MAN_PAGE, man_page)].into_iter().chain(COMPLETIONS) {
         let path = Path::new(SHARE).join(name);
-        if path.exists() && !manifest.files.contains(&path) {
+        if files::exists(&path)? && !manifest.files.contains(&path) {
             continue;
         }
 
         // Listed only once it is written: on a read-only file system, even removing a missing file fails.
         let mut extended = manifest.clone();
-        extended.add_missing_directories(path.parent().unwrap_or(&path));
+        extended.add_missing_directories(path.parent().unwrap_or(&path))?;
         if let Err(error) = files::write(&path, PUBLIC, text.as_bytes()) {
             report(format!("warning: {}", sampan_util::chain(&error)));
             continue;

@@ -5,10 +5,12 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
+
+use sampan_util::disk;
 
 use crate::programs::capture;
 use crate::upgrade::rename;
@@ -70,18 +72,17 @@ impl PrivateRuntime {
         self.agent_dir.join("runtime").join(name)
     }
 
-    /// The checksum and the path of the archive in use; `None` if the node uses the host's runtime.
+    /// The checksum and the path of the archive in use; `None` if the node uses the host's runtime, or has none to offer.
     pub fn archive(&self) -> Option<(String, PathBuf)> {
         let checksum = self.path(CURRENT).read_link().ok()?.to_str()?.to_owned();
         let path = self.path(&checksum).join(ARCHIVE);
-        path.is_file().then_some((checksum, path))
+        disk::is_file(&path).ok()?.then_some((checksum, path))
     }
 
     /// Whether a containerd has run here, or the owner has put one into `bin`.
-    pub(crate) fn is_chosen(&self) -> bool {
-        [STORE, "bin/containerd"]
-            .iter()
-            .any(|name| self.agent_dir.join(name).exists())
+    pub(crate) fn is_chosen(&self) -> Result<bool, Error> {
+        let signs = [STORE, "bin/containerd"].map(|name| self.agent_dir.join(name));
+        Ok(files::first_existing(signs)?.is_some())
     }
 
     /// Where containerd's metadata from before the last trial is.
@@ -92,19 +93,16 @@ impl PrivateRuntime {
     pub fn unpack(&self, archive: &Path) -> Result<Candidate, Error> {
         for (name, _) in REQUIRED {
             let link = self.agent_dir.join("bin").join(name);
-            if link.symlink_metadata().is_ok() && link.read_link().ok() != Some(link_target(name)) {
+            if disk::entry(&link)?.is_some()
+                && files::link_target(&link)? != Some(link_target(name))
+            {
                 return Err(Refusal::OwnRuntime(link).into());
             }
         }
 
         // The agent would keep the mode of a directory that exists.
-        let created = fs::create_dir_all(self.agent_dir.with_file_name("")).and_then(|()| {
-            fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(&self.agent_dir)
-        });
-        created.map_err(Error::io("create", &self.agent_dir))?;
+        files::create_parent(&self.agent_dir)?;
+        disk::create_dir(&self.agent_dir, disk::PRIVATE_DIRECTORY)?;
 
         let mut candidate = Candidate {
             directory: self.path(STAGING),
@@ -117,7 +115,7 @@ impl PrivateRuntime {
         files::write(candidate.directory.join(ARCHIVE), files::PUBLIC, open()?)?;
 
         for (name, argument) in REQUIRED {
-            if !candidate.directory.join(name).exists() {
+            if !disk::exists(&candidate.directory.join(name))? {
                 return Err(Refusal::InvalidRuntime(format!("its archive has no {name}")).into());
             }
             let printed = capture(Command::new(candidate.directory.join(name)).arg(argument));
@@ -133,22 +131,21 @@ impl PrivateRuntime {
     /// Switches to the candidate. That takes effect when the service starts.
     pub fn begin_trial(&self, candidate: &Candidate) -> Result<Trial, Error> {
         self.recover()?;
-        let trial = self.lock().ok_or(Refusal::UpgradeRunning)?;
+        let trial = self.lock()?.ok_or(Refusal::UpgradeRunning)?;
         self.copy_store()?;
         let directory = self.path(&candidate.checksum);
         drop(fs::remove_dir_all(&directory));
         rename(&candidate.directory, &directory)?;
 
         let bin = self.agent_dir.join("bin");
-        fs::create_dir_all(&bin).map_err(Error::io("create", &bin))?;
-        for name in program_names().filter(|name| bin.join(name).symlink_metadata().is_err()) {
-            set_link(&bin.join(name), &link_target(name))?;
+        disk::create_dir(&bin, files::EXECUTABLE)?;
+        for name in program_names() {
+            if disk::entry(&bin.join(name))?.is_none() {
+                set_link(&bin.join(name), &link_target(name))?;
+            }
         }
 
-        let before = self
-            .path(CURRENT)
-            .read_link()
-            .unwrap_or_else(|_| HOST.into());
+        let before = files::link_target(&self.path(CURRENT))?.unwrap_or_else(|| HOST.into());
         set_link(&self.path(ROLLBACK), &before)?;
         set_link(&self.path(CURRENT), candidate.checksum.as_ref())?;
         Ok(trial)
@@ -157,47 +154,70 @@ impl PrivateRuntime {
     /// Keeps the new runtime and the one before it.
     pub fn commit(&self, _trial: Trial) -> Result<(), Error> {
         rename(&self.path(ROLLBACK), &self.path(PREVIOUS))?;
-        let kept = [CURRENT, PREVIOUS].map(|name| self.path(name).read_link().unwrap_or_default());
-        for entry in fs::read_dir(self.path("")).into_iter().flatten().flatten() {
-            if !entry.path().is_symlink() && !kept.contains(&entry.file_name().into()) {
-                drop(fs::remove_dir_all(entry.path()));
+        // What is not removed now only takes space until the next trial.
+        drop(self.remove_unused());
+        Ok(())
+    }
+
+    fn remove_unused(&self) -> Result<(), disk::Error> {
+        let current = files::link_target(&self.path(CURRENT))?;
+        let previous = files::link_target(&self.path(PREVIOUS))?;
+        for path in disk::list(&self.path(""))?.unwrap_or_default() {
+            let is_used = current
+                .iter()
+                .chain(&previous)
+                .any(|name| path.ends_with(name));
+            if !is_used && disk::entry(&path)?.is_some_and(|entry| entry.is_dir()) {
+                drop(fs::remove_dir_all(path));
             }
         }
         Ok(())
     }
 
-    pub fn is_on_trial(&self) -> bool {
-        self.path(ROLLBACK).is_symlink()
+    pub fn is_on_trial(&self) -> Result<bool, Error> {
+        match files::link_target(&self.path(ROLLBACK)) {
+            // It is no data directory of this user's, which a start reports.
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotADirectory | io::ErrorKind::PermissionDenied
+                ) =>
+            {
+                Ok(false)
+            }
+            target => Ok(target?.is_some()),
+        }
     }
 
-    /// Whether the node runs a runtime that has not passed its trial, and that its next start rolls back.
+    /// Whether the node is known to run a runtime that has not passed its trial, and that its next start rolls back.
     pub fn is_interrupted(&self) -> bool {
-        self.is_on_trial() && self.lock().is_some()
+        matches!(self.is_on_trial(), Ok(true)) && matches!(self.lock(), Ok(Some(_)))
     }
 
     /// Rolls back a trial that has failed or was interrupted, and returns whether there was one.
     pub fn recover(&self) -> Result<bool, Error> {
-        match self
-            .is_on_trial()
-            .then(|| self.lock())
-            .flatten()
-            .filter(|_| self.is_on_trial())
-        {
-            Some(_lock) => rename(&self.path(ROLLBACK), &self.path(CURRENT)).map(|()| true),
-            None => Ok(false),
+        if !self.is_on_trial()? {
+            return Ok(false);
         }
+        let lock = self.lock()?;
+        // The trial may have been committed meanwhile.
+        if lock.is_none() || !self.is_on_trial()? {
+            return Ok(false);
+        }
+        rename(&self.path(ROLLBACK), &self.path(CURRENT))?;
+        Ok(true)
     }
 
     /// A trial holds the lock for minutes, and [`Self::is_interrupted`] for an instant, which must not look the same.
-    fn lock(&self) -> Option<Trial> {
-        let directory = File::open(self.path("")).ok()?;
+    fn lock(&self) -> Result<Option<Trial>, Error> {
+        let directory = File::open(self.path("")).map_err(Error::io("read", self.path("")))?;
         for _ in 0..LOCK_ATTEMPTS {
             if directory.try_lock().is_ok() {
-                return Some(Trial { _lock: directory });
+                return Ok(Some(Trial { _lock: directory }));
             }
             std::thread::sleep(LOCK_RETRY);
         }
-        None
+        Ok(None)
     }
 
     /// A newer containerd migrates its metadata. A rollback goes on with the migrated file, because the copy does not
@@ -205,21 +225,22 @@ impl PrivateRuntime {
     fn copy_store(&self) -> Result<(), Error> {
         const ATTEMPTS: usize = 20;
         let store = self.agent_dir.join(STORE);
-        if !store.exists() {
+        if !disk::exists(&store)? {
             return Ok(());
         }
         // A trial that was rolled back may have migrated the store, so only an earlier copy suits the older containerd.
-        if self.store_copy().exists() {
-            let mut names =
-                (1_u32..).map(|number| self.store_copy().with_added_extension(number.to_string()));
-            rename(
-                &self.store_copy(),
-                &names.find(|name| !name.exists()).unwrap_or_default(),
-            )?;
+        if disk::exists(&self.store_copy())? {
+            for number in 1_u32.. {
+                let name = self.store_copy().with_added_extension(number.to_string());
+                if !disk::exists(&name)? {
+                    rename(&self.store_copy(), &name)?;
+                    break;
+                }
+            }
         }
 
         // containerd is running, so only two equal reads show a whole transaction.
-        let read = || fs::read(&store).map_err(Error::io("read", &store));
+        let read = || disk::read(&store).map(Option::unwrap_or_default);
         for _ in 0..ATTEMPTS {
             let content = read()?;
             if content == read()? {

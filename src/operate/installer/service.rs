@@ -31,11 +31,12 @@ pub fn systemd_unit_name() -> String {
 }
 
 /// Whether that name is still Sampan's service.
-pub fn has_systemd_unit() -> bool {
-    match k3s_service() {
-        Some(service) => aliases::is_marked(&aliases::unit_file(&service)),
-        None => Path::new(SYSTEMD_UNIT).exists(),
-    }
+pub fn has_systemd_unit() -> Result<bool, Error> {
+    let service = Manifest::read()?.and_then(|manifest| manifest.k3s_service);
+    Ok(match service {
+        Some(service) => aliases::is_marked(&aliases::unit_file(&service))?,
+        None => files::exists(Path::new(SYSTEMD_UNIT))?,
+    })
 }
 
 fn systemctl(verb: &str) -> Result<(), Error> {
@@ -43,6 +44,7 @@ fn systemctl(verb: &str) -> Result<(), Error> {
 }
 
 impl Manager {
+    #[expect(clippy::disallowed_methods, reason = "/run is in memory")]
     pub(crate) fn detect() -> Self {
         if Path::new("/run/systemd/system").is_dir() {
             Self::Systemd
@@ -192,6 +194,10 @@ fn start_background(mut service: Command) -> Result<Child, Error> {
     Ok(child)
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a process that has ended leaves /proc"
+)]
 fn stop_background() -> Result<(), Error> {
     let text = files::read(PID_FILE)?.unwrap_or_default();
     let Some(pid) = text.trim().parse().ok().filter(|pid| *pid > 0) else {

@@ -4,11 +4,13 @@
 //! process lives, and otherwise puts the old one back. So recovery from a power cut depends on neither executable.
 
 use std::fs::{self, File, Permissions};
-use std::io::Read as _;
+use std::io::{ErrorKind, Read as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use sampan_util::disk;
 
 use crate::arguments::Arguments;
 use crate::environment::Variables;
@@ -58,8 +60,7 @@ impl Upgrade {
             _lock: lock,
         };
         upgrade.put_back()?;
-        let directory = upgrade.path("");
-        fs::create_dir_all(&directory).map_err(Error::io("create", directory))?;
+        disk::create_dir(&upgrade.path(""), files::EXECUTABLE)?;
         Ok(upgrade)
     }
 
@@ -184,13 +185,21 @@ impl Upgrade {
 
     /// Ends a trial, also one that was interrupted.
     fn put_back(&self) -> Result<(), Error> {
-        let mut head = [0; SCRIPT_HEAD.len()];
-        let read = File::open(&self.executable).and_then(|mut file| file.read_exact(&mut head));
-        if read.is_ok() && head == SCRIPT_HEAD.as_bytes() {
-            return rename(&self.path(ROLLBACK), &self.executable);
+        end_trial(&self.executable, &self.path(ROLLBACK))
+    }
+}
+
+/// Removes `rollback` only once `installed` is known to be an executable and not the script, which needs it.
+fn end_trial(installed: &Path, rollback: &Path) -> Result<(), Error> {
+    let mut head = [0; SCRIPT_HEAD.len()];
+    match File::open(installed).and_then(|mut file| file.read_exact(&mut head)) {
+        Ok(()) if head != SCRIPT_HEAD.as_bytes() => Ok(disk::remove(rollback)?),
+        Ok(()) => rename(rollback, installed),
+        Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {
+            Err(Error::io("read", installed)(error))
         }
-        drop(fs::remove_file(self.path(ROLLBACK)));
-        Ok(())
+        Err(_) if disk::exists(rollback)? => rename(rollback, installed),
+        Err(_) => Ok(()),
     }
 }
 
@@ -203,9 +212,8 @@ impl Drop for Upgrade {
 }
 
 pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), Error> {
-    let sync = || File::open(to.parent().unwrap_or(to))?.sync_all();
-    let renamed = fs::rename(from, to).and_then(|()| sync());
-    renamed.map_err(Error::io("replace", to))
+    fs::rename(from, to).map_err(Error::io("replace", to))?;
+    Ok(disk::sync_parent(to)?)
 }
 
 /// Users other than root can neither see `proof` nor rename, and run the old executable where it is.
@@ -219,4 +227,26 @@ fn script(proof: &str, candidate: &Path, rollback: &Path, installed: &Path) -> S
          echo 'an upgrade was interrupted; the previous executable is back' >&2\n\
          exec {installed} \"$@\"\n"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn the_old_executable_outlasts_a_script_that_is_unreadable_or_empty() {
+        let directory =
+            std::env::temp_dir().join(format!("sampan-put-back-{}", std::process::id()));
+        let [installed, rollback] = ["sampan", ROLLBACK].map(|name| directory.join(name));
+        files::write(&rollback, files::EXECUTABLE, &b"old"[..]).unwrap();
+
+        fs::create_dir(&installed).unwrap();
+        end_trial(&installed, &rollback).unwrap_err();
+        fs::remove_dir(&installed).unwrap();
+        fs::write(&installed, "").unwrap();
+        end_trial(&installed, &rollback).unwrap();
+        assert_eq!(fs::read(&installed).unwrap(), b"old");
+        fs::remove_dir_all(directory).unwrap();
+    }
 }

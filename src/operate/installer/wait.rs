@@ -184,6 +184,7 @@ impl<'a> Node<'a> {
 }
 
 /// The pid and start time of the process that last locked the data directory, if it still exists.
+#[expect(clippy::disallowed_methods, reason = "the caller keeps polling")]
 fn lock_holder(data_dir: &Path) -> Option<String> {
     let lock = fs::read_to_string(data_dir.join("lock")).ok()?;
     let pid: u32 = lock.trim().parse().ok()?;

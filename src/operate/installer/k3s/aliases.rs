@@ -2,11 +2,11 @@
 //!
 //! An alias never replaces a file of the owner's, and it is removed only while it is still what we made.
 
-use std::fs;
-use std::os::unix::fs::{DirBuilderExt as _, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use sampan_config::{Role, Settings};
+use sampan_util::disk;
 
 use super::host::{DataDir, MODE_MARKER, real_data};
 use super::{DATA_DIR, K3sMode, MANIFESTS_DIR, environment_file_of};
@@ -38,24 +38,23 @@ pub struct Alias {
 
 impl Alias {
     /// Whether the path still holds what we made, rather than nothing or something else.
-    pub fn is_ours(&self) -> bool {
+    pub fn is_ours(&self) -> Result<bool, disk::Error> {
         match &self.target {
-            Some(target) => fs::read_link(&self.path).is_ok_and(|found| found == *target),
+            Some(target) => Ok(files::link_target(&self.path)?.as_ref() == Some(target)),
             None => is_marked(&self.path),
         }
     }
 }
 
-pub(crate) fn is_marked(path: &Path) -> bool {
-    fs::read_to_string(path).is_ok_and(|text| text.contains(MARK))
+pub(crate) fn is_marked(path: &Path) -> Result<bool, disk::Error> {
+    if !files::exists(path)? || !disk::is_file(path)? {
+        return Ok(false);
+    }
+    Ok(String::from_utf8_lossy(&disk::read(path)?.unwrap_or_default()).contains(MARK))
 }
 
 pub(crate) fn unit_file(service: &str) -> PathBuf {
     Path::new(SYSTEMD_UNIT).with_file_name(format!("{service}.service"))
-}
-
-fn exists(path: &Path) -> bool {
-    path.symlink_metadata().is_ok()
 }
 
 /// Refuses a service's name or a data directory that is not ours to take. k3s's files may have named another directory than expected.
@@ -63,19 +62,20 @@ pub(crate) fn refuse_takeover(
     mode: &K3sMode,
     previous: &PreviousInstallation,
     data_dir: &Path,
-) -> Result<(), Refusal> {
+) -> Result<(), Error> {
     let unit = unit_file(&mode.service);
-    if unit.exists() && !is_marked(&unit) {
-        return Err(Refusal::RealK3s(unit));
+    if files::exists(&unit)? && !is_marked(&unit)? {
+        return Err(Refusal::RealK3s(unit).into());
     }
-    if previous.k3s_service().is_some() || DataDir::of(data_dir) == DataDir::K3sMode {
+    let content = DataDir::of(data_dir)?;
+    if previous.k3s_service().is_some() || content == DataDir::K3sMode {
         return Ok(());
     }
-    if let Some(path) = real_data(data_dir) {
-        return Err(Refusal::RealK3s(path));
+    if let Some(path) = real_data(data_dir)? {
+        return Err(Refusal::RealK3s(path).into());
     }
-    if DataDir::of(data_dir) == DataDir::Native {
-        return Err(Refusal::NotNew(data_dir.to_owned()));
+    if content == DataDir::Native {
+        return Err(Refusal::NotNew(data_dir.to_owned()).into());
     }
     Ok(())
 }
@@ -106,12 +106,14 @@ impl Installation<'_> {
             Role::Agent => Path::new(DATA_DIR).join("agent"),
             Role::Server | Role::Both => MANIFESTS_DIR.into(),
         };
-        manifest.add_missing_directories(&directory);
+        manifest.add_missing_directories(&directory)?;
         manifest.write()?;
-        create_private(&directory).map_err(Error::io("create", &directory))?;
+        files::create_parent(&directory)?;
+        // As in k3s, only root may enter it: manifests hold Secrets, and are often copied with mode 0644.
+        disk::create_dir(&directory, disk::PRIVATE_DIRECTORY)?;
 
         let mut planned = self.plan();
-        if self.mode.links_kubectl && self.destination.private_kubectl().exists() {
+        if self.mode.links_kubectl && files::exists(&self.destination.private_kubectl())? {
             let link = Content::Link(self.destination.executable.clone());
             planned.push((self.destination.kubectl(), link));
         }
@@ -199,13 +201,6 @@ impl Installation<'_> {
     }
 }
 
-/// As in k3s, only root may enter a new directory: manifests hold Secrets, and are often copied with mode 0644.
-fn create_private(directory: &Path) -> std::io::Result<()> {
-    fs::create_dir_all(directory.parent().unwrap_or(directory))?;
-    let mut builder = fs::DirBuilder::new();
-    builder.recursive(true).mode(0o700).create(directory)
-}
-
 /// The lines of `k3s-uninstall.sh`. Like k3s's, it becomes root, and deletes the data only in the default place: a directory
 /// that the owner chose may hold other files.
 fn uninstaller(executable: &Path, data_dir: &Path) -> String {
@@ -227,8 +222,8 @@ fn place(
         Content::Link(target) => Some(target.clone()),
         Content::File { .. } => None,
     };
-    let mut recorded = manifest.aliases.iter();
-    if exists(&path) && !recorded.any(|alias| alias.path == path && alias.is_ours()) {
+    let recorded = manifest.aliases.iter().find(|alias| alias.path == path);
+    if disk::entry(&path)?.is_some() && !recorded.map_or(Ok(false), Alias::is_ours)? {
         if !target.is_some_and(|target| files::is_same(&path, &target)) {
             let path = path.display();
             report(format!(
@@ -239,23 +234,23 @@ fn place(
     }
 
     // Before the record changes, by which alone the old link is known as ours.
-    if path.is_symlink() && fs::read_link(&path).ok() != target {
-        fs::remove_file(&path).map_err(Error::io("remove", &path))?;
+    let old_target = files::link_target(&path)?;
+    if old_target.is_some() && old_target != target {
+        disk::remove(&path)?;
     }
     record(&path, target, manifest)?;
     match content {
         Content::File { mode, text } => files::write(&path, *mode, text.as_bytes()),
-        Content::Link(_) if path.is_symlink() => Ok(()),
-        Content::Link(target) => path
-            .parent()
-            .map_or(Ok(()), fs::create_dir_all)
-            .and_then(|()| symlink(target, &path))
-            .map_err(Error::io("create", &path)),
+        Content::Link(target) if old_target.as_ref() == Some(target) => Ok(()),
+        Content::Link(target) => {
+            files::create_parent(&path)?;
+            symlink(target, &path).map_err(Error::io("create", &path))
+        }
     }
 }
 
 fn record(path: &Path, target: Option<PathBuf>, manifest: &mut Manifest) -> Result<(), Error> {
-    manifest.add_missing_directories(path.parent().unwrap_or(path));
+    manifest.add_missing_directories(path.parent().unwrap_or(path))?;
     manifest.aliases.retain(|alias| alias.path != path);
     manifest.aliases.push(Alias {
         path: path.to_owned(),

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use sampan_util::disk;
+
 use super::{CONFIG_FILE, DATA_DIR, MANIFESTS_DIR, MIGRATION_HEADER, REGISTRIES_FILE, aliases};
 use crate::{files, programs};
 
@@ -36,14 +38,14 @@ pub enum DataDir {
 }
 
 impl DataDir {
-    pub(super) fn of(path: &Path) -> Self {
-        let has = |name: &&str| path.join(name).exists();
-        if has(&MODE_MARKER) {
-            Self::K3sMode
-        } else if ["server/tls", "server/db", "agent/tls"].iter().any(has) {
-            Self::Native
+    pub(super) fn of(path: &Path) -> Result<Self, disk::Error> {
+        let of_node = ["server/tls", "server/db", "agent/tls"].map(|name| path.join(name));
+        if files::exists(&path.join(MODE_MARKER))? {
+            Ok(Self::K3sMode)
+        } else if files::first_existing(of_node)?.is_some() {
+            Ok(Self::Native)
         } else {
-            Self::New
+            Ok(Self::New)
         }
     }
 }
@@ -62,41 +64,50 @@ pub struct Host {
 
 impl Host {
     /// `data_dir` is the one that the installation is expected to get.
-    pub fn inspect(data_dir: &Path) -> Self {
-        let has_entries = |path: &Path| path.read_dir().is_ok_and(|mut all| all.next().is_some());
-        let has_k3s_files = Path::new(CONFIG_FILE).exists()
-            || Path::new(REGISTRIES_FILE).exists()
-            || has_entries(&Path::new(CONFIG_FILE).with_added_extension("d"))
-            || has_entries(Path::new(MANIFESTS_DIR));
-        let own_config = std::fs::read_to_string(OWN_CONFIG_FILE).unwrap_or_default();
-        let real_k3s = real_service()
-            .or_else(|| real_data(Path::new(DATA_DIR)))
+    pub fn inspect(data_dir: &Path) -> Result<Self, disk::Error> {
+        let has_k3s_files =
+            files::first_existing([CONFIG_FILE, REGISTRIES_FILE].map(PathBuf::from))?.is_some()
+                || has_entries(&Path::new(CONFIG_FILE).with_added_extension("d"))?
+                || has_entries(Path::new(MANIFESTS_DIR))?;
+        let own_config = disk::read(Path::new(OWN_CONFIG_FILE))?.unwrap_or_default();
+        let real_k3s = real_service()?
+            .or(real_data(Path::new(DATA_DIR))?)
             .or_else(real_executable);
-        let data_dir = match real_data(data_dir) {
+        let data_dir = match real_data(data_dir)? {
             Some(_) if files::is_same(data_dir, Path::new(DATA_DIR)) => DataDir::New,
-            _ => DataDir::of(data_dir),
+            _ => DataDir::of(data_dir)?,
         };
-        Self {
+        Ok(Self {
             real_k3s,
             has_k3s_files,
-            is_migrated: own_config.contains(MIGRATION_HEADER.trim_end()),
+            is_migrated: String::from_utf8_lossy(&own_config).contains(MIGRATION_HEADER.trim_end()),
             data_dir,
-        }
+        })
     }
+}
+
+fn has_entries(directory: &Path) -> Result<bool, disk::Error> {
+    if !files::exists(directory)? || !disk::is_dir(directory)? {
+        return Ok(false);
+    }
+    Ok(disk::list(directory)?.is_some_and(|paths| !paths.is_empty()))
 }
 
 /// A path that k3s itself has written in `directory`. Sampan uses some of the same names, but it also leaves a lock file.
-pub fn real_data(directory: &Path) -> Option<PathBuf> {
-    if directory.join("lock").exists() {
-        return None;
+pub fn real_data(directory: &Path) -> Result<Option<PathBuf>, disk::Error> {
+    if files::exists(&directory.join("lock"))? {
+        return Ok(None);
     }
-    let mut paths = REAL_DATA.iter().map(|name| directory.join(name));
-    paths.find(|path| path.exists())
+    files::first_existing(REAL_DATA.map(|name| directory.join(name)))
 }
 
-fn real_service() -> Option<PathBuf> {
-    let mut paths = REAL_SERVICES.iter().map(PathBuf::from);
-    paths.find(|path| path.exists() && !aliases::is_marked(path))
+fn real_service() -> Result<Option<PathBuf>, disk::Error> {
+    for path in REAL_SERVICES.map(PathBuf::from) {
+        if files::exists(&path)? && !aliases::is_marked(&path)? {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
 }
 
 /// A playbook for an air gap copies the executable to that name before it runs the installer.

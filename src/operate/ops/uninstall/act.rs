@@ -11,6 +11,7 @@ use sampan_installer::k3s::Alias;
 use sampan_installer::{Manager, has_systemd_unit, systemd_unit_name};
 use sampan_network::HostNetwork;
 use sampan_replication::host as replication;
+use sampan_util::disk;
 
 use super::observe::Footprint;
 use super::plan::Step;
@@ -180,8 +181,12 @@ fn all_ended(ended: bool) -> Result {
 /// error.
 fn stop_service(manager: Manager) -> Result {
     let unit = systemd_unit_name();
+    let has_unit = match has_systemd_unit() {
+        Ok(has_unit) => has_unit,
+        Err(error) => return Result::Failed(sampan_util::chain(&error)),
+    };
     let commands: &[&[&str]] = match manager {
-        Manager::Systemd if !has_systemd_unit() => &[],
+        Manager::Systemd if !has_unit => &[],
         Manager::Systemd => &[&["systemctl", "disable", "--now", &unit]],
         Manager::OpenRc => &[
             &["rc-service", "--ifstarted", "sampan", "stop"],
@@ -293,10 +298,13 @@ fn remove_file(path: &Path) -> Result {
 }
 
 fn remove_alias(alias: &Alias) -> Result {
-    if alias.path.symlink_metadata().is_ok() && !alias.is_ours() {
-        return Result::Left("something else has replaced it".into());
+    let is_replaced =
+        disk::entry(&alias.path).and_then(|entry| Ok(entry.is_some() && !alias.is_ours()?));
+    match is_replaced {
+        Ok(true) => Result::Left("something else has replaced it".into()),
+        Ok(false) => remove_file(&alias.path),
+        Err(error) => Result::Failed(error.to_string()),
     }
-    remove_file(&alias.path)
 }
 
 /// systemd keeps a unit loaded after its file is removed.

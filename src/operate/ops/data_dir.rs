@@ -2,7 +2,7 @@
 
 use std::fs::{File, TryLockError};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt as _};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -52,7 +52,8 @@ pub fn wait_for_disk(data_dir: &Path) {
 
 /// Locks the data directory. Fails if another process holds the lock, since the two would corrupt each other's data.
 pub fn lock(data_dir: &Path) -> anyhow::Result<File> {
-    std::fs::create_dir_all(data_dir).with_context(|| {
+    let created = disk::create_dir(data_dir, disk::EXECUTABLE).map_err(disk::Error::into_cause);
+    created.with_context(|| {
         format!(
             "cannot create the data directory {}; choose another one with --data-dir",
             data_dir.display()
@@ -63,6 +64,7 @@ pub fn lock(data_dir: &Path) -> anyhow::Result<File> {
         .create(true)
         .truncate(false)
         .write(true)
+        .mode(disk::PUBLIC)
         .open(&path)
         .with_context(|| {
             format!(
@@ -127,6 +129,10 @@ pub fn running_since(data_dir: &Path) -> Option<i64> {
 }
 
 /// Whether the process that holds the lock listens on a TCP port.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "it only explains a port that is in use"
+)]
 pub fn listens(data_dir: &Path, port: u16) -> bool {
     if is_running(data_dir) != Some(true) {
         return false;
@@ -137,6 +143,7 @@ pub fn listens(data_dir: &Path, port: u16) -> bool {
 }
 
 /// The failing components that the running process has recorded. Empty if no process is running.
+#[expect(clippy::disallowed_methods, reason = "the log has the same failures")]
 pub fn read_failing(data_dir: &Path) -> Vec<String> {
     let pid = std::fs::read_to_string(data_dir.join("lock")).unwrap_or_default();
     let is_running = !pid.is_empty() && Path::new("/proc").join(pid.trim()).exists();
@@ -262,5 +269,22 @@ mod tests {
     fn a_disk_that_is_full_keeps_nobody_from_noting_nothing() {
         let full = File::options().write(true).open("/dev/full").unwrap();
         assert!(note_process(&full).is_err());
+    }
+
+    #[test]
+    fn a_node_name_that_cannot_be_read_is_not_absent() {
+        let scratch = crate::backup::Scratch::create(&std::env::temp_dir(), "sampan-name").unwrap();
+        assert_eq!(read_node_name(&scratch.path).unwrap(), None);
+
+        std::fs::create_dir_all(scratch.path.join("agent/tls/client-kubelet.crt")).unwrap();
+        let error = read_node_name(&scratch.path).unwrap_err().to_string();
+        assert!(error.contains("client-kubelet.crt"), "{error}");
+
+        std::fs::write(scratch.path.join("agent/tls/serving-kubelet.crt"), "cut").unwrap();
+        std::fs::write(scratch.path.join(RESTORED_NODE_NAME), "pi").unwrap();
+        assert_eq!(
+            read_node_name(&scratch.path).unwrap().as_deref(),
+            Some("pi")
+        );
     }
 }

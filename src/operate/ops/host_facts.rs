@@ -12,6 +12,7 @@ use sampan_network::settings::{NODE_LINK, NODE_LINK_PEER};
 pub const PLACEHOLDER: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 19, 255, 254));
 
 /// The host name as a node name: lower case, without illegal characters.
+#[expect(clippy::disallowed_methods, reason = "every error is returned")]
 pub fn node_name() -> anyhow::Result<String> {
     let text = std::fs::read_to_string("/proc/sys/kernel/hostname")
         .context("cannot read the host name")?;

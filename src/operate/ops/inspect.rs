@@ -89,16 +89,24 @@ pub fn inspect(settings: &Settings, sources: &Sources) -> Inspection {
     let server_dir = settings.server_dir();
     let own = ["token", "node-token", "agent-token"].map(|name| server_dir.join(name));
     for path in own.iter().chain(named.into_iter().flatten()) {
-        let text = path
-            .is_file()
-            .then(|| sampan_util::file::read_text(path).ok());
-        for line in text.flatten().unwrap_or_default().lines() {
+        let text = match sampan_util::disk::is_file(path).map_err(std::io::Error::from) {
+            Ok(true) => sampan_util::file::read_text(path),
+            found => found.map(|_| String::new()),
+        };
+        let text = text.unwrap_or_else(|error| {
+            inspection.problems.push(format!(
+                "the token in {} is not redacted: {error}",
+                path.display()
+            ));
+            String::new()
+        });
+        for line in text.lines() {
             inspection
                 .redactor
                 .add_token(line.split(',').next().unwrap_or(line));
         }
     }
-    if server_dir.exists()
+    if sampan_util::disk::exists(&server_dir).unwrap_or(true)
         && let Err(error) = inspection.read_store(sources)
     {
         // Events and statuses may quote the Secrets that are now unknown.

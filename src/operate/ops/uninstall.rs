@@ -7,6 +7,10 @@
 mod act;
 mod observe;
 mod plan;
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a process that has ended leaves /proc"
+)]
 mod processes;
 mod purge;
 
@@ -14,13 +18,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use sampan_installer::Manifest;
+use sampan_installer::manifest::DataLocation;
 pub use sampan_installer::manifest::{DEFAULT_DATA_DIR, MANIFEST as INSTALLED};
 use sampan_replication::host::StopReason;
 
-/// The data directory of the installed service, if there is one.
+/// The data directory of the installed service, if that is known. `data_disk::check` reports a record that is unusable.
 pub fn installed_data_dir() -> Option<PathBuf> {
-    let installed = Manifest::read().ok().flatten()?;
-    Some(installed.data_dir)
+    let installed = DataLocation::read().ok()??;
+    Some(installed.directory)
 }
 
 #[derive(Debug, Clone, Default)]

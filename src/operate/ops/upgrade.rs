@@ -14,12 +14,15 @@ use sampan_netlink::nft;
 use sampan_network::policy;
 use sampan_store::raft::{self, DirectoryContents};
 use sampan_store::sqlite::Snapshot;
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::{self, Restore};
 
 /// Below the data directory, from the start of a trial until [`finish`].
 pub const RECORD_FILE: &str = "upgrade.json";
+/// The record's only format so far, which it does not state.
+const FORMAT: u64 = 1;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -63,29 +66,57 @@ pub fn remove_policy_rules() -> anyhow::Result<()> {
 pub fn finish(settings: &Settings) -> anyhow::Result<Option<PathBuf>> {
     let data_dir = &settings.data_dir;
     let path = data_dir.join(RECORD_FILE);
-    let Ok(record) = std::fs::read(&path) else {
-        return Ok(None);
-    };
-    let record: Record = serde_json::from_slice(&record)
-        .with_context(|| format!("{} is damaged; move it aside", path.display()))?;
-    if record.trial_marker.exists() {
-        return Ok(None);
-    }
-    drop(std::fs::remove_file(gate::static_pod_path(settings)));
     let database = backup::database(&data_dir.join("server"));
-    let must_go_back = |_: &PathBuf| {
+    let must_go_back = || {
         raft::inspect(&database, false) == DirectoryContents::Standalone
             && matches!(
                 Snapshot::open(&database),
                 Err(sampan_store::Error::Format { .. })
             )
     };
+    let record = match ended_trial(&path) {
+        Ok(Some(record)) => record,
+        Ok(None) => return Ok(None),
+        Err(error) if must_go_back() => {
+            return Err(error).context("cannot roll the datastore back after an upgrade; use `sampan restore` with the backup from before it");
+        }
+        Err(error) => {
+            tracing::warn!(%error, "ignoring the record of an upgrade, which this start does not need");
+            return Ok(None);
+        }
+    };
+
+    drop(std::fs::remove_file(gate::static_pod_path(settings)));
     let mut replaced = None;
-    if let Some(file) = record.backup.filter(must_go_back) {
+    if let Some(file) = record.backup.filter(|_| must_go_back()) {
         let restored = Restore::prepare(&file, None, data_dir).and_then(|it| it.apply(false));
         let context = || format!("cannot roll the datastore back to {}", file.display());
         replaced = restored.with_context(context)?.replaced;
     }
     drop(std::fs::remove_file(path));
     Ok(replaced)
+}
+
+fn ended_trial(path: &Path) -> Result<Option<Record>, disk::Error> {
+    match crate::data_dir::unless_foreign(disk::read_record::<Record>(path, FORMAT))? {
+        Some(record) if !disk::exists(&record.trial_marker)? => Ok(Some(record)),
+        _ => Ok(None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_damaged_record_stops_no_start_that_needs_no_rollback() {
+        let scratch = backup::Scratch::create(&std::env::temp_dir(), "sampan-finish").unwrap();
+        std::fs::write(scratch.path.join(RECORD_FILE), "{\"trialMar").unwrap();
+        let settings = Settings {
+            data_dir: scratch.path.clone(),
+            ..Settings::default()
+        };
+        assert_eq!(finish(&settings).unwrap(), None);
+    }
 }

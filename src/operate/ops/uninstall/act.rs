@@ -252,6 +252,10 @@ pub(super) fn end_containers(found: &Footprint) -> std::result::Result<(), Strin
 }
 
 /// All processes in a cgroup and its descendants.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a cgroup that has ended leaves /sys"
+)]
 fn members(path: impl AsRef<Path>) -> Vec<i32> {
     let path = path.as_ref();
     let text = fs::read_to_string(path.join("cgroup.procs")).unwrap_or_default();

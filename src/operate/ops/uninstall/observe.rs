@@ -186,6 +186,7 @@ fn places_beside(own: &Path, changes: &[Change]) -> Vec<RuntimeLocation> {
 }
 
 /// Finds the processes, mounts and leftovers at these locations.
+#[expect(clippy::disallowed_methods, reason = "cgroups are in memory")]
 pub(super) fn inspect_locations(
     places: &[RuntimeLocation],
     data_dir: &Path,
@@ -221,6 +222,10 @@ pub(super) fn inspect_locations(
 }
 
 /// The process that holds the lock of a data directory.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the uninstall then fails to take the lock"
+)]
 fn holder(data_dir: &Path) -> Option<i32> {
     let path = data_dir.join("lock");
     let file = File::open(&path).ok()?;
@@ -250,6 +255,7 @@ pub(super) fn mounts_below(mount_table: &[MountInfo], folders: &[&Path]) -> Vec<
 }
 
 /// The sockets of our shims are in a directory that all containerd instances share.
+#[expect(clippy::disallowed_methods, reason = "/run is in memory")]
 fn shim_sockets(state: &Path) -> Vec<PathBuf> {
     let shims = Shims::new(state);
     let sockets = &shims.used() | &shims.pinned();
@@ -257,6 +263,10 @@ fn shim_sockets(state: &Path) -> Vec<PathBuf> {
 }
 
 /// The cached CNI results of our sandboxes, recognised by the state directory that they mention.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a result that is missed only stays"
+)]
 fn network_results(state: &Path) -> Vec<PathBuf> {
     let files = fs::read_dir(results::CACHE_DIR).into_iter().flatten();
     let state = state.display().to_string();

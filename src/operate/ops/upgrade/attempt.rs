@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
 use sampan_pki::files::{self, PRIVATE};
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
 use super::order::{FORMAT, Order, Progress, State};
@@ -49,10 +50,19 @@ impl Attempts {
             id: order.id.clone(),
             ..Progress::default()
         };
-        let Some(record) = self.record().filter(|record| record.id == order.id) else {
+        let record = match self.record() {
+            // The order may be one that has failed here, which must not run again.
+            Err(error @ disk::Error::Unreadable { .. }) if !is_running => {
+                progress.state = State::Failed;
+                progress.lines.push(format!("sampan: {error}"));
+                return Some(progress);
+            }
+            record => record.ok().flatten(),
+        };
+        let Some(record) = record.filter(|record| record.id == order.id) else {
             return is_running.then_some(progress);
         };
-        let output = fs::read(path).unwrap_or_default();
+        let output = disk::read(&path).ok().flatten().unwrap_or_default();
         let output = String::from_utf8_lossy(&output);
         let whole = output.split_inclusive('\n');
         let mut lines: Vec<&str> = whole.filter_map(|line| line.strip_suffix('\n')).collect();
@@ -95,7 +105,7 @@ impl Attempts {
 
     /// Called by the attempt itself, last of all.
     pub fn end(&self, has_succeeded: bool) -> anyhow::Result<()> {
-        let record = self.record().context("no order was recorded")?;
+        let record = self.record()?.context("no order was recorded")?;
         let state = match has_succeeded {
             true => State::Succeeded,
             false => State::Failed,
@@ -105,8 +115,8 @@ impl Attempts {
 
     /// Whether an order has installed this release, and the executable with this checksum is still its own.
     pub fn has_installed(&self, release: &str, checksum: &str) -> bool {
-        let text = fs::read_to_string(self.directory.join(INSTALLED_FILE));
-        text.is_ok_and(|text| text == format!("{release} {checksum}\n"))
+        let text = disk::read_text(&self.directory.join(INSTALLED_FILE));
+        text.is_ok_and(|text| text == Some(format!("{release} {checksum}\n")))
     }
 
     /// Saves a later order for the same release its download.
@@ -116,10 +126,8 @@ impl Attempts {
         Ok(files::write_atomic(&path, text.as_bytes(), PRIVATE)?)
     }
 
-    fn record(&self) -> Option<Record> {
-        let bytes = fs::read(self.directory.join(RECORD_FILE)).ok()?;
-        let record: Record = serde_json::from_slice(&bytes).ok()?;
-        (record.format == FORMAT).then_some(record)
+    fn record(&self) -> Result<Option<Record>, disk::Error> {
+        disk::read_record(&self.directory.join(RECORD_FILE), FORMAT.into())
     }
 
     fn write(&self, record: &Record) -> anyhow::Result<()> {

@@ -145,6 +145,10 @@ impl Gate<'_> {
     }
 
     /// It satisfies the restricted Pod Security Standard, and also runs on a cordoned node.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the default image takes its place"
+    )]
     fn pod(&self, id: &str) -> anyhow::Result<Pod> {
         let (settings, node) = (self.settings, self.node_name());
         let config = std::fs::read_to_string(settings.agent_dir().join("containerd/config.toml"));
@@ -231,6 +235,10 @@ fn is_scheduled(pod: &Pod, has_node: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a process that has ended leaves /proc"
+)]
 fn network_of(id: &str) -> Option<Namespace> {
     let variable = format!("{VARIABLE}={id}");
     let processes = std::fs::read_dir("/proc").ok()?.flatten();

@@ -1,13 +1,14 @@
 //! The journal file: one JSON line when a change is made, and one when it is undone.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
 use crate::{Change, Error};
@@ -51,7 +52,8 @@ pub struct Journal(Arc<Mutex<State>>);
 #[derive(Debug)]
 struct State {
     path: PathBuf,
-    file: File,
+    /// `None` after a compaction, until the next write opens the new file.
+    file: Option<File>,
     live: BTreeMap<EntryId, Change>,
     by_change: HashMap<Change, EntryId>,
     next: EntryId,
@@ -65,27 +67,27 @@ impl Journal {
     /// Opens or creates `<data-dir>/agent/host-journal`. Drops a last line that a crash truncated, and the entries that
     /// a reboot has reverted.
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, Error> {
-        let boot = fs::read_to_string(BOOT_ID).ok();
-        Self::open_in_boot(path, boot.as_deref().map(str::trim))
+        // Without a boot id, all entries stay.
+        let boot = disk::read_text(Path::new(BOOT_ID)).ok().flatten();
+        Self::open_in_boot(
+            path,
+            boot.as_deref()
+                .map(str::trim)
+                .filter(|boot| !boot.is_empty()),
+        )
     }
 
     fn open_in_boot(path: impl Into<PathBuf>, boot: Option<&str>) -> Result<Self, Error> {
         let path = path.into();
         let fail = |what| fail(what, &path);
         if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent).map_err(fail("create the directory of"))?;
+            let created =
+                disk::create_dir(parent, disk::EXECUTABLE).map_err(disk::Error::into_cause);
+            created.map_err(fail("create the directory of"))?;
         }
-        let content = match fs::read(&path) {
-            Ok(content) => content,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(error) => return Err(fail("read")(error)),
-        };
-        let file = OpenOptions::new()
-            .create(true)
-            .append(true)
-            .mode(0o600)
-            .open(&path)
-            .map_err(fail("open"))?;
+        let content = disk::read(&path).map_err(disk::Error::into_cause);
+        let content = content.map_err(fail("read"))?.unwrap_or_default();
+        let file = open_for_append(&path).map_err(fail("open"))?;
         let whole_len = content
             .iter()
             .rposition(|b| *b == b'\n')
@@ -95,7 +97,7 @@ impl Journal {
         }
         let mut state = State {
             path: path.clone(),
-            file,
+            file: Some(file),
             live: BTreeMap::new(),
             by_change: HashMap::new(),
             next: 1,
@@ -108,7 +110,10 @@ impl Journal {
             .filter(|line| !line.is_empty())
             .for_each(|line| state.replay(line));
         state.enter_boot(boot)?;
-        sync_directory(&path);
+        // Not every file system supports it.
+        if let Err(error) = disk::sync_parent(&path) {
+            tracing::debug!(%error, "cannot sync the directory of the host journal");
+        }
         Ok(Self(Arc::new(Mutex::new(state))))
     }
 
@@ -228,8 +233,17 @@ impl State {
     }
 
     /// A crash may lose the removal of an entry, as undoing it again is a no-op, but not its creation.
-    fn sync(&self) -> Result<(), Error> {
-        self.file.sync_data().map_err(fail("sync", &self.path))
+    fn sync(&mut self) -> Result<(), Error> {
+        let synced = self.file().and_then(|file| file.sync_data());
+        synced.map_err(fail("sync", &self.path))
+    }
+
+    fn file(&mut self) -> io::Result<&mut File> {
+        let file = self
+            .file
+            .take()
+            .map_or_else(|| open_for_append(&self.path), Ok)?;
+        Ok(self.file.insert(file))
     }
 
     fn insert(&mut self, id: EntryId, change: Change) {
@@ -277,13 +291,14 @@ impl State {
 
     /// Writes the deferred lines and then `lines`, all or nothing.
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
-        let end = self.file.seek(io::SeekFrom::End(0)).unwrap_or_default();
-        let written = self.file.write_all(&[&self.owed, lines].concat());
+        let bytes = [&self.owed, lines].concat();
+        let end = self.file()?.seek(io::SeekFrom::End(0))?;
+        let written = self.file()?.write_all(&bytes);
         match written {
             Ok(()) => self.owed.clear(),
             // A partial line would corrupt the next one.
             Err(_) => {
-                if let Err(error) = self.file.set_len(end) {
+                if let Err(error) = self.file()?.set_len(end) {
                     tracing::error!(path = %self.path.display(), %error, "failed to truncate the host journal");
                 }
             }
@@ -291,28 +306,8 @@ impl State {
         written
     }
 
-    /// Writes the live entries to a new file and renames it over the old one.
+    /// Replaces the file by one with only the live entries.
     fn compact(&mut self) -> io::Result<()> {
-        let new_path = self.path.with_extension("new");
-        let written = self.write_live(&new_path).and_then(|new| {
-            fs::rename(&new_path, &self.path)?;
-            Ok(new)
-        });
-        match written {
-            Ok(new) => self.file = new,
-            Err(error) => {
-                // The partial file only wastes space.
-                drop(fs::remove_file(&new_path));
-                return Err(error);
-            }
-        }
-        sync_directory(&self.path);
-        self.dead_lines = 0;
-        self.owed.clear();
-        Ok(())
-    }
-
-    fn write_live(&self, path: &Path) -> io::Result<File> {
         let mut bytes = Vec::new();
         if let Some(boot) = self.boot.clone() {
             bytes.extend(encode(&Line::Boot { boot })?);
@@ -324,27 +319,29 @@ impl State {
             };
             bytes.extend(encode(&line)?);
         }
-        let mut options = OpenOptions::new();
-        options.create(true).write(true).truncate(true).mode(0o600);
-        let mut new = options.open(path)?;
-        new.write_all(&bytes)?;
-        new.sync_all()?;
-        Ok(new)
+
+        // Even a write that fails may have replaced the file.
+        self.file = None;
+        disk::write(&self.path, disk::PRIVATE, &bytes[..])?;
+        self.dead_lines = 0;
+        self.owed.clear();
+        Ok(())
     }
+}
+
+fn open_for_append(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options
+        .create(true)
+        .append(true)
+        .mode(disk::PRIVATE)
+        .open(path)
 }
 
 fn encode(line: &Line) -> io::Result<Vec<u8>> {
     let mut bytes = serde_json::to_vec(line)?;
     bytes.push(b'\n');
     Ok(bytes)
-}
-
-/// Makes a creation or rename durable; best effort, as not every file system supports it.
-fn sync_directory(path: &Path) {
-    let Some(parent) = path.parent() else { return };
-    if let Err(error) = File::open(parent).and_then(|d| d.sync_all()) {
-        tracing::debug!(path = %parent.display(), %error, "cannot sync directory");
-    }
 }
 
 fn fail(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
@@ -355,6 +352,8 @@ fn fail(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error + us
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::fs;
+
     use super::*;
 
     fn link(name: &str) -> Change {
@@ -381,7 +380,7 @@ mod tests {
         {
             let mut state = journal.lock();
             let full = OpenOptions::new().append(true).open("/dev/full").unwrap();
-            let real = std::mem::replace(&mut state.file, full);
+            let real = state.file.replace(full);
             state.enter_boot(Some("two")).unwrap();
             assert!(!state.owed.is_empty());
             let (ended, _) = state.add(link("ended")).unwrap();

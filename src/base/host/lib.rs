@@ -7,6 +7,8 @@
 //!
 //! Network changes are undone through [`NetworkUndo`], which a crate with a netlink client implements.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod change;
 pub mod journal;
 pub mod mounts;

@@ -21,6 +21,7 @@ fn path_of(key: &str) -> PathBuf {
     PathBuf::from("/proc/sys").join(swapped)
 }
 
+#[expect(clippy::disallowed_methods, reason = "every error is returned")]
 pub fn read(key: &str) -> io::Result<String> {
     fs::read_to_string(path_of(key)).map(|value| value.trim_end().to_owned())
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use sampan_util::mountinfo;
+use sampan_util::{disk, mountinfo};
 
 use crate::change::current_namespace;
 use crate::{Change, Entry, Error, Journal, sysctl};
@@ -97,17 +97,20 @@ fn elsewhere(change: &Change) -> Option<UndoOutcome> {
     })
 }
 
-/// Whether a process or a bind mount keeps the network namespace alive.
+/// Whether a process or a bind mount keeps the network namespace alive. True if that cannot be told.
 fn namespace_exists(number: u64) -> bool {
     use std::os::unix::fs::MetadataExt;
     let name = format!("net:[{number}]");
-    let mounts = mountinfo::read().unwrap_or_default();
+    let (Ok(mounts), Ok(Some(processes))) = (mountinfo::read(), disk::list(Path::new("/proc")))
+    else {
+        return true;
+    };
     if mounts.iter().any(|mount| mount.root == Path::new(&name)) {
         return true;
     }
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     processes
-        .filter_map(|entry| fs::metadata(entry.path().join("ns/net")).ok())
+        .iter()
+        .filter_map(|process| fs::metadata(process.join("ns/net")).ok())
         .any(|namespace| namespace.ino() == number)
 }
 
@@ -185,9 +188,9 @@ fn undo_sysctl(key: &str, old: &str, new: &str) -> UndoOutcome {
 /// A controller that other cgroups now use cannot, and should not, be disabled.
 fn undo_controllers(path: &Path, passed_on: &str) -> UndoOutcome {
     let file = path.join("cgroup.subtree_control");
-    let now = match fs::read_to_string(&file) {
-        Ok(now) => now,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return UndoOutcome::Undone,
+    let now = match disk::read_text(&file) {
+        Ok(Some(now)) => now,
+        Ok(None) => return UndoOutcome::Undone,
         Err(error) => return UndoOutcome::Failed(error.to_string()),
     };
     let added = |name: &&str| !passed_on.split_whitespace().any(|before| before == *name);
@@ -242,6 +245,7 @@ pub fn unmount(target: &Path) -> Result<(), String> {
 }
 
 /// A cgroup's files cannot be deleted; only its directories are removed, bottom-up.
+#[expect(clippy::disallowed_methods, reason = "every error is returned")]
 fn remove_cgroup(path: &Path) -> io::Result<()> {
     let listing = match fs::read_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

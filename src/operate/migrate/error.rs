@@ -33,6 +33,8 @@ pub enum Error {
     #[error("k3s has not stopped: {0}")]
     StillRunning(String),
     #[error(transparent)]
+    Disk(#[from] sampan_util::disk::Error),
+    #[error(transparent)]
     Pki(#[from] sampan_pki::Error),
     #[error(transparent)]
     Store(#[from] sampan_store::Error),

@@ -10,6 +10,7 @@ use std::time::SystemTime;
 
 use sampan_pki::files::{PRIVATE, create_private_dir, write_atomic};
 use sampan_pki::rotation::CustomKeys;
+use sampan_util::disk;
 
 use crate::objects::is_packaged_manifest;
 use crate::options::{K3S_CONFIG_DIR, Options};
@@ -33,19 +34,28 @@ const MAX_DEPTH: usize = 8;
 
 /// Sorted; none if there is no such directory.
 pub(crate) fn entries(directory: &Path) -> Result<Vec<PathBuf>, Error> {
-    let read = || {
-        fs::read_dir(directory)?
-            .map(|entry| Ok(entry?.path()))
-            .collect::<std::io::Result<Vec<_>>>()
-    };
-    let mut paths = match read() {
+    if !kind_of(directory)?.is_some_and(|kind| kind.is_dir()) {
+        return Ok(Vec::new());
+    }
+    Ok(disk::list(directory)?.unwrap_or_default())
+}
+
+/// What a path leads to. k3s's directories have links that lead nowhere, which count as absent.
+pub(crate) fn kind_of(path: &Path) -> Result<Option<fs::FileType>, Error> {
+    match fs::metadata(path) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-            Vec::new()
+            Ok(None)
         }
-        read => read.map_err(Error::file("read", directory))?,
-    };
-    paths.sort();
-    Ok(paths)
+        found => Ok(Some(found.map_err(Error::file("read", path))?.file_type())),
+    }
+}
+
+pub(crate) fn is_file(path: &Path) -> Result<bool, Error> {
+    Ok(kind_of(path)?.is_some_and(|kind| kind.is_file()))
+}
+
+fn is_link(path: &Path) -> Result<bool, Error> {
+    Ok(disk::entry(path)?.is_some_and(|entry| entry.is_symlink()))
 }
 
 pub(crate) fn name_of(path: &Path) -> String {
@@ -53,6 +63,10 @@ pub(crate) fn name_of(path: &Path) -> String {
         .unwrap_or_default()
         .to_string_lossy()
         .into_owned()
+}
+
+pub(crate) fn read_required(path: &Path) -> Result<Vec<u8>, Error> {
+    disk::read(path)?.ok_or_else(|| Error::file("read", path)(rustix::io::Errno::NOENT.into()))
 }
 
 /// Empty if there is no such file.
@@ -111,16 +125,18 @@ impl Files {
     }
 
     /// Copies a configuration file, and the files of k3s's directories that it names, like the certificates of a registry.
-    fn copy_with_references(&mut self, path: &Path) {
-        let Some(target) = self
-            .counterpart(path)
-            .filter(|target| path.is_file() && !self.planned.contains_key(target))
-        else {
-            return;
+    fn copy_with_references(&mut self, path: &Path) -> Result<(), Error> {
+        let target = match self.counterpart(path) {
+            Some(target) if !self.planned.contains_key(&target) && is_file(path)? => target,
+            _ => return Ok(()),
         };
         self.copy(path);
-        let Ok(text) = sampan_util::file::read_text(path) else {
-            return;
+        let text = match sampan_util::file::read_text(path) {
+            // What is no text names no files.
+            Err(error) if error.kind() == ErrorKind::InvalidInput => {
+                return Ok(());
+            }
+            text => text.map_err(Error::file("read", path))?,
         };
         let is_separator = |letter: char| letter.is_whitespace() || "\"',[]{}".contains(letter);
         let mut rewritten = String::new();
@@ -128,7 +144,7 @@ impl Files {
             let word = piece.trim_end_matches(is_separator);
             match self.counterpart(Path::new(word)) {
                 Some(ours) => {
-                    self.copy_with_references(Path::new(word));
+                    self.copy_with_references(Path::new(word))?;
                     rewritten.extend([&ours.to_string_lossy(), &piece[word.len()..]]);
                 }
                 None => rewritten += piece,
@@ -137,10 +153,11 @@ impl Files {
         if rewritten != text {
             self.planned.insert(target, Content::Text(rewritten));
         }
+        Ok(())
     }
 
     /// Points the options at Sampan's directories, and copies the files that they name.
-    pub(crate) fn relocate(&mut self, options: &mut Options) {
+    pub(crate) fn relocate(&mut self, options: &mut Options) -> Result<(), Error> {
         for (name, values) in &mut options.0 {
             for value in values {
                 let argument = value.split_once('=').filter(|_| name.ends_with("-arg"));
@@ -149,11 +166,12 @@ impl Files {
                     continue;
                 };
                 if !OUTPUTS.contains(&key.trim_start_matches('-')) {
-                    self.copy_with_references(Path::new(path));
+                    self.copy_with_references(Path::new(path))?;
                 }
                 *value = format!("{}{}", &value[..value.len() - path.len()], ours.display());
             }
         }
+        Ok(())
     }
 
     /// Returns the relative paths of what it copies.
@@ -180,12 +198,14 @@ impl Files {
                 if name_of(&path).starts_with('.') || !is_wanted(&relative) {
                     continue;
                 }
-                let outside = path.canonicalize().ok().filter(|real| {
-                    path.is_symlink() && !theirs.iter().any(|one| real.starts_with(one))
-                });
+                let is_link = is_link(&path)?;
+                let outside = path
+                    .canonicalize()
+                    .ok()
+                    .filter(|real| is_link && !theirs.iter().any(|one| real.starts_with(one)));
                 if let Some((real, target)) = outside.zip(self.counterpart(&path)) {
                     self.planned.insert(target, Content::Link(real));
-                } else if path.is_file() {
+                } else if is_file(&path)? {
                     self.copy(&path);
                 } else {
                     open.extend((depth < MAX_DEPTH).then_some((path, depth + 1)));
@@ -200,11 +220,12 @@ impl Files {
     /// What the first server takes over.
     pub(crate) fn add_cluster(&mut self, report: &mut Report) -> Result<(), Error> {
         let tls = self.k3s_path("server/tls");
-        let missing = Vec::from_iter(
-            KEYS.iter()
-                .filter(|name| !tls.join(name).is_file())
-                .map(|name| (*name).to_owned()),
-        );
+        let mut missing = Vec::new();
+        for name in KEYS {
+            if !is_file(&tls.join(name))? {
+                missing.push(name.to_owned());
+            }
+        }
         match CustomKeys::read(&tls, SystemTime::now()) {
             _ if !missing.is_empty() => report.block(format!("{} lacks {}: restore that from a backup of k3s", tls.display(), listed(&missing))),
             Err(error) => report.block(format!("{}; replace it with `k3s certificate rotate-ca`", sampan_util::chain(&error))),
@@ -219,7 +240,7 @@ impl Files {
             report.warn("the older keys in service.key: ServiceAccount tokens from before k3s's key rotation must be created again");
         }
         let token = self.k3s_path("server/token");
-        if token.is_file() {
+        if is_file(&token)? {
             self.copy(&token);
         }
         let manifests = self.copy_tree("server/manifests", |path| {
@@ -293,7 +314,7 @@ impl Content {
     /// What is at `target` and differs is moved aside; returns where to.
     pub(crate) fn write(&self, target: &Path) -> Result<Option<PathBuf>, Error> {
         let bytes = match self {
-            Self::Copy(source) => fs::read(source).map_err(Error::file("read", source))?,
+            Self::Copy(source) => read_required(source)?,
             Self::Text(text) => text.clone().into_bytes(),
             Self::Link(real) if fs::read_link(target).is_ok_and(|found| found == *real) => {
                 return Ok(None);
@@ -307,7 +328,8 @@ impl Content {
             }
         };
         // A link may lead to k3s's file, which must not be written through.
-        let is_same = !target.is_symlink() && fs::read(target).is_ok_and(|found| found == bytes);
+        let is_same = !is_link(target)?
+            && disk::read(target).is_ok_and(|found| found.as_ref() == Some(&bytes));
         let aside = if is_same { None } else { move_aside(target)? };
         write_atomic(target, &bytes, PRIVATE)?;
         Ok(aside)
@@ -316,14 +338,18 @@ impl Content {
 
 /// Returns the new name, if there was something to move. Its extension is none that a server reads.
 pub(crate) fn move_aside(path: &Path) -> Result<Option<PathBuf>, Error> {
-    let exists = |path: &Path| path.symlink_metadata().is_ok();
-    let mut names =
-        (1..u32::MAX).map(|number| path.with_added_extension(format!("replaced-{number}")));
-    let Some(aside) = names.find(|name| !exists(name)).filter(|_| exists(path)) else {
+    if disk::entry(path)?.is_none() {
         return Ok(None);
-    };
-    fs::rename(path, &aside).map_err(Error::file("move", path))?;
-    Ok(Some(aside))
+    }
+    let mut number = 1;
+    loop {
+        let aside = path.with_added_extension(format!("replaced-{number}"));
+        if disk::entry(&aside)?.is_none() {
+            fs::rename(path, &aside).map_err(Error::file("move", path))?;
+            return Ok(Some(aside));
+        }
+        number += 1;
+    }
 }
 
 #[cfg(test)]
@@ -392,7 +418,7 @@ mod tests {
         ];
         options.set("kube-apiserver-arg", arguments.clone());
         let mut files = Files::new(&tree.0, Path::new("/s"));
-        files.relocate(&mut options);
+        files.relocate(&mut options).unwrap();
         assert_eq!(
             names(&files),
             "/s/certs/ca.pem /s/registries.yaml /s/server/psa.yaml"

@@ -4,6 +4,8 @@
 //! over. [`Migration::stage`] writes Sampan's files while k3s still runs, [`Service::stop`] ends k3s, and
 //! [`Staged::commit`] makes the data directory a server's. Nothing below k3s's directories is written.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod api;
 mod error;
 mod files;

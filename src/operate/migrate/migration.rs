@@ -11,8 +11,11 @@ use sampan_installer::Manager;
 use sampan_installer::environment::{self, ENVIRONMENT_FILE};
 use sampan_installer::manifest::DEFAULT_DATA_DIR;
 use sampan_pki::{CertificateInfo, Identity};
+use sampan_util::disk;
 
-use crate::files::{CONFIG_DIR, Content, Files, move_aside, read_optional};
+use crate::files::{
+    CONFIG_DIR, Content, Files, is_file, kind_of, move_aside, read_optional, read_required,
+};
 use crate::images::{self, Export, Inventory};
 use crate::objects::{self, Context, Plan};
 use crate::options::{self, K3S_CONFIG_DIR, Options};
@@ -84,11 +87,11 @@ impl Migration {
             &sampan_config::file::read(&config_file, is_named)?,
         )?;
         let k3s_data_dir = k3s.k3s_data_dir();
-        if !k3s_data_dir.is_dir() {
+        if !disk::is_dir(&k3s_data_dir)? {
             return Err(Error::NoK3s(k3s_data_dir));
         }
         let is_agent = match service.manager {
-            Manager::None => !k3s_data_dir.join("server/tls").is_dir(),
+            Manager::None => !disk::is_dir(&k3s_data_dir.join("server/tls"))?,
             _ => service.role == Role::Agent,
         };
         let (role, part) = match &request.join {
@@ -119,7 +122,7 @@ impl Migration {
             migration.report = report;
         }
         migration.files.add_node(&mut migration.report)?;
-        migration.complete(&mut own, request);
+        migration.complete(&mut own, request)?;
         migration.check_options(&own, role, checks);
         migration.add_configuration(own)?;
         if !request.skip_images && !migration.settings.disable_agent {
@@ -156,9 +159,8 @@ impl Migration {
             || sampan_ops::data_dir::is_running(&self.data_dir) == Some(true)
         {
             self.report.block("Sampan is installed or runs on this machine: run `sampan uninstall` first, which keeps its data");
-        } else if ["server", "agent/tls"]
-            .iter()
-            .any(|below| self.data_dir.join(below).exists())
+        } else if kind_of(&self.data_dir.join("server"))?.is_some()
+            || kind_of(&self.data_dir.join("agent/tls"))?.is_some()
         {
             self.report.block(format!("{shown} holds a cluster or node already: start that with `sampan install`, or move the directory aside"));
         }
@@ -176,7 +178,7 @@ impl Migration {
     async fn read_objects(&self, report: &mut Report) -> Result<Plan, Error> {
         let read = |name: &str| {
             let path = self.k3s_data_dir.join("server/tls").join(name);
-            fs::read_to_string(&path).map_err(Error::file("read", &path))
+            read_required(&path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
         };
         let admin = Credentials::Certificate(Identity {
             certificate_pem: read("client-admin.crt")?,
@@ -205,13 +207,13 @@ impl Migration {
     }
 
     /// Adds what k3s knew without an option.
-    fn complete(&self, own: &mut Options, request: &Request) {
+    fn complete(&self, own: &mut Options, request: &Request) -> Result<(), Error> {
         own.set("node-name", self.node_name.clone());
         if self.data_dir != Path::new(DEFAULT_DATA_DIR) {
             own.set("data-dir", [self.data_dir.display().to_string()]);
         }
         let registries = format!("{K3S_CONFIG_DIR}/registries.yaml");
-        if own.get("private-registry").is_none() && Path::new(&registries).is_file() {
+        if own.get("private-registry").is_none() && is_file(Path::new(&registries))? {
             own.set("private-registry", [registries]);
         }
         match self.part {
@@ -241,6 +243,7 @@ impl Migration {
             own.add("tls-san", name);
         }
         own.replace(&request.set);
+        Ok(())
     }
 
     fn check_options(&mut self, own: &Options, role: Role, checks: &Checks) {
@@ -268,7 +271,7 @@ impl Migration {
     }
 
     fn add_configuration(&mut self, mut own: Options) -> Result<(), Error> {
-        self.files.relocate(&mut own);
+        self.files.relocate(&mut own)?;
         let path = Path::new(CONFIG_DIR).join("config.yaml");
         let names = Vec::from_iter(own.0.keys().cloned());
         self.report.carry(format!(
@@ -292,6 +295,7 @@ impl Migration {
         Ok(())
     }
 
+    #[expect(clippy::disallowed_methods, reason = "/run is in memory")]
     async fn read_images(&mut self) {
         const SKIP: &str = "or add --skip-images to have them pulled again";
         if !Path::new(images::SOCKET).exists() {
@@ -397,7 +401,7 @@ impl Migration {
             fs::rename(partial, &archive).map_err(Error::file("write", &archive))?;
         }
         // Not private: users read the kubeconfig there.
-        fs::create_dir_all(CONFIG_DIR).map_err(Error::file("create", Path::new(CONFIG_DIR)))?;
+        disk::create_dir(Path::new(CONFIG_DIR), disk::EXECUTABLE)?;
         let mut replaced =
             Vec::from_iter(move_aside(&Path::new(CONFIG_DIR).join("config.yaml.d"))?);
         for (target, content) in &self.files.planned {
@@ -452,7 +456,7 @@ pub struct Staged {
 impl Staged {
     fn create(data_dir: &Path, lock: File) -> Result<Self, Error> {
         let directory = data_dir.join(STAGING);
-        if directory.exists() {
+        if disk::exists(&directory)? {
             fs::remove_dir_all(&directory).map_err(Error::file("remove", &directory))?;
         }
         sampan_pki::files::create_private_dir(&directory)?;
@@ -468,7 +472,7 @@ impl Staged {
         let commit = || -> std::io::Result<()> {
             let data_dir = File::open(&self.data_dir)?;
             rustix::fs::syncfs(&data_dir)?;
-            if staged.exists() {
+            if disk::exists(&staged)? {
                 fs::rename(&staged, &target)?;
             }
             data_dir.sync_all()

@@ -103,6 +103,10 @@ impl Service {
         })
     }
 
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "it only chooses among several services, and the report names the choice"
+    )]
     fn is_enabled(&self, root: &Path) -> bool {
         let link = match self.manager {
             Manager::Systemd => format!(

@@ -22,6 +22,10 @@ const TASKS: &str = "/run/k3s/containerd/io.containerd.runtime.v2.task/k8s.io";
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 impl Service {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "without the script, the migration does not stop k3s"
+    )]
     fn killall(&self) -> Option<PathBuf> {
         let beside = self.executable.with_file_name(KILLALL);
         beside
@@ -61,7 +65,8 @@ impl Service {
             .killall()
             .map(|path| read_optional(&path))
             .transpose()?;
-        let mounts = sampan_util::mountinfo::read().unwrap_or_default();
+        let mounts = sampan_util::mountinfo::read()
+            .map_err(Error::file("read", sampan_util::mountinfo::PATH.as_ref()))?;
         let has_disk = mounts
             .iter()
             .any(|mount| mount.mount_point.starts_with("/var/lib/rancher/k3s"));
@@ -130,6 +135,10 @@ struct Container {
 
 impl Container {
     /// The pid may have been reused; a container's cgroup is named after it. A zombie has no command line.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a process that has ended leaves /proc"
+    )]
     fn is_running(&self) -> bool {
         let read = |name: &str| {
             fs::read(format!("/proc/{}/{name}", self.pid.as_raw_nonzero())).unwrap_or_default()

@@ -5,10 +5,10 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use sampan_util::disk;
 use serde_json::json;
 
 use crate::cni::protocol::CONFIG_VERSION;
-use crate::ipam::replace_file;
 use crate::settings::Paths;
 use crate::shim;
 
@@ -37,7 +37,8 @@ pub fn install(paths: &Paths, executable: &Path) -> Result<(), Error> {
     if fs::read(&config).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(());
     }
-    replace_file(&config, text.as_bytes()).map_err(fail(&config))
+    let written = disk::write_volatile(&config, disk::PUBLIC, text.as_bytes());
+    written.map_err(|error| fail(&config)(error.into_cause()))
 }
 
 /// Removes the configuration, which makes the runtime and the node not ready.

@@ -5,6 +5,8 @@
 //! loss, and leftovers are garbage-collected. Allocation is round robin, so that a freed address is
 //! reused last. A Pod gets its [former addresses](FormerAddresses) back if they are free.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::io;
@@ -12,7 +14,11 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
+
+/// The only format of an allocation so far, which it does not state.
+const FORMAT: u64 = 1;
 
 /// The owner of an allocation: an interface of a sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -123,7 +129,7 @@ struct Range {
 }
 
 impl Ipam {
-    /// Loads the existing allocations. Unreadable files (from a power loss) are removed.
+    /// Loads the existing allocations. Damaged files (from a power loss) are removed.
     pub fn open(directory: impl Into<PathBuf>) -> Result<Self, Error> {
         let directory = directory.into();
         fs::create_dir_all(&directory).map_err(fail("create", &directory))?;
@@ -134,9 +140,11 @@ impl Ipam {
             used: HashSet::new(),
             unrecorded: HashSet::new(),
         };
-        let listing = fs::read_dir(&directory).map_err(fail("read", &directory))?;
-        for entry in listing {
-            let path = entry.map_err(fail("read", &directory))?.path();
+        let listing = disk::list(&directory).map_err(disk::Error::into_cause);
+        for path in listing
+            .map_err(fail("read", &directory))?
+            .unwrap_or_default()
+        {
             ipam.load(&path);
         }
         Ok(ipam)
@@ -146,14 +154,15 @@ impl Ipam {
         if path.extension().is_none_or(|e| e != "json") {
             return;
         }
-        let read = fs::read(path).ok();
-        let parsed = read.and_then(|bytes| serde_json::from_slice::<Allocation>(&bytes).ok());
-        match parsed {
-            Some(allocation) => self.insert(allocation),
-            None => {
-                tracing::warn!(path = %path.display(), "removing an unreadable address file");
+        match disk::read_record(path, FORMAT) {
+            Ok(Some(allocation)) => self.insert(allocation),
+            Ok(None) => {}
+            Err(error @ disk::Error::Damaged { .. }) => {
+                tracing::warn!(%error, "removing an address file");
                 remove(path);
             }
+            // Its route keeps the address from being allocated again.
+            Err(error) => tracing::warn!(%error, "ignoring an address file"),
         }
     }
 
@@ -262,7 +271,7 @@ impl Ipam {
 
     /// Rewrites all records if the directory was deleted.
     fn restore_directory(&self) -> Result<(), Error> {
-        if self.directory.is_dir() {
+        if disk::is_dir(&self.directory).unwrap_or(false) {
             return Ok(());
         }
         tracing::warn!(path = %self.directory.display(), "the Pod IP allocation files are missing; recreating them");
@@ -275,7 +284,8 @@ impl Ipam {
         let bytes = serde_json::to_vec(allocation)
             .map_err(io::Error::from)
             .map_err(fail("encode", &path))?;
-        replace_file(&path, &bytes).map_err(fail("write", &path))
+        let written = disk::write_volatile(&path, disk::PUBLIC, &bytes[..]);
+        written.map_err(|error| fail("write", &path)(error.into_cause()))
     }
 
     fn last_path(&self) -> PathBuf {
@@ -287,14 +297,20 @@ impl Ipam {
         let last: Vec<_> = self.ranges.iter().filter_map(|range| range.last).collect();
         let written = serde_json::to_vec(&last)
             .map_err(io::Error::from)
-            .and_then(|bytes| replace_file(&self.last_path(), &bytes));
+            .and_then(|bytes| {
+                Ok(disk::write_volatile(
+                    &self.last_path(),
+                    disk::PUBLIC,
+                    &bytes[..],
+                )?)
+            });
         if let Err(error) = written {
             tracing::debug!(%error, "cannot note the last address given out");
         }
     }
 
     fn read_last(&self, network: IpNet) -> Option<IpAddr> {
-        let bytes = fs::read(self.last_path()).ok()?;
+        let bytes = disk::read(&self.last_path()).ok()??;
         let all: Vec<IpAddr> = serde_json::from_slice(&bytes).ok()?;
         all.into_iter().find(|address| network.contains(address))
     }
@@ -343,13 +359,6 @@ fn address(number: u128, is_ipv6: bool) -> IpAddr {
     } else {
         std::net::Ipv4Addr::from(number as u32).into()
     }
-}
-
-/// Writes beside the target and renames, so that a reader sees the old content or the new.
-pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let new = path.with_extension("new");
-    fs::write(&new, bytes)?;
-    fs::rename(&new, path)
 }
 
 fn remove(path: &Path) {
@@ -451,10 +460,13 @@ mod tests {
         let kept = take(&mut ipam, "kept").unwrap();
         fs::write(directory.join("torn_eth0.json"), b"{\"sandbox\":").unwrap();
         fs::remove_file(directory.join("last")).unwrap();
+        let unreadable = directory.join("unreadable_eth0.json");
+        std::os::unix::fs::symlink(&unreadable, &unreadable).unwrap();
         let mut ipam = open(&directory, "10.42.0.0/24");
         assert_eq!(ipam.all().count(), 1);
         assert_ne!(take(&mut ipam, "other").unwrap(), kept);
         assert!(!directory.join("torn_eth0.json").exists());
+        assert!(unreadable.is_symlink());
     }
 
     #[test]

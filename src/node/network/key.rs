@@ -1,28 +1,32 @@
 //! The node's WireGuard key, in a file that only root can read.
 
-use std::fmt;
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 use std::path::Path;
+use std::{fmt, io};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sampan_netlink::wireguard::Key;
 use sampan_pki::files;
+use sampan_util::disk;
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct PrivateKey(Key);
 
 impl PrivateKey {
-    /// A missing or damaged key is replaced: the other nodes learn the new one from the Node.
-    pub fn load_or_create(path: &Path) -> Result<Self, sampan_pki::Error> {
-        let stored = files::read_private(path).ok().flatten();
-        let stored = stored.and_then(|text| STANDARD.decode(text.trim()).ok()?.try_into().ok());
-        if let Some(key) = stored {
-            return Ok(Self(key));
-        }
-        let key: Key = rand::random();
-        path.parent().map_or(Ok(()), files::create_private_dir)?;
+    /// A missing or damaged key is replaced: the other nodes learn the new one from the Node. An unreadable one may be intact.
+    pub fn load_or_create(path: &Path) -> io::Result<Self> {
+        let stored = disk::read(path)?.unwrap_or_default();
+        let stored = STANDARD
+            .decode(stored.trim_ascii())
+            .ok()
+            .and_then(|bytes| bytes.try_into().ok());
+        let key: Key = stored.unwrap_or_else(rand::random);
+
+        // This writes nothing if the content and the mode are right.
         let text = format!("{}\n", STANDARD.encode(key));
-        files::write_atomic(path, text.as_bytes(), files::PRIVATE)?;
+        files::write_atomic(path, text.as_bytes(), disk::PRIVATE).map_err(io::Error::other)?;
         Ok(Self(key))
     }
 
@@ -56,6 +60,9 @@ mod tests {
         let key = PrivateKey::load_or_create(&path).unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(PrivateKey::load_or_create(&path).unwrap(), key);
+        std::fs::remove_file(&path).unwrap();
+        std::os::unix::fs::symlink("unmounted", &path).unwrap();
+        PrivateKey::load_or_create(&path).unwrap_err();
         std::fs::write(&path, "torn").unwrap();
         assert_ne!(PrivateKey::load_or_create(&path).unwrap(), key);
     }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::{Informers, Lister};
 use sampan_host::Journal;
-use sampan_util::{Backoff, Shutdown, task};
+use sampan_util::{Backoff, Shutdown, disk, task};
 use tokio::sync::{Notify, watch};
 
 use crate::apply::{Links, RejectedRoute};
 use crate::attach::NodeLinkConfig;
 use crate::cni::{self, Server};
 use crate::forwarding::{Firewall, accept};
-use crate::ipam::{self, Ipam, replace_file};
+use crate::ipam::{self, Ipam};
 use crate::overlay::resolver::Resolver;
 use crate::overlay::{Backend, OverlayReport, Uplink};
 use crate::plan::{NodeFacts, NodePlan, plan_node};
@@ -536,7 +536,7 @@ fn write_last(settings: &Settings, facts: &[NodeFacts]) {
             if fs::read(&path).is_ok_and(|old| old == bytes) {
                 return Ok(());
             }
-            replace_file(&path, &bytes)
+            Ok(disk::write_volatile(&path, disk::PUBLIC, &bytes[..])?)
         });
     if let Err(error) = written {
         tracing::warn!(path = %path.display(), %error, "failed to cache the node list");

@@ -1,5 +1,7 @@
 //! Applies the files of a server's manifests directory, and prunes the objects that have left them.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod files;
 mod inventory;
 mod parse;
@@ -16,7 +18,7 @@ use sampan_api::{Registry, Target};
 use sampan_client::{
     Client, DeleteOptions, Error, Patch, Propagation, Reconcile, Reconciler, Recorder,
 };
-use sampan_util::{Backoff, Shutdown};
+use sampan_util::{Backoff, Shutdown, disk};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -58,8 +60,11 @@ fn errors_file(server_dir: &Path) -> PathBuf {
 
 /// What is wrong with the files now, as `FILE:LINE: message`.
 pub fn errors(server_dir: &Path) -> Vec<String> {
-    let text = std::fs::read_to_string(errors_file(server_dir)).unwrap_or_default();
-    text.lines().map(str::to_owned).collect()
+    let text = disk::read_text(&errors_file(server_dir)).ok().flatten();
+    text.unwrap_or_default()
+        .lines()
+        .map(str::to_owned)
+        .collect()
 }
 
 pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
@@ -95,10 +100,13 @@ impl Reconcile for Deployer {
         let directory = self.settings.server_dir.join("manifests");
         let mut inventory = match self.inventory.clone() {
             Some(inventory) => inventory,
-            None => self.load_inventory(&api.client).await?,
+            None => match self.load_inventory(api).await? {
+                Some(inventory) => inventory,
+                None => return Ok(()),
+            },
         };
         // If it has had files, an empty one in its place would prune their objects.
-        if inventory.entries.is_empty() && !directory.exists() {
+        if inventory.entries.is_empty() && matches!(disk::exists(&directory), Ok(false)) {
             drop(sampan_pki::files::create_private_dir(&directory));
         }
         let Scan {
@@ -139,16 +147,25 @@ impl Reconcile for Deployer {
 
 impl Deployer {
     /// A new machine under a dead server's name never had that server's files, so their absence prunes nothing.
-    async fn load_inventory(&self, client: &Client) -> Result<Inventory, Error> {
+    /// `None` if that cannot be told yet.
+    async fn load_inventory(&mut self, api: &Reconciler) -> Result<Option<Inventory>, Error> {
+        let client = &api.client;
         let mut inventory = Inventory::load(client, &self.settings.server_name).await?;
         let marker = self.settings.server_dir.join("manifests.owned");
-        if !marker.exists() {
+        let is_owned = match disk::exists(&marker) {
+            Ok(is_owned) => is_owned,
+            Err(error) => {
+                self.report(&[Problem::of_file("inventory", error)], &inventory, api);
+                return Ok(None);
+            }
+        };
+        if !is_owned {
             inventory.entries.clear();
             inventory.save(client).await?;
             // If this fails, the next start forgets again, which errs on the safe side.
             drop(std::fs::write(marker, ""));
         }
-        Ok(inventory)
+        Ok(Some(inventory))
     }
 
     /// Returns the objects that the files have, applied or not.

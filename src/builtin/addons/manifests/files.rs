@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use sampan_util::inotify::{FileWatch, FileWatcher};
-use sampan_util::task;
+use sampan_util::{disk, task};
 use tokio::task::JoinSet;
 
 use super::parse::{Budget, Document, Problem, parse, too_large};
@@ -158,7 +158,10 @@ impl Walker {
     fn exists_or_watch(&mut self, path: &Path) -> bool {
         let mut watched = None;
         loop {
-            let nearest = path.ancestors().find(|above| above.exists());
+            // What cannot be told is read, which reports the error.
+            let nearest = path
+                .ancestors()
+                .find(|above| above.try_exists().unwrap_or(true));
             match nearest {
                 Some(above) if above != path && nearest != watched => self.watch(above),
                 _ => return nearest == Some(path),
@@ -174,6 +177,10 @@ impl Walker {
         }
     }
 
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the listing is bounded, and every error is returned"
+    )]
     fn directory(&mut self, path: &Path, prefix: &str, depth: usize) -> io::Result<()> {
         if depth > MAX_DEPTH {
             return Err(io::Error::other(format!(
@@ -200,18 +207,21 @@ impl Walker {
                 .rsplit_once('.')
                 .map(|(_, last)| last.to_ascii_lowercase())
                 .unwrap_or_default();
-            let read = if name.starts_with('.') || (self.entries > MAX_ENTRIES && path.is_dir()) {
+            let is_dir = fs::metadata(&path).map(|found| found.is_dir());
+            let read = if name.starts_with('.')
+                || (self.entries > MAX_ENTRIES && matches!(is_dir, Ok(true)))
+            {
                 Ok(())
             } else if let Some(skipped) = relative.strip_suffix(".skip") {
                 self.scan.skipped.insert(skipped.to_owned());
                 Ok(())
-            } else if path.is_dir() {
+            } else if matches!(is_dir, Ok(true)) {
                 self.directory(&path, &format!("{relative}/"), depth + 1)
             } else if EXTENSIONS.contains(&extension.as_str()) {
                 self.file(&path, &relative)
             } else {
                 // A dangling link may stand for a directory on a disk that is not mounted.
-                fs::metadata(&path).map(drop)
+                is_dir.map(drop)
             };
             if let Err(error) = read {
                 self.scan.problems.push(Problem::of_file(&relative, error));
@@ -221,10 +231,10 @@ impl Walker {
     }
 
     fn file(&mut self, path: &Path, name: &str) -> io::Result<()> {
-        if path.with_added_extension("skip").symlink_metadata().is_ok() {
+        if disk::entry(&path.with_added_extension("skip"))?.is_some() {
             return Ok(());
         }
-        if path.is_symlink() {
+        if path.symlink_metadata()?.is_symlink() {
             self.watch(path);
         }
         let metadata = fs::metadata(path)?;

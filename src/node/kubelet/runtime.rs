@@ -23,6 +23,8 @@ use std::path::PathBuf;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    #[error(transparent)]
+    Disk(#[from] sampan_util::disk::Error),
     #[error("{name} was not found on PATH, in {} or in {}: install containerd and runc, or give a running runtime's socket with --container-runtime-endpoint", own.display(), binaries::STANDARD_DIRS.join(", "))]
     NotInstalled { name: &'static str, own: PathBuf },
     #[error("cannot {action} {}", path.display())]

@@ -4,6 +4,8 @@
 //! the pods, and [`mirrors`] maintains a mirror pod for each in the API. Upstream counterparts:
 //! `config/file`, `pod/mirror_client`.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod manifest;
 pub mod mirrors;
 
@@ -14,7 +16,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::Recorder;
 use sampan_util::inotify::{FileWatch, FileWatcher};
-use sampan_util::{Backoff, Shutdown, file};
+use sampan_util::{Backoff, Shutdown, disk, file};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -41,11 +43,14 @@ pub struct ManifestSource {
     path: PathBuf,
     node_name: String,
     files: BTreeMap<PathBuf, ManifestFile>,
+    /// Whether the last scan could not read something, which no event will announce as readable.
+    is_incomplete: bool,
 }
 
 #[derive(Debug)]
 struct ManifestFile {
-    stamp: Stamp,
+    /// `None` if the file could not be read, so that the next scan tries again.
+    stamp: Option<Stamp>,
     /// From the latest valid content.
     pod: Option<Arc<Pod>>,
 }
@@ -56,12 +61,15 @@ impl ManifestSource {
             path,
             node_name: node_name.to_owned(),
             files: BTreeMap::new(),
+            is_incomplete: false,
         }
     }
 
     /// Reads changed files; an invalid file leaves its pod unchanged.
     pub fn scan(&mut self, now: Timestamp) -> Vec<ManifestProblem> {
-        let listed = match list(&self.path) {
+        let listed = list(&self.path);
+        self.is_incomplete = listed.is_err();
+        let listed = match listed {
             Ok(listed) => listed,
             // Keep all pods if the directory cannot be read.
             Err(error) => return vec![problem(&self.path, format!("cannot be read: {error}"))],
@@ -70,11 +78,19 @@ impl ManifestSource {
         let mut problems = Vec::new();
         for (path, stamp) in listed {
             let known = self.files.get(&path);
-            if known.is_some_and(|seen| seen.stamp == stamp) {
+            if stamp.is_some() && known.is_some_and(|seen| seen.stamp == stamp) {
                 continue;
             }
             let before = known.and_then(|seen| seen.pod.clone());
-            let read = file::read_bytes(&path).map_err(|error| format!("cannot be read: {error}"));
+            let read = file::read_bytes(&path);
+            // An error without a number is about the file's size or type, and lasts until that changes.
+            let stamp = stamp.filter(|_| {
+                !read
+                    .as_ref()
+                    .is_err_and(|error| error.raw_os_error().is_some())
+            });
+            self.is_incomplete |= stamp.is_none();
+            let read = read.map_err(|error| format!("cannot be read: {error}"));
             let parsed = read.and_then(|text| manifest::parse(&text, &path, &self.node_name, now));
             let pod = match parsed {
                 Ok(pod) => Some(Arc::new(pod)),
@@ -134,27 +150,26 @@ fn problem(path: &Path, message: String) -> ManifestProblem {
     }
 }
 
-/// The manifest files with their stamps. Skips hidden files and directories.
-fn list(path: &Path) -> io::Result<BTreeMap<PathBuf, Stamp>> {
-    let stamp = |path: &Path| {
-        let about = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
-        Some((about.ino(), about.size(), about.mtime(), about.mtime_nsec()))
-    };
-    if let Some(own) = stamp(path) {
-        return Ok(BTreeMap::from([(path.to_owned(), own)]));
+/// The manifest files with their stamps, which are `None` if unknown. Skips hidden files, directories and dangling links.
+fn list(path: &Path) -> io::Result<BTreeMap<PathBuf, Option<Stamp>>> {
+    let stamp =
+        |about: &fs::Metadata| (about.ino(), about.size(), about.mtime(), about.mtime_nsec());
+    if let Some(about) = disk::metadata(path)?.filter(fs::Metadata::is_file) {
+        return Ok(BTreeMap::from([(path.to_owned(), Some(stamp(&about)))]));
     }
-    let entries = match fs::read_dir(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        entries => entries?,
-    };
+
     let mut files = BTreeMap::new();
-    for entry in entries {
-        let entry = entry?;
-        if entry.file_name().as_encoded_bytes().starts_with(b".") {
+    for file in disk::list(path)?.unwrap_or_default() {
+        let name = file.file_name().unwrap_or_default();
+        if name.as_encoded_bytes().starts_with(b".") {
             continue;
         }
-        if let Some(stamp) = stamp(&entry.path()) {
-            files.insert(entry.path(), stamp);
+        match fs::metadata(&file) {
+            Ok(about) if !about.is_file() => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            about => {
+                files.insert(file, about.ok().as_ref().map(stamp));
+            }
         }
     }
     Ok(files)
@@ -177,7 +192,7 @@ pub struct ManifestWatcher {
 impl ManifestWatcher {
     pub async fn run(mut self, shutdown: Shutdown) {
         let watched = match self.source.path.parent() {
-            Some(parent) if self.source.path.is_file() => parent.to_owned(),
+            Some(parent) if disk::is_file(&self.source.path).unwrap_or(false) => parent.to_owned(),
             _ => self.source.path.clone(),
         };
         if let Err(error) = fs::create_dir_all(&watched) {
@@ -216,9 +231,15 @@ impl ManifestWatcher {
 
     /// Follows changes until the directory is replaced, which invalidates the watch.
     async fn follow(&mut self, watch: &FileWatch, is_same: impl Fn() -> bool, shutdown: &Shutdown) {
+        let mut retries = 0;
         loop {
             let changed = tokio::select! {
                 changed = watch.changed() => changed,
+                () = tokio::time::sleep(RETRY.delay(retries)), if self.source.is_incomplete => {
+                    retries = retries.saturating_add(1);
+                    self.rescan();
+                    continue;
+                }
                 () = shutdown.wait() => return,
             };
             // A new directory may reuse the old inode number.

@@ -3,6 +3,8 @@
 //! Each Pod's range is a file in its directory, and those files are the only state. Volumes are ID-mapped mounts, so no
 //! stored file depends on the range that a Pod had.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 use crate::dirs::PodDirs;
 use crate::pod;
 use k8s_openapi::api::core::v1::Pod;
@@ -11,6 +13,7 @@ use sampan_cri::runtime::v1::{
     ContainerConfig, IdMapping, NamespaceMode, PodSandboxConfig, UserNamespace,
 };
 use sampan_pki::files;
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -26,6 +29,8 @@ const DEFAULT_POOL: Range<u32> = 1 << 30..1 << 31;
 pub enum Error {
     #[error("cannot read the ID range in {}: {source}; delete the Pod with that UID, not the file", path.display())]
     Read { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Disk(#[from] disk::Error),
     #[error("cannot record the Pod's ID range: {0}")]
     Write(#[from] sampan_pki::Error),
     #[error(
@@ -60,15 +65,13 @@ impl IdRange {
         }
 
         // A record that cannot be read fails the allocation: two Pods must never share IDs.
-        let path = dirs.root.with_file_name("");
-        let pods = fs::read_dir(&path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let mut taken = Vec::new();
-        for other in pods.map_err(|source| Error::Read { path, source })? {
-            taken.extend(Self::read(&other.path())?.map(|range| range.host_id));
+        for other in disk::list(&dirs.root.with_file_name(""))?.unwrap_or_default() {
+            taken.extend(Self::read(&other)?.map(|range| range.host_id));
         }
 
-        let [users, groups] =
-            ["/etc/subuid", "/etc/subgid"].map(|path| fs::read_to_string(path).unwrap_or_default());
+        let users = disk::read_text(Path::new("/etc/subuid"))?.unwrap_or_default();
+        let groups = disk::read_text(Path::new("/etc/subgid"))?.unwrap_or_default();
         let host_id = first_free(pool(&users, &groups)?, &taken).ok_or(Error::Exhausted)?;
         let range = Self {
             format: FORMAT,
@@ -80,6 +83,10 @@ impl IdRange {
     }
 
     /// `None` if the Pod of this directory has no range.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the error names the file and the way out"
+    )]
     pub fn read(pod_dir: &Path) -> Result<Option<Self>, Error> {
         let path = pod_dir.join(FILE);
         let parse = |bytes: Vec<u8>| match serde_json::from_slice(&bytes)? {

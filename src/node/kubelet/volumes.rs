@@ -4,6 +4,12 @@
 //! tokens as needed. [`apply`] is idempotent: it runs again whenever a referenced object changes,
 //! and after an agent restart.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "files that cannot be compared are written again"
+)]
 pub mod atomic;
 pub mod certificate;
 pub(crate) mod deadline;
@@ -26,6 +32,7 @@ use k8s_openapi::api::core::v1::Pod;
 use payload::Payload;
 use sampan_cri::containerd::types::Mount;
 use sampan_reasons::kubelet::PATH_MISSING;
+use sampan_util::disk;
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -98,6 +105,8 @@ pub enum Error {
         path: PathBuf,
         source: io::Error,
     },
+    #[error(transparent)]
+    Disk(#[from] disk::Error),
     #[error("{0}")]
     Source(String),
 }
@@ -217,7 +226,7 @@ pub fn apply(
             let done = dirs.volume("fs-group", name);
             if matches!(mount.source, helper::MountSource::Device { .. })
                 && !mount.read_only
-                && !done.exists()
+                && !disk::exists(&done)?
             {
                 fs_group.take_over(&own)?;
                 make_dir(&done, 0o750)?;
@@ -242,7 +251,7 @@ pub fn apply(
             };
             // This marker directory records that fsGroup was applied; later mode changes by the
             // workload are preserved.
-            if !own.exists() {
+            if !disk::exists(&own)? {
                 if !read_only {
                     fs_group.take_over(path)?;
                 }
@@ -277,7 +286,7 @@ impl FsGroup {
 
 /// Creates an emptyDir directory atomically with its group; later content is never chowned.
 fn make_group_dir(path: &Path, group: Option<u32>) -> Result<(), Error> {
-    if path.is_dir() {
+    if disk::is_dir(path)? {
         return Ok(());
     }
     // No volume has such a name.
@@ -289,12 +298,10 @@ fn make_group_dir(path: &Path, group: Option<u32>) -> Result<(), Error> {
 }
 
 /// The names of a pod's image volumes.
-pub fn of_images(dirs: &PodDirs) -> Vec<String> {
-    let entries = std::fs::read_dir(dirs.volume(IMAGE, ""));
-    let entries = entries.into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .collect()
+pub fn of_images(dirs: &PodDirs) -> Result<Vec<String>, disk::Error> {
+    let paths = disk::list(&dirs.volume(IMAGE, ""))?.unwrap_or_default();
+    let name = |path: &PathBuf| Some(path.file_name()?.to_str()?.to_owned());
+    Ok(paths.iter().filter_map(name).collect())
 }
 
 fn ours(path: PathBuf, read_only: bool) -> MountedVolume {
@@ -308,7 +315,7 @@ fn ours(path: PathBuf, read_only: bool) -> MountedVolume {
 /// Makes a directory with exactly this mode, whatever the process's umask.
 pub(crate) fn make_dir(path: &Path, mode: u32) -> Result<(), Error> {
     use std::os::unix::fs::PermissionsExt;
-    if path.is_dir() {
+    if disk::is_dir(path)? {
         return Ok(());
     }
     std::fs::create_dir_all(path).map_err(Error::file("cannot create", path))?;
@@ -322,13 +329,8 @@ pub fn release(dirs: &PodDirs) -> Result<(), Error> {
     // A helper that was killed may complete its mount even now. rmdir then fails, where a recursive
     // removal would go in.
     for plugin in helper::PLUGINS {
-        for point in std::fs::read_dir(dirs.volume(plugin, ""))
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
-            std::fs::remove_dir(point.path())
-                .map_err(Error::file("cannot remove", &point.path()))?;
+        for point in disk::list(&dirs.volume(plugin, ""))?.unwrap_or_default() {
+            std::fs::remove_dir(&point).map_err(Error::file("cannot remove", &point))?;
         }
     }
     for part in ["volumes", "volume-subpaths"] {
@@ -340,7 +342,7 @@ pub fn release(dirs: &PodDirs) -> Result<(), Error> {
 
 /// Removes a directory, unless anything is mounted in it: that data is not ours.
 pub(crate) fn remove(path: &Path) -> Result<(), Error> {
-    if !path.exists() {
+    if disk::entry(path)?.is_none() {
         return Ok(());
     }
     let mounts = sampan_util::mountinfo::read()

@@ -2,12 +2,14 @@
 //!
 //! Upstream counterpart: `pullmanager`, with its default policy `NeverVerifyPreloadedImages`.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 use super::credentials::Login;
 use super::protocol::Access;
 use parking_lot::Mutex;
 use sampan_cri::import::oci;
 use sampan_pki::files;
-use sampan_util::task;
+use sampan_util::{disk, task};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -106,13 +108,16 @@ impl PullRecords {
     /// `None` for an image that this kubelet did not pull. A damaged record allows nothing, so the
     /// image is pulled again.
     pub fn get(&self, image_id: &str) -> Option<PullRecord> {
-        match std::fs::read(self.path(image_id)) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            read => Some(serde_json::from_slice(&read.unwrap_or_default()).unwrap_or_default()),
-        }
+        self.read(image_id)
+            .unwrap_or_else(|_| Some(PullRecord::default()))
     }
 
-    pub fn add(&self, image_id: &str, login: Option<&Login>) -> Result<(), sampan_pki::Error> {
+    fn read(&self, image_id: &str) -> Result<Option<PullRecord>, disk::Error> {
+        let stored = disk::read(&self.path(image_id))?;
+        Ok(stored.map(|bytes| serde_json::from_slice(&bytes).unwrap_or_default()))
+    }
+
+    pub fn add(&self, image_id: &str, login: Option<&Login>) -> std::io::Result<()> {
         self.update(image_id, |record| record.add(login))
     }
 
@@ -123,26 +128,27 @@ impl PullRecords {
         change: impl FnOnce(&mut PullRecord) + Send + 'static,
     ) -> std::io::Result<()> {
         let (records, id) = (self.clone(), image_id.to_owned());
-        task::spawn_blocking(move || records.update(&id, change))
-            .await?
-            .map_err(std::io::Error::other)
+        task::spawn_blocking(move || records.update(&id, change)).await?
     }
 
-    fn update(
-        &self,
-        image_id: &str,
-        change: impl FnOnce(&mut PullRecord),
-    ) -> Result<(), sampan_pki::Error> {
+    fn update(&self, image_id: &str, change: impl FnOnce(&mut PullRecord)) -> std::io::Result<()> {
         let _writing = self.writing.lock();
-        let before = self.get(image_id);
+        let before = match self.read(image_id) {
+            // Replacing it would lose its credentials and its mark as imported.
+            Err(error) if matches!(disk::exists(&self.path(image_id)), Ok(true)) => {
+                return Err(error.into());
+            }
+            // Without any record, every Pod could run the image.
+            read => read.unwrap_or_default(),
+        };
         let mut record = before.clone().unwrap_or_default();
         change(&mut record);
         if before.as_ref() == Some(&record) {
             return Ok(());
         }
-        files::create_private_dir(&self.directory)?;
         let json = serde_json::to_vec(&record).unwrap_or_default();
         files::write_atomic(&self.path(image_id), &json, files::PRIVATE)
+            .map_err(std::io::Error::other)
     }
 
     pub fn remove(&self, image_id: &str) {

@@ -256,6 +256,9 @@ impl DeviceManager {
                 .plugin
                 .ok_or_else(|| failed("its device plugin is not running".to_owned()))?;
             let mut assignments = self.assignments.lock().await;
+            assignments
+                .complete(&dirs.root.with_file_name(""), pod::uid(pod))
+                .map_err(|error| failed(format!("{error}; delete the Pod with that UID")))?;
             let candidates = assignments.candidates(pod, &container.name, name, &resource.healthy);
             let ids = choose(&client, &options, candidates, wanted)
                 .await

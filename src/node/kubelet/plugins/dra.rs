@@ -21,11 +21,11 @@ use sampan_client::client::target_of;
 use sampan_client::{Client, DeleteOptions, ListParams, Recorder};
 use sampan_cri::Runtime;
 use sampan_cri::runtime::v1::CdiDevice;
-use sampan_util::task;
+use sampan_util::{disk, task};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -367,15 +367,14 @@ fn has_claims(pod: &Pod) -> bool {
 
 /// True if that cannot be told: a device must not be taken from a running Pod.
 fn is_used_by_another(dirs: &PodDirs, record: &ClaimRecord) -> bool {
-    let Ok(pods) = fs::read_dir(dirs.root.with_file_name("")) else {
+    let Ok(Some(pods)) = disk::list(&dirs.root.with_file_name("")) else {
         return true;
     };
     let is_same =
         |other: &ClaimRecord| other.claim == record.claim && other.driver == record.driver;
     let mut others = pods
-        .flatten()
-        .map(|entry| entry.path())
-        .filter(|path| *path != dirs.root && path.is_dir());
+        .into_iter()
+        .filter(|path| *path != dirs.root && disk::is_dir(path).unwrap_or(true));
     others.any(|path| match record::load(&path) {
         Ok(all) => all.iter().any(is_same),
         Err(error) => {

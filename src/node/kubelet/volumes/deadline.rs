@@ -48,6 +48,10 @@ fn hung() -> MutexGuard<'static, BTreeMap<PathBuf, Call>> {
 }
 
 /// The lines of the mount table at or above the path. They hold mount IDs, and so change when a mount is replaced.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "without the table, a call that hangs keeps counting"
+)]
 fn mounts_of(path: &Path) -> Option<Vec<u8>> {
     let table = std::fs::read(mountinfo::PATH).ok()?;
     let is_above = |line: &&[u8]| {

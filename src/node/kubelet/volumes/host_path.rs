@@ -11,14 +11,16 @@ pub(super) fn check(path: &Path, kind: &str) -> Result<(), Error> {
     match kind {
         "" => Ok(()),
         "DirectoryOrCreate" => {
-            if !path.exists() {
+            if !exists(path)? {
                 super::make_dir(path, 0o755)?;
             }
             demand(path, "directory", FileType::is_dir)
         }
         "FileOrCreate" => {
-            if !path.exists() {
-                fs::File::create(path).map_err(Error::file("cannot create", path))?;
+            if !exists(path)? {
+                // Never truncated: another Pod may have created it just now.
+                let created = fs::File::options().append(true).create(true).open(path);
+                created.map_err(Error::file("cannot create", path))?;
             }
             demand(path, "file", FileType::is_file)
         }
@@ -29,6 +31,10 @@ pub(super) fn check(path: &Path, kind: &str) -> Result<(), Error> {
         "BlockDevice" => demand(path, "block device", FileTypeExt::is_block_device),
         other => Err(Error::Source(format!("{other} is an invalid volume type"))),
     }
+}
+
+fn exists(path: &Path) -> Result<bool, Error> {
+    path.try_exists().map_err(Error::file("cannot read", path))
 }
 
 pub(super) fn require_disk(path: &Path) -> Result<(), Error> {

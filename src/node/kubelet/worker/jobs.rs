@@ -544,8 +544,11 @@ impl JobContext {
         let dirs = self.dirs.clone();
         let cgroups = self.context.cgroups.clone();
         let uid = pod::uid(&self.pod).to_owned();
-        let images = volumes::of_images(&dirs);
-        if let Err(problem) = self.context.image_volumes.forget(&uid, &images).await {
+        let forgotten = match volumes::of_images(&dirs) {
+            Ok(images) => self.context.image_volumes.forget(&uid, &images).await,
+            Err(error) => Err(error.to_string()),
+        };
+        if let Err(problem) = forgotten {
             tracing::warn!(pod = %pod::describe(&self.pod), %problem, "failed to release a pod's image volumes");
             pause(failures).await;
             return JobResult::Released(false);

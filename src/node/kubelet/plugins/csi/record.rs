@@ -1,15 +1,20 @@
 //! The on-disk record of a Pod's CSI volume. It is written before the volume is staged or
 //! published, so teardown works after any restart, even when the Pod and PersistentVolume are gone.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 use super::volume::{CsiVolume, sha256};
 use crate::dirs::PodDirs;
 use crate::plugins::PLUGINS;
 use sampan_pki::files;
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
 const PLUGIN: &str = "kubernetes.io~csi";
 const FILE: &str = "vol_data.json";
+/// The only format so far, which a record does not state.
+const FORMAT: u64 = 1;
 
 /// Paths are upstream's, relative to the kubelet's root directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,21 +79,23 @@ impl VolumeRecord {
         )
     }
 
-    /// Loads the records of all Pods, with their paths.
+    /// Loads the records of all Pods, with their paths. A volume without one is published again, which writes it.
     pub fn load_all(pods: &Path) -> impl Iterator<Item = (PathBuf, Self)> {
-        let children = |path: PathBuf| {
-            std::fs::read_dir(path)
-                .into_iter()
-                .flatten()
-                .flatten()
-                .map(|entry| entry.path())
-        };
+        let children = |path: PathBuf| or_warn(disk::list(&path)).unwrap_or_default();
         let volumes = children(pods.to_owned())
+            .into_iter()
             .flat_map(move |pod| children(pod.join("volumes").join(PLUGIN)));
         volumes.filter_map(|volume| {
             let path = volume.join(FILE);
-            let record = serde_json::from_slice(&std::fs::read(&path).ok()?).ok()?;
+            let record = or_warn(disk::read_record(&path, FORMAT))?;
             Some((path, record))
         })
     }
+}
+
+fn or_warn<T>(read: Result<Option<T>, disk::Error>) -> Option<T> {
+    read.unwrap_or_else(|error| {
+        tracing::warn!(%error, "a CSI volume may be unknown, and its driver not told when its Pod ends");
+        None
+    })
 }

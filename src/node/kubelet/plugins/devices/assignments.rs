@@ -1,14 +1,19 @@
 //! Which container has which device. Each Pod's share is a file in its directory, so it survives restarts.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 use crate::dirs::PodDirs;
 use crate::pod;
 use k8s_openapi::api::core::v1::Pod;
 use sampan_pki::files;
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 const FILE: &str = "devices.json";
+/// The only format so far, which a file does not state.
+const FORMAT: u64 = 1;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Assignment {
@@ -31,17 +36,32 @@ pub struct Candidates {
 }
 
 impl Assignments {
+    /// Leaves out the files that cannot be used; see [`Assignments::complete`].
     pub fn load(pods: &Path) -> Self {
-        let all = std::fs::read_dir(pods)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter_map(|entry| {
-                let assignments =
-                    serde_json::from_slice(&std::fs::read(entry.path().join(FILE)).ok()?).ok()?;
-                Some((entry.file_name().into_string().ok()?, assignments))
-            });
-        Self(all.collect())
+        let mut assignments = Self::default();
+        drop(assignments.complete(pods, ""));
+        assignments
+    }
+
+    /// Reads the files that have not been read yet. Fails if that of another Pod than `own_uid` cannot be, since any device
+    /// may then be in use.
+    pub fn complete(&mut self, pods: &Path, own_uid: &str) -> Result<(), disk::Error> {
+        let mut outcome = Ok(());
+        for directory in disk::list(pods)?.unwrap_or_default() {
+            let uid = directory.file_name().unwrap_or_default().to_string_lossy();
+            if self.0.contains_key(&*uid) {
+                continue;
+            }
+            match disk::read_record(&directory.join(FILE), FORMAT) {
+                Ok(stored) => self
+                    .0
+                    .extend(stored.map(|stored| (uid.into_owned(), stored))),
+                Err(error)
+                    if uid == own_uid || error.kind() == std::io::ErrorKind::NotADirectory => {}
+                Err(error) => outcome = Err(error),
+            }
+        }
+        outcome
     }
 
     pub fn candidates(
@@ -151,5 +171,22 @@ mod tests {
             ("31".to_owned(), "4".to_owned())
         );
         assert_eq!(candidates(&["0", "2"]), (String::new(), String::new()));
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_used_blocks_only_other_pods() {
+        let pods = std::env::temp_dir().join(format!("sampan-devices-{}", std::process::id()));
+        let write = |text: &str| {
+            files::write_atomic(&pods.join("a").join(FILE), text.as_bytes(), files::PRIVATE)
+        };
+        assert!(write("[{").is_ok());
+        let mut assignments = Assignments::load(&pods);
+        assert!(assignments.complete(&pods, "b").is_err());
+        assert!(assignments.complete(&pods, "a").is_ok());
+
+        assert!(write(r#"[{"container":"c","resource":"r","ids":["0"]}]"#).is_ok());
+        assert!(assignments.complete(&pods, "b").is_ok());
+        assert_eq!(assignments.of("a", "c")["r"], ["0"]);
+        drop(std::fs::remove_dir_all(pods));
     }
 }

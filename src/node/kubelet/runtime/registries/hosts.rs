@@ -1,9 +1,12 @@
 //! containerd's `certs.d/REGISTRY/hosts.toml` files. A file that Sampan did not write is left alone.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 use super::endpoint::Endpoint;
 use super::{DOCKER_HUB, Registries, Tls, WILDCARD, is_docker_hub};
 use crate::runtime::Error;
 use crate::runtime::config::quote;
+use sampan_util::disk;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -19,25 +22,26 @@ impl Registries {
             );
         }
         let files = self.hosts_files();
-        let entries = fs::read_dir(certs_dir).map_err(Error::file("read", certs_dir))?;
-        for entry in entries.flatten() {
-            let file = entry.path().join("hosts.toml");
-            let name = entry.file_name();
-            if !files.contains_key(&*name.to_string_lossy()) && is_ours(&file) {
-                fs::remove_file(&file).map_err(Error::file("remove", &file))?;
+        for directory in disk::list(certs_dir)?.unwrap_or_default() {
+            let file = directory.join("hosts.toml");
+            let name = directory.file_name().unwrap_or_default();
+            if !files.contains_key(&*name.to_string_lossy())
+                && author(&file)? == Some(Author::Sampan)
+            {
+                disk::remove(&file)?;
                 // Even an empty directory hides `_default`. One that holds the user's certificates stays.
-                fs::remove_dir(entry.path()).ok();
+                fs::remove_dir(&directory).ok();
             }
         }
         for (name, text) in files {
             let directory = certs_dir.join(name);
             let file = directory.join("hosts.toml");
-            if file.exists() && !is_ours(&file) {
+            if author(&file)? == Some(Author::User) {
                 tracing::warn!(file = %file.display(), "keeping a hand-written hosts.toml; it overrides this registry's mirrors and TLS settings in registries.yaml");
                 continue;
             }
-            fs::create_dir_all(&directory).map_err(Error::file("create", &directory))?;
-            fs::write(&file, text).map_err(Error::file("write", &file))?;
+            disk::create_dir(&directory, disk::EXECUTABLE)?;
+            disk::write_volatile(&file, disk::PUBLIC, text.as_bytes())?;
         }
         Ok(())
     }
@@ -125,6 +129,29 @@ fn tls_lines(tls: &Tls) -> Vec<String> {
     lines
 }
 
-fn is_ours(file: &Path) -> bool {
-    fs::read_to_string(file).is_ok_and(|text| text.starts_with(MARK))
+#[derive(PartialEq, Eq)]
+enum Author {
+    Sampan,
+    User,
+}
+
+/// `None` if there is no such file. One that a power cut has left empty or cut within the mark is ours.
+fn author(file: &Path) -> Result<Option<Author>, disk::Error> {
+    let content = match disk::read(file) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotADirectory => None,
+        content => content?,
+    };
+    let is_marked = |content: &[u8]| {
+        content
+            .iter()
+            .zip(MARK.as_bytes())
+            .all(|(found, expected)| found == expected)
+    };
+    Ok(content.map(|content| {
+        if is_marked(&content) {
+            Author::Sampan
+        } else {
+            Author::User
+        }
+    }))
 }

@@ -5,12 +5,19 @@ use crate::worker::disk::PodFileLock;
 use crate::worker::jobs::JobContext;
 use jiff::{SignedDuration, Timestamp};
 use sampan_pki::files;
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fs, io};
 
 const FORMAT: u32 = 1;
+/// Without the API, the stored certificate is the only one.
+const READ_ATTEMPTS: usize = 3;
+const READ_RETRY: Duration = Duration::from_secs(1);
+/// The extension of a file that could not be used, and was moved aside.
+const UNUSABLE: &str = "unusable";
 /// The API server lets `notBefore` differ this much from its clock.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(5);
 
@@ -58,11 +65,17 @@ impl CredentialFile {
     }
 
     pub async fn load(&self) -> Option<Credential> {
-        let read = |path: &Path| match fs::read(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            bytes => parse(&bytes?).map(Some),
+        let attempt = |path: &Path| match read(path) {
+            Err(error @ disk::Error::Unreadable { .. }) => Err(error.into()),
+            read => Ok(read.ok().flatten()),
         };
-        self.access("read", read).await.flatten()
+        for _ in 0..READ_ATTEMPTS {
+            if let Some(stored) = self.access("read", attempt).await {
+                return stored;
+            }
+            tokio::time::sleep(READ_RETRY).await;
+        }
+        None
     }
 
     pub async fn save(&self, credential: Credential) {
@@ -70,11 +83,7 @@ impl CredentialFile {
             format: FORMAT,
             credential,
         };
-        let write = move |path: &Path| {
-            files::write_atomic(path, &serde_json::to_vec(&stored)?, files::PRIVATE)
-                .map_err(io::Error::other)
-        };
-        self.access("store", write).await;
+        self.access("store", move |path| write(path, &stored)).await;
     }
 
     /// Runs blocking work on the file. A failure is only logged, as the signer can issue another certificate.
@@ -90,9 +99,8 @@ impl CredentialFile {
             volumes::make_dir(&directory, 0o700).map_err(io::Error::other)?;
             if in_memory && !mount::is_mount_point(&directory)? {
                 // Left from before the offline cache was turned off.
-                if path.exists() {
-                    fs::remove_file(&path)?;
-                }
+                disk::remove(&path)?;
+                disk::remove(&path.with_extension(UNUSABLE))?;
                 mount::tmpfs(&directory, None, None)?;
                 fs::set_permissions(
                     &directory,
@@ -108,14 +116,19 @@ impl CredentialFile {
     }
 }
 
-fn parse(bytes: &[u8]) -> io::Result<Credential> {
-    match serde_json::from_slice(bytes)? {
-        StoredCredential {
-            format: FORMAT,
-            credential,
-        } => Ok(credential),
-        _ => Err(io::Error::other("its format is unknown")),
+fn read(path: &Path) -> Result<Option<Credential>, disk::Error> {
+    let stored = disk::read_record::<StoredCredential>(path, FORMAT.into())?;
+    Ok(stored.map(|stored| stored.credential))
+}
+
+/// A file that is unreadable, damaged or of a newer format may hold a key that is in use, so it is moved aside.
+fn write(path: &Path, stored: &StoredCredential) -> io::Result<()> {
+    if let Err(error) = read(path) {
+        let aside = path.with_extension(UNUSABLE);
+        fs::rename(path, &aside)?;
+        tracing::warn!(%error, aside = %aside.display(), "replacing a Pod certificate that cannot be used");
     }
+    files::write_atomic(path, &serde_json::to_vec(stored)?, disk::PRIVATE).map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -127,7 +140,12 @@ mod tests {
     fn a_credential_of_format_1_is_due_at_its_time_or_when_the_clock_goes_back() {
         const STORED: &str = r#"{"format":1,"credential":{"key":"K","chain":"C","notBefore":"2027-01-01T10:00:00Z",
             "beginRefreshAt":"2027-01-01T10:30:00Z","notAfter":"2027-01-01T11:00:00Z"}}"#;
-        let credential = parse(STORED.as_bytes()).unwrap();
+        let directory =
+            std::env::temp_dir().join(format!("sampan-credential-{}", std::process::id()));
+        let path = directory.join("credential.json");
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(&path, STORED).unwrap();
+        let credential = read(&path).unwrap().unwrap();
         assert_eq!([&credential.key, &credential.chain], ["K", "C"]);
         for (time, is_due) in [
             ("09:54", true),
@@ -138,6 +156,20 @@ mod tests {
             let now = format!("2027-01-01T{time}:00Z").parse().unwrap();
             assert_eq!(credential.is_due(now), is_due, "{time}");
         }
-        assert!(parse(STORED.replace(":1,", ":2,").as_bytes()).is_err());
+
+        let newer = STORED.replace(":1,", ":2,");
+        fs::write(&path, &newer).unwrap();
+        assert!(read(&path).is_err());
+        let stored = StoredCredential {
+            format: FORMAT,
+            credential,
+        };
+        write(&path, &stored).unwrap();
+        assert!(read(&path).unwrap() == Some(stored.credential));
+        assert_eq!(
+            fs::read_to_string(path.with_extension(UNUSABLE)).unwrap(),
+            newer
+        );
+        fs::remove_dir_all(directory).unwrap();
     }
 }

@@ -45,7 +45,11 @@ impl Recovery {
     }
 }
 
+/// Refuses a backup with damaged keys: a restore would take it as the latest, and the retention would expire good ones for it.
 pub async fn upload(client: &Client, restic: Restic, capture: Capture) -> anyhow::Result<()> {
+    if let Some(problem) = capture.problem() {
+        anyhow::bail!("it is not uploaded, because {problem}");
+    }
     let password = owner_password(client).await?;
     let volumes = Volume::list(client).await?;
     blocking(move || store(&restic, &capture, &volumes, &password)).await

@@ -7,6 +7,8 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 
+use crate::disk;
+
 pub const PATH: &str = "/proc/self/mountinfo";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,9 +29,22 @@ impl MountInfo {
     }
 }
 
-/// The mounts of this process's mount namespace, in the kernel's order.
+/// The mounts of this process's mount namespace, in the kernel's order. Every error names the file.
 pub fn read() -> io::Result<Vec<MountInfo>> {
-    Ok(parse(&std::fs::read(PATH)?))
+    let content =
+        std::fs::read(PATH).map_err(|cause| disk::Error::unreadable(PATH.as_ref(), cause))?;
+    Ok(parse_whole(&content)?)
+}
+
+/// Callers delete what has no mount below it, so a table that is empty or cut off must not pass for a short one.
+fn parse_whole(content: &[u8]) -> Result<Vec<MountInfo>, disk::Error> {
+    if !content.ends_with(b"\n") {
+        return Err(disk::Error::damaged(
+            PATH.as_ref(),
+            "it is empty or cut off",
+        ));
+    }
+    Ok(parse(content))
 }
 
 pub fn parse(content: &[u8]) -> Vec<MountInfo> {
@@ -104,5 +119,14 @@ mod tests {
         );
         let points = mounts.iter().map(|m| m.mount_point.as_os_str().as_bytes());
         assert_eq!(points.collect::<Vec<_>>(), [&b"/media/\xe9"[..], b"/b"]);
+    }
+
+    #[test]
+    fn a_table_that_is_empty_or_cut_off_is_an_error() {
+        let line = b"2 0 0:1 / /b rw - tmpfs t rw\n";
+        assert!(parse_whole(line).is_ok_and(|mounts| mounts.len() == 1));
+        for cut in 0..line.len() {
+            assert!(parse_whole(&line[..cut]).is_err_and(|error| error.to_string().contains(PATH)));
+        }
     }
 }

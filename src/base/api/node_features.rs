@@ -49,6 +49,11 @@ impl NodeFeature {
     }
 }
 
+/// The Kubernetes minor in a `kubeletVersion`.
+pub fn minor_of(version: &str) -> Option<u32> {
+    version.strip_prefix("v1.")?.split('.').next()?.parse().ok()
+}
+
 /// A set of features.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NodeFeatures(u8);
@@ -56,9 +61,12 @@ pub struct NodeFeatures(u8);
 impl NodeFeatures {
     /// The features of a node, from its `kubeletVersion` and a look-up in its `declaredFeatures`.
     pub fn of_node(version: &str, declares: impl Fn(&str) -> bool) -> Self {
-        let minor = version
-            .strip_prefix("v1.")
-            .and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
+        // A version that cannot be read promises nothing. A Node without one has had no kubelet yet, and runs no Pod.
+        let minor = minor_of(version);
+        if minor.is_none() && !version.is_empty() {
+            let is_declared = |feature: &NodeFeature| declares(feature.name());
+            return NodeFeature::ALL.into_iter().filter(is_declared).collect();
+        }
         let is_before_1_37 = minor.is_some_and(|minor| minor < 37);
         let is_sampan = version.contains("+sampan");
 
@@ -126,6 +134,13 @@ mod tests {
                     [NodeFeature::RestartAllContainers]
                 );
             }
+        }
+    }
+
+    #[test]
+    fn a_version_that_cannot_be_read_does_not_count_as_current() {
+        for version in ["unknown", "1.37.0", "v1.x+sampan0.4.0"] {
+            assert_eq!(features(version, &[]), []);
         }
     }
 }

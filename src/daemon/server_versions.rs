@@ -1,14 +1,16 @@
 //! Finds the servers that serve an older Kubernetes minor, when a write depends on it. See decision record 420.
 //!
-//! A server that responds is believed. For one that is down, the Lease that it wrote when it last started counts: Pod
-//! certificates must still be renewed then.
+//! A server that responds is believed. For one that is down, the Lease that it wrote when it last started counts, unless
+//! its Node shows that it has gone back since: an older release leaves the Lease as it is.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::Node;
 use sampan_api::kinds::skew;
+use sampan_api::node_features::minor_of;
 use sampan_apiserver::admission::OlderServers;
 use sampan_apiserver::auth::ObjectSource;
 use sampan_client::{Client, Error, Patch, Resource as _};
@@ -44,14 +46,32 @@ pub(crate) async fn record_own(client: &Client, member: MemberId) -> Result<(), 
     }
 }
 
-fn recorded_minor(objects: &dyn ObjectSource, member: MemberId) -> Option<u32> {
-    let bytes = objects.object(
+fn recorded_minor(objects: &dyn ObjectSource, member: MemberId, name: &str) -> Option<u32> {
+    let lease = objects.object(
         "coordination.k8s.io",
         "leases",
         NAMESPACE,
         &lease_name(member),
     )?;
-    minor_in(&bytes)
+    last_minor(&lease, objects.object("", "nodes", "", name).as_deref())
+}
+
+/// The lower of the minors in a server's Lease and in its Node, if it has one.
+fn last_minor(lease: &[u8], node: Option<&[u8]>) -> Option<u32> {
+    let of_node = |node| {
+        minor_of(
+            &Node::from_bytes(node)
+                .ok()?
+                .status?
+                .node_info?
+                .kubelet_version,
+        )
+    };
+    let recorded = minor_in(lease)?;
+    Some(
+        node.and_then(of_node)
+            .map_or(recorded, |minor| minor.min(recorded)),
+    )
 }
 
 fn minor_in(lease: &[u8]) -> Option<u32> {
@@ -88,7 +108,7 @@ async fn name_if_older(
     };
 
     let name = other.server.name;
-    match reported.or_else(|| recorded_minor(objects, other.id)) {
+    match reported.or_else(|| recorded_minor(objects, other.id, &name)) {
         Some(minor) => (minor < skew::MINOR).then_some(name),
         None => Some(format!(
             "{name} (it does not respond; if it is gone for good, run `sampan member remove {name}`)"
@@ -107,5 +127,12 @@ mod tests {
         assert_eq!(lease_name(255), "sampan-member-00000000000000ff");
         assert_eq!(minor_in(lease.as_bytes()), Some(37));
         assert_eq!(minor_in(lease.replace("37", "").as_bytes()), None);
+
+        let node = r#"{"kind":"Node","apiVersion":"v1","status":{"nodeInfo":{"kubeletVersion":"v1.36.2+sampan0.3.0"}}}"#;
+        assert_eq!(last_minor(lease.as_bytes(), None), Some(37));
+        assert_eq!(
+            last_minor(lease.as_bytes(), Some(node.as_bytes())),
+            Some(36)
+        );
     }
 }

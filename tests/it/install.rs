@@ -501,7 +501,9 @@ fn options_that_are_not_given_again_stay() {
     assert_eq!(kept().trim(), format!("{base} --tls-san=b"));
 
     // Options that are unknown are not dropped.
-    machine.shell("mv /etc/sampan/arguments /var/lib/whole; touch /etc/sampan/arguments");
+    machine.shell(
+        "mv /etc/sampan/arguments /var/lib/whole; head -n 2 /var/lib/whole >/etc/sampan/arguments",
+    );
     let told = fails(&mut install(&[]));
     assert!(told.contains("/etc/sampan/arguments is damaged"), "{told}");
     machine.shell("mv /var/lib/whole /etc/sampan/arguments");

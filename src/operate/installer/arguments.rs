@@ -7,6 +7,8 @@ use sampan_config::Role;
 use sampan_util::disk;
 
 pub const ARGUMENTS_FILE: &str = "/etc/sampan/arguments";
+/// What the installer last wrote there. It tells a file that was cut off after a line from one with fewer options.
+pub const ARGUMENTS_COPY: &str = "/etc/sampan/arguments.copy";
 
 /// One option. A switch has no value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,11 +67,21 @@ pub fn parse_role(word: &str) -> Option<Role> {
 impl Arguments {
     /// The stored arguments. Those of a file that is empty or cut off are unknown, and an installation would drop them.
     pub fn read() -> Result<Option<Self>, disk::Error> {
-        let text = disk::read_text(Path::new(ARGUMENTS_FILE))?;
-        text.as_deref().map(Self::parse_whole).transpose()
+        let Some(text) = disk::read_text(Path::new(ARGUMENTS_FILE))? else {
+            return Ok(None);
+        };
+        // Releases up to 0.4.0 wrote no copy.
+        let copy = disk::read(Path::new(ARGUMENTS_COPY)).ok().flatten();
+        Self::parse_whole(&text, &copy.unwrap_or_default()).map(Some)
     }
 
-    fn parse_whole(text: &str) -> Result<Self, disk::Error> {
+    fn parse_whole(text: &str, copy: &[u8]) -> Result<Self, disk::Error> {
+        if copy.len() > text.len() && copy.starts_with(text.as_bytes()) {
+            let reason = format!(
+                "it is cut off. Copy {ARGUMENTS_COPY} over it, or remove that if you shortened the file yourself"
+            );
+            return Err(disk::Error::damaged(Path::new(ARGUMENTS_FILE), reason));
+        }
         let is_whole = text.ends_with('\n') && !text.contains('\0');
         Self::parse(text).filter(|_| is_whole).ok_or_else(|| {
             disk::Error::damaged(
@@ -148,12 +160,14 @@ mod tests {
             "server\n--data-dir=/var/l",
             "server\n\0\0\n",
         ] {
-            let error = Arguments::parse_whole(text).unwrap_err().to_string();
+            let error = Arguments::parse_whole(text, b"").unwrap_err().to_string();
             assert!(error.contains(ARGUMENTS_FILE), "{error}");
         }
-        assert_eq!(
-            Arguments::parse_whole("agent\r\n").unwrap().role,
-            Role::Agent
-        );
+
+        let copy = b"server\n--debug\n--disable-agent\n";
+        assert!(Arguments::parse_whole("server\n--debug\n", copy).is_err());
+        for edited in ["server\n--disable-agent\n", "server\r\n--debug\r\n"] {
+            assert_eq!(Arguments::parse_whole(edited, copy).unwrap().flags.len(), 1);
+        }
     }
 }

@@ -7,7 +7,7 @@ use sampan_config::settings::FlannelBackend;
 use sampan_config::{Role, Settings};
 use sampan_util::disk;
 
-use crate::arguments::{ARGUMENTS_FILE, Arguments};
+use crate::arguments::{ARGUMENTS_COPY, ARGUMENTS_FILE, Arguments};
 use crate::environment::{self, ENVIRONMENT_FILE, Variables};
 use crate::environment_file::invalid_lines;
 use crate::files::{self, PRIVATE};
@@ -330,7 +330,7 @@ fn install_files(
     }
     let paths = service_files.iter().map(|file| file.path);
     let paths = paths.chain(manifest.manager.runtime_files().iter().copied());
-    let paths = paths.chain([ENVIRONMENT_FILE, ARGUMENTS_FILE]);
+    let paths = paths.chain([ENVIRONMENT_FILE, ARGUMENTS_FILE, ARGUMENTS_COPY]);
     manifest.files.extend(paths.map(PathBuf::from));
     manifest.directories.push("/etc/sampan".into());
     manifest.write()?;
@@ -346,7 +346,11 @@ fn install_files(
 
 fn store(arguments: &Arguments, variables: &Variables) -> Result<(), Error> {
     environment::store(Path::new(ENVIRONMENT_FILE), "", variables)?;
-    files::write(ARGUMENTS_FILE, PRIVATE, arguments.render().as_bytes())
+    // First, or fewer options beside the old copy would look cut off.
+    disk::remove(Path::new(ARGUMENTS_COPY))?;
+    let text = arguments.render();
+    files::write(ARGUMENTS_FILE, PRIVATE, text.as_bytes())?;
+    files::write(ARGUMENTS_COPY, PRIVATE, text.as_bytes())
 }
 
 /// The cluster's settings as this node last received them; null before it has joined, and if that cache is unusable.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_cluster::backup::{self, Checksum, DATA, Error, MAX_ENTRY_BYTES, Manifest};
+use sampan_installer::arguments::Arguments;
 use sampan_store::Record;
 use sampan_util::disk;
 use serde_json::Value;
@@ -56,6 +57,14 @@ impl KeyFiles {
                 Ok(file) => files.read.extend(file.map(|file| (name, file))),
                 Err(error) => files.unreadable.push(Damage::new(name, error)),
             }
+        }
+        // A restored service would lose the options that are cut off.
+        if sources.is_installed()
+            && let Err(error) = Arguments::read()
+        {
+            files
+                .unreadable
+                .push(Damage::new(keys::ARGUMENTS, error.into_cause()));
         }
         files
     }
@@ -146,7 +155,7 @@ impl Capture {
     pub fn problem(&self) -> Option<String> {
         (!self.damage.is_empty()).then(|| {
             format!(
-                "files in {} are damaged: {}. Do not restart this server; copy them from another server or from an earlier backup, \
+                "files of the server in {} are damaged: {}. Do not restart this server; copy them from another server or from an earlier backup, \
                  and run `sampan backup`",
                 self.manifest.data_dir.display(),
                 Damage::list(&self.damage)

@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use sampan_apiserver::encryption::Keys;
-use sampan_cluster::backup::DATA;
+use sampan_cluster::backup::{CONFIG, DATA};
 use sampan_pki::rotation::{self, Phase, Rotation};
 use sampan_pki::{Authority, CertificateInfo, JoinToken, PrivateKey};
 use sampan_store::sqlite::Snapshot;
@@ -14,6 +14,7 @@ pub(super) const ENCRYPTION_KEYS: &str = "data/server/cred/encryption-keys";
 pub(super) const NODE_NAME_KEY: &str = "data/server/tls/node-name.key";
 /// It records the node's name.
 pub(super) const KUBELET_CERTIFICATE: &str = "data/agent/tls/serving-kubelet.crt";
+pub(super) const ARGUMENTS: &str = "config/etc/sampan/arguments";
 const TOKEN: &str = "data/server/token";
 const TLS: &str = "data/server/tls";
 /// Each CA, and whether every release has it.
@@ -55,9 +56,10 @@ impl Damage {
         LEAVES.iter().any(|leaf| stem == Path::new(leaf))
     }
 
-    /// Whether the cluster is lost without the file. An owner can replace the token and the claim to the node's name.
+    /// Whether the cluster is lost without the file. An owner can replace the token, the options and the claim to the node's name.
     pub(super) fn is_fatal(&self) -> bool {
-        !self.is_derived() && self.file != Path::new(TOKEN) && self.file != Path::new(NODE_NAME_KEY)
+        let replaceable = [TOKEN, ARGUMENTS, NODE_NAME_KEY].map(Path::new);
+        !self.is_derived() && !replaceable.contains(&self.file.as_path())
     }
 
     pub(super) fn list<'a>(all: impl IntoIterator<Item = &'a Self>) -> String {
@@ -67,7 +69,10 @@ impl Damage {
 
 impl fmt::Display for Damage {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = self.file.strip_prefix(DATA).unwrap_or(&self.file);
+        let path = match self.file.strip_prefix(CONFIG) {
+            Ok(outside) => &Path::new("/").join(outside),
+            Err(_) => self.file.strip_prefix(DATA).unwrap_or(&self.file),
+        };
         write!(out, "{} ({})", path.display(), self.reason)
     }
 }

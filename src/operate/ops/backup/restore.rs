@@ -10,6 +10,7 @@ use anyhow::Context as _;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use sampan_cluster::backup::{self, CONFIG, DATA, Manifest};
+use sampan_installer::arguments::{ARGUMENTS_COPY, ARGUMENTS_FILE};
 use sampan_pki::PrivateKey;
 use sampan_pki::files::{check_regular_file, create_private_dir, write_atomic};
 use sampan_store::sqlite::Snapshot;
@@ -435,6 +436,9 @@ fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
 fn install_file(source: &Path, target: &Path) -> anyhow::Result<()> {
     if target.starts_with(sampan_installer::k3s::MANIFESTS_DIR) {
         create_private_dir(Path::new(sampan_installer::k3s::MANIFESTS_DIR))?;
+    }
+    if target == Path::new(ARGUMENTS_FILE) {
+        disk::remove(Path::new(ARGUMENTS_COPY))?;
     }
     // Not private: users read the kubeconfig in /etc/sampan.
     disk::create_dir(target.parent().unwrap_or(target), disk::EXECUTABLE)?;

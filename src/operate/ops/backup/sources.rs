@@ -78,12 +78,7 @@ impl Sources {
         if let Some(directory) = &self.k3s_manifests_dir {
             roots.push((directory.clone(), MAX_DEPTH));
         }
-        // If the installer's record is damaged, a few files too many are better than none.
-        let is_installed = match DataLocation::read() {
-            Ok(location) => location.is_some_and(|location| location.directory == self.data_dir),
-            Err(_) => rustix::process::geteuid().is_root(),
-        };
-        if is_installed {
+        if self.is_installed() {
             let installed = [ARGUMENTS_FILE, ENVIRONMENT_FILE, KEY_FILE];
             roots.extend(installed.map(|path| (path.into(), 0)));
         }
@@ -102,6 +97,14 @@ impl Sources {
         }
         let named = paths.into_iter().map(|path| (self.name_of(&path), path));
         Ok(named.collect())
+    }
+
+    /// Whether the service's files belong to this server. If the installer's record is damaged, too many are better than none.
+    pub(super) fn is_installed(&self) -> bool {
+        match DataLocation::read() {
+            Ok(location) => location.is_some_and(|location| location.directory == self.data_dir),
+            Err(_) => rustix::process::geteuid().is_root(),
+        }
     }
 
     pub(super) fn name_of(&self, path: &Path) -> PathBuf {

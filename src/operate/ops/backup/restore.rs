@@ -248,13 +248,15 @@ impl Restore {
         let aside = replaced.join("server");
         replace_directory(&server_dir, &staged.join(DATA).join("server"), &aside)
             .with_context(|| format!("cannot replace {}", server_dir.display()))?;
+        let incomplete = || {
+            format!(
+                "the restore is incomplete, so run it again; what was replaced so far is in {}",
+                replaced.display()
+            )
+        };
+        disk::sync_parent(&server_dir).with_context(incomplete)?;
         for (name, target) in plan.files {
-            install_file(&staged.join(&name), &target).with_context(|| {
-                format!(
-                    "the restore is incomplete; run it again. What was replaced so far is in {}",
-                    replaced.display()
-                )
-            })?;
+            install_file(&staged.join(&name), &target).with_context(incomplete)?;
             restored
                 .config
                 .extend(name.starts_with(CONFIG).then_some(target));
@@ -399,8 +401,7 @@ fn check_writable(target: &Path) -> anyhow::Result<()> {
 /// In one step where the file system can: a server that started in between would create an empty cluster.
 fn replace_directory(target: &Path, source: &Path, aside: &Path) -> anyhow::Result<()> {
     if !disk::exists(target)? {
-        fs::rename(source, target)?;
-        return Ok(disk::sync_parent(target)?);
+        return Ok(fs::rename(source, target)?);
     }
 
     create_private_dir(aside.parent().unwrap_or(aside))?;
@@ -423,7 +424,7 @@ fn replace_directory(target: &Path, source: &Path, aside: &Path) -> anyhow::Resu
     for name in CARRIED_OVER {
         drop(fs::rename(aside.join(name), target.join(name)));
     }
-    Ok(disk::sync_parent(target)?)
+    Ok(())
 }
 
 /// With its mode.

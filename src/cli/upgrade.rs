@@ -150,8 +150,20 @@ fn is_rollout(matches: &ArgMatches) -> bool {
     matches.get_flag(ROLLOUT) || matches.contains_id(ORDER)
 }
 
-fn is_same(one: &Path, other: &Path) -> std::io::Result<bool> {
-    Ok(one.metadata()?.len() == other.metadata()?.len() && checksum(one)? == checksum(other)?)
+fn is_same(first: &Path, second: &Path) -> anyhow::Result<bool> {
+    let compare = || {
+        std::io::Result::Ok(
+            first.metadata()?.len() == second.metadata()?.len()
+                && checksum(first)? == checksum(second)?,
+        )
+    };
+    compare().with_context(|| {
+        format!(
+            "cannot compare {} with {}",
+            first.display(),
+            second.display()
+        )
+    })
 }
 
 fn upgrade_machine(matches: &ArgMatches) -> anyhow::Result<()> {

@@ -1,7 +1,10 @@
 //! What users of each release have keeps working: their data directories, backups and options. The inputs are frozen in
 //! `data/compat`.
 
+mod compose;
 mod ha;
+mod history;
+mod node;
 mod options;
 mod volumes;
 

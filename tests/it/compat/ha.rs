@@ -6,7 +6,7 @@ use super::{assert_serves, frozen, unpack};
 use crate::support::etcd::Etcd;
 use crate::support::netns::{self, Namespace};
 use crate::support::process::{ADMIN_TOKEN, Sampan, token_file};
-use crate::support::{Scratch, attempt, eventually, run};
+use crate::support::{Scratch, attempt, eventually, long, run};
 
 /// The members were at these addresses of one machine.
 fn address(server: usize) -> String {
@@ -63,8 +63,12 @@ fn member_id(directory: &Path) -> u64 {
 
 #[test]
 fn a_single_server_and_a_backup_read_back_whole() {
-    for release in ["ha", "0.2.0", "0.3.0"] {
-        open_single_server_and_backup(release);
+    open_single_server_and_backup("ha");
+    open_single_server_and_backup("0.4.0");
+    // These have the same formats as `ha`.
+    if long() {
+        open_single_server_and_backup("0.2.0");
+        open_single_server_and_backup("0.3.0");
     }
 }
 
@@ -117,12 +121,12 @@ fn three_members_resume_as_they_were() {
 
 #[test]
 fn two_servers_and_a_witness_resume_as_they_were() {
-    resume_two_servers_and_a_witness("0.2.0");
-}
-
-#[test]
-fn two_servers_and_a_witness_resume_from_their_journals() {
-    resume_two_servers_and_a_witness("0.3.0");
+    resume_two_servers_and_a_witness("0.4.0");
+    // The witnesses of these have the formats of 0.4.0's, and so do the servers of 0.3.0. Those of 0.2.0 have the log of `ha`.
+    if long() {
+        resume_two_servers_and_a_witness("0.2.0");
+        resume_two_servers_and_a_witness("0.3.0");
+    }
 }
 
 fn resume_two_servers_and_a_witness(release: &str) {

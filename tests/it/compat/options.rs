@@ -37,6 +37,11 @@ const FILES: &[(&str, &str)] = &[
         "{apiVersion: apiserver.config.k8s.io/v1, kind: AdmissionConfiguration, plugins: []}",
     ),
     (
+        "event-limits.yaml",
+        "{apiVersion: apiserver.config.k8s.io/v1, kind: AdmissionConfiguration, plugins: [{name: EventRateLimit, configuration: \
+         {apiVersion: eventratelimit.admission.k8s.io/v1alpha1, kind: Configuration, limits: [{type: Server, qps: 5, burst: 9}]}}]}",
+    ),
+    (
         "audit.yaml",
         "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Metadata}]}",
     ),
@@ -90,7 +95,12 @@ impl Machine {
     /// The words of each line of this kind in the frozen lists.
     fn lines(&self, kind: &str) -> Vec<Vec<String>> {
         let read = |list| std::fs::read_to_string(frozen(list)).unwrap();
-        let lists = ["options.txt", "0.2.0/options.txt", "0.3.0/options.txt"];
+        let lists = [
+            "options.txt",
+            "0.2.0/options.txt",
+            "0.3.0/options.txt",
+            "0.4.0/options.txt",
+        ];
         let text = self.expand(&lists.map(read).concat());
         let lines: Vec<Vec<String>> = text
             .lines()

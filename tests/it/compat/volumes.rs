@@ -1,16 +1,14 @@
-//! The node of a release with its volumes, and its repository. They name absolute paths, so they open on a machine of their own.
+//! The node of a release with its volumes, and its repository. All checks of a release share these two machines.
 
 use std::path::Path;
-use std::process::Command;
 
-use super::frozen;
+use super::node::{assert_no_alarm, kubectl, sampan, start, unpack, volume_command};
+use super::{compose, history};
 use crate::support::cluster::IMAGE;
-use crate::support::machine::{Ended, Machine};
-use crate::support::process::ANY_DISK;
-use crate::support::{Scratch, attempt, eventually, image, run};
+use crate::support::machine::Machine;
+use crate::support::{Scratch, attempt, eventually, image, long, run};
 
 const REPOSITORY: &str = "/var/lib/repository";
-const KUBECONFIG: &str = "/run/kubeconfig";
 /// Of the repository, and also the value of the Pod's Secret.
 const PASSWORD: &str = "test-only-password";
 
@@ -22,12 +20,8 @@ struct Release {
     snapshot: &'static str,
     /// Whether the claim `deleted` is in the trash and the repository.
     has_deleted_claim: bool,
-}
-
-fn unpack(machine: &Machine, archive: &str, directory: &str) {
-    machine.shell(&format!("mkdir {directory}"));
-    let mut tar = machine.command("tar");
-    run(tar.args(["-C", directory, "-xzf"]).arg(frozen(archive)));
+    /// Whether the cluster has the Compose project and the uptime history.
+    has_project: bool,
 }
 
 fn machine_with_repository(release: &Release) -> Machine {
@@ -38,30 +32,14 @@ fn machine_with_repository(release: &Release) -> Machine {
     machine
 }
 
-fn sampan(machine: &Machine, arguments: &str) -> Command {
-    let mut command = machine.command(env!("CARGO_BIN_EXE_sampan"));
-    command.args(arguments.split(' '));
-    command.args(["--data-dir", &machine.data_dir]);
-    command
-}
-
-fn start(machine: &Machine, image: &Path) -> Ended {
-    let target = format!("{}/agent/images/web.tar", machine.data_dir);
-    run(machine.command("install").arg("-D").arg(image).arg(target));
-    let server = format!("server --node-name=a --write-kubeconfig={KUBECONFIG} {ANY_DISK}");
-    Ended(sampan(machine, &server).spawn().unwrap())
-}
-
-/// Repeats, because the backups that have fallen due since the release may have the volume or the repository in use.
 fn restore_volume(machine: &Machine, arguments: &str) {
-    let restore = format!("volume restore {arguments} --yes");
-    eventually(&restore, || attempt(&mut sampan(machine, &restore)));
+    volume_command(machine, &format!("restore {arguments} --yes"));
 }
 
 /// Compares the first response, because the Pod must not start before its data is there.
 fn assert_pod_sees(machine: &Machine, note: &str) {
     let script = "cd /files; echo $PASSWORD $(ls -p) $(readlink soft) $(stat -c '%u:%g %a %h' note) $(cat note)";
-    let mut exec = machine.kubectl(KUBECONFIG, "exec app-0 -- sh -c");
+    let mut exec = kubectl(machine, "exec app-0 -- sh -c");
     exec.arg(script);
     assert_eq!(
         eventually("the Pod runs", || attempt(&mut exec)).trim(),
@@ -73,7 +51,7 @@ fn assert_pod_sees(machine: &Machine, note: &str) {
 fn assert_deleted_claim_returns(machine: &Machine, note: &str) {
     restore_volume(machine, "deleted");
     let get = "get pvc deleted -o jsonpath={.metadata.labels.app}";
-    assert_eq!(run(&mut machine.kubectl(KUBECONFIG, get)), "retired");
+    assert_eq!(run(&mut kubectl(machine, get)), "retired");
     let read = format!("cat {}/storage/*_default_deleted/note", machine.data_dir);
     assert_eq!(machine.shell(&read).trim(), note);
 }
@@ -85,24 +63,36 @@ fn a_node_and_its_repository_bring_back_the_volume() {
         data_dir: "/var/lib/sampan-compat",
         snapshot: "9f48f7a4",
         has_deleted_claim: false,
+        has_project: false,
     });
 }
 
 #[test]
-fn the_trash_and_the_receipts_bring_back_a_deleted_claim() {
+fn a_branch_keeps_its_project_its_history_and_a_deleted_claim() {
     open(&Release {
-        version: "0.3.0",
-        data_dir: "/var/lib/sampan-frozen",
-        snapshot: "8119f140",
+        version: "0.4.0",
+        data_dir: "/var/lib/sampan-branch",
+        snapshot: "9ac0a336",
         has_deleted_claim: true,
+        has_project: true,
     });
+    // Its trash and its receipts have the formats of 0.4.0, and its snapshots lack numbers like those of 0.2.0.
+    if long() {
+        open(&Release {
+            version: "0.3.0",
+            data_dir: "/var/lib/sampan-frozen",
+            snapshot: "8119f140",
+            has_deleted_claim: true,
+            has_project: false,
+        });
+    }
 }
 
 /// One after the other, because two nodes with the same data directory would share their cgroups.
 fn open(release: &Release) {
     let scratch = Scratch::new("frozen");
     let image = scratch.path().join("web.tar");
-    image::write(&image, &[IMAGE]);
+    image::write(&image, &[IMAGE, &compose::image()]);
 
     the_node_resumes_and_restores_a_snapshot(release, &image);
     the_repository_alone_restores_everything(release, &image);
@@ -112,8 +102,21 @@ fn the_node_resumes_and_restores_a_snapshot(release: &Release, image: &Path) {
     let machine = machine_with_repository(release);
     let archive = format!("{}/node.tar.gz", release.version);
     unpack(&machine, &archive, release.data_dir);
+    if release.has_project {
+        compose::unpack_project(&machine);
+    }
     let _server = start(&machine, image);
     assert_pod_sees(&machine, "after");
+    if release.has_project {
+        compose::up_keeps_claims_data_and_versions(&machine);
+    }
+
+    // A backup compares each volume with the release's snapshots.
+    volume_command(&machine, "backup");
+    assert_no_alarm(&machine);
+    if release.has_project {
+        history::is_continued(&machine);
+    }
 
     restore_volume(&machine, &format!("files --snapshot={}", release.snapshot));
     assert_pod_sees(&machine, "before");
@@ -122,12 +125,16 @@ fn the_node_resumes_and_restores_a_snapshot(release: &Release, image: &Path) {
     }
 }
 
+/// In a repository with a branch, the note of the original's snapshots is `original`.
 fn the_repository_alone_restores_everything(release: &Release, image: &Path) {
     let machine = machine_with_repository(release);
     let restore = format!("restore --no-start --from={REPOSITORY}");
     run(sampan(&machine, &restore).env("RESTIC_PASSWORD", PASSWORD));
     let _server = start(&machine, image);
     assert_pod_sees(&machine, "before");
+    if release.has_project {
+        compose::the_volume_and_the_bind_mount_return(&machine);
+    }
     if release.has_deleted_claim {
         assert_deleted_claim_returns(&machine, "in-the-repository");
     }

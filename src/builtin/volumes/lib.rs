@@ -11,10 +11,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::nodes::annotation;
 use sampan_client::{Error, ObjectKey};
 use sampan_kubelet::pod;
+pub use sampan_kubelet::volumes::hold::RECOVER_ANNOTATION;
 
 pub const SYSTEM_NAMESPACE: &str = "kube-system";
-/// On a PersistentVolume after `sampan restore --from`, until its data is there: the time to restore, or `latest`.
-pub const RECOVER_ANNOTATION: &str = "sampan.io/recover";
 /// Beside the directories of volumes.
 pub const REPLACED: &str = "replaced";
 

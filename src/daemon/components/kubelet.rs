@@ -95,6 +95,7 @@ fn announce(client: Client, settings: Settings) {
 pub(super) fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
     let given = &node.settings;
     let mut settings = Settings::new(&node.identity.name, given.agent_dir());
+    settings.recovery_file = Some(given.server_dir().join(sampan_ops::data_dir::RECOVERY_FILE));
     settings.node_ips = node.identity.ips.clone();
     settings.is_node_ip_given = !given.node_ips.is_empty();
     settings.external_ips = given.node_external_ips.clone();

@@ -41,6 +41,8 @@ pub struct Settings {
     pub external_dns_names: Vec<String>,
     /// `<data-dir>/agent`.
     pub agent_dir: PathBuf,
+    /// Exists from `sampan restore --from` on this machine until the volumes are marked for recovery.
+    pub recovery_file: Option<PathBuf>,
     pub cluster_dns: Vec<IpAddr>,
     pub cluster_domain: String,
     pub labels: BTreeMap<String, String>,
@@ -119,6 +121,7 @@ impl Settings {
             external_dns_names: Vec::new(),
             static_pods: agent_dir.join("pod-manifests"),
             agent_dir,
+            recovery_file: None,
             cluster_dns: Vec::new(),
             cluster_domain: "cluster.local".to_owned(),
             labels: BTreeMap::new(),

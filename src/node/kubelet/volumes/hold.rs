@@ -1,4 +1,4 @@
-//! PersistentVolumes that `sampan volume restore` or `move` has made off limits.
+//! PersistentVolumes that a restore or `sampan volume move` has made off limits.
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_client::nodes::annotation;
@@ -7,10 +7,53 @@ use sampan_client::nodes::annotation;
 pub const HOLD_ANNOTATION: &str = "sampan.io/hold";
 /// The only node that may mount the volume. Another may have an old copy at the same path.
 pub const MOVED_TO_ANNOTATION: &str = "sampan.io/moved-to";
+/// Set after `sampan restore --from`, until the volume's data is there: the time to restore, `latest`, or [`RECOVER_IN_USE`].
+pub const RECOVER_ANNOTATION: &str = "sampan.io/recover";
+/// A static volume has files that may not be its data. Its Pods run, and its backups wait for the owner's choice.
+pub const RECOVER_IN_USE: &str = "in-use";
+/// On a static volume that is backed up.
+const BACKUP_ANNOTATION: &str = "sampan.io/backup";
+
+/// Keeps an app from filling a static volume with its defaults before the snapshot is back. While `is_just_restored`, the
+/// server has yet to annotate the volumes.
+pub(super) fn recovery_refusal(
+    volume: &PersistentVolume,
+    is_just_restored: bool,
+) -> Option<String> {
+    annotation(&volume.metadata, BACKUP_ANNOTATION)?;
+    let recovery = annotation(&volume.metadata, RECOVER_ANNOTATION);
+    let waits = is_just_restored || recovery.is_some_and(|state| state != RECOVER_IN_USE);
+    waits.then(|| "the volume waits to be restored; see `sampan volume list`".to_owned())
+}
 
 pub(super) fn refusal(volume: &PersistentVolume, node: &str) -> Option<String> {
     let moved_to = annotation(&volume.metadata, MOVED_TO_ANNOTATION).filter(|to| *to != node);
     let held = annotation(&volume.metadata, HOLD_ANNOTATION)
         .map(|reason| format!("the volume is held: {reason}"));
     held.or(moved_to.map(|to| format!("the volume has moved to node {to}")))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_static_volume_is_not_mounted_before_its_recovery() {
+        for (recovery, is_just_restored, waits) in [
+            (None, false, false),
+            (None, true, true),
+            (Some("latest"), false, true),
+            (Some(RECOVER_IN_USE), false, false),
+        ] {
+            let volume = json!({"metadata": {"annotations": {BACKUP_ANNOTATION: "true"}}});
+            let mut volume: PersistentVolume = serde_json::from_value(volume).unwrap();
+            let annotations = volume.metadata.annotations.as_mut().unwrap();
+            annotations.extend(recovery.map(|state| (RECOVER_ANNOTATION.into(), state.into())));
+            assert_eq!(recovery_refusal(&volume, is_just_restored).is_some(), waits);
+        }
+        assert_eq!(recovery_refusal(&PersistentVolume::default(), true), None);
+    }
 }

@@ -34,6 +34,7 @@ pub struct VolumeSources<'a> {
     pub downward_api: &'a DownwardApiValues,
     pub client: &'a Client,
     pub images: &'a ImageVolumes,
+    pub recovery_file: Option<&'a std::path::Path>,
 }
 
 #[derive(Debug, Default)]
@@ -339,13 +340,20 @@ async fn claimed(
             "error processing PVC {namespace}/{claim}: PVC is not bound"
         )));
     };
+    // Before the volume is read: the file goes once all volumes are annotated.
+    let is_just_restored = match sources.recovery_file {
+        Some(file) => tokio::fs::try_exists(file).await.unwrap_or(true),
+        None => false,
+    };
     let volume: PersistentVolume = sources
         .client
         .get(None, &volume)
         .await
         .map_err(|e| failed(format!("error processing PVC {namespace}/{claim}: {e}")))?;
     let node = pod::spec(sources.pod).node_name.as_deref();
-    if let Some(refusal) = super::hold::refusal(&volume, node.unwrap_or_default()) {
+    let refusal = super::hold::refusal(&volume, node.unwrap_or_default())
+        .or_else(|| super::hold::recovery_refusal(&volume, is_just_restored));
+    if let Some(refusal) = refusal {
         return Err(failed(refusal));
     }
     let spec = volume.spec.unwrap_or_default();

@@ -147,6 +147,7 @@ impl JobContext {
                 downward_api: &around,
                 client: &self.context.client,
                 images: &self.context.image_volumes,
+                recovery_file: self.context.settings.recovery_file.as_deref(),
             },
             &mut tokens,
         )

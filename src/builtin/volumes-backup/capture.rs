@@ -159,6 +159,7 @@ pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<
                 }
                 return Err(error.into());
             }
+            (Err(Error::Restic(error)), _) => return Err(error.into()),
             (Err(error), _) => return Err(error.into()),
         };
     }

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_addons::warnings::Warnings;
-use sampan_client::nodes::{annotation, is_ready};
+use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, ListParams, Lister, Reconcile, Reconciler, Recorder};
 use sampan_config::Settings;
-use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
+use sampan_kubelet::volumes::hold::{HOLD_ANNOTATION, RECOVER_IN_USE};
 use sampan_ops::data_dir::RECOVERY_FILE;
 use sampan_store::Store;
 use sampan_util::{Backoff, Shutdown};
@@ -275,15 +275,24 @@ impl Controller {
         name: &str,
         outcome: &Outcome,
     ) -> Result<(), Error> {
-        if outcome.error.is_some() {
-            return record(&api.client, node, &[name.to_owned()], outcome).await;
-        }
         let Some(volume) = Volume::get(&api.client, name)
             .await?
             .filter(|volume| volume.node == node)
         else {
             return Ok(());
         };
+        if outcome.error.is_some() {
+            // The owner may have chosen meanwhile.
+            if !volume.awaits_recovery() {
+                return Ok(());
+            }
+            if outcome.is_in_use {
+                let in_use = json!({RECOVER_ANNOTATION: RECOVER_IN_USE});
+                annotate(&api.client, name, in_use).await?;
+            }
+            return record(&api.client, node, &[name.to_owned()], outcome).await;
+        }
+
         let (recorder, claim) = (&self.warnings(api).recorder, volume.claim_reference());
         match outcome
             .captured
@@ -328,8 +337,7 @@ impl Controller {
             api.again_after(RECHECK);
             // The task waits on the Node until its machine is back.
             if !self.is_busy(volume, nodes) && nodes.get(None, &volume.node).is_some() {
-                let at = annotation(&volume.object.metadata, RECOVER_ANNOTATION)
-                    .and_then(|at| at.parse().ok());
+                let at = volume.recovery().and_then(|at| at.parse().ok());
                 let action = Action::Recover {
                     volume: volume.name.clone(),
                     at,
@@ -340,6 +348,12 @@ impl Controller {
             }
         }
         Ok(())
+    }
+
+    fn due(&self, volume: &Volume, frequency: Frequency, now: Timestamp) -> Timestamp {
+        let created = volume.object.metadata.creation_timestamp.as_ref();
+        let created = created.map_or(now, |time| time.0);
+        self.calendar.due(frequency, &volume.status(), created, now)
     }
 
     async fn schedule(
@@ -358,15 +372,7 @@ impl Controller {
                 .cloned(),
         );
         for volume in &volumes {
-            let created = volume
-                .object
-                .metadata
-                .creation_timestamp
-                .as_ref()
-                .map_or(now, |time| time.0);
-            let due = self
-                .calendar
-                .due(frequencies[&volume.name], &volume.status(), created, now);
+            let due = self.due(volume, frequencies[&volume.name], now);
             if due > now {
                 wake_at(api, due);
                 continue;
@@ -386,7 +392,15 @@ impl Controller {
                 Some(pods) => pods,
                 None => pods.insert(api.client.list::<Pod>(None, &ListParams::default()).await?),
             };
-            let group = names(&group_of(volume, &volumes, pods));
+            let mut group = group_of(volume, &volumes, pods);
+            if volume.status().failures > 0 {
+                // A volume that keeps failing must not have the others backed up every ten minutes.
+                group.retain(|other| {
+                    other.status().failures > 0
+                        || self.due(other, frequencies[&other.name], now) <= now
+                });
+            }
+            let group = names(&group);
             if node.is_some_and(|node| is_ready(&node)) {
                 let action = Action::Backup {
                     volumes: group.clone(),

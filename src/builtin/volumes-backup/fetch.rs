@@ -1,6 +1,7 @@
 //! Restores a snapshot into a volume's directory. The directory appears atomically, and the one that it replaces is
 //! kept.
 
+mod in_place;
 mod space;
 
 use std::fs::{self, File};
@@ -23,7 +24,6 @@ use crate::repository::control::{Control, Reserve};
 use crate::repository::restic::{self, Call, Restic};
 use crate::repository::snapshot::Snapshot;
 use crate::static_volume::excludes::Excludes;
-use crate::static_volume::{self, Exchange};
 use space::{Headroom, Situation};
 
 /// Leaves room for a timestamp in a file name.
@@ -53,31 +53,6 @@ impl Directory {
             name,
             excludes: None,
         }
-    }
-
-    pub(super) fn in_place(mut self, excludes: Excludes) -> anyhow::Result<Self> {
-        static_volume::prepare_restore(&self.path, &excludes)?;
-        self.excludes = Some(excludes);
-        Ok(self)
-    }
-
-    fn exchange(
-        &self,
-        snapshot_id: &str,
-        part: &Path,
-        excludes: &Excludes,
-    ) -> anyhow::Result<Option<PathBuf>> {
-        let aside = self
-            .path
-            .join(WORK_DIRECTORY)
-            .join(self.aside().file_name().unwrap_or_default());
-        Ok(Exchange {
-            root: &self.path,
-            fetched: self.fetched(snapshot_id)?,
-            aside,
-            excludes,
-        }
-        .run(part)?)
     }
 
     pub(super) fn exists(&self) -> bool {

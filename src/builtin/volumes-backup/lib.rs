@@ -114,7 +114,12 @@ impl Volume {
     }
 
     pub fn awaits_recovery(&self) -> bool {
-        annotation(&self.object.metadata, RECOVER_ANNOTATION).is_some()
+        self.recovery().is_some()
+    }
+
+    /// The value of [`RECOVER_ANNOTATION`].
+    fn recovery(&self) -> Option<&str> {
+        annotation(&self.object.metadata, RECOVER_ANNOTATION)
     }
 
     fn claim_reference(&self) -> ObjectReference {
@@ -136,10 +141,11 @@ pub(crate) async fn forget_statuses(client: &Client) -> Result<(), Error> {
         // A volume that waits for its data must not start empty because another repository lacks that.
         let kept = Status {
             had_snapshot: volume.awaits_recovery() && volume.status().expects_snapshot(),
+            mount_point: volume.status().mount_point,
             ..Status::default()
         };
         if volume.status() != kept {
-            let text = kept.had_snapshot.then(|| json!(kept).to_string());
+            let text = (kept != Status::default()).then(|| json!(kept).to_string());
             annotate(client, &volume.name, json!({STATUS_ANNOTATION: text})).await?;
         }
     }
@@ -177,6 +183,7 @@ async fn record(
                 bytes: Some(snapshot.allocated_bytes),
                 pause_millis: Some(*pause_millis),
                 position: snapshot.is_numbered().then(|| snapshot.position()),
+                mount_point: outcome.mount_points.get(name).cloned(),
                 ..Status::succeeded(now)
             },
             None => volume

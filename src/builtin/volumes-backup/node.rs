@@ -8,6 +8,7 @@ mod import;
 mod lookup;
 mod queue;
 mod recover;
+mod recover_static;
 mod restore;
 mod retire;
 mod trash;

@@ -3,63 +3,19 @@
 //! Their directories are the owner's. One may be a mount point and hold excluded files, so a restore exchanges its content and
 //! leaves the directory itself.
 
+pub(crate) mod content;
 pub(crate) mod excludes;
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 pub(crate) use sampan_volumes::static_volume::locate;
 
-use crate::repository::snapshot::Snapshot;
 use crate::stage::entry::{Entry, check_depth, unless_gone};
-use crate::{DATA, Volume, WORK_DIRECTORY};
+use crate::{DATA, WORK_DIRECTORY};
 use excludes::Excludes;
-
-/// Snapshots of the empty mount point of a missing disk would displace those of its files.
-pub(crate) fn check_is_present(volume: &Volume) -> anyhow::Result<()> {
-    sampan_util::fstab::check_volume(&volume.path)?;
-    let excludes = Excludes::of_owner(volume)?;
-    let had_files = volume.status().bytes > Some(volume.path.metadata()?.blocks() * 512);
-    anyhow::ensure!(
-        !had_files
-            || volume
-                .path
-                .read_dir()?
-                .flatten()
-                .any(|entry| !excludes.covers(entry.file_name().as_ref())),
-        "{} is empty, so its disk may not be mounted; if it is meant to be, create any file in it",
-        volume.path.display()
-    );
-    Ok(())
-}
-
-/// After the restore of a cluster. Only the owner knows whether the volume's disk is lost or just not mounted yet, and a Pod may
-/// have filled the bare directory meanwhile.
-pub(crate) fn check_has_survived(volume: &Volume, all: &[Snapshot]) -> anyhow::Result<()> {
-    let Some(last) = all
-        .iter()
-        .rfind(|one| one.volume == volume.name)
-        .filter(|last| last.bytes > 0)
-    else {
-        return Ok(());
-    };
-    let entries = volume.path.read_dir().into_iter().flatten().flatten();
-    let mut times = entries
-        .filter_map(|entry| entry.metadata().ok())
-        .flat_map(|file| [file.created(), file.modified()])
-        .flatten();
-    anyhow::ensure!(
-        times.any(|time| time <= SystemTime::from(last.time)),
-        "{} lacks the data of this static volume; mount its disk, or run `sampan volume restore {} -n {}`",
-        volume.path.display(),
-        volume.claim.name,
-        volume.claim.namespace
-    );
-    Ok(())
-}
 
 /// Checks, while no Pod runs, that renames can exchange the content.
 pub(crate) fn prepare_restore(root: &Path, excludes: &Excludes) -> anyhow::Result<()> {

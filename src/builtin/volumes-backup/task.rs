@@ -1,5 +1,6 @@
 //! A node's tasks and reports. Both are annotations of its Node, the only object that it may write.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::Node;
@@ -206,6 +207,12 @@ pub struct Outcome {
     /// The response to [`Action::ListEnded`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ended: Vec<String>,
+    /// By the names of the static volumes in `captured`: the mount points of their file systems.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub mount_points: BTreeMap<String, PathBuf>,
+    /// The static volume whose recovery failed has files or a running Pod, so nothing replaces it unasked.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_in_use: bool,
 }
 
 impl Outcome {

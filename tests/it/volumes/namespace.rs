@@ -153,6 +153,6 @@ fn a_static_volume_opts_in(home: &Home, server: &Sampan) {
         ["old", "old", "new", "new"]
     );
     assert!(disk.join("album/key [1]").exists() && !disk.join("later").exists());
-    let mut aside = fs::read_dir(disk.join(".sampan-backup")).unwrap();
+    let mut aside = fs::read_dir(home.path(".sampan-backup/replaced")).unwrap();
     assert!(aside.any(|entry| entry.unwrap().path().join("later").exists()));
 }

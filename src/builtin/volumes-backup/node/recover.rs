@@ -6,6 +6,7 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_config::VOLUME_TRASH_DIRECTORY;
 
 use super::TaskRun;
+use crate::Volume;
 use crate::fetch::Directory;
 use crate::local_storage::directory;
 use crate::plan::presence::Presence;
@@ -14,7 +15,6 @@ use crate::plan::{PlanError, restore};
 use crate::repository::blocking;
 use crate::repository::restic::Restic;
 use crate::task::{self, Extent, Outcome};
-use crate::{Volume, static_volume};
 
 impl TaskRun<'_> {
     pub(super) async fn recover(
@@ -23,8 +23,11 @@ impl TaskRun<'_> {
         at: Option<Timestamp>,
         may_be_empty: bool,
     ) -> anyhow::Result<Outcome> {
-        let restic = self.restic().await?;
         let volume = self.own_volume(name).await?;
+        if volume.is_static {
+            return self.recover_static(volume, at, may_be_empty).await;
+        }
+        let restic = self.restic().await?;
         let trash = self.worker.trash();
         let captured = blocking(move || {
             // What is in the trash is newer than any snapshot.
@@ -50,16 +53,6 @@ fn recover(
             .list_verified()
             .map(|listing| Copies::of(restic, listing))
     };
-    if volume.is_static {
-        let copies = copies()?;
-        if restore::has_snapshot(volume, &copies).known()?.is_some() {
-            static_volume::check_has_survived(
-                volume,
-                &Vec::from_iter(copies.of_lineage().cloned()),
-            )?;
-        }
-        return Ok(Vec::new());
-    }
     if exists(&volume.path)? {
         return Ok(Vec::new());
     }

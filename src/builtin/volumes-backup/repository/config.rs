@@ -1,5 +1,7 @@
 //! The ConfigMap that enables backups. It holds their policy and the status of the cluster's own jobs.
 
+use std::path::PathBuf;
+
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::{Client, Error, Patch};
@@ -121,6 +123,9 @@ pub struct Status {
     /// The volume waits to be restored, and had a snapshot in the repository that the cluster used before.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub had_snapshot: bool,
+    /// Where the file system of a static volume was mounted at its last backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mount_point: Option<PathBuf>,
 }
 
 impl Status {

@@ -37,7 +37,7 @@ const PRIVATE_DATA: [&str; 6] = [
 #[error(
     "annotation {ANNOTATION}: expected names or paths inside the volume, with * as the only wildcard, but found {0:?}"
 )]
-pub(super) struct InvalidPattern(String);
+pub(crate) struct InvalidPattern(String);
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Excludes {
@@ -90,7 +90,7 @@ impl Excludes {
         Ok(excludes)
     }
 
-    pub(super) fn of_owner(volume: &Volume) -> Result<Self, InvalidPattern> {
+    pub(crate) fn of_owner(volume: &Volume) -> Result<Self, InvalidPattern> {
         Self::parse(annotation(&volume.object.metadata, ANNOTATION).unwrap_or_default())
     }
 

@@ -1,0 +1,123 @@
+//! The task that brings a static volume back after the restore of its cluster, while its Pods wait.
+//!
+//! A directory without files gets its snapshot. One with files is never replaced: its Pods may start, and the owner chooses if it
+//! does not look like the snapshot's data.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::Context as _;
+use k8s_openapi::jiff::Timestamp;
+use sampan_config::Settings;
+use sampan_kubelet::volumes::hold::RECOVER_IN_USE;
+use sampan_util::disk;
+
+use super::TaskRun;
+use crate::fetch::Directory;
+use crate::plan::restore;
+use crate::plan::source::Copies;
+use crate::repository::blocking;
+use crate::repository::restic::Restic;
+use crate::static_volume::content::{self, Content};
+use crate::static_volume::excludes::Excludes;
+use crate::task::{Captured, Outcome};
+use crate::{RECOVER_ANNOTATION, Volume};
+
+impl TaskRun<'_> {
+    pub(super) async fn recover_static(
+        &self,
+        volume: Volume,
+        at: Option<Timestamp>,
+        may_be_empty: bool,
+    ) -> anyhow::Result<Outcome> {
+        let choices = format!(
+            "To use the repository's data, run `sampan volume restore {} -n {}`; to go on with the directory as it is, run `kubectl annotate pv {} {RECOVER_ANNOTATION}-`",
+            volume.claim.name, volume.claim.namespace, volume.name
+        );
+        let failure = |error: anyhow::Error| {
+            let node = &self.worker.name;
+            format!("on node {node}: {error:#}. {choices}")
+        };
+
+        let (pods, _) = self.running_pods(std::slice::from_ref(&volume)).await?;
+        let may_run = !pods.is_empty() || volume.recovery() == Some(RECOVER_IN_USE);
+        let surveyed = volume.clone();
+        let is_in_use = may_run || blocking(move || has_own_files(&surveyed)).await?;
+
+        let settings = self.worker.settings.clone();
+        let recovered = async {
+            let restic = self.restic().await?;
+            blocking(move || {
+                if is_in_use {
+                    return check_has_survived(&restic, &volume).map(|()| None);
+                }
+                fill(&restic, &settings, &volume, at, may_be_empty).map(Some)
+            })
+            .await
+        };
+        Ok(match recovered.await {
+            Ok(captured) => Outcome {
+                captured: Vec::from_iter(captured),
+                ..Outcome::default()
+            },
+            Err(error) => Outcome {
+                is_in_use,
+                ..Outcome::failed(failure(error))
+            },
+        })
+    }
+}
+
+/// Whether the directory has other files than those of a recovery that a crash has interrupted.
+fn has_own_files(volume: &Volume) -> anyhow::Result<bool> {
+    if Directory::interrupted_fill(volume)?.is_some() {
+        return Ok(false);
+    }
+    Ok(!Content::of(volume, UNIX_EPOCH)?.is_empty())
+}
+
+fn check_has_survived(restic: &Restic, volume: &Volume) -> anyhow::Result<()> {
+    let copies = Copies::of(restic, restic.list_verified()?);
+    restore::has_snapshot(volume, &copies).known()?;
+    let mut own = copies.of_lineage();
+    let Some(last) = own.rfind(|snapshot| snapshot.volume == volume.name) else {
+        return Ok(());
+    };
+    anyhow::ensure!(
+        Content::of(volume, SystemTime::from(last.time))?.resembles(last),
+        "{} lacks the data of snapshot {} of {:.0}, or its disk is not mounted",
+        volume.path.display(),
+        last.short_id(),
+        last.time
+    );
+    Ok(())
+}
+
+/// Restores the snapshot into a directory that is missing or has no files.
+fn fill(
+    restic: &Restic,
+    settings: &Settings,
+    volume: &Volume,
+    at: Option<Timestamp>,
+    may_be_empty: bool,
+) -> anyhow::Result<Captured> {
+    content::check_is_mounted(volume)?;
+    let copies = Copies::of(restic, restic.list_verified()?);
+    let Some(snapshot) = restore::recovery(volume, &copies, at, may_be_empty).known()? else {
+        let warning = "the repository holds no snapshot of the claim, so its volume starts empty";
+        return Ok(Captured {
+            warning: Some(warning.to_owned()),
+            ..Captured::default()
+        });
+    };
+
+    disk::create_dir(&volume.path, disk::EXECUTABLE)?;
+    let excludes = Excludes::of(volume, settings, restic.repository.directory())?;
+    let directory = Directory::new(&volume.name, &volume.path).in_place(excludes)?;
+    directory
+        .fill(restic, volume, snapshot)
+        .with_context(|| format!("cannot restore {}", volume.path.display()))?;
+    Ok(Captured {
+        snapshot: snapshot.clone(),
+        ..Captured::default()
+    })
+}

@@ -16,7 +16,7 @@ use sampan_config::Settings;
 use sampan_kubelet::volumes::hold::{HOLD_ANNOTATION, RECOVER_IN_USE};
 use sampan_ops::data_dir::RECOVERY_FILE;
 use sampan_store::Store;
-use sampan_util::{Backoff, Shutdown};
+use sampan_util::{Backoff, Shutdown, disk};
 use serde_json::json;
 
 use super::metrics::Metrics;
@@ -25,11 +25,14 @@ use super::task::{self, Action, Outcome, Task};
 use super::{
     RECOVER_ANNOTATION, STATUS_ANNOTATION, Volume, annotate, group_of, names, outage, record,
 };
-use crate::plan::presence::Presence;
 use crate::repository::cluster::Recovery;
 use crate::repository::config::{Config, Policy};
 use crate::repository::{NAME, NAMESPACE, lineage, setup};
 
+/// The value of [`RECOVER_ANNOTATION`] for a restore without `--at`.
+const LATEST: &str = "latest";
+/// The newest format of [`RECOVERY_FILE`].
+const RECOVERY_FORMAT: u64 = 1;
 /// The cache shows our own write within this time.
 const SETTLE: Duration = Duration::from_secs(30);
 /// Timers do not follow a clock that is set.
@@ -181,10 +184,9 @@ impl Controller {
     /// Marks all volumes, and drops what was under way when the cluster's backup was taken.
     async fn begin_recovery(&self, client: &Client) -> anyhow::Result<()> {
         let path = self.settings.server_dir().join(RECOVERY_FILE);
-        let Some(text) = Presence::on_disk(&path, std::fs::read(&path)).known()? else {
+        let Some(Recovery { access, at }) = disk::read_record(&path, RECOVERY_FORMAT)? else {
             return Ok(());
         };
-        let Recovery { access, at } = serde_json::from_slice(&text)?;
         for node in client.list::<Node>(None, &ListParams::default()).await? {
             for (id, _) in task::tasks(&node) {
                 task::remove(
@@ -195,7 +197,7 @@ impl Controller {
                 .await?;
             }
         }
-        let at = at.map_or_else(|| "latest".to_owned(), |at| at.to_string());
+        let at = at.map_or_else(|| LATEST.to_owned(), |at| at.to_string());
         for volume in Volume::list(client).await? {
             annotate(
                 client,
@@ -206,7 +208,9 @@ impl Controller {
         }
         let policy = Config::load(client).await?.settings();
         setup::activate(client, &access, policy).await?;
-        Ok(std::fs::remove_file(path)?)
+        disk::remove(&path)?;
+        // If it came back after a power cut, the volumes would be recovered again.
+        Ok(disk::sync_parent(&path)?)
     }
 
     fn is_busy(&self, volume: &Volume, nodes: &Lister<Node>) -> bool {
@@ -337,7 +341,15 @@ impl Controller {
             api.again_after(RECHECK);
             // The task waits on the Node until its machine is back.
             if !self.is_busy(volume, nodes) && nodes.get(None, &volume.node).is_some() {
-                let at = volume.recovery().and_then(|at| at.parse().ok());
+                let at = match recovery_time(volume) {
+                    Ok(at) => at,
+                    Err(error) => {
+                        let names = std::slice::from_ref(&volume.name);
+                        record(&api.client, &volume.node, names, &Outcome::failed(error)).await?;
+                        self.rest(names, RECHECK);
+                        continue;
+                    }
+                };
                 let action = Action::Recover {
                     volume: volume.name.clone(),
                     at,
@@ -419,6 +431,19 @@ impl Controller {
             self.rest(&group, SETTLE);
         }
         Ok(())
+    }
+}
+
+/// The time to which a volume is restored. A damaged one must not become the latest, which the owner may have wanted to undo.
+fn recovery_time(volume: &Volume) -> Result<Option<Timestamp>, String> {
+    match volume.recovery() {
+        None | Some(LATEST | RECOVER_IN_USE) => Ok(None),
+        Some(text) => text.parse().map(Some).map_err(|_| {
+            format!(
+                "annotation {RECOVER_ANNOTATION} of volume {} is damaged; set it to a time or to `{LATEST}`",
+                volume.name
+            )
+        }),
     }
 }
 

@@ -105,7 +105,8 @@ impl Volume {
 
     pub fn status(&self) -> Status {
         let text = annotation(&self.object.metadata, STATUS_ANNOTATION);
-        serde_json::from_str(text.unwrap_or_default()).unwrap_or_default()
+        let name = format!("annotation {STATUS_ANNOTATION} of volume {}", self.name);
+        Status::parse(&name, text)
     }
 
     /// Why Pods may not mount it now.

@@ -38,6 +38,11 @@ pub(crate) enum PlanError {
         annotation = crate::STATUS_ANNOTATION
     )]
     SnapshotNotListed { claim: String, volume: String },
+    #[error(
+        "the annotation {annotation} of volume {volume} could not be read, so the last snapshot of claim {claim} is unknown; back it up, restore with --at or --snapshot, or run `kubectl annotate pv {volume} {annotation}-`",
+        annotation = crate::STATUS_ANNOTATION
+    )]
+    StatusLost { claim: String, volume: String },
     #[error("cannot tell whether {path} exists: {reason}")]
     UnreadablePath { path: String, reason: String },
     #[error("the volume's data is in {0}, without a readable record; move that directory back")]

@@ -167,11 +167,14 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         return turn_off(&client, &config, stored_password).await;
     }
 
-    let before = config.policy();
     let mut policy = config.settings();
+    if policy.is_lost {
+        let stored = if_set_up(Repository::load(&client).await)?;
+        policy.repository = stored.unwrap_or_default().address;
+    }
     let address = matches
         .get_one::<String>(REPOSITORY)
-        .or(before.as_ref().map(|policy| &policy.repository));
+        .or(Some(&policy.repository).filter(|address| !address.is_empty()));
     let mut repository = given(
         address.context("name a repository; see `sampan backup setup --help`")?,
         matches,
@@ -209,6 +212,7 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         repository.password = stored_password.map_or_else(sampan_pki::join::random_password, Ok)?;
     }
     apply_options(&mut policy, matches)?;
+    let policy = policy.known()?;
     restic::ensure_installed(&settings.data_dir)?;
     let password = match is_given {
         true => "Keep the password away from this cluster: nothing can be restored without it."
@@ -295,6 +299,10 @@ fn apply_options(policy: &mut Policy, matches: &ArgMatches) -> anyhow::Result<()
     }
     if let Some(days) = matches.get_one(KEEP_DELETED) {
         policy.keep_deleted_days = *days;
+    }
+    let mut retention = KEEP.iter().map(|(name, _)| *name).chain([KEEP_DELETED]);
+    if retention.all(|name| matches.contains_id(name)) {
+        policy.is_lost = false;
     }
     Ok(())
 }

@@ -210,6 +210,9 @@ pub(crate) fn status_lines(config: &Config, volumes: &[(Volume, Frequency)]) -> 
             }));
         return lines;
     };
+    if let Err(lost) = policy.clone().known() {
+        lines.push(format!("backup: FAILED: {lost}"));
+    }
     lines.push(format!(
         "backup: to {}; the cluster's last: {}",
         policy.repository,

@@ -77,6 +77,10 @@ impl Copies {
         check_readable(&self.unreadable)?;
         let status = volume.status();
         let claim = volume.claim_name();
+        if status.is_lost {
+            let volume = volume.name.clone();
+            return Err(PlanError::StatusLost { claim, volume });
+        }
         let is_recent = |snapshot: &Snapshot| {
             (snapshot.volume == volume.name || snapshot.host == claim)
                 && status.position.map_or_else(

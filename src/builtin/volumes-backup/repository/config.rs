@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::{Client, Error, Patch};
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -12,6 +13,8 @@ use super::snapshot::{Consistency, Position};
 use super::{NAME, NAMESPACE, unless_gone};
 use crate::plan::deleted::DeletedVolumes;
 
+/// The newest format of a policy or a status. No release has had to write it yet.
+const FORMAT: u64 = 1;
 pub(crate) const POLICY: &str = "policy";
 /// The policy as it was when backups were turned off. The next setup starts from it.
 pub(crate) const LAST_POLICY: &str = "last-policy";
@@ -38,6 +41,37 @@ pub struct Policy {
     pub keep_deleted_days: u32,
     /// A digest of the `--etcd-s3` options, if those set the repository up.
     pub options: Option<String>,
+    /// It stands in for a policy that could not be read, until the owner sets the retention again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_lost: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the retention in ConfigMap {NAMESPACE}/{NAME} is damaged or of a newer version, so nothing is pruned; run `sampan backup setup` with --keep-daily, --keep-weekly, --keep-monthly and --keep-deleted"
+)]
+pub struct PolicyLost;
+
+impl Policy {
+    /// With a damaged or newer record, backups go on and nothing expires.
+    fn parse(text: &str) -> Self {
+        disk::parse_record(POLICY, text, FORMAT).unwrap_or(Self {
+            keep_daily: u32::MAX,
+            keep_weekly: u32::MAX,
+            keep_monthly: u32::MAX,
+            keep_deleted_days: u32::MAX,
+            is_lost: true,
+            ..Self::default()
+        })
+    }
+
+    /// Fails unless this is what the owner has set.
+    pub fn known(self) -> Result<Self, PolicyLost> {
+        if self.is_lost {
+            return Err(PolicyLost);
+        }
+        Ok(self)
+    }
 }
 
 impl Default for Policy {
@@ -50,6 +84,7 @@ impl Default for Policy {
             keep_monthly: 6,
             keep_deleted_days: 180,
             options: None,
+            is_lost: false,
         }
     }
 }
@@ -126,9 +161,25 @@ pub struct Status {
     /// Where the file system of a static volume was mounted at its last backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mount_point: Option<PathBuf>,
+    /// The record could not be read, so the last snapshot is unknown until the next success.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_lost: bool,
 }
 
 impl Status {
+    /// Reads the record that errors call `name`. A damaged or newer one makes its job due, whose result replaces it.
+    pub(crate) fn parse(name: &str, text: Option<&str>) -> Self {
+        let Some(text) = text else {
+            return Self::default();
+        };
+        disk::parse_record(name, text, FORMAT).unwrap_or_else(|error| Self {
+            error: Some(error.to_string()),
+            had_snapshot: true,
+            is_lost: true,
+            ..Self::default()
+        })
+    }
+
     pub(crate) fn expects_snapshot(&self) -> bool {
         self.last_success.is_some() || self.had_snapshot
     }
@@ -161,22 +212,23 @@ impl Config {
         ))
     }
 
-    pub(crate) fn text(&self, key: &str) -> &str {
-        self.0
-            .data
-            .as_ref()
-            .and_then(|data| data.get(key))
-            .map_or("", String::as_str)
+    fn value(&self, key: &str) -> Option<&str> {
+        self.0.data.as_ref()?.get(key).map(String::as_str)
     }
 
-    /// `None` if no repository is set up.
+    pub(crate) fn text(&self, key: &str) -> &str {
+        self.value(key).unwrap_or_default()
+    }
+
+    /// `None` if no repository is set up. What deletes by it needs [`Policy::known`].
     pub fn policy(&self) -> Option<Policy> {
-        serde_json::from_str(self.text(POLICY)).ok()
+        let is_set_up = self.value(POLICY).or(self.value(SET_UP)).is_some();
+        is_set_up.then(|| Policy::parse(self.text(POLICY)))
     }
 
     /// What a setup starts from: the policy, or else the settings from before `setup --off`, or else the defaults.
     pub fn settings(&self) -> Policy {
-        let last = || serde_json::from_str(self.text(LAST_POLICY)).ok();
+        let last = || self.value(LAST_POLICY).map(Policy::parse);
         self.policy().or_else(last).unwrap_or_default()
     }
 
@@ -200,6 +252,7 @@ impl Config {
         change
     }
 
+    /// A damaged record only starts the count of days anew.
     pub(crate) fn deleted(&self) -> DeletedVolumes {
         serde_json::from_str(self.text(DELETED)).unwrap_or_default()
     }
@@ -210,7 +263,8 @@ impl Config {
     }
 
     pub fn status(&self, job: ClusterJob) -> Status {
-        serde_json::from_str(self.text(job.name())).unwrap_or_default()
+        let name = format!("key {} of ConfigMap {NAMESPACE}/{NAME}", job.name());
+        Status::parse(&name, self.value(job.name()))
     }
 
     /// Sets or removes keys, and leaves the others.
@@ -257,6 +311,27 @@ mod tests {
 
     fn config(data: serde_json::Value) -> Config {
         Config(serde_json::from_value(json!({"data": data})).unwrap())
+    }
+
+    #[test]
+    fn a_damaged_policy_neither_stops_backups_nor_lets_anything_expire() {
+        let texts = [
+            r#"{"keepMonthly":2"#,
+            "",
+            r#"{"keepDaily":"7"}"#,
+            r#"{"format":2}"#,
+        ];
+        let damaged = texts.map(|text| json!({POLICY: text}));
+        for data in damaged.into_iter().chain([json!({SET_UP: ""})]) {
+            let policy = config(data.clone()).policy().unwrap();
+            assert_eq!(policy.keep_monthly, u32::MAX, "{data}");
+            assert!(policy.known().is_err(), "{data}");
+
+            let change = config(data).turn_off();
+            let off = config(json!({LAST_POLICY: change[LAST_POLICY]}));
+            assert!(off.settings().known().is_err());
+        }
+        assert_eq!(config(json!({})).policy(), None);
     }
 
     #[test]

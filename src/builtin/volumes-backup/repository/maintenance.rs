@@ -39,7 +39,8 @@ pub async fn prune(client: &Client, restic: Restic) -> anyhow::Result<()> {
         .collect();
 
     let config = Config::load(client).await?;
-    let (policy, mut deleted) = (config.policy().context(NotSetUp)?, config.deleted());
+    let policy = config.policy().context(NotSetUp)?.known()?;
+    let mut deleted = config.deleted();
     deleted.count(
         &all,
         &existing,

@@ -323,6 +323,7 @@ pub async fn maintain(client: &Client, first: Restic) -> anyhow::Result<()> {
         if !config.text(APPEND_ONLY).is_empty() {
             return Ok(());
         }
+        let policy = policy.known()?;
         let all = second.list_verified()?.whole()?;
         // If that is wrong, a prune deletes all data.
         if all.is_empty() {

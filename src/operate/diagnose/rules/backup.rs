@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::backup::status_of;
+use crate::backup::{parse, status_of};
 use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
@@ -117,9 +117,28 @@ pub(super) fn of_cluster(reader: &Reader<'_>, _: &Value) -> Outcome {
     Ok(config(reader).and_then(|config| failed_jobs(config).into_iter().next()))
 }
 
+fn record_in(config: &Value, key: &str) -> Value {
+    let name = format!("key {key} of ConfigMap kube-system/sampan-backup");
+    parse(&name, config["data"][key].as_str())
+}
+
+/// Backups go on without a policy, but the repository grows.
+fn lost_policy(config: &Value) -> Option<Finding> {
+    let policy = record_in(config, "policy");
+    let is_missing = policy.is_null() && config.has("data.set-up");
+    if !is_missing && !policy.has("error") && policy["isLost"] != true {
+        return None;
+    }
+    let finding = Finding::new(
+        Layer::Storage,
+        "The retention of backups in ConfigMap kube-system/sampan-backup is damaged or of a newer version, so nothing is pruned",
+        "sudo sampan backup setup --keep-daily DAYS --keep-weekly WEEKS --keep-monthly MONTHS --keep-deleted DAYS",
+    );
+    Some(finding.keyed("backup/policy").warning())
+}
+
 pub(super) fn failed_jobs(config: &Value) -> Vec<Finding> {
-    let status_of =
-        |job: &str| -> Value { serde_json::from_str(config["data"].text(job)).unwrap_or_default() };
+    let status_of = |job: &str| record_in(config, job);
     let jobs = [
         ("setup", "Setting up the backup repository", "sampan status"),
         ("cluster", "The cluster's backup", "sampan backup"),
@@ -152,5 +171,6 @@ pub(super) fn failed_jobs(config: &Value) -> Vec<Finding> {
         let finding = finding.keyed(key).warning();
         Some(finding.with(format!("last success: {last}")))
     };
-    jobs.into_iter().filter_map(failure).collect()
+    let failed = jobs.into_iter().filter_map(failure);
+    lost_policy(config).into_iter().chain(failed).collect()
 }

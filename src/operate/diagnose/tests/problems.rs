@@ -355,6 +355,22 @@ async fn backups_that_fail_for_different_reasons_are_different_problems() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_damaged_record_of_the_backups_is_a_problem() {
+    for (data, key) in [
+        (json!({"policy": r#"{"keepDaily":"#}), "backup/policy"),
+        (json!({"policy": r#"{"keepDaily":"7"}"#}), "backup/policy"),
+        (json!({"policy": r#"{"isLost":true}"#}), "backup/policy"),
+        (json!({"set-up": ago(60)}), "backup/policy"),
+        (json!({"policy": "{}", "prune": ""}), "backup/prune"),
+    ] {
+        let world = World::healthy().system_map("sampan-backup", data);
+        world.expect_list(&[(key, Severity::Warning)]).await;
+    }
+    let off = World::healthy().system_map("sampan-backup", json!({"last-policy": "{}"}));
+    off.expect_list(&[]).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_workload_or_its_namespace_is_silenced() {
     for (kind, name, is_silenced) in [
         (Kind::Deployment, "db", true),

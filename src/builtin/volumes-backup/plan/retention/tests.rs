@@ -35,6 +35,33 @@ fn the_last_of_each_period_is_kept() {
     assert_eq!(plan.receipts, ["02-10"].into());
 }
 
+#[test]
+fn a_damaged_status_keeps_a_prune_from_trusting_the_listing() {
+    let mut volume = crate::tests::volume("db");
+    let copies = Copies {
+        snapshots: vec![Snapshot {
+            host: volume.claim_name(),
+            consistency: Consistency::Frozen,
+            ..Snapshot::default()
+        }],
+        ..Copies::default()
+    };
+    let mut check = |text: String| {
+        volume.object.metadata.annotations = Some([(crate::STATUS_ANNOTATION.into(), text)].into());
+        let checked = check_listing(&copies, std::slice::from_ref(&volume), false);
+        (checked.is_ok(), volume.status())
+    };
+    assert!(check("{}".to_owned()).0);
+    for text in [r#"{"lastSuccess":"2026-07"#, "", r#"{"format":2}"#] {
+        let (is_trusted, status) = check(text.to_owned());
+        assert!(!is_trusted && status.error.is_some(), "{text}");
+
+        // A failed backup rewrites the annotation, and knows no more.
+        let failed = status.failed(Timestamp::UNIX_EPOCH, "no space".to_owned());
+        assert!(!check(serde_json::json!(failed).to_string()).0, "{text}");
+    }
+}
+
 /// A cluster that takes a snapshot and prunes, both by the same clock. An ID is the snapshot's sequence number.
 struct Pruner {
     host: &'static str,

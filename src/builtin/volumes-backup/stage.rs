@@ -326,7 +326,7 @@ impl Stage {
                 return Ok(());
             } else if is_first {
                 pass.reserve
-                    .check(target, self.bytes_to_copy)
+                    .check_temporary(target, self.bytes_to_copy)
                     .map_err(io::Error::from)?;
             }
         }
@@ -336,7 +336,7 @@ impl Stage {
             if *seen % SPACE_CHECK_BYTES < bytes {
                 pass.control.advance(*seen);
                 pass.reserve
-                    .check(target, SPACE_CHECK_BYTES)
+                    .check_temporary(target, SPACE_CHECK_BYTES)
                     .map_err(io::Error::from)?;
             }
             pass.check()

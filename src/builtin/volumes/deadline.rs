@@ -10,11 +10,16 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
+/// Describes the file system of `path`, unless that hangs. Blocks until then.
+pub fn stat(path: &Path) -> io::Result<rustix::fs::StatVfs> {
+    sampan_host::mounts::stat(path, TIMEOUT)
+}
+
 /// Fails only if the file system of `path` hangs. Other errors are left to the operation that follows.
 pub async fn check(path: &Path) -> io::Result<()> {
     let path = path.to_owned();
-    let stat = move || sampan_host::mounts::stat(&path, TIMEOUT).map(drop);
-    match tokio::task::spawn_blocking(stat).await? {
+    let query = move || stat(&path).map(drop);
+    match tokio::task::spawn_blocking(query).await? {
         Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(error),
         _ => Ok(()),
     }

@@ -134,8 +134,11 @@ impl TaskRun<'_> {
             revision: self.revision,
             agent_dir: self.worker.settings.agent_dir(),
         };
-        let restic = restic.clone();
+        let mut restic = restic.clone();
+        let trash = self.worker.trash();
         let capture = blocking(move || {
+            let trashed = trash.list().into_iter().map(|entry| entry.path());
+            restic.reserve.spare_trash(trashed);
             for volume in &request.volumes {
                 capture::remove_leftovers(&volume.path);
             }

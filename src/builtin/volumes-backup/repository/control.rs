@@ -11,6 +11,8 @@ use sampan_kubelet::eviction::{EvictionPolicy, Signal};
 use sampan_replication::agent::DiskSpace;
 use serde::{Deserialize, Serialize};
 
+use crate::deadline;
+
 const MAX_HEADROOM_BYTES: u64 = 5 << 30;
 const MAX_MARGIN_BYTES: u64 = 512 << 20;
 
@@ -103,7 +105,11 @@ pub struct NoSpace {
 
 /// The free space that backups leave: the kubelet's eviction threshold, and a margin for what Pods write meanwhile.
 #[derive(Clone, Default)]
-pub struct Reserve(EvictionPolicy);
+pub struct Reserve {
+    policy: EvictionPolicy,
+    /// The IDs of the file systems that have volumes in the trash.
+    trash_disks: Vec<u64>,
+}
 
 impl Reserve {
     pub fn of(settings: &Settings) -> Self {
@@ -113,23 +119,42 @@ impl Reserve {
             &mut kubelet,
             &settings.kubelet_args,
         ));
-        Self(kubelet.eviction)
+        Self {
+            policy: kubelet.eviction,
+            trash_disks: Vec::new(),
+        }
     }
 
     /// Only the margin.
     pub(crate) fn none() -> Self {
         let mut policy = EvictionPolicy::default();
         policy.hard.clear();
-        Self(policy)
+        Self {
+            policy,
+            trash_disks: Vec::new(),
+        }
+    }
+
+    /// Has temporary copies spare the trash that these directories are in.
+    pub(crate) fn spare_trash(&mut self, trashed: impl Iterator<Item = PathBuf>) {
+        // A disk that does not respond takes no copies either.
+        let stat = |path: PathBuf| deadline::stat(&path).ok();
+        self.trash_disks = trashed.filter_map(stat).map(|disk| disk.f_fsid).collect();
     }
 
     /// Whether no more than a twentieth of the disk is free beyond the reserve, or a tenth of its inodes.
     pub fn is_near(&self, path: &Path) -> bool {
-        rustix::fs::statvfs(path).is_ok_and(|disk| {
-            let headroom =
-                (disk.f_blocks.saturating_mul(disk.f_frsize) / 20).min(MAX_HEADROOM_BYTES);
-            self.check(path, headroom).is_err() || disk.f_favail < disk.f_files / 10
-        })
+        let lacks_inodes =
+            rustix::fs::statvfs(path).is_ok_and(|disk| disk.f_favail < disk.f_files / 10);
+        lacks_inodes || self.check(path, headroom(path)).is_err()
+    }
+
+    /// Like [`Self::check`], for copies that are removed again. They stay clear of the point at which the trash gives way.
+    pub(crate) fn check_temporary(&self, path: &Path, needed: u64) -> Result<(), NoSpace> {
+        let has_trash =
+            rustix::fs::statvfs(path).is_ok_and(|disk| self.trash_disks.contains(&disk.f_fsid));
+        let headroom = if has_trash { headroom(path) } else { 0 };
+        self.check(path, needed.saturating_add(headroom))
     }
 
     /// Whether `needed` more bytes fit. A file system that reports no sizes is believed to have room.
@@ -141,7 +166,7 @@ impl Reserve {
             return Ok(());
         };
         let capacity = disk.f_blocks.saturating_mul(disk.f_frsize);
-        let thresholds = [&self.0.hard, &self.0.soft]
+        let thresholds = [&self.policy.hard, &self.policy.soft]
             .map(|all| all.get(&Signal::NodeFs).map_or(0, |one| one.of(capacity)));
         let reserve = thresholds[0].max(thresholds[1]) + (capacity / 50).min(MAX_MARGIN_BYTES);
         let spare = disk
@@ -160,6 +185,13 @@ impl Reserve {
     }
 }
 
+/// The free space beyond the reserve below which the trash is emptied.
+fn headroom(path: &Path) -> u64 {
+    rustix::fs::statvfs(path).map_or(0, |disk| {
+        (disk.f_blocks.saturating_mul(disk.f_frsize) / 20).min(MAX_HEADROOM_BYTES)
+    })
+}
+
 impl DiskSpace for Reserve {
     fn check(&self, path: &Path, needed: u64) -> io::Result<()> {
         Ok(Reserve::check(self, path, needed)?)
@@ -173,5 +205,24 @@ impl DiskSpace for Reserve {
 impl From<NoSpace> for io::Error {
     fn from(error: NoSpace) -> Self {
         Self::new(io::ErrorKind::StorageFull, error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn temporary_copies_stay_clear_of_the_trash() {
+        let path = std::env::temp_dir();
+        let mut reserve = Reserve::none();
+        let spare = reserve.check(&path, u64::MAX).unwrap_err().spare;
+        let into_headroom = spare.saturating_sub(headroom(&path) / 2);
+        reserve.check_temporary(&path, into_headroom).unwrap();
+
+        reserve.spare_trash([path.clone()].into_iter());
+        assert!(reserve.check_temporary(&path, into_headroom).is_err());
+        reserve.check(&path, into_headroom).unwrap();
     }
 }

@@ -1,6 +1,8 @@
 //! Volumes on the disks of nodes: the [`local_storage`] provisioner with its trash, and what `sampan-volumes-replicated` and
 //! `sampan-volumes-backup` share with it.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod deadline;
 pub mod local_storage;
 pub mod sharing;

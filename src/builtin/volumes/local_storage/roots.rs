@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_client::{Client, Error, ListParams};
-use sampan_pki::files::write_atomic;
+use sampan_util::disk;
 
 use super::k3s::K3sConfig;
 use super::node::{Settings, root};
@@ -40,7 +40,7 @@ impl Roots {
     }
 
     fn read(file: PathBuf, default: PathBuf, mut all: BTreeSet<PathBuf>) -> Self {
-        let text = sampan_util::disk::read_text(&file);
+        let text = disk::read_text(&file);
         if let Err(error) = &text {
             tracing::warn!(%error, "cannot look for unclaimed volumes in former directories");
         }
@@ -75,7 +75,9 @@ impl Roots {
             .iter()
             .map(|root| format!("{}\n", root.display()));
         let text = String::from_iter(lines);
-        if let Err(error) = write_atomic(file, text.as_bytes(), 0o600) {
+        let written = disk::create_dir(&file.with_file_name(""), disk::PRIVATE_DIRECTORY)
+            .and_then(|()| disk::write(file, disk::PRIVATE, text.as_bytes()));
+        if let Err(error) = written {
             tracing::warn!(%error, "cannot record the directories of volumes");
         }
     }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use sampan_config::VOLUME_TRASH_DIRECTORY as DIRECTORY;
-use sampan_pki::files::{create_private_dir, write_atomic};
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
 use super::claim::ClaimTemplate;
@@ -85,13 +85,13 @@ impl TrashedVolume {
         if self.path() == target {
             return Ok(false);
         }
-        let device = match self.path().symlink_metadata() {
-            Err(_) if self.restored_to.as_deref() == Some(target) && target.exists() => {
+        let Some(trashed) = disk::entry(&self.path())? else {
+            if self.restored_to.as_deref() == Some(target) && disk::exists(target)? {
                 return Ok(false);
             }
-            found => found?.dev(),
+            return Err(disk::Error::unreadable(&self.path(), ErrorKind::NotFound.into()).into());
         };
-        match target.with_file_name("").metadata()?.dev() == device {
+        match target.with_file_name("").metadata()?.dev() == trashed.dev() {
             true => Ok(true),
             false => Err(io::Error::other(
                 "the claim's present volume is on another disk; use --to-claim with --from-trash",
@@ -117,17 +117,12 @@ impl Trash {
         self.read(KEPT)
     }
 
-    /// Fails if [`Self::list`] may lack a volume, because the disk does not yield its record.
+    /// Fails if [`Self::list`] may lack a volume, because its record is unreadable, damaged or newer.
     pub fn check_readable(&self) -> io::Result<()> {
-        let read_all = || {
-            for file in fs::read_dir(&self.records)? {
-                unless_missing(fs::read(file?.path()).map(drop))?;
-            }
-            Ok(())
-        };
-        let records = self.records.display();
-        unless_missing(read_all())
-            .map_err(|error| io::Error::other(format!("cannot read {records}: {error}")))
+        for file in self.files(KEPT)? {
+            read_record(&file)?;
+        }
+        Ok(())
     }
 
     /// The directories whose deletion has begun.
@@ -140,11 +135,22 @@ impl Trash {
 
     /// A volume of the trash by its name, or an unclaimed directory by its ID.
     pub fn get(&self, volume: &str) -> io::Result<TrashedVolume> {
-        let mut found = self.list().into_iter().find(|entry| entry.volume == volume);
+        let mut found = self.find(volume)?;
         if found.is_none() && volume.starts_with(inventory::UNCLAIMED_PREFIX) {
             found = inventory::find_unclaimed(volume, self);
         }
         found.ok_or_else(|| io::Error::other(format!("volume {volume} is no longer in the trash")))
+    }
+
+    fn find(&self, volume: &str) -> Result<Option<TrashedVolume>, disk::Error> {
+        if volume.contains('/') {
+            return Ok(None);
+        }
+        match read_record(&self.records.join(format!("{volume}.{KEPT}"))) {
+            // No record can have been written under such a name.
+            Err(error) if error.kind() == ErrorKind::InvalidFilename => Ok(None),
+            found => found,
+        }
     }
 
     /// Returns whether there was a directory to move.
@@ -157,8 +163,8 @@ impl Trash {
         }
 
         let _renaming = RENAMING.lock();
-        create_private_dir(&entry.path().with_file_name("")).map_err(into_io)?;
-        if entry.path().exists() {
+        disk::create_dir(&entry.path().with_file_name(""), disk::PRIVATE_DIRECTORY)?;
+        if disk::entry(&entry.path())?.is_some() {
             let aside = entry
                 .path()
                 .with_added_extension(entry.deleted.as_second().to_string());
@@ -192,17 +198,18 @@ impl Trash {
     /// Puts a volume's directory back, if it is in the trash. A restore of the cluster can undo the deletion of its claim.
     pub fn put_back(&self, volume: &str) -> io::Result<()> {
         let _renaming = RENAMING.lock();
-        match self.get(volume) {
-            Ok(entry) if entry.path().exists() && entry.origin.symlink_metadata().is_err() => {
-                rename(&entry.path(), &entry.origin)?;
-                tracing::info!(
-                    volume,
-                    "took a volume out of the trash, because its claim exists again"
-                );
-                fs::remove_file(self.record(&entry, KEPT))
-            }
-            _ => Ok(()),
+        let Some(entry) = self.find(volume)? else {
+            return Ok(());
+        };
+        if !disk::exists(&entry.path())? || disk::entry(&entry.origin)?.is_some() {
+            return Ok(());
         }
+        rename(&entry.path(), &entry.origin)?;
+        tracing::info!(
+            volume,
+            "took a volume out of the trash, because its claim exists again"
+        );
+        fs::remove_file(self.record(&entry, KEPT))
     }
 
     /// Needs no free space, and a crash leaves nothing that looks like a whole volume.
@@ -221,9 +228,9 @@ impl Trash {
             // The owner has removed the whole trash. An unmounted disk would leave its mount point empty instead.
             Err(error)
                 if error.kind() == ErrorKind::NotFound
-                    && fs::read_dir(entry.origin.with_file_name(""))?
-                        .next()
-                        .is_some() => {}
+                    && !disk::list(&entry.origin.with_file_name(""))?
+                        .unwrap_or_default()
+                        .is_empty() => {}
             deleted => deleted?,
         }
         unless_missing(fs::remove_file(condemned))
@@ -234,26 +241,46 @@ impl Trash {
     }
 
     fn write(&self, entry: &TrashedVolume) -> io::Result<()> {
-        write_atomic(
+        disk::create_dir(&self.records, disk::PRIVATE_DIRECTORY)?;
+        let record = serde_json::to_vec(entry)?;
+        Ok(disk::write(
             &self.record(entry, KEPT),
-            &serde_json::to_vec(entry)?,
-            0o600,
-        )
-        .map_err(into_io)
+            disk::PRIVATE,
+            &record[..],
+        )?)
     }
 
-    /// A damaged record, or one of a newer version, never leads to a deletion.
+    fn files(&self, extension: &str) -> Result<Vec<PathBuf>, disk::Error> {
+        let mut files = disk::list(&self.records)?.unwrap_or_default();
+        files.retain(|file| file.extension().is_some_and(|found| found == extension));
+        Ok(files)
+    }
+
+    /// The records that can be read. The others never lead to a deletion, and [`Self::check_readable`] names them.
     fn read(&self, extension: &str) -> Vec<TrashedVolume> {
-        let files = fs::read_dir(&self.records).into_iter().flatten().flatten();
-        let mut all = Vec::from_iter(files.filter_map(|file| {
-            let entry: TrashedVolume = serde_json::from_slice(&fs::read(file.path()).ok()?).ok()?;
-            let is_valid =
-                entry.format == FORMAT && directory::belongs_to(&entry.origin, &entry.volume);
-            (is_valid && file.path() == self.record(&entry, extension)).then_some(entry)
-        }));
-        all.sort_by_key(|one| one.deleted);
+        let files = self.files(extension).unwrap_or_default();
+        let mut all = Vec::from_iter(files.iter().filter_map(|file| read_record(file).ok()?));
+        all.sort_by_key(|entry| entry.deleted);
         all
     }
+}
+
+fn read_record(file: &Path) -> Result<Option<TrashedVolume>, disk::Error> {
+    let Some(entry) = disk::read_record::<TrashedVolume>(file, FORMAT.into())? else {
+        return Ok(None);
+    };
+    let is_valid = entry.format == FORMAT
+        && directory::belongs_to(&entry.origin, &entry.volume)
+        && file
+            .file_stem()
+            .is_some_and(|stem| stem == entry.volume.as_str());
+    if !is_valid {
+        return Err(disk::Error::damaged(
+            file,
+            "it does not describe its volume",
+        ));
+    }
+    Ok(Some(entry))
 }
 
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
@@ -265,13 +292,5 @@ fn unless_missing(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         result => result,
-    }
-}
-
-/// Keeps the kind, by which a full disk is recognized.
-fn into_io(error: sampan_pki::Error) -> io::Error {
-    match error {
-        sampan_pki::Error::Write { source, .. } => source,
-        error => io::Error::other(error),
     }
 }

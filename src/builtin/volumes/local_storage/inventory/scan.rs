@@ -1,7 +1,6 @@
 //! Finds the volume directories on a node's disks. It reads no volume's content.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -9,6 +8,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use sampan_config::VOLUME_TRASH_DIRECTORY as TRASH;
+use sampan_util::disk;
 
 use super::plan::FoundDirectory;
 use crate::REPLACED;
@@ -45,7 +45,7 @@ pub(super) fn scan(roots: BTreeSet<PathBuf>) -> Disks {
             disks.unreadable.insert(root);
             continue;
         };
-        for link in found.iter().filter(|found| found.path.is_symlink()) {
+        for link in found.iter().filter(|found| found.path.read_link().is_ok()) {
             let target = link.path.canonicalize().unwrap_or_default();
             let other = target.parent().map(Path::to_owned);
             queue.extend(other.filter(|other| !queue.contains(other)));
@@ -67,14 +67,14 @@ fn scan_root(root: &Path) -> io::Result<Vec<FoundDirectory>> {
     let kind = rustix::fs::statfs(root)?.f_type as u32;
     let mut found = Vec::new();
     for directory in [root.to_owned(), root.join(REPLACED), root.join(TRASH)] {
-        let entries = match fs::read_dir(directory) {
-            Err(error) if is_absent(&error) => continue,
-            entries => entries?,
+        let paths = match disk::list(&directory) {
+            Err(error) if error.kind() == ErrorKind::NotADirectory => continue,
+            paths => paths?.unwrap_or_default(),
         };
-        for entry in entries {
-            let entry = entry?;
-            if entry.file_name().as_encoded_bytes().starts_with(b"pvc-") {
-                found.extend(inspect(entry.path(), NETWORK_FILE_SYSTEMS.contains(&kind))?);
+        for path in paths {
+            let name = path.file_name().unwrap_or_default();
+            if name.as_encoded_bytes().starts_with(b"pvc-") {
+                found.extend(inspect(path, NETWORK_FILE_SYSTEMS.contains(&kind))?);
             }
         }
     }
@@ -83,7 +83,8 @@ fn scan_root(root: &Path) -> io::Result<Vec<FoundDirectory>> {
 }
 
 fn inspect(path: PathBuf, is_on_network: bool) -> io::Result<Option<FoundDirectory>> {
-    if path.is_symlink() && !responds(&path)? {
+    let is_link = disk::entry(&path)?.is_some_and(|entry| entry.is_symlink());
+    if is_link && !responds(&path)? {
         return Ok(None);
     }
     let metadata = match path.metadata() {

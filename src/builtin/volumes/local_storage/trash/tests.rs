@@ -91,3 +91,24 @@ fn records_that_cannot_be_read_are_not_an_empty_trash() {
     let error = trash.check_readable().unwrap_err().to_string();
     assert!(error.contains("volume-trash"), "{error}");
 }
+
+#[test]
+fn a_damaged_or_newer_record_is_named_and_its_data_stays() {
+    let scratch = scratch("damaged-record");
+    let (trash, entry) = (Trash::new(&scratch.path), trashed(&scratch, 1));
+    let clock = TrashClock {
+        now: Timestamp::MAX,
+        started: entry.deleted,
+        elapsed: std::time::Duration::MAX,
+    };
+    for text in [r#"{"format":1,"vol"#, "", "{}", r#"{"format":2}"#] {
+        fs::write(trash.record(&entry, KEPT), text).unwrap();
+        for result in [trash.check_readable(), trash.put_back("pvc-1")] {
+            let error = result.unwrap_err().to_string();
+            assert!(error.contains("pvc-1.json"), "{error}");
+        }
+        trash.put_back("pvc-2").unwrap();
+        assert_eq!(sweep(&trash, clock, &|_| true), []);
+        assert!(entry.path().join("photos").exists());
+    }
+}

@@ -4,12 +4,60 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use serde_json::json;
+
 use super::home::{Home, provision, wait_for_file};
-use super::{destroy, wait_for_text};
-use crate::support::cluster::wait_ready;
+use super::{claim, destroy, wait_for_text};
+use crate::support::cluster::{IMAGE, wait_ready};
 use crate::support::machine::{Ended, fails};
 use crate::support::process::Sampan;
 use crate::support::{attempt, long, run};
+
+/// Starts a Pod with two bind mounts, which says in `html/found` what it finds at its start.
+fn start_blog(home: &Home, server: &Sampan) {
+    let names = ["html", "inbox"];
+    for name in names {
+        fs::create_dir(home.path(name)).unwrap();
+        fs::write(home.path(name).join("posts"), vec![b'.'; 10_000]).unwrap();
+        let annotations = json!({"sampan.io/backup": "true", "sampan.io/node": "a"});
+        let source = json!({"path": home.path(name), "type": "DirectoryOrCreate"});
+        let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Ti"}, "hostPath": source});
+        let metadata = json!({"name": name, "annotations": annotations});
+        let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec});
+        server.apply(&volume.to_string());
+        let mut claim = claim(name);
+        claim["spec"]["storageClassName"] = json!("");
+        claim["spec"]["volumeName"] = json!(name);
+        server.apply(&claim.to_string());
+    }
+    let script =
+        "ls /html >/found; mv /found /html/.new; mv /html/.new /html/found; exec sleep 9999";
+    let mounts = names.map(|name| json!({"name": name, "mountPath": format!("/{name}")}));
+    let volumes =
+        names.map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+    let container = json!({"name": "main", "image": IMAGE, "command": ["sh", "-c", script], "volumeMounts": mounts});
+    let spec =
+        json!({"terminationGracePeriodSeconds": 0, "containers": [container], "volumes": volumes});
+    let pod =
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "blog"}, "spec": spec});
+    server.apply(&pod.to_string());
+    wait_for_file(home.path("html/found"));
+    fs::remove_file(home.path("html/found")).unwrap();
+}
+
+/// An inbox that is lost fails only its own backup, and one that is emptied does not.
+fn back_up_blog(home: &Home, server: &Sampan) {
+    fs::rename(home.path("inbox"), home.path("lost")).unwrap();
+    wait_for_text(
+        "only the inbox fails",
+        "the other volumes of its Pods are backed up",
+        || home.command(server, "volume backup html"),
+    );
+    fs::rename(home.path("lost"), home.path("inbox")).unwrap();
+    home.succeed(server, "volume backup html");
+    fs::remove_file(home.path("inbox/posts")).unwrap();
+    home.succeed(server, "volume backup html");
+}
 
 /// The repositories are in the directories `first` and `second`.
 fn restore_from_the_second(home: &Home, first: &str, second: &str, options: &str) {
@@ -18,7 +66,9 @@ fn restore_from_the_second(home: &Home, first: &str, second: &str, options: &str
     fs::write(files.join("note"), "first").unwrap();
     run(&mut server.kubectl("create secret generic kept --from-literal=key=value"));
     let unsaved = provision(&server, "unsaved", "a");
+    start_blog(home, &server);
     home.succeed(&server, &format!("backup setup {first}"));
+    back_up_blog(home, &server);
     home.succeed(&server, "volume backup files");
     home.succeed(&server, &format!("backup offsite {second} {options}"));
     home.succeed(&server, "backup");
@@ -41,7 +91,9 @@ fn restore_from_the_second(home: &Home, first: &str, second: &str, options: &str
     }
 
     destroy(&mut server);
-    fs::remove_dir_all(home.path("first")).unwrap();
+    for name in ["first", "html", "inbox"] {
+        fs::remove_dir_all(home.path(name)).unwrap();
+    }
     run(&mut home.command(&server, &format!("restore --from {second}")));
     let server = home.start();
     assert_eq!(wait_for_file(files.join("note")), "first");
@@ -55,6 +107,8 @@ fn restore_from_the_second(home: &Home, first: &str, second: &str, options: &str
         || server.kubectl("get events"),
     );
     assert!(unsaved.is_dir());
+    assert_eq!(wait_for_file(home.path("html/found")), "posts\n");
+    assert!(!home.path("inbox/posts").exists());
     wait_for_text(
         "the lack of a second repository is loud",
         "nodes hold its credentials",

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_pki::files::{create_private_dir, write_atomic};
+use sampan_util::disk;
 
 use super::stage::copy::copy_verified;
 use super::stage::entry::{Entry, check_depth, unless_gone};
@@ -55,8 +56,8 @@ impl Directory {
         }
     }
 
-    pub(super) fn exists(&self) -> bool {
-        self.path.symlink_metadata().is_ok()
+    fn exists(&self) -> Result<bool, disk::Error> {
+        Ok(disk::entry(&self.path)?.is_some())
     }
 
     fn work(&self, purpose: &str) -> PathBuf {
@@ -89,7 +90,9 @@ impl Directory {
         let damaged = downloaded.inspect_err(|_| drop(fs::remove_dir_all(&incoming)))?;
         fs::rename(partial, complete)?;
         File::open(incoming)?.sync_all()?;
-        if let Some(path) = extent.path.as_ref().filter(|_| self.exists()) {
+        if let Some(path) = &extent.path
+            && self.exists()?
+        {
             // While this can still fail without leaving the Pods stopped.
             self.part_to_replace(path)?;
         }
@@ -110,7 +113,7 @@ impl Directory {
     fn part_to_replace(&self, path: &str) -> anyhow::Result<PathBuf> {
         let mut part = PathBuf::new();
         anyhow::ensure!(
-            self.exists(),
+            self.exists()?,
             "the volume's directory is missing; restore all of it"
         );
         for name in relative_path(path)?.split('/') {
@@ -161,7 +164,7 @@ impl Directory {
     /// A directory that exists, as on a file system that nodes share, is kept.
     pub(super) fn install_empty(&self, node: &str) -> anyhow::Result<()> {
         write_atomic(&self.work("owner"), node.as_bytes(), 0o600)?;
-        if !self.exists() {
+        if !self.exists()? {
             directory::create(&self.path)?;
         }
         Ok(())
@@ -189,7 +192,7 @@ impl Directory {
     fn fetched(&self, snapshot_id: &str) -> anyhow::Result<PathBuf> {
         let fetched = self.work("incoming").join(checked(snapshot_id)?);
         anyhow::ensure!(
-            fetched.is_dir(),
+            disk::is_dir(&fetched)?,
             "the downloaded snapshot is gone; run the command again"
         );
         Ok(fetched)
@@ -201,7 +204,7 @@ impl Directory {
             return self.exchange(snapshot_id, Path::new(""), excludes);
         }
         let fetched = self.fetched(snapshot_id)?;
-        if !fetched.join(DATA).exists() {
+        if !disk::exists(&fetched.join(DATA))? {
             // A crash came between the rename and its report.
             return Ok(None);
         }
@@ -234,10 +237,10 @@ impl Directory {
 
     /// The volume is now on `owner`. Nodes may share a file system, and then this directory is that node's.
     pub(super) fn retire(&self, owner: &str) -> anyhow::Result<Option<PathBuf>> {
-        match fs::read_to_string(self.work("owner")).is_ok_and(|node| node == owner) {
-            true => Ok(None),
-            false => self.move_aside(),
+        if disk::read_text(&self.work("owner"))?.as_deref() == Some(owner) {
+            return Ok(None);
         }
+        self.move_aside()
     }
 
     /// A new name in `replaced`.
@@ -251,7 +254,7 @@ impl Directory {
     }
 
     pub(super) fn move_aside(&self) -> anyhow::Result<Option<PathBuf>> {
-        if !self.exists() {
+        if !self.exists()? {
             return Ok(None);
         }
         let directory = self.path.with_file_name(REPLACED);

@@ -1,5 +1,10 @@
 //! Pauses Pods with the cgroup freezer. A separate process thaws them if this one dies or hangs.
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "cgroups and processes may end at any time, and then have nothing to pause"
+)]
+
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fs;
@@ -226,8 +231,10 @@ impl Drop for Frozen<'_> {
 /// Thaws what an earlier process left frozen.
 pub(super) fn thaw_leftovers(agent_dir: &Path) {
     let record = agent_dir.join(RECORD_FILE);
-    let Ok(text) = fs::read_to_string(&record) else {
-        return;
+    let text = match sampan_util::disk::read_text(&record) {
+        Ok(Some(text)) => text,
+        Ok(None) => return,
+        Err(error) => return tracing::warn!(%error, "cannot tell whether Pods were left frozen"),
     };
     for file in text
         .lines()

@@ -299,7 +299,9 @@ impl Stage {
                 present.insert(name);
             }
         }
-        for staged in fs::read_dir(self.staged(relative))? {
+        #[expect(clippy::disallowed_methods, reason = "every error fails the pass")]
+        let listing = fs::read_dir(self.staged(relative))?;
+        for staged in listing {
             let name = staged?.file_name();
             if !present.contains(&name) {
                 self.discard(&relative.join(name))?;

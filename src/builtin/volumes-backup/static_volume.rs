@@ -11,6 +11,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use sampan_util::disk;
 pub(crate) use sampan_volumes::static_volume::locate;
 
 use crate::stage::entry::{Entry, check_depth, unless_gone};
@@ -33,7 +34,7 @@ pub(crate) fn prepare_restore(root: &Path, excludes: &Excludes) -> anyhow::Resul
     }
     let work = root.join(WORK_DIRECTORY);
     anyhow::ensure!(
-        !work.is_symlink(),
+        !disk::entry(&work)?.is_some_and(|entry| entry.is_symlink()),
         "{} is a symbolic link; remove it",
         work.display()
     );
@@ -51,15 +52,16 @@ pub(crate) struct Exchange<'a> {
 impl Exchange<'_> {
     /// Returns where the earlier content is.
     pub(crate) fn run(self, part: &Path) -> io::Result<Option<PathBuf>> {
-        let (cleared, disk) = (self.fetched.join("cleared"), File::open(self.root)?);
-        if !cleared.exists() {
+        let cleared = self.fetched.join("cleared");
+        let root = File::open(self.root)?;
+        if !disk::exists(&cleared)? {
             self.clear(part)?;
-            rustix::fs::syncfs(&disk)?;
+            rustix::fs::syncfs(&root)?;
             File::create(cleared)?.sync_all()?;
         }
         self.fill(part)?;
-        rustix::fs::syncfs(&disk)?;
-        Ok(self.aside.exists().then_some(self.aside))
+        rustix::fs::syncfs(&root)?;
+        Ok(disk::exists(&self.aside)?.then_some(self.aside))
     }
 
     fn holds_excluded(&self, part: &Path) -> io::Result<bool> {

@@ -2,11 +2,11 @@
 //!
 //! Backups keep clear of the kubelet's eviction threshold. A volume that had grown beyond it must still come back.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use sampan_config::Settings;
+use sampan_util::disk;
 
 use super::Directory;
 use crate::WORK_DIRECTORY;
@@ -50,10 +50,11 @@ impl Situation {
             data_dir: restic.data_dir.clone(),
             ..Settings::default()
         };
-        let is_data = |entry: fs::DirEntry| {
-            ![WORK_DIRECTORY, "lost+found"].contains(&&*entry.file_name().to_string_lossy())
-        };
-        let has_files = fs::read_dir(&volume.path).is_ok_and(|all| all.flatten().any(is_data));
+        let is_data =
+            |path: &PathBuf| !path.ends_with(WORK_DIRECTORY) && !path.ends_with("lost+found");
+        // What cannot be read may have files, and gets no more space than such a volume.
+        let has_files =
+            disk::list(&volume.path).map_or(true, |all| all.iter().flatten().any(is_data));
         let claim = format!("_{}", snapshot.host.replace('/', "_"));
         let is_same_claim = snapshot.volume == volume.volume || volume.name.ends_with(&claim);
         let node = sampan_ops::data_dir::stored_node_name(&settings);

@@ -60,6 +60,10 @@ impl LockHolder {
     }
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a record that is not listed only stays longer"
+)]
 fn record(directory: &Path, name: &str) -> anyhow::Result<File> {
     create_private_dir(directory)?;
     let mut older = Vec::from_iter(fs::read_dir(directory)?.flatten());
@@ -173,6 +177,10 @@ pub(super) struct LockWatcher<'a> {
 }
 
 impl<'a> LockWatcher<'a> {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "without a record, the wait for a lock begins anew"
+    )]
     pub(super) fn new(restic: &'a Restic) -> Self {
         let path = restic
             .data_dir

@@ -659,6 +659,10 @@ impl Transcript {
 }
 
 /// `--cacert` replaces the system's CAs for both repositories of a copy, although one of them may need those.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "without a bundle, fewer servers are trusted"
+)]
 fn joint_authorities(repositories: [&Repository; 2]) -> String {
     const BUNDLES: [&str; 3] = [
         "/etc/ssl/certs/ca-certificates.crt",
@@ -722,6 +726,7 @@ fn forward(
 }
 
 /// The bytes that a process has read and written.
+#[expect(clippy::disallowed_methods, reason = "the process may have ended")]
 fn transferred(child: &Child) -> (u64, u64) {
     let text = std::fs::read_to_string(format!("/proc/{}/io", child.id())).unwrap_or_default();
     let count = |key: &str| {

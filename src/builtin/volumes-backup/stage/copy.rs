@@ -39,7 +39,7 @@ pub(crate) fn copy_verified(
 ) -> Result<(), CopyError> {
     // It may be a link to another disk.
     let source = source.canonicalize()?;
-    if !source.is_dir() {
+    if !source.metadata()?.is_dir() {
         return Err(CopyError::NoDirectory(source));
     }
     if target

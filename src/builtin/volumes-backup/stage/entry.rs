@@ -39,6 +39,10 @@ impl Entry {
         unless_gone(Self::open(&self.path().join(name)))
     }
 
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "only what a Pod has deleted meanwhile is left out"
+    )]
     pub(crate) fn children(&self) -> io::Result<Vec<(OsString, Metadata)>> {
         let mut children = Vec::new();
         for entry in unless_gone(fs::read_dir(self.path()))?

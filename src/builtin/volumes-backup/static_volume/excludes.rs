@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use sampan_client::nodes::annotation;
 use sampan_config::Settings;
+use sampan_util::disk;
 
 use crate::stage::entry::{Entry, check_depth};
 use crate::{Volume, WORK_DIRECTORY};
@@ -82,7 +83,7 @@ impl Excludes {
             root.display()
         );
         anyhow::ensure!(
-            root.is_dir() && root.parent().is_some(),
+            disk::is_dir(&root)? && root.parent().is_some(),
             "{} is not a directory of data",
             root.display()
         );

@@ -356,13 +356,14 @@ async fn backups_that_fail_for_different_reasons_are_different_problems() {
 
 #[tokio::test(start_paused = true)]
 async fn a_damaged_record_of_the_backups_is_a_problem() {
-    for (data, key) in [
+    for (mut data, key) in [
         (json!({"policy": r#"{"keepDaily":"#}), "backup/policy"),
         (json!({"policy": r#"{"keepDaily":"7"}"#}), "backup/policy"),
         (json!({"policy": r#"{"isLost":true}"#}), "backup/policy"),
         (json!({"set-up": ago(60)}), "backup/policy"),
         (json!({"policy": "{}", "prune": ""}), "backup/prune"),
     ] {
+        data["cluster"] = json!({"lastSuccess": ago(60)}).to_string().into();
         let world = World::healthy().system_map("sampan-backup", data);
         world.expect_list(&[(key, Severity::Warning)]).await;
     }

@@ -26,6 +26,7 @@ use sampan_store::raft::{
     self, DirectoryContents, MemberId, RaftOptions, RaftStore, Server, Timing,
 };
 use sampan_store::{Error, SqliteOptions, SqliteStore, Store};
+use sampan_util::disk;
 
 use crate::components::Disabled;
 use crate::node::NodeIdentity;
@@ -63,24 +64,42 @@ fn files(settings: &Settings) -> SqliteOptions {
     SqliteOptions::new(settings.server_dir().join("db"))
 }
 
-fn situation(settings: &Settings) -> Situation {
-    let was_member = record::path(&settings.server_dir()).exists();
-    let contents = raft::inspect(&files(settings), was_member);
+fn situation(settings: &Settings) -> anyhow::Result<Situation> {
+    let was_member = disk::exists(&record::path(&settings.server_dir()))?;
+    let contents = raft::inspect(&files(settings), was_member)
+        .map_err(|error| advice::explain(settings, error))?;
     let is_restored = contents == DirectoryContents::Standalone
-        && settings.server_dir().join(RESTORED_MEMBER).exists();
-    Situation {
+        && disk::exists(&settings.server_dir().join(RESTORED_MEMBER))?;
+    Ok(Situation {
         contents,
         was_member,
         has_server_url: settings.server.is_some() && !is_restored,
         cluster_init: settings.cluster_init || is_restored,
+    })
+}
+
+/// Fails if a server that has run a cluster finds nothing in its store's directory, as when that is a mount point without
+/// its disk. Moving the directory away is how the owner asks for an empty cluster.
+fn refuse_lost_store(settings: &Settings) -> anyhow::Result<()> {
+    if !disk::exists(&controlplane::cluster_file(settings))? {
+        return Ok(());
     }
+    let directory = files(settings).directory;
+    anyhow::ensure!(
+        !disk::exists(&directory)?,
+        "{0}/state.db is missing or empty, but this server has had a cluster. Mount its disk if it has one, restore a \
+         backup with `sampan restore FILE`, or move {0} away to begin with an empty cluster",
+        directory.display()
+    );
+    tracing::warn!(directory = %directory.display(), "the store was removed; beginning with an empty cluster");
+    Ok(())
 }
 
 /// Validates the datastore options before anything is changed.
 pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
     etcd::check(settings)?;
     if settings.server.is_some() && !settings.cluster_reset && !settings.etcd.is_set() {
-        let start = start::plan(situation(settings))?;
+        let start = start::plan(situation(settings)?)?;
         if start == Start::Join && token::for_joining(settings)?.is_empty() {
             return Err(join::JoinError::NoToken.into());
         }
@@ -99,12 +118,18 @@ pub(crate) async fn open(
         let member = etcd::open(settings, own_server(settings, node)?, node).await;
         return member.map(Datastore::Member);
     }
-    let start = start::plan(situation(settings))?;
+    let found = situation(settings)?;
+    let start = start::plan(found)?;
+    if found.contents == DirectoryContents::Empty && start != Start::Join {
+        refuse_lost_store(settings)?;
+    }
     join::stop_waiting(&settings.server_dir());
     if start == Start::Standalone {
-        let store = SqliteStore::open(files.clone()).with_context(context)?;
+        let store = SqliteStore::open(files.clone())
+            .map_err(|error| advice::explain(settings, error))
+            .with_context(context)?;
         forget_membership(settings)?;
-        forget_restore(settings);
+        forget_restore(settings)?;
         return Ok(Datastore::Standalone(Arc::new(store)));
     }
     let own = own_server(settings, node)?;
@@ -116,7 +141,7 @@ pub(crate) async fn open(
             "this server is the first member of an HA cluster now"
         );
     }
-    forget_restore(settings);
+    forget_restore(settings)?;
     let mut peers = Vec::new();
     if start != Start::Join {
         match open_member(settings, &own, None).await {
@@ -131,9 +156,11 @@ pub(crate) async fn open(
                 std::fs::remove_dir_all(&files.directory).with_context(context)?;
             }
             Err(error) => {
+                // A failed read may have passed a standalone store off as a member's.
+                let is_member = situation(settings)?.contents == DirectoryContents::Member;
                 let situation = advice::Situation::of(settings);
                 match error.downcast_ref() {
-                    Some(cause @ Error::Corrupt { .. }) if situation.can_rejoin => {
+                    Some(cause @ Error::Corrupt { .. }) if situation.can_rejoin && is_member => {
                         let otherwise = situation.without_peers(cause);
                         tracing::error!(%error, "joining the cluster again to get a fresh copy. If the other servers cannot supply one: {otherwise}");
                     }
@@ -164,10 +191,12 @@ fn own_server(settings: &Settings, node: Option<&NodeIdentity>) -> anyhow::Resul
     })
 }
 
-fn forget_restore(settings: &Settings) {
+/// A marker that stayed would let a later start found or replace a cluster.
+fn forget_restore(settings: &Settings) -> Result<(), disk::Error> {
     for marker in [RESTORED_MEMBER, RESTORED_STORE] {
-        drop(std::fs::remove_file(settings.server_dir().join(marker)));
+        disk::remove(&settings.server_dir().join(marker))?;
     }
+    Ok(())
 }
 
 /// On the first server, before another can join.
@@ -191,7 +220,7 @@ async fn join_cluster(
     mut peers: Vec<String>,
 ) -> anyhow::Result<Option<MemberId>> {
     let directory = settings.server_dir();
-    let previous = Record::read(&directory);
+    let previous = Record::load(&directory)?;
     // The servers in `peers` have contacted this one, and may be missing from the record of an old disk image.
     for peer in previous.iter().flat_map(Record::others) {
         peers.retain(|address| *address != peer.address);
@@ -203,12 +232,12 @@ async fn join_cluster(
 
     // Created in a temporary directory, because the new store briefly looks like an empty cluster of its own.
     let (current, fresh) = (files(settings).directory, directory.join("db.joining"));
-    if fresh.exists() {
+    if disk::exists(&fresh)? {
         std::fs::remove_dir_all(&fresh)
             .with_context(|| format!("cannot remove {}", fresh.display()))?;
     }
     raft::prepare_join(&SqliteOptions::new(&fresh), &bootstrap.cluster_id)?;
-    if current.exists() {
+    if disk::exists(&current)? {
         let aside = move_store_aside(settings)?;
         tracing::warn!(directory = %aside.display(), "moved the previous store aside");
     }
@@ -226,7 +255,7 @@ async fn fetch_shared_files(
     etcd_cluster: Option<String>,
 ) -> anyhow::Result<(Bootstrap, Record)> {
     let directory = settings.server_dir();
-    let previous = Record::read(&directory);
+    let previous = Record::load(&directory)?;
     let tls = directory.join("tls");
     let node_key = match has_node {
         // The claim only checks that no other node runs on this machine.
@@ -281,7 +310,7 @@ fn is_on_etcd(settings: &Settings) -> bool {
 pub fn prepare_rejoin(settings: &Settings) -> anyhow::Result<PathBuf> {
     let read = || Record::read(&settings.server_dir());
     anyhow::ensure!(
-        (situation(settings).contents == DirectoryContents::Member || is_on_etcd(settings))
+        (situation(settings)?.contents == DirectoryContents::Member || is_on_etcd(settings))
             && read().is_some(),
         "{} holds no store of an HA member; nothing was changed",
         settings.data_dir.display()
@@ -298,14 +327,12 @@ pub fn prepare_rejoin(settings: &Settings) -> anyhow::Result<PathBuf> {
 fn check_shared_files(settings: &Settings, is_witness: bool) -> anyhow::Result<()> {
     let directory = settings.server_dir();
     Rotation::settle(&directory.join("tls"))?;
-    if let Some(missing) = join::shared_files(is_witness)
-        .iter()
-        .map(|name| directory.join(name))
-        .find(|path| !path.exists())
-    {
-        anyhow::bail!(
+    for name in join::shared_files(is_witness) {
+        let path = directory.join(name);
+        anyhow::ensure!(
+            disk::exists(&path)?,
             "{} is missing; all servers share this file, so copy it from another one",
-            missing.display()
+            path.display()
         );
     }
     Ok(())
@@ -391,11 +418,7 @@ pub(crate) fn shared_settings(settings: &Settings) -> anyhow::Result<SharedSetti
 }
 
 fn forget_membership(settings: &Settings) -> anyhow::Result<()> {
-    let path = record::path(&settings.server_dir());
-    if path.exists() {
-        std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
-    }
-    Ok(())
+    Ok(disk::remove(&record::path(&settings.server_dir()))?)
 }
 
 /// `--cluster-reset`.
@@ -406,7 +429,7 @@ pub(crate) fn reset(settings: &Settings) -> anyhow::Result<()> {
         "this server's data is in etcd, so there is nothing to reset: recover etcd with its own tools, or run `sampan restore FILE`"
     );
     anyhow::ensure!(
-        situation(settings).contents == DirectoryContents::Member,
+        situation(settings)?.contents == DirectoryContents::Member,
         "this server is no member of an HA cluster, so there is nothing to reset; start it without --cluster-reset"
     );
     let files = files(settings);
@@ -431,6 +454,24 @@ pub(crate) fn reset(settings: &Settings) -> anyhow::Result<()> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn a_server_that_had_a_cluster_begins_anew_only_without_the_stores_directory() {
+        let settings = Settings {
+            data_dir: std::env::temp_dir().join(format!("sampan-lost-{}", std::process::id())),
+            ..Settings::default()
+        };
+        let directory = files(&settings).directory;
+        std::fs::create_dir_all(&directory).unwrap();
+        refuse_lost_store(&settings).unwrap();
+
+        std::fs::write(controlplane::cluster_file(&settings), "{}").unwrap();
+        let error = refuse_lost_store(&settings).unwrap_err().to_string();
+        assert!(error.contains("db/state.db is missing"), "{error}");
+        std::fs::remove_dir(&directory).unwrap();
+        refuse_lost_store(&settings).unwrap();
+        std::fs::remove_dir_all(&settings.data_dir).unwrap();
+    }
 
     /// A released server compares these texts with its own.
     #[test]

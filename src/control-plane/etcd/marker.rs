@@ -49,8 +49,8 @@ impl Marker {
             path: path.display().to_string(),
             what,
         };
-        let text = files::read_optional(&path).map_err(|error| damaged(error.to_string()))?;
-        let marker = text.map(|text| serde_json::from_str(&text)).transpose();
+        let text = sampan_util::disk::read(&path)?;
+        let marker = text.map(|text| serde_json::from_slice(&text)).transpose();
         marker.map_err(|error| damaged(format!("{error}; run `sampan member rejoin`")))
     }
 

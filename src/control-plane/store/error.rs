@@ -146,6 +146,14 @@ impl Error {
     }
 }
 
+impl From<sampan_util::disk::Error> for Error {
+    fn from(error: sampan_util::disk::Error) -> Self {
+        Self::Io {
+            what: error.to_string(),
+        }
+    }
+}
+
 /// Detects a schema mismatch, for which SQLite has no error code. The statements are constant, so the file is at fault.
 fn is_schema_mismatch(error: &rusqlite::Error) -> bool {
     let text = error.to_string();

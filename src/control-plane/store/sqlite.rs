@@ -7,6 +7,7 @@
 mod allocator;
 mod ballast;
 mod copy;
+mod damage;
 mod database;
 mod export;
 mod file;
@@ -28,11 +29,12 @@ mod writer;
 
 pub use allocator::use_our_allocator;
 pub(crate) use ballast::{Ballast, SpaceLevel};
+pub(crate) use damage::{confirm_damage, copy_damaged, damaged_name};
 pub(crate) use database::{Database, Durability};
 pub(crate) use export::{Digest, Export};
 pub(crate) use file::{
-    RESTORE_SKIP, connect, copy_damaged, copy_state, damaged_name, has_data, is_in_use, is_replica,
-    read_sealed, remove, sync_directory, write_sealed,
+    RESTORE_SKIP, connect, copy_state, has_data, has_remains, is_in_use, is_replica, remove,
+    sync_directory, write_sealed,
 };
 pub use handle::SqliteStore;
 pub(crate) use replica::{LiveSums, Replica};

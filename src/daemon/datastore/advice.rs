@@ -1,4 +1,4 @@
-//! The ways out when a member's files block a start or a reset, the least destructive first.
+//! The ways out when a store's files block a start or a reset, the least destructive first.
 
 use sampan_cluster::ha::record::Record;
 use sampan_config::Settings;
@@ -47,6 +47,18 @@ impl Situation {
             format!("{RESET}. If that fails, {RESTORE}")
         }
     }
+}
+
+/// Adds the ways out to the error of a store that may be a single server's or a member's.
+pub(super) fn explain(settings: &Settings, error: Error) -> anyhow::Error {
+    let advice = match Record::read(&settings.server_dir()) {
+        _ if !is_disk_failure(&error) => None,
+        Some(_) => Situation::of(settings).for_start(&error),
+        None => Some(format!(
+            "{REPAIR_DISK}. If state.db stays unreadable, move it aside to go back to its last good copy, or {RESTORE}"
+        )),
+    };
+    append(error.into(), advice)
 }
 
 pub(super) fn for_reset(error: &Error) -> Option<String> {

@@ -14,7 +14,7 @@ use sampan_etcd::{Endpoints, EtcdOptions, EtcdStore, Marker};
 use sampan_ops::data_dir::RESTORED_STORE;
 use sampan_store::raft::{DirectoryContents, Server};
 use sampan_store::{SqliteOptions, SqliteStore};
-use sampan_util::{Backoff, task};
+use sampan_util::{Backoff, disk, task};
 
 use super::{Member, files};
 use crate::node::NodeIdentity;
@@ -34,13 +34,13 @@ fn endpoints(settings: &Settings) -> anyhow::Result<Endpoints> {
     })
 }
 
-fn situation<'a>(settings: &Settings) -> EtcdSituation<'a> {
-    EtcdSituation {
-        local: super::situation(settings),
-        is_restored: settings.server_dir().join(RESTORED_STORE).exists(),
+fn situation<'a>(settings: &Settings) -> anyhow::Result<EtcdSituation<'a>> {
+    Ok(EtcdSituation {
+        local: super::situation(settings)?,
+        is_restored: disk::exists(&settings.server_dir().join(RESTORED_STORE))?,
         pending: None,
         in_etcd: None,
-    }
+    })
 }
 
 /// Validates the options without contacting etcd. It also catches a server whose etcd option was removed.
@@ -49,7 +49,7 @@ pub(super) fn check(settings: &Settings) -> anyhow::Result<()> {
     if settings.etcd.is_set() {
         endpoints(settings)?.check()?;
         if marker.is_none() {
-            etcd_start::check(&situation(settings))?;
+            etcd_start::check(&situation(settings)?)?;
         }
     } else if let Some(marker) = marker {
         anyhow::bail!(
@@ -84,7 +84,7 @@ pub(super) async fn open(
         marker.write(&directory)?;
     }
     join::stop_waiting(&settings.server_dir());
-    super::forget_restore(settings);
+    super::forget_restore(settings)?;
     move_database_aside(settings).context("cannot move the previous database aside")?;
     super::check_shared_files(settings, false)?;
     let network = PeerNetwork::open(&settings.server_dir().join("tls"))?;
@@ -133,7 +133,7 @@ async fn try_enter(
     let start = etcd_start::plan(&EtcdSituation {
         pending: pending.as_ref().map(|marker| marker.cluster_id.as_str()),
         in_etcd: survey.cluster.as_ref(),
-        ..situation(settings)
+        ..situation(settings)?
     })?;
     let cluster = survey.cluster.clone().unwrap_or_default();
     match start {
@@ -196,7 +196,7 @@ async fn found(
     marker: Marker,
 ) -> anyhow::Result<Option<Marker>> {
     let database = files(settings);
-    let has_data = super::situation(settings).contents == DirectoryContents::Standalone;
+    let has_data = super::situation(settings)?.contents == DirectoryContents::Standalone;
     if has_data {
         // Converts an older format, and recovers from a crash.
         let opened = SqliteStore::open(database.clone());
@@ -225,18 +225,18 @@ async fn found(
 }
 
 /// Leaves only the marker. It is repeated at each start, in case one was cut short.
-fn move_database_aside(settings: &Settings) -> std::io::Result<()> {
+fn move_database_aside(settings: &Settings) -> Result<(), disk::Error> {
     let directory = files(settings).directory;
     let aside = join::aside(&settings.server_dir(), "db");
     let _ = std::fs::remove_file(directory.join("ballast"));
-    for entry in std::fs::read_dir(&directory)? {
-        let entry = entry?;
-        if entry.path() != Marker::path(&directory) {
-            sampan_pki::files::create_private_dir(&aside).map_err(std::io::Error::other)?;
-            std::fs::rename(entry.path(), aside.join(entry.file_name()))?;
-        }
+    let mut paths = disk::list(&directory)?.unwrap_or_default();
+    paths.retain(|path| *path != Marker::path(&directory));
+    for path in &paths {
+        disk::create_dir(&aside, disk::PRIVATE_DIRECTORY)?;
+        let moved = std::fs::rename(path, aside.join(path.file_name().unwrap_or_default()));
+        moved.map_err(|cause| disk::Error::unwritable(path, cause))?;
     }
-    if aside.exists() {
+    if !paths.is_empty() {
         tracing::info!(directory = %aside.display(), "moved the previous database aside");
     }
     Ok(())

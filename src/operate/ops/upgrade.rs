@@ -68,7 +68,7 @@ pub fn finish(settings: &Settings) -> anyhow::Result<Option<PathBuf>> {
     let path = data_dir.join(RECORD_FILE);
     let database = backup::database(&data_dir.join("server"));
     let must_go_back = || {
-        raft::inspect(&database, false) == DirectoryContents::Standalone
+        raft::inspect(&database, false) == Ok(DirectoryContents::Standalone)
             && matches!(
                 Snapshot::open(&database),
                 Err(sampan_store::Error::Format { .. })

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::StoredMembership;
+use sampan_util::disk;
 
 use super::log::Log;
 use super::log_file::{self, LogFile, Tail};
@@ -27,20 +28,24 @@ pub enum DirectoryContents {
 }
 
 /// `was_member` is true if there is evidence of a membership outside this directory.
-pub fn inspect(options: &SqliteOptions, was_member: bool) -> DirectoryContents {
-    let has_log = log_file::path(options).exists();
-    if !sqlite::has_data(options) {
-        return if has_log {
+pub fn inspect(options: &SqliteOptions, was_member: bool) -> Result<DirectoryContents, Error> {
+    let has_log = disk::exists(&log_file::path(options))?;
+    if !sqlite::has_data(options)? {
+        return Ok(if has_log {
             DirectoryContents::Member
+        } else if !was_member && sqlite::has_remains(options)? {
+            DirectoryContents::Standalone
         } else {
             DirectoryContents::Empty
-        };
+        });
     }
-    // An interrupted conversion or reset leaves a log next to a standalone store.
-    match (has_log || was_member).then(|| sqlite::is_replica(options)) {
-        None | Some(Ok(false)) => DirectoryContents::Standalone,
-        Some(Ok(true) | Err(_)) => DirectoryContents::Member,
-    }
+    // An interrupted conversion or reset leaves a log next to a standalone store. Opening a member's files repeats an error.
+    Ok(
+        match (has_log || was_member).then(|| sqlite::is_replica(options)) {
+            None | Some(Ok(false)) => DirectoryContents::Standalone,
+            Some(Ok(true) | Err(_)) => DirectoryContents::Member,
+        },
+    )
 }
 
 fn new_id() -> MemberId {
@@ -76,7 +81,7 @@ pub fn bootstrap(options: &SqliteOptions, server: &Server) -> Result<(), Error> 
 
 /// Creates the empty files of a member that is going to join the cluster `cluster_id`.
 pub fn prepare_join(options: &SqliteOptions, cluster_id: &str) -> Result<(), Error> {
-    if inspect(options, true) != DirectoryContents::Empty {
+    if inspect(options, true)? != DirectoryContents::Empty {
         return Err(Error::Io {
             what: format!("{} already holds a store", options.directory.display()),
         });
@@ -141,8 +146,9 @@ struct MemberFiles {
 
 impl MemberFiles {
     fn open(options: &SqliteOptions) -> Result<Self, Error> {
-        let machine = with_space(options, Machine::open)?;
-        let (synced, knowledge) = progress_file::read(options, machine.member);
+        let machine =
+            sqlite::confirm_damage(&options.database(), || with_space(options, Machine::open))?;
+        let (synced, knowledge) = progress_file::read(options, machine.member)?;
         if let Some(verdict) = knowledge.superseded {
             return Err(verdict.into());
         }
@@ -164,7 +170,7 @@ impl MemberFiles {
             false => None,
         };
 
-        let mut log = with_space(options, LogFile::open);
+        let mut log = sqlite::confirm_damage(&path, || with_space(options, LogFile::open));
         let loss = match &mut log {
             Ok((file, tail)) => {
                 check_pair(options, &machine, file.header(), *tail)?;
@@ -280,7 +286,7 @@ pub(super) fn lost_records(
     options: &SqliteOptions,
     cluster: &LiveSums,
 ) -> Result<Option<Vec<Record>>, Error> {
-    if !progress_file::has_lost_writes(options) {
+    if !progress_file::has_lost_writes(options)? {
         return Ok(None);
     }
     let (mut machine, salvage) = open_salvage(options)?;
@@ -312,7 +318,7 @@ pub fn reset(options: &SqliteOptions) -> Result<(), Error> {
 }
 
 fn open_salvage(options: &SqliteOptions) -> Result<(Machine, Salvage), Error> {
-    let machine = Machine::open(options)?;
+    let machine = sqlite::confirm_damage(&options.database(), || Machine::open(options))?;
     let Some(applied) = machine.position.last_log_id else {
         return Err(Error::NeverJoined);
     };

@@ -41,13 +41,9 @@ impl Node {
         if has_passed && self.log.may_use_journal() {
             return;
         }
-        if !has_passed
-            && self
-                .options
-                .trial_marker
-                .as_ref()
-                .is_some_and(|path| path.exists())
-        {
+        // A marker that cannot be examined may exist, and the switch would prevent a rollback.
+        let mut marker = self.options.trial_marker.iter();
+        if !has_passed && marker.any(|path| sampan_util::disk::exists(path).unwrap_or(true)) {
             return;
         }
 

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
+use sampan_util::disk;
 
 use super::wire::{self, Frame, LogHeader};
 use super::{Entry, MemberId};
@@ -303,9 +304,6 @@ impl Journal {
             (None, Some(error)) if error.kind() == ErrorKind::NotFound => {
                 Some("is missing".to_owned())
             }
-            (None, Some(error)) if Errno::from_io_error(&error) == Some(Errno::IO) => {
-                return Err(Error::damaged(error.to_string()).at(&path));
-            }
             (None, Some(error)) => return Err(Error::io(&path, error)),
             (None, None) => None,
         };
@@ -344,7 +342,7 @@ impl Journal {
 
     /// Whether the file exists or could be created.
     pub(super) fn is_available(&mut self) -> bool {
-        if !self.index.path.exists() {
+        if !disk::exists(&self.index.path).unwrap_or(false) {
             self.file = None;
         }
         let opened = self.file().map(drop);
@@ -403,9 +401,9 @@ impl Journal {
     /// Call in format 1. Old frames may hold Secrets that have been deleted or encrypted since.
     pub(super) fn remove(&mut self) -> Result<(), Error> {
         self.file = None;
-        match self.index.path.exists() {
-            true => sqlite::remove(&self.index.path),
-            false => Ok(()),
+        if disk::entry(&self.index.path)?.is_some() {
+            sqlite::remove(&self.index.path)?;
         }
+        Ok(())
     }
 }

@@ -97,7 +97,7 @@ impl LogFile {
     pub(super) fn open(options: &SqliteOptions) -> Result<(Self, Tail), Error> {
         let path = path(options);
         let located = |error: Error| error.at(&path);
-        if !path.exists() {
+        if !sampan_util::disk::exists(&path)? {
             return Err(located(wire::malformed("the file is missing")));
         }
         let database = Database::open(options, &path).map_err(located)?;
@@ -114,7 +114,7 @@ impl LogFile {
             loss,
             header,
             last: tail.last,
-            progress: ProgressFile::open(options, header.member),
+            progress: ProgressFile::open(options, header.member)?,
             ballast: Ballast::new(options.ballast_file(), options.ballast),
         };
         Ok((file, tail))

@@ -1,4 +1,4 @@
-//! The record of acknowledged writes that a damaged log may have lost. It stays pending in the store's directory, across
+//! The record of acknowledged writes that a damaged log or database may have lost. It stays pending in the store's directory, across
 //! restarts and a reset, until the server has told the owner.
 
 use std::fmt::Write as _;
@@ -6,9 +6,10 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use sampan_util::disk;
 
-use super::{MemberId, wire};
-use crate::{Change, Class, Error, SqliteOptions, Transaction, sqlite};
+use super::{MemberId, log_file, wire};
+use crate::{Change, Class, Error, Revision, SqliteOptions, Transaction, sqlite};
 
 const FORMAT: u32 = 1;
 const PREFIX: &str = "lost-writes-";
@@ -38,10 +39,13 @@ pub struct WithheldWrite {
 impl LostWrites {
     /// The incidents that have not been reported yet.
     pub fn pending(options: &SqliteOptions) -> Result<Vec<Self>, Error> {
-        let failed = |error| Error::io(&options.directory, error);
         let mut pending = Vec::new();
-        for entry in std::fs::read_dir(&options.directory).map_err(failed)? {
-            pending.extend(Self::read(&entry.map_err(failed)?.path()));
+        for path in disk::list(&options.directory)?.unwrap_or_default() {
+            if let Some(id) = pending_id(&path)
+                && let Some(sealed) = disk::read(&path)?
+            {
+                pending.push(Self::decode(id, &path, &sealed));
+            }
         }
         pending.sort_by(|a, b| a.id.cmp(&b.id));
         Ok(pending)
@@ -53,10 +57,24 @@ impl LostWrites {
             .map_err(|error| Error::io(&self.path, error))
     }
 
-    fn read(path: &Path) -> Option<Self> {
-        (path.extension()? == PENDING).then_some(())?;
-        let id = path.file_stem()?.to_str()?.strip_prefix(PREFIX)?;
-        let stored = sqlite::read_sealed(path).and_then(wire::decode::<wire::Loss>);
+    /// Records that a single server went back to an older state. `ceiling` tells its incidents apart, so that a repeated
+    /// attempt leaves only one.
+    pub(crate) fn record_rollback(
+        options: &SqliteOptions,
+        ceiling: Revision,
+        summary: String,
+    ) -> Result<(), Error> {
+        let stored = wire::Loss {
+            format: FORMAT,
+            summary,
+            withheld: Vec::new(),
+        };
+        let name = format!("{PREFIX}rollback-{ceiling}.{PENDING}");
+        sqlite::write_sealed(&options.directory.join(name), &wire::encode(&stored))
+    }
+
+    fn decode(id: &str, path: &Path, sealed: &[u8]) -> Self {
+        let stored = log_file::unseal::<wire::Loss>(sealed);
         let stored = stored.ok().filter(|stored| stored.format == FORMAT);
         let stored = stored.unwrap_or_else(|| wire::Loss {
             summary: format!("their record {} cannot be read", path.display()),
@@ -66,13 +84,19 @@ impl LostWrites {
             key: write.key,
             value: write.value,
         });
-        Some(Self {
+        Self {
             id: id.to_owned(),
             summary: stored.summary,
             withheld: withheld.collect(),
             path: path.to_owned(),
-        })
+        }
     }
+}
+
+/// The incident's id, if the path is that of a pending record.
+fn pending_id(path: &Path) -> Option<&str> {
+    (path.extension()? == PENDING).then_some(())?;
+    path.file_stem()?.to_str()?.strip_prefix(PREFIX)
 }
 
 /// What a recovery could not bring back.

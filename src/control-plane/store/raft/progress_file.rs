@@ -2,16 +2,19 @@
 //! that it has lost its tail.
 //!
 //! It is rewritten in place after each sync of the log, but synced only with a verdict, so it costs no extra flash
-//! write per entry. A stale, torn or missing file only weakens rollback detection.
+//! write per entry. A stale, torn or missing file only weakens rollback detection. One that cannot be read may hold a
+//! verdict, so the member does not start.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 
+use sampan_util::disk;
+
 use super::marks::Marks;
 use super::{LeaderId, LogId, MemberId, wire};
-use crate::SqliteOptions;
 use crate::sqlite::sum;
+use crate::{Error, SqliteOptions};
 
 const FORMAT: u32 = 1;
 
@@ -52,21 +55,27 @@ pub(super) fn path(options: &SqliteOptions) -> PathBuf {
     options.directory.join("raft.progress")
 }
 
-fn load(options: &SqliteOptions) -> Option<wire::Progress> {
-    let bytes = std::fs::read(path(options)).ok()?;
+fn load(options: &SqliteOptions) -> Result<Option<wire::Progress>, Error> {
+    Ok(disk::read(&path(options))?.and_then(|bytes| decode(&bytes)))
+}
+
+fn decode(bytes: &[u8]) -> Option<wire::Progress> {
     let (length, rest) = bytes.split_first_chunk()?;
     let data = sum::unseal(rest.get(..u32::from_le_bytes(*length) as usize)?)?;
     let stored: wire::Progress = wire::decode(data.to_vec().into()).ok()?;
     (stored.format == FORMAT).then_some(stored)
 }
 
-pub(super) fn has_lost_writes(options: &SqliteOptions) -> bool {
-    let verdict = load(options).and_then(|stored| stored.superseded);
-    verdict.is_some_and(|verdict| verdict.has_lost_writes)
+pub(super) fn has_lost_writes(options: &SqliteOptions) -> Result<bool, Error> {
+    let verdict = load(options)?.and_then(|stored| stored.superseded);
+    Ok(verdict.is_some_and(|verdict| verdict.has_lost_writes))
 }
 
-pub(super) fn read(options: &SqliteOptions, member: MemberId) -> (SyncedPosition, IntegrityState) {
-    let stored = load(options).filter(|stored| stored.member == member);
+pub(super) fn read(
+    options: &SqliteOptions,
+    member: MemberId,
+) -> Result<(SyncedPosition, IntegrityState), Error> {
+    let stored = load(options)?.filter(|stored| stored.member == member);
     let stored = stored.unwrap_or_default();
     let synced = SyncedPosition {
         vote: stored.vote.map(wire::Vote::leader_id),
@@ -77,7 +86,7 @@ pub(super) fn read(options: &SqliteOptions, member: MemberId) -> (SyncedPosition
         rollback: stored.rollback,
         superseded: stored.superseded,
     };
-    (synced, knowledge)
+    Ok((synced, knowledge))
 }
 
 pub(super) struct ProgressFile {
@@ -88,17 +97,17 @@ pub(super) struct ProgressFile {
 
 impl ProgressFile {
     /// A member runs without the file if its disk is too full to create it.
-    pub(super) fn open(options: &SqliteOptions, member: MemberId) -> Self {
+    pub(super) fn open(options: &SqliteOptions, member: MemberId) -> Result<Self, Error> {
         let mut open = OpenOptions::new();
         let file = open.create(true).write(true).truncate(false).mode(0o600);
         let file = file.open(path(options));
-        Self {
+        Ok(Self {
             file: file
                 .inspect_err(|error| tracing::warn!(%error, "cannot open raft.progress"))
                 .ok(),
             member,
-            written: read(options, member),
-        }
+            written: read(options, member)?,
+        })
     }
 
     pub(super) fn write(&mut self, synced: SyncedPosition, knowledge: IntegrityState) {

@@ -194,7 +194,7 @@ impl Node {
         });
         own.voters.len() == 1
             && unseen.next().is_some()
-            && salvage::path(&self.options.files).exists()
+            && sampan_util::disk::exists(&salvage::path(&self.options.files)).unwrap_or(true)
     }
 
     /// Saves what this member has or knows of beyond the log that the voters continue with.

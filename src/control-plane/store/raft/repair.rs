@@ -141,8 +141,11 @@ pub(super) fn preserve_log(options: &SqliteOptions) -> Result<(), Error> {
         log_file::path(options).with_extension("db-wal"),
         journal::path(options),
     ];
-    for path in files.iter().filter(|path| path.is_file()) {
-        let preserved = sqlite::damaged_name(path);
+    for path in &files {
+        if !sampan_util::disk::is_file(path)? {
+            continue;
+        }
+        let preserved = sqlite::damaged_name(path)?;
         std::fs::hard_link(path, &preserved)
             .or_else(|_| std::fs::copy(path, &preserved).map(drop))
             .map_err(|error| Error::io(&preserved, error))?;
@@ -164,7 +167,7 @@ pub(super) fn give_up_after(
     committed: u64,
     why: String,
 ) -> Result<(), Error> {
-    let mut salvage = Salvage::load(options);
+    let mut salvage = Salvage::load(options)?;
     salvage.end = salvage.end.max(committed);
     if salvage.end > floor || salvage.is_end_unknown {
         let mut loss = Loss {

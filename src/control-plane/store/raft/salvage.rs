@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, OptionalExtension as _};
+use sampan_util::disk;
 
 use super::wire::{self, LogHeader};
 use super::{Entry, LogId, MemberId, journal, log_file, progress_file};
@@ -48,7 +49,7 @@ impl Salvage {
         member: MemberId,
         applied: LogId,
     ) -> Result<Self, Error> {
-        let mut salvage = Self::load(options);
+        let mut salvage = Self::load(options)?;
         let saved_remains = std::mem::take(&mut salvage.remains);
         salvage.read_database(options, member, applied)?;
 
@@ -79,7 +80,7 @@ impl Salvage {
             follows
         });
 
-        let (synced, knowledge) = progress_file::read(options, member);
+        let (synced, knowledge) = progress_file::read(options, member)?;
         let voted = synced.vote.map_or(0, |vote| vote.term);
         salvage.term = salvage.term.max(voted).max(last.leader_id.term);
         salvage.is_end_unknown |= !is_whole && synced.last.is_none();
@@ -141,17 +142,17 @@ impl Salvage {
     }
 
     /// What [`Salvage::save`] has stored, or nothing.
-    pub(super) fn load(options: &SqliteOptions) -> Self {
+    pub(super) fn load(options: &SqliteOptions) -> Result<Self, Error> {
         let mut salvage = Self::default();
         let path = path(options);
-        if !path.exists() {
-            return salvage;
-        }
-        let stored = sqlite::read_sealed(&path).and_then(wire::decode::<wire::Salvage>);
+        let Some(sealed) = disk::read(&path)? else {
+            return Ok(salvage);
+        };
+        let stored = log_file::unseal::<wire::Salvage>(&sealed);
         let Some(stored) = stored.ok().filter(|stored| stored.format == FORMAT) else {
             salvage.is_end_unknown = true;
             salvage.note(Some(format!("{} cannot be read", path.display())));
-            return salvage;
+            return Ok(salvage);
         };
 
         for entry in stored.entries.into_iter().flat_map(Entry::try_from) {
@@ -161,7 +162,7 @@ impl Salvage {
         salvage.is_end_unknown = stored.is_end_unknown;
         salvage.remains = stored.remains;
         salvage.damage = stored.damage;
-        salvage
+        Ok(salvage)
     }
 
     /// Of two entries with one index, that of the later leader has replaced the other.
@@ -184,9 +185,10 @@ impl Salvage {
         applied: LogId,
     ) -> Result<(), Error> {
         let path = log_file::path(options);
-        let read = match path.exists() {
-            true => self.read_rows(options, &path, member, applied),
-            false => Err(Error::damaged("the file is missing")),
+        let read = if disk::exists(&path)? {
+            self.read_rows(options, &path, member, applied)
+        } else {
+            Err(Error::damaged("the file is missing"))
         };
         match read {
             Err(Error::Corrupt { what, .. }) => {

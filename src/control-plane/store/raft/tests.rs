@@ -70,15 +70,21 @@ async fn openrafts_storage_suite_passes() {
 fn a_member_is_no_standalone_store_until_it_is_reset() {
     let scratch = Scratch::new();
     let options = scratch.options();
-    assert_eq!(inspect(&options, false), DirectoryContents::Empty);
+    assert_eq!(inspect(&options, false).unwrap(), DirectoryContents::Empty);
     drop(SqliteStore::open(options.clone()).unwrap());
-    assert_eq!(inspect(&options, false), DirectoryContents::Standalone);
+    assert_eq!(
+        inspect(&options, false).unwrap(),
+        DirectoryContents::Standalone
+    );
     // A conversion that ends before its transaction.
     log_file::LogFile::create(&options, wire::LogHeader::default()).unwrap();
-    assert_eq!(inspect(&options, false), DirectoryContents::Standalone);
+    assert_eq!(
+        inspect(&options, false).unwrap(),
+        DirectoryContents::Standalone
+    );
 
     bootstrap(&options, &Server::default()).unwrap();
-    assert_eq!(inspect(&options, false), DirectoryContents::Member);
+    assert_eq!(inspect(&options, false).unwrap(), DirectoryContents::Member);
     assert_eq!(
         SqliteStore::open(options.clone()).err(),
         Some(Error::Replicated)
@@ -86,8 +92,31 @@ fn a_member_is_no_standalone_store_until_it_is_reset() {
     assert!(prepare_join(&options, "other").is_err());
 
     reset(&options).unwrap();
-    assert_eq!(inspect(&options, true), DirectoryContents::Standalone);
+    assert_eq!(
+        inspect(&options, true).unwrap(),
+        DirectoryContents::Standalone
+    );
     SqliteStore::open(options).unwrap();
+}
+
+#[test]
+fn a_members_file_that_cannot_be_read_is_no_reason_to_replace_it() {
+    for name in ["state.db", "raft.db", "raft.progress"] {
+        let scratch = Scratch::new();
+        let options = scratch.options();
+        bootstrap(&options, &Server::default()).unwrap();
+        drop(directory::open(&options, &DiskIo::Threads).unwrap());
+        let path = scratch.0.join(name);
+        std::fs::rename(&path, scratch.0.join("away")).unwrap();
+        std::os::unix::fs::symlink(name, &path).unwrap();
+
+        let error = directory::open(&options, &DiskIo::Threads).err();
+        assert!(
+            matches!(&error, Some(Error::Io { what }) if what.contains(name)),
+            "{name}: {error:?}"
+        );
+        assert_ne!(inspect(&options, false), Ok(DirectoryContents::Empty));
+    }
 }
 
 #[test]
@@ -113,7 +142,10 @@ fn a_member_with_a_missing_or_foreign_file_does_not_open() {
         if is_replaced {
             std::fs::copy(other.0.join(file), own.0.join(file)).unwrap();
         }
-        assert_eq!(inspect(&own.options(), true), DirectoryContents::Member);
+        assert_eq!(
+            inspect(&own.options(), true).unwrap(),
+            DirectoryContents::Member
+        );
         let error = directory::open(&own.options(), &DiskIo::Threads).err();
         assert!(
             matches!(error, Some(Error::Corrupt { .. })),
@@ -182,7 +214,7 @@ fn progress_files_open_and_a_damaged_one_knows_nothing() {
     std::fs::create_dir(&scratch.0).unwrap();
     let read = |content: &[u8], member| {
         std::fs::write(progress_file::path(&scratch.options()), content).unwrap();
-        progress_file::read(&scratch.options(), member)
+        progress_file::read(&scratch.options(), member).unwrap()
     };
     let (follower, member) = (
         include_bytes!("fixtures/follower.progress"),

@@ -1,16 +1,17 @@
-//! The database file: creation, settings, format, integrity, last good copy.
+//! The database file: creation, settings, format, integrity, copies.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
+use sampan_util::disk;
 
 use super::sum::{self, Sum};
-use super::{SqliteOptions, rows, wal};
+use super::{SqliteOptions, damage, rows, wal};
 use crate::{Error, Revision};
 
 /// 2: rows and meta table have checksums.
@@ -65,33 +66,23 @@ pub(super) fn open(options: &SqliteOptions) -> Result<OpenDatabase, Error> {
     refuse_cut(options)?;
     refuse_rescued(options)?;
     let path = options.database();
-    let dropped = wal::preserve_if_damaged(&path);
-    let opened = match is_missing(&path) && options.good_copy().exists() {
-        true => Err(Error::Corrupt {
-            path: path.display().to_string(),
-            what: "the file is missing or empty".to_owned(),
-        }),
-        false => open_checked(options, &path),
-    };
-    let opened = match opened {
+    let dropped = wal::preserve_if_damaged(&path).or(wal::describe_truncation(&path)?);
+    let open = || damage::confirm_damage(&path, || open_checked(options, &path));
+    let opened = match open() {
         // Opening needs some free space.
-        Err(Error::NoSpace) if fs::remove_file(options.ballast_file()).is_ok() => {
-            open_checked(options, &path)
-        }
+        Err(Error::NoSpace) if fs::remove_file(options.ballast_file()).is_ok() => open(),
         other => other,
     };
-    let (connection, meta) = match opened {
-        Err(Error::Corrupt { what, .. }) => recover(options, &path, &what)?,
-        Ok((connection, meta)) if dropped.is_some() => {
-            // Not conclusive, unlike for a Raft log: volatile writes are not synced, so a power cut can leave such a
-            // gap.
-            tracing::error!(what = dropped, "the newest writes may be lost");
-            skip(&connection, meta)?;
-            let meta = recorded(&connection)?;
-            (connection, meta)
+    let recovered = match (opened, dropped) {
+        (Err(Error::Corrupt { what, .. }), _) => damage::recover(options, &what),
+        (Ok((connection, meta)), Some(what)) => {
+            let accepted = damage::accept_loss(options, &connection, meta, what);
+            let meta = accepted.and_then(|()| Ok(recorded(&connection)?));
+            meta.map(|meta| (connection, meta))
         }
-        other => other?,
+        (other, _) => other,
     };
+    let (connection, meta) = recovered.map_err(|error| error.at(&path))?;
     Ok(OpenDatabase {
         connection,
         meta,
@@ -102,44 +93,53 @@ pub(super) fn open(options: &SqliteOptions) -> Result<OpenDatabase, Error> {
 /// Fails if the database was truncated: the remainder can be any earlier state, or empty.
 fn refuse_cut(options: &SqliteOptions) -> Result<(), Error> {
     let mark = options.truncation_marker();
-    match mark.exists() {
-        true => Err(Error::WasCut {
+    if disk::exists(&mark)? {
+        return Err(Error::WasCut {
             path: options.database().display().to_string(),
             mark: mark.display().to_string(),
-        }),
-        false => Ok(()),
+        });
     }
+    Ok(())
 }
 
 /// Fails if a rescued copy exists. It is newer than the file at the database's path, unless that was put there on
 /// purpose. Choosing automatically could lose acknowledged changes, or undo the restore of a backup.
 fn refuse_rescued(options: &SqliteOptions) -> Result<(), Error> {
     let rescued = options.rescued();
-    // A file that cannot be checked may exist.
-    match rescued.try_exists() {
-        Ok(false) => Ok(()),
-        Ok(true) => Err(Error::Rescued {
+    if disk::exists(&rescued)? {
+        return Err(Error::Rescued {
             path: options.database().display().to_string(),
             rescued: rescued.display().to_string(),
-        }),
-        Err(error) => Err(Error::io(&rescued, error)),
+        });
     }
+    Ok(())
 }
 
-/// Whether the database is absent, or was created but never written.
-pub(super) fn is_missing(path: &Path) -> bool {
-    let empty = |path: &Path| fs::metadata(path).map_or(true, |meta| meta.len() == 0);
-    empty(path) && empty(&beside(path, "-wal"))
+/// Whether the file is absent or empty.
+pub(super) fn is_missing(path: &Path) -> Result<bool, Error> {
+    Ok(disk::metadata(path)?.is_none_or(|file| file.len() == 0))
 }
 
-/// Whether a store was ever written here.
-pub(crate) fn has_data(options: &SqliteOptions) -> bool {
-    !is_missing(&options.database()) || options.good_copy().exists() || options.rescued().exists()
+/// Whether there is a standalone store's or a member's state, or a copy of the former.
+pub(crate) fn has_data(options: &SqliteOptions) -> Result<bool, Error> {
+    Ok(!is_missing(&options.database())?
+        || disk::exists(&options.good_copy())?
+        || disk::exists(&options.rescued())?)
+}
+
+/// Whether the directory has a file that is created only after a store's first commit.
+fn was_initialized(options: &SqliteOptions) -> Result<bool, Error> {
+    Ok(disk::exists(&options.good_copy())? || disk::exists(&options.ballast_file())?)
+}
+
+/// Whether a database that is absent or empty once had content, unlike that of a first start that was killed.
+pub(crate) fn has_remains(options: &SqliteOptions) -> Result<bool, Error> {
+    Ok(was_initialized(options)? || !is_missing(&beside(&options.database(), "-wal"))?)
 }
 
 pub(crate) fn is_replica(options: &SqliteOptions) -> Result<bool, Error> {
     let path = options.database();
-    Ok(!is_missing(&path) && format(&connect(options, &path, false)?)? == MEMBER_FORMAT)
+    Ok(!is_missing(&path)? && format(&connect(options, &path, false)?)? == MEMBER_FORMAT)
 }
 
 /// Removes a database with its WAL, durably.
@@ -155,7 +155,7 @@ pub(crate) fn remove(path: &Path) -> Result<(), Error> {
     path.parent().map_or(Ok(()), sync_directory)
 }
 
-fn beside(path: &Path, suffix: &str) -> PathBuf {
+pub(super) fn beside(path: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(format!("{}{suffix}", path.display()))
 }
 
@@ -189,12 +189,6 @@ pub(crate) fn write_sealed(path: &Path, data: &[u8]) -> Result<(), Error> {
     path.parent().map_or(Ok(()), sync_directory)
 }
 
-pub(crate) fn read_sealed(path: &Path) -> Result<bytes::Bytes, Error> {
-    let sealed = fs::read(path).map_err(|error| Error::io(path, error))?;
-    let data = sum::unseal(&sealed).ok_or_else(|| Error::damaged("wrong checksum").at(path))?;
-    Ok(bytes::Bytes::copy_from_slice(data))
-}
-
 /// Creates the file with mode 0600 where it does not exist yet.
 pub(super) fn private_file(path: &Path) -> Result<File, Error> {
     OpenOptions::new()
@@ -207,9 +201,21 @@ pub(super) fn private_file(path: &Path) -> Result<File, Error> {
         .map_err(|error| Error::io(path, error))
 }
 
-fn open_checked(options: &SqliteOptions, path: &Path) -> Result<(Connection, Meta), Error> {
+/// Opens and verifies a database. Creates one only in a directory that never had a store.
+pub(super) fn open_checked(
+    options: &SqliteOptions,
+    path: &Path,
+) -> Result<(Connection, Meta), Error> {
+    // Before SQLite sees the file, as it deletes the WAL of an empty database.
+    if is_missing(path)? && has_remains(options)? {
+        return Err(Error::damaged("the file is missing or empty").at(path));
+    }
     let connection = connect(options, path, false)?;
-    prepare(&connection)?;
+    let has_tables = has_tables(&connection)?;
+    if !has_tables && was_initialized(options)? {
+        return Err(Error::damaged("its tables are missing").at(path));
+    }
+    prepare(&connection, has_tables)?;
     let meta = check(&connection, path)?;
     Ok((connection, meta))
 }
@@ -263,17 +269,16 @@ pub(crate) fn connect(
     Ok(connection)
 }
 
+fn has_tables(connection: &Connection) -> Result<bool, Error> {
+    let query = "SELECT 1 FROM sqlite_schema WHERE type='table' AND name='meta'";
+    let found = connection.query_row(query, [], |_| Ok(())).optional()?;
+    Ok(found.is_some())
+}
+
 /// Creates the tables in the first commit, or migrates those of an older format.
-fn prepare(connection: &Connection) -> Result<(), Error> {
-    let exists: Option<i64> = connection
-        .query_row(
-            "SELECT 1 FROM sqlite_schema WHERE type='table' AND name='meta'",
-            [],
-            |row| row.get(0),
-        )
-        .optional()?;
+fn prepare(connection: &Connection, has_tables: bool) -> Result<(), Error> {
     let transaction = connection.unchecked_transaction()?;
-    if exists.is_none() {
+    if !has_tables {
         transaction.execute_batch(&format!(
             "CREATE TABLE meta(name TEXT PRIMARY KEY, value) WITHOUT ROWID;
              CREATE TABLE log(revision INTEGER PRIMARY KEY, key TEXT NOT NULL,
@@ -383,92 +388,6 @@ pub(super) fn write_meta(
         }
     }
     Ok(())
-}
-
-/// Moves the damaged file aside and continues from the last good copy. A crash is safe at every step: the copy is
-/// verified first, and a missing database is restored like a damaged one.
-fn recover(options: &SqliteOptions, path: &Path, what: &str) -> Result<(Connection, Meta), Error> {
-    let copy = options.good_copy();
-    tracing::error!(path = %path.display(), what, "the database is damaged");
-    let refuse = |why: String| Error::Corrupt {
-        path: path.display().to_string(),
-        what: format!(
-            "{what}; {why}. Restore a backup with `sampan restore FILE`, or move {} away to begin with an empty cluster",
-            options.directory.display()
-        ),
-    };
-    if !copy.exists() {
-        return Err(refuse("there is no earlier copy".to_owned()));
-    }
-    let fresh = beside(path, ".restored");
-    for suffix in ["", "-wal", "-shm"] {
-        let _ = fs::remove_file(beside(&fresh, suffix));
-    }
-    private_file(&fresh)?;
-    fs::copy(&copy, &fresh).map_err(|error| Error::io(&fresh, error))?;
-    match open_checked(options, &fresh).and_then(|(connection, meta)| skip(&connection, meta)) {
-        Ok(()) => {}
-        Err(Error::Corrupt { what, .. }) => {
-            return Err(refuse(format!(
-                "the copy {} is damaged too ({what})",
-                copy.display()
-            )));
-        }
-        Err(error) => return Err(error),
-    }
-    let aside = set_aside(path)?;
-    fs::rename(&fresh, path).map_err(|error| Error::io(path, error))?;
-    sync_directory(&options.directory)?;
-    tracing::error!(copy = %copy.display(), aside = %aside.display(),
-        "continuing from the last good copy; changes made after it are lost");
-    open_checked(options, path)
-}
-
-/// Raises the ceiling above every revision that can have been exposed since the copy was made. Checkpoints the WAL, so
-/// that the whole state is in the database file.
-fn skip(connection: &Connection, copied: Meta) -> Result<(), Error> {
-    let newest = newest_row(connection)?;
-    let mut meta = copied.clone();
-    meta.ceiling = meta.ceiling.max(newest) + RESTORE_SKIP;
-    let transaction = connection.unchecked_transaction()?;
-    write_meta(&transaction, &copied, &meta)?;
-    transaction.commit()?;
-    Ok(connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()))?)
-}
-
-/// An unused path to move a damaged file to.
-pub(crate) fn damaged_name(path: &Path) -> PathBuf {
-    let stamp = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |since| since.as_secs());
-    // A board without a real-time clock boots with the same time repeatedly.
-    let names = (stamp..).map(|stamp| beside(path, &format!(".damaged-{stamp}")));
-    let mut free = names.filter(|name| !name.exists());
-    free.next().unwrap_or_default()
-}
-
-/// Copies a file aside that is about to be overwritten, and describes the outcome.
-pub(crate) fn copy_damaged(path: &Path) -> String {
-    let copy = damaged_name(path);
-    match fs::copy(path, &copy) {
-        Ok(_) => format!("its content is in {}", copy.display()),
-        Err(error) => format!("it could not be copied: {error}"),
-    }
-}
-
-/// Moves the WAL first: it must never be applied to another database of the same name.
-fn set_aside(path: &Path) -> Result<PathBuf, Error> {
-    let aside = damaged_name(path);
-    for suffix in ["-wal", "-shm", ""] {
-        let from = beside(path, suffix);
-        if from.exists() {
-            fs::rename(&from, beside(&aside, suffix)).map_err(|error| Error::io(&from, error))?;
-        }
-        if let Some(directory) = path.parent() {
-            sync_directory(directory)?;
-        }
-    }
-    Ok(aside)
 }
 
 pub(crate) fn sync_directory(directory: &Path) -> Result<(), Error> {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags, makedev, statx};
+use rustix::io::Errno;
 
 use crate::Error;
 
@@ -32,7 +33,7 @@ impl FileGuard {
     pub(super) fn of(database: &Path) -> Self {
         let log = PathBuf::from(format!("{}-wal", database.display()));
         let known = [database.to_owned(), log].into_iter().filter_map(|path| {
-            let (identity, length) = identify(&path)?;
+            let (identity, length) = identify(&path).ok()?;
             let length = AtomicU64::new(length);
             Some(TrackedFile {
                 path,
@@ -50,14 +51,18 @@ impl FileGuard {
             // A transaction may commit concurrently, so accept the length from either before or after the `statx`.
             let before = known.length.load(Ordering::Acquire);
             match identify(&known.path) {
-                Some((identity, length)) if identity == known.identity => {
+                Ok((identity, length)) if identity == known.identity => {
                     let after = known.length.load(Ordering::Acquire);
                     match length < before.min(after) {
                         true => Err(Error::Cut { path: path() }),
                         false => Ok(()),
                     }
                 }
-                Some(_) | None => Err(Error::Lost { path: path() }),
+                Ok(_) | Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::STALE) => {
+                    Err(Error::Lost { path: path() })
+                }
+                // A failed call does not show that the file is gone, and a failing disk fails the write too.
+                Err(_) => Ok(()),
             }
         })
     }
@@ -65,7 +70,7 @@ impl FileGuard {
     /// Records the current lengths, after a write by the store itself.
     pub(super) fn record_lengths(&self) {
         for known in self.0.iter() {
-            if let Some((_, length)) = identify(&known.path) {
+            if let Ok((_, length)) = identify(&known.path) {
                 known.length.store(length, Ordering::Release);
             }
         }
@@ -80,19 +85,19 @@ impl FileGuard {
 }
 
 /// The identity and length of the file at `path`.
-fn identify(path: &Path) -> Option<(Identity, u64)> {
+fn identify(path: &Path) -> Result<(Identity, u64), Errno> {
     let entry = stat(path, AtFlags::SYMLINK_NOFOLLOW)?;
     let file = match FileType::from_raw_mode(entry.stx_mode.into()) {
         FileType::Symlink => stat(path, AtFlags::empty())?,
         _ => entry,
     };
     let identity = |of: &Statx| (makedev(of.stx_dev_major, of.stx_dev_minor), of.stx_ino);
-    Some(([identity(&entry), identity(&file)], file.stx_size))
+    Ok(([identity(&entry), identity(&file)], file.stx_size))
 }
 
 /// Omits timestamps: once they are queried, Linux (since 6.13) gives the next write a fine-grained timestamp, and its
 /// sync takes a third longer.
-fn stat(path: &Path, flags: AtFlags) -> Option<Statx> {
+fn stat(path: &Path, flags: AtFlags) -> Result<Statx, Errno> {
     let wanted = StatxFlags::TYPE | StatxFlags::INO | StatxFlags::SIZE;
-    statx(CWD, path, flags, wanted).ok()
+    statx(CWD, path, flags, wanted)
 }

@@ -67,10 +67,12 @@ impl SqliteStore {
     /// Opens, verifies and if necessary repairs the database, and starts its writer.
     pub fn open(options: SqliteOptions) -> Result<Self, Error> {
         let opened = file::open(&options)?;
-        let reader = file::connect(&options, &options.database(), true)?;
-        let place = FileGuard::of(&options.database());
+        let path = options.database();
+        let reader = file::connect(&options, &path, true).map_err(|error| error.at(&path))?;
+        let place = FileGuard::of(&path);
         let copying = Arc::<Mutex<()>>::default();
-        let copy = Copier::start(&options, place.clone(), copying.clone())?;
+        let copy = Copier::start(&options, place.clone(), copying.clone())
+            .map_err(|error| error.at(&path))?;
         let shared = Arc::new(Shared::default());
         let (commands, queue) = bounded(QUEUE);
         let writer = Writer::new(

@@ -60,7 +60,7 @@ impl Replica {
             what: what.to_owned(),
         };
         let lock = file::lock(&options.directory)?;
-        if file::is_missing(&path) {
+        if file::is_missing(&path)? {
             return Err(corrupt("the file is missing or empty"));
         }
         let database = Database::open(options, &path)?;

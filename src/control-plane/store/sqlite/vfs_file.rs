@@ -85,7 +85,7 @@ impl SyncedFile {
 
     /// Creates the file if it is missing.
     pub(crate) fn open(options: &SqliteOptions, path: &Path) -> Result<Self, Error> {
-        if !path.exists() {
+        if !sampan_util::disk::exists(path)? {
             file::private_file(path)?;
             file::sync_directory(&options.directory)?;
         }

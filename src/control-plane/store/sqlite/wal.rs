@@ -9,7 +9,9 @@ use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use super::file;
+use sampan_util::disk;
+
+use super::{damage, file};
 use crate::Error;
 
 const HEADER_BYTES: usize = 32;
@@ -19,6 +21,11 @@ const PAGE_BYTES: usize = 4_096;
 /// Of two fields in a database's header.
 const JOURNAL_MODE_OFFSET: u64 = 18;
 const PAGE_COUNT_OFFSET: u64 = 28;
+/// The WAL's index starts with two copies of its header, which has a version and the number of committed frames.
+const INDEX_HEADER_BYTES: usize = 48;
+const INDEX_VERSION: u64 = 3_007_000;
+const INDEX_COMMITTED_OFFSET: usize = 16;
+const INDEX_CHECKPOINTED_OFFSET: usize = 96;
 
 type Checksum = [u32; 2];
 
@@ -36,10 +43,42 @@ pub(crate) fn describe_damage(database: &Path) -> Option<String> {
 /// As [`describe_damage`], and copies the WAL aside.
 pub(crate) fn preserve_if_damaged(database: &Path) -> Option<String> {
     let damage = describe_damage(database)?;
-    let saved = file::copy_damaged(&path_of(database));
+    let saved = damage::copy_damaged(&path_of(database));
     Some(format!(
         "{damage}, which hides the transactions after it; {saved}"
     ))
+}
+
+/// Describes the loss if the WAL ends before frames that its index, which the last process left, lists as committed and not
+/// yet checkpointed. Call this before SQLite opens the database and rebuilds the index.
+pub(super) fn describe_truncation(database: &Path) -> Result<Option<String>, Error> {
+    let wal = path_of(database);
+    let length = disk::metadata(&wal)?.map_or(0, |file| file.len());
+    let present =
+        length.saturating_sub(HEADER_BYTES as u64) / (FRAME_HEADER_BYTES + PAGE_BYTES) as u64;
+
+    // The index is a cache, so one that cannot be read proves nothing.
+    let mut header = [0; INDEX_CHECKPOINTED_OFFSET + 4];
+    let index = File::open(file::beside(database, "-shm"));
+    if index
+        .and_then(|mut index| index.read_exact(&mut header))
+        .is_err()
+    {
+        return Ok(None);
+    }
+    let number = |at: usize| {
+        let bytes = header[at..].first_chunk();
+        bytes.map_or(0, |bytes| u64::from(u32::from_ne_bytes(*bytes)))
+    };
+    let is_intact = header[..INDEX_HEADER_BYTES]
+        == header[INDEX_HEADER_BYTES..2 * INDEX_HEADER_BYTES]
+        && number(0) == INDEX_VERSION;
+    let committed = number(INDEX_COMMITTED_OFFSET);
+    let is_cut = is_intact && committed > present.max(number(INDEX_CHECKPOINTED_OFFSET));
+    Ok(is_cut.then(|| {
+        let wal = wal.display();
+        format!("{wal} was truncated: it has {present} of {committed} frames")
+    }))
 }
 
 /// Whether SQLite would ignore a frame that was written since the last checkpoint, be it damaged or torn.

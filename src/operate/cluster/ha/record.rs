@@ -46,16 +46,25 @@ pub fn path(server_dir: &Path) -> PathBuf {
 /// An empty file that marks a witness's directory, even after the store is lost.
 pub(super) const WITNESS_MARKER: &str = "witness";
 
+pub fn witness_marker(server_dir: &Path) -> PathBuf {
+    server_dir.join(WITNESS_MARKER)
+}
+
+/// For commands that only pick an endpoint or a message by it: a marker that cannot be examined counts as absent.
 pub fn is_witness(server_dir: &Path) -> bool {
-    server_dir.join(WITNESS_MARKER).exists()
+    sampan_util::disk::exists(&witness_marker(server_dir)).unwrap_or(false)
 }
 
 impl Record {
-    /// An unreadable file still shows that this server was a member.
+    /// A damaged file still shows that this server was a member, and the store's membership rewrites it.
+    pub fn load(server_dir: &Path) -> Result<Option<Self>, sampan_util::disk::Error> {
+        let bytes = sampan_util::disk::read(&path(server_dir))?;
+        Ok(bytes.map(|bytes| serde_json::from_slice(&bytes).unwrap_or_default()))
+    }
+
+    /// Like [`Record::load`], for callers that change nothing by it: an unreadable file counts as a damaged one.
     pub fn read(server_dir: &Path) -> Option<Self> {
-        let text =
-            files::read_optional(&path(server_dir)).unwrap_or_else(|_| Some(String::new()))?;
-        Some(serde_json::from_str(&text).unwrap_or_default())
+        Self::load(server_dir).unwrap_or_else(|_| Some(Self::default()))
     }
 
     pub fn write(&self, server_dir: &Path) -> Result<(), sampan_pki::Error> {

@@ -438,7 +438,7 @@ fn salvage_and_loss_files_open_and_a_damaged_one_still_reports_a_loss() {
     let loss = include_bytes!("../fixtures/format-1.pending");
     fs::write(crashed.path(pending), loss).unwrap();
 
-    let salvage = Salvage::load(&options);
+    let salvage = Salvage::load(&options).unwrap();
     assert_eq!((salvage.gaps(1), salvage.end), (vec![3..=3], 4));
     assert!(!salvage.is_end_unknown && find(&salvage.remains, b"/key-0").is_some());
     let loss = crashed.losses().remove(0);
@@ -448,7 +448,7 @@ fn salvage_and_loss_files_open_and_a_damaged_one_still_reports_a_loss() {
     for file in ["raft.salvage", pending] {
         crashed.edit(file, |content| content[9] ^= 1);
     }
-    assert!(Salvage::load(&options).is_end_unknown);
+    assert!(Salvage::load(&options).unwrap().is_end_unknown);
     assert!(crashed.losses()[0].summary.contains("cannot be read"));
 }
 

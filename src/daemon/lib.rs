@@ -107,18 +107,21 @@ pub fn check_agent(settings: Settings) -> anyhow::Result<()> {
 fn prepared(settings: Settings) -> anyhow::Result<Settings> {
     let mut settings = trial::confine(process::with_absolute_paths(settings)?)?;
     // Owners delete or empty a token file once the machine has joined, and power cuts do the latter.
-    let has_joined = preflight::has_joined(&settings) || settings.server_dir().join("db").exists();
+    let server_dir = settings.server_dir();
+    let has_joined =
+        preflight::has_joined(&settings)? || sampan_util::disk::exists(&server_dir.join("db"))?;
     settings.token = token::take(
         "token",
         settings.token.take(),
         settings.token_file.take(),
         has_joined,
+        &server_dir,
     )?;
     let (agent_token, file) = (
         settings.agent_token.take(),
         settings.agent_token_file.take(),
     );
-    settings.agent_token = token::take("agent-token", agent_token, file, has_joined)?;
+    settings.agent_token = token::take("agent-token", agent_token, file, has_joined, &server_dir)?;
     if let Some(token) = &settings.agent_token {
         sampan_pki::JoinToken::parse(token).context("option --agent-token")?;
     }

@@ -10,6 +10,7 @@ use sampan_kubelet::runtime::registries::Registries;
 use sampan_ops::data_dir::{self, MOVE_ASIDE};
 use sampan_ops::host_facts;
 use sampan_pki::JoinToken;
+use sampan_util::disk;
 
 use crate::access;
 use crate::admission;
@@ -85,15 +86,15 @@ pub(crate) fn agent(settings: &Settings) -> anyhow::Result<NodeIdentity> {
     }
     check_paths(settings)?;
     Disabled::of(settings)?;
-    if !check_token(settings)? && !has_joined(settings) {
+    if !check_token(settings)? && !has_joined(settings)? {
         return Err(sampan_cluster::join::JoinError::NoToken.into());
     }
     need_root("an agent runs containers and sets up their network", "")?;
     NodeIdentity::of(settings)
 }
 
-pub(crate) fn has_joined(settings: &Settings) -> bool {
-    settings.agent_dir().join("tls/server-ca.crt").exists()
+pub(crate) fn has_joined(settings: &Settings) -> Result<bool, disk::Error> {
+    disk::exists(&settings.agent_dir().join("tls/server-ca.crt"))
 }
 
 /// Missing directories are created, so the nearest existing ancestor must be a directory.

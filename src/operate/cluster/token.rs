@@ -4,12 +4,21 @@
 //! alone they share one password, which `--token` sets. Once servers can join, and so fetch the CA keys, the two are
 //! separate for good; the file `server/agent-token` marks that.
 
+mod stored;
+
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use sampan_config::Settings;
 use sampan_pki::JoinToken;
 use sampan_pki::certificate::hex;
 use sampan_pki::files::{self, PRIVATE};
+use sampan_util::disk;
+
+use self::stored::{AGENT, NODE, SERVER, SERVER_COPY};
+
+/// The SHA-256 of the `--token` that is or was the server token.
+const DIGEST: &str = "token.digest";
 
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
@@ -20,8 +29,15 @@ pub enum TokenError {
     },
     #[error("--{0} and --{0}-file were both given; leave one out")]
     Both(&'static str),
+    #[error(
+        "{0} is empty or truncated: copy it from another server or a backup, or write a new password into it, with a \
+         newline at the end"
+    )]
+    Damaged(String),
     #[error(transparent)]
     Pki(#[from] sampan_pki::Error),
+    #[error(transparent)]
+    Disk(#[from] disk::Error),
 }
 
 /// The token from `--token` or `--token-file`, if any.
@@ -41,25 +57,30 @@ pub fn given_for_agents(settings: &Settings) -> Result<Option<String>, TokenErro
     )
 }
 
-/// Reads an option and its `-file` twin once, as the file may be a pipe. With `has_joined`, a file that is gone or holds no
-/// token counts as not given.
+/// Reads an option and its `-file` twin once, as the file may be a pipe. With `has_joined`, a file that is gone, holds no
+/// token or holds only the start of one in `server_dir` counts as not given.
 pub fn take(
     option: &'static str,
     token: Option<String>,
     file: Option<PathBuf>,
     has_joined: bool,
+    server_dir: &Path,
 ) -> Result<Option<String>, TokenError> {
-    let given = one_of(option, token.as_deref(), file.as_deref());
-    let is_lost = |file: &PathBuf| match &given {
-        Ok(given) => given
-            .as_deref()
-            .is_some_and(|text| JoinToken::parse(text).is_err()),
-        Err(_) => !file.exists(),
+    let Some(path) = file.as_deref().filter(|_| has_joined) else {
+        return one_of(option, token.as_deref(), file.as_deref());
     };
-    let Some(file) = file.filter(|file| has_joined && is_lost(file)) else {
-        return given;
+    let text = match sampan_util::file::read_text(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        _ if token.is_some() => return Err(TokenError::Both(option)),
+        text => text.map_err(|source| TokenError::File {
+            path: path.display().to_string(),
+            source,
+        })?,
     };
-    tracing::warn!(path = %file.display(), "the token file is gone or holds no token; this machine has joined and starts without it");
+    if JoinToken::parse(trimmed(&text)).is_ok() && !stored::is_cut_copy(server_dir, &text)? {
+        return Ok(Some(trimmed(&text).to_owned()));
+    }
+    tracing::warn!(path = %path.display(), "the token file is gone, empty or truncated; this machine has joined and starts without it");
     one_of(option, token.as_deref(), None)
 }
 
@@ -107,33 +128,18 @@ fn password(token: Option<String>) -> Result<Option<String>, TokenError> {
         .map(|token| token.password))
 }
 
-/// `None` also for a file that holds no token, which must not prevent startup.
-fn stored_token(dir: &Path, name: &str) -> Result<Option<JoinToken>, TokenError> {
-    let path = dir.join(name);
-    let Some(text) = files::read_private(&path)? else {
-        return Ok(None);
+/// The password in `server/token`. A damaged file is restored from `token.copy`, or else from `other_copy`; deleting it
+/// requests a new password.
+fn server_password(
+    dir: &Path,
+    authority_pem: &str,
+    other_copy: impl FnOnce() -> Result<Option<JoinToken>, TokenError>,
+) -> Result<Option<String>, TokenError> {
+    let copy = || match stored::whole(dir, SERVER_COPY)? {
+        None => other_copy(),
+        copy => Ok(copy),
     };
-    let token = JoinToken::parse(trimmed(&text)).ok();
-    if token.is_none() {
-        tracing::warn!(path = %path.display(), "the token file is empty or damaged; writing it again");
-    }
-    Ok(token)
-}
-
-fn stored(dir: &Path, name: &str) -> Result<Option<String>, TokenError> {
-    Ok(stored_token(dir, name)?.map(|token| token.password))
-}
-
-/// The server token's password. For a damaged file it is `copy`; deleting the file requests a new password.
-fn server_password(dir: &Path, copy: Option<String>) -> Result<String, TokenError> {
-    let is_present = dir.join("token").exists();
-    let known = stored(dir, "token")?.or(copy.filter(|_| is_present));
-    if known.is_none() && is_present {
-        tracing::warn!(
-            "this server has a new server token; in an HA cluster, copy server/token from another server and restart"
-        );
-    }
-    Ok(or_random(known)?)
+    Ok(stored::read(dir, SERVER, authority_pem, copy)?.map(|token| token.password))
 }
 
 fn digest(password: &str) -> String {
@@ -147,52 +153,50 @@ fn or_random(password: Option<String>) -> Result<String, sampan_pki::Error> {
 /// This server's passwords. The full tokens, with the hash of the CA, are written to files to be copied from.
 pub fn ensure(settings: &Settings, authority_pem: &str) -> Result<Passwords, TokenError> {
     let dir = settings.server_dir();
-    let (given, for_agents) = (
-        password(given(settings)?)?,
-        password(given_for_agents(settings)?)?,
-    );
-    let (server, agent, given) = match dir.join("agent-token").exists() {
-        false => {
-            let server = match given.clone() {
-                Some(given) => given,
-                None => server_password(&dir, stored(&dir, "node-token")?)?,
-            };
-            (server.clone(), for_agents.unwrap_or(server), None)
+    let mut given = password(given(settings)?)?;
+    let for_agents = password(given_for_agents(settings)?)?;
+    let server;
+    let agent;
+    if disk::exists(&dir.join(AGENT))? {
+        let joined_with = || {
+            let recorded = files::read_private(&dir.join(DIGEST))?;
+            let given = given
+                .as_deref()
+                .filter(|given| Some(digest(given)) == recorded);
+            Ok(given.map(|given| JoinToken::new(authority_pem, "server", given)))
+        };
+        server = or_random(server_password(&dir, authority_pem, joined_with)?)?;
+        given = agent_only(&dir, given, &server)?;
+        if given.is_some() {
+            tracing::info!(
+                "--token joins agents only; servers join with {}",
+                dir.join(SERVER).display()
+            );
         }
-        true => {
-            let stored_agent =
-                or_random(stored(&dir, "agent-token")?.or(stored(&dir, "node-token")?))?;
-            let joined_with = files::read_private(&dir.join("token.digest"))?;
-            let copy = given
-                .clone()
-                .filter(|given| Some(digest(given)) == joined_with);
-            let server = server_password(&dir, copy)?;
-            let agent_only = agent_only(&dir, given, &server)?;
-            if agent_only.is_some() {
-                tracing::info!(
-                    "--token joins agents only; servers join with {}",
-                    dir.join("token").display()
-                );
+        agent = match for_agents.or(given.clone()) {
+            Some(agent) => agent,
+            None => {
+                let token = stored::read(&dir, AGENT, authority_pem, || stored::whole(&dir, NODE))?;
+                or_random(token.map(|token| token.password))?
             }
-            let agent = for_agents.or(agent_only.clone()).unwrap_or(stored_agent);
-            write(
-                &dir,
-                "agent-token",
-                &JoinToken::new(authority_pem, "node", &agent),
-            )?;
-            (server, agent, agent_only)
-        }
-    };
-    write(
-        &dir,
-        "token",
-        &JoinToken::new(authority_pem, "server", &server),
-    )?;
-    write(
-        &dir,
-        "node-token",
-        &JoinToken::new(authority_pem, "node", &agent),
-    )?;
+        };
+        write(&dir, AGENT, &JoinToken::new(authority_pem, "node", &agent))?;
+    } else {
+        let shared = || Ok(stored::whole(&dir, NODE)?.filter(|_| for_agents.is_none()));
+        server = match given.take() {
+            Some(given) => given,
+            None => or_random(server_password(&dir, authority_pem, shared)?)?,
+        };
+        agent = for_agents.unwrap_or_else(|| server.clone());
+    }
+    write_server_token(&dir, authority_pem, &server)?;
+    write(&dir, NODE, &JoinToken::new(authority_pem, "node", &agent))?;
+
+    // Earlier releases took a truncated file for the password.
+    if stored::is_public(&server, authority_pem) {
+        tracing::error!(path = %dir.join(SERVER).display(),
+            "the token's password is the start of the CA's public hash, so anyone can join: write a new one into the file");
+    }
     let accepted = [server.clone(), agent].into_iter().chain(given).collect();
     Ok(Passwords { server, accepted })
 }
@@ -205,16 +209,22 @@ fn agent_only(
     server: &str,
 ) -> Result<Option<String>, TokenError> {
     let Some(given) = given else { return Ok(None) };
-    let path = dir.join("token.digest");
+    let path = dir.join(DIGEST);
     let digest = digest(&given);
-    if files::read_private(&path)?.as_ref() == Some(&digest) {
+    if given == server {
+        files::write_atomic(&path, digest.as_bytes(), PRIVATE)?;
         return Ok(None);
     }
-    if given != server {
+    let Some(recorded) = files::read_private(&path)? else {
         return Ok(Some(given));
+    };
+    let recorded = trimmed(&recorded);
+    let may_be_replaced = digest.starts_with(recorded);
+    if may_be_replaced && recorded != digest {
+        tracing::warn!(path = %path.display(),
+            "the file is empty or truncated, so --token may be a replaced server token and joins nothing; delete the file to accept it");
     }
-    files::write_atomic(&path, digest.as_bytes(), PRIVATE)?;
-    Ok(None)
+    Ok((!may_be_replaced).then_some(given))
 }
 
 /// Gives servers their own token, before the first can join. An existing cluster's token is on all its agents, so it
@@ -225,28 +235,24 @@ pub fn separate(
     is_new_cluster: bool,
 ) -> Result<(), TokenError> {
     let dir = settings.server_dir();
-    if dir.join("agent-token").exists() {
+    if disk::exists(&dir.join(AGENT))? {
         return Ok(());
     }
     let given = password(given(settings)?)?;
     let agent = password(given_for_agents(settings)?)?.or(given.clone());
-    // A cluster taken over from k3s has only `token`.
-    let previous = stored(&dir, "node-token")?.or(stored(&dir, "token")?);
+    let previous = match stored::whole(&dir, NODE)? {
+        Some(token) => Some(token.password),
+        None if agent.is_some() => None,
+        // A cluster taken over from k3s has only `token`.
+        None => server_password(&dir, authority_pem, || Ok(None))?,
+    };
     let server = or_random(given.filter(|_| is_new_cluster))?;
     // Playbooks for k3s join servers with `node-token`.
     let shared = (settings.is_k3s_mode && is_new_cluster).then(|| server.clone());
     let agent = or_random(agent.or(previous).or(shared))?;
-    write(
-        &dir,
-        "token",
-        &JoinToken::new(authority_pem, "server", &server),
-    )?;
-    write(
-        &dir,
-        "agent-token",
-        &JoinToken::new(authority_pem, "node", &agent),
-    )?;
-    let file = dir.join("token");
+    write_server_token(&dir, authority_pem, &server)?;
+    write(&dir, AGENT, &JoinToken::new(authority_pem, "node", &agent))?;
+    let file = dir.join(SERVER);
     if server == agent {
         tracing::warn!(
             "the same token joins both agents and servers, and a server gets the CA keys; give agents their own with --agent-token"
@@ -268,14 +274,35 @@ pub fn separate(
 /// What a server may join with: the given token, and the one it has from an earlier membership.
 pub fn for_joining(settings: &Settings) -> Result<Vec<JoinToken>, TokenError> {
     let given = given(settings)?.map(|text| JoinToken::parse(&text));
-    let stored = stored_token(&settings.server_dir(), "token")?;
+    let dir = settings.server_dir();
+    let authority_pem = files::read_optional(&dir.join("tls/server-ca.crt"))?.unwrap_or_default();
+    let stored = match stored::read(&dir, SERVER, &authority_pem, || {
+        stored::whole(&dir, SERVER_COPY)
+    }) {
+        // The join replaces the file.
+        Err(TokenError::Damaged(_)) if given.is_some() => None,
+        stored => stored?,
+    };
     Ok(given.transpose()?.into_iter().chain(stored).collect())
+}
+
+fn write_server_token(dir: &Path, authority_pem: &str, password: &str) -> Result<(), TokenError> {
+    let token = JoinToken::new(authority_pem, "server", password);
+    write(dir, SERVER, &token)?;
+    // A full disk must not stop the start, and an outdated copy would bring a replaced password back.
+    if let Err(error) = write(dir, SERVER_COPY, &token) {
+        tracing::warn!(%error, "the server token has no copy");
+        if let Err(error) = disk::remove(&dir.join(SERVER_COPY)) {
+            tracing::warn!(%error, "cannot remove the outdated copy of the server token");
+        }
+    }
+    Ok(())
 }
 
 fn write(dir: &Path, name: &str, token: &JoinToken) -> Result<(), sampan_pki::Error> {
     let text = format!("{}\n", token.format());
     let path = dir.join(name);
-    if files::read_private(&path)?.as_deref() == Some(text.as_str()) {
+    if files::read_private(&path).is_ok_and(|found| found.as_ref() == Some(&text)) {
         return Ok(());
     }
     files::write_atomic(&path, text.as_bytes(), PRIVATE)
@@ -285,6 +312,10 @@ fn write(dir: &Path, name: &str, token: &JoinToken) -> Result<(), sampan_pki::Er
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    fn stored(dir: &Path, name: &str) -> Result<Option<String>, TokenError> {
+        Ok(stored::whole(dir, name)?.map(|token| token.password))
+    }
 
     fn settings(name: &str, token: Option<&str>, agent_token: Option<&str>) -> Settings {
         let settings = Settings {
@@ -352,33 +383,98 @@ mod tests {
         ensure(&settings, "ca").unwrap();
         std::fs::write(settings.server_dir().join("token"), "new").unwrap();
         assert_eq!(ensure(&settings, "ca").unwrap().accepted, ["new", "agents"]);
+        std::fs::write(settings.server_dir().join(DIGEST), "").unwrap();
+        assert_eq!(ensure(&settings, "ca").unwrap().accepted, ["new", "agents"]);
         std::fs::remove_dir_all(&settings.data_dir).unwrap();
     }
 
     #[test]
-    fn an_emptied_token_file_is_written_again() {
-        for is_member in [false, true] {
-            let given = is_member.then_some("servers");
-            let mut settings = settings("emptied", given, is_member.then_some("agents"));
+    fn a_token_file_that_is_cut_anywhere_is_written_again() {
+        for (is_member, agent_token) in [(false, None), (false, Some("agents")), (true, None)] {
+            let settings = settings("cut", None, agent_token);
             if is_member {
                 separate(&settings, "ca", true).unwrap();
             }
-            settings.agent_token = None;
             let before = ensure(&settings, "ca").unwrap().accepted;
-            for (name, content) in [
-                ("token", ""),
-                ("node-token", "\n"),
-                ("agent-token", "\0\0\0"),
-            ] {
+            for name in [SERVER, SERVER_COPY, NODE, AGENT] {
                 let path = settings.server_dir().join(name);
-                if let Ok(whole) = std::fs::read(&path) {
-                    std::fs::write(&path, content).unwrap();
-                    assert_eq!(ensure(&settings, "ca").unwrap().accepted, before, "{name}");
-                    assert_eq!(std::fs::read(&path).unwrap(), whole, "{name}");
+                let Ok(whole) = std::fs::read(&path) else {
+                    assert!(name == AGENT && !is_member);
+                    continue;
+                };
+                for length in 0..whole.len() {
+                    let zeros = vec![0; length % 2];
+                    std::fs::write(&path, [&whole[..length], &zeros].concat()).unwrap();
+                    let accepted = ensure(&settings, "ca").unwrap().accepted;
+                    assert_eq!(accepted, before, "{name} {length}");
+                    assert_eq!(std::fs::read(&path).unwrap(), whole, "{name} {length}");
                 }
             }
             std::fs::remove_dir_all(&settings.data_dir).unwrap();
         }
+    }
+
+    #[test]
+    fn a_cut_token_without_a_copy_is_named_and_left_alone() {
+        let settings = settings("no-copy", None, None);
+        separate(&settings, "ca", true).unwrap();
+        ensure(&settings, "ca").unwrap();
+        let path = settings.server_dir().join(SERVER);
+        std::fs::remove_file(settings.server_dir().join(SERVER_COPY)).unwrap();
+        let whole = std::fs::read(&path).unwrap();
+        for length in 0..whole.len() {
+            std::fs::write(&path, &whole[..length]).unwrap();
+            let error = ensure(&settings, "ca").err().unwrap().to_string();
+            assert!(error.starts_with(path.to_str().unwrap()), "{error}");
+            assert_eq!(std::fs::read(&path).unwrap(), whole[..length]);
+        }
+        std::fs::remove_dir_all(&settings.data_dir).unwrap();
+    }
+
+    #[test]
+    fn a_password_that_the_owner_chose_works_whatever_it_looks_like() {
+        let hash_like = format!("K10{}", "ab".repeat(32));
+        for password in ["x", "K10abcdef", &hash_like, "a:b"] {
+            let mut settings = settings("chosen", None, None);
+            let path = settings.server_dir().join(SERVER);
+            let full = JoinToken::new("ca", "server", password).format();
+            for text in [password.to_owned(), format!("{password}\r\n"), full] {
+                std::fs::write(&path, "before\n").unwrap();
+                ensure(&settings, "ca").unwrap();
+                std::fs::write(&path, text).unwrap();
+                for _ in 0..2 {
+                    assert_eq!(ensure(&settings, "ca").unwrap().server, password);
+                }
+            }
+            settings.token = Some(password.to_owned());
+            assert_eq!(ensure(&settings, "ca").unwrap().server, password);
+            std::fs::remove_dir_all(&settings.data_dir).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_cut_token_file_of_the_options_counts_as_not_given() {
+        let settings = settings("option", Some("password"), None);
+        ensure(&settings, "ca").unwrap();
+        let path = settings.data_dir.join("given");
+        let read = |text: &str| {
+            std::fs::write(&path, text).unwrap();
+            take(
+                "token",
+                None,
+                Some(path.clone()),
+                true,
+                &settings.server_dir(),
+            )
+            .unwrap()
+        };
+        let full = JoinToken::new("ca", "server", "password").format();
+        for whole in [full.as_str(), "password"] {
+            assert!((0..whole.len()).all(|length| read(&whole[..length]).is_none()));
+            assert_eq!(read(whole).as_deref(), Some(whole));
+        }
+        assert_eq!(read("pass\n").as_deref(), Some("pass"));
+        std::fs::remove_dir_all(&settings.data_dir).unwrap();
     }
 
     #[test]

@@ -12,11 +12,11 @@ use crate::status::ClientConfig;
 /// The options that locate the server.
 pub(crate) const SERVER_OPTIONS: &[&str] = &["data-dir", "bind-address", "https-listen-port"];
 
-/// The settings of this machine. Configuration errors are printed as warnings.
+/// The settings of this machine. Invalid options are printed as warnings, and an unreadable file is an error.
 ///
 /// Fails on a trial restore, which holds the real cluster's credentials for its repositories and notification targets.
 pub(crate) fn settings(matches: &ArgMatches) -> anyhow::Result<Settings> {
-    let settings = settings_for_trial_too(matches)?;
+    let settings = with_warnings(Installation::complete(matches)?);
     refuse_trial(&settings)?;
     Ok(settings)
 }
@@ -32,11 +32,14 @@ pub(crate) fn refuse_trial(settings: &Settings) -> anyhow::Result<()> {
 
 /// Like [`settings`], for a command that neither sends anything nor writes to a repository.
 pub(crate) fn settings_for_trial_too(matches: &ArgMatches) -> anyhow::Result<Settings> {
-    let Installation { settings, problems } = Installation::of(matches)?;
-    for problem in problems {
+    Ok(with_warnings(Installation::of(matches)?))
+}
+
+fn with_warnings(installation: Installation) -> Settings {
+    for problem in installation.problems {
         print::warn(format_args!("sampan: warning: {problem}"));
     }
-    Ok(settings)
+    installation.settings
 }
 
 /// Connects as the administrator. `command` goes into the user agent.

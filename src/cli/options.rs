@@ -2,6 +2,7 @@
 
 mod k3s_sources;
 
+use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -218,14 +219,33 @@ pub(crate) struct Installation {
 impl Installation {
     /// Its data directory is the installed one, unless another is given.
     pub(crate) fn of(matches: &ArgMatches) -> anyhow::Result<Self> {
+        Self::read(matches, |_| false)
+    }
+
+    /// Like [`Installation::of`], but fails if a file of the configuration exists and cannot be read. A backup would lack
+    /// all of them, and another command might act on the wrong data directory.
+    pub(crate) fn complete(matches: &ArgMatches) -> anyhow::Result<Self> {
+        Self::read(matches, |error| {
+            matches!(error, ConfigError::Unreadable { kind, .. }
+                if !matches!(kind, io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied))
+        })
+    }
+
+    fn read(matches: &ArgMatches, is_fatal: fn(&ConfigError) -> bool) -> anyhow::Result<Self> {
         let mut problems = Vec::new();
-        let mut flags = flags(matches, Role::Server);
-        let service = service(&flags);
-        let config = matches.get_one(CONFIG).or(service.config.as_ref());
-        let (files, k3s) = all_files(config, &flags).unwrap_or_else(|error| {
+        let mut tolerate = |error: ConfigError| {
+            if is_fatal(&error) {
+                return Err(error);
+            }
             problems.push(error.to_string());
-            Default::default()
-        });
+            Ok(())
+        };
+        let mut flags = flags(matches, Role::Server);
+        let service =
+            service(&flags).or_else(|error| tolerate(error).map(|()| Service::default()))?;
+        let config = matches.get_one(CONFIG).or(service.config.as_ref());
+        let (files, k3s) = all_files(config, &flags)
+            .or_else(|error| tolerate(error).map(|()| Default::default()))?;
         let given: Vec<String> = flags.iter().map(|(name, _)| name.clone()).collect();
         let installed = service.flags.into_iter();
         flags.extend(installed.filter(|(name, _)| !given.contains(name)));
@@ -268,12 +288,25 @@ fn is_other_instance(given: &[(String, String)]) -> bool {
 }
 
 /// Empty if the command targets another instance.
-fn service(given: &[(String, String)]) -> Service {
+fn service(given: &[(String, String)]) -> Result<Service, ConfigError> {
     if is_other_instance(given) {
-        return Service::default();
+        return Ok(Service::default());
     }
-    let words = std::fs::read_to_string(SERVICE).unwrap_or_default();
-    parse_service(&words).unwrap_or_default()
+    let words = read_if_permitted(Path::new(SERVICE))?;
+    Ok(parse_service(&words).unwrap_or_default())
+}
+
+/// A file of the installed service; empty if it is absent, or if this user may not read it.
+fn read_if_permitted(path: &Path) -> Result<String, ConfigError> {
+    match sampan_util::disk::read_text(path) {
+        Ok(text) => Ok(text.unwrap_or_default()),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(String::new()),
+        Err(error) => Err(ConfigError::Unreadable {
+            path: path.to_owned(),
+            kind: error.kind(),
+            problem: error.into_cause().to_string(),
+        }),
+    }
 }
 
 fn parse_service(words: &str) -> Option<Service> {

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use sampan_util::disk;
 use serde::Deserializer as _;
 use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
 
 use crate::options::{Arity, arity};
 use crate::resolve::ConfigError;
+
+const ENOENT: i32 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigFile {
@@ -22,10 +25,12 @@ pub struct ConfigFile {
 pub fn read(path: &Path, required: bool) -> Result<Vec<ConfigFile>, ConfigError> {
     let unreadable = |path: &Path, error: io::Error| ConfigError::Unreadable {
         path: path.to_owned(),
+        kind: error.kind(),
         problem: error.to_string(),
     };
     let directory = path.with_added_extension("d");
-    let drop_ins = drop_ins(&directory).map_err(|error| unreadable(&directory, error))?;
+    let drop_ins =
+        drop_ins(&directory).map_err(|error| unreadable(&directory, error.into_cause()))?;
     let optional = !required || !drop_ins.is_empty();
     let mut files = Vec::new();
     for file in [path.to_owned()].into_iter().chain(drop_ins) {
@@ -34,31 +39,35 @@ pub fn read(path: &Path, required: bool) -> Result<Vec<ConfigFile>, ConfigError>
         // An editor's lock file, or macOS's `._NAME`.
         let name = file.file_name().unwrap_or_default();
         let is_hidden = file != path && name.as_encoded_bytes().starts_with(b".");
-        if is_hidden && !text.as_ref().is_ok_and(|text| parse(text).is_ok()) {
+        let is_junk = match &text {
+            Ok(text) => is_hidden && parse(text).is_err(),
+            Err(error) => {
+                is_hidden && (error.kind() == ErrorKind::NotFound || error.raw_os_error().is_none())
+            }
+        };
+        if is_junk {
             continue;
         }
-        match text {
-            Ok(text) => files.push(ConfigFile { path: file, text }),
-            Err(error) if error.kind() == ErrorKind::NotFound && file == path && optional => {}
-            Err(error) => return Err(unreadable(&file, error)),
+        match disk::optional(&file, text) {
+            Ok(Some(text)) => files.push(ConfigFile { path: file, text }),
+            Ok(None) if file == path && optional => {}
+            Ok(None) => return Err(unreadable(&file, io::Error::from_raw_os_error(ENOENT))),
+            Err(error) => return Err(unreadable(&file, error.into_cause())),
         }
     }
     Ok(files)
 }
 
-fn drop_ins(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    if !directory.is_dir() {
+fn drop_ins(directory: &Path) -> Result<Vec<PathBuf>, disk::Error> {
+    if !disk::is_dir(directory)? {
         return Ok(Vec::new());
     }
-    let mut paths = Vec::new();
-    for entry in std::fs::read_dir(directory)? {
-        let path = entry?.path();
+    let mut paths = disk::list(directory)?.unwrap_or_default();
+    paths.retain(|path| {
         let suffix = path.extension().unwrap_or_default().to_ascii_lowercase();
-        if (suffix == "yaml" || suffix == "yml") && !path.is_dir() {
-            paths.push(path);
-        }
-    }
-    paths.sort();
+        // An entry that cannot be examined stays, and reading it reports why.
+        (suffix == "yaml" || suffix == "yml") && !disk::is_dir(path).unwrap_or(false)
+    });
     Ok(paths)
 }
 
@@ -213,6 +222,28 @@ mod tests {
         let error = run().unwrap_err()[0].to_string();
         assert!(error.contains("config.yaml.d/15-bad.yaml"), "{error}");
         fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn a_file_or_directory_that_cannot_be_read_is_not_absent() {
+        let root = std::env::temp_dir().join(format!("sampan-unread-{}", std::process::id()));
+        for (name, target) in [
+            ("config.yaml.d", "config.yaml.d"),
+            ("config.yaml.d", "/not/mounted"),
+            ("config.yaml", "/not/mounted"),
+            ("config.yaml.d/a.yaml", "/not/mounted"),
+            ("config.yaml.d/.a.yaml", ".a.yaml"),
+        ] {
+            let link = root.join(name);
+            fs::create_dir_all(link.parent().unwrap()).unwrap();
+            std::os::unix::fs::symlink(target, &link).unwrap();
+            let error = read(&root.join("config.yaml"), false).unwrap_err();
+            assert!(
+                error.to_string().contains(link.to_str().unwrap()),
+                "{error}"
+            );
+            fs::remove_dir_all(&root).unwrap();
+        }
     }
 
     #[test]

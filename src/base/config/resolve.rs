@@ -78,7 +78,11 @@ pub enum ConfigError {
     #[error("invalid configuration file {}: {problem}", path.display())]
     File { path: PathBuf, problem: String },
     #[error("cannot read the configuration file {}: {problem}", path.display())]
-    Unreadable { path: PathBuf, problem: String },
+    Unreadable {
+        path: PathBuf,
+        kind: std::io::ErrorKind,
+        problem: String,
+    },
 }
 
 impl ConfigError {

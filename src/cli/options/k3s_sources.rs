@@ -1,6 +1,5 @@
 //! k3s's variables and files as sources of options. In k3s mode they rank below all of ours; otherwise the variables are only named.
 
-use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -9,6 +8,7 @@ use sampan_config::{Arity, ConfigError, Role, Settings, k3s_variables, options};
 use sampan_installer::environment::{self, Variables};
 use sampan_installer::manifest::DEFAULT_DATA_DIR;
 use sampan_installer::{Manifest, k3s};
+use sampan_util::disk;
 
 /// Below k3s's data directory: what k3s reads and Sampan does not, with the remedy.
 const UNREAD: [(&str, &str); 5] = [
@@ -144,11 +144,12 @@ impl K3sSources {
     ) -> anyhow::Result<()> {
         let url = self.variables.get(k3s_variables::URL);
         let is_ignored = !self.is_k3s_mode && url.is_some_and(|url| !url.is_empty());
-        let would_found = role == Role::Server
+        let would_found = is_ignored
+            && role == Role::Server
             && settings.server.is_none()
-            && !settings.server_dir().join("tls").exists();
+            && !disk::exists(&settings.server_dir().join("tls"))?;
         anyhow::ensure!(
-            !(is_ignored && would_found),
+            !would_found,
             "K3S_URL is set, but only read in k3s mode, so this server would found a second cluster: \
              join with SAMPAN_URL and SAMPAN_TOKEN, or set {}=k3s",
             k3s::SERVICE_VARIABLE
@@ -182,32 +183,21 @@ fn service_name(is_other_instance: bool) -> Option<String> {
 
 /// Empty also for a user other than root, who runs only commands that need no token.
 fn read_variables(path: &Path) -> Result<Variables, ConfigError> {
-    match std::fs::read_to_string(path) {
-        Ok(text) => Ok(environment::parse(&text)),
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::NotFound | ErrorKind::PermissionDenied
-            ) =>
-        {
-            Ok(Variables::new())
-        }
-        Err(error) => Err(ConfigError::Unreadable {
-            path: path.to_owned(),
-            problem: error.to_string(),
-        }),
-    }
+    let text = super::read_if_permitted(path)?;
+    Ok(environment::parse(&text))
 }
 
 /// k3s's file is used unless ours exists or another is named.
 fn choose_registries(settings: &mut Settings) {
     let theirs = PathBuf::from(k3s::REGISTRIES_FILE);
-    if !theirs.exists() || settings.private_registry == theirs {
+    // A file that cannot be examined may exist, and the runtime reports the one that it cannot read.
+    let may_exist = |path: &Path| disk::exists(path).unwrap_or(true);
+    if !may_exist(&theirs) || settings.private_registry == theirs {
         return;
     }
     let default = options::find("private-registry").and_then(|option| option.default);
     let is_named = default.map(Path::new) != Some(settings.private_registry.as_path());
-    if is_named || settings.private_registry.exists() {
+    if is_named || may_exist(&settings.private_registry) {
         let ours = settings.private_registry.display();
         let notice = format!("ignoring {}: {ours} is read instead", theirs.display());
         settings.notices.push(notice);

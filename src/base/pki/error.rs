@@ -38,6 +38,8 @@ pub enum Error {
     JoinToken,
     #[error("{path} does not match its key: restore both, or remove both to regenerate them")]
     Mismatch { path: PathBuf },
+    #[error(transparent)]
+    Disk(#[from] sampan_util::disk::Error),
     #[error("invalid CA rotation record: {reason}")]
     Rotation { reason: String },
     #[error("{path}: {source}. Copy the file from another server or from a backup")]

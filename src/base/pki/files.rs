@@ -1,17 +1,14 @@
 //! Atomic writing of certificates and keys.
 
-use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::fs::{self, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 
-use sampan_util::file;
+pub use sampan_util::disk::{PRIVATE, PUBLIC};
+use sampan_util::{disk, file};
 
 use crate::Error;
-
-pub const PRIVATE: u32 = 0o600;
-pub const PUBLIC: u32 = 0o644;
 
 /// The kernel's limit: a longer chain of symbolic links counts as a loop.
 const MAX_SYMLINKS: usize = 40;
@@ -31,7 +28,7 @@ pub fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), Error>
     if let Some(parent) = target.parent() {
         create_private_dir(parent)?;
     }
-    replace(&target, content, mode).map_err(failed)
+    disk::write(&target, mode, content).map_err(|error| failed(error.into_cause()))
 }
 
 /// Fails if `path` resolves to something other than a regular file.
@@ -71,63 +68,6 @@ fn target_of(path: &Path) -> io::Result<PathBuf> {
     Err(io::Error::new(ErrorKind::InvalidInput, text))
 }
 
-fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    let (mut file, temporary) = TemporaryFile::beside(path)?;
-    file.write_all(content)?;
-    // The file stays private until it is complete, and gets the requested mode regardless of the umask.
-    file.set_permissions(fs::Permissions::from_mode(mode))?;
-    file.sync_all()?;
-    temporary.become_file(path)?;
-    match path.parent() {
-        Some(parent) => File::open(parent)?.sync_all(),
-        None => Ok(()),
-    }
-}
-
-/// A temporary file, removed on drop unless it has been renamed to its target.
-struct TemporaryFile(Option<PathBuf>);
-
-impl TemporaryFile {
-    fn become_file(mut self, path: &Path) -> io::Result<()> {
-        let Some(own) = &self.0 else { return Ok(()) };
-        fs::rename(own, path)?;
-        self.0 = None;
-        Ok(())
-    }
-
-    fn beside(path: &Path) -> io::Result<(File, Self)> {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let mut name = path.file_name().unwrap_or_default().to_owned();
-        name.push(format!(".{}-{count}.new", std::process::id()));
-        let own = path.with_file_name(name);
-        let create = || {
-            let mut options = File::options();
-            options.write(true).create_new(true).mode(PRIVATE);
-            options.open(&own)
-        };
-        let file = match create() {
-            // Left behind by a killed process with the same PID.
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                fs::remove_file(&own)?;
-                create()?
-            }
-            file => file?,
-        };
-        Ok((file, Self(Some(own))))
-    }
-}
-
-impl Drop for TemporaryFile {
-    fn drop(&mut self) {
-        if let Some(own) = &self.0
-            && let Err(error) = fs::remove_file(own)
-        {
-            tracing::warn!(path = %own.display(), %error, "failed to remove a partially written file");
-        }
-    }
-}
-
 fn is_right(path: &Path, content: &[u8], mode: u32) -> bool {
     let meta = fs::symlink_metadata(path);
     let mode_fits = meta.is_ok_and(|meta| meta.is_file() && meta.mode() & 0o7777 == mode);
@@ -136,26 +76,18 @@ fn is_right(path: &Path, content: &[u8], mode: u32) -> bool {
 
 /// Creates a directory and its parents with mode 0700. An existing directory is left unchanged.
 pub fn create_private_dir(path: &Path) -> Result<(), Error> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
-        .map_err(|source| Error::Write {
-            path: path.to_owned(),
-            source,
-        })
+    disk::create_dir(path, disk::PRIVATE_DIRECTORY).map_err(|error| Error::Write {
+        path: path.to_owned(),
+        source: error.into_cause(),
+    })
 }
 
-/// The file's text, `None` if there is no such file.
+/// The file's text, `None` if there is no such file. A dangling link is an error, as its disk may not be mounted.
 pub fn read_optional(path: &Path) -> Result<Option<String>, Error> {
-    match file::read_text(path) {
-        Ok(text) => Ok(Some(text)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(Error::Read {
-            path: path.to_owned(),
-            source,
-        }),
-    }
+    disk::optional(path, file::read_text(path)).map_err(|error| Error::Read {
+        path: path.to_owned(),
+        source: error.into_cause(),
+    })
 }
 
 /// Like [`read_optional`], for a key or other secret. If other users can access the file, restricts it to its owner and
@@ -275,19 +207,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_written_leaves_nothing_behind() {
-        let folder = folder("full");
-        let path = folder.join("file");
-        fs::write(&path, "old").unwrap();
-        let (file, temporary) = TemporaryFile::beside(&path).unwrap();
-        assert_eq!(mode(temporary.0.as_ref().unwrap()), PRIVATE);
-        assert_eq!(names(&folder).len(), 2);
-        drop((file, temporary));
-        // A file cannot replace a directory, and only the final rename detects that.
-        fs::create_dir(folder.join("dir")).unwrap();
-        assert!(replace(&folder.join("dir"), b"key", PRIVATE).is_err());
-        assert_eq!(names(&folder), ["dir", "file"]);
-        assert_eq!(fs::read_to_string(&path).unwrap(), "old");
+    fn a_key_behind_a_dangling_link_is_not_absent() {
+        let folder = folder("dangling");
+        symlink("not-mounted/key", folder.join("key")).unwrap();
+        let error = read_private(&folder.join("key")).unwrap_err();
+        assert!(error.to_string().contains("not-mounted/key"), "{error}");
         fs::remove_dir_all(folder).unwrap();
     }
 }

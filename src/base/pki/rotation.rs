@@ -317,7 +317,7 @@ fn replace(path: &Path, text: &str, aside: &Path) -> Result<(), Error> {
         None => {}
     }
     // Replace the link itself: its target belongs to the user and may have other uses.
-    if path.is_symlink() {
+    if sampan_util::disk::entry(path)?.is_some_and(|entry| entry.is_symlink()) {
         std::fs::remove_file(path).map_err(|source| Error::Write {
             path: path.to_owned(),
             source,

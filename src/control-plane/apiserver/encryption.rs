@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use ring::rand::SystemRandom;
@@ -24,12 +24,11 @@ pub(crate) use keyring::new_line as new_key_line;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{path}: {source}")]
-    File {
-        path: PathBuf,
-        source: std::io::Error,
-    },
-    #[error("{path}: line {line} is not an encryption key (expected: ID BASE64)")]
+    #[error(transparent)]
+    File(#[from] sampan_util::disk::Error),
+    #[error(
+        "{path}: line {line} is not an encryption key (expected: ID BASE64); copy the file from another server or from a backup"
+    )]
     Malformed { path: PathBuf, line: usize },
     #[error("the value is encrypted with key {id}, which is not configured")]
     UnknownKey { id: String },
@@ -39,15 +38,6 @@ pub enum Error {
     Seal,
     #[error("the system's random number generator failed")]
     Random,
-}
-
-impl Error {
-    fn file(path: &Path, source: std::io::Error) -> Self {
-        Self::File {
-            path: path.to_owned(),
-            source,
-        }
-    }
 }
 
 /// A group (empty for the core group) and a plural, as in storage keys. Either may be `*`.

@@ -3,8 +3,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -17,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use sampan_api::text::member;
 use sampan_client::{EventKind, WatchEvent, site};
 use sampan_cri::import::oci;
-use sampan_util::{Shutdown, task};
+use sampan_util::{Shutdown, disk, task};
 use serde::de::IgnoredAny;
 use tokio::sync::Notify;
 
@@ -183,20 +181,31 @@ impl OfflineStore {
         self.changed.notify_one();
     }
 
-    /// `None` if the query was never cached. Files torn by a power cut are skipped.
+    /// `None` if the query was never cached, or if its objects are unknown.
     pub(super) async fn read(&self, query: &Query) -> Option<Vec<Bytes>> {
         let directory = self.root.join(&query.0);
-        let read = move || directory.is_dir().then(|| objects(&directory));
-        task::spawn_blocking(read).await.ok().flatten()
+        let read = task::spawn_blocking(move || objects(&directory))
+            .await
+            .ok()?;
+        read.inspect_err(
+            |error| tracing::warn!(%error, "cannot use the offline cache; waiting for a server"),
+        )
+        .ok()?
     }
 
     /// The Pods of this node. Blocking.
     pub(super) fn own_pods(&self) -> Vec<Bytes> {
-        let queries = entries(&self.root).into_iter();
-        let of_pods = queries.filter(|query| query.starts_with("pods_"));
-        of_pods
-            .flat_map(|query| objects(&self.root.join(query)))
-            .collect()
+        let pods = self.objects_of(|query| query.starts_with("pods_"));
+        pods.inspect_err(|error| tracing::warn!(%error, "cannot read the cached Pods"))
+            .unwrap_or_default()
+    }
+
+    fn objects_of(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Bytes>, disk::Error> {
+        let mut all = Vec::new();
+        for query in entries(&self.root)?.iter().filter(|query| is_wanted(query)) {
+            all.extend(objects(&self.root.join(query))?.unwrap_or_default());
+        }
+        Ok(all)
     }
 
     /// Writes changes until shutdown, and once more then.
@@ -223,31 +232,33 @@ impl OfflineStore {
                 tracing::warn!(%query, %error, "failed to update the offline cache");
             }
         }
-        if has_lost_pods {
-            self.prune("pods_", &SENSITIVE);
-        }
-        if has_new_roles {
-            self.prune("roles_", &GRANTED);
-            self.prune_for_remote_node();
+        let prune = || {
+            if has_lost_pods {
+                self.prune("pods_", &SENSITIVE)?;
+            }
+            if has_new_roles {
+                self.prune("roles_", &GRANTED)?;
+                self.prune_for_remote_node()?;
+            }
+            Ok::<(), disk::Error>(())
+        };
+        if let Err(error) = prune() {
+            tracing::warn!(%error, "failed to prune the offline cache");
+            self.is_prune_due.store(true, Ordering::Relaxed);
         }
     }
 
     /// The Roles also name the Secrets that only the nodes on the LAN may hold.
-    fn prune_for_remote_node(&self) {
-        let queries = entries(&self.root);
-        let read = |is_wanted: fn(&str) -> bool| {
-            let wanted = queries.iter().filter(|query| is_wanted(query));
-            Vec::from_iter(wanted.flat_map(|query| objects(&self.root.join(query))))
-        };
-        let nodes = read(is_of_own_node);
+    fn prune_for_remote_node(&self) -> Result<(), disk::Error> {
+        let nodes = self.objects_of(is_of_own_node)?;
         let mut nodes = nodes
             .iter()
             .flat_map(|bytes| serde_json::from_slice::<Node>(bytes));
         let Some(node) = nodes.find(site::is_remote) else {
-            return;
+            return Ok(());
         };
         let node = node.metadata.name.unwrap_or_default();
-        let roles = read(|query| query.starts_with("roles_"));
+        let roles = self.objects_of(|query| query.starts_with("roles_"))?;
         let roles = roles.iter().flat_map(|bytes| serde_json::from_slice(bytes));
         let roles: Vec<Role> = roles.collect();
 
@@ -258,11 +269,17 @@ impl OfflineStore {
                     && site::secrets::is_granted(role, &node, &name)
             })
         };
-        for query in queries.iter().filter(|query| query.starts_with("granted_")) {
-            if !objects(&self.root.join(query)).iter().all(is_granted) {
-                self.remove(query);
+        for query in entries(&self.root)? {
+            if query.starts_with("granted_")
+                && !objects(&self.root.join(&query))?
+                    .iter()
+                    .flatten()
+                    .all(is_granted)
+            {
+                self.remove(&query);
             }
         }
+        Ok(())
     }
 
     /// Waits for the end of the query's watch, if it has one.
@@ -274,13 +291,15 @@ impl OfflineStore {
         }
     }
 
-    fn prune(&self, owners: &str, sensitive: &[&str]) {
-        let queries = entries(&self.root);
+    fn prune(&self, owners: &str, sensitive: &[&str]) -> Result<(), disk::Error> {
+        let queries = entries(&self.root)?;
         let mut pods = Vec::new();
         for query in queries.iter().filter(|query| query.starts_with(owners)) {
             let directory = self.root.join(query);
-            let read = |file: String| Some((fs::read_to_string(directory.join(&file)).ok()?, file));
-            pods.extend(entries(&directory).into_iter().filter_map(read));
+            for file in entries(&directory)? {
+                let content = disk::read(&directory.join(&file))?.unwrap_or_default();
+                pods.push((String::from_utf8_lossy(&content).into_owned(), file));
+            }
         }
         for query in &queries {
             let [resource, namespace, name, _] = query.split('_').collect::<Vec<_>>()[..] else {
@@ -296,69 +315,78 @@ impl OfflineStore {
                 self.remove(query);
             }
         }
+        Ok(())
     }
 }
 
-fn objects(directory: &Path) -> Vec<Bytes> {
-    let names = entries(directory).into_iter();
-    let contents = names.flat_map(|name| fs::read(directory.join(name)));
-    let whole = contents.filter(|content| serde_json::from_slice::<IgnoredAny>(content).is_ok());
-    whole.map(Bytes::from).collect()
+/// The objects of a query, or `None` if it was never cached. Files torn by a power cut are skipped, unless the list
+/// restricts traffic.
+fn objects(directory: &Path) -> Result<Option<Vec<Bytes>>, disk::Error> {
+    if !disk::is_dir(directory)? {
+        return Ok(None);
+    }
+    let query = directory.file_name().unwrap_or_default();
+    let must_be_whole = query.as_encoded_bytes().starts_with(b"networkpolicies_");
+    let mut objects = Vec::new();
+    for name in entries(directory)? {
+        let path = directory.join(name);
+        let Some(content) = disk::read(&path)? else {
+            continue;
+        };
+        match serde_json::from_slice::<IgnoredAny>(&content) {
+            Ok(_) => objects.push(Bytes::from(content)),
+            Err(error) if must_be_whole => return Err(disk::Error::damaged(&path, error)),
+            Err(error) => {
+                tracing::warn!(path = %path.display(), %error, "skipping a damaged file of the offline cache");
+            }
+        }
+    }
+    Ok(Some(objects))
 }
 
 /// The directory's entries, without temporary files.
-fn entries(directory: &Path) -> Vec<String> {
-    let all = fs::read_dir(directory).into_iter().flatten().flatten();
-    let names = all.filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|name| !name.starts_with('.')).collect()
+fn entries(directory: &Path) -> Result<Vec<String>, disk::Error> {
+    let paths = disk::list(directory)?.unwrap_or_default();
+    let names = paths.iter().filter_map(|path| path.file_name()?.to_str());
+    Ok(names
+        .filter(|name| !name.starts_with('.'))
+        .map(str::to_owned)
+        .collect())
 }
 
 /// A partial list must not be mistaken for a complete one, so a query's directory appears with all of its objects.
-fn write(directory: &Path, changes: &Changes) -> io::Result<()> {
-    if directory.is_dir() {
+fn write(directory: &Path, changes: &Changes) -> Result<(), disk::Error> {
+    if disk::is_dir(directory)? {
         return write_files(directory, changes);
     }
     if !changes.is_whole {
         return Ok(());
     }
     let new = directory.with_file_name(".new");
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&new)?;
+    disk::create_dir(&new, disk::PRIVATE_DIRECTORY)?;
     write_files(&new, changes)?;
-    fs::rename(new, directory)
+    fs::rename(new, directory).map_err(|cause| disk::Error::unwritable(directory, cause))
 }
 
 /// Only an object's first version is synced, as a power cut would leave that file empty. File systems order the data of a
 /// file before a rename that replaces another.
-fn write_files(directory: &Path, changes: &Changes) -> io::Result<()> {
-    for name in entries(directory) {
+fn write_files(directory: &Path, changes: &Changes) -> Result<(), disk::Error> {
+    for name in entries(directory)? {
         if changes
             .files
             .get(&name)
             .map_or(changes.is_whole, Option::is_none)
         {
-            fs::remove_file(directory.join(name))?;
+            disk::remove(&directory.join(name))?;
         }
     }
     for (name, content) in &changes.files {
-        let (path, new) = (directory.join(name), directory.join(".new"));
-        if let Some(content) = content
-            && !fs::read(&path).is_ok_and(|old| old == *content)
-        {
-            let mut options = fs::File::options();
-            let mut file = options
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .mode(0o600)
-                .open(&new)?;
-            file.write_all(content)?;
-            if !path.exists() {
-                file.sync_data()?;
-            }
-            fs::rename(new, path)?;
+        let Some(content) = content else { continue };
+        let path = directory.join(name);
+        match disk::read(&path) {
+            Ok(Some(old)) if old == *content => {}
+            Ok(Some(_)) => disk::write_volatile(&path, disk::PRIVATE, &content[..])?,
+            Ok(None) | Err(_) => disk::write(&path, disk::PRIVATE, &content[..])?,
         }
     }
     Ok(())
@@ -394,7 +422,7 @@ mod tests {
         store.flush();
         let file = root
             .join(&secret.0)
-            .join(&entries(&root.join(&secret.0))[0]);
+            .join(&entries(&root.join(&secret.0)).unwrap()[0]);
         assert_eq!(
             [&file, &root].map(|path| path.metadata().unwrap().mode() & 0o777),
             [0o600, 0o700]
@@ -412,6 +440,31 @@ mod tests {
         drop(watch);
         store.flush();
         assert_eq!(store.read(&secret).await, None);
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_list_with_an_unreadable_object_or_a_torn_policy_is_unknown() {
+        let root = std::env::temp_dir().join(format!("sampan-offline-{}", rand::random::<u64>()));
+        let store = OfflineStore::new(root.clone());
+        let objects = [Bytes::from(json!({"metadata": {"name": "a"}}).to_string())];
+        for resource in ["pods", "networkpolicies"] {
+            let query = Query::new(resource, "", "", "");
+            store.replace(&query, &objects);
+            store.flush();
+            let file = root.join(&query.0).join(file_name(&objects[0]));
+            if resource == "pods" {
+                fs::remove_file(&file).unwrap();
+                std::os::unix::fs::symlink(&file, &file).unwrap();
+            } else {
+                fs::write(&file, "{").unwrap();
+            }
+            assert_eq!(store.read(&query).await, None, "{resource}");
+
+            store.replace(&query, &objects);
+            store.flush();
+            assert_eq!(store.read(&query).await.unwrap(), objects);
+        }
         fs::remove_dir_all(root).unwrap();
     }
 }

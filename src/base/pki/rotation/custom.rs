@@ -27,10 +27,9 @@ fn refused(file: &str, reason: impl ToString) -> Error {
 
 impl CustomKeys {
     pub fn read(dir: &Path, now: SystemTime) -> Result<Self, Error> {
-        let entries = std::fs::read_dir(dir).map_err(|source| Error::Read {
-            path: dir.to_owned(),
-            source,
-        })?;
+        let entries = sampan_util::disk::list(dir)?;
+        let entries =
+            entries.ok_or_else(|| refused(&dir.to_string_lossy(), "it does not exist"))?;
         let read = |name: &str| files::read_optional(&dir.join(name));
         let mut found = Files::new();
         for [certificate_file, key_file] in AUTHORITIES.map(pair) {
@@ -56,7 +55,7 @@ impl CustomKeys {
             );
             return Err(refused(&dir.to_string_lossy(), reason));
         }
-        let names = entries.flatten().map(|entry| entry.file_name());
+        let names = entries.iter().filter_map(|path| path.file_name());
         let mut ignored = Vec::from_iter(names.map(|name| name.to_string_lossy().into_owned()));
         ignored.retain(|name| !found.contains_key(name));
         ignored.sort();

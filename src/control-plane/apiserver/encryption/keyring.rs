@@ -3,13 +3,12 @@
 //! The file has one `KEYID BASE64` line per key. The first key encrypts and all of them decrypt. More than one key
 //! means that a rotation is unfinished.
 
-use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::rand::{SecureRandom, SystemRandom};
+use sampan_util::disk;
 
 use super::cipher::Kind;
 use super::{Error, Key};
@@ -36,19 +35,12 @@ impl Keyring {
     /// Reads `encryption-keys` in `directory`, or creates it with one new key.
     pub fn load_or_create(directory: &Path) -> Result<Self, Error> {
         let path = directory.join(FILE);
-        match sampan_util::file::read_text(&path) {
-            Ok(text) => Self::parse(&text, path),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                std::fs::DirBuilder::new()
-                    .recursive(true)
-                    .mode(0o700)
-                    .create(directory)
-                    .map_err(|error| Error::file(&path, error))?;
-                let ring = Self::parse(&new_line()?, path)?;
-                ring.save().map(|()| ring)
-            }
-            Err(source) => Err(Error::File { path, source }),
+        if let Some(text) = disk::optional(&path, sampan_util::file::read_text(&path))? {
+            return Self::parse(&text, path);
         }
+        disk::create_dir(directory, disk::PRIVATE_DIRECTORY)?;
+        let ring = Self::parse(&new_line()?, path)?;
+        ring.save().map(|()| ring)
     }
 
     /// The keyring that `text` describes, in the same file; [`Keyring::save`] it before it is used.
@@ -57,7 +49,11 @@ impl Keyring {
     }
 
     pub(crate) fn save(&self) -> Result<(), Error> {
-        replace(&self.path, &self.text).map_err(|error| Error::file(&self.path, error))
+        Ok(disk::write(
+            &self.path,
+            disk::PRIVATE,
+            self.text.as_bytes(),
+        )?)
     }
 
     pub(super) fn first(&self) -> Option<&Key> {
@@ -90,24 +86,6 @@ impl Keyring {
         let lines = text.lines().filter(|line| !line.trim().is_empty());
         let text = lines.flat_map(|line| [line, "\n"]).collect();
         Ok(Self { keys, text, path })
-    }
-}
-
-/// Replaces the file atomically: a truncated key file would lose every secret.
-fn replace(path: &Path, text: &str) -> std::io::Result<()> {
-    let temporary = path.with_extension("tmp");
-    let mut file = std::fs::OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .write(true)
-        .mode(0o600)
-        .open(&temporary)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    std::fs::rename(&temporary, path)?;
-    match path.parent() {
-        Some(directory) => std::fs::File::open(directory)?.sync_all(),
-        None => Ok(()),
     }
 }
 

@@ -1,7 +1,6 @@
 //! The database file: creation, settings, format, integrity, copies.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -179,14 +178,7 @@ pub(crate) fn is_in_use(options: &SqliteOptions) -> bool {
 
 /// Durably replaces a small file with `data` and its checksum.
 pub(crate) fn write_sealed(path: &Path, data: &[u8]) -> Result<(), Error> {
-    let temporary = beside(path, ".tmp");
-    let mut file = private_file(&temporary)?;
-    file.set_len(0)
-        .and_then(|()| file.write_all(&sum::seal(data)))
-        .and_then(|()| file.sync_all())
-        .and_then(|()| fs::rename(&temporary, path))
-        .map_err(|error| Error::io(path, error))?;
-    path.parent().map_or(Ok(()), sync_directory)
+    Ok(disk::write(path, disk::PRIVATE, &sum::seal(data)[..])?)
 }
 
 /// Creates the file with mode 0600 where it does not exist yet.

@@ -214,8 +214,10 @@ fn offline_store(
     sampan_kubelet::arguments::apply(&mut kubelet, &settings.kubelet_args)?;
     let root = settings.agent_dir().join(offline_store::DIRECTORY);
     if !kubelet.offline_cache || !can_lose_api {
-        if root.exists() {
-            std::fs::remove_dir_all(root).context("cannot delete the offline cache")?;
+        if let Err(error) = std::fs::remove_dir_all(&root)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!(path = %root.display(), %error, "cannot delete the offline cache");
         }
         return Ok(None);
     }

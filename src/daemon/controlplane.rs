@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -108,6 +108,8 @@ pub(crate) struct ControlPlane {
     closed: Shutdown,
     /// This server's settings for the bootstrap objects.
     common: watch::Sender<sampan_apiserver::bootstrap::Settings>,
+    /// The published `flannel_iface_routing`, which must not depend on whether its cache can be read.
+    iface_routing: OnceLock<bool>,
     /// Ends when the last request has completed.
     serving: tokio::sync::Mutex<JoinHandle<Option<()>>>,
 }
@@ -255,6 +257,7 @@ impl ControlPlane {
             images,
             dashboard,
             common: watch::Sender::new(common_objects(settings, &advertise)),
+            iface_routing: OnceLock::new(),
             serving: serving.into(),
         };
         tasks.start(&plane.aggregation, shutdown);
@@ -349,11 +352,14 @@ impl ControlPlane {
     }
 
     pub(crate) fn cluster_info(&self, settings: &Settings) -> anyhow::Result<ClusterInfo> {
-        let info = ClusterInfo {
+        let mut info = ClusterInfo {
             lease_renew_seconds: LeaseTiming::of(settings, &self.datastore).renew_seconds,
             knows_metered_links: true,
             ..cluster_info(settings, String::new())?
         };
+        if let Some(published) = self.iface_routing.get() {
+            info.flannel_iface_routing = *published;
+        }
         Ok(ca_rotation::with_authorities(
             info,
             &self.certificates.current(),
@@ -398,6 +404,8 @@ impl ControlPlane {
         sampan_cluster::info::publish(&self.setup_client(), &info)
             .await
             .context("cannot publish the cluster's settings")?;
+        self.iface_routing
+            .get_or_init(|| info.flannel_iface_routing);
         sampan_cluster::info::write_cache(&cluster_file(settings), &info);
         Ok(())
     }

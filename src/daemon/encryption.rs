@@ -10,7 +10,7 @@ use sampan_apiserver::rotation::{Copies, Failure, Rotation};
 use sampan_config::Settings;
 use sampan_ops::encryption::read_rules;
 use sampan_store::{SqliteStore, Store as _};
-use sampan_util::{Shutdown, file};
+use sampan_util::{Shutdown, disk, file};
 
 use crate::datastore::Datastore;
 use crate::files;
@@ -23,7 +23,7 @@ pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
 pub(crate) fn keys(settings: &Settings) -> anyhow::Result<Keys> {
     let folder = settings.server_dir().join("cred");
     let own = Keyring::load_or_create(&folder)?;
-    let bears_loss = folder.join("start-without-lost-objects").exists();
+    let bears_loss = disk::exists(&folder.join("start-without-lost-objects"))?;
     Ok(Keys::new(own, rules(settings)?).with_key_loss_tolerated(bears_loss))
 }
 

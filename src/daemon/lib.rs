@@ -106,6 +106,7 @@ pub fn check_agent(settings: Settings) -> anyhow::Result<()> {
 /// Makes paths absolute and reads the token files, which may be pipes and so are read only once.
 fn prepared(settings: Settings) -> anyhow::Result<Settings> {
     let mut settings = trial::confine(process::with_absolute_paths(settings)?)?;
+    preflight::check_paths(&settings)?;
     // Owners delete or empty a token file once the machine has joined, and power cuts do the latter.
     let server_dir = settings.server_dir();
     let has_joined =

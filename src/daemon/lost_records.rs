@@ -1,4 +1,4 @@
-//! Tells the owner of acknowledged writes that were lost with a damaged log or a replaced store, and saves what is left of
+//! Tells the owner of acknowledged writes that were lost with a damaged log or database or a replaced store, and saves what is left of
 //! them in a form that can be read.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use sampan_diagnose::problems::LOST_WRITES;
 use sampan_pki::files::{self, PRIVATE};
 use sampan_store::raft::{LostWrites, RaftStore};
 use sampan_store::{SqliteOptions, Store as _};
-use sampan_util::task;
+use sampan_util::{disk, task};
 use serde_json::{Value, json};
 
 const FILE: &str = "lost-records.jsonl";
@@ -42,7 +42,7 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    /// Call it once the store has caught up. A single server can have a loss to report too, after a reset.
+    /// Call it once the store has caught up. A single server can have a loss to report too, after a reset or a rollback.
     pub(crate) async fn run(self, raft: Option<Arc<RaftStore>>) {
         let role = raft.as_ref().map(|raft| raft.role());
         self.report_damaged_logs().await;
@@ -79,17 +79,21 @@ impl Reporter {
     async fn report_replaced_stores(&self, store: &Arc<RaftStore>) {
         let (store, server_dir) = (Arc::clone(store), self.server_dir.clone());
         let save_all = move || {
-            let entries = std::fs::read_dir(server_dir).into_iter().flatten();
             let mut replaced = Vec::new();
-            for entry in entries.flatten() {
-                let name = entry.file_name().to_string_lossy().into_owned();
-                if name.starts_with("db.replaced-") && !entry.path().join(REPORTED).exists() {
-                    replaced.push((name, describe_replaced(&store, &entry.path())));
+            for path in disk::list(&server_dir)?.unwrap_or_default() {
+                let name = path.file_name().unwrap_or_default().to_string_lossy();
+                if name.starts_with("db.replaced-") && !disk::exists(&path.join(REPORTED))? {
+                    replaced.push((name.into_owned(), describe_replaced(&store, &path)));
                 }
             }
-            replaced
+            Ok::<_, disk::Error>(replaced)
         };
-        for (name, loss) in task::spawn_blocking(save_all).await.unwrap_or_default() {
+        let replaced = task::spawn_blocking(save_all)
+            .await
+            .unwrap_or(Ok(Vec::new()));
+        let replaced =
+            replaced.inspect_err(|error| tracing::warn!(%error, "cannot look for replaced stores"));
+        for (name, loss) in replaced.unwrap_or_default() {
             let directory = self.server_dir.join(&name);
             match loss {
                 Some(what) => self.report_loss(&name, &what).await,

@@ -1,14 +1,17 @@
 //! This node's name and addresses, from the settings and the machine.
 
 use std::net::IpAddr;
+use std::path::Path;
 
 use anyhow::anyhow;
+use sampan_api::user::well_known::NODE_USER_PREFIX;
 use sampan_config::Settings;
 use sampan_config::settings::Taint;
 use sampan_kubelet::arguments;
-use sampan_ops::data_dir::stored_node_name;
-
+use sampan_ops::data_dir::RESTORED_NODE_NAME;
 use sampan_ops::host_facts;
+use sampan_pki::CertificateInfo;
+use sampan_util::disk;
 
 #[derive(Debug, Clone)]
 pub(crate) struct NodeIdentity {
@@ -19,7 +22,9 @@ pub(crate) struct NodeIdentity {
 /// Notices about node configuration that has no effect.
 pub(crate) fn notices(settings: &Settings) -> Vec<String> {
     let mut notices = arguments::warnings(&settings.kubelet_args);
-    if settings.container_runtime_endpoint.is_some() && settings.private_registry.exists() {
+    if settings.container_runtime_endpoint.is_some()
+        && disk::exists(&settings.private_registry).unwrap_or(false)
+    {
         notices.push(format!(
             "ignoring {}: configure registries in the runtime of --container-runtime-endpoint",
             settings.private_registry.display()
@@ -35,13 +40,13 @@ impl NodeIdentity {
         arguments::apply(&mut kubelet, &settings.kubelet_args)?;
         check_labels_and_taints(settings)?;
         let name = match &settings.node_name {
-            Some(name) if settings.with_node_id => with_id(name, stored_node_name(settings))?,
+            Some(name) if settings.with_node_id => with_id(name, stored_name(settings)?)?,
             Some(name) => name.clone(),
-            None if settings.with_node_id => match stored_node_name(settings) {
+            None if settings.with_node_id => match stored_name(settings)? {
                 Some(noted) => noted,
                 None => with_id(&host_facts::node_name()?, None)?,
             },
-            None => name(stored_node_name(settings), host_facts::node_name())?,
+            None => name(stored_name(settings)?, host_facts::node_name())?,
         };
         let ips = if settings.node_ips.is_empty() {
             vec![host_facts::node_address().unwrap_or(crate::placeholder::ADDRESS)]
@@ -50,6 +55,55 @@ impl NodeIdentity {
         };
         Ok(Self { name, ips })
     }
+}
+
+/// The name in the kubelet's certificates, or the one that a restore chose. `None` before the node's first start. Fails if
+/// the files are there but yield no name: the host name might register a second node.
+fn stored_name(settings: &Settings) -> anyhow::Result<Option<String>> {
+    let mut failure = None;
+    for file in ["tls/client-kubelet.crt", "tls/serving-kubelet.crt"] {
+        match read_certificate(&settings.agent_dir().join(file)) {
+            Ok(Some(info)) => {
+                return Ok(info
+                    .common_name
+                    .strip_prefix(NODE_USER_PREFIX)
+                    .map(str::to_owned));
+            }
+            Ok(None) => {}
+            Err(error) => failure = failure.or(Some(error)),
+        }
+    }
+    if let Some(error) = failure {
+        // A server's own certificate lists its node's name.
+        let serving =
+            read_certificate(&settings.server_dir().join("tls/serving-kube-apiserver.crt"));
+        let listed = serving
+            .ok()
+            .flatten()
+            .map(|info| info.dns_names)
+            .unwrap_or_default();
+        let host = host_facts::node_name().ok();
+        let name = host.filter(|host| !settings.with_node_id && listed.contains(host));
+        return name.map(Some).ok_or_else(|| {
+            anyhow!("{error}. It records this node's name: pass the name with --node-name, without --with-node-id")
+        });
+    }
+
+    let path = settings.data_dir.join(RESTORED_NODE_NAME);
+    match disk::read_text(&path)? {
+        Some(name) if !sampan_config::values::is_node_name(&name) => Err(disk::Error::damaged(
+            &path,
+            "it holds no node name; pass it with --node-name",
+        )
+        .into()),
+        name => Ok(name),
+    }
+}
+
+fn read_certificate(path: &Path) -> Result<Option<CertificateInfo>, disk::Error> {
+    let info = disk::read_text(path)?.map(|pem| CertificateInfo::from_pem(&pem));
+    info.transpose()
+        .map_err(|error| disk::Error::damaged(path, error))
 }
 
 /// A server is known by its node's name, also if it runs without one.
@@ -124,6 +178,18 @@ mod tests {
         let pki = crate::certificates::ensure(&settings, Some(&before)).unwrap();
         crate::agent::membership::ensure_leaf(&settings, &pki, &before).unwrap();
         assert_eq!(NodeIdentity::of(&settings).unwrap().name, "name-before");
+
+        let certificate = settings.agent_dir().join("tls/serving-kubelet.crt");
+        std::fs::write(&certificate, "").unwrap();
+        let error = NodeIdentity::of(&settings).unwrap_err().to_string();
+        assert!(error.starts_with(certificate.to_str().unwrap()), "{error}");
+        let unrenamed = NodeIdentity {
+            name: host.name.clone(),
+            ..before
+        };
+        crate::certificates::ensure(&settings, Some(&unrenamed)).unwrap();
+        assert_eq!(NodeIdentity::of(&settings).unwrap().name, host.name);
+
         settings.node_name = Some("given".to_owned());
         assert_eq!(NodeIdentity::of(&settings).unwrap().name, "given");
         std::fs::remove_dir_all(folder).unwrap();

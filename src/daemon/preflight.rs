@@ -23,15 +23,13 @@ use crate::node::NodeIdentity;
 
 /// Validates a server's settings; returns its node, if it has one.
 pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>> {
-    let made_by_agent = settings.agent_dir().join("tls/server-ca.crt").exists();
-    if made_by_agent && !settings.server_dir().exists() {
+    if has_joined(settings)? && !disk::exists(&settings.server_dir())? {
         anyhow::bail!(
             "{} is the data directory of an agent, and a server would stop its Pods: use another --data-dir, or \
              {MOVE_ASIDE}",
             settings.data_dir.display()
         );
     }
-    check_paths(settings)?;
     crate::witness::check(settings)?;
     if settings.witness {
         check_token(settings)?;
@@ -78,13 +76,12 @@ pub(crate) fn agent(settings: &Settings) -> anyhow::Result<NodeIdentity> {
         .server
         .as_ref()
         .context("an agent needs --server, the URL of a server to join")?;
-    if settings.server_dir().join("db").exists() {
+    if disk::exists(&settings.server_dir().join("db"))? {
         anyhow::bail!(
             "{} is the data directory of a server: use another --data-dir, or {MOVE_ASIDE}",
             settings.data_dir.display()
         );
     }
-    check_paths(settings)?;
     Disabled::of(settings)?;
     if !check_token(settings)? && !has_joined(settings)? {
         return Err(sampan_cluster::join::JoinError::NoToken.into());
@@ -98,7 +95,7 @@ pub(crate) fn has_joined(settings: &Settings) -> Result<bool, disk::Error> {
 }
 
 /// Missing directories are created, so the nearest existing ancestor must be a directory.
-fn check_paths(settings: &Settings) -> anyhow::Result<()> {
+pub(crate) fn check_paths(settings: &Settings) -> anyhow::Result<()> {
     let path = &settings.data_dir;
     let found = path.ancestors().find_map(|above| {
         let metadata = std::fs::metadata(above).ok()?;

@@ -16,7 +16,7 @@ use sampan_config::Settings;
 use sampan_host::{Change, Journal};
 use sampan_pki::authority;
 use sampan_pki::server::ServerPki;
-use sampan_util::{ComponentSupervisor, Shutdown, task};
+use sampan_util::{ComponentSupervisor, Shutdown, disk, task};
 use tokio::task::JoinSet;
 
 use self::own_node::OwnNode;
@@ -224,13 +224,20 @@ fn recorded_kubeconfig(
 
 /// A file outside the data directory is a change to the host.
 fn record_kubeconfig(path: &Path, journal: &Journal) -> anyhow::Result<()> {
-    if let Some(folder) = path.parent().filter(|folder| !folder.exists()) {
+    // An uninstall removes what is recorded. A link whose target is yet to be written is normal here.
+    let exists = |path: &Path| {
+        path.try_exists()
+            .map_err(|cause| disk::Error::unreadable(path, cause))
+    };
+    if let Some(folder) = path.parent()
+        && !exists(folder)?
+    {
         journal.record(Change::Directory {
             path: folder.to_owned(),
             recursive: false,
         })?;
     }
-    if !path.exists() {
+    if !exists(path)? {
         journal.record(Change::File {
             path: path.to_owned(),
         })?;

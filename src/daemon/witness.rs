@@ -15,11 +15,11 @@ use sampan_config::Settings;
 use sampan_net::health::{CheckScope, Health};
 use sampan_net::server::HTTP_PROTOCOLS;
 use sampan_net::{Peer, ServerIdentity, routes};
-use sampan_ops::data_dir::{MOVE_ASIDE, is_witness};
+use sampan_ops::data_dir::MOVE_ASIDE;
 use sampan_pki::{Identity, LeafSpec};
 use sampan_store::NoSink;
 use sampan_util::clock::plausible_now;
-use sampan_util::{Shutdown, task};
+use sampan_util::{Shutdown, disk, task};
 
 use crate::api_listener::ApiListener;
 use crate::{datastore, ha, notify};
@@ -29,8 +29,12 @@ const NO_API: &str = "this machine is a witness and serves no API; use one of th
 /// A data directory never changes between witness and server.
 pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
     let (server_dir, name) = (settings.server_dir(), settings.data_dir.display());
-    let is_servers = server_dir.join("db").exists() || record::path(&server_dir).exists();
-    match (settings.witness, is_witness(&settings.data_dir)) {
+    let is_servers =
+        disk::exists(&server_dir.join("db"))? || disk::exists(&record::path(&server_dir))?;
+    match (
+        settings.witness,
+        disk::exists(&record::witness_marker(&server_dir))?,
+    ) {
         (false, true) => anyhow::bail!(
             "{name} is the data directory of a witness: add --witness. To make this machine a server, remove it with \
              `sampan member remove` on a server, then {MOVE_ASIDE}"
@@ -49,7 +53,10 @@ pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
 pub fn client_identity(settings: &Settings) -> anyhow::Result<Identity> {
     let spec = LeafSpec::client("sampan-cli", &[]);
     let key = settings.server_dir().join("tls/peer-ca.key");
-    anyhow::ensure!(key.exists(), "this witness has not joined its cluster yet");
+    anyhow::ensure!(
+        disk::exists(&key)?,
+        "this witness has not joined its cluster yet"
+    );
     Ok(datastore::peer_authority(settings)?.issue(&spec, plausible_now())?)
 }
 

@@ -16,6 +16,9 @@ use crate::usage::Usage;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 pub const AUTHORITY_LIFETIME: Duration = Duration::from_secs(10 * 365 * DAY.as_secs());
 pub const LEAF_LIFETIME: Duration = Duration::from_secs(365 * DAY.as_secs());
+/// What the owner can do about a damaged or missing half of a CA.
+pub(crate) const REMEDY: &str = "Copy it from another server or from a backup. Removing both the .crt and the .key generates a new \
+                                 CA, which no existing node or kubeconfig trusts";
 
 /// A certificate and its private key, both in PEM.
 #[derive(Clone, PartialEq, Eq)]
@@ -186,12 +189,19 @@ impl Authority {
                         "{name}.crt held a private key; the original is now {name}.crt.replaced"
                     );
                 }
-                Self::load(&certificate, &key).map_err(|_| Error::Mismatch {
-                    path: certificate_path,
+                let key = PrivateKey::from_pem(&key)
+                    .map_err(|error| error.in_identity(&key_path, REMEDY))?;
+                Self::new(certificate, key).map_err(|error| match error {
+                    Error::Key { .. } => Error::Mismatch {
+                        path: certificate_path,
+                    },
+                    damaged => damaged.in_identity(&certificate_path, REMEDY),
                 })
             }
-            (Some(_), None) => Err(Error::Mismatch {
-                path: certificate_path,
+            (Some(_), None) => Err(Error::Identity {
+                path: key_path,
+                problem: "missing".to_owned(),
+                remedy: REMEDY,
             }),
             // A crash between the two writes leaves a key without a certificate.
             (None, key) => {
@@ -352,8 +362,12 @@ impl Authority {
     ) -> Result<Identity, Error> {
         let certificate_path = dir.join(format!("{name}.crt"));
         let key_path = dir.join(format!("{name}.key"));
-        let certificate = files::read_optional(&certificate_path)?;
-        let key = files::read_private(&key_path)?;
+        let or_reissue = |error: Error| {
+            tracing::warn!(%error, "issuing the certificate again");
+            None
+        };
+        let certificate = files::read_optional(&certificate_path).unwrap_or_else(or_reissue);
+        let key = files::read_private(&key_path).unwrap_or_else(or_reissue);
         if let (Some(certificate_pem), Some(key_pem)) = (certificate, key)
             && self.is_current(&certificate_pem, &key_pem, spec, now)
         {

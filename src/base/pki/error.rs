@@ -1,6 +1,6 @@
 //! Errors for keys, certificates and tokens.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -38,6 +38,13 @@ pub enum Error {
     JoinToken,
     #[error("{path} does not match its key: restore both, or remove both to regenerate them")]
     Mismatch { path: PathBuf },
+    /// A key or a certificate that is part of an identity, and so is never generated again unasked.
+    #[error("{path} is {problem}. {remedy}")]
+    Identity {
+        path: PathBuf,
+        problem: String,
+        remedy: &'static str,
+    },
     #[error(transparent)]
     Disk(#[from] sampan_util::disk::Error),
     #[error("invalid CA rotation record: {reason}")]
@@ -46,4 +53,15 @@ pub enum Error {
     RotationFile { path: PathBuf, source: Box<Error> },
     #[error("cannot use {file}: {reason}")]
     Custom { file: String, reason: String },
+}
+
+impl Error {
+    /// The error for an identity's file at `path` that failed to parse with this error.
+    pub fn in_identity(self, path: &Path, remedy: &'static str) -> Self {
+        Self::Identity {
+            path: path.to_owned(),
+            problem: format!("damaged: {self}"),
+            remedy,
+        }
+    }
 }

@@ -83,17 +83,19 @@ pub fn refusal_of_server(node: &str) -> String {
     )
 }
 
-/// Loads the key at `path`. Generates and saves a new one if it is missing or cannot be parsed.
+/// The key at `path`, if there is one. A damaged key is an error, because the name belongs to it.
+pub fn load_key(path: &Path) -> Result<Option<PrivateKey>, Error> {
+    const REMEDY: &str = "It proves that this machine owns its node name: restore it, or remove it and set the name free with \
+                          `kubectl delete node NAME`";
+    let key = files::read_private(path)?.map(|text| PrivateKey::from_pem(&text));
+    key.transpose()
+        .map_err(|error| error.in_identity(path, REMEDY))
+}
+
+/// Loads the key at `path`. Generates and saves a new one if it is missing.
 pub fn ensure_key(path: &Path) -> Result<PrivateKey, Error> {
-    if let Some(text) = files::read_private(path)? {
-        match PrivateKey::from_pem(&text) {
-            Ok(key) => return Ok(key),
-            // Losing the key loses the claim to the node name, which only causes an error later, at registration.
-            Err(error) => tracing::warn!(
-                path = %path.display(), %error,
-                "replacing an unreadable node key; the node name may still be registered to the old key"
-            ),
-        }
+    if let Some(key) = load_key(path)? {
+        return Ok(key);
     }
     let key = PrivateKey::generate()?;
     files::write_atomic(path, key.pem().as_bytes(), PRIVATE)?;
@@ -112,7 +114,9 @@ mod tests {
         let first = ensure_key(&path).unwrap();
         assert_eq!(ensure_key(&path).unwrap().pem(), first.pem());
         std::fs::write(&path, "half a k").unwrap();
-        assert_ne!(ensure_key(&path).unwrap().pem(), first.pem());
+        let error = ensure_key(&path).unwrap_err().to_string();
+        assert!(error.starts_with(path.to_str().unwrap()), "{error}");
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "half a k");
         std::fs::remove_file(&path).unwrap();
     }
 

@@ -5,7 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use crate::authority::{Authority, Identity, LEAF_LIFETIME, LeafSpec, is_signed_by};
+use sampan_util::disk;
+
+use crate::authority::{self, Authority, Identity, LEAF_LIFETIME, LeafSpec, is_signed_by};
 use crate::certificate::CertificateInfo;
 use crate::files::{self, PRIVATE};
 use crate::jws::{TokenSigner, TokenVerifier};
@@ -16,6 +18,8 @@ use crate::{Error, chain};
 
 /// CAs created within this interval count as created together.
 const CREATION_WINDOW: Duration = Duration::from_secs(60);
+const SERVING_CERTIFICATE: &str = "serving-kube-apiserver.crt";
+const SERVING_KEY: &str = "serving-kube-apiserver.key";
 
 /// The names and addresses at which clients reach the API server.
 #[derive(Debug, Clone, Default)]
@@ -105,14 +109,9 @@ impl TrustedAuthorities {
     }
 }
 
-/// Whether a CA's certificate is missing although a leaf that it signed exists.
-fn is_lost(dir: &Path, name: &str) -> bool {
-    let signed = match name {
-        "server-ca" => "serving-kube-apiserver.crt",
-        "client-ca" => "client-admin.crt",
-        _ => return false,
-    };
-    !dir.join(format!("{name}.crt")).exists() && dir.join(signed).exists()
+/// Whether a file is missing although a start has got past creating it: the serving certificate comes last.
+fn is_lost(dir: &Path, file: &str) -> Result<bool, Error> {
+    Ok(!disk::exists(&dir.join(file))? && disk::exists(&dir.join(SERVING_CERTIFICATE))?)
 }
 
 impl ServerPki {
@@ -127,7 +126,16 @@ impl ServerPki {
             .as_secs();
         let authority = |name: &str| {
             let common_name = format!("sampan-{name}@{seconds}");
-            let is_lost = is_lost(dir, name);
+            let certificate = format!("{name}.crt");
+            let is_lost = is_lost(dir, &certificate)?;
+            // Only removing both files asks for a new CA.
+            if is_lost && disk::exists(&dir.join(format!("{name}.key")))? {
+                return Err(Error::Identity {
+                    path: dir.join(certificate),
+                    problem: "missing".to_owned(),
+                    remedy: authority::REMEDY,
+                });
+            }
             let authority = Authority::ensure(dir, name, &common_name, now)?;
             if is_lost {
                 tracing::warn!(
@@ -166,7 +174,7 @@ impl ServerPki {
             "system:auth-proxy",
             &[],
         )?;
-        let token_key = ensure_token_key(&dir.join(rotation::SERVICE_KEY))?;
+        let token_key = ensure_token_key(dir)?;
         let other_token_key = also_trusted(rotation::SERVICE_KEY).map(PrivateKey::from_pem);
         let other_token_key = other_token_key.transpose()?;
         let token_verifier = TokenVerifier::new([&token_key].into_iter().chain(&other_token_key));
@@ -260,15 +268,28 @@ fn ensure_serving(
     // The certificate also serves as a client certificate between the cluster's servers.
     spec.usages.push(Usage::CLIENT_AUTH);
     // Join commands pin this key, so renewals reuse it. A new CA gets a new key: it may have leaked with the old CA.
-    let same_key = || match files::read_optional(&dir.join("serving-kube-apiserver.crt"))? {
-        Some(last) if !is_signed_by(&last, authority.certificate_pem()) => PrivateKey::generate(),
-        _ => serving_key(dir).or_else(|_| PrivateKey::generate()),
+    let same_key = || {
+        let last = files::read_optional(&dir.join(SERVING_CERTIFICATE))
+            .ok()
+            .flatten();
+        let last = last.filter(|pem| CertificateInfo::from_pem(pem).is_ok());
+        if last.is_some_and(|last| !is_signed_by(&last, authority.certificate_pem())) {
+            return PrivateKey::generate();
+        }
+        let path = dir.join(SERVING_KEY);
+        let Some(pem) = files::read_private(&path)? else {
+            return PrivateKey::generate();
+        };
+        PrivateKey::from_pem(&pem).or_else(|error| {
+            tracing::warn!(path = %path.display(), %error, "replacing a damaged key; print the join commands again");
+            PrivateKey::generate()
+        })
     };
     authority.ensure_leaf_with(dir, "serving-kube-apiserver", &spec, now, same_key)
 }
 
 fn serving_key(dir: &Path) -> Result<PrivateKey, Error> {
-    let pem = files::read_private(&dir.join("serving-kube-apiserver.key"))?;
+    let pem = files::read_private(&dir.join(SERVING_KEY))?;
     PrivateKey::from_pem(&pem.unwrap_or_default())
 }
 
@@ -280,15 +301,20 @@ pub fn serving_key_pin(dir: &Path) -> Result<String, Error> {
     Ok(format!("sha256//{hash}"))
 }
 
-fn ensure_token_key(path: &Path) -> Result<PrivateKey, Error> {
-    Ok(match files::read_private(path)? {
-        Some(pem) => PrivateKey::from_pem(&pem)?,
-        None => {
-            let key = PrivateKey::generate()?;
-            files::write_atomic(path, key.pem().as_bytes(), PRIVATE)?;
-            key
-        }
-    })
+fn ensure_token_key(dir: &Path) -> Result<PrivateKey, Error> {
+    const REMEDY: &str = "Copy it from another server or from a backup. Removing it generates a new key, which \
+                          invalidates all ServiceAccount tokens";
+    let path = dir.join(rotation::SERVICE_KEY);
+    if let Some(pem) = files::read_private(&path)? {
+        return PrivateKey::from_pem(&pem).map_err(|error| error.in_identity(&path, REMEDY));
+    }
+    if is_lost(dir, rotation::SERVICE_KEY)? {
+        tracing::warn!(path = %path.display(),
+            "the key was missing and is regenerated: existing ServiceAccount tokens are invalid. To undo this, restore it and restart");
+    }
+    let key = PrivateKey::generate()?;
+    files::write_atomic(&path, key.pem().as_bytes(), PRIVATE)?;
+    Ok(key)
 }
 
 /// Our own CAs are backdated, and have the time of their creation in their names.
@@ -379,6 +405,37 @@ mod tests {
         assert!(is_of(own) && !is_of(server));
         let at_last = later + LEAF_LIFETIME + CREATION_WINDOW;
         assert_eq!(count(&upgraded.kubelet_authorities(at_last).unwrap()), 1);
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn a_damaged_identity_is_named_and_a_damaged_leaf_is_issued_again() {
+        let dir = std::env::temp_dir().join(format!("sampan-pki-damage-{}", std::process::id()));
+        let ensure = || ServerPki::ensure(&dir, &ServerNames::default(), SystemTime::now());
+        ensure().unwrap();
+        for path in disk::list(&dir).unwrap().unwrap() {
+            let name = path.file_name().unwrap().to_str().unwrap();
+            let is_identity = name.contains("-ca.") || name == rotation::SERVICE_KEY;
+            let whole = std::fs::read(&path).unwrap();
+            for length in [0, whole.len() / 2] {
+                let pin = serving_key_pin(&dir).unwrap();
+                std::fs::write(&path, &whole[..length]).unwrap();
+                if is_identity {
+                    let error = ensure().unwrap_err().to_string();
+                    assert!(error.starts_with(path.to_str().unwrap()), "{error}");
+                    assert_eq!(std::fs::read(&path).unwrap(), whole[..length]);
+                    std::fs::write(&path, &whole).unwrap();
+                }
+                ensure().unwrap();
+                assert_eq!(serving_key_pin(&dir).unwrap() == pin, name != SERVING_KEY);
+            }
+            if name.contains("-ca.") {
+                std::fs::remove_file(&path).unwrap();
+                let error = ensure().unwrap_err().to_string();
+                assert!(error.contains(&format!("{name} is missing")), "{error}");
+                std::fs::write(&path, &whole).unwrap();
+            }
+        }
         std::fs::remove_dir_all(&dir).unwrap();
     }
 }

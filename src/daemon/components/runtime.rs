@@ -16,6 +16,7 @@ use sampan_host::{Change, Journal};
 use sampan_kubelet::runtime::binaries::OTHER_RUNTIMES;
 use sampan_kubelet::runtime::supervisor::{self, RuntimeHandle, RuntimeSettings};
 use sampan_util::Backoff;
+use sampan_util::disk;
 use tokio::sync::{Mutex, MutexGuard, SetOnce};
 
 use super::{Component, Context, Disable, Identity, Instance, Role};
@@ -137,15 +138,17 @@ async fn start_with_retries(node: &NodeHost) -> anyhow::Result<RuntimeHandle> {
 }
 
 /// Charts of CNI plugins install there. A configuration that a user has put into the data directory still wins.
-fn uses_standard_cni_directories(node: &NodeHost) -> bool {
+fn uses_standard_cni_directories(node: &NodeHost) -> Result<bool, disk::Error> {
     let paths = sampan_network::Paths::new(&node.settings.agent_dir());
-    let has_own = std::fs::read_dir(paths.cni_conf).is_ok_and(|mut files| files.next().is_some());
-    node.cluster.flannel_backend.as_deref() == Some(FlannelBackend::None.name()) && !has_own
+    Ok(
+        node.cluster.flannel_backend.as_deref() == Some(FlannelBackend::None.name())
+            && disk::list(&paths.cni_conf)?.is_none_or(|files| files.is_empty()),
+    )
 }
 
 async fn start_once(node: &NodeHost) -> anyhow::Result<RuntimeHandle> {
     let mut settings = settings(&node.settings);
-    if uses_standard_cni_directories(node) {
+    if uses_standard_cni_directories(node)? {
         (settings.cni_bin, settings.cni_conf) = (CNI_BIN.into(), CNI_CONF.into());
     }
     if settings.endpoint.is_none() {
@@ -162,11 +165,14 @@ async fn start_once(node: &NodeHost) -> anyhow::Result<RuntimeHandle> {
 }
 
 fn record_directories(journal: &Journal, state: &Path) -> anyhow::Result<()> {
-    let shared = SHARED_DIRECTORIES.into_iter().map(Path::new);
-    let directories = shared
-        .filter(|path| !path.exists())
-        .chain(state.parent())
-        .chain([state]);
+    // An uninstall removes what is recorded, so an existing directory, or a link to one, must not be.
+    let mut missing = Vec::new();
+    for path in SHARED_DIRECTORIES.map(Path::new) {
+        if disk::entry(path)?.is_none() {
+            missing.push(path);
+        }
+    }
+    let directories = missing.into_iter().chain(state.parent()).chain([state]);
     Ok(
         journal.record_all(directories.map(|path| Change::Directory {
             path: path.to_owned(),

@@ -115,16 +115,30 @@ impl CertificateSpec {
     /// The identity on disk, if its subject matches and it has not expired. The start of its validity is not checked,
     /// as this machine's clock may be behind. It may still be due for renewal.
     pub fn load(&self, dir: &Path, now: SystemTime) -> Result<Option<Identity>, IdentityError> {
-        let (certificate, key) = self.paths(dir);
-        let certificate = files::read_optional(&certificate).map_err(|error| self.pki(error))?;
-        let key = files::read_private(&key).map_err(|error| self.pki(error))?;
+        let (certificate_path, key_path) = self.paths(dir);
+        let certificate =
+            files::read_optional(&certificate_path).map_err(|error| self.pki(error))?;
+        let key = files::read_private(&key_path).map_err(|error| self.pki(error))?;
         let (Some(certificate_pem), Some(key_pem)) = (certificate, key) else {
             return Ok(None);
         };
-        let fits = CertificateInfo::from_pem(&certificate_pem)
-            .is_ok_and(|info| self.names(&info) && !info.has_expired(now));
-        // A half-written pair is unusable and is requested again.
-        let fits = fits && PrivateKey::from_pem(&key_pem).is_ok();
+
+        // A damaged pair is requested again, which fails for a key that owns the node's name.
+        let info = match (
+            CertificateInfo::from_pem(&certificate_pem),
+            PrivateKey::from_pem(&key_pem),
+        ) {
+            (Ok(info), Ok(_)) => info,
+            (Err(error), _) => {
+                tracing::warn!(path = %certificate_path.display(), %error, "the certificate is damaged");
+                return Ok(None);
+            }
+            (_, Err(error)) => {
+                tracing::warn!(path = %key_path.display(), %error, "the key is damaged");
+                return Ok(None);
+            }
+        };
+        let fits = self.names(&info) && !info.has_expired(now);
         Ok(fits.then_some(Identity {
             certificate_pem,
             key_pem,

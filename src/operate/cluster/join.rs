@@ -16,6 +16,7 @@ use sampan_client::{Client, Credentials, Error, HttpsTransport};
 use sampan_net::liveness::KeepAliveDialer;
 use sampan_net::{Dialer, ServerIdentity, TcpDialer};
 use sampan_pki::authority::is_signed_by;
+use sampan_pki::certificate::certificates_from_pem;
 use sampan_pki::files::{self, PUBLIC};
 use sampan_pki::{Authority, Identity, JoinToken, LeafSpec};
 use sampan_util::{Backoff, Shutdown, task};
@@ -222,7 +223,20 @@ impl JoiningNode {
     async fn authority(&self, file: &str, path: &'static str) -> Result<String, JoinError> {
         let token = self.token.as_deref().map(JoinToken::parse).transpose()?;
         let kept = self.dir.join(file);
-        if let Some(pem) = files::read_optional(&kept)? {
+        let mut stored = files::read_optional(&kept)?;
+        if let Some(Err(error)) = stored.as_deref().map(certificates_from_pem) {
+            // Without a hash, any server could take the place of the one that this node has joined.
+            if token
+                .as_ref()
+                .is_none_or(|token| token.authority_hash.is_none())
+            {
+                let remedy = "Copy server/tls/server-ca.crt from a server, or pass a token that starts with K10";
+                return Err(error.in_identity(&kept, remedy).into());
+            }
+            tracing::warn!(path = %kept.display(), %error, "the cluster's CA certificate is damaged; fetching it again");
+            stored = None;
+        }
+        if let Some(pem) = stored {
             if let Some(token) = &token
                 && !is_of_cluster(token, &pem, &self.server, &self.dir).await
             {

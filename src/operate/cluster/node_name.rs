@@ -101,8 +101,7 @@ pub struct JoinerKey(PrivateKey);
 
 impl JoinerKey {
     pub fn load_or_generate(directory: &Path) -> Result<Self, sampan_pki::Error> {
-        let stored = files::read_private(&directory.join(KEY_FILE))?;
-        let stored = stored.and_then(|text| PrivateKey::from_pem(&text).ok());
+        let stored = node_name::load_key(&directory.join(KEY_FILE))?;
         stored.map_or_else(PrivateKey::generate, Ok).map(Self)
     }
 

@@ -28,21 +28,22 @@ impl Servers {
 
     /// Saves the list, so that other programs on this machine use the same servers, also after `--server` has changed.
     pub fn remember(&self) {
-        let known = self.known();
-        if known != self.saved() {
-            self.save(&known);
+        match self.saved() {
+            Ok(saved) if saved.first() == Some(&self.given) => {}
+            Ok(saved) => self.save(&self.with(saved)),
+            Err(error) => tracing::warn!(%error, "only the server of --server is known"),
         }
     }
 
     /// The configured server first, then the saved ones.
     pub fn known(&self) -> Vec<String> {
-        self.with(self.saved())
+        self.with(self.saved().unwrap_or_default())
     }
 
-    fn saved(&self) -> Vec<String> {
-        let text = files::read_optional(&self.path).ok().flatten();
-        text.and_then(|text| serde_json::from_str(&text).ok())
-            .unwrap_or_default()
+    /// Empty also for a damaged file, as the cluster publishes its servers again.
+    fn saved(&self) -> Result<Vec<String>, sampan_util::disk::Error> {
+        let bytes = sampan_util::disk::read(&self.path)?.unwrap_or_default();
+        Ok(serde_json::from_slice(&bytes).unwrap_or_default())
     }
 
     fn with(&self, more: Vec<String>) -> Vec<String> {

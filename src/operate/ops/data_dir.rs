@@ -31,7 +31,7 @@ pub const RESTORED_MEMBER: &str = "restored-member";
 /// In the server directory, from any restore until the next start. Only that start may replace a cluster in etcd.
 pub const RESTORED_STORE: &str = "db/restored";
 /// Below the data directory: the name that `sampan restore --as-server` chose. It counts until the node has a certificate.
-pub(crate) const RESTORED_NODE_NAME: &str = "agent/tls/restored-node-name";
+pub const RESTORED_NODE_NAME: &str = "agent/tls/restored-node-name";
 
 /// Blocks until the installed service's data disk is mounted. systemd's `RequiresMountsFor` would give up for good on a
 /// disk that is late.

@@ -116,12 +116,13 @@ impl NodeAuthorities {
     pub fn outdated(&self, with_unused: bool) -> Vec<String> {
         let in_use = self.0.in_use.lock();
         let in_use = in_use.iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
-        let entries = std::fs::read_dir(&self.0.dir)
-            .into_iter()
-            .flatten()
-            .flatten();
-        let files = entries.filter_map(|entry| entry.file_name().into_string().ok());
-        let leaves = files.filter(|file| file != AUTHORITY_FILE);
+        let paths = match sampan_util::disk::list(&self.0.dir) {
+            Ok(paths) => paths.unwrap_or_default(),
+            // The rotation must wait for certificates that are unknown.
+            Err(error) => return vec![error.to_string()],
+        };
+        let files = paths.iter().filter_map(|path| path.file_name()?.to_str());
+        let leaves = files.filter(|file| *file != AUTHORITY_FILE);
         let names = leaves.filter_map(|file| file.strip_suffix(".crt").map(str::to_owned));
         let counts = |name: &String| with_unused || in_use.iter().any(|used| **used == **name);
         names
@@ -129,15 +130,13 @@ impl NodeAuthorities {
             .collect()
     }
 
-    fn certificate(&self, name: &str) -> Option<String> {
-        files::read_optional(&self.0.dir.join(format!("{name}.crt"))).ok()?
-    }
-
+    /// A certificate that cannot be read counts as outdated.
     pub(crate) fn is_outdated(&self, name: &str) -> bool {
         let required = self.0.required.borrow().clone();
         required.is_some_and(|issuers| {
             let is_old = |pem: String| !issuers.iter().any(|issuer| is_signed_by(&pem, issuer));
-            self.certificate(name).is_some_and(is_old)
+            let stored = files::read_optional(&self.0.dir.join(format!("{name}.crt")));
+            stored.map_or(true, |pem| pem.is_some_and(is_old))
         })
     }
 }
@@ -270,10 +269,13 @@ mod tests {
     #[tokio::test]
     async fn cas_that_verify_no_server_are_not_stored() {
         let (trust, _, published) = setting("unverified");
-        let before = trust.certificate("server-ca");
+        let before = files::read_optional(&trust.0.dir.join(AUTHORITY_FILE)).unwrap();
         let refused = trust.trust_and_store(&published, Vec::new()).await;
         assert!(matches!(refused, Err(TrustError::Unverified(_))));
-        assert_eq!(trust.certificate("server-ca"), before);
+        assert_eq!(
+            files::read_optional(&trust.0.dir.join(AUTHORITY_FILE)).unwrap(),
+            before
+        );
         std::fs::remove_dir_all(&trust.0.dir).unwrap();
     }
 }

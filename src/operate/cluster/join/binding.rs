@@ -41,7 +41,7 @@ struct Binder {
 
 impl Reconcile for Binder {
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
-        let has_work = |own: &&Membership| !self.is_accepted || !own.unbound().is_empty();
+        let has_work = |own: &&Membership| !self.is_accepted || !own.is_bound();
         if let Some(membership) = self.membership.as_ref().filter(has_work) {
             let replaced = match server_binds(&api.client).await {
                 Ok(true) => Ok(()),
@@ -63,7 +63,7 @@ impl Reconcile for Binder {
                 tracing::warn!(%error, "cannot replace this node's certificates, which are shared or refused: was it revoked, or is a clock wrong?");
             }
             self.is_accepted = replaced.is_ok();
-            if !self.is_accepted || !membership.unbound().is_empty() {
+            if !self.is_accepted || !membership.is_bound() {
                 api.again_after(REQUEST_INTERVAL);
                 return Ok(());
             }
@@ -79,30 +79,43 @@ async fn server_binds(kubelet: &Client) -> Result<bool, Error> {
 }
 
 impl Membership {
+    /// False also while a certificate cannot be read.
+    fn is_bound(&self) -> bool {
+        self.unbound().is_ok_and(|unbound| unbound.is_empty())
+    }
+
     /// The valid component certificates on disk that belong to no node, to another, or to this one before it joined again.
-    fn unbound(&self) -> Vec<CertificateSpec> {
+    fn unbound(&self) -> Result<Vec<CertificateSpec>, JoinError> {
         let (directory, name) = (&self.node.dir, &self.node.node_name);
-        let stored = |spec: &CertificateSpec| spec.load(directory, SystemTime::now()).ok()?;
-        let kubelet = stored(&identity::kubelet_client(name));
+        let stored = |spec: &CertificateSpec| spec.load(directory, SystemTime::now());
+        let kubelet = stored(&identity::kubelet_client(name))?;
         let kubelet = kubelet.and_then(|own| NodeBinding::from_pem(&own.certificate_pem));
         let generation = kubelet.map_or(0, |binding| binding.generation);
-        let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
-        let paths = files.map(|file| file.path());
-        let certificates = paths.filter(|path| path.extension().is_some_and(|end| end == "crt"));
-        let unbound = certificates.filter_map(|path| {
-            let info = CertificateInfo::from_pem(&std::fs::read_to_string(path).ok()?).ok()?;
-            let user = Some(info.common_name).filter(|user| is_component_user(user))?;
-            let spec = identity::component_client(&user);
-            let binding = NodeBinding::from_pem(&stored(&spec)?.certificate_pem);
-            let is_own =
-                binding.is_some_and(|one| one.node == *name && one.generation >= generation);
-            (!is_own).then_some(spec)
-        });
-        unbound.collect()
+
+        let paths = sampan_util::disk::list(directory).map_err(sampan_pki::Error::from)?;
+        let paths = paths.into_iter().flatten();
+        let mut unbound = Vec::new();
+        for path in paths.filter(|path| path.extension().is_some_and(|end| end == "crt")) {
+            let info =
+                files::read_optional(&path)?.and_then(|pem| CertificateInfo::from_pem(&pem).ok());
+            let Some(info) = info.filter(|info| is_component_user(&info.common_name)) else {
+                continue;
+            };
+            let spec = identity::component_client(&info.common_name);
+            let is_own = |identity: &sampan_pki::Identity| {
+                NodeBinding::from_pem(&identity.certificate_pem).is_some_and(|binding| {
+                    binding.node == *name && binding.generation >= generation
+                })
+            };
+            if stored(&spec)?.is_some_and(|identity| !is_own(&identity)) {
+                unbound.push(spec);
+            }
+        }
+        Ok(unbound)
     }
 
     async fn bind_components(&self, kubelet: &Client) -> Result<(), JoinError> {
-        for spec in self.unbound() {
+        for spec in self.unbound()? {
             let identity = identity::request(kubelet, &spec, &self.node.dir).await?;
             let is_bound = NodeBinding::from_pem(&identity.certificate_pem).is_some();
             let transport = match &*spec.subject.common_name {

@@ -223,6 +223,10 @@ pub(crate) fn write_kubeconfig(settings: &Settings, pki: &ServerPki) -> anyhow::
 }
 
 /// The running server in the kubeconfig at `path`, if it belongs to another cluster than the kubeconfig `text`.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a kubeconfig that cannot be read serves no client"
+)]
 fn other_cluster(path: &Path, text: &str, own_url: &str) -> Option<String> {
     let there = std::fs::read_to_string(path).ok()?;
     let mut servers = other_servers(&there, text).filter(|server| *server != own_url);

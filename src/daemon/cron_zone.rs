@@ -41,6 +41,10 @@ pub(crate) async fn record(client: &Client) -> anyhow::Result<()> {
 }
 
 /// The IANA name of this machine's zone. `TimeZone::system` would hold an index of all zones in memory for good.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "one of several sources of a name"
+)]
 fn local_zone() -> String {
     let link = std::fs::read_link("/etc/localtime");
     let sources = [

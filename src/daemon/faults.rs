@@ -20,6 +20,7 @@ fn directory() -> Option<PathBuf> {
 }
 
 /// For a fault that is no component's and holds for a whole run.
+#[expect(clippy::disallowed_methods, reason = "only tests inject faults")]
 pub(crate) fn is_set(name: &str) -> bool {
     directory().is_some_and(|directory| directory.join(name).exists())
 }
@@ -47,6 +48,7 @@ pub(crate) fn follow(parts: &ComponentSupervisor, shutdown: &Shutdown) -> anyhow
     Ok(())
 }
 
+#[expect(clippy::disallowed_methods, reason = "only tests inject faults")]
 fn read(directory: &Path) -> BTreeMap<String, Fault> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     entries

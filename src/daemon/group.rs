@@ -4,6 +4,10 @@ use anyhow::Context;
 use sampan_config::Settings;
 
 /// The GID that is to own the admin kubeconfig, if a group is set.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "any failure is an error that names the file"
+)]
 pub(crate) fn of_kubeconfig(settings: &Settings) -> anyhow::Result<Option<u32>> {
     let Some(group) = &settings.write_kubeconfig_group else {
         return Ok(None);

@@ -2,6 +2,8 @@
 //!
 //! Reading order: [`server`] is a control plane and, unless switched off, an agent; [`agent`] is a node.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod access;
 mod addresses;
 mod admission;

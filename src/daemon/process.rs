@@ -64,6 +64,7 @@ pub(crate) fn reset_umask() {
 
 /// Lowers `oom_score_adj`, so that the OOM killer picks a container rather than the process that can restart it. A
 /// score set by the parent process is left alone. Containers have their own scores.
+#[expect(clippy::disallowed_methods, reason = "a file of the kernel")]
 pub(crate) fn lower_oom_score() {
     const PATH: &str = "/proc/self/oom_score_adj";
     const SPARED: &str = "-999";
@@ -94,6 +95,7 @@ pub(crate) fn is_systemd_stopping() -> bool {
 }
 
 /// Whether this is an OpenRC service, and the machine is shutting down or rebooting.
+#[expect(clippy::disallowed_methods, reason = "only OpenRC has the file")]
 pub(crate) fn is_openrc_stopping() -> bool {
     let runlevel = || std::fs::read_to_string("/run/openrc/softlevel");
     std::env::var_os("RC_SVCNAME").is_some()

@@ -4,6 +4,8 @@
 //! text and `docs/reference` iterate that table; none of them names an option. Options of k3s that are not implemented
 //! are in [`k3s`].
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod apiserver;
 pub mod arguments;
 pub mod conflicts;

@@ -4,6 +4,8 @@
 //! keys are readable only by their owner. Certificates are encoded here ([`certificate`]) because the subject of a
 //! certificate request must be copied byte for byte: Kubernetes subjects often have several organizations (groups).
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod authority;
 pub mod certificate;
 pub mod chain;

@@ -4,6 +4,8 @@
 //! `auth` and `audit`, `request`, the `registry`, what plugs into it, and at the top `http` and the assembly in
 //! `server`.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod admission;
 pub mod aggregation;
 pub mod allocate;

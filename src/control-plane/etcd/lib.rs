@@ -5,6 +5,8 @@
 //! server holds a lease, and one of them the leader key (`election`). `layout` defines what is stored, and [`transfer`]
 //! moves a whole cluster in and out. The reasons are in docs/decisions/0290-external-etcd.md.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod client;
 mod election;
 mod error;

@@ -15,6 +15,8 @@
 //!
 //! Invariant: callers do not depend on how a backend stores its data, and this crate never parses a value.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod error;
 pub mod raft;
 pub mod sqlite;

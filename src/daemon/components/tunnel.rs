@@ -56,6 +56,10 @@ fn status_file(settings: &Settings) -> PathBuf {
 }
 
 /// For `sampan status`, which must explain a tunnel also when no server responds.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the file only adds lines to a report"
+)]
 pub fn tunnel_status(settings: &Settings) -> Vec<String> {
     let text = std::fs::read_to_string(status_file(settings)).unwrap_or_default();
     text.lines().map(str::to_owned).collect()

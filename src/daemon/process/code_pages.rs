@@ -28,6 +28,7 @@ pub(crate) async fn release_periodically() {
 }
 
 #[expect(unsafe_code, reason = "madvise has no safe wrapper")]
+#[expect(clippy::disallowed_methods, reason = "a file of the kernel")]
 fn release() -> io::Result<()> {
     let smaps = std::fs::read("/proc/self/smaps")?;
     let own_code = (release as *const ()).addr();

@@ -6,6 +6,7 @@ use std::io;
 use std::ops::Range;
 
 /// Covers the allocator's first arena, which is one mapping of 1 GiB.
+#[expect(clippy::disallowed_methods, reason = "a file of the kernel")]
 pub(super) fn disable_for_heap() -> io::Result<()> {
     let maps = std::fs::read_to_string("/proc/self/maps")?;
     disable_around(&maps, maps.as_ptr().addr())

@@ -1,5 +1,7 @@
 //! Joining nodes and servers, node identity, certificate life cycle, the tunnel and the backup file.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod backup;
 pub mod bootstrap_token;
 pub mod ca_rotation;

@@ -211,6 +211,10 @@ async fn download(
     send(&path, &headers).await
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a file that is not served is requested again"
+)]
 async fn rollout(
     State(site): State<Arc<Site>>,
     axum::extract::Path(name): axum::extract::Path<String>,
@@ -236,11 +240,19 @@ impl Site {
     }
 
     /// Whether the name is that of the checksums or their signature, and the file is there.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a file that is not served is requested again"
+    )]
     fn has_index(&self, name: &str) -> bool {
         [SUMS, SIGNATURE].contains(&name) && self.release_dir().join(name).is_file()
     }
 
     /// Checksum and name of each file that is served from the release directory.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a file that is not served is requested again"
+    )]
     async fn released_files(&self) -> Result<Vec<(String, String)>, ReleaseError> {
         let path = self.release_dir().join(SUMS);
         let text = match tokio::fs::read_to_string(&path).await {

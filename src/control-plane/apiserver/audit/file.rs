@@ -12,6 +12,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use jiff::{Timestamp, ToSpan as _};
 use parking_lot::Mutex;
+use sampan_util::disk;
 
 const COMPRESSED: &str = ".gz";
 const TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
@@ -77,7 +78,7 @@ impl LogFile {
                     now.saturating_add(more.milliseconds()).unwrap_or(now),
                 )
             })
-            .find(|path| !path.exists());
+            .find(|path| matches!(disk::entry(path), Ok(None)));
         let aside = free.ok_or_else(|| io::Error::from(io::ErrorKind::AlreadyExists))?;
         std::fs::rename(&self.path, &aside)?;
         self.file = open(&self.path)?;
@@ -137,10 +138,12 @@ fn prune(path: &Path, limits: &Limits, now: Timestamp) -> io::Result<()> {
         _ => Path::new("."),
     };
     let mut backups = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
-        let entry = entry?;
-        if let Some(time) = time_of(path, &entry.file_name().to_string_lossy()) {
-            backups.push((time, entry.path()));
+    for file in disk::list(folder)?.unwrap_or_default() {
+        if let Some(time) = time_of(
+            path,
+            &file.file_name().unwrap_or_default().to_string_lossy(),
+        ) {
+            backups.push((time, file));
         }
     }
     backups.sort_by(|one, other| other.cmp(one));

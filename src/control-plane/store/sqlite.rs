@@ -33,8 +33,8 @@ pub(crate) use damage::{confirm_damage, copy_damaged, damaged_name};
 pub(crate) use database::{Database, Durability};
 pub(crate) use export::{Digest, Export};
 pub(crate) use file::{
-    RESTORE_SKIP, connect, copy_state, has_data, has_remains, is_in_use, is_replica, remove,
-    sync_directory, write_sealed,
+    RESTORE_SKIP, connect, copy_state, has_data, has_remains, is_in_use, is_missing, is_replica,
+    remove, sync_directory, write_sealed,
 };
 pub use handle::SqliteStore;
 pub(crate) use replica::{LiveSums, Replica};

@@ -97,8 +97,9 @@ impl LogFile {
     pub(super) fn open(options: &SqliteOptions) -> Result<(Self, Tail), Error> {
         let path = path(options);
         let located = |error: Error| error.at(&path);
-        if !sampan_util::disk::exists(&path)? {
-            return Err(located(wire::malformed("the file is missing")));
+        // SQLite would delete the WAL of an empty file.
+        if crate::sqlite::is_missing(&path)? {
+            return Err(located(wire::malformed("the file is missing or empty")));
         }
         let database = Database::open(options, &path).map_err(located)?;
         let (header, mut tail) = verify(database.connection()).map_err(located)?;

@@ -185,10 +185,10 @@ impl Salvage {
         applied: LogId,
     ) -> Result<(), Error> {
         let path = log_file::path(options);
-        let read = if disk::exists(&path)? {
-            self.read_rows(options, &path, member, applied)
+        let read = if sqlite::is_missing(&path)? {
+            Err(Error::damaged("the file is missing or empty"))
         } else {
-            Err(Error::damaged("the file is missing"))
+            self.read_rows(options, &path, member, applied)
         };
         match read {
             Err(Error::Corrupt { what, .. }) => {

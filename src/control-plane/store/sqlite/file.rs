@@ -115,7 +115,7 @@ fn refuse_rescued(options: &SqliteOptions) -> Result<(), Error> {
 }
 
 /// Whether the file is absent or empty.
-pub(super) fn is_missing(path: &Path) -> Result<bool, Error> {
+pub(crate) fn is_missing(path: &Path) -> Result<bool, Error> {
     Ok(disk::metadata(path)?.is_none_or(|file| file.len() == 0))
 }
 

@@ -676,27 +676,28 @@ mod tests {
 
     #[tokio::test]
     async fn the_token_is_held_against_what_was_kept_too() {
-        let token = JoinToken::new("the cluster's CA", "node", "x").format();
-        let newcomer = newcomer("kept", Some(token));
-        save(
-            &newcomer.dir,
-            &newcomer.dir.join(AUTHORITY_FILE),
-            "another CA",
-        )
-        .unwrap();
+        let [own, other] = ["own", "other"].map(|name| {
+            let authority = Authority::create(name, SystemTime::now()).unwrap();
+            authority.certificate_pem().to_owned()
+        });
+        let token = JoinToken::new(&own, "node", "x").format();
+        let mut newcomer = newcomer("kept", Some(token));
+        let path = newcomer.dir.join(AUTHORITY_FILE);
+        save(&newcomer.dir, &path, &other).unwrap();
         let refused = newcomer.join().await.err().unwrap();
         assert!(
             matches!(refused, JoinError::WrongCluster { .. }),
             "{refused}"
         );
-        save(
-            &newcomer.dir,
-            &newcomer.dir.join(AUTHORITY_FILE),
-            "the cluster's CA",
-        )
-        .unwrap();
+        save(&newcomer.dir, &path, &own).unwrap();
         let kept = newcomer.authority(AUTHORITY_FILE, "/cacerts").await;
-        assert_eq!(kept.unwrap(), "the cluster's CA");
+        assert_eq!(kept.unwrap(), own);
+
+        // A bare password cannot verify a CA that is fetched again.
+        newcomer.token = Some("x".to_owned());
+        save(&newcomer.dir, &path, &own[..own.len() / 2]).unwrap();
+        let refused = newcomer.join().await.err().unwrap().to_string();
+        assert!(refused.starts_with(path.to_str().unwrap()), "{refused}");
         std::fs::remove_dir_all(&newcomer.dir).unwrap();
     }
 }

@@ -470,6 +470,9 @@ impl Worker {
         };
         if !self.is_prepared {
             slot.prepare_for_shutdown(self.agent.settings.shutdown_flush_timeout)?;
+            if let Err(error) = slot.limit_queue() {
+                tracing::warn!(volume = self.name, %error, "a slow disk may be taken for one that hangs");
+            }
             self.is_prepared = true;
         }
         if !slot.is_linked()? && self.stored.is_some() {

@@ -24,6 +24,9 @@ const DISK_OPTIONS: &str = "--fencing=resource-and-stonith --on-io-error=detach 
 /// A dead peer is noticed within 5 s, and one whose disk hangs within 30 s. The timeouts are in tenths of a second.
 /// With checksums, a rebuild does not write the empty part of a volume.
 const NET_OPTIONS: &str = "--protocol=C --ping-int=3 --ping-timeout=20 --timeout=25 --ko-count=12 --connect-int=3 --verify-alg=crc32c --csums-alg=sha256 --cram-hmac-alg=sha256";
+/// At most 4 MiB wait for the disk. By default it is 160 MiB, which a slow disk completes in bursts that are minutes apart: it
+/// would count as hung, and the node's record would wait behind them.
+const QUEUE_LIMITS: [(&str, &str); 2] = [("max_sectors_kb", "128"), ("nr_requests", "32")];
 
 pub fn port(slot: u16) -> u16 {
     FIRST_PORT + slot
@@ -220,6 +223,13 @@ impl Slot {
         run(&format!(
             "drbdsetup attach {number} /dev/{image} /dev/{metadata} flexible {DISK_OPTIONS}"
         ))
+    }
+
+    pub(crate) fn limit_queue(&self) -> Result<(), Error> {
+        let [image, _] = self.loop_devices();
+        QUEUE_LIMITS
+            .iter()
+            .try_for_each(|(name, value)| write(format!("/sys/block/{image}/queue/{name}"), value))
     }
 
     fn detach_loop_devices(&self) -> Result<(), Error> {

@@ -59,6 +59,7 @@ mod shared_claims;
 mod sites;
 mod stores;
 mod support;
+mod sweep;
 mod symptoms;
 mod test_clusters;
 mod tokens;

@@ -5,6 +5,7 @@
 
 pub mod deadline;
 pub mod local_storage;
+pub mod position;
 pub mod sharing;
 pub mod static_volume;
 
@@ -16,6 +17,8 @@ use sampan_kubelet::pod;
 pub use sampan_kubelet::volumes::hold::RECOVER_ANNOTATION;
 
 pub const SYSTEM_NAMESPACE: &str = "kube-system";
+/// On a PersistentVolume: how its backups went.
+pub const STATUS_ANNOTATION: &str = "sampan.io/backup-status";
 /// Beside the directories of volumes.
 pub const REPLACED: &str = "replaced";
 

@@ -11,7 +11,7 @@ mod k3s;
 pub mod node;
 mod roots;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 pub mod trash;

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::trash::{Trash, TrashedVolume};
+use crate::position::DirectoryPosition;
 pub use plan::{KnownVolume, Survey};
 
 /// On a Node: its [`Inventory`]. `sampan why` reads it too.
@@ -78,6 +79,9 @@ pub struct UnusedVolume {
     /// The claim to restore it into, if it is only a part of a volume, or a rename cannot put it in its own claim's place.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to_claim: Option<String>,
+    /// Known only for a directory that is where it was created, or in the trash.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub position: Option<DirectoryPosition>,
     /// Set by the reader: a node speaks only for itself.
     #[serde(skip)]
     pub node: String,
@@ -120,7 +124,7 @@ impl UnusedVolume {
         self.path.parent() == Some(&plan::root_of(&self.path))
     }
 
-    /// An unclaimed directory is restored like a volume of the trash, but only by its ID.
+    /// An unclaimed directory is restored like a volume of the trash, by its ID.
     pub fn as_source(&self) -> TrashedVolume {
         let root = plan::root_of(&self.path);
         TrashedVolume {

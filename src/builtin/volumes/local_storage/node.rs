@@ -225,7 +225,7 @@ impl Provisioner {
         }
 
         let bound = spec.claim_ref.unwrap_or_default();
-        let entry = TrashedVolume {
+        let mut entry = TrashedVolume {
             format: trash::FORMAT,
             claim: [bound.namespace, bound.name]
                 .map(Option::unwrap_or_default)
@@ -247,6 +247,7 @@ impl Provisioner {
         let what = format!("the data of claim {}", entry.claim);
         let (settings, recorder) = (self.settings.clone(), &self.warnings.recorder);
         let put = move || {
+            entry.position = crate::position::read(&entry.origin, false);
             (
                 settings.trash.put(&entry),
                 (settings.is_disk_tight)(&entry.origin),

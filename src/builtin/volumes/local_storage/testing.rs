@@ -4,13 +4,13 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub(super) fn object<K: serde::de::DeserializeOwned>(value: serde_json::Value) -> Arc<K> {
+pub(crate) fn object<K: serde::de::DeserializeOwned>(value: serde_json::Value) -> Arc<K> {
     Arc::new(serde_json::from_value(value).unwrap())
 }
 
 /// A temporary directory, which is removed when this is dropped.
-pub(super) struct Scratch {
-    pub(super) path: PathBuf,
+pub(crate) struct Scratch {
+    pub(crate) path: PathBuf,
 }
 
 impl Drop for Scratch {
@@ -19,7 +19,7 @@ impl Drop for Scratch {
     }
 }
 
-pub(super) fn scratch(name: &str) -> Scratch {
+pub(crate) fn scratch(name: &str) -> Scratch {
     let path = std::env::temp_dir().join(format!("{name}-{:016x}", rand::random::<u64>()));
     std::fs::create_dir(&path).unwrap();
     Scratch { path }

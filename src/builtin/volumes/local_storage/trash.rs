@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::claim::ClaimTemplate;
 use super::{directory, inventory};
+use crate::position::DirectoryPosition;
 
 /// On a StorageClass or a PersistentVolume: `false` deletes the data at once.
 pub(super) const ENABLED_ANNOTATION: &str = "sampan.io/trash";
@@ -46,6 +47,9 @@ pub struct TrashedVolume {
     pub capacity: String,
     /// Unknown if the node was down when the claim was deleted.
     pub template: Option<ClaimTemplate>,
+    /// As its directory had recorded it. Up to version 0.4, none did.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub position: Option<DirectoryPosition>,
     /// Lets an interrupted restore be run again.
     pub restored_to: Option<PathBuf>,
     /// Set if `volume` names a ReplicatedVolume, which stays where it is and has no record on a node.

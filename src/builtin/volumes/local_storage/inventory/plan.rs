@@ -12,6 +12,7 @@ use super::{Reason, UNCLAIMED_PREFIX, UnusedVolume};
 use crate::REPLACED;
 use crate::local_storage::trash::TrashedVolume;
 use crate::local_storage::{NODE_ANNOTATION, directory, is_ours, is_reclaimed};
+use crate::position::DirectoryPosition;
 
 /// What the cluster expects on a node.
 #[derive(Debug, Clone, Default)]
@@ -72,6 +73,7 @@ pub(super) struct FoundDirectory {
     pub(super) is_on_network: bool,
     /// It has the owner and mode of a directory that a restore creates around one replaced path.
     pub(super) is_private: bool,
+    pub(super) position: Option<DirectoryPosition>,
 }
 
 /// `condemned` are the paths in the trash whose deletion has begun.
@@ -89,6 +91,7 @@ pub(super) fn unused(
         path: entry.path(),
         reason: Reason::Trashed,
         since: entry.deleted,
+        position: entry.position.clone(),
         node: survey.node.clone(),
     }));
 
@@ -138,6 +141,7 @@ fn unclaimed(survey: &Survey, found: &FoundDirectory) -> Option<UnusedVolume> {
         path: found.path.clone(),
         reason,
         since: found.changed,
+        position: found.position.clone(),
         node: survey.node.clone(),
     })
 }

@@ -88,6 +88,8 @@ pub struct Status {
     pub moved_at: Option<Time>,
     /// Since when the standby lacks writes.
     pub degraded_at: Option<Time>,
+    /// The datastore's revision at that time, which orders the standby and the volume's snapshots.
+    pub degraded_revision: Option<u64>,
     /// A verified standby has come to differ, so either disk may be failing, and the owner has not promoted a copy since.
     pub differed: bool,
     pub trashed_at: Option<Time>,
@@ -267,7 +269,7 @@ fn schema() -> Value {
             "phase": one_of("Pending Bound Trashed Deleting"), "health": one_of("Creating Healthy Degraded Unavailable"),
             "message": text, "remedy": text, "replication": replication, "slot": between(0, (MAX_VOLUMES - 1).into()), "bytes": bytes,
             "directory": text, "movedAt": time, "degradedAt": time, "trashedAt": time, "replaced": flag, "skipsTrash": flag,
-            "kept": flag, "differed": flag, "stuck": flag, "claimTemplate": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
+            "degradedRevision": number, "kept": flag, "differed": flag, "stuck": flag, "claimTemplate": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
         })),
     }))
 }

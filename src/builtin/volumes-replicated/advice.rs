@@ -1,12 +1,15 @@
 //! What the owner must know about a volume's Pods and nodes, beyond the state of its copies. Pure.
 
 use k8s_openapi::api::core::v1::Pod;
+use sampan_client::nodes::annotation;
 use sampan_kubelet::pod;
 use sampan_replication::health::Health;
 use sampan_replication::protocol::arbiter::Presence;
 use sampan_replication::resource::ReplicatedVolume;
+use sampan_volumes::STATUS_ANNOTATION;
 use sampan_volumes::sharing::is_shared;
 
+use super::Lag;
 use super::cluster::{Cluster, node_of};
 
 /// The reason and the message of a Warning about the volume's claim.
@@ -46,6 +49,31 @@ pub(super) fn flag_drained_copy(cluster: &Cluster, volume: &mut ReplicatedVolume
     volume.status.remedy = Some(remedy);
     if is_app_down {
         volume.status.health = Health::Unavailable;
+    }
+}
+
+/// Advises a restore in place of the promotion of a copy that is older than the last snapshot.
+pub(super) fn prefer_newer_snapshot(cluster: &Cluster, volume: &mut ReplicatedVolume, node: &str) {
+    let persistent = cluster.persistent_volume(volume);
+    let text = persistent.and_then(|found| annotation(&found.metadata, STATUS_ANNOTATION));
+    let status: serde_json::Value =
+        serde_json::from_str(text.unwrap_or_default()).unwrap_or_default();
+    let Some(sequence) = status["position"]["sequence"].as_u64() else {
+        return;
+    };
+
+    match Lag::of(volume, node) {
+        Lag::Since(revision) if revision < sequence => {
+            let (namespace, claim) = volume.spec.claim.split_once('/').unwrap_or_default();
+            volume.status.remedy = Some(format!("sampan volume restore {claim} -n {namespace}"));
+            volume.status.message +=
+                &format!("; the last snapshot is newer than the copy on node {node}");
+        }
+        Lag::Unknown => {
+            volume.status.message +=
+                &format!("; the last snapshot may be newer than the copy on node {node}");
+        }
+        Lag::None | Lag::Since(_) => {}
     }
 }
 

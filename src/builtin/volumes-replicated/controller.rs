@@ -373,12 +373,17 @@ impl Controller {
         if state.assignment.primary.node != before {
             volume.status.moved_at = Some(Time(now));
         }
+        if state.in_sync || volume.status.degraded_at.is_none() {
+            let revision = self.datastore.store.status().revision;
+            volume.status.degraded_revision = (!state.in_sync).then_some(revision);
+        }
         volume.status.degraded_at =
             (!state.in_sync).then(|| volume.status.degraded_at.clone().unwrap_or(Time(now)));
         Some(decision)
     }
 
     fn explain(&mut self, cluster: &Cluster, volume: &mut ReplicatedVolume) {
+        let mut promotable = None;
         let status = &mut volume.status;
         if let Some(state) = &status.replication {
             let nodes = state.assignment.nodes();
@@ -388,6 +393,7 @@ impl Controller {
                 port(status.slot),
                 status.differed,
             );
+            promotable.clone_from(&assessment.promotable);
             status.remedy = assessment
                 .promotable
                 .map(|node| promote_command(&volume.spec.claim, &node));
@@ -401,6 +407,9 @@ impl Controller {
                 }
                 health => (health, assessment.message),
             };
+        }
+        if let Some(node) = &promotable {
+            advice::prefer_newer_snapshot(cluster, volume, node);
         }
         self.explain_handover(cluster, volume);
         advice::flag_drained_copy(cluster, volume);

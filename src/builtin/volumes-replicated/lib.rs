@@ -6,6 +6,7 @@ mod advice;
 mod cluster;
 pub mod controller;
 mod fit;
+mod lag;
 mod lifecycle;
 mod placement;
 mod publish;
@@ -25,6 +26,7 @@ use sampan_volumes::local_storage::{NODE_ANNOTATION, PROVISIONED_BY};
 use sampan_volumes::unless_gone;
 use serde_json::json;
 
+pub use lag::Lag;
 pub use lifecycle::is_deletion_wanted;
 
 pub const CLASS: &str = "replicated";

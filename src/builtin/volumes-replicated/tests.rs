@@ -406,3 +406,32 @@ fn a_cordoned_node_with_the_last_current_copy_is_a_problem() {
         );
     }
 }
+
+#[test]
+fn a_snapshot_is_advised_in_place_of_a_standby_that_is_older() {
+    for (degraded_revision, expected) in [
+        (Some(10), "is newer sampan volume restore 0 -n home"),
+        (Some(30), " promote"),
+        (None, "may be newer promote"),
+    ] {
+        let mut cluster = cluster(&[["a", "b"]]);
+        let status = json!({"position": {"generation": 0, "sequence": 20}}).to_string();
+        let annotations = &mut cluster.persistent_volumes[0].metadata.annotations;
+        let annotations = annotations.get_or_insert_default();
+        annotations.insert(sampan_volumes::STATUS_ANNOTATION.to_owned(), status);
+
+        let mut volume = cluster.volumes[0].clone();
+        volume.status.replication.as_mut().unwrap().in_sync = false;
+        volume.status.degraded_revision = degraded_revision;
+        volume.status.remedy = Some("promote".to_owned());
+        advice::prefer_newer_snapshot(&cluster, &mut volume, "b");
+
+        let message = &volume.status.message;
+        let verdict = message.trim_start_matches("; the last snapshot ");
+        let verdict = verdict.trim_end_matches(" than the copy on node b");
+        assert_eq!(
+            format!("{verdict} {}", volume.status.remedy.unwrap()),
+            expected
+        );
+    }
+}

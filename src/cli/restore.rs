@@ -3,6 +3,7 @@
 mod living;
 mod losses;
 mod namespace;
+mod stale;
 pub(crate) mod trial;
 
 use std::path::{Path, PathBuf};
@@ -242,12 +243,16 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
     }
     trial::leave(&data_dir)?;
     let revision = restore.verified.revision;
+    let stale = stale::StaleCheck::stage(&restore, request);
     let restored = restore.apply(with_config)?;
     print::say(format_args!(
         "restored {} at revision {revision}",
         data_dir.display()
     ));
     report_files(&restored);
+    if let Some(stale) = stale {
+        stale.run(settings, &data_dir);
+    }
 
     let mut tried = Ok(());
     match trial {

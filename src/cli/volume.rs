@@ -40,6 +40,7 @@ const TO_CLAIM: &str = "to-claim";
 const FROM_TRASH: &str = "from-trash";
 const PATH: &str = "path";
 const PARTIAL: &str = "partial";
+const AS_NEWEST: &str = "as-newest";
 const EMPTY: &str = "empty";
 const NODE: &str = "node";
 const TO: &str = "to";
@@ -68,7 +69,12 @@ pub(crate) fn cli() -> Command {
         .arg(claims_argument());
     let backup = subcommand(Action::Backup)
         .about("Take snapshots now; without a claim, of all volumes and the cluster")
-        .arg(claims_argument());
+        .arg(claims_argument())
+        .arg(
+            flag(AS_NEWEST)
+                .requires(CLAIM)
+                .help("Keep the present data of a volume that is behind its backups"),
+        );
     let snapshots = subcommand(Action::Snapshots)
         .about("List the snapshots in the repository, also those of deleted claims")
         .arg(claims_argument());
@@ -111,9 +117,7 @@ fn restore_command() -> Command {
         .help("Use this snapshot");
     let from_trash = name_option(FROM_TRASH, "VOLUME")
         .conflicts_with_all([AT, SNAPSHOT, PATH, PARTIAL])
-        .help(
-            "Use this volume of the trash, or this unclaimed one [default: the newest copy in the trash or the repository]",
-        );
+        .help("Use this volume of the trash, or this unclaimed one [default: the newest copy]");
     let path = Arg::new(PATH)
         .long(PATH)
         .value_name("PATH")
@@ -456,7 +460,11 @@ impl Invocation<'_> {
                 "namespace {namespace} has no local-path volume to back up"
             );
         }
-        let (captured, mut errors) = self.operator.back_up(&claims).await?;
+        let (captured, mut errors) = if self.matches.get_flag(AS_NEWEST) {
+            self.operator.back_up_as_newest(&claims).await?
+        } else {
+            self.operator.back_up(&claims).await?
+        };
         if claims.is_empty() {
             self.terminal.note("uploading the cluster's backup");
             sampan_volumes_backup::repository::lineage::await_branch(self.settings).await?;
@@ -488,6 +496,15 @@ impl Invocation<'_> {
                 "sampan: warning: the snapshot of {} is live, not of one instant: {why}",
                 one.snapshot.host
             ));
+        }
+        for taken in &captured {
+            let claim = &taken.snapshot.host;
+            if let Some((newer, (namespace, name))) =
+                taken.newer_snapshot.as_ref().zip(claim.split_once('/'))
+            {
+                let advice = newer.advice(&ObjectKey::new(namespace, name));
+                print::warn(format_args!("sampan: warning: claim {claim}: {advice}"));
+            }
         }
         errors
             .iter()

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_pki::files::create_private_dir;
+use sampan_util::disk;
+use sampan_volumes::position::{self, DirectoryPosition};
 
 use super::freezer::{Frozen, PodCgroup, Writers};
 use super::stage::entry::{Activity, unless_gone};
@@ -17,7 +19,10 @@ use super::stage::{self, Pass, SETTLE_TIME, Stage, changed_since, in_private_mou
 use super::task::{Captured, random_id};
 use super::{DATA, Volume, WORK_DIRECTORY};
 use crate::local_storage::claim::ClaimTemplate;
-use crate::plan::history;
+use crate::node::position::record;
+use crate::plan::source::Copies;
+use crate::plan::{history, order};
+use crate::repository::config::NewerSnapshot;
 use crate::repository::receipt;
 use crate::repository::restic::{self, Call, Restic};
 use crate::repository::snapshot::{Consistency, Order, Snapshot};
@@ -32,6 +37,8 @@ const CLOCK_TICK: Duration = Duration::from_millis(50);
 
 pub(super) struct Request {
     pub(super) volumes: Vec<Volume>,
+    /// The names of those whose present data the owner has chosen over all of their snapshots.
+    pub(super) chosen: Vec<String>,
     /// By the names of their volumes.
     pub(super) claims: BTreeMap<String, ClaimTemplate>,
     /// For each volume.
@@ -70,21 +77,28 @@ impl From<io::Error> for Error {
     }
 }
 
+/// How a volume's snapshot continues its history.
+struct Descent {
+    /// See [`Snapshot::is_tracked`].
+    is_tracked: bool,
+    /// What the volume is behind. Its snapshots then go on a branch of their own.
+    newer: Option<NewerSnapshot>,
+}
+
 struct Capture<'a> {
     request: &'a Request,
     restic: &'a Restic,
     order: Order,
+    /// For each volume.
+    descents: Vec<Descent>,
     /// For each volume: its directory, and the one in which restic runs.
     directories: Vec<(PathBuf, PathBuf)>,
 }
 
 pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<Captured>> {
     // This also keeps Pods from being paused for a repository that is down.
-    let order = history::next(
-        &restic.list()?.snapshots,
-        &restic.repository.cluster,
-        request.revision,
-    );
+    let copies = Copies::of(restic, restic.list()?);
+    let (order, descents) = advance(request, &copies);
     let locate = |volume: &Volume| {
         // It may be a link to another disk.
         let source = volume
@@ -121,6 +135,7 @@ pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<
         request,
         restic,
         order,
+        descents,
         directories,
     };
     let (mut copying, mut live_because) = (CopyPolicy::InUse, None);
@@ -165,15 +180,42 @@ pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<
     }
 }
 
+/// Gives the snapshots their place in the history. The directories record it before the upload, so that none is ever behind a
+/// snapshot of itself.
+fn advance(request: &Request, copies: &Copies) -> (Order, Vec<Descent>) {
+    let read = |volume: &Volume| position::read(&volume.path, volume.is_static);
+    let positions = Vec::from_iter(request.volumes.iter().map(read));
+    let reached = order::advance(
+        &copies.cluster,
+        request.revision,
+        positions.iter().flatten(),
+    );
+    let order = history::next(&copies.snapshots, &copies.cluster, reached.sequence);
+
+    let mut descents = Vec::new();
+    for (volume, before) in request.volumes.iter().zip(&positions) {
+        let newer = copies
+            .newer_than(volume, before.as_ref())
+            .filter(|_| !request.chosen.contains(&volume.name));
+        let position = DirectoryPosition {
+            lineage: copies.cluster.clone(),
+            sequence: order.sequence,
+            behind: newer.iter().map(|newer| newer.run.as_str()).collect(),
+        };
+        let is_tracked = record(&volume.path, volume.is_static, &position);
+        descents.push(Descent { is_tracked, newer });
+    }
+    (order, descents)
+}
+
 /// Removes the stages that a crash left beside these volumes.
 pub(super) fn remove_leftovers(volume: &Path) {
-    let entries = fs::read_dir(volume.with_file_name(WORK_DIRECTORY))
-        .into_iter()
-        .flatten()
-        .flatten();
-    for stage in entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"stage-"))
-    {
-        drop(fs::remove_dir_all(stage.path()));
+    let entries = disk::list(&volume.with_file_name(WORK_DIRECTORY));
+    for entry in entries.into_iter().flatten().flatten() {
+        let name = entry.file_name().unwrap_or_default();
+        if name.as_encoded_bytes().starts_with(b"stage-") {
+            drop(fs::remove_dir_all(entry));
+        }
     }
 }
 
@@ -281,10 +323,15 @@ impl Capture<'_> {
         let request = self.request;
         let marker = self.mark_unverified(&common.run);
         let mut captured = Vec::new();
-        for ((volume, stage), (_, work)) in
-            request.volumes.iter().zip(stages).zip(&self.directories)
-        {
-            let uploaded = self.upload(volume, stage, work, common.clone());
+        for (index, volume) in request.volumes.iter().enumerate() {
+            let (_, work) = &self.directories[index];
+            let Descent { is_tracked, newer } = &self.descents[index];
+            let snapshot = Snapshot {
+                is_tracked: *is_tracked,
+                behind: newer.iter().map(|newer| newer.run.as_str()).collect(),
+                ..common.clone()
+            };
+            let uploaded = self.upload(volume, &stages[index], work, snapshot);
             if matches!(uploaded, Err(restic::Error::Incomplete { .. })) && live_because.is_none() {
                 verify(stages)?;
             }
@@ -293,6 +340,7 @@ impl Capture<'_> {
                 snapshot: uploaded?,
                 pause_millis,
                 warning: live_because.clone(),
+                newer_snapshot: newer.clone(),
             });
         }
         if live_because.is_none() {
@@ -463,19 +511,17 @@ impl Capture<'_> {
     /// Labels the snapshots of failed and interrupted attempts as incomplete, for readers that know no receipts: restic
     /// itself, and version 0.2.
     fn disown_unverified(&self) -> anyhow::Result<()> {
-        let markers = Vec::from_iter(
-            fs::read_dir(self.request.agent_dir.join(UNVERIFIED))
-                .into_iter()
-                .flatten()
-                .flatten(),
-        );
+        let markers = disk::list(&self.request.agent_dir.join(UNVERIFIED))?.unwrap_or_default();
         if markers.is_empty() {
             return Ok(());
         }
         let mislabelled = || {
             let mut all = self.restic.list()?.snapshots;
             all.retain(|one| {
-                !one.is_disowned && markers.iter().any(|marker| marker.file_name() == *one.run)
+                !one.is_disowned
+                    && markers
+                        .iter()
+                        .any(|marker| marker.file_name() == Some(one.run.as_ref()))
             });
             anyhow::Ok(all)
         };
@@ -497,9 +543,7 @@ impl Capture<'_> {
             // restic exits with 0 even if it could not.
             anyhow::ensure!(mislabelled()?.is_empty(), "restic did not change the tags");
         }
-        Ok(markers
-            .iter()
-            .try_for_each(|marker| fs::remove_file(marker.path()))?)
+        Ok(markers.iter().try_for_each(fs::remove_file)?)
     }
 }
 

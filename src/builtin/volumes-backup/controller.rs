@@ -1,6 +1,7 @@
 //! Schedules volume backups, records their results, and restores volumes after `sampan restore --from`. Without a
 //! repository it only watches one ConfigMap.
 
+mod behind;
 mod jobs;
 
 use std::collections::HashMap;
@@ -65,6 +66,7 @@ pub async fn run(
         }),
         warnings: None,
         resting: HashMap::new(),
+        boots: behind::ComparedBoots::default(),
         settings,
         metrics,
     };
@@ -81,6 +83,7 @@ struct Controller {
     warnings: Option<Warnings>,
     /// Until when a volume gets no new task, or a finished task is not handled again.
     resting: HashMap<String, Instant>,
+    boots: behind::ComparedBoots,
     metrics: Arc<Metrics>,
 }
 
@@ -115,7 +118,7 @@ impl Reconcile for Controller {
         };
         let claims = api.follow::<PersistentVolumeClaim>(|_| true).await;
         let nodes = api
-            .follow::<Node>(|node| !task::tasks(node).is_empty())
+            .follow::<Node>(|node| !task::tasks(node).is_empty() || !is_ready(node))
             .await;
         let all = api
             .follow::<PersistentVolume>(|one| Volume::of(one).is_some())
@@ -164,13 +167,14 @@ impl Reconcile for Controller {
         }
         volumes.retain(|volume| frequencies[&volume.name] != Frequency::Never);
         self.metrics.update(&config, &volumes);
+        let compared = self.boots.compare(&api.client, &nodes, &volumes).await;
         let scheduled = self
             .schedule(api, &nodes, &volumes, &frequencies, &policy)
             .await;
         if let Some(until) = self.resting.values().min() {
             api.again_after(until.saturating_duration_since(Instant::now()));
         }
-        followed.and(recovered).and(scheduled)
+        followed.and(recovered).and(compared).and(scheduled)
     }
 }
 
@@ -252,6 +256,7 @@ impl Controller {
                     Action::Backup { volumes, .. } => {
                         record(&api.client, name, volumes, &outcome).await?
                     }
+                    Action::Compare { .. } => behind::record(&api.client, name, &outcome).await?,
                     Action::Recover { volume, .. } => {
                         self.record_recovery(api, name, volume, &outcome).await?
                     }
@@ -327,7 +332,8 @@ impl Controller {
             name,
             json!({RECOVER_ANNOTATION: null, STATUS_ANNOTATION: null}),
         )
-        .await
+        .await?;
+        behind::record(&api.client, node, outcome).await
     }
 
     async fn recover(
@@ -417,6 +423,7 @@ impl Controller {
                 let action = Action::Backup {
                     volumes: group.clone(),
                     max_pause_millis: policy.max_pause_millis,
+                    chosen: Vec::new(),
                 };
                 task::submit(&api.client, &volume.node, action, true).await?;
             } else {
@@ -471,6 +478,13 @@ fn problems(
             }),
         ),
         ("InvalidBackupAnnotation", invalid_annotation),
+        (
+            "VolumeBehindBackups",
+            status
+                .newer_snapshot
+                .filter(|_| is_wanted)
+                .map(|newer| newer.advice(&volume.claim)),
+        ),
         (
             reason,
             status
@@ -571,6 +585,7 @@ mod tests {
             let action = Action::Backup {
                 volumes: Vec::new(),
                 max_pause_millis: 0,
+                chosen: Vec::new(),
             };
             let task = Task {
                 created: Timestamp::UNIX_EPOCH,

@@ -31,8 +31,8 @@ use sampan_client::{Client, Error, ListParams, ObjectKey, Patch};
 use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
 use sampan_ops::data_dir::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
 use sampan_volumes::{
-    RECOVER_ANNOTATION, REPLACED, claim_name, claim_of, claims_of, deadline, has_controller,
-    local_storage, sharing,
+    RECOVER_ANNOTATION, REPLACED, STATUS_ANNOTATION, claim_name, claim_of, claims_of, deadline,
+    has_controller, local_storage, sharing,
 };
 use sampan_volumes_replicated as replicated;
 use serde_json::{Value, json};
@@ -43,13 +43,11 @@ use crate::repository::unless_gone;
 pub use fetch::relative_path;
 use task::{Captured, Outcome};
 
-/// On a PersistentVolume: its [`Status`].
-const STATUS_ANNOTATION: &str = "sampan.io/backup-status";
 /// The one entry at the top of a volume's snapshot. It carries the owner and mode of the volume's own directory.
 const DATA: &str = "data";
 
 /// A PersistentVolume that has, or had, a claim: of `local-path` or `replicated`, or a static one that has opted in.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Volume {
     pub name: String,
     pub claim: ObjectKey,
@@ -177,10 +175,12 @@ async fn record(
                 snapshot,
                 pause_millis,
                 warning,
+                newer_snapshot,
             }) => Status {
                 last_success: Some(snapshot.time),
                 consistency: Some(snapshot.consistency),
                 warning: warning.clone(),
+                newer_snapshot: newer_snapshot.clone(),
                 bytes: Some(snapshot.allocated_bytes),
                 pause_millis: Some(*pause_millis),
                 position: snapshot.is_numbered().then(|| snapshot.position()),

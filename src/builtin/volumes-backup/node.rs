@@ -6,6 +6,7 @@ mod backup;
 mod copy;
 mod import;
 mod lookup;
+pub(crate) mod position;
 mod queue;
 mod recover;
 mod recover_static;
@@ -122,10 +123,12 @@ impl TaskRun<'_> {
             Action::Backup {
                 volumes,
                 max_pause_millis,
+                chosen,
             } => {
-                self.back_up(&volumes, Duration::from_millis(max_pause_millis))
+                self.back_up(&volumes, &chosen, Duration::from_millis(max_pause_millis))
                     .await
             }
+            Action::Compare { volumes } => self.compare(&volumes).await,
             Action::Fetch {
                 destination,
                 snapshot,
@@ -138,9 +141,10 @@ impl TaskRun<'_> {
             Action::Install {
                 destination,
                 snapshot_id,
+                position,
             } => {
                 let fill = move |directory: Directory| directory.install(&snapshot_id, &node);
-                self.install(destination, fill).await
+                self.install_whole(destination, position, fill).await
             }
             Action::InstallPath {
                 destination,
@@ -153,7 +157,7 @@ impl TaskRun<'_> {
             Action::InstallEmpty { destination } => {
                 let fill =
                     move |directory: Directory| directory.install_empty(&node).map(|()| None);
-                self.install(destination, fill).await
+                self.install_whole(destination, None, fill).await
             }
             Action::InstallTrashed {
                 destination,

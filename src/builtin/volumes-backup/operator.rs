@@ -1,5 +1,6 @@
 //! What `sampan volume` does, as the administrator. Each command waits for its tasks, and can be run again after an interruption.
 
+mod choice;
 mod create;
 mod fill;
 mod hold;
@@ -10,6 +11,7 @@ mod replace;
 mod replicated;
 mod restore;
 mod retry;
+pub mod stale;
 mod trash;
 pub mod trial;
 mod unclaimed;
@@ -199,6 +201,22 @@ impl Operator {
         &self,
         claims: &[ObjectKey],
     ) -> anyhow::Result<(Vec<Captured>, Vec<String>)> {
+        self.back_up_with(claims, &[]).await
+    }
+
+    /// Like [`Self::back_up`]. The present data of these claims counts as the newest from now on, whatever the repository holds.
+    pub async fn back_up_as_newest(
+        &self,
+        claims: &[ObjectKey],
+    ) -> anyhow::Result<(Vec<Captured>, Vec<String>)> {
+        self.back_up_with(claims, claims).await
+    }
+
+    async fn back_up_with(
+        &self,
+        claims: &[ObjectKey],
+        chosen: &[ObjectKey],
+    ) -> anyhow::Result<(Vec<Captured>, Vec<String>)> {
         self.restic().await?;
         let mut wanted = Vec::new();
         for claim in claims {
@@ -214,7 +232,7 @@ impl Operator {
             if !tried.contains(&volume.name) {
                 let group = group_of(volume, &all, &self.pods(&volume.claim.namespace).await?);
                 tried.extend(names(&group));
-                match self.capture(&group).await {
+                match self.capture(&group, chosen).await {
                     Ok(more) => captured.extend(more),
                     Err(error) => {
                         errors.push(format!("cannot back up {}: {error:#}", volume.claim_name()))
@@ -226,17 +244,25 @@ impl Operator {
     }
 
     /// The volumes are on one node.
-    async fn capture(&self, volumes: &[Volume]) -> anyhow::Result<Vec<Captured>> {
+    async fn capture(
+        &self,
+        volumes: &[Volume],
+        chosen: &[ObjectKey],
+    ) -> anyhow::Result<Vec<Captured>> {
         let node = &volumes.first().context("no volume")?.node;
         let max_pause_millis = Config::load(&self.client)
             .await?
             .policy()
             .unwrap_or_default()
             .max_pause_millis;
+        let chosen = volumes
+            .iter()
+            .filter(|volume| chosen.contains(&volume.claim));
         let outcome = self
             .outcome_of(
                 node,
                 Action::Backup {
+                    chosen: chosen.map(|volume| volume.name.clone()).collect(),
                     volumes: names(volumes),
                     max_pause_millis,
                 },

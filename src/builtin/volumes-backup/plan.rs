@@ -5,6 +5,7 @@ pub(crate) mod deleted;
 pub(crate) mod history;
 pub(crate) mod lock;
 pub(crate) mod namespace;
+pub(crate) mod order;
 pub(crate) mod presence;
 pub(crate) mod protection;
 pub(crate) mod relocate;

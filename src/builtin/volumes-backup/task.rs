@@ -7,10 +7,12 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, Patch};
+use sampan_volumes::position::DirectoryPosition;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::local_storage::trash::TrashedVolume;
+use crate::repository::config::NewerSnapshot;
 use crate::repository::control::Progress;
 use crate::repository::snapshot::Snapshot;
 use crate::repository::unless_gone;
@@ -72,6 +74,13 @@ pub enum Action {
     Backup {
         volumes: Vec<String>,
         max_pause_millis: u64,
+        /// The volumes whose present data the owner has chosen over all of their snapshots.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        chosen: Vec<String>,
+    },
+    /// Reports which of these volumes are behind their own backups.
+    Compare {
+        volumes: Vec<String>,
     },
     /// Downloads a snapshot next to the volume's directory.
     Fetch {
@@ -82,6 +91,9 @@ pub enum Action {
     Install {
         destination: Destination,
         snapshot_id: String,
+        /// That of the snapshot. Up to version 0.4, commands sent none.
+        #[serde(default)]
+        position: Option<DirectoryPosition>,
     },
     /// Like `Fetch`, for less than all of a snapshot.
     FetchPart {
@@ -140,6 +152,7 @@ impl Action {
         match self {
             Self::Ping | Self::Probe | Self::ListEnded { .. } => "testing the repository",
             Self::Backup { .. } => "starting the backup",
+            Self::Compare { .. } => "listing the snapshots",
             Self::Fetch { .. } | Self::FetchPart { .. } | Self::Recover { .. } => {
                 "starting the download"
             }
@@ -166,6 +179,7 @@ impl Action {
         match self {
             Self::Ping
             | Self::Probe
+            | Self::Compare { .. }
             | Self::ListEnded { .. }
             | Self::ListTrash { .. }
             | Self::DeleteTrashed { .. } => &[],
@@ -197,6 +211,9 @@ pub struct Outcome {
     pub finished: Timestamp,
     pub error: Option<String>,
     pub captured: Vec<Captured>,
+    /// By the names of the volumes that [`Action::Compare`] or [`Action::Recover`] has found to be behind.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub newer_snapshots: BTreeMap<String, NewerSnapshot>,
     /// The volume's directory.
     pub path: Option<PathBuf>,
     /// Where its earlier content is.
@@ -233,6 +250,9 @@ pub struct Captured {
     pub pause_millis: u64,
     /// Why the snapshot is live.
     pub warning: Option<String>,
+    /// Set if the volume is behind its own backups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub newer_snapshot: Option<NewerSnapshot>,
 }
 
 /// A Node's tasks by ID, in the order in which they run. One of a newer version is left out, and so never answered.

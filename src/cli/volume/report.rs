@@ -33,6 +33,14 @@ fn state(volume: &Volume, frequency: Frequency) -> String {
         _ if status.last_success.is_none() => "no snapshot yet".to_owned(),
         _ => "ok".to_owned(),
     };
+    let text = match status
+        .newer_snapshot
+        .filter(|_| frequency != Frequency::Never)
+    {
+        Some(newer) if text == "ok" => format!("BEHIND: {}", newer.advice(&volume.claim)),
+        Some(newer) => format!("{text}; BEHIND: {}", newer.advice(&volume.claim)),
+        None => text,
+    };
     text.replace(char::is_control, " ")
 }
 

@@ -1,4 +1,4 @@
-//! A repository that cannot be seen in full, and a cluster that runs twice.
+//! A repository that cannot be seen in full, a cluster that runs twice, and disks that are behind their backups.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,8 @@ use super::{PASSWORD, destroy, json_of, restic, wait_for_text};
 use crate::support::machine::{Ended, fails};
 use crate::support::process::Sampan;
 use crate::support::{eventually, run};
+
+const KEEP: &str = "volume backup files -n default --as-newest";
 
 /// Returns the file of the new snapshot.
 fn back_up(home: &Home, server: &Sampan) -> PathBuf {
@@ -68,9 +70,18 @@ fn a_restore_neither_guesses_nor_takes_over_a_history() {
     spare.terminate();
 
     exchange("real", "spare");
-    let server = home.start();
+    let mut server = home.start();
+    // The spare has gone on from where this directory stopped.
+    wait_for_text("the volume is behind", KEEP, || {
+        home.command(&server, "status")
+    });
+    let image = home.path("image");
+    run(Command::new("cp")
+        .arg("-a")
+        .args([&home.path("a/d/storage"), &image]));
     fs::write(&note, "june").unwrap();
-    back_up(&home, &server);
+    home.succeed(&server, KEEP);
+    assert_eq!(newer_snapshot(&server), None);
     let said = fails(&mut home.command(&server, &format!("backup rehearse --from {repository}")));
     assert!(
         said.contains("the original") && said.contains("restored from"),
@@ -95,6 +106,39 @@ fn a_restore_neither_guesses_nor_takes_over_a_history() {
         &format!("backup rehearse --from {repository} {option}"),
     );
     assert!(said.contains(&june["id"].as_str().unwrap()[..8]), "{said}");
+
+    // The disk is put back from its image.
+    fs::remove_dir_all(home.path("a/d/storage")).unwrap();
+    fs::rename(image, home.path("a/d/storage")).unwrap();
+    let copy = home.path("copy");
+    run(Command::new("cp")
+        .arg("-a")
+        .args([&home.path("a/d/storage"), &copy]));
+    back_up(&home, &server);
+    let june = &june["id"].as_str().unwrap()[..8];
+    assert_eq!(newer_snapshot(&server).as_deref(), Some(june));
+    let said = fails(&mut home.command(&server, "volume restore files"));
+    assert!(
+        said.contains("More than one copy") && said.contains(june),
+        "{said}"
+    );
+    home.succeed(&server, "volume restore files --yes");
+    assert_eq!(wait_for_file(note.clone()), "june");
+    assert_eq!(newer_snapshot(&server), None);
+
+    // The machine is restored with a directory of January.
+    server.terminate();
+    fs::remove_dir_all(home.path("a/d/storage")).unwrap();
+    fs::rename(copy, home.path("a/d/storage")).unwrap();
+    run(&mut home.command(&server, &format!("{restore} {option}")));
+    let _restored = home.start();
+    assert_eq!(wait_for_file(note), "june");
+}
+
+/// The short ID of the snapshot that the volume is behind.
+fn newer_snapshot(server: &Sampan) -> Option<String> {
+    let status = &json_of(server, "volume list files")[0]["backup"];
+    status["newerSnapshot"]["id"].as_str().map(str::to_owned)
 }
 
 fn an_unreadable_snapshot_is_named(home: &Home, server: &Sampan, snapshot: &Path, restore: &str) {

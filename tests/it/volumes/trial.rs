@@ -88,7 +88,7 @@ fn a_trial_touches_nothing_and_a_full_disk_comes_back() {
     run(&mut home.command(&server, "volume restore files --yes"));
     assert!(fs::read(volume.join("film")).unwrap() == filling);
 
-    // The claim's own directory is newer than any snapshot, so a restore asks although the claim has no volume.
+    // The claim's own directory is newer than any snapshot, so a restore takes that, and asks before it takes a snapshot.
     let name = run(&mut server.kubectl("get pvc files -o jsonpath={.spec.volumeName}"));
     run(&mut server.kubectl(&format!("delete pv {name} --wait=false")));
     run(&mut server.kubectl(&format!(
@@ -97,8 +97,10 @@ fn a_trial_touches_nothing_and_a_full_disk_comes_back() {
     wait_for_text("the directory", "orphaned", || {
         sampan(&server, "volume unclaimed")
     });
-    let said = fails(&mut home.command(&server, "volume restore files"));
+    let said = fails(&mut home.command(&server, "volume restore files --at 2099-01-01"));
     assert!(said.contains("Move that aside"), "{said}");
+    let said = home.succeed(&server, "volume restore files");
+    assert!(said.contains("with the unclaimed data of"), "{said}");
 }
 
 /// With options of the real cluster that would reach it.

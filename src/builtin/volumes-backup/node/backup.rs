@@ -31,6 +31,7 @@ impl TaskRun<'_> {
     pub(super) async fn back_up(
         &self,
         names: &[String],
+        chosen: &[String],
         max_pause: Duration,
     ) -> anyhow::Result<Outcome> {
         lineage::await_branch(&self.worker.settings).await?;
@@ -45,7 +46,7 @@ impl TaskRun<'_> {
         }
 
         let mut outcome = Outcome::default();
-        match self.capture(&prepared, &restic, max_pause).await {
+        match self.capture(&prepared, chosen, &restic, max_pause).await {
             Ok(captured) => outcome.captured = captured,
             Err(error) if prepared.len() < 2 || !self.may_spare_others(&error) => {
                 return Err(error);
@@ -53,7 +54,7 @@ impl TaskRun<'_> {
             Err(_) => {
                 for single in &prepared {
                     let only = std::slice::from_ref(single);
-                    match self.capture(only, &restic, max_pause).await {
+                    match self.capture(only, chosen, &restic, max_pause).await {
                         Ok(captured) => outcome.captured.extend(captured),
                         Err(error) => failures.push((&single.volume.name, error)),
                     }
@@ -112,6 +113,7 @@ impl TaskRun<'_> {
     async fn capture(
         &self,
         prepared: &[PreparedVolume],
+        chosen: &[String],
         restic: &Restic,
         max_pause: Duration,
     ) -> anyhow::Result<Vec<Captured>> {
@@ -126,6 +128,7 @@ impl TaskRun<'_> {
         let paths = Vec::from_iter(volumes.iter().map(|volume| volume.path.clone()));
         let request = Request {
             volumes,
+            chosen: chosen.to_vec(),
             claims: BTreeMap::from_iter(claims),
             excludes: Vec::from_iter(prepared.iter().map(|ready| ready.excludes.clone())),
             pods,

@@ -1,6 +1,9 @@
 //! The task that copies a held volume into a new one on the same node.
 
+use sampan_volumes::position;
+
 use super::TaskRun;
+use super::position::record;
 use crate::Volume;
 use crate::fetch::Directory;
 use crate::repository::blocking;
@@ -26,15 +29,25 @@ impl TaskRun<'_> {
         let node = self.worker.name.clone();
         let control = self.control.clone();
         let watched = [source.path.clone()];
+        let name = destination.volume.clone();
+        let target = path.clone();
         let copy = blocking(move || {
-            let directory = Directory::new(&destination.volume, &path);
-            Ok(Outcome {
-                replaced: directory.copy_from(&source.path, &node, &reserve, &control)?,
-                path: Some(path),
-                ..Outcome::default()
-            })
+            let directory = Directory::new(&destination.volume, &target);
+            let replaced = directory.copy_from(&source.path, &node, &reserve, &control)?;
+            // The copy is as old as its original.
+            let position = position::read(&source.path, source.is_static);
+            let is_recorded = position.is_some_and(|position| record(&target, false, &position));
+            Ok((replaced, is_recorded))
         });
         // The task's end cancels a copy that is given up.
-        crate::deadline::watch(&watched, copy).await?
+        let (replaced, is_recorded) = crate::deadline::watch(&watched, copy).await??;
+        if !is_recorded {
+            self.record_filled(&name, &path, None).await?;
+        }
+        Ok(Outcome {
+            replaced,
+            path: Some(path),
+            ..Outcome::default()
+        })
     }
 }

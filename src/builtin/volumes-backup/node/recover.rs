@@ -24,13 +24,42 @@ impl TaskRun<'_> {
         may_be_empty: bool,
     ) -> anyhow::Result<Outcome> {
         let volume = self.own_volume(name).await?;
-        if volume.is_static {
-            return self.recover_static(volume, at, may_be_empty).await;
+        let mut outcome = if volume.is_static {
+            self.recover_static(volume.clone(), at, may_be_empty)
+                .await?
+        } else {
+            self.recover_provisioned(volume.clone(), at, may_be_empty)
+                .await?
+        };
+        if outcome.error.is_some() {
+            return Ok(outcome);
         }
+
+        if let Some(restored) = outcome.captured.first() {
+            let source = restored.snapshot.directory_position();
+            self.record_filled(name, &volume.path, Some(source)).await?;
+            if restored.snapshot.behind.is_empty() {
+                return Ok(outcome);
+            }
+        }
+        // The data is there, so a repository that is down must not fail this. The next backup compares again.
+        match self.newer_snapshots(vec![volume]).await {
+            Ok(newer) => outcome.newer_snapshots = newer,
+            Err(error) => tracing::warn!("cannot compare a volume with its snapshots: {error:#}"),
+        }
+        Ok(outcome)
+    }
+
+    async fn recover_provisioned(
+        &self,
+        volume: Volume,
+        at: Option<Timestamp>,
+        may_be_empty: bool,
+    ) -> anyhow::Result<Outcome> {
         let restic = self.restic().await?;
         let trash = self.worker.trash();
         let captured = blocking(move || {
-            // What is in the trash is newer than any snapshot.
+            // What is in the trash is compared like any directory that has survived.
             trash.put_back(&volume.name)?;
             recover(&restic, &volume, at, may_be_empty)
         });

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use sampan_volumes::position::DirectoryPosition;
+
 use super::TaskRun;
 use crate::fetch::Directory;
 use crate::repository::blocking;
@@ -21,6 +23,21 @@ impl TaskRun<'_> {
             damage: blocking(move || directory.fetch(&restic, &snapshot, &extent)).await?,
             ..Outcome::default()
         })
+    }
+
+    /// Like [`Self::install`], for all of a volume. `source` is the position of the snapshot that it gets.
+    pub(super) async fn install_whole(
+        &self,
+        destination: Destination,
+        source: Option<DirectoryPosition>,
+        fill: impl FnOnce(Directory) -> anyhow::Result<Option<PathBuf>> + Send + 'static,
+    ) -> anyhow::Result<Outcome> {
+        let name = destination.volume.clone();
+        let outcome = self.install(destination, fill).await?;
+        if let Some(path) = &outcome.path {
+            self.record_filled(&name, path, source).await?;
+        }
+        Ok(outcome)
     }
 
     /// `fill` returns where the earlier content is.

@@ -75,7 +75,8 @@ impl TaskRun<'_> {
         );
         let mut path = self.path_of(&destination).await?;
         let (trash, trashed) = (self.worker.trash(), trashed.to_owned());
-        blocking(move || {
+        let name = destination.volume.clone();
+        let installed = blocking(move || {
             let entry = trash.get(&trashed)?;
             if is_new {
                 // On the disk that has the data.
@@ -90,7 +91,11 @@ impl TaskRun<'_> {
                 path: Some(path),
                 ..Outcome::default()
             })
-        })
-        .await
+        });
+        let outcome = installed.await?;
+        if let Some(path) = outcome.path.as_ref().filter(|_| !is_dry_run) {
+            self.record_filled(&name, path, None).await?;
+        }
+        Ok(outcome)
     }
 }

@@ -12,10 +12,8 @@ use serde_json::{Value, json};
 use super::create::RESTORED_FROM;
 use super::{Operator, RestoredVolume};
 use crate::local_storage::SELECTED_NODE;
-use crate::local_storage::inventory::{Reason, UnusedVolume};
+use crate::local_storage::inventory::Reason;
 use crate::plan::namespace::{Phase, SavedNamespace, SavedObject};
-use crate::plan::presence::Presence;
-use crate::plan::source::Source;
 use crate::repository::config::Config;
 use crate::repository::restic::Restic;
 use crate::repository::unless_gone;
@@ -306,15 +304,22 @@ impl Operator {
 
         // The trash comes first, because a download can make it give way.
         let unused = self.unused().await?;
+        copies.unclaimed = unused.clone();
+        copies
+            .unclaimed
+            .retain(|found| found.reason != Reason::Trashed);
         let mut errors = Vec::new();
         let mut sources = Vec::new();
         for (key, claim) in &lost {
             let volume = text(&claim.saved, &["spec", "volumeName"]);
             let node = claim.saved["metadata"]["annotations"][SELECTED_NODE].as_str();
-            let found = own_directory(&unused, volume)
-                .map_or_else(|| copies.find_volume(key, volume, node), Presence::Present);
-            match found.known() {
-                Ok(source) => sources.push((key, claim, source)),
+            match copies.find_volume(key, volume, node).known() {
+                Ok(source) => {
+                    if let Some(source) = &source {
+                        self.confirm_choice(&copies.of_volume(volume), key, source).await?;
+                    }
+                    sources.push((key, claim, source));
+                }
                 Err(reason) => errors.push(format!(
                     "claim {} was not created: {reason}. `sampan volume restore` restores it by itself; a claim that you create starts empty",
                     key.name
@@ -394,12 +399,4 @@ impl Operator {
         ));
         Ok(true)
     }
-}
-
-/// The directory of this very volume, which is newer than any snapshot of it.
-fn own_directory(unused: &[UnusedVolume], volume: &str) -> Option<Source> {
-    let is_own = |found: &&UnusedVolume| {
-        found.reason == Reason::Orphaned && found.volume == volume && found.is_in_place()
-    };
-    Some(Source::Trash(unused.iter().find(is_own)?.as_source()))
 }

@@ -77,7 +77,11 @@ impl Operator {
         } else {
             Restic::list_verified
         };
-        let copies = self.with_snapshots(Copies::default(), list).await?;
+        let copies = Copies {
+            unclaimed: self.unclaimed().await?,
+            ..Copies::default()
+        };
+        let copies = self.with_snapshots(copies, list).await?;
         let MovePlan {
             present,
             lost: mut moving,
@@ -86,6 +90,10 @@ impl Operator {
             for line in copies.alternatives(&volume.claim, Some(source)) {
                 self.console
                     .note(&format!("note: {line} to `sampan volume restore`"));
+            }
+            if selection.is_newest() {
+                self.confirm_choice(&copies.of_volume(&volume.name), &volume.claim, source)
+                    .await?;
             }
         }
         self.confirm_loss(&moving, to).await?;
@@ -141,7 +149,7 @@ impl Operator {
                     .filter(|volume| volume.node == *node)
                     .cloned(),
             );
-            let captured = self.capture(&group).await?;
+            let captured = self.capture(&group, &[]).await?;
             for volume in group {
                 let mut snapshots = captured.iter().map(|captured| &captured.snapshot);
                 let snapshot = snapshots.find(|snapshot| {

@@ -8,6 +8,7 @@ use sampan_client::{ListParams, ObjectKey};
 use super::create::RESTORED_FROM;
 use super::{Operator, RestoredVolume, Selection};
 use crate::local_storage::claim::ClaimTemplate;
+use crate::local_storage::inventory::UnusedVolume;
 use crate::plan::restore;
 use crate::plan::source::{Copies, Source};
 use crate::repository::config::Config;
@@ -26,7 +27,6 @@ impl Operator {
         selection: &Selection,
         node: Option<&str>,
     ) -> anyhow::Result<(Vec<RestoredVolume>, Vec<String>)> {
-        self.name_unclaimed(claims, selection).await?;
         let copies = self.copies(claims, selection).await?;
         let hold = self.resume(claims).await?;
         let (mut observed, mut errors) = (Vec::new(), Vec::new());
@@ -53,8 +53,19 @@ impl Operator {
             errors.push(error.to_string());
         }
 
-        for (claim, source, _) in &plan.create {
-            self.confirm_over_orphan(claim, source).await?;
+        if selection.is_newest() && !selection.needs_snapshot() {
+            let created = plan.create.iter().map(|(claim, source, _)| (claim, source));
+            let replaced = plan
+                .replace
+                .iter()
+                .map(|(volume, source)| (&volume.claim, source));
+            for (claim, source) in Vec::from_iter(created.chain(replaced)) {
+                self.confirm_choice(&copies, claim, source).await?;
+            }
+        } else {
+            for (claim, source, _) in &plan.create {
+                self.confirm_over_orphan(claim, source).await?;
+            }
         }
         let mut placed = Vec::new();
         for (claim, source, node) in plan.create {
@@ -100,6 +111,7 @@ impl Operator {
         );
         let mut copies = self.copies(std::slice::from_ref(source), selection).await?;
         // The trash has only the original, which goes to another claim only on request.
+        copies.unclaimed.clear();
         if selection.trashed.is_none() {
             for entry in copies.trash.drain(..) {
                 self.console.note(&format!(
@@ -109,18 +121,33 @@ impl Operator {
             }
         }
         self.name_alternatives(&copies, source, selection);
-        self.create_from(&copies, copies.choose(source, selection)?, new, node)
-            .await
+        let chosen = copies.choose(source, selection)?;
+        if selection.is_newest() {
+            for line in self.describe_rivals(&copies, source, &chosen) {
+                self.console
+                    .note(&format!("note: another copy may be newer: {line}"));
+            }
+        }
+        self.create_from(&copies, chosen, new, node).await
     }
 
     async fn copies(&self, claims: &[ObjectKey], selection: &Selection) -> anyhow::Result<Copies> {
         let mut copies = Copies::default();
         if !selection.needs_snapshot() {
             copies.trash = self.trash(claims).await?;
-            copies.trash.extend(self.named_unclaimed(selection).await?);
+            copies.unclaimed = self.unclaimed().await?;
+            let named = copies
+                .unclaimed
+                .iter()
+                .find(|found| selection.trashed.as_ref() == Some(&found.id));
+            copies.trash.extend(named.map(UnusedVolume::as_source));
         }
+        self.name_unclaimed(&copies, claims, selection);
+
         let is_set_up = Config::load(&self.client).await?.policy().is_some();
-        if selection.trashed.is_some() || !(is_set_up || copies.trash.is_empty()) {
+        let is_on_disk = |claim| copies.choose(claim, selection).is_ok();
+        let has_directory = !copies.trash.is_empty() || claims.iter().any(is_on_disk);
+        if selection.trashed.is_some() || (has_directory && !is_set_up) {
             return Ok(copies);
         }
 
@@ -176,7 +203,7 @@ impl Operator {
         self.console
             .note("the data is restored; taking a new snapshot of it");
         let claims = Vec::from_iter(volumes.into_iter().map(|(volume, _)| volume.claim));
-        let (_, errors) = self.back_up(&claims).await?;
+        let (_, errors) = self.back_up_as_newest(&claims).await?;
         anyhow::ensure!(errors.is_empty(), errors.join("; "));
         Ok(())
     }

@@ -1,7 +1,6 @@
 //! The volumes of `sampan restore --trial`. The command downloads them itself, so that the trial's server never opens the repository.
 
-use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -10,6 +9,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeCl
 use sampan_client::ObjectKey;
 use sampan_ops::backup::Restore;
 use sampan_ops::trial::TrialResult;
+use sampan_util::disk;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
@@ -29,7 +29,7 @@ pub struct SavedClaim {
     /// `NAMESPACE/NAME`.
     pub name: String,
     /// `None` if it is of a kind that is not backed up.
-    volume: Option<Volume>,
+    pub(super) volume: Option<Volume>,
     has_opted_out: bool,
 }
 
@@ -161,17 +161,11 @@ impl<'a> VolumeTrial<'a> {
 
 /// The volumes directly in a storage directory.
 pub fn volume_directories(storage_dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(storage_dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?,
-    };
-    let mut found = Vec::new();
-    for entry in entries {
-        let entry = entry?;
-        if entry.file_name().as_encoded_bytes().starts_with(b"pvc-") {
-            found.push(entry.path());
-        }
-    }
+    let mut found = disk::list(storage_dir)?.unwrap_or_default();
+    found.retain(|path| {
+        path.file_name()
+            .is_some_and(|name| name.as_encoded_bytes().starts_with(b"pvc-"))
+    });
     Ok(found)
 }
 

@@ -7,7 +7,7 @@ use super::{Operator, Selection};
 use crate::claim_name;
 use crate::local_storage::inventory::{Inventory, KnownVolume, Reason, UnusedVolume};
 use crate::local_storage::trash::TrashedVolume;
-use crate::plan::source::Source;
+use crate::plan::source::{Copies, Source};
 use crate::repository::unless_gone;
 
 /// Each restore adds one, so a claim may have many.
@@ -44,23 +44,25 @@ impl Operator {
         Ok(all)
     }
 
-    /// A restore never chooses an unclaimed directory by itself, so the owner has to hear of it.
-    pub(super) async fn name_unclaimed(
+    /// A restore chooses an unclaimed directory only if that is proven to be the newest copy, so the owner has to hear of the others.
+    pub(super) fn name_unclaimed(
         &self,
+        copies: &Copies,
         claims: &[ObjectKey],
         selection: &Selection,
-    ) -> anyhow::Result<()> {
-        if selection.trashed.is_some() || selection.needs_snapshot() {
-            return Ok(());
+    ) {
+        if selection.trashed.is_some() {
+            return;
         }
-        let all = self.unclaimed().await?;
         for claim in claims.iter().map(claim_name) {
-            let own = all.iter().filter(|volume| volume.claim == claim);
+            let own = copies
+                .unclaimed
+                .iter()
+                .filter(|volume| volume.claim == claim);
             for volume in own.take(MAX_NOTED) {
                 self.console.note(&format!("note: {}", volume.describe()));
             }
         }
-        Ok(())
     }
 
     /// Asks before a claim that has lost only its PersistentVolume gets another copy than its own directory.
@@ -91,19 +93,6 @@ impl Operator {
             self.describe(source)
         ))
         .await
-    }
-
-    /// The unclaimed directory that `--from-trash` names.
-    pub(super) async fn named_unclaimed(
-        &self,
-        selection: &Selection,
-    ) -> anyhow::Result<Option<TrashedVolume>> {
-        let Some(id) = &selection.trashed else {
-            return Ok(None);
-        };
-        let all = self.unclaimed().await?;
-        let named = all.iter().find(|volume| volume.id == *id);
-        Ok(named.map(UnusedVolume::as_source))
     }
 
     /// The PersistentVolume without a claim that names an unclaimed directory.

@@ -1,9 +1,13 @@
 //! What a restore does with each claim, and in which order.
 
+use std::cmp::Ordering;
+
 use jiff::Timestamp;
 use sampan_client::ObjectKey;
+use sampan_volumes::position::DirectoryPosition;
 
 use super::PlanError;
+use super::order::DataCopy;
 use super::presence::Presence;
 use super::selection::Selection;
 use super::source::{Copies, Source};
@@ -33,7 +37,7 @@ pub(crate) fn plan(
             _ => Ok(()),
         };
         match (
-            listed.and_then(|()| copies.choose(&claim, selection)),
+            listed.and_then(|()| copies.choose_for(&claim, selection, volume.as_ref())),
             volume,
         ) {
             (Err(error), _) if is_alone => return Err(error),
@@ -135,6 +139,18 @@ pub(crate) fn recovery<'a>(
         }),
         None => Presence::absent_if(copies.check_lists_cluster().and(copies.check_lists(volume))),
     }
+}
+
+/// The snapshot that the restore of a cluster gives a volume in place of the directory that it has, because that is proven older.
+pub(crate) fn superseding<'a>(
+    volume: &Volume,
+    position: &DirectoryPosition,
+    copies: &'a Copies,
+) -> Option<&'a Snapshot> {
+    let snapshot = recovery(volume, copies, None, false).known().ok()??;
+    let directory = DataCopy::InUse(volume, Some(position));
+    let ordering = copies.compare(directory, DataCopy::Snapshot(snapshot));
+    (ordering == Some(Ordering::Less)).then_some(snapshot)
 }
 
 /// Whether the cluster or an ancestor has taken a snapshot of this very volume.

@@ -72,10 +72,13 @@ pub(crate) fn plan<'a>(
     let misdated = dating::misdated(all, now.timestamp()).into_iter();
     let misdated = BTreeSet::from_iter(misdated.map(|index| &all[index].id));
 
+    let contested = super::order::contested(all, cluster);
+
     let mut plan = RetentionPlan::default();
     for mut history in histories.into_values() {
         history.reverse();
         let mut kept = kept_attempts(&history, now);
+        kept.extend(&contested);
         // Each class has the policy to itself, so that a live or misdated snapshot never displaces a better one.
         let mut classes = BTreeMap::<_, Vec<&Snapshot>>::new();
         for &snapshot in history.iter().filter(|snapshot| snapshot.is_complete()) {

@@ -1,19 +1,22 @@
 //! Which copy of a claim's data a restore uses. Pure.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_client::ObjectKey;
+use sampan_volumes_replicated::Lag;
 
 use super::PlanError;
+use super::order::DataCopy;
 use super::presence::Presence;
 use super::selection::Selection;
-use crate::claim_name;
+use crate::local_storage::inventory::{Reason, UnusedVolume};
 use crate::local_storage::trash::TrashedVolume;
-use crate::repository::lineage;
 use crate::repository::listing::{Listing, check_readable};
 use crate::repository::restic::Restic;
-use crate::repository::snapshot::Snapshot;
+use crate::repository::snapshot::{CLUSTER, Snapshot};
 use crate::task::{Action, Destination, Extent};
+use crate::{Volume, claim_name};
 
 pub(crate) enum Source {
     Snapshot(Snapshot, Extent),
@@ -34,6 +37,16 @@ impl Source {
         }
     }
 
+    /// `None` for a copy that is in a claim's place already.
+    pub(crate) fn of(copy: DataCopy<'_>) -> Option<Self> {
+        match copy {
+            DataCopy::Snapshot(snapshot) => Some(Self::whole(snapshot.clone())),
+            DataCopy::Trashed(entry) => Some(Self::Trash(entry.clone())),
+            DataCopy::Unclaimed(found) => Some(Self::Trash(found.as_source())),
+            DataCopy::InUse(..) | DataCopy::Replica(..) => None,
+        }
+    }
+
     /// The name of a ReplicatedVolume in the trash.
     pub(crate) fn replicated(&self) -> Option<&str> {
         match self {
@@ -43,7 +56,7 @@ impl Source {
     }
 
     /// Whether restoring this gives the volume another ReplicatedVolume.
-    pub(crate) fn rebinds(&self, volume: &crate::Volume) -> bool {
+    pub(crate) fn rebinds(&self, volume: &Volume) -> bool {
         let is_whole = matches!(self, Self::Snapshot(_, Extent { path: None, .. }));
         self.replicated().is_some() || (is_whole && volume.replicated().is_some())
     }
@@ -83,6 +96,7 @@ impl Source {
             Self::Snapshot(snapshot, _) => Action::Install {
                 destination,
                 snapshot_id: snapshot.id.clone(),
+                position: Some(snapshot.directory_position()),
             },
             Self::Trash(entry) => Action::InstallTrashed {
                 destination,
@@ -100,6 +114,8 @@ pub(crate) struct Copies {
     /// Incomplete ones too.
     pub(crate) snapshots: Vec<Snapshot>,
     pub(crate) trash: Vec<TrashedVolume>,
+    /// The directories that are neither in use nor in the trash.
+    pub(crate) unclaimed: Vec<UnusedVolume>,
     /// This cluster's lineage. Empty if no repository was listed.
     pub(crate) cluster: String,
     /// See [`Listing::unreadable`].
@@ -129,14 +145,24 @@ impl Copies {
         claim: &ObjectKey,
         selection: &Selection,
     ) -> Result<Source, PlanError> {
+        self.choose_for(claim, selection, None)
+    }
+
+    /// Like [`Self::choose`], for a claim that has the volume `present`, if any.
+    pub(crate) fn choose_for(
+        &self,
+        claim: &ObjectKey,
+        selection: &Selection,
+        present: Option<&Volume>,
+    ) -> Result<Source, PlanError> {
         let host = claim_name(claim);
-        let mut trashed = self
-            .trash
-            .iter()
-            .filter(|one| one.claim == host && !selection.needs_snapshot());
         if let Some(name) = &selection.trashed {
-            let found = trashed
-                .find(|one| one.volume == *name)
+            let found = self
+                .trash
+                .iter()
+                .find(|entry| {
+                    entry.claim == host && entry.volume == *name && !selection.needs_snapshot()
+                })
                 .cloned()
                 .map(Source::Trash);
             return found.ok_or(PlanError::NotInTrash {
@@ -153,33 +179,97 @@ impl Copies {
         // Another cluster's snapshot of a namesake is the last resort.
         candidates.retain(|one| !one.is_foreign(&self.cluster));
         let own = selection.find(&candidates, claim, None).ok();
-        let is_newest =
-            |entry: &&TrashedVolume| own.as_ref().is_none_or(|own| self.is_later(entry, own));
-        if let Some(entry) = trashed.rfind(|one| !one.is_replaced).filter(is_newest) {
-            return Ok(Source::Trash(entry.clone()));
+        if !selection.needs_snapshot()
+            && let Some(directory) = self.newest_directory(&host, own.as_ref(), present)
+        {
+            return Ok(directory);
         }
 
         if selection.is_newest() {
             check_readable(&self.unreadable)?;
         }
-        let snapshot = own.map_or(found, Ok)?;
+        let mut snapshot = own.map_or(found, Ok)?;
+        // The last snapshots of a volume that is behind are of the very data that the owner replaces.
+        let is_behind = !snapshot.behind.is_empty()
+            && present.is_some_and(|volume| volume.name == snapshot.volume);
+        if is_behind
+            && !selection.needs_snapshot()
+            && let Some(missed) = self.run_of(&snapshot.volume, &snapshot.behind)
+            && !missed.is_foreign(&self.cluster)
+        {
+            snapshot = missed.clone();
+        }
         if !snapshot.is_complete() && !selection.extent.allows_damage {
             return Err(PlanError::Incomplete(snapshot.short_id().to_owned()));
         }
         Ok(Source::Snapshot(snapshot, selection.extent.clone()))
     }
 
-    /// Whether a volume in the trash is newer than the last snapshot of its claim.
-    fn is_later(&self, entry: &TrashedVolume, last: &Snapshot) -> bool {
-        // A claim has one volume after another, so their snapshots give their order. That does not hold for a replicated volume,
-        // which may be in the trash several times, nor for one that was later used on another node.
-        let own = self
-            .of_lineage()
-            .rfind(|snapshot| snapshot.volume == entry.volume);
-        if entry.persistent_volume.is_none() && own.is_some_and(|own| own.node == entry.node) {
-            return last.volume == entry.volume;
+    /// The directory that a restore proposes in place of the claim's `last` snapshot, if any.
+    fn newest_directory(
+        &self,
+        claim: &str,
+        last: Option<&Snapshot>,
+        present: Option<&Volume>,
+    ) -> Option<Source> {
+        let trashed = self
+            .trash
+            .iter()
+            .filter(|entry| entry.claim == claim && !entry.is_replaced);
+        let copies = trashed.clone().map(DataCopy::Trashed);
+        let mut newest = self.last_used(copies.chain(last.map(DataCopy::Snapshot)));
+
+        // An unclaimed directory has to be proven newer, and within reach of a rename.
+        let is_in_reach = |found: &&UnusedVolume| {
+            found.claim == claim
+                && found.to_claim.is_none()
+                && present.is_none_or(|volume| volume.node == found.node)
+        };
+        for found in self.unclaimed.iter().filter(is_in_reach) {
+            let copy = DataCopy::Unclaimed(found);
+            let is_newer = |other| self.compare(copy, other) == Some(Ordering::Greater);
+            if self.has_place(copy) && newest.is_none_or(is_newer) {
+                newest = Some(copy);
+            }
         }
-        last.time < entry.deleted
+
+        // A date never decides. It only says which of two copies that nothing orders the owner is asked about first.
+        let date = match newest {
+            Some(DataCopy::Snapshot(snapshot)) => Some(snapshot.time),
+            Some(DataCopy::Trashed(entry)) => Some(entry.deleted),
+            _ => None,
+        };
+        let mut unplaced = trashed.filter(|entry| !self.has_place(DataCopy::Trashed(entry)));
+        let later = unplaced
+            .next_back()
+            .filter(|entry| date < Some(entry.deleted));
+        let proposed = later.map(DataCopy::Trashed).or(newest);
+        Source::of(proposed.filter(|copy| !matches!(copy, DataCopy::Snapshot(_)))?)
+    }
+
+    /// The copies that the owner has to hear of before a claim gets `source`, because they may be newer.
+    pub(crate) fn rivals_of<'a>(&'a self, claim: &ObjectKey, source: &Source) -> Vec<DataCopy<'a>> {
+        let chosen = match source {
+            Source::Snapshot(snapshot, _) => DataCopy::Snapshot(snapshot),
+            Source::Trash(entry) => {
+                let unclaimed = self.unclaimed.iter().find(|found| found.id == entry.volume);
+                unclaimed.map_or(DataCopy::Trashed(entry), DataCopy::Unclaimed)
+            }
+            // It has no place in the history, so every copy is its rival.
+            Source::Empty(_) => DataCopy::Replica("", Lag::Unknown),
+        };
+        self.rivals(&claim_name(claim), chosen)
+    }
+
+    /// Only the copies of one PersistentVolume. The cluster's backups stay, because they record where its branches began.
+    pub(crate) fn of_volume(&self, volume: &str) -> Self {
+        let mut own = self.clone();
+        own.snapshots
+            .retain(|snapshot| snapshot.volume == volume || snapshot.host == CLUSTER);
+        own.trash
+            .retain(|entry| entry.persistent_volume.as_ref().unwrap_or(&entry.volume) == volume);
+        own.unclaimed.retain(|found| found.volume == volume);
+        own
     }
 
     /// What a claim gets that is created again from a backup of the cluster, in which it had `volume` on `node`.
@@ -211,13 +301,19 @@ impl Copies {
 
     /// The newest copy of this very volume, or else of the claim. A later claim of the same name may have been an empty one.
     pub(crate) fn choose_volume(&self, claim: &ObjectKey, volume: &str) -> Option<Source> {
-        let mut own = self.clone();
-        own.snapshots.retain(|one| one.volume == volume);
-        own.trash
-            .retain(|one| one.persistent_volume.as_ref().unwrap_or(&one.volume) == volume);
-        [&own, self]
-            .into_iter()
-            .find_map(|copies| copies.choose(claim, &Selection::default()).ok())
+        let newest = |copies: &Self| copies.choose(claim, &Selection::default()).ok();
+        let own = self.of_volume(volume);
+        let orphan = || {
+            let is_lost =
+                |found: &&UnusedVolume| found.reason == Reason::Orphaned && found.is_in_place();
+            Source::of(DataCopy::Unclaimed(own.unclaimed.iter().find(is_lost)?))
+        };
+        // Only the owner chooses an unclaimed directory of another volume.
+        let others = Self {
+            unclaimed: Vec::new(),
+            ..self.clone()
+        };
+        newest(&own).or_else(orphan).or_else(|| newest(&others))
     }
 
     /// The copies that the owner may have meant instead: the newest is an empty one if the claim was created again.
@@ -252,26 +348,7 @@ impl Copies {
             by_volume.remove(volume);
         }
 
-        // Clocks decide nothing here: the owner knows which branch is the real cluster.
         let chosen_snapshot = chosen.and_then(Source::snapshot);
-        let is_rival = |other: &&Snapshot| {
-            other.is_complete()
-                && chosen_snapshot.is_some_and(|chosen| {
-                    other.volume == chosen.volume
-                        && other.cluster != chosen.cluster
-                        && other.time > chosen.time
-                        && !other.cluster.is_empty()
-                })
-        };
-        let rival = snapshots.clone().rfind(is_rival).map(|other| {
-            format!(
-                "branch {} of this cluster has a snapshot of {host} with a later time ({:.0}); to use that instead, add --snapshot {}",
-                lineage::branch_name(&other.cluster),
-                other.time,
-                other.short_id()
-            )
-        });
-
         let failed = snapshots
             .next_back()
             .filter(|last| !last.is_complete() && chosen_snapshot != Some(*last));
@@ -281,7 +358,6 @@ impl Copies {
             .map(|copy| {
                 format!("claim {host} was created more than once, and has another copy {copy}")
             })
-            .chain(rival)
             .chain(failed)
             .collect()
     }

@@ -1,7 +1,7 @@
 //! A model of a Pod with two claims, on which the plans are carried out. A number stands for a volume's content, and 0 for none.
 //!
 //! Besides deletions and failed backups, it draws failed and partial listings, wrong clocks, a twin of the cluster, and machines
-//! of equal host names.
+//! of equal host names. Stale directories and disks that are put back are in the model of [`super::order`].
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use crate::local_storage::trash::TrashedVolume;
 use crate::repository::config::{Policy, Status};
 use crate::repository::snapshot::{CLUSTER, Consistency, Snapshot};
 use crate::tests::volume;
-use crate::{STATUS_ANNOTATION, Volume, claim_name};
+use crate::{STATUS_ANNOTATION, Volume};
 
 const CLAIMS: [&str; 2] = ["photos", "db"];
 const OURS: &str = "ours";
@@ -200,21 +200,19 @@ impl World {
         listed.snapshots.len() == self.copies.snapshots.len()
     }
 
-    /// Only the clock orders a snapshot and a trashed volume that has none of its own on its node.
+    /// Nothing orders a snapshot and a trashed volume that has none of its own on its node, and a wrong date may misguide.
     fn is_ambiguous(&self, claim: &str) -> bool {
         let host = volume(claim).claim_name();
-        let trashed = self.copies.trash.iter().rfind(|entry| entry.claim == host);
         let last = self
             .copies
             .of_lineage()
             .rfind(|snapshot| snapshot.host == host);
-        trashed.zip(last).is_some_and(|(entry, last)| {
-            let is_ordered = self
-                .last_good
-                .get(&entry.volume)
-                .is_some_and(|own| own.node == entry.node);
-            !is_ordered && last.time != self.written[&last.id].1
-        })
+        let is_unordered = |entry: &TrashedVolume| {
+            let own = self.last_good.get(&entry.volume);
+            entry.claim == host && own.is_none_or(|own| own.node != entry.node)
+        };
+        self.copies.trash.iter().any(is_unordered)
+            && last.is_some_and(|last| last.time != self.written[&last.id].1)
     }
 
     /// The content of the claim's newest good copy.
@@ -276,14 +274,11 @@ impl World {
 
     fn restore(&mut self, claims: &[&str]) {
         if let Some(claim) = claims.iter().find(|claim| self.is_ambiguous(claim)) {
-            // The owner is told of the other copy.
+            // The owner is asked.
             let key = volume(claim).claim;
             let chosen = self.copies.choose(&key, &Selection::default()).unwrap();
-            let is_claims = |entry: &&TrashedVolume| entry.claim == claim_name(&key);
-            let trashed = &self.copies.trash.iter().rfind(is_claims).unwrap().volume;
-            let is_one_volume = self.last_good.contains_key(trashed);
-            let others = self.copies.alternatives(&key, Some(&chosen));
-            assert!(is_one_volume || !others.is_empty(), "seed {}", self.seed);
+            let rivals = self.copies.rivals_of(&key, &chosen);
+            assert!(!rivals.is_empty(), "seed {}", self.seed);
             return;
         }
         let expected = BTreeMap::from_iter(

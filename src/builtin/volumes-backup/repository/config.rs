@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::jiff::Timestamp;
-use sampan_client::{Client, Error, Patch};
+use sampan_client::{Client, Error, ObjectKey, Patch};
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::snapshot::{Consistency, Position};
+use super::snapshot::{Consistency, Position, Snapshot};
 use super::{NAME, NAMESPACE, unless_gone};
 use crate::plan::deleted::DeletedVolumes;
 
@@ -138,6 +138,48 @@ impl ClusterJob {
     }
 }
 
+/// A snapshot that has data which its volume may lack. `sampan why` reads it too.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NewerSnapshot {
+    pub run: String,
+    /// Its short ID. Empty if the repository no longer lists it.
+    pub id: String,
+    pub time: Timestamp,
+}
+
+impl NewerSnapshot {
+    pub(crate) fn of(snapshot: &Snapshot) -> Self {
+        Self {
+            run: snapshot.run.clone(),
+            id: snapshot.short_id().to_owned(),
+            time: snapshot.time,
+        }
+    }
+
+    pub(crate) fn unlisted(run: &str) -> Self {
+        Self {
+            run: run.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// One sentence, with the command for either choice.
+    pub fn advice(&self, claim: &ObjectKey) -> String {
+        let claim = format!("{} -n {}", claim.name, claim.namespace);
+        let keep = format!("`sampan volume backup {claim} --as-newest` keeps the present data");
+        let Self { id, time, .. } = self;
+        if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return format!(
+                "the volume was older than a snapshot that is no longer listed; {keep}"
+            );
+        }
+        format!(
+            "the volume may be older than its snapshot {id} of {time:.0}; `sampan volume restore {claim} --snapshot {id}` returns to that, and {keep}"
+        )
+    }
+}
+
 /// How a recurring job, or the backup of one volume, went.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -152,6 +194,9 @@ pub struct Status {
     pub warning: Option<String>,
     pub bytes: Option<u64>,
     pub pause_millis: Option<u64>,
+    /// Set while the volume is behind its own backups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub newer_snapshot: Option<NewerSnapshot>,
     /// Of the volume's last snapshot. A listing that has none as recent is partial.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub position: Option<Position>,

@@ -12,6 +12,7 @@ use sampan_client::nodes::annotation;
 use sampan_client::{Client, Patch};
 use sampan_config::Settings;
 use sampan_ops::data_dir::NEW_BRANCH_FILE;
+use sampan_util::disk;
 use serde_json::json;
 
 use super::config::{Config, VOLUMES};
@@ -48,7 +49,7 @@ pub(crate) fn includes(lineage: &str, ancestor: &str) -> bool {
 }
 
 /// Empty while servers of version 0.2 do not let a component read it.
-pub(super) async fn load(client: &Client) -> anyhow::Result<String> {
+pub(crate) async fn load(client: &Client) -> anyhow::Result<String> {
     let Some(system) = unless_forbidden(client.get::<Namespace>(None, NAMESPACE).await)? else {
         return Ok(String::new());
     };
@@ -74,7 +75,7 @@ fn marker(settings: &Settings) -> PathBuf {
 /// Starts a branch if this server has just been restored. A repeat after a crash only leaves an empty branch between.
 pub(crate) async fn branch_if_restored(client: &Client, settings: &Settings) -> anyhow::Result<()> {
     let marker = marker(settings);
-    if !marker.try_exists()? {
+    if !disk::exists(&marker)? {
         return Ok(());
     }
 
@@ -102,7 +103,7 @@ pub(crate) async fn branch_if_restored(client: &Client, settings: &Settings) -> 
 /// Keeps a server that has just been restored from writing under the lineage of its backup.
 pub async fn await_branch(settings: &Settings) -> anyhow::Result<()> {
     let began = Instant::now();
-    while marker(settings).try_exists()? {
+    while disk::exists(&marker(settings))? {
         anyhow::ensure!(
             began.elapsed() < BRANCH_TIMEOUT,
             "this server was restored, and has not yet started its branch of backups; its log says why"

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::jiff::Timestamp;
+use sampan_volumes::position::DirectoryPosition;
 use serde::{Deserialize, Serialize};
 
 use super::restic::{Call, Restic};
@@ -16,6 +17,7 @@ const FORMAT: &str = "1";
 /// Numbers the tags within the format. Those of schema 2 hold an [`Order`]; version 0.3 and older wrote no such number.
 const SCHEMA: &str = "2";
 const OLDER_VOLUMES_TAG: &str = "has-older-volumes";
+const TRACKED_TAG: &str = "tracked";
 /// The host of the cluster's backups. A volume's is `NAMESPACE/CLAIM`.
 pub const CLUSTER: &str = "cluster";
 
@@ -121,6 +123,12 @@ pub struct Snapshot {
     /// The lineage of the cluster that took it. Version 0.2 recorded none, and version 0.3 takes a branch for another cluster.
     pub cluster: String,
     pub order: Order,
+    /// Its directory has recorded this position. Up to version 0.4, none did.
+    #[serde(skip)]
+    pub is_tracked: bool,
+    /// The run of a snapshot that its directory was behind. It names a branch of the volume.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub behind: String,
     /// On a cluster's backup: the cluster has volumes of which version 0.2 took snapshots.
     #[serde(skip)]
     pub has_older_volumes: bool,
@@ -163,11 +171,16 @@ impl Snapshot {
             ..
         } = self;
         let consistency = self.consistency.name();
-        let known = [("cluster", &self.cluster), ("static", &self.static_uid)]
-            .into_iter()
-            .filter(|(_, id)| !id.is_empty());
+        let known = [
+            ("cluster", &self.cluster),
+            ("static", &self.static_uid),
+            ("behind", &self.behind),
+        ]
+        .into_iter()
+        .filter(|(_, id)| !id.is_empty());
         let mut optional = Vec::from_iter(known.map(|(key, id)| format!("{key}={id}")));
         optional.extend(self.order.tags());
+        optional.extend(self.is_tracked.then(|| TRACKED_TAG.to_owned()));
         optional.extend(self.has_older_volumes.then(|| OLDER_VOLUMES_TAG.to_owned()));
         let optional = String::from_iter(optional.iter().map(|tag| format!(",{tag}")));
         [
@@ -233,6 +246,8 @@ impl Snapshot {
                 allocated_bytes: text("allocated").parse().unwrap_or(0),
                 has_holes: text("sparse") == "true",
                 cluster: text("cluster"),
+                is_tracked: values.contains_key(TRACKED_TAG),
+                behind: text("behind"),
                 order: Order::of_tags(text),
                 has_older_volumes: values.contains_key(OLDER_VOLUMES_TAG),
                 receipt,
@@ -264,6 +279,15 @@ impl Snapshot {
         Position {
             generation: lineage::generation(&self.cluster),
             sequence: self.order.sequence,
+        }
+    }
+
+    /// The position of the directory of which it was taken.
+    pub(crate) fn directory_position(&self) -> DirectoryPosition {
+        DirectoryPosition {
+            lineage: self.cluster.clone(),
+            sequence: self.order.sequence,
+            behind: self.behind.clone(),
         }
     }
 
@@ -348,6 +372,16 @@ mod tests {
             assert_eq!(snapshot.is_foreign(cluster), is_foreign, "{cluster}");
             assert_eq!(snapshot.is_owned_by(cluster), is_owned, "{cluster}");
         }
+    }
+
+    #[test]
+    fn the_branch_of_a_volume_is_read_and_written() {
+        let tags = "sampan,frozen,format=1,taken=2026-07-01T00:00:00Z,run=,volume=,node=pi,class=,capacity=,bytes=7,allocated=0,\
+            sparse=false,cluster=uid,behind=4e5f,schema=2,sequence=90,tracked";
+        let stored = serde_json::json!([{"id": "aa", "tags": Vec::from_iter(tags.split(','))}]);
+        let snapshot = &parse_all(&stored.to_string()).unwrap()[0];
+        assert_eq!(snapshot.arguments()[1], format!("--tag={tags}"));
+        assert!(snapshot.is_tracked && snapshot.behind == "4e5f");
     }
 
     #[test]

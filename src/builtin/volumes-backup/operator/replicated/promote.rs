@@ -1,5 +1,6 @@
 //! `sampan volume promote`.
 
+use std::cmp::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -8,11 +9,16 @@ use sampan_client::{ObjectKey, Patch};
 use sampan_replication::health::Health;
 use sampan_replication::protocol::{Mode, State};
 use sampan_replication::resource::ReplicatedVolume;
+use sampan_volumes_replicated::Lag;
 use serde_json::json;
 
 use super::placed;
-use crate::claim_name;
+use crate::local_storage::NODE_ANNOTATION;
 use crate::operator::{Operator, RestoredVolume};
+use crate::plan::order::DataCopy;
+use crate::plan::source::Copies;
+use crate::repository::restic::Restic;
+use crate::{Volume, annotate, claim_name};
 
 /// How long a node gets to find and attach a copy that the cluster does not know of. It may have to install the tools.
 const SEARCH_TIMEOUT: Duration = Duration::from_mins(2);
@@ -58,8 +64,11 @@ impl Operator {
             .with_context(no_copy)?;
 
         self.confirm(format!(
-            "{} The other copy is moved aside and built anew. Continue on node {node}?",
-            loss(&seen, node)
+            "{}{} The other copy is moved aside and built anew. Continue on node {node}?",
+            loss(&seen, node),
+            self.rival_snapshot(&bound, Lag::of(&seen, node))
+                .await
+                .unwrap_or_default()
         ))
         .await?;
         loop {
@@ -82,17 +91,45 @@ impl Operator {
                 .with_context(no_copy)?;
             let now = Some(Time(jiff::Timestamp::now()));
             (volume.status.moved_at, volume.status.degraded_at) = (now.clone(), now);
+            volume.status.degraded_revision = None;
             volume.status.differed = false;
             match self.client.update(&volume).await {
                 Err(error) if error.is_conflict() => {}
                 updated => break updated.map(drop)?,
             }
         }
-        Ok(vec![placed(
+        let promoted = vec![placed(
             &bound.claim_name(),
             &self.mounted(name).await?,
             "the copy that it had".to_owned(),
-        )])
+        )];
+        // The owner has chosen this copy over any later snapshot.
+        annotate(&self.client, &bound.name, json!({NODE_ANNOTATION: node})).await?;
+        self.snapshot_restored(&promoted).await;
+        Ok(promoted)
+    }
+
+    /// A sentence about the volume's last snapshot, if that may be newer than a copy with this lag.
+    async fn rival_snapshot(&self, volume: &Volume, lag: Lag) -> Option<String> {
+        if !volume.status().expects_snapshot() || lag == Lag::None {
+            return None;
+        }
+        let copies = match self.with_snapshots(Copies::default(), Restic::list).await {
+            Ok(copies) => copies,
+            Err(error) => {
+                return Some(format!(
+                    " The repository may hold a newer snapshot: {error:#}."
+                ));
+            }
+        };
+        let last = DataCopy::Snapshot(copies.last_of(&volume.name)?);
+        let verdict = match copies.compare(last, DataCopy::Replica(&volume.name, lag)) {
+            Some(Ordering::Less) => return None,
+            Some(_) => "is NEWER",
+            None => "may be newer",
+        };
+        let snapshot = self.describe_rival(&copies, &volume.claim, last)?;
+        Some(format!(" A snapshot {verdict} than this copy: {snapshot}."))
     }
 
     /// Lets the standby take over as after a power cut of the primary, whose copy then only has to catch up.

@@ -1,0 +1,85 @@
+//! The directories that a machine still has when `sampan restore --from` makes it the server again.
+//!
+//! The command looks at them while the server is stopped. Once that runs, Pods mount whatever is there.
+
+use std::path::Path;
+use std::time::Duration;
+
+use sampan_util::disk;
+use sampan_volumes::position;
+
+use super::trial::SavedClaim;
+use crate::fetch::Directory;
+use crate::plan::restore;
+use crate::plan::source::Copies;
+use crate::repository::restic::Restic;
+
+/// A disk that hangs for longer is left to the server.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Moves aside each directory of `node` that is older than its last snapshot, so that the server restores that. Reports those, and
+/// the ones that stay although they may be older. `lineage` is that of the cluster's backup.
+pub fn set_aside(
+    restic: &Restic,
+    lineage: &str,
+    claims: &[SavedClaim],
+    node: &str,
+    mut report: impl FnMut(String),
+) -> anyhow::Result<()> {
+    let mut present = Vec::new();
+    for volume in claims.iter().filter_map(|claim| claim.volume.as_ref()) {
+        let is_own = volume.node == node && volume.replicated().is_none();
+        if is_own && !volume.is_static && sampan_host::mounts::stat(&volume.path, TIMEOUT).is_ok() {
+            present.push(volume);
+        }
+    }
+    if present.is_empty() {
+        return Ok(());
+    }
+
+    let copies = Copies::default().with(lineage, restic.list_verified()?);
+    for volume in present {
+        let position = position::read(&volume.path, false);
+        let claim = volume.claim_name();
+        let newer = position
+            .as_ref()
+            .and_then(|position| restore::superseding(volume, position, &copies));
+        if let Some(snapshot) = newer
+            && !is_mounted_anywhere(&volume.path)?
+            && let Some(aside) = Directory::new(&volume.name, &volume.path).move_aside()?
+        {
+            report(format!(
+                "note: claim {claim} gets its snapshot {} of {:.0}; this machine's older directory is kept in {} until you remove it",
+                snapshot.short_id(),
+                snapshot.time,
+                aside.display()
+            ));
+        } else if let Some(newer) = copies.newer_than(volume, position.as_ref()) {
+            let advice = newer.advice(&volume.claim);
+            report(format!(
+                "warning: claim {claim} keeps its directory, but {advice}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a container has the directory or a part of it mounted. It would go on writing to one that is moved aside.
+fn is_mounted_anywhere(directory: &Path) -> anyhow::Result<bool> {
+    // A mount's root is relative to its file system, so only the last name can be compared.
+    let real = directory.canonicalize()?;
+    let name = format!(
+        "/{}",
+        real.file_name().unwrap_or_default().to_string_lossy()
+    );
+    let is_plain = name
+        .bytes()
+        .all(|byte| byte.is_ascii_graphic() && byte != b'\\');
+
+    let processes = disk::list(Path::new("/proc"))?.unwrap_or_default();
+    // Most other entries have no such file, and a process may end at any time.
+    let mut tables = processes
+        .iter()
+        .filter_map(|process| disk::read(&process.join("mountinfo")).ok()?);
+    Ok(!is_plain || tables.any(|table| String::from_utf8_lossy(&table).contains(&name)))
+}

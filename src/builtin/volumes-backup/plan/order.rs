@@ -1,0 +1,342 @@
+//! The one order over all copies of a claim's data. Pure.
+//!
+//! Each copy has a point in the history of the cluster: a snapshot by its tags, a directory by its recorded
+//! [position](DirectoryPosition). [`Copies::compare`] says which of two is the newer, or that they have diverged. No date and no
+//! file's age plays a part. See `docs/decisions/0226-order-of-copies.md`.
+
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use sampan_volumes::position::DirectoryPosition;
+use sampan_volumes_replicated::Lag;
+
+use super::source::Copies;
+use crate::Volume;
+use crate::local_storage::inventory::{Reason, UnusedVolume};
+use crate::local_storage::trash::TrashedVolume;
+use crate::repository::config::NewerSnapshot;
+use crate::repository::lineage;
+use crate::repository::snapshot::{Position, Snapshot};
+
+/// A copy of a claim's data.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum DataCopy<'a> {
+    Snapshot(&'a Snapshot),
+    /// The directory that a claim has now, with its recorded position.
+    InUse(&'a Volume, Option<&'a DirectoryPosition>),
+    Trashed(&'a TrashedVolume),
+    Unclaimed(&'a UnusedVolume),
+    /// One node's copy of the replicated PersistentVolume of this name.
+    Replica(&'a str, Lag),
+}
+
+impl DataCopy<'_> {
+    /// Whether the owner has given it up for other data. A directory that is still in its place has a position instead: a restore
+    /// of the cluster may have undone its replacement.
+    pub(crate) fn is_replaced(self) -> bool {
+        match self {
+            Self::Trashed(entry) => entry.is_replaced,
+            Self::Unclaimed(found) => found.reason == Reason::Replaced && found.position.is_none(),
+            _ => false,
+        }
+    }
+}
+
+/// Where a copy is in the history.
+#[derive(Clone, Copy)]
+struct Point<'a> {
+    volume: &'a str,
+    lineage: &'a str,
+    sequence: u64,
+    /// The index of the snapshot that it is or continues. That also orders snapshots without a sequence number.
+    index: Option<usize>,
+    /// See [`DirectoryPosition::behind`].
+    behind: &'a str,
+    /// A directory may have been written to since it was at this point.
+    is_directory: bool,
+    /// Its volume ended with it, in the trash.
+    is_final: bool,
+}
+
+impl Point<'_> {
+    fn position(self) -> Position {
+        Position {
+            generation: lineage::generation(self.lineage),
+            sequence: self.sequence,
+        }
+    }
+
+    /// Which came later, whether or not it has seen the other.
+    fn rank(self, other: Self) -> Ordering {
+        let ordering = match self.index.zip(other.index) {
+            Some((own, other)) => own.cmp(&other),
+            None => self.position().cmp(&other.position()),
+        };
+        ordering.then(self.is_directory.cmp(&other.is_directory))
+    }
+}
+
+impl Copies {
+    /// `Greater` if `first` is the newer. `None` if each may have data that the other lacks: they have diverged, or one has no
+    /// known place in the history.
+    pub(crate) fn compare(&self, first: DataCopy<'_>, second: DataCopy<'_>) -> Option<Ordering> {
+        if first.is_replaced() != second.is_replaced() {
+            return Some(second.is_replaced().cmp(&first.is_replaced()));
+        }
+        let first = self.place(first)?;
+        let second = self.place(second)?;
+        let ordering = first.rank(second);
+        let is_ordered = match ordering {
+            Ordering::Greater => self.has_seen(first, second),
+            Ordering::Less => self.has_seen(second, first),
+            Ordering::Equal => !first.is_directory,
+        };
+        is_ordered.then_some(ordering)
+    }
+
+    /// Of copies that may have diverged, the one that the cluster used last. Those without a known place are left out.
+    pub(crate) fn last_used<'a>(
+        &'a self,
+        copies: impl Iterator<Item = DataCopy<'a>>,
+    ) -> Option<DataCopy<'a>> {
+        let placed = copies.filter_map(|copy| Some((copy, self.place(copy)?)));
+        let last = placed.max_by(|(_, first), (_, second)| first.rank(*second));
+        last.map(|(copy, _)| copy)
+    }
+
+    pub(crate) fn has_place(&self, copy: DataCopy<'_>) -> bool {
+        self.place(copy).is_some()
+    }
+
+    /// The other copies of a claim that may be the newest: they are older neither than `chosen` nor than any other.
+    pub(crate) fn rivals<'a>(&'a self, claim: &str, chosen: DataCopy<'_>) -> Vec<DataCopy<'a>> {
+        let heads = self.heads(|snapshot| snapshot.host == claim);
+        let trashed = self.trash.iter().filter(|entry| entry.claim == claim);
+        let unclaimed = self.unclaimed.iter().filter(|found| found.claim == claim);
+        let mut all = Vec::from_iter(heads.map(DataCopy::Snapshot));
+        all.extend(trashed.map(DataCopy::Trashed));
+        all.extend(unclaimed.map(DataCopy::Unclaimed));
+
+        let is_rival = |copy: &DataCopy<'_>| {
+            *copy != chosen
+                && !copy.is_replaced()
+                && self.compare(*copy, chosen) != Some(Ordering::Less)
+                && !all
+                    .iter()
+                    .any(|other| self.compare(*copy, *other) == Some(Ordering::Less))
+        };
+        all.iter().copied().filter(is_rival).collect()
+    }
+
+    /// The snapshot that a volume's directory is behind, as after its disk was put back from an image. It stays behind that one
+    /// until the owner has chosen, however many snapshots it has got since.
+    pub(crate) fn newer_than(
+        &self,
+        volume: &Volume,
+        position: Option<&DirectoryPosition>,
+    ) -> Option<NewerSnapshot> {
+        // The owner may use a static volume's name again for other data.
+        let uid = volume.object.metadata.uid.as_deref().unwrap_or_default();
+        let mut own = self.clone();
+        own.snapshots
+            .retain(|snapshot| snapshot.static_uid.is_empty() || snapshot.static_uid == uid);
+
+        let directory = DataCopy::InUse(volume, position);
+        let point = own.place(directory);
+        let compare = |snapshot| own.compare(directory, DataCopy::Snapshot(snapshot));
+
+        // An ancestor of the cluster may still run. Its later snapshots are no reason for an alarm.
+        let is_later = |last| {
+            let ours = point.filter(|point| lineage::includes(&own.cluster, point.lineage));
+            let both = ours.zip(own.place(DataCopy::Snapshot(last)));
+            both.is_some_and(|(point, last)| point.rank(last).is_gt())
+        };
+        let missed = own
+            .last_of(&volume.name)
+            .filter(|last| compare(last) != Some(Ordering::Greater) && !is_later(last));
+
+        // A restored copy of the cluster has gone on from where this directory stopped.
+        let heads = own.heads(|snapshot| snapshot.volume == volume.name);
+        let mut continued = heads.filter(|head| compare(head) == Some(Ordering::Less));
+        if let Some(snapshot) = missed.or_else(|| position.and(continued.next())) {
+            return Some(NewerSnapshot::of(snapshot));
+        }
+
+        let run = point?.behind;
+        (!run.is_empty()).then(|| {
+            let listed = own.run_of(&volume.name, run).map(NewerSnapshot::of);
+            listed.unwrap_or_else(|| NewerSnapshot::unlisted(run))
+        })
+    }
+
+    /// A volume's complete snapshot of this run.
+    pub(crate) fn run_of(&self, volume: &str, run: &str) -> Option<&Snapshot> {
+        self.snapshots.iter().find(|snapshot| {
+            snapshot.volume == volume && snapshot.run == run && snapshot.is_complete()
+        })
+    }
+
+    /// A volume's last snapshot in this cluster's lineage.
+    pub(crate) fn last_of(&self, volume: &str) -> Option<&Snapshot> {
+        self.of_lineage()
+            .rfind(|snapshot| snapshot.volume == volume)
+    }
+
+    /// The last complete snapshot on each branch of this cluster and of its volumes.
+    fn heads(&self, is_wanted: impl Fn(&Snapshot) -> bool) -> impl Iterator<Item = &Snapshot> {
+        let mut heads = BTreeMap::new();
+        for snapshot in &self.snapshots {
+            let is_related = snapshot.cluster.is_empty()
+                || lineage::root(&snapshot.cluster) == lineage::root(&self.cluster);
+            if is_related && snapshot.is_complete() && is_wanted(snapshot) {
+                heads.insert((&snapshot.cluster, &snapshot.behind), snapshot);
+            }
+        }
+        heads.into_values()
+    }
+
+    fn place<'a>(&'a self, copy: DataCopy<'a>) -> Option<Point<'a>> {
+        match copy {
+            DataCopy::Snapshot(snapshot) => Some(self.point_of(snapshot)),
+            _ if copy.is_replaced() => None,
+            DataCopy::InUse(volume, position) => {
+                // Without a record it counts as the newest, unless its own node has recorded one before.
+                let is_newest = |last: &&Snapshot| !last.is_tracked || last.node != volume.node;
+                self.place_directory(&volume.name, &volume.node, position)
+                    .or_else(|| Some(self.after(self.last_of(&volume.name).filter(is_newest)?)))
+            }
+            DataCopy::Trashed(entry) => match &entry.persistent_volume {
+                // It was not replaced, so it is what its PersistentVolume had last.
+                Some(volume) => Some(self.after(self.last_of(volume)?)),
+                None => Some(Point {
+                    is_final: true,
+                    ..self.place_directory(&entry.volume, &entry.node, entry.position.as_ref())?
+                }),
+            },
+            DataCopy::Unclaimed(found) => {
+                self.place_directory(&found.volume, &found.node, found.position.as_ref())
+            }
+            DataCopy::Replica(volume, lag) => {
+                let last = self.after(self.last_of(volume)?);
+                match lag {
+                    Lag::None => Some(last),
+                    Lag::Since(sequence) => Some(Point {
+                        sequence,
+                        index: None,
+                        ..last
+                    }),
+                    Lag::Unknown => None,
+                }
+            }
+        }
+    }
+
+    fn place_directory<'a>(
+        &'a self,
+        volume: &'a str,
+        node: &str,
+        position: Option<&'a DirectoryPosition>,
+    ) -> Option<Point<'a>> {
+        let recorded = position.map(|position| Point {
+            volume,
+            lineage: &position.lineage,
+            sequence: position.sequence,
+            index: None,
+            behind: &position.behind,
+            is_directory: true,
+            is_final: false,
+        });
+        // An older version, or a full disk, has left no record of a snapshot. Its node's name then stands for the directory.
+        let untracked = self
+            .last_of(volume)
+            .filter(|last| !last.is_tracked && last.node == node);
+        let points = untracked.map(|last| self.after(last)).into_iter();
+        points
+            .chain(recorded)
+            .max_by(|first, second| first.rank(*second))
+    }
+
+    fn point_of<'a>(&self, snapshot: &'a Snapshot) -> Point<'a> {
+        Point {
+            volume: &snapshot.volume,
+            lineage: &snapshot.cluster,
+            sequence: snapshot.order.sequence,
+            index: self.snapshots.iter().position(|other| other == snapshot),
+            behind: &snapshot.behind,
+            is_directory: false,
+            is_final: false,
+        }
+    }
+
+    /// The point of the directory of which this snapshot was taken.
+    fn after<'a>(&self, snapshot: &'a Snapshot) -> Point<'a> {
+        Point {
+            is_directory: true,
+            ..self.point_of(snapshot)
+        }
+    }
+
+    /// Whether `later` descends from `earlier`, or was chosen over it.
+    fn has_seen(&self, later: Point<'_>, earlier: Point<'_>) -> bool {
+        let is_on_own_branch = !later.behind.is_empty() && later.behind != earlier.behind;
+        // If a volume ends on an earlier point, its disk was put back, and the app has gone on from there.
+        if later.volume == earlier.volume && (is_on_own_branch || earlier.is_final) {
+            return false;
+        }
+        // Version 0.2 recorded no lineage.
+        if later.lineage == earlier.lineage
+            || later.lineage.is_empty()
+            || earlier.lineage.is_empty()
+        {
+            return true;
+        }
+
+        let on_branch = self
+            .snapshots
+            .iter()
+            .filter(|snapshot| snapshot.cluster == later.lineage);
+        let generation = lineage::generation(earlier.lineage);
+        let fork = on_branch
+            .filter_map(|snapshot| snapshot.order.fork.get(generation))
+            .max();
+        lineage::includes(later.lineage, earlier.lineage)
+            && fork.is_none_or(|fork| earlier.sequence <= *fork)
+    }
+}
+
+/// The IDs of the snapshots that wait for the owner's choice: those of a volume that is behind, except on its own branch.
+pub(crate) fn contested<'a>(all: &'a [Snapshot], cluster: &str) -> BTreeSet<&'a String> {
+    let visible = all
+        .iter()
+        .filter(|snapshot| snapshot.is_complete() && !snapshot.is_foreign(cluster));
+    let branches = BTreeMap::from_iter(
+        visible
+            .clone()
+            .map(|snapshot| (&snapshot.volume, &snapshot.behind)),
+    );
+    let is_contested = |snapshot: &&Snapshot| {
+        let present = branches[&snapshot.volume];
+        !present.is_empty() && *present != snapshot.behind
+    };
+    let contested = visible.filter(is_contested);
+    contested.map(|snapshot| &snapshot.id).collect()
+}
+
+/// The position of a directory that gets a snapshot or other data now, at or after `revision`. It follows all that is `known`.
+pub(crate) fn advance<'a>(
+    lineage: &str,
+    revision: u64,
+    known: impl IntoIterator<Item = &'a DirectoryPosition>,
+) -> DirectoryPosition {
+    // The datastore's revision falls back with its disk.
+    let comparable = known.into_iter().filter(|known| known.lineage == lineage);
+    let following = comparable.map(|known| known.sequence.saturating_add(1));
+    DirectoryPosition {
+        lineage: lineage.to_owned(),
+        sequence: following.fold(revision, u64::max),
+        behind: String::new(),
+    }
+}

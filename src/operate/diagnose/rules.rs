@@ -3,6 +3,7 @@
 mod affinity;
 mod apps;
 mod backup;
+mod behind;
 mod certificates;
 mod claim;
 pub(crate) mod cluster;

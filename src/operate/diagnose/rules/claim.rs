@@ -22,6 +22,7 @@ pub(super) const RULES: &[Rule] = &[
     (Layer::None, volume_node),
     (Layer::None, first_consumer),
     (Layer::Storage, super::backup::unavailable),
+    (Layer::Storage, super::behind::of_claim),
     (Layer::Storage, replication::degraded),
     (Layer::Storage, not_expanded),
     (Layer::Storage, unmountable),

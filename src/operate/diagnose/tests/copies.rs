@@ -105,3 +105,17 @@ async fn a_claim_that_was_created_again_names_what_it_lacks() {
         "{finding:?}"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_volume_that_is_behind_its_backups_has_a_command_for_either_choice() {
+    let keep = "sampan volume backup data -n shop --as-newest";
+    let restore = format!("{RESTORE} --snapshot 0a1b2c3d");
+    for (id, next) in [("0a1b2c3d", &*restore), ("", keep), ("$(reboot)", keep)] {
+        let status = json!({"newerSnapshot": {"id": id, "time": ago(600)}}).to_string();
+        let annotations = json!({"metadata": {"annotations": {"sampan.io/backup-status": status}}});
+        let world = bound(with_copies(&[])).with(Kind::PersistentVolume, "pv", annotations);
+        let finding = world.why("pvc/data").await.finding;
+        assert_eq!(finding.next, next);
+        assert!(finding.cause.contains(keep) || next == keep, "{finding:?}");
+    }
+}

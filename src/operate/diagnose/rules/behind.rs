@@ -1,0 +1,43 @@
+//! A volume that is behind its own backups, as after its disk was put back from an image.
+
+use serde_json::Value;
+
+use super::backup::{command, volume_of};
+use crate::backup::status_of;
+use crate::json::Json;
+use crate::kind::check_name;
+use crate::reader::{Outcome, Reader};
+use crate::report::{Finding, Layer};
+
+pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    let Some(volume) = volume_of(reader, claim)? else {
+        return Ok(None);
+    };
+    let status = status_of(claim, volume);
+    let newer = &status["newerSnapshot"];
+    if newer.is_null() {
+        return Ok(None);
+    }
+
+    let name = claim.name();
+    let keep = format!("{} --as-newest", command("backup", claim));
+    let finding = match check_name(newer.text("id")) {
+        Ok(id) => {
+            let time = newer.text("time").split('.').next().unwrap_or_default();
+            let cause = format!(
+                "The volume of claim {name} may be older than its snapshot {id} of {}Z, as after its disk was put back from an image. To keep the present data, run `{keep}`; or return to the snapshot",
+                time.trim_end_matches('Z')
+            );
+            let restore = format!("{} --snapshot {id}", command("restore", claim));
+            Finding::new(Layer::Storage, cause, restore)
+        }
+        Err(_) => {
+            let cause = format!(
+                "The volume of claim {name} was older than a snapshot that the repository no longer lists"
+            );
+            Finding::new(Layer::Storage, cause, keep)
+        }
+    };
+    let evidence = "until you choose, it is backed up on a branch of its own, and its earlier snapshots are kept";
+    Ok(Some(finding.warning().with(evidence)))
+}

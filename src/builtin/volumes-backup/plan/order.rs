@@ -5,6 +5,8 @@
 //! file's age plays a part. See `docs/decisions/0226-order-of-copies.md`.
 
 #[cfg(test)]
+mod model;
+#[cfg(test)]
 mod tests;
 
 use std::cmp::Ordering;

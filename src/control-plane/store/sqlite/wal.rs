@@ -25,6 +25,7 @@ const PAGE_COUNT_OFFSET: u64 = 28;
 const INDEX_HEADER_BYTES: usize = 48;
 const INDEX_VERSION: u64 = 3_007_000;
 const INDEX_COMMITTED_OFFSET: usize = 16;
+const INDEX_SALT_OFFSET: usize = 32;
 const INDEX_CHECKPOINTED_OFFSET: usize = 96;
 
 type Checksum = [u32; 2];
@@ -66,6 +67,14 @@ pub(super) fn describe_truncation(database: &Path) -> Result<Option<String>, Err
     {
         return Ok(None);
     }
+
+    // The index is never synced, so after a power cut it may describe the WAL from before a checkpoint.
+    let mut wal_header = [0; HEADER_BYTES];
+    let read = File::open(&wal).and_then(|mut file| file.read_exact(&mut wal_header));
+    if read.is_ok() && !header[INDEX_SALT_OFFSET..].starts_with(&wal_header[16..24]) {
+        return Ok(None);
+    }
+
     let number = |at: usize| {
         let bytes = header[at..].first_chunk();
         bytes.map_or(0, |bytes| u64::from(u32::from_ne_bytes(*bytes)))

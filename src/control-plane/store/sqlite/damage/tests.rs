@@ -174,3 +174,18 @@ async fn a_wal_that_was_cut_is_reported() {
     assert!(killed.start().unwrap() < 10);
     assert!(killed.losses()[0].summary.contains("state.db-wal"));
 }
+
+#[tokio::test]
+async fn an_index_from_before_a_checkpoint_shows_no_loss() {
+    let killed = Killed::new().await;
+    let index = fs::read(killed.path("state.db-shm")).unwrap();
+    let connection = file::connect(&killed.0, &killed.0.database(), false).unwrap();
+    let checkpoint = "PRAGMA wal_checkpoint(TRUNCATE)";
+    connection.query_row(checkpoint, [], |_| Ok(())).unwrap();
+    connection.execute_batch("PRAGMA user_version=1").unwrap();
+    drop(connection);
+
+    fs::write(killed.path("state.db-shm"), index).unwrap();
+    assert_eq!(killed.start(), Ok(10));
+    assert_eq!(killed.losses(), []);
+}

@@ -142,6 +142,8 @@ fn read_tokens(server_dir: &Path) -> anyhow::Result<Vec<(&'static str, String)>>
         && files.iter().all(|(_, text)| is_full(text));
     anyhow::ensure!(is_whole, "a token file is missing or damaged");
     files.extend(read("token.digest")?);
+    // Beside the backup's copy, a newer token that is cut within its password would pass for the owner's edit.
+    files.extend(read("token.copy").unwrap_or_default());
     Ok(files)
 }
 

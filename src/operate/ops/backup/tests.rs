@@ -156,6 +156,23 @@ fn a_restore_replaces_a_cut_name_key_and_nothing_if_the_configuration_is_unreada
 }
 
 #[test]
+fn a_restore_keeps_a_newer_token_together_with_its_copy() {
+    let server = Server::new();
+    let read = |name: &str| fs::read_to_string(server.path(name)).unwrap();
+    let old = read("token");
+    fs::write(server.path("token.copy"), &old).unwrap();
+    let file = server.write(&server.capture());
+
+    let new = old.replace("::server:", "::server:changed-since");
+    let cut = &new[..new.len() - 10];
+    fs::write(server.path("token"), cut).unwrap();
+    fs::write(server.path("token.copy"), &new).unwrap();
+    server.restore(&file).unwrap();
+    assert_eq!(read("token"), cut);
+    assert_eq!(read("token.copy"), new);
+}
+
+#[test]
 fn neither_the_clock_nor_damaged_backups_expire_the_newest_good_ones() {
     let server = Server::new();
     let directory = server.settings.backup_dir();

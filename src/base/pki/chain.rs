@@ -67,7 +67,7 @@ pub fn bundle(texts: &[String]) -> String {
 }
 
 /// The `SubjectPublicKeyInfo` of each certificate.
-pub(crate) fn public_keys(pem: &str) -> Result<Vec<Vec<u8>>, Error> {
+pub fn public_keys(pem: &str) -> Result<Vec<Vec<u8>>, Error> {
     let key = |der: &CertificateDer<'_>| match X509Certificate::from_der(der) {
         Ok((_, parsed)) => Ok(parsed.public_key().raw.to_vec()),
         Err(error) => Err(Error::Certificate {

@@ -124,11 +124,11 @@ impl CertificateSpec {
         };
 
         // A damaged pair is requested again, which fails for a key that owns the node's name.
-        let info = match (
+        let (info, key) = match (
             CertificateInfo::from_pem(&certificate_pem),
             PrivateKey::from_pem(&key_pem),
         ) {
-            (Ok(info), Ok(_)) => info,
+            (Ok(info), Ok(key)) => (info, key),
             (Err(error), _) => {
                 tracing::warn!(path = %certificate_path.display(), %error, "the certificate is damaged");
                 return Ok(None);
@@ -138,7 +138,10 @@ impl CertificateSpec {
                 return Ok(None);
             }
         };
-        let fits = self.names(&info) && !info.has_expired(now);
+        // A power cut between the two writes of a renewal leaves the new key beside the old certificate.
+        let certified = sampan_pki::chain::public_keys(&certificate_pem);
+        let is_pair = certified.is_ok_and(|keys| keys.first() == Some(&key.spki()));
+        let fits = is_pair && self.names(&info) && !info.has_expired(now);
         Ok(fits.then_some(Identity {
             certificate_pem,
             key_pem,
@@ -356,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_clock_makes_no_certificate_worthless() {
+    fn a_certificate_is_usable_with_a_late_clock_but_not_with_another_key() {
         use sampan_pki::{Authority, LeafSpec};
         use std::time::Duration;
         let dir = std::env::temp_dir().join(format!("sampan-late-{}", std::process::id()));
@@ -368,6 +371,10 @@ mod tests {
         let at = |time| spec.load(&dir, time).unwrap();
         assert_eq!(at(SystemTime::UNIX_EPOCH), Some(identity));
         assert_eq!(at(now + Duration::from_secs(100 * 365 * 86_400)), None);
+
+        let other_key = PrivateKey::generate().unwrap();
+        std::fs::write(spec.paths(&dir).1, other_key.pem()).unwrap();
+        assert_eq!(at(now), None);
         std::fs::remove_dir_all(&dir).unwrap();
     }
 

@@ -12,7 +12,9 @@ use sampan_config::file::{self, ConfigFile};
 use sampan_config::{
     Arity, ConfigError, Group, OPTIONS, OptionDef, Role, Settings, Sources, k3s, options,
 };
+use sampan_installer::arguments::{ARGUMENTS_FILE, Arguments};
 use sampan_ops::uninstall;
+use sampan_util::disk;
 
 use self::k3s_sources::K3sSources;
 use crate::print;
@@ -23,8 +25,6 @@ const CHECK: &str = "check";
 pub(crate) const LOCAL_HEADING: &str = "Local installation";
 const CONFIG_ENVIRONMENT: &str = "SAMPAN_CONFIG";
 const CONFIG_DEFAULT: &str = "/etc/sampan/config.yaml";
-/// Role and options of the service that install.sh made, one word a line.
-const SERVICE: &str = "/etc/sampan/arguments";
 
 /// A subcommand that takes every option of its role and no operands. So it can read the spellings of published k3s
 /// recipes: `--etcd-expose-metrics true` and `--disable servicelb traefik`.
@@ -292,13 +292,22 @@ fn service(given: &[(String, String)]) -> Result<Service, ConfigError> {
     if is_other_instance(given) {
         return Ok(Service::default());
     }
-    let words = read_if_permitted(Path::new(SERVICE))?;
+    let stored =
+        Arguments::read().map(|stored| stored.map(|arguments| arguments.words().join("\n")));
+    let words = if_permitted(Path::new(ARGUMENTS_FILE), stored)?;
     Ok(parse_service(&words).unwrap_or_default())
 }
 
 /// A file of the installed service; empty if it is absent, or if this user may not read it.
 fn read_if_permitted(path: &Path) -> Result<String, ConfigError> {
-    match sampan_util::disk::read_text(path) {
+    if_permitted(path, disk::read_text(path))
+}
+
+fn if_permitted(
+    path: &Path,
+    read: Result<Option<String>, disk::Error>,
+) -> Result<String, ConfigError> {
+    match read {
         Ok(text) => Ok(text.unwrap_or_default()),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(String::new()),
         Err(error) => Err(ConfigError::Unreadable {

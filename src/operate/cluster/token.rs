@@ -80,7 +80,7 @@ pub fn take(
     if JoinToken::parse(trimmed(&text)).is_ok() && !stored::is_cut_copy(server_dir, &text)? {
         return Ok(Some(trimmed(&text).to_owned()));
     }
-    tracing::warn!(path = %path.display(), "the token file is gone, empty or truncated; this machine has joined and starts without it");
+    tracing::warn!(path = %path.display(), "the token file is gone, empty or truncated; this machine has joined and starts without it. If the file is whole, end it with a newline");
     one_of(option, token.as_deref(), None)
 }
 
@@ -469,11 +469,18 @@ mod tests {
             .unwrap()
         };
         let full = JoinToken::new("ca", "server", "password").format();
-        for whole in [full.as_str(), "password"] {
+        let before_rotation = JoinToken::new("old ca", "server", "password").format();
+        for whole in [full.as_str(), before_rotation.as_str(), "password"] {
             assert!((0..whole.len()).all(|length| read(&whole[..length]).is_none()));
             assert_eq!(read(whole).as_deref(), Some(whole));
         }
         assert_eq!(read("pass\n").as_deref(), Some("pass"));
+
+        // The owner's password may look like a cut hash, if it is marked as whole or is the stored one.
+        let chosen = "K10abcdef";
+        assert_eq!(read(&format!("{chosen}\n")).as_deref(), Some(chosen));
+        write_server_token(&settings.server_dir(), "ca", chosen).unwrap();
+        assert_eq!(read(chosen).as_deref(), Some(chosen));
         std::fs::remove_dir_all(&settings.data_dir).unwrap();
     }
 

@@ -91,7 +91,15 @@ pub(super) fn is_public(password: &str, authority_pem: &str) -> bool {
     format!("K10{}:", authority_hash(authority_pem)).starts_with(password)
 }
 
+/// Whether a text has the shape of a full token that ends before its user's name, whatever the CA.
+fn is_start_of_hash(text: &str) -> bool {
+    let shape = text.replace(|letter| matches!(letter, '0'..='9' | 'a'..='f'), "0");
+    text.starts_with("K10") && format!("K00{}:", "0".repeat(64)).starts_with(&shape)
+}
+
 /// Whether the text of a `--token-file` is only the start of a stored token or of its password.
+///
+/// A file from before a CA rotation has a hash that is no longer known, so there the shape has to tell.
 pub(super) fn is_cut_copy(dir: &Path, text: &str) -> Result<bool, TokenError> {
     let text = without_padding(text);
     if text.ends_with('\n') {
@@ -105,6 +113,11 @@ pub(super) fn is_cut_copy(dir: &Path, text: &str) -> Result<bool, TokenError> {
                 .flat_map(|token| [token.format(), token.password]),
         );
     }
-    Ok(known.iter().any(|token| token.starts_with(text))
-        && !known.iter().any(|token| token == text))
+
+    let password = parse(text).map(|token| token.password);
+    let given = password.as_deref().unwrap_or(text);
+    if known.is_empty() || known.iter().any(|token| token == given) {
+        return Ok(false);
+    }
+    Ok(is_start_of_hash(text) || known.iter().any(|token| token.starts_with(given)))
 }

@@ -142,6 +142,12 @@ fn server_password(
     Ok(stored::read(dir, SERVER, authority_pem, copy)?.map(|token| token.password))
 }
 
+/// The password in `server/token`, or in its copy if that file is truncated. Writes no token.
+pub fn stored_password(server_dir: &Path) -> Result<Option<String>, TokenError> {
+    let authority_pem = files::read_optional(&server_dir.join("tls/server-ca.crt"))?;
+    server_password(server_dir, &authority_pem.unwrap_or_default(), || Ok(None))
+}
+
 fn digest(password: &str) -> String {
     hex(ring::digest::digest(&ring::digest::SHA256, password.as_bytes()).as_ref())
 }
@@ -405,6 +411,8 @@ mod tests {
                 for length in 0..whole.len() {
                     let zeros = vec![0; length % 2];
                     std::fs::write(&path, [&whole[..length], &zeros].concat()).unwrap();
+                    let password = stored_password(&settings.server_dir()).unwrap();
+                    assert_eq!(password.as_ref(), before.first(), "{name} {length}");
                     let accepted = ensure(&settings, "ca").unwrap().accepted;
                     assert_eq!(accepted, before, "{name} {length}");
                     assert_eq!(std::fs::read(&path).unwrap(), whole, "{name} {length}");

@@ -37,6 +37,7 @@ pub(crate) use database::StoreCopy;
 pub use keys::Damage;
 pub use restore::{Restore, Restored, verify_checksums};
 pub use retention::{Saved, kind_of, save};
+pub use sampan_cluster::token::stored_password;
 pub use sources::Sources;
 pub use stage::Scratch;
 pub use stage::{Verified, objects, rehearse};

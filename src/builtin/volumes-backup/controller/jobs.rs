@@ -7,8 +7,7 @@ use anyhow::Context as _;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_client::{Client, Reconciler};
 use sampan_config::Settings;
-use sampan_ops::backup::{Capture, Sources};
-use sampan_pki::JoinToken;
+use sampan_ops::backup::{Capture, Sources, stored_password};
 use sampan_store::Store;
 use serde_json::json;
 
@@ -238,9 +237,9 @@ fn options_digest(settings: &Settings) -> Option<String> {
 }
 
 fn token(settings: &Settings) -> anyhow::Result<String> {
-    let text = sampan_util::file::read_text(&settings.server_dir().join("token"))
-        .context("cannot read the server's token")?;
-    Ok(JoinToken::parse(&text)?.password)
+    stored_password(&settings.server_dir())
+        .context("cannot read the server's token")?
+        .context("the file server/token is missing")
 }
 
 async fn execute(

@@ -16,6 +16,8 @@ pub(super) const NODE_NAME_KEY: &str = "data/server/tls/node-name.key";
 pub(super) const KUBELET_CERTIFICATE: &str = "data/agent/tls/serving-kubelet.crt";
 pub(super) const ARGUMENTS: &str = "config/etc/sampan/arguments";
 const TOKEN: &str = "data/server/token";
+/// A server writes it at each start, and it tells a token that is cut from one that the owner has edited.
+const TOKEN_COPY: &str = "data/server/token.copy";
 const TLS: &str = "data/server/tls";
 /// Each CA, and whether every release has it.
 const AUTHORITIES: [(&str, bool); 5] = [
@@ -53,7 +55,7 @@ impl Damage {
     /// Whether a server rebuilds the file, so that nothing is lost.
     pub(super) fn is_derived(&self) -> bool {
         let stem = self.file.with_extension("");
-        LEAVES.iter().any(|leaf| stem == Path::new(leaf))
+        self.file == Path::new(TOKEN_COPY) || LEAVES.iter().any(|leaf| stem == Path::new(leaf))
     }
 
     /// Whether the cluster is lost without the file. An owner can replace the token, the options and the claim to the node's name.
@@ -85,7 +87,7 @@ pub(super) fn names() -> impl Iterator<Item = PathBuf> {
     pairs
         .flat_map(|stem| ["crt", "key"].map(|extension| stem.with_extension(extension)))
         .chain(single)
-        .chain([ENCRYPTION_KEYS, NODE_NAME_KEY, TOKEN].map(PathBuf::from))
+        .chain([ENCRYPTION_KEYS, NODE_NAME_KEY, TOKEN, TOKEN_COPY].map(PathBuf::from))
 }
 
 /// `files` has the content of those [`names`] that exist.
@@ -113,21 +115,37 @@ pub(super) fn find_damage(files: &BTreeMap<PathBuf, &[u8]>) -> Vec<Damage> {
         check.load(&leaf.with_extension("key"), false, PrivateKey::from_pem);
     }
     check.load(NODE_NAME_KEY.as_ref(), false, PrivateKey::from_pem);
-    check.load(TOKEN.as_ref(), true, parse_token);
+    let copy = files
+        .get(Path::new(TOKEN_COPY))
+        .and_then(|bytes| str::from_utf8(bytes).ok())
+        .filter(|text| text.ends_with('\n'))
+        .and_then(|text| JoinToken::parse(text).ok());
+    check.load(TOKEN.as_ref(), true, |text| {
+        parse_token(text, copy.as_ref())
+    });
     check.damage
 }
 
-/// A server stores its token with the CA's hash, so the start of that alone is a cut file and no password.
-fn parse_token(text: &str) -> Result<JoinToken, &'static str> {
-    let hash = text.trim().strip_prefix("K10");
-    let is_cut = hash.is_some_and(|hash| {
+/// A server ends the file with a newline, so one that has it is whole.
+fn parse_token(text: &str, copy: Option<&JoinToken>) -> Result<JoinToken, &'static str> {
+    JoinToken::parse(text)
+        .ok()
+        .filter(|token| !text.contains('\0') && (text.ends_with('\n') || !may_be_cut(token, copy)))
+        .ok_or("it is empty or cut off")
+}
+
+/// Whether a token may be the start of one that a server wrote, which begins with the CA's hash.
+fn may_be_cut(token: &JoinToken, copy: Option<&JoinToken>) -> bool {
+    let password = token.password.as_str();
+    if token.authority_hash.is_some() {
+        return copy
+            .is_none_or(|copy| copy.password != password && copy.password.starts_with(password));
+    }
+    let is_hash = |hash: &str| {
         hash.bytes()
             .all(|byte| byte.is_ascii_hexdigit() || byte == b':')
-    });
-    let token = JoinToken::parse(text)
-        .ok()
-        .filter(|_| !is_cut && !text.contains('\0'));
-    token.ok_or("it is empty or cut off")
+    };
+    "K10".starts_with(password) || password.strip_prefix("K10").is_some_and(is_hash)
 }
 
 struct Check<'a> {
@@ -210,4 +228,25 @@ pub(super) fn decrypt_all(
         Ok(())
     })?;
     Ok(counts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_that_is_cut_anywhere_is_damaged_and_an_edited_one_is_not() {
+        let token = JoinToken::new("ca", "server", "password");
+        let whole = token.format();
+        for length in 0..whole.len() {
+            for copy in [None, Some(&token)] {
+                assert!(parse_token(&whole[..length], copy).is_err(), "{length}");
+            }
+        }
+
+        let edited = JoinToken::new("ca", "server", "other").format();
+        for text in [whole.as_str(), edited.as_str(), "other", "K10abcdef\n"] {
+            assert!(parse_token(text, Some(&token)).is_ok(), "{text}");
+        }
+    }
 }

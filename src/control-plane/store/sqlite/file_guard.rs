@@ -5,8 +5,8 @@
 //! each transaction.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags, makedev, statx};
 use rustix::io::Errno;
@@ -20,7 +20,8 @@ pub(super) struct FileGuard(Arc<[TrackedFile]>);
 #[derive(Debug)]
 struct TrackedFile {
     path: PathBuf,
-    identity: Identity,
+    /// From the first `statx` that succeeded.
+    identity: OnceLock<Identity>,
     /// The length after the last transaction.
     length: AtomicU64,
 }
@@ -33,7 +34,11 @@ impl FileGuard {
     pub(super) fn of(database: &Path) -> Self {
         let log = PathBuf::from(format!("{}-wal", database.display()));
         let known = [database.to_owned(), log].into_iter().filter_map(|path| {
-            let (identity, length) = identify(&path).ok()?;
+            let (identity, length) = match identify(&path) {
+                Ok((identity, length)) => (OnceLock::from(identity), length),
+                Err(Errno::NOENT | Errno::NOTDIR) => return None,
+                Err(_) => (OnceLock::new(), 0),
+            };
             let length = AtomicU64::new(length);
             Some(TrackedFile {
                 path,
@@ -51,7 +56,7 @@ impl FileGuard {
             // A transaction may commit concurrently, so accept the length from either before or after the `statx`.
             let before = known.length.load(Ordering::Acquire);
             match identify(&known.path) {
-                Ok((identity, length)) if identity == known.identity => {
+                Ok((identity, length)) if identity == *known.identity.get_or_init(|| identity) => {
                     let after = known.length.load(Ordering::Acquire);
                     match length < before.min(after) {
                         true => Err(Error::Cut { path: path() }),
@@ -100,4 +105,28 @@ fn identify(path: &Path) -> Result<(Identity, u64), Errno> {
 fn stat(path: &Path, flags: AtFlags) -> Result<Statx, Errno> {
     let wanted = StatxFlags::TYPE | StatxFlags::INO | StatxFlags::SIZE;
     statx(CWD, path, flags, wanted)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_file_that_could_not_be_examined_at_first_is_guarded_later() {
+        let path = std::env::temp_dir().join(format!("sampan-file-guard-{}", std::process::id()));
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        let guard = FileGuard::of(&path);
+        fs::remove_file(&path).unwrap();
+        fs::write(&path, "data").unwrap();
+        guard.check().unwrap();
+
+        let other = path.with_extension("other");
+        fs::write(&other, "data").unwrap();
+        fs::rename(&other, &path).unwrap();
+        assert!(matches!(guard.check(), Err(Error::Lost { .. })));
+        fs::remove_file(&path).unwrap();
+    }
 }

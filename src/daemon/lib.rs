@@ -109,6 +109,7 @@ pub fn check_agent(settings: Settings) -> anyhow::Result<()> {
 fn prepared(settings: Settings) -> anyhow::Result<Settings> {
     let mut settings = trial::confine(process::with_absolute_paths(settings)?)?;
     preflight::check_paths(&settings)?;
+    preflight::check_access(&settings)?;
     // Owners delete or empty a token file once the machine has joined, and power cuts do the latter.
     let server_dir = settings.server_dir();
     let has_joined =

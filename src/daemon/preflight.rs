@@ -94,6 +94,22 @@ pub(crate) fn has_joined(settings: &Settings) -> Result<bool, disk::Error> {
     disk::exists(&settings.agent_dir().join("tls/server-ca.crt"))
 }
 
+/// Tells a user who may not look into the data directory to become root, before a read of it fails.
+pub(crate) fn check_access(settings: &Settings) -> anyhow::Result<()> {
+    let reads = [
+        has_joined(settings),
+        disk::exists(&settings.server_dir().join("db")),
+    ];
+    let mut errors = reads.into_iter().filter_map(Result::err);
+    let Some(denied) = errors.find(|error| error.kind() == ErrorKind::PermissionDenied) else {
+        return Ok(());
+    };
+    need_root(
+        &format!("{denied}; it is in the data directory"),
+        ", or choose another one with --data-dir",
+    )
+}
+
 /// Missing directories are created, so the nearest existing ancestor must be a directory.
 pub(crate) fn check_paths(settings: &Settings) -> anyhow::Result<()> {
     let path = &settings.data_dir;

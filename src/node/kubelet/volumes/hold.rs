@@ -13,6 +13,8 @@ pub const RECOVER_ANNOTATION: &str = "sampan.io/recover";
 pub const RECOVER_IN_USE: &str = "in-use";
 /// On a static volume that is backed up.
 const BACKUP_ANNOTATION: &str = "sampan.io/backup";
+/// The values of [`BACKUP_ANNOTATION`] that opt in.
+const OPTED_IN: [&str; 4] = ["true", "yes", "on", "1"];
 
 /// Keeps an app from filling a static volume with its defaults before the snapshot is back. While `is_just_restored`, the
 /// server has yet to annotate the volumes.
@@ -20,10 +22,20 @@ pub(super) fn recovery_refusal(
     volume: &PersistentVolume,
     is_just_restored: bool,
 ) -> Option<String> {
-    annotation(&volume.metadata, BACKUP_ANNOTATION)?;
+    // No server restores a volume that has opted out since, nor removes its annotation.
+    let wanted = annotation(&volume.metadata, BACKUP_ANNOTATION)?;
+    if !OPTED_IN.contains(&wanted.trim().to_ascii_lowercase().as_str()) {
+        return None;
+    }
+
     let recovery = annotation(&volume.metadata, RECOVER_ANNOTATION);
     let waits = is_just_restored || recovery.is_some_and(|state| state != RECOVER_IN_USE);
-    waits.then(|| "the volume waits to be restored; see `sampan volume list`".to_owned())
+    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    waits.then(|| {
+        format!(
+            "the volume waits to be restored; see `sampan volume list`, or run `kubectl annotate pv {name} {RECOVER_ANNOTATION}-` to use it as it is"
+        )
+    })
 }
 
 pub(super) fn refusal(volume: &PersistentVolume, node: &str) -> Option<String> {
@@ -55,5 +67,15 @@ mod tests {
             assert_eq!(recovery_refusal(&volume, is_just_restored).is_some(), waits);
         }
         assert_eq!(recovery_refusal(&PersistentVolume::default(), true), None);
+    }
+
+    #[test]
+    fn a_static_volume_that_has_opted_out_does_not_wait() {
+        for (wanted, waits) in [("false", false), ("", false), (" Yes", true)] {
+            let annotations = json!({BACKUP_ANNOTATION: wanted, RECOVER_ANNOTATION: "latest"});
+            let volume = json!({"metadata": {"annotations": annotations}});
+            let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
+            assert_eq!(recovery_refusal(&volume, false).is_some(), waits);
+        }
     }
 }

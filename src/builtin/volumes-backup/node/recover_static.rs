@@ -41,7 +41,11 @@ impl TaskRun<'_> {
         let (pods, _) = self.running_pods(std::slice::from_ref(&volume)).await?;
         let may_run = !pods.is_empty() || volume.recovery() == Some(RECOVER_IN_USE);
         let surveyed = volume.clone();
-        let is_in_use = may_run || blocking(move || has_own_files(&surveyed)).await?;
+        let survey = blocking(move || Ok(may_run || has_own_files(&surveyed)?));
+        let is_in_use = match survey.await {
+            Ok(is_in_use) => is_in_use,
+            Err(error) => return Ok(Outcome::failed(failure(error))),
+        };
 
         let settings = self.worker.settings.clone();
         let recovered = async {
@@ -69,6 +73,10 @@ impl TaskRun<'_> {
 
 /// Whether the directory has other files than those of a recovery that a crash has interrupted.
 fn has_own_files(volume: &Volume) -> anyhow::Result<bool> {
+    // A hostPath may be a single file or a socket, which no snapshot holds.
+    if disk::metadata(&volume.path)?.is_some_and(|found| !found.is_dir()) {
+        return Ok(true);
+    }
     if Directory::interrupted_fill(volume)?.is_some() {
         return Ok(false);
     }
@@ -120,4 +128,22 @@ fn fill(
         snapshot: snapshot.clone(),
         ..Captured::default()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use sampan_ops::backup::Scratch;
+
+    use super::*;
+
+    #[test]
+    fn a_single_file_does_not_wait_for_a_snapshot() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-single-file").unwrap();
+        let mut volume = crate::tests::volume("settings");
+        volume.path = scratch.path.join("settings.ini");
+        assert!(!has_own_files(&volume).unwrap());
+        std::fs::write(&volume.path, "").unwrap();
+        assert!(has_own_files(&volume).unwrap());
+    }
 }

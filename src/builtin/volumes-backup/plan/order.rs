@@ -207,7 +207,12 @@ impl Copies {
             DataCopy::InUse(volume, position) => {
                 // Without a record it counts as the newest, unless its own node has recorded one before.
                 let is_newest = |last: &&Snapshot| !last.is_tracked || last.node != volume.node;
-                self.place_directory(&volume.name, &volume.node, position)
+                // A replicated directory is the same on each of its nodes, of which one may not record positions yet.
+                let node = match self.last_of(&volume.name) {
+                    Some(last) if volume.replicated().is_some() => &last.node,
+                    _ => &volume.node,
+                };
+                self.place_directory(&volume.name, node, position)
                     .or_else(|| Some(self.after(self.last_of(&volume.name).filter(is_newest)?)))
             }
             DataCopy::Trashed(entry) => match &entry.persistent_volume {

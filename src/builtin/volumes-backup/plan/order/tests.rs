@@ -143,6 +143,23 @@ fn a_volume_of_an_earlier_release_raises_no_alarm() {
 }
 
 #[test]
+fn a_failover_from_a_node_of_an_earlier_release_raises_no_alarm() {
+    let mut copies = repository("a", &[("a", 10), ("a", 20)]);
+    copies.snapshots[1].is_tracked = false;
+    copies.snapshots[1].node = "former".to_owned();
+    let position = at("a", 10);
+    assert_eq!(newer(&copies, Some(position.clone())), "20");
+
+    let path = sampan_replication::host::data_path("replicated-1");
+    let annotations =
+        serde_json::json!({crate::local_storage::PROVISIONED_BY: crate::replicated::PROVISIONER});
+    let object = serde_json::json!({"metadata": {"annotations": annotations}, "spec": {"local": {"path": path}}});
+    let mut replicated = volume("photos");
+    replicated.object = serde_json::from_value(object).unwrap();
+    assert_eq!(copies.newer_than(&replicated, Some(&position)), None);
+}
+
+#[test]
 fn a_volume_stays_on_its_branch_until_the_owner_chooses() {
     let mut copies = repository("a", &[("a", 10), ("a", 20), ("a", 30), ("a", 40)]);
     for snapshot in &mut copies.snapshots[2..] {

@@ -4,6 +4,8 @@
 //! The [`controller`] (on a schedule) and the [`operator`] (for `sampan volume`) post [`task`]s on a Node. The [`node`] runs them:
 //! it takes snapshots (`capture`, with `stage` and [`freezer`]) and brings them back (`fetch`).
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod capture;
 pub mod controller;
 pub mod coverage;

@@ -2,6 +2,8 @@
 //!
 //! A PersistentVolume refers to one by its local path, and follows its primary by a label of that Node.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod advice;
 mod cluster;
 pub mod controller;

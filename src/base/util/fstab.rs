@@ -4,13 +4,24 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::mountinfo;
+use crate::{disk, mountinfo};
 
 const FSTAB: &str = "/etc/fstab";
 
+/// Why a path's disk is not known to be mounted.
 #[derive(Debug, thiserror::Error)]
-#[error("{0} is listed in {FSTAB}, but is not mounted; mount it first")]
-pub struct NotMounted(PathBuf);
+pub enum NotMounted {
+    #[error("{0} is listed in {FSTAB}, but is not mounted; mount it first")]
+    Listed(PathBuf),
+    #[error("cannot tell whether the disk is mounted: {0}")]
+    Unknown(std::io::Error),
+}
+
+impl From<disk::Error> for NotMounted {
+    fn from(error: disk::Error) -> Self {
+        Self::Unknown(error.into())
+    }
+}
 
 /// Fails if any disk above the path is not mounted.
 pub fn check(path: &Path) -> Result<(), NotMounted> {
@@ -43,8 +54,11 @@ fn mounted_in(fstab: &Path) -> Vec<PathBuf> {
 }
 
 fn check_volume_in(fstab: &Path, path: &Path) -> Result<(), NotMounted> {
-    let is_empty = || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
-    if path.exists() && !is_empty() {
+    let holds_data = match fs::read_dir(path) {
+        Ok(mut entries) => entries.next().is_some_and(|entry| entry.is_ok()),
+        Err(_) => fs::metadata(path).is_ok_and(|found| !found.is_dir()),
+    };
+    if holds_data {
         return Ok(());
     }
     check_in(fstab, path, |options| {
@@ -54,13 +68,17 @@ fn check_volume_in(fstab: &Path, path: &Path) -> Result<(), NotMounted> {
 
 /// `select` gets the mount options of each entry.
 fn check_in(fstab: &Path, path: &Path, select: fn(&str) -> bool) -> Result<(), NotMounted> {
-    let (table, real) = (fs::read_to_string(fstab).unwrap_or_default(), resolve(path));
+    // A comment may be in any encoding.
+    let table = disk::read(fstab)?.unwrap_or_default();
+    let table = String::from_utf8_lossy(&table);
+    let real = resolve(path);
     for (point, options) in table.lines().filter_map(parse_entry) {
         // Only disks above the path are touched: an unrelated one may hang.
         if select(options) && (path.starts_with(&point) || real.starts_with(&point)) {
             let point = resolve(&point);
-            if mountinfo::read().is_ok_and(|all| all.iter().all(|one| one.mount_point != point)) {
-                return Err(NotMounted(point));
+            let mounts = mountinfo::read().map_err(NotMounted::Unknown)?;
+            if mounts.iter().all(|mount| mount.mount_point != point) {
+                return Err(NotMounted::Listed(point));
             }
         }
     }
@@ -92,6 +110,24 @@ fn parse_entry(line: &str) -> Option<(PathBuf, &str)> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn a_table_that_cannot_be_read_is_not_empty() {
+        let top = std::env::temp_dir().join(format!("sampan-fstab-bad-{}", std::process::id()));
+        fs::create_dir_all(&top).unwrap();
+        let volume = top.join("disk/app");
+        let fstab = top.join("fstab");
+        assert!(check_volume_in(&fstab, &volume).is_ok());
+
+        let unreadable = check_volume_in(&top, &volume).unwrap_err();
+        assert!(matches!(unreadable, NotMounted::Unknown(_)));
+
+        let entry = format!("LABEL=a {}/disk ext4 nofail\n", top.display());
+        fs::write(&fstab, [b"# f\xfcr Fotos\n", entry.as_bytes()].concat()).unwrap();
+        let unmounted = check_volume_in(&fstab, &volume).unwrap_err();
+        assert!(matches!(unmounted, NotMounted::Listed(_)));
+        fs::remove_dir_all(top).unwrap();
+    }
 
     #[test]
     fn no_volume_starts_empty_on_a_bare_mount_point() {

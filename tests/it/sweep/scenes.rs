@@ -292,7 +292,7 @@ fn wait_for_response(boot: &Boot<'_>, path: &str, text: &str) {
 }
 
 fn server(machine: Machine) -> Machine {
-    machine.write("/etc/sampan/config.yaml", "advertise-address: 127.0.0.1\n");
+    machine.write("/etc/sampan/config.yaml", "tls-san: [pi.example]\n");
     machine.write(DROP_IN, "kube-apiserver-arg: [anonymous-auth=false]\n");
     machine.write(&format!("{DATA}/storage/volume/note"), "a Pod wrote this");
     machine.write(
@@ -304,7 +304,7 @@ fn server(machine: Machine) -> Machine {
     let mut boot = Image::Server.boot(&machine);
     boot.shell(&format!(
         "SAMPAN_SKIP_START=1 SAMPAN_ETCD_SNAPSHOT_RETENTION=9 {EXECUTABLE} install server --data-dir={DATA} --disable-agent \
-         --etcd-disable-snapshots"
+         --etcd-disable-snapshots --advertise-address=127.0.0.1"
     ));
     let service = run_service(&mut boot, Image::Server);
     copy_credentials(&boot, DATA);

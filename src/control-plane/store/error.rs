@@ -135,6 +135,10 @@ impl Error {
                     what: format!("{}: {what}", file.display()),
                 }
             }
+            // SQLite also falls back to reading if a failing disk refuses the first attempt to open a file.
+            Self::ReadOnly => Self::Io {
+                what: format!("{}: it could only be opened read-only", file.display()),
+            },
             error => error,
         }
     }

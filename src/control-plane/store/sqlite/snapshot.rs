@@ -19,6 +19,10 @@ pub struct Snapshot {
 
 impl Snapshot {
     pub fn open(options: &SqliteOptions) -> Result<Self, Error> {
+        Self::begin(options).map_err(|error| error.at(&options.database()))
+    }
+
+    fn begin(options: &SqliteOptions) -> Result<Self, Error> {
         let connection = file::connect(options, &options.database(), true)?;
         connection.execute_batch("BEGIN")?;
         // The first read pins the transaction's snapshot.

@@ -235,7 +235,15 @@ pub(crate) async fn flush(settings: &Settings) -> anyhow::Result<Flushed> {
         let body = transport.raw("POST".parse()?, FLUSH_PATH, json, Vec::new().into());
         anyhow::Ok(serde_json::from_slice::<Flushed>(&body.await?)?)
     };
-    let transport = connection::admin(settings, "backup")?;
+    let unflushed = |error: anyhow::Error| Flushed {
+        sources: Sources::of(settings),
+        problem: Some(sampan_util::chain(&*error)),
+    };
+    let transport = match connection::admin(settings, "backup") {
+        // A card that damages credentials is the one whose backup matters most.
+        Err(error) if error.is::<disk::Error>() => return Ok(unflushed(error)),
+        transport => transport?,
+    };
     let mut flushed = match sampan_ops::check::stopped(settings) {
         Some(_) => Err(anyhow::anyhow!("the server is not running")),
         None => request(transport).await,
@@ -248,10 +256,7 @@ pub(crate) async fn flush(settings: &Settings) -> anyhow::Result<Flushed> {
         let member = ClientConfig::of(settings)?.at(&address);
         flushed = request(member.transport("sampan-backup")?).await;
     }
-    Ok(flushed.unwrap_or_else(|error| Flushed {
-        sources: Sources::of(settings),
-        problem: Some(sampan_util::chain(&*error)),
-    }))
+    Ok(flushed.unwrap_or_else(unflushed))
 }
 
 pub(crate) async fn capture(settings: &Settings) -> anyhow::Result<Capture> {

@@ -2,6 +2,8 @@
 
 mod traffic;
 
+use std::io::ErrorKind;
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context;
@@ -14,7 +16,8 @@ use sampan_daemon::components::{Disabled, tunnel_status};
 use sampan_diagnose::disk::largest_paths;
 use sampan_net::{TcpDialer, Trust};
 use sampan_ops::check::{self, Probes};
-use sampan_pki::Identity;
+use sampan_pki::{CertificateInfo, Identity, PrivateKey};
+use sampan_util::disk;
 
 use crate::options::{Installation, local_command};
 use crate::{print, problems};
@@ -203,6 +206,28 @@ pub(crate) struct ClientConfig {
     is_agent: bool,
 }
 
+/// A file of the node. The error is a [`disk::Error`] if the file is at fault, and not the caller.
+fn read_own_file(path: &Path) -> anyhow::Result<String> {
+    std::fs::read_to_string(path).or_else(|cause| match cause.kind() {
+        ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied => Err(cause)
+            .context(format!(
+                "cannot read {}: has sampan been started with this --data-dir, and are you root?",
+                path.display()
+            )),
+        _ => Err(disk::Error::unreadable(path, cause).into()),
+    })
+}
+
+/// Like [`read_own_file`], for a key or certificate that `parse` must accept.
+fn read_pem<T>(
+    path: &Path,
+    parse: fn(&str) -> Result<T, sampan_pki::Error>,
+) -> anyhow::Result<String> {
+    let text = read_own_file(path)?;
+    parse(&text).map_err(|error| disk::Error::damaged(path, error))?;
+    Ok(text)
+}
+
 impl ClientConfig {
     pub(crate) fn of(settings: &Settings) -> anyhow::Result<Self> {
         if settings.witness {
@@ -226,20 +251,12 @@ impl ClientConfig {
             !is_agent || !matches!(directory.join("client-kubelet.crt").try_exists(), Ok(false)),
             "this machine has not joined its cluster yet"
         );
-        let read = |name: &str| {
-            let path = directory.join(name);
-            std::fs::read_to_string(&path).with_context(|| {
-                format!(
-                    "cannot read {}: has sampan been started with this --data-dir, and are you root?",
-                    path.display()
-                )
-            })
-        };
+        let certificate = |name: &str| read_pem(&directory.join(name), CertificateInfo::from_pem);
         let identity = Identity {
-            certificate_pem: read(&format!("{name}.crt"))?,
-            key_pem: read(&format!("{name}.key"))?,
+            certificate_pem: certificate(&format!("{name}.crt"))?,
+            key_pem: read_pem(&directory.join(format!("{name}.key")), PrivateKey::from_pem)?,
         };
-        let trust = Trust::Authorities(read("server-ca.crt")?);
+        let trust = Trust::Authorities(certificate("server-ca.crt")?);
         if !is_agent {
             return Ok(Self {
                 servers: vec![settings.local_url()],
@@ -249,8 +266,10 @@ impl ClientConfig {
                 is_agent,
             });
         }
+        let servers = directory.join("servers.json");
         Ok(Self {
-            servers: serde_json::from_str(&read("servers.json")?)?,
+            servers: serde_json::from_str(&read_own_file(&servers)?)
+                .map_err(|error| disk::Error::damaged(&servers, error))?,
             node: check::node_name(settings),
             is_agent,
             identity,

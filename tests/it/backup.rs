@@ -178,6 +178,16 @@ fn a_bad_backup_touches_nothing_and_a_good_one_keeps_what_it_replaces() {
     let said = fails(&mut sampan(&plane.sampan, &format!("restore {good}")));
     assert!(said.contains("another sampan already runs"), "{said}");
 
+    // The command's own credentials are not needed for a backup that starts.
+    let admin_key = data.join("server/tls/client-admin.key");
+    let whole = std::fs::read(&admin_key).unwrap();
+    std::fs::write(&admin_key, "").unwrap();
+    let unflushed = format!("backup --https-listen-port={port} -o {bad} 2>&1");
+    let said = run(&mut sampan(&plane.sampan, &unflushed));
+    assert!(said.contains("server/tls/client-admin.key"), "{said}");
+    run(&mut sampan(&plane.sampan, &format!("backup verify {bad}")));
+    std::fs::write(&admin_key, whole).unwrap();
+
     // A key rots while the server runs from memory.
     let key = data.join("server/tls/server-ca.key");
     let whole = std::fs::read(&key).unwrap();

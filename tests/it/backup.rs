@@ -240,8 +240,11 @@ fn a_bad_backup_touches_nothing_and_a_good_one_keeps_what_it_replaces() {
     ));
     assert!(said.contains("(2 decrypted"), "{said}");
 
+    let damage = data.join("backup-damage");
+    std::fs::write(&damage, "server/tls/server-ca.key").unwrap();
     let as_k3s = format!("server --cluster-reset --cluster-reset-restore-path={good}");
     let said = run(&mut sampan(&plane.sampan, &as_k3s));
+    assert!(!damage.exists());
     let kept = said.split("is kept in ").nth(1).unwrap();
     let kept = PathBuf::from(kept.lines().next().unwrap());
     let secrets = |plane: &mut ControlPlane| {

@@ -20,7 +20,7 @@ use super::{Sources, StoreCopy};
 /// Free space that a backup leaves to the datastore.
 const RESERVE_BYTES: u64 = 32 << 20;
 /// Below the data directory: the keys that the last backup found damaged, until one finds none.
-const DAMAGE_FILE: &str = "backup-damage";
+pub(super) const DAMAGE_FILE: &str = "backup-damage";
 
 /// One consistent state of a server, ready to be written.
 pub struct Capture {

@@ -262,6 +262,13 @@ impl Restore {
                 .extend(name.starts_with(CONFIG).then_some(target));
         }
 
+        if self.verified.manifest.damaged_files.is_empty() {
+            // The damaged keys have been replaced. If this fails, the next backup withdraws the warning.
+            drop(disk::remove(
+                &self.data_dir.join(super::create::DAMAGE_FILE),
+            ));
+        }
+
         restored.skipped_config = plan.skips_config.then(|| staged.join(CONFIG));
         drop(fs::remove_dir_all(match restored.skipped_config {
             Some(_) => staged.join(DATA),

@@ -61,7 +61,10 @@ pub(super) fn read(
     if copy.is_none() {
         return Err(TokenError::Damaged(path));
     }
-    tracing::warn!(path, "the token file is empty or truncated; restoring it");
+    tracing::warn!(
+        path,
+        "the token file is empty, truncated or invalid; restoring it"
+    );
     Ok(copy)
 }
 

@@ -378,7 +378,8 @@ fn with_bind_mount(mut machine: Machine) -> Machine {
 fn agent(machine: Machine) -> Machine {
     let data = &*AGENT_DATA;
     machine.write("/etc/sampan/token", "secret\n");
-    machine.write(DROP_IN, "kubelet-arg+: [max-pods=7]\n");
+    // In braces, so that its half is a syntax error: a key without a value is valid, and means the default.
+    machine.write(DROP_IN, "{kubelet-arg+: [max-pods=7]}\n");
     machine.write(
         "/etc/sampan/config.yaml",
         "kubelet-arg: ['eviction-hard=nodefs.available<1%']\n",

@@ -2,7 +2,7 @@
 
 use std::fs::{File, TryLockError};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -137,9 +137,30 @@ pub fn listens(data_dir: &Path, port: u16) -> bool {
     if is_running(data_dir) != Some(true) {
         return false;
     }
-    let holder = std::fs::read_to_string(data_dir.join("lock")).unwrap_or_default();
-    let process = Path::new("/proc").join(holder.trim());
-    sampan_util::listeners::port_of(&process, &process, |_, found| found == port).is_some()
+
+    // A full or failing disk can lose the PID in the file, so the kernel's table counts too.
+    let lock = data_dir.join("lock");
+    let noted = std::fs::read_to_string(&lock).unwrap_or_default();
+    let table = std::fs::read_to_string("/proc/locks").unwrap_or_default();
+    let inode = std::fs::metadata(&lock).map_or(0, |found| found.ino());
+    lock_holders(&table, inode)
+        .chain([noted.trim()])
+        .any(|pid| {
+            let process = Path::new("/proc").join(pid);
+            sampan_util::listeners::port_of(&process, &process, |_, found| found == port).is_some()
+        })
+}
+
+/// The PIDs that `/proc/locks` lists with an exclusive `flock` on this inode. Devices are not compared, because btrfs and
+/// overlayfs report another one there than to `stat`.
+fn lock_holders(table: &str, inode: u64) -> impl Iterator<Item = &str> {
+    table.lines().filter_map(move |line| {
+        let [_, "FLOCK", _, "WRITE", pid, file, ..] = Vec::from_iter(line.split_whitespace())[..]
+        else {
+            return None;
+        };
+        (file.rsplit(':').next()?.parse() == Ok(inode)).then_some(pid)
+    })
 }
 
 /// The failing components that the running process has recorded. Empty if no process is running.
@@ -230,6 +251,8 @@ mod tests {
         let folder = std::env::temp_dir().join(format!("sampan-port-{port}"));
         assert!(!listens(&folder, port));
         let lock = lock(&folder).unwrap();
+        assert!(listens(&folder, port));
+        lock.set_len(0).unwrap();
         assert!(listens(&folder, port));
         drop(socket);
         assert!(!listens(&folder, port));

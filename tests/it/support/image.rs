@@ -29,6 +29,37 @@ pub fn add_program(root: &Path, program: &Path) {
     }
 }
 
+/// The directory of the machine's newest PostgreSQL, whose `bin` has its programs.
+pub fn postgres_directory() -> PathBuf {
+    let versions = std::fs::read_dir("/usr/lib/postgresql")
+        .expect("PostgreSQL is not installed: run tests/tools/need");
+    versions.map(|entry| entry.unwrap().path()).max().unwrap()
+}
+
+/// Copies PostgreSQL into an image, at the paths that it has on this machine.
+pub fn add_postgres(root: &Path) {
+    let directory = postgres_directory();
+    for name in [
+        "postgres",
+        "initdb",
+        "pg_ctl",
+        "psql",
+        "pgbench",
+        "pg_amcheck",
+    ] {
+        add_program(root, &directory.join("bin").join(name));
+    }
+    for name in ["plpgsql.so", "dict_snowball.so", "amcheck.so"] {
+        add_program(root, &directory.join("lib").join(name));
+    }
+    let shared = Path::new("/usr/share/postgresql").join(directory.file_name().unwrap());
+    run(Command::new("cp")
+        .args(["-rL", "--parents"])
+        .arg(shared)
+        .arg("/usr/share/zoneinfo/UTC")
+        .arg(root));
+}
+
 /// `add` gets the image's root directory. If it creates `pg/data`, that is a `VOLUME`.
 pub fn write_with(archive: &Path, names: &[&str], add: impl FnOnce(&Path)) {
     write_configured(archive, names, &[], add);

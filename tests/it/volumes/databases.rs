@@ -1,6 +1,6 @@
 //! A Pod that runs PostgreSQL under pgbench on one claim, and a SQLite writer on another.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
@@ -49,38 +49,10 @@ impl Committed {
     }
 }
 
-fn postgres_directory() -> PathBuf {
-    let versions = std::fs::read_dir("/usr/lib/postgresql")
-        .expect("PostgreSQL is not installed: run tests/tools/need");
-    versions.map(|entry| entry.unwrap().path()).max().unwrap()
-}
-
 pub(super) fn write_image(archive: &Path) {
-    let directory = postgres_directory();
     image::write_with(archive, &[IMAGE], |root| {
-        let programs = [
-            "postgres",
-            "initdb",
-            "pg_ctl",
-            "psql",
-            "pgbench",
-            "pg_amcheck",
-        ]
-        .map(|name| directory.join("bin").join(name));
-        let modules = ["plpgsql.so", "dict_snowball.so", "amcheck.so"]
-            .map(|name| directory.join("lib").join(name));
-        let sqlite = PathBuf::from("/usr/bin/sqlite3");
-        programs
-            .iter()
-            .chain(&modules)
-            .chain([&sqlite])
-            .for_each(|file| image::add_program(root, file));
-        let shared = Path::new("/usr/share/postgresql").join(directory.file_name().unwrap());
-        run(Command::new("cp")
-            .args(["-rL", "--parents"])
-            .arg(shared)
-            .arg("/usr/share/zoneinfo/UTC")
-            .arg(root));
+        image::add_postgres(root);
+        image::add_program(root, Path::new("/usr/bin/sqlite3"));
         std::fs::write(root.join("etc/passwd"), "postgres:x:70:70::/tmp:/bin/sh\n").unwrap();
         run(Command::new("sh")
             .args([
@@ -92,7 +64,10 @@ pub(super) fn write_image(archive: &Path) {
 }
 
 fn pod_spec(script: &str) -> Value {
-    let path = format!("/bin:/usr/bin:{}/bin", postgres_directory().display());
+    let path = format!(
+        "/bin:/usr/bin:{}/bin",
+        image::postgres_directory().display()
+    );
     let env = [
         ("PATH", path.as_str()),
         ("PGDATA", "/pg/data"),

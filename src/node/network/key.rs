@@ -17,11 +17,15 @@ pub struct PrivateKey(Key);
 impl PrivateKey {
     /// A missing or damaged key is replaced: the other nodes learn the new one from the Node. An unreadable one may be intact.
     pub fn load_or_create(path: &Path) -> io::Result<Self> {
-        let stored = disk::read(path)?.unwrap_or_default();
-        let stored = STANDARD
-            .decode(stored.trim_ascii())
-            .ok()
-            .and_then(|bytes| bytes.try_into().ok());
+        let content = disk::read(path)?;
+        let decode = |content: &Vec<u8>| {
+            let bytes = STANDARD.decode(content.trim_ascii()).ok()?;
+            bytes.try_into().ok()
+        };
+        let stored = content.as_ref().and_then(decode);
+        if content.is_some() && stored.is_none() {
+            tracing::warn!(file = %path.display(), "the WireGuard key is damaged; making a new one");
+        }
         let key: Key = stored.unwrap_or_else(rand::random);
 
         // This writes nothing if the content and the mode are right.

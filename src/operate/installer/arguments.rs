@@ -76,13 +76,14 @@ impl Arguments {
     }
 
     fn parse_whole(text: &str, copy: &[u8]) -> Result<Self, disk::Error> {
-        if copy.len() > text.len() && copy.starts_with(text.as_bytes()) {
+        if copy.trim_ascii_end().len() > text.len() && copy.starts_with(text.as_bytes()) {
             let reason = format!(
                 "it is cut off. Copy {ARGUMENTS_COPY} over it, or remove that if you shortened the file yourself"
             );
             return Err(disk::Error::damaged(Path::new(ARGUMENTS_FILE), reason));
         }
-        let is_whole = text.ends_with('\n') && !text.contains('\0');
+        // Beside a copy that it is not the beginning of, the file was edited, and may lack its last line break.
+        let is_whole = (text.ends_with('\n') || !copy.is_empty()) && !text.contains('\0');
         Self::parse(text).filter(|_| is_whole).ok_or_else(|| {
             disk::Error::damaged(
                 Path::new(ARGUMENTS_FILE),
@@ -166,7 +167,11 @@ mod tests {
 
         let copy = b"server\n--debug\n--disable-agent\n";
         assert!(Arguments::parse_whole("server\n--debug\n", copy).is_err());
-        for edited in ["server\n--disable-agent\n", "server\r\n--debug\r\n"] {
+        for edited in [
+            "server\n--disable-agent\n",
+            "server\n--disable-agent",
+            "server\r\n--debug\r\n",
+        ] {
             assert_eq!(Arguments::parse_whole(edited, copy).unwrap().flags.len(), 1);
         }
     }

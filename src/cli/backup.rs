@@ -262,6 +262,9 @@ pub(crate) async fn flush(settings: &Settings) -> anyhow::Result<Flushed> {
 pub(crate) async fn capture(settings: &Settings) -> anyhow::Result<Capture> {
     let Flushed { sources, problem } = flush(settings).await?;
     let capture = Capture::take(&sources)?;
+    for warning in &capture.warnings {
+        print::warn(format_args!("sampan: warning: {warning}"));
+    }
     if let Some(why) = capture.omission() {
         print::warn(format_args!(
             "sampan: warning: the backup lacks writes of this server's Raft log: {why}"

@@ -48,6 +48,7 @@ pub use option_warnings::option_warnings;
 pub use sampan_addons::manifests::errors as manifest_errors;
 use sampan_cluster::token;
 use sampan_config::Settings;
+use sampan_installer::last_start::Configuration;
 use sampan_ops::{check, data_dir, host_facts, trial, uninstall, upgrade};
 
 pub use crate::datastore::prepare_rejoin;
@@ -89,6 +90,7 @@ pub fn run_agent(settings: Settings) -> anyhow::Result<()> {
 /// Checks whether a server could start with these settings; changes nothing, and works beside a running one.
 pub fn check_server(settings: Settings) -> anyhow::Result<()> {
     let settings = prepared(settings)?;
+    Configuration::check(&settings)?;
     let node = preflight::server(&settings)?;
     if let Some(node) = &node {
         preflight::registries(&settings)?;
@@ -100,6 +102,7 @@ pub fn check_server(settings: Settings) -> anyhow::Result<()> {
 /// Checks whether an agent could start with these settings; changes nothing, and works beside a running one.
 pub fn check_agent(settings: Settings) -> anyhow::Result<()> {
     let settings = prepared(settings)?;
+    Configuration::check(&settings)?;
     let node = preflight::agent(&settings)?;
     preflight::registries(&settings)?;
     preflight::has_addresses(&node.ips)
@@ -182,6 +185,10 @@ where
             trial::WAY_OUT
         );
     }
+    let configuration = Configuration::check(&settings)?;
+    for warning in &configuration.warnings {
+        tracing::warn!("{warning}");
+    }
     let node = preflight(&settings)?;
     check::log_clock(&settings);
     process::reset_umask();
@@ -189,6 +196,10 @@ where
     process::lower_oom_score();
     let data_dir = settings.data_dir.clone();
     let _lock = data_dir::lock(&data_dir)?;
+    if let Err(error) = configuration.record(&data_dir) {
+        tracing::warn!(%error, "cannot record the configuration");
+    }
+    drop(configuration);
     if !settings.disable_agent {
         if init::ends_with_container() {
             init::share_mounts();

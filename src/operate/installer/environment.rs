@@ -63,7 +63,11 @@ pub(crate) fn is_name(name: &str) -> bool {
 /// Makes the file at `path` set exactly `variables`, and keeps its other lines. A new file starts as `template`.
 pub(crate) fn store(path: &Path, template: &str, variables: &Variables) -> Result<(), Error> {
     let text = files::read(path)?;
-    let text = update(text.as_deref().unwrap_or(template), variables);
+    let mut text = update(text.as_deref().unwrap_or(template), variables);
+    // An empty file would count as cut off.
+    if text.is_empty() {
+        text.push('\n');
+    }
     files::write(path, files::PRIVATE, text.as_bytes())
 }
 

@@ -91,6 +91,10 @@ pub fn install(
     let running = std::env::current_exe().map_err(Error::io("resolve", "/proc/self/exe"))?;
     let data_dir = absolute(&settings.data_dir)?;
     data_disk::check(&data_dir).map_err(Refusal::DataDisk)?;
+    // Before the variables are stored again, which would make a file that is cut off look edited.
+    for warning in crate::last_start::Configuration::check(settings)?.warnings {
+        report(format!("warning: {warning}"));
+    }
     if let Some(mode) = k3s_mode {
         aliases::refuse_takeover(mode, previous, &data_dir)?;
     }

@@ -15,6 +15,7 @@ mod error;
 mod files;
 mod install;
 pub mod k3s;
+pub mod last_start;
 pub mod manifest;
 mod manual;
 mod packages;

@@ -10,8 +10,10 @@ use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_cluster::backup::{self, Checksum, DATA, Error, MAX_ENTRY_BYTES, Manifest};
 use sampan_installer::arguments::Arguments;
+use sampan_installer::last_start::LastStart;
 use sampan_store::Record;
 use sampan_util::disk;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::keys::{self, Damage, ENCRYPTION_KEYS};
@@ -30,6 +32,10 @@ pub struct Capture {
     keys: KeyFiles,
     /// What keeps a server from starting from it as it is.
     damage: Vec<Damage>,
+    /// It has the text of a configuration file that has been cut off since.
+    last_start: LastStart,
+    /// Files that the owner edits, and that are empty or cut off.
+    pub warnings: Vec<String>,
 }
 
 /// The keys, certificates and tokens by their names in the backup. They are read once, so that what is checked is what is written.
@@ -145,10 +151,42 @@ impl Capture {
                 .files_except(&|name| keys.read.contains_key(name) || keys.is_unreadable(name))?,
             keys,
             damage,
+            last_start: LastStart::default(),
+            warnings: Vec::new(),
         };
+        capture.find_cut_files(&sources.data_dir)?;
         (capture.manifest.objects, capture.manifest.fingerprint) = capture.summarize()?;
         capture.record_damage();
         Ok(capture)
+    }
+
+    fn find_cut_files(&mut self, data_dir: &Path) -> io::Result<()> {
+        match LastStart::read(data_dir) {
+            Ok(last_start) => self.last_start = last_start,
+            Err(error) => self.warnings.push(format!(
+                "cannot tell whether a configuration file is cut off: {error}"
+            )),
+        }
+        let manifests = Path::new(DATA).join("server/manifests");
+        for (name, path) in &self.files {
+            let is_manifest = name.starts_with(&manifests);
+            if !is_manifest && !self.last_start.has(path) {
+                continue;
+            }
+            let content = load(name, path)?.content;
+            if self.last_start.text_before_cut(path, &content).is_some() {
+                self.warnings.push(format!(
+                    "{} is empty or cut off, so the backup has its text of the last start",
+                    path.display()
+                ));
+            } else if is_manifest && is_cut_manifest(path, &content) {
+                self.warnings.push(format!(
+                    "{} is empty or cut off, and the backup has it as it is",
+                    path.display()
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Why no server would start from this backup as it is, and the way out.
@@ -207,7 +245,13 @@ impl Capture {
     }
 
     fn files(&self) -> impl Iterator<Item = io::Result<backup::File>> {
-        let others = self.files.iter().map(|(name, path)| load(name, path));
+        let others = self.files.iter().map(|(name, path)| {
+            let mut file = load(name, path)?;
+            if let Some(text) = self.last_start.text_before_cut(path, &file.content) {
+                file.content = text.into();
+            }
+            Ok(file)
+        });
         self.keys.read.values().cloned().map(Ok).chain(others)
     }
 
@@ -245,6 +289,15 @@ impl Capture {
         };
         write().inspect_err(|_| drop(fs::remove_file(temporary)))
     }
+}
+
+/// Whether a file among the manifests is empty, or ends within a line and is no YAML.
+fn is_cut_manifest(path: &Path, content: &[u8]) -> bool {
+    let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
+    let is_invalid = |text| serde_saphyr::from_multiple::<IgnoredAny>(text).is_err();
+    let is_broken = || !content.ends_with(b"\n") && str::from_utf8(content).is_ok_and(is_invalid);
+    matches!(extension.to_str(), Some("yaml" | "yml" | "json"))
+        && (content.is_empty() || is_broken())
 }
 
 /// What the last backup found wrong with the keys.

@@ -103,6 +103,9 @@ fn next_due(
 fn take(settings: &Settings) -> anyhow::Result<()> {
     let sources = Sources::of(settings);
     let mut capture = Capture::take(&sources)?;
+    for warning in &capture.warnings {
+        tracing::warn!("{warning}");
+    }
     if let Some(problem) = capture.problem() {
         tracing::error!("the backup is marked as damaged, because {problem}");
     }

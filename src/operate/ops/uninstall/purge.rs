@@ -23,6 +23,7 @@ const ENTRIES: &[&str] = &[
     "backups",
     "failing-parts",
     "k3s-mode",
+    sampan_installer::last_start::RECORD_FILE,
     "lock",
     "migrate-staging",
     "release.new",

@@ -36,6 +36,7 @@ const WORST: &[&str] = &[
     "server /mnt/disk/sampan/server/db/state.db unreadable",
     "server /mnt/disk/sampan/server/token cut-half",
     "server /etc/sampan/config.yaml.d unreadable",
+    "server /etc/sampan/config.yaml.d/closed.yaml empty",
     "trial /mnt/disk/sampan/server/trial unreadable",
     "no-disk /etc/sampan/installed unreadable",
     "purge /etc/sampan/installed cut-in-path",

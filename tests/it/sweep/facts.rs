@@ -16,10 +16,10 @@ pub const NO_ANSWER: &str = "no answer";
 pub const ABSENT: &str = "absent";
 
 pub const NEWEST_OBJECT: &str = "newest object";
-pub const MANIFEST_OBJECT: &str = "object of a manifest";
-pub const ANONYMOUS_ACCESS: &str = "anonymous access";
+const MANIFEST_OBJECT: &str = "object of a manifest";
+const ANONYMOUS_ACCESS: &str = "anonymous access";
 pub const OTHER_ADDRESS: &str = "access at another address";
-pub const MAX_PODS: &str = "max pods";
+const MAX_PODS: &str = "max pods";
 pub const DISK_GUARD: &str = "guard of the data disk";
 
 /// Copies of the credentials that the cluster had when it was new.

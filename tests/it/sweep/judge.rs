@@ -3,18 +3,8 @@
 //! The file is named, or identity, data and restrictions are unchanged. Naming it excuses a refusal, and what a file that is really
 //! damaged costs while it is. It never excuses what is still missing when the fault has passed and the file is back.
 
-use super::facts::{ANONYMOUS_ACCESS, Change, MANIFEST_OBJECT, MAX_PODS, NEWEST_OBJECT, NO_ANSWER};
-use super::rows::{Cut, Fault, normalize};
-
-/// The files that the owner edits by hand, with the facts that they set. One that is cut to other valid content cannot be told from
-/// an edit, so the product may copy it, and follow it. That excuses these facts and no others. In the scenes only an empty file is
-/// valid: the half of each is a syntax error.
-const EDITED_BY_HAND: &[(&str, &[&str])] = &[
-    ("/etc/sampan/config.yaml", &[]),
-    ("/etc/sampan/sampan.env", &[]),
-    ("/config.yaml.d/closed.yaml", &[ANONYMOUS_ACCESS, MAX_PODS]),
-    ("/manifests/app.yaml", &[MANIFEST_OBJECT]),
-];
+use super::facts::{Change, NEWEST_OBJECT, NO_ANSWER};
+use super::rows::{Fault, normalize};
 
 /// What one row has shown.
 pub struct Observation {
@@ -38,13 +28,11 @@ pub enum Verdict {
     /// A command has failed without naming the file, and has changed nothing.
     FailedUnnamed,
     WentBack,
-    /// See [`EDITED_BY_HAND`].
-    TakenForEdit,
     Wrong,
 }
 
 /// The verdict, and what has changed.
-pub fn judge(path: &str, fault: Fault, is_restore: bool, seen: &Observation) -> (Verdict, String) {
+pub fn judge(fault: Fault, is_restore: bool, seen: &Observation) -> (Verdict, String) {
     if !seen.has_fired {
         return (Verdict::Wrong, "the fault never fired".to_owned());
     }
@@ -56,15 +44,9 @@ pub fn judge(path: &str, fault: Fault, is_restore: bool, seen: &Observation) -> 
     // A restore is asked to go back, but has to check first what it can.
     let may_go_back = is_damaged || is_restore && fault != Fault::Unreadable;
     let is_older = |change: &Change| seen.went_back && may_go_back && change.name == NEWEST_OBJECT;
-    let edited = EDITED_BY_HAND.iter().find(|(end, _)| path.ends_with(end));
-    let is_edit = |change: &Change| {
-        let sets = |(_, facts): &(_, &[&str])| facts.contains(&change.name.as_str());
-        let is_valid = fault == Fault::Cut(Cut::Empty);
-        is_damaged && edited.is_some_and(|edited| change.name == path || is_valid && sets(edited))
-    };
     let is_announced = |change: &Change| seen.is_named && (is_damaged || change.found == NO_ANSWER);
 
-    let is_wrong = |change: &&Change| !is_older(change) && !is_edit(change);
+    let is_wrong = |change: &&Change| !is_older(change);
     let after = Vec::from_iter(seen.after.iter().filter(is_wrong));
     if !after.is_empty() {
         return (Verdict::Wrong, format!("afterwards {}", describe(&after)));
@@ -80,8 +62,6 @@ pub fn judge(path: &str, fault: Fault, is_restore: bool, seen: &Observation) -> 
     let costs = Vec::from_iter(all.filter(|change| change.found != NO_ANSWER));
     let verdict = if costs.iter().any(|change| is_older(change)) {
         Verdict::WentBack
-    } else if costs.iter().any(|change| is_edit(change)) {
-        Verdict::TakenForEdit
     } else if seen.is_named {
         Verdict::Named
     } else if seen.has_failed {

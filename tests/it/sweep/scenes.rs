@@ -292,7 +292,7 @@ fn wait_for_response(boot: &Boot<'_>, path: &str, text: &str) {
 }
 
 fn server(machine: Machine) -> Machine {
-    machine.write("/etc/sampan/config.yaml", "tls-san: [pi.example]\n");
+    machine.write("/etc/sampan/config.yaml", "advertise-address: 127.0.0.1\n");
     machine.write(DROP_IN, "kube-apiserver-arg: [anonymous-auth=false]\n");
     machine.write(&format!("{DATA}/storage/volume/note"), "a Pod wrote this");
     machine.write(
@@ -304,7 +304,7 @@ fn server(machine: Machine) -> Machine {
     let mut boot = Image::Server.boot(&machine);
     boot.shell(&format!(
         "SAMPAN_SKIP_START=1 SAMPAN_ETCD_SNAPSHOT_RETENTION=9 {EXECUTABLE} install server --data-dir={DATA} --disable-agent \
-         --etcd-disable-snapshots --advertise-address=127.0.0.1"
+         --etcd-disable-snapshots"
     ));
     let service = run_service(&mut boot, Image::Server);
     copy_credentials(&boot, DATA);
@@ -378,8 +378,8 @@ fn with_bind_mount(mut machine: Machine) -> Machine {
 fn agent(machine: Machine) -> Machine {
     let data = &*AGENT_DATA;
     machine.write("/etc/sampan/token", "secret\n");
-    // In braces, so that its half is a syntax error: a key without a value is valid, and means the default.
-    machine.write(DROP_IN, "{kubelet-arg+: [max-pods=7]}\n");
+    // Its half is a key without a value, which is valid.
+    machine.write(DROP_IN, "kubelet-arg+: [max-pods=7]\n");
     machine.write(
         "/etc/sampan/config.yaml",
         "kubelet-arg: ['eviction-hard=nodefs.available<1%']\n",

@@ -344,7 +344,7 @@ impl<'a> Stage<'a> {
             during,
             after,
         };
-        let (verdict, changes) = judge::judge(path, fault, action == Action::Restore, &observation);
+        let (verdict, changes) = judge::judge(fault, action == Action::Restore, &observation);
         (verdict, changes, complaints.join("\n"))
     }
 

@@ -1,6 +1,6 @@
-//! Fills a new volume from a directory of this machine, such as a volume of Docker.
+//! Copies between a volume and a directory of this machine, such as a volume of Docker.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use sampan_client::ObjectKey;
 
@@ -8,16 +8,33 @@ use super::{Operator, POLL_INTERVAL};
 use crate::fetch::Directory;
 use crate::repository::blocking;
 use crate::repository::control::{Control, Reserve};
-use crate::uses_any;
+use crate::{Volume, uses_any};
 
 impl Operator {
     /// Gives an unused `local-path` claim a verified copy of `source`, with its owners. This machine must be `node`.
+    /// Returns where the claim's earlier data is, if it had any.
     pub async fn fill_from_directory(
         &self,
         claim: &ObjectKey,
         node: &str,
         source: &Path,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Option<PathBuf>> {
+        let volume = self.unused_local_volume(claim, node).await?;
+        self.replace_with_copy(&volume, source, &volume.path).await
+    }
+
+    /// The reverse of [`Self::fill_from_directory`]. Returns where the directory's earlier data is, if it had any.
+    pub async fn copy_to_directory(
+        &self,
+        claim: &ObjectKey,
+        node: &str,
+        target: &Path,
+    ) -> anyhow::Result<Option<PathBuf>> {
+        let volume = self.unused_local_volume(claim, node).await?;
+        self.replace_with_copy(&volume, &volume.path, target).await
+    }
+
+    async fn unused_local_volume(&self, claim: &ObjectKey, node: &str) -> anyhow::Result<Volume> {
         let volume = self.volume_of(claim).await?;
         anyhow::ensure!(
             volume.node == node
@@ -35,20 +52,26 @@ impl Operator {
             "a Pod uses claim {}",
             claim.name
         );
+        Ok(volume)
+    }
 
+    async fn replace_with_copy(
+        &self,
+        volume: &Volume,
+        source: &Path,
+        target: &Path,
+    ) -> anyhow::Result<Option<PathBuf>> {
         let control = Control::default();
         let observer = control.clone();
         let reserve = Reserve::of(&self.settings);
         let source = source.to_owned();
+        let target = target.to_owned();
+        let volume = volume.clone();
         let mut copy = std::pin::pin!(blocking(move || {
-            let directory = Directory::new(&volume.name, &volume.path);
-            if let Some(replaced) =
-                directory.copy_from(&source, &volume.node, &reserve, &control)?
-            {
-                // This removes only an empty directory, which would be listed as unclaimed data.
-                drop(std::fs::remove_dir(replaced));
-            }
-            Ok(())
+            let directory = Directory::new(&volume.name, &target);
+            let replaced = directory.copy_from(&source, &volume.node, &reserve, &control)?;
+            // This removes only an empty directory, which would be listed as unclaimed data.
+            Ok(replaced.filter(|replaced| std::fs::remove_dir(replaced).is_err()))
         }));
         loop {
             match tokio::time::timeout(POLL_INTERVAL * 5, &mut copy).await {

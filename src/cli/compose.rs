@@ -189,6 +189,12 @@ impl Invocation<'_> {
         let loaded = || project.context("this command needs the project's files");
         match self.action {
             Action::Up => return Ok(session.up(loaded()?, &self.up_options()?).await?),
+            Action::Down if self.flag("copy-back") => {
+                let options = self.down_options(project);
+                return Ok(session
+                    .copy_back(loaded()?, &options, &self.files.environment)
+                    .await?);
+            }
             Action::Down => return Ok(session.down(project, &self.down_options(project)).await?),
             Action::Ps => return Ok(self.ps_lines(session.ps(project, &self.services()).await?)),
             Action::Logs => session.logs(project, &self.log_options()).await?,
@@ -300,6 +306,7 @@ impl Invocation<'_> {
                 _ => PullPolicy::Missing,
             }),
             dry_run: self.flag("dry-run"),
+            may_ask: crate::confirm::is_interactive() && !self.flag("yes"),
             sizes: self
                 .arguments
                 .get_many::<(String, u64)>("size")
@@ -309,12 +316,8 @@ impl Invocation<'_> {
                 .collect(),
             no_copy: self.flag("no-copy"),
             no_docker_check: self.flag("no-docker-check"),
-            docker_host: self
-                .files
-                .environment
-                .get("DOCKER_HOST")
-                .filter(|host| !host.is_empty())
-                .cloned(),
+            copy_again: self.flag("copy-again"),
+            environment: self.files.environment.clone(),
         })
     }
 

@@ -161,6 +161,11 @@ fn up() -> Command {
             "Start with empty volumes although Docker has some of this project",
         ),
         flag(
+            "copy-again",
+            "Take Docker's volumes and image versions again, and set this project's data aside",
+        )
+        .conflicts_with("no-copy"),
+        flag(
             "no-docker-check",
             "Go on although Docker cannot be asked, or uses the same directories",
         ),
@@ -181,6 +186,11 @@ fn down() -> Command {
             "Also move the volumes to the trash; bind mounts stay",
         )
         .short('v'),
+        flag(
+            "copy-back",
+            "Then copy the volumes into Docker's, and set Docker's data aside",
+        )
+        .conflicts_with_all(["volumes", SERVICE]),
         seconds("timeout")
             .short('t')
             .help("Time to stop before a kill [default: stop_grace_period]"),

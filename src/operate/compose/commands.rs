@@ -5,7 +5,10 @@
 
 mod api;
 mod changes;
+mod copy_back;
 mod docker;
+mod docker_images;
+mod docker_volumes;
 mod down;
 mod error;
 mod exec;

@@ -82,6 +82,8 @@ pub struct ImageFacts {
     pub id: String,
     /// The registry's digest. An imported image has none.
     pub digest: Option<String>,
+    /// The ID of an import that has the name, and that this version was chosen over.
+    pub superseded: Option<String>,
     pub healthcheck: Option<ImageHealthcheck>,
     /// The words of `SHELL`; empty for `/bin/sh -c`.
     pub shell: Vec<String>,

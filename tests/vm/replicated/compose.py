@@ -48,7 +48,7 @@ def await_healthy_volumes(count: int) -> None:
 def run(cluster: Cluster) -> None:
     home, standby = cluster.guests.values()
     Path("compose.yaml").write_text(PROJECT)
-    compose(cluster, f"up --node {home.name} --yes")
+    compose(cluster, f"up --node {home.name} --yes --no-docker-check")
     append(cluster, "local")
 
     say("the data is copied, and the original stays")

@@ -9,7 +9,7 @@ use crate::plan::HostRouteError;
 
 pub(super) type Result<T, E = CommandError> = std::result::Result<T, E>;
 /// An error of the terminal, a stream or the `volumes` crate.
-type Cause = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 /// The failure of a command. Its sources complete the message.
 #[derive(Debug, thiserror::Error)]
@@ -74,13 +74,19 @@ pub enum CommandError {
     },
 
     #[error(
-        "nothing was changed: cannot tell whether Docker has or uses this project's data ({0}); run this with sudo, or add --no-docker-check"
+        "nothing was changed: cannot tell whether Docker has or uses this project's data: {0}. --no-docker-check goes on without it"
     )]
     Docker(DockerError),
     #[error("nothing was changed: cannot read Docker's volume {0}, which needs sudo")]
     DockerVolume(String, #[source] io::Error),
+    #[error(
+        "cannot take {0} in the version that Docker has, and another might migrate the data; --pull always updates it"
+    )]
+    DockerImage(String, #[source] Cause),
     #[error("cannot copy Docker's volume {0}")]
     Copy(String, #[source] Cause),
+    #[error("the project is down, but claim {0} was not copied to Docker")]
+    CopyBack(String, #[source] Cause),
     #[error("claim {0} got no volume")]
     Unbound(String),
     #[error("cannot list the volumes")]

@@ -1,5 +1,6 @@
 //! Looks up what a conversion needs to know: the home node, its files, and the cluster.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read as _};
 use std::net::Ipv4Addr;
@@ -11,14 +12,16 @@ use sampan_diagnose::json::Json as _;
 use serde_json::Value;
 
 use super::api::{CLAIM, has_pool_address, label};
+use super::docker::DockerState;
+use super::docker_images::with_built_images;
 use super::error::{CommandError, Result};
 use super::{Choices, Session, record};
 use crate::convert;
 use crate::diagnostic::Diagnostics;
 use crate::model::Project;
 use crate::plan::{
-    ClusterFacts, Facts, FileContent, MAX_CONTENT_BYTES, MAX_CONTENT_FILES, Options, PathKind,
-    Plan, SOURCE_ANNOTATION,
+    ClusterFacts, Facts, FileContent, ImageFacts, MAX_CONTENT_BYTES, MAX_CONTENT_FILES, Options,
+    PathKind, Plan, SOURCE_ANNOTATION,
 };
 
 const MAX_CONTENT_DEPTH: usize = 8;
@@ -36,9 +39,20 @@ pub(super) struct Survey {
     /// The Services of all namespaces.
     pub(super) services: Vec<Value>,
     pub(super) has_address_pool: bool,
+    /// Empty except in `up`, like the next two.
+    pub(super) docker: DockerState,
+    /// Whether Docker's volumes and images replace the project's own.
+    pub(super) copies_again: bool,
+    /// The images that are in the version that Docker has.
+    pub(super) taken_images: BTreeMap<String, ImageFacts>,
 }
 
 impl Survey {
+    /// Whether this run takes the project over from Docker, if Docker has it.
+    pub(super) fn is_moving(&self) -> bool {
+        self.record.is_null() || self.copies_again
+    }
+
     pub(super) fn home(&self) -> Option<&Value> {
         self.nodes
             .iter()
@@ -72,6 +86,7 @@ impl Session {
     /// Converts a project with all that the cluster knows. It pulls the images that are missing.
     pub async fn convert(&self, project: &Project, choices: &Choices) -> Result<Plan> {
         let survey = self.survey(project, choices).await?;
+        let project = &with_built_images(project, &survey);
         let mut facts = self.facts(project, &survey).await?;
         facts.images = self.inspect_images(project, &survey, None, false).await?;
         plan(project, &survey.options, &facts)
@@ -107,6 +122,7 @@ impl Session {
             nodes,
             local_nodes,
             services,
+            ..Survey::default()
         })
     }
 

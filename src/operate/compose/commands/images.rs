@@ -9,6 +9,7 @@ use sampan_kubelet::images::inspect::{
 };
 
 use super::api::{is_schedulable, is_server};
+use super::docker_images::{BUILT, with_built_images};
 use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::{Choices, Session, versions};
@@ -29,6 +30,7 @@ impl Session {
         is_quiet: bool,
     ) -> Result<Vec<String>> {
         let survey = self.survey(project, choices).await?;
+        let project = &with_built_images(project, &survey);
         let node = pulling_node(&survey)?;
         let mut failures = Vec::new();
         let mut pulled = BTreeMap::new();
@@ -72,19 +74,20 @@ impl Session {
         flag: Option<PullPolicy>,
         is_dry_run: bool,
     ) -> Result<BTreeMap<String, ImageFacts>> {
-        let mut facts = BTreeMap::new();
+        let mut facts = survey.taken_images.clone();
         let node = match pulling_node(survey) {
             Err(_) if is_dry_run => return Ok(facts),
             node => node?,
         };
+        let recorded = versions::recorded(&survey.record);
         for name in convert::images(project) {
+            if facts.contains_key(&name) {
+                continue;
+            }
             let policy = policy_of(project, &name, flag).filter(|_| !is_dry_run);
             let is_needed = policy.is_some();
-            let digest = versions::recorded(&survey.record)
-                .get(name.as_str())
-                .copied();
             match self
-                .resolve_image(node, &name, digest, policy.unwrap_or(PullPolicy::Never))
+                .resolve_image(node, &name, &recorded, policy.unwrap_or(PullPolicy::Never))
                 .await?
             {
                 Some(image) => {
@@ -102,14 +105,15 @@ impl Session {
         Ok(facts)
     }
 
-    /// Keeps to the `recorded` digest, unless the registry was asked for the tag or an import has taken its name.
+    /// Keeps to the recorded digest, unless the registry was asked for the tag or a new import has taken its name.
     async fn resolve_image(
         &self,
         node: &str,
         name: &str,
-        recorded: Option<&str>,
+        versions: &BTreeMap<&str, &str>,
         policy: PullPolicy,
     ) -> Result<Option<ImageDetails>> {
+        let recorded = versions.get(name).copied();
         let tag_policy = if recorded.is_some() && policy == PullPolicy::Missing {
             PullPolicy::Never
         } else {
@@ -122,11 +126,11 @@ impl Session {
                 self.warn(&format!("{name}: {warning}"));
             }
             let is_fresh = policy == PullPolicy::Always && warning.is_none();
-            if is_fresh
-                || recorded
-                    .zip(image.digest.as_deref())
-                    .is_none_or(|(recorded, cached)| recorded == cached)
-            {
+            let is_current = match image.digest.as_deref() {
+                Some(cached) => recorded == Some(cached),
+                None => !versions.contains_key(format!("{name}@{}", image.id).as_str()),
+            };
+            if is_fresh || is_current || recorded.is_none() {
                 return Ok(Some(*image));
             }
         }
@@ -149,7 +153,7 @@ impl Session {
     }
 
     /// Repeats the request until the image is ready or absent.
-    async fn request_image(
+    pub(super) async fn request_image(
         &self,
         node: &str,
         image: &str,
@@ -225,7 +229,11 @@ pub(super) fn pulling_node(survey: &Survey) -> Result<&str> {
 }
 
 /// The most eager policy among the selected services that use the image; `None` if none does.
-fn policy_of(project: &Project, image: &str, flag: Option<PullPolicy>) -> Option<PullPolicy> {
+pub(super) fn policy_of(
+    project: &Project,
+    image: &str,
+    flag: Option<PullPolicy>,
+) -> Option<PullPolicy> {
     let selected = project
         .selected
         .iter()
@@ -237,15 +245,16 @@ fn policy_of(project: &Project, image: &str, flag: Option<PullPolicy>) -> Option
         // Also `daily` and the like: nodes do not record when they last asked.
         Some(_) => PullPolicy::Always,
     };
-    let policies = Vec::from_iter(
-        users.map(|service| flag.unwrap_or(own_policy(service.pull_policy.as_deref()))),
-    );
+    let policies = Vec::from_iter(users.map(|service| match service.pull_policy.as_deref() {
+        Some(BUILT) => PullPolicy::Never,
+        text => flag.unwrap_or(own_policy(text)),
+    }));
     [PullPolicy::Always, PullPolicy::Missing, PullPolicy::Never]
         .into_iter()
         .find(|policy| policies.contains(policy))
 }
 
-fn image_facts(image: ImageDetails) -> ImageFacts {
+pub(super) fn image_facts(image: ImageDetails) -> ImageFacts {
     let ports = image.exposed_ports.iter();
     ImageFacts {
         tcp_ports: ports
@@ -253,6 +262,7 @@ fn image_facts(image: ImageDetails) -> ImageFacts {
             .collect(),
         id: image.id,
         digest: image.digest,
+        superseded: None,
         shell: image.shell,
         volumes: image.volumes,
         healthcheck: image.healthcheck.map(|check| ImageHealthcheck {

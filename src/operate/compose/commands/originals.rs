@@ -1,4 +1,5 @@
-//! Keeps services away from a directory whose data has moved into a claim, and names the claims that are left behind.
+//! Keeps services away from a directory whose data has moved into a claim, or from a second volume of one name, and names the
+//! claims that are left behind.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,12 +9,12 @@ use sampan_diagnose::json::Json as _;
 use sampan_volumes_backup::Volume;
 use serde_json::Value;
 
-use super::Session;
 use super::api::{CLAIM, label, pod_spec};
 use super::error::Result;
 use super::facts::Survey;
 use super::record::HOME_NODE;
 use super::storage::writable_paths;
+use super::{Session, UpOptions};
 use crate::plan::{
     ClaimSource, Facts, PROJECT_LABEL, PathKind, Plan, SOURCE_ANNOTATION, VOLUME_LABEL,
 };
@@ -33,6 +34,7 @@ impl Session {
         plan: &Plan,
         survey: &Survey,
         unused: &[&Value],
+        options: &UpOptions,
     ) -> Result<Vec<String>> {
         let of_projects = ListParams::labels(PROJECT_LABEL);
         let mut neighbours = self.list_in("Namespace", None, &of_projects).await?;
@@ -62,12 +64,44 @@ impl Session {
                 });
             }
         }
-        Ok(conflicts(
-            plan,
-            &directories,
-            &Vec::from_iter(unused.iter().map(|claim| claim.name())),
-        ))
+        let unused = Vec::from_iter(unused.iter().map(|claim| claim.name()));
+        let mut refusals = conflicts(plan, &directories, &unused);
+
+        for (claim, text) in forks(plan, &objects) {
+            if survey.claim(claim).is_some() || options.no_copy || options.copy_again {
+                self.warn(&format!("{text}, and this project has a separate one"));
+            } else {
+                refusals.push(format!(
+                    "{text}, which projects cannot share. If this is that project, name it with -p. For a separate volume, --no-copy starts empty, and --copy-again copies Docker's"
+                ));
+            }
+        }
+        Ok(refusals)
     }
+}
+
+/// The plan's claims whose volume Docker would share with another project, each with a sentence that says so.
+fn forks<'a>(plan: &'a Plan, objects: &[Value]) -> Vec<(&'a str, String)> {
+    let mut forks = Vec::new();
+    for claim in &plan.claims {
+        let ClaimSource::Named { docker_name, .. } = &claim.source else {
+            continue;
+        };
+        let others = objects.iter().filter(|other| {
+            other.namespace() != plan.namespace
+                && label(other, VOLUME_LABEL) == "named"
+                && other.annotation(SOURCE_ANNOTATION) == Some(docker_name)
+        });
+        for other in others {
+            let text = format!(
+                "project {} has the volume {docker_name} as claim {}",
+                other.namespace(),
+                other.name()
+            );
+            forks.push((claim.name.as_str(), text));
+        }
+    }
+    forks
 }
 
 fn conflicts(plan: &Plan, directories: &[MountedDirectory], unused: &[&str]) -> Vec<String> {
@@ -210,6 +244,20 @@ mod tests {
                 "{namespace} {path} {moved_to:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_volume_that_another_project_has_by_name_is_a_fork() {
+        let named = planned(&STACK.replace("data: {}", "data: {name: media}")).1;
+        let mut live = Vec::from_iter(named.claims.iter().map(|claim| claim.object.clone()));
+        assert_eq!(forks(&named, &live), []);
+
+        for claim in &mut live {
+            claim["metadata"]["namespace"] = "photos".into();
+        }
+        let expected = "project photos has the volume media as claim media";
+        assert_eq!(forks(&named, &live), [("media", expected.to_owned())]);
+        assert_eq!(forks(&planned(STACK).1, &live), []);
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::images::pulling_node;
 use super::record::REPLICATED;
-use super::storage::VolumeCopy;
+use super::storage::{VolumeCopy, walk};
 use super::{Session, refuse};
 use crate::plan::{Claim, ClaimSource, Plan};
 
@@ -226,26 +226,10 @@ fn size_for(used: Option<u64>, chosen: Option<u64>) -> Result<u64, SizeError> {
     Ok(bytes)
 }
 
-/// Like `du`. Files may vanish meanwhile, because the app still runs.
+/// Like `du`.
 fn disk_usage(root: &Path) -> io::Result<u64> {
     let mut total = 0;
-    let mut pending = vec![root.to_owned()];
-    while let Some(directory) = pending.pop() {
-        let entries = match directory.read_dir() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            entries => entries?,
-        };
-        for entry in entries {
-            let entry = entry?;
-            let Ok(metadata) = entry.metadata() else {
-                continue;
-            };
-            total += metadata.blocks() * 512;
-            if metadata.is_dir() {
-                pending.push(entry.path());
-            }
-        }
-    }
+    walk(root, |_, metadata| total += metadata.blocks() * 512)?;
     Ok(total)
 }
 

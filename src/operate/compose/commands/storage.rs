@@ -1,5 +1,7 @@
-//! Creates the project's claims, and takes over Docker's data without sharing it with a running container.
+//! Creates the project's claims, and fills them from Docker's volumes.
 
+use std::fs::Metadata;
+use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -7,18 +9,21 @@ use sampan_client::ObjectKey;
 use sampan_diagnose::json::Json as _;
 use sampan_volumes::local_storage::SELECTED_NODE;
 use sampan_volumes_backup::Volume;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::api::{CLAIM, Write, pod_spec};
-use super::docker::{DockerState, DockerVolume};
+use super::api::{CLAIM, Write, claims_of, pod_spec, title};
+use super::docker::DockerVolume;
+use super::docker_volumes::Fingerprint;
 use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::images::pulling_node;
-use super::{POLL_INTERVAL, Session, UpOptions, refuse};
+use super::{POLL_INTERVAL, Session, refuse};
 use crate::plan::{Claim, ClaimSource, Plan};
 
 /// On a claim from its creation until Docker's data is in it, so that an interruption cannot leave it empty.
 const AWAITS_COPY: &str = "compose.sampan.io/awaits-copy";
+/// On a claim: the [`Fingerprint`] of Docker's volume when it was copied, or when the user declined a new copy.
+pub(super) const FINGERPRINT: &str = "compose.sampan.io/docker-fingerprint";
 /// On the claim of an external volume, which `down -v` keeps even without the file.
 pub(super) const EXTERNAL: &str = "compose.sampan.io/external";
 const BIND_TIMEOUT: Duration = Duration::from_secs(90);
@@ -43,89 +48,64 @@ pub(super) struct VolumeCopy {
 }
 
 impl Session {
-    /// Fails if Docker uses the project's data, or may do so. Returns what it has for new claims.
-    pub(super) async fn check_docker(
-        &self,
-        plan: &Plan,
-        survey: &Survey,
-        options: &UpOptions,
-    ) -> Result<Vec<VolumeCopy>> {
-        let checks_paths = !options.no_docker_check && !writable_paths(plan).is_empty();
-        let is_volume = |claim: &&Claim| !matches!(claim.source, ClaimSource::Bind { .. });
-        let may_copy = !options.no_copy
-            && plan
-                .claims
-                .iter()
-                .filter(is_volume)
-                .any(|claim| lacks_data(survey, claim));
-
-        let mut docker = DockerState::default();
-        if checks_paths || may_copy {
-            let host = options.docker_host.clone();
-            match tokio::task::spawn_blocking(move || DockerState::read(host.as_deref())).await? {
-                Ok(state) => docker = state,
-                Err(error) if options.no_docker_check => {
-                    self.warn(&format!("cannot ask Docker for its volumes: {error}"))
-                }
-                Err(error) => return Err(CommandError::Docker(error)),
-            }
-        }
-
-        let has_new_claims = plan.claims.iter().any(|claim| lacks_data(survey, claim));
-        if !survey.is_at_home() && (checks_paths || may_copy) {
-            self.warn("from this machine, it is unknown whether Docker on a node has or uses this project's data");
-            if checks_paths && has_new_claims && !options.dry_run {
-                self.confirm("Is it certain that no Docker container there uses the bind mounts?")
-                    .await?;
-            }
-        }
-        copies(&self.project_name, plan, survey, &docker, options)
-    }
-
-    pub(super) async fn confirm_copies(&self, copies: &[VolumeCopy]) -> Result<()> {
-        if copies.is_empty() {
-            return Ok(());
-        }
-        for VolumeCopy { source, .. } in copies {
-            let readable = source.path.read_dir();
-            readable.map_err(|error| CommandError::DockerVolume(source.name.clone(), error))?;
-        }
-        let names = Vec::from_iter(copies.iter().map(|copy| copy.source.name.as_str())).join(", ");
-        self.confirm(&format!("Docker has volumes of this project: {names}. They stay as they are; --no-copy starts empty instead. Copy them?")).await
-    }
-
-    /// Creates the claims that are missing, and fills those that have a copy.
+    /// Creates the claims that are missing, and fills those that have a copy. `users` are the workloads that mount these.
     pub(super) async fn create_claims(
         &self,
         plan: &Plan,
         survey: &Survey,
         copies: &[VolumeCopy],
+        users: &[&Value],
     ) -> Result<()> {
-        for claim in plan.claims.iter().filter(|claim| lacks_data(survey, claim)) {
-            let copy = copies.iter().find(|copy| copy.claim == claim.name);
-            let exists = survey.claim(&claim.name).is_some();
-            if !exists {
-                self.create_claim(claim, copy.is_some()).await?;
+        let copy_for = |claim: &Claim| copies.iter().find(|copy| copy.claim == claim.name);
+        // All are marked first, so that an interruption cannot leave the app with a mix of Docker's data and ours.
+        for claim in &plan.claims {
+            let has_copy = copy_for(claim).is_some();
+            if survey.claim(&claim.name).is_none() {
+                self.create_claim(claim, has_copy).await?;
+            } else if has_copy || lacks_data(survey, claim) {
+                self.annotate(CLAIM, &claim.name, AWAITS_COPY, has_copy.then_some("true"))
+                    .await?;
             }
-            if let Some(VolumeCopy { source, .. }) = copy {
-                self.bind(claim, survey).await?;
-                let key = ObjectKey::new(&self.namespace, &claim.name);
-                let home = survey.options.home_node.as_deref().unwrap_or_default();
-                let copied = self
-                    .operator
-                    .fill_from_directory(&key, home, &source.path)
-                    .await;
-                copied.map_err(|error| CommandError::Copy(source.name.clone(), error.into()))?;
-                self.note(&format!(
-                    "volume {}: copied from Docker's {}",
-                    claim.name, source.name
-                ));
-            }
-            if exists || copy.is_some() {
-                self.annotate(CLAIM, &claim.name, AWAITS_COPY, None).await?;
+        }
+        self.remove(users, None).await?;
+        for claim in &plan.claims {
+            if let Some(copy) = copy_for(claim) {
+                self.fill(claim, &copy.source, survey).await?;
             }
         }
         Ok(())
+    }
+
+    async fn fill(&self, claim: &Claim, source: &DockerVolume, survey: &Survey) -> Result<()> {
+        let name = &claim.name;
+        self.bind(claim, survey).await?;
+        let path = source.path.clone();
+        let fingerprint = tokio::task::spawn_blocking(move || Fingerprint::of(&path)).await?;
+        let fingerprint =
+            fingerprint.map_err(|error| CommandError::Copy(source.name.clone(), error.into()))?;
+
+        let key = ObjectKey::new(&self.namespace, name);
+        let home = survey.options.home_node.as_deref().unwrap_or_default();
+        let copied = self
+            .operator
+            .fill_from_directory(&key, home, &source.path)
+            .await;
+        let replaced =
+            copied.map_err(|error| CommandError::Copy(source.name.clone(), error.into()))?;
+        self.note(&format!(
+            "volume {name}: copied from Docker's {}",
+            source.name
+        ));
+        if let Some(path) = replaced {
+            self.note(&format!(
+                "volume {name}: its earlier data is set aside in {}",
+                path.display()
+            ));
+        }
+
+        self.annotate(CLAIM, name, FINGERPRINT, Some(&fingerprint.digest))
+            .await?;
+        self.annotate(CLAIM, name, AWAITS_COPY, None).await
     }
 
     async fn create_claim(&self, claim: &Claim, awaits_copy: bool) -> Result<()> {
@@ -175,11 +155,11 @@ impl Session {
     }
 }
 
-fn is_external(claim: &Claim) -> bool {
+pub(super) fn is_external(claim: &Claim) -> bool {
     matches!(claim.source, ClaimSource::Named { external: true, .. })
 }
 
-fn lacks_data(survey: &Survey, claim: &Claim) -> bool {
+pub(super) fn lacks_data(survey: &Survey, claim: &Claim) -> bool {
     survey
         .claim(&claim.name)
         .is_none_or(|live| live.annotation(AWAITS_COPY).is_some())
@@ -216,57 +196,70 @@ pub(super) fn writable_paths(plan: &Plan) -> Vec<&Path> {
     paths
 }
 
-fn copies(
-    project: &str,
+/// Visits all that is below a directory, without following links. Files may vanish meanwhile, because the app still runs.
+pub(super) fn walk(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) -> io::Result<()> {
+    let mut pending = vec![root.to_owned()];
+    while let Some(directory) = pending.pop() {
+        let entries = match directory.read_dir() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            entries => entries?,
+        };
+        for entry in entries {
+            let path = entry?.path();
+            let metadata = match path.symlink_metadata() {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                metadata => metadata?,
+            };
+            visit(&path, &metadata);
+            if metadata.is_dir() {
+                pending.push(path);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the live workloads that must stop for the copies, or why a claim cannot take its copy.
+pub(super) fn users_of_copies<'a>(
+    copies: &[VolumeCopy],
     plan: &Plan,
     survey: &Survey,
-    docker: &DockerState,
-    options: &UpOptions,
-) -> Result<Vec<VolumeCopy>> {
-    let in_use = |what: &str, user: &str| {
-        format!(
-            "the running Docker container {user} uses {what}; stop it first, as with `docker compose stop`"
-        )
-    };
+    volumes: &[Volume],
+    live: &'a [Value],
+) -> Result<Vec<&'a Value>> {
+    let is_copied = |name: &str| copies.iter().any(|copy| copy.claim == name);
     let mut refusals = Vec::new();
-    if survey.is_at_home() && !options.no_docker_check {
-        for path in writable_paths(plan) {
-            refusals.extend(
-                docker
-                    .user_of(path)
-                    .map(|user| in_use(&path.to_string_lossy(), user)),
-            );
+    for volume in volumes
+        .iter()
+        .filter(|volume| is_copied(&volume.claim.name))
+    {
+        if volume.replicated().is_some() || Some(&volume.node) != survey.options.home_node.as_ref()
+        {
+            refusals.push(format!(
+                "claim {} is replicated or on another node; `sampan compose down -v` moves it to the trash, and the next `up` copies Docker's",
+                volume.claim.name
+            ));
         }
     }
 
-    let mut copies = Vec::new();
-    for claim in plan
-        .claims
-        .iter()
-        .filter(|claim| !options.no_copy && lacks_data(survey, claim))
-    {
-        let name = &claim.name;
-        let Some(source) = docker.volume_for(project, &claim.source) else {
-            if survey.claim(name).is_some() {
-                refusals.push(format!("the copy into claim {name} was interrupted, and Docker's volume is not found; --no-copy goes on without it"));
-            } else if is_external(claim) {
-                refusals.push(format!("the external volume {name} exists neither as a claim nor in Docker; --no-copy creates an empty one"));
-            }
-            continue;
-        };
-        let what = format!("the volume {}", source.name);
-        if let Some(user) = docker.user_of(&source.path) {
-            refusals.push(in_use(&what, user));
-        } else if !source.is_plain || !survey.is_at_home() {
-            refusals.push(format!("Docker has {what}, but only a plain local volume on the project's node can be copied; --no-copy starts empty"));
+    let users = Vec::from_iter(
+        live.iter()
+            .filter(|object| claims_of(object).into_iter().any(is_copied)),
+    );
+    for user in &users {
+        if plan
+            .workloads
+            .iter()
+            .all(|workload| workload.name != user.name())
+        {
+            refusals.push(format!(
+                "{} uses a volume that is to be copied; select it too, or remove it first",
+                title(user)
+            ));
         }
-        copies.push(VolumeCopy {
-            claim: name.clone(),
-            source,
-        });
     }
     refuse(&refusals)?;
-    Ok(copies)
+    Ok(users)
 }
 
 /// Why the plan would not find the data where it is. `volumes` are those of the project.
@@ -291,74 +284,4 @@ pub(super) fn misplaced_data(plan: &Plan, survey: &Survey, volumes: &[Volume]) -
         }
     }
     refusals
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::commands::testing::{STACK, planned};
-
-    fn docker(state: &str, source: &str, is_writable: bool) -> DockerState {
-        let state = json!({
-            "containers": [{"Names": ["/old"], "State": state, "Labels": null, "Mounts": [{"Source": source, "RW": is_writable}]}],
-            "volumes": [{"Name": "app_data", "Driver": "local", "Mountpoint": "/docker/app_data", "Options": null}],
-        });
-        serde_json::from_value(state).expect("the format is Docker's")
-    }
-
-    /// The number of copies, or `None` for a refusal.
-    fn check(docker: &DockerState, claims: &[serde_json::Value]) -> Option<usize> {
-        let mut survey = Survey {
-            local_nodes: vec!["pi".to_owned()],
-            claims: claims.to_vec(),
-            ..Survey::default()
-        };
-        survey.options.home_node = Some("pi".to_owned());
-        Some(
-            copies(
-                "app",
-                &planned(STACK).1,
-                &survey,
-                docker,
-                &UpOptions::default(),
-            )
-            .ok()?
-            .len(),
-        )
-    }
-
-    #[test]
-    fn data_of_a_running_container_is_refused() {
-        for (state, source, is_writable, expected) in [
-            ("running", "/srv/app/files", false, None),
-            ("paused", "/srv/app/files/db", true, None),
-            ("running", "/srv", true, None),
-            ("running", "/docker/app_data", true, None),
-            ("running", "/srv", false, Some(1)),
-            ("running", "/", true, Some(1)),
-            ("running", "", true, Some(1)),
-            ("running", "/srv/app/files2", true, Some(1)),
-            ("exited", "/srv/app/files", true, Some(1)),
-        ] {
-            assert_eq!(
-                check(&docker(state, source, is_writable), &[]),
-                expected,
-                "{state} {source}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_copy_is_repeated_only_if_it_was_interrupted() {
-        let docker = docker("exited", "/", true);
-        let interrupted = [
-            json!({"metadata": {"name": "data", "annotations": {"compose.sampan.io/awaits-copy": "true"}}}),
-        ];
-        assert_eq!(
-            check(&docker, &[json!({"metadata": {"name": "data"}})]),
-            Some(0)
-        );
-        assert_eq!(check(&docker, &interrupted), Some(1));
-        assert_eq!(check(&DockerState::default(), &interrupted), None);
-    }
 }

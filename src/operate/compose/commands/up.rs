@@ -7,13 +7,14 @@ use sampan_volumes_backup::Volume;
 use serde_json::Value;
 
 use super::api::{Write, title};
-use super::changes::{self, Changes};
+use super::changes::{self, Change, Changes};
+use super::docker_images::diverged_images;
 use super::error::{CommandError, Result};
 use super::facts::{self, Survey};
 use super::replicate::{self, Conversion};
 use super::storage::{self, VolumeCopy};
 use super::{Choices, PullPolicy, Session, originals, record, refuse};
-use crate::model::Project;
+use crate::model::{Project, StringMap};
 use crate::plan::{ClaimSource, Facts, Plan};
 
 /// The kinds that Pods and routes need until they are replaced.
@@ -30,12 +31,15 @@ pub struct UpOptions {
     pub remove_orphans: bool,
     pub pull: Option<PullPolicy>,
     pub dry_run: bool,
+    /// Whether a question reaches the user: there is a terminal, and no `--yes`.
+    pub may_ask: bool,
     /// Bytes by claim, or with an empty name for all.
     pub sizes: Vec<(String, u64)>,
     pub no_copy: bool,
     pub no_docker_check: bool,
-    /// The value of `DOCKER_HOST`.
-    pub docker_host: Option<String>,
+    pub copy_again: bool,
+    /// The variables, of which some say where Docker is.
+    pub environment: StringMap,
 }
 
 /// All that a run will do, once every check has passed.
@@ -43,6 +47,8 @@ struct Steps<'a> {
     changes: Changes,
     stale: Vec<&'a Value>,
     copies: Vec<VolumeCopy>,
+    /// The workloads that stop for the copies.
+    copy_users: Vec<&'a Value>,
     conversions: Vec<Conversion<'a>>,
 }
 
@@ -58,11 +64,15 @@ impl Session {
         self.check_isolation(project).await?;
         let key_secret = self.key_secret().await?;
         survey.options.digest_key = Some(key_secret.text("data.key").into());
+        let project = &self.survey_docker(project, &mut survey, options).await?;
 
         let (mut plan, facts) = self.plan(project, &survey, options).await?;
+        for warning in diverged_images(project, &survey, &facts.images) {
+            self.warn(&warning);
+        }
         let unused = originals::unused_claims(&plan, &survey.claims);
         changes::narrow(&mut plan, project);
-        refuse(&self.outdated_data(&plan, &survey, &unused).await?)?;
+        refuse(&self.outdated_data(&plan, &survey, &unused, options).await?)?;
         for path in originals::created_directories(&plan, &facts, &survey) {
             self.warn(&format!(
                 "{} does not exist, and becomes an empty directory",
@@ -78,7 +88,7 @@ impl Session {
         if options.dry_run {
             return Ok(steps.describe());
         }
-        self.confirm_copies(&steps.copies).await?;
+        self.confirm_copies(&steps.copies, &survey).await?;
 
         let change_of = |object| steps.changes.get(&title(object)).copied();
         self.apply(&plan.namespace_object, change_of(&plan.namespace_object))
@@ -88,7 +98,8 @@ impl Session {
         }
         self.record_versions(&survey.record, project, &facts.images)
             .await?;
-        self.create_claims(&plan, &survey, &steps.copies).await?;
+        self.create_claims(&plan, &survey, &steps.copies, &steps.copy_users)
+            .await?;
         self.replicate(&steps.conversions, &survey).await?;
 
         let (last, first): (Vec<&Value>, Vec<&Value>) = steps
@@ -112,8 +123,6 @@ impl Session {
         options: &UpOptions,
     ) -> Result<(Plan, Facts)> {
         let mut facts = self.facts(project, survey).await?;
-        // A file that is refused must not cost a download first.
-        facts::plan(project, &survey.options, &facts)?;
         facts.images = self
             .inspect_images(project, survey, options.pull, options.dry_run)
             .await?;
@@ -165,11 +174,14 @@ impl Session {
 
         let conversions = replicate::conversions(plan, survey, &volumes, &copies, &options.sizes)?;
         self.check_replication(&conversions, survey).await?;
-        let changes = self.changes(plan, survey, live).await?;
+        let copy_users = storage::users_of_copies(&copies, plan, survey, &volumes, live)?;
+        let mut changes = self.changes(plan, survey, live).await?;
+        changes.extend(copy_users.iter().map(|user| (title(user), Change::Replace)));
         Ok(Steps {
             changes,
             stale: leftovers.stale,
             copies,
+            copy_users,
             conversions,
         })
     }

@@ -10,7 +10,8 @@ use super::error::Result;
 use crate::model::Project;
 use crate::plan::ImageFacts;
 
-/// The annotation of the Namespace with `IMAGE=DIGEST` on each line.
+/// The annotation of the Namespace with `IMAGE=DIGEST` on each line. `IMAGE@ID=DIGEST` says that Docker's version was
+/// chosen over the import with that ID.
 const IMAGES: &str = "compose.sampan.io/images";
 
 impl Session {
@@ -38,18 +39,24 @@ pub(super) fn recorded(record: &Value) -> BTreeMap<&str, &str> {
 
 fn updated(record: &Value, project: &Project, images: &BTreeMap<String, ImageFacts>) -> String {
     let in_use = crate::convert::images(project);
-    let mut digests = recorded(record);
-    // The images of inactive profiles are unknown.
-    digests.retain(|name, _| {
-        !images.contains_key(*name) && (in_use.contains(*name) || !project.disabled.is_empty())
-    });
+    let mut digests = BTreeMap::new();
+    for (key, digest) in recorded(record) {
+        let name = key.split_once('@').map_or(key, |(name, _)| name);
+        // The images of inactive profiles are unknown.
+        if !images.contains_key(key) && (in_use.contains(name) || !project.disabled.is_empty()) {
+            digests.insert(key.to_owned(), digest);
+        }
+    }
     for (name, image) in images.iter().filter(|(name, _)| !name.contains('@')) {
-        digests.extend(
-            image
-                .digest
-                .as_deref()
-                .map(|digest| (name.as_str(), digest)),
-        );
+        if let Some(digest) = &image.digest {
+            digests.insert(name.clone(), digest.as_str());
+            digests.extend(
+                image
+                    .superseded
+                    .iter()
+                    .map(|id| (format!("{name}@{id}"), digest.as_str())),
+            );
+        }
     }
     digests
         .iter()

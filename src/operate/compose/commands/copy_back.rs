@@ -1,0 +1,130 @@
+//! `down --copy-back`: the way back to Docker, and the only command that writes to its volumes.
+
+use sampan_diagnose::json::Json as _;
+use sampan_volumes_backup::Volume;
+
+use super::api::CLAIM;
+use super::docker::{DockerState, DockerVolume};
+use super::docker_images::with_built_images;
+use super::docker_volumes::Fingerprint;
+use super::error::{CommandError, Result};
+use super::facts::{self, Survey};
+use super::storage::{FINGERPRINT, lacks_data};
+use super::{Choices, DownOptions, Session, refuse, versions};
+use crate::model::{Project, StringMap};
+use crate::plan::Plan;
+
+impl Session {
+    /// Stops the project, and gives each of Docker's volumes the data of its claim. Returns the lines of the summary.
+    pub async fn copy_back(
+        &self,
+        project: &Project,
+        options: &DownOptions,
+        environment: &StringMap,
+    ) -> Result<Vec<String>> {
+        let mut survey = self.survey(project, &Choices::default()).await?;
+        survey.docker = DockerState::of_this_machine(environment, project).await?;
+        if let Some(error) = survey.docker.errors.first() {
+            refuse(&[format!("cannot ask Docker: {error}")])?;
+        }
+        let project = &with_built_images(project, &survey);
+        let plan = facts::plan(
+            project,
+            &survey.options,
+            &self.facts(project, &survey).await?,
+        )?;
+        let volumes = self.volumes(&survey.claims).await?;
+        let targets = targets(&project.name, &plan, &survey, &volumes)?;
+        self.warn_of_other_versions(project, &survey);
+
+        let mut lines = self.down(Some(project), options).await?;
+        for (volume, DockerVolume { name, path, .. }) in targets {
+            let claim = &volume.claim.name;
+            let copied = self
+                .operator
+                .copy_to_directory(&volume.claim, &volume.node, &path)
+                .await;
+            let replaced =
+                copied.map_err(|error| CommandError::CopyBack(claim.clone(), error.into()))?;
+            self.note(&format!("volume {claim}: copied to Docker's {name}"));
+            lines.extend(replaced.map(|path| {
+                format!(
+                    "The earlier data of {name} is set aside in {}.",
+                    path.display()
+                )
+            }));
+
+            if let Ok(fingerprint) =
+                tokio::task::spawn_blocking(move || Fingerprint::of(&path)).await?
+            {
+                self.annotate(CLAIM, claim, FINGERPRINT, Some(&fingerprint.digest))
+                    .await?;
+            }
+        }
+        for claim in super::originals::unused_claims(&plan, &survey.claims) {
+            self.warn(&format!(
+                "claim {} is not copied, since no active service mounts it",
+                claim.name()
+            ));
+        }
+        Ok(lines)
+    }
+
+    fn warn_of_other_versions(&self, project: &Project, survey: &Survey) {
+        let recorded = versions::recorded(&survey.record);
+        for (key, service) in &project.services {
+            let Some((name, digest)) =
+                recorded.get_key_value(service.image.as_deref().unwrap_or_default())
+            else {
+                continue;
+            };
+            let containers = survey.docker.containers_of(&project.name, key);
+            let mut ids = containers
+                .iter()
+                .map(|container| container.image_id.as_str());
+            if ids.any(|id| id != *digest && survey.docker.digest_of(id, name) != Some(*digest)) {
+                self.warn(&format!("Docker would start another version of service {key}; the one that ran here is {name}@{digest}"));
+            }
+        }
+    }
+}
+
+/// Pairs each volume with Docker's, or fails unless all have one. A bind mount's data is in place already.
+fn targets<'a>(
+    project: &str,
+    plan: &Plan,
+    survey: &Survey,
+    volumes: &'a [Volume],
+) -> Result<Vec<(&'a Volume, DockerVolume)>> {
+    let mut targets = Vec::new();
+    let mut refusals = Vec::new();
+    for claim in plan
+        .claims
+        .iter()
+        .filter(|claim| !lacks_data(survey, claim))
+    {
+        let name = &claim.name;
+        let volume = volumes.iter().find(|volume| volume.claim.name == *name);
+        if volume.is_some_and(|volume| volume.is_static) {
+            continue;
+        }
+        let volume = volume.filter(|volume| {
+            volume.replicated().is_none() && survey.local_nodes.contains(&volume.node)
+        });
+        let mut found = survey.docker.volumes_for(project, &claim.source);
+        let target = found
+            .pop()
+            .filter(|target| target.is_plain && found.is_empty());
+        match (volume, target) {
+            (None, _) => refusals.push(format!("claim {name} has no local-path volume on this machine; see `sampan volume convert` and `move`")),
+            (_, None) => refusals.push(format!("Docker has no single plain volume for claim {name}; run `docker compose up --no-start` first")),
+            (Some(volume), Some(target)) => {
+                let user = survey.docker.user_of(&target.path);
+                refusals.extend(user.map(|user| format!("the running Docker container {user} uses the volume {}", target.name)));
+                targets.push((volume, target));
+            }
+        }
+    }
+    refuse(&refusals)?;
+    Ok(targets)
+}

@@ -1,0 +1,120 @@
+//! Daemons that cannot be asked, on real files; and exported images.
+
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+
+use serde_json::json;
+
+use super::*;
+use crate::commands::testing::{STACK, planned};
+
+/// The state of a daemon that has sent these lists.
+pub fn state(containers: Value, volumes: Value) -> DockerState {
+    let containers = serde_json::from_value(containers).unwrap();
+    DockerState::new(containers, serde_json::from_value(volumes).unwrap())
+}
+
+/// Runs `check` on a new directory with these files, in which `ROOT` stands for the directory.
+pub fn with_files<T>(files: &[(&str, &str)], check: impl FnOnce(&Path) -> T) -> T {
+    let root = std::env::temp_dir().join(format!("sampan-docker-{:x}", rand::random::<u32>()));
+    fs::create_dir(&root).unwrap();
+    for (path, text) in files {
+        fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
+        fs::write(
+            root.join(path),
+            text.replace("ROOT", root.to_str().unwrap()),
+        )
+        .unwrap();
+    }
+    let result = check(&root);
+    fs::remove_dir_all(root).unwrap();
+    result
+}
+
+#[test]
+fn a_docker_that_may_have_the_project_is_not_absent() {
+    let user = ("etc/passwd", "pi:x:4321:1::/home/pi:/bin/sh");
+    let moved = (
+        "etc/docker/daemon.json",
+        "\u{feff}{\"data-root\": \"ROOT/ssd\"}",
+    );
+    let drop_in = (
+        "etc/systemd/system/docker.service.d/a.conf",
+        "ExecStart=dockerd --data-root=ROOT/ssd",
+    );
+    let volume = ("ssd/volumes/app_data/_data/rows", "");
+    let rootless = (
+        "home/pi/.local/share/docker/volumes/app_data/_data/rows",
+        "",
+    );
+    let unrelated = ("var/lib/docker/volumes/metadata.db", "");
+    let container = (
+        "var/lib/docker/containers/1/config.v2.json",
+        r#"{"Config": {"Labels": {"com.docker.compose.project": "app"}}}"#,
+    );
+    let current = (
+        "home/pi/.docker/config.json",
+        r#"{"currentContext": "own"}"#,
+    );
+    let context = (
+        "home/pi/.docker/contexts/meta/1/meta.json",
+        r#"{"Name": "own", "Endpoints": {"docker": {"Host": "unix://ROOT/gone"}}}"#,
+    );
+
+    let errors = |files: &[(&str, &str)], variable: &str| {
+        with_files(files, |root| {
+            let mut environment = StringMap::from([("SUDO_UID".into(), "4321".into())]);
+            environment.insert(variable.into(), format!("unix://{}/gone", root.display()));
+            let state = DockerState::read(root, &environment, &planned(STACK).0);
+            format!("{:?}", state.errors)
+        })
+    };
+    assert!(errors(&[], "DOCKER_HOST").starts_with("[Unreachable"));
+    for (files, expected) in [
+        (vec![], "[]"),
+        (vec![unrelated], "[]"),
+        (vec![user, context], "[]"),
+        (vec![unrelated, container], "[Stopped"),
+        (vec![moved, volume], "[Stopped"),
+        (vec![drop_in, volume], "[Stopped"),
+        (vec![user, rootless], "[Stopped"),
+        (vec![moved], "[Unreachable"),
+        (vec![user, current, context], "[Unreachable"),
+        (vec![user, rootless, moved, volume], "Ambiguous]"),
+    ] {
+        assert!(errors(&files, "OTHER").contains(expected), "{files:?}");
+    }
+}
+
+#[test]
+fn an_exported_image_is_imported_under_its_new_name_or_not_at_all() {
+    let config = json!({"rootfs": {"diff_ids": ["sha256:1"]}}).to_string();
+    let manifest = json!([{"Config": "config", "Layers": ["layer"], "RepoTags": null}]).to_string();
+    let mut archive = tar::Builder::new(Vec::new());
+    for (path, text) in [
+        ("manifest.json", &*manifest),
+        ("config", &config),
+        ("layer", "files"),
+    ] {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(text.len() as u64);
+        archive
+            .append_data(&mut header, path, text.as_bytes())
+            .unwrap();
+    }
+    let archive = archive.into_inner().unwrap();
+
+    let import = |bytes: &[u8]| {
+        with_files(&[], |root| {
+            let path = root.join("named");
+            let written =
+                api::write_named(bytes, "app@sha256:12", fs::File::create(&path).unwrap());
+            let bundle = sampan_cri::import::layout::read(&path, root).ok();
+            assert_eq!(written.is_ok(), bundle.is_some());
+            Some(bundle?.images[0].name.clone())
+        })
+    };
+    assert_eq!(import(&archive).unwrap(), "docker.io/library/app@sha256:12");
+    assert_eq!(import(&archive[..5 * 512 + 2]), None);
+}

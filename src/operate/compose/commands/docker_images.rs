@@ -1,0 +1,355 @@
+//! Starts a project that comes from Docker on the very images that Docker ran: a newer one may migrate its data for good.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use sampan_cri::import::reference::canonical;
+use sampan_diagnose::json::Json as _;
+use sampan_kubelet::images::inspect::{ImageDetails, PullPolicy, PullResponse};
+
+use super::docker::{DockerState, api};
+use super::error::{Cause, CommandError, Result};
+use super::facts::Survey;
+use super::images::{image_facts, policy_of, pulling_node};
+use super::{Session, UpOptions, refuse, versions};
+use crate::model::Project;
+use crate::plan::ImageFacts;
+
+/// The pull policy of an image that Docker built. No flag overrides it: a registry may have a stranger's image of that name.
+pub(super) const BUILT: &str = "built";
+
+impl Session {
+    /// Makes Docker's images available to the cluster. Returns them by the names that the file has.
+    pub(super) async fn take_images(
+        &self,
+        project: &Project,
+        survey: &Survey,
+        options: &UpOptions,
+    ) -> Result<BTreeMap<String, ImageFacts>> {
+        let mut taken = BTreeMap::new();
+        if !survey.is_at_home() {
+            return Ok(taken);
+        }
+        if let Some(error) = survey
+            .docker
+            .images_error
+            .as_ref()
+            .filter(|_| survey.is_moving())
+        {
+            self.warn(&format!(
+                "Docker may have other versions of the images: {error}"
+            ));
+        }
+
+        for (name, id) in wanted_images(project, survey, options.pull)? {
+            let node = pulling_node(survey)?;
+            let cached = self.ready_image(node, name, PullPolicy::Never).await?;
+            let import = cached.as_ref().filter(|image| image.digest.is_none());
+            // An import has no recorded version, although the project may have run it for long.
+            if import.is_some() && !survey.is_moving() {
+                continue;
+            }
+            let superseded = import.map(|image| image.id.clone());
+            let policy = policy_of(project, name, options.pull).unwrap_or(PullPolicy::Missing);
+            let is_built = project.services.values().any(|service| {
+                service.image.as_deref() == Some(name)
+                    && service.pull_policy.as_deref() == Some(BUILT)
+            });
+
+            if let Some(image) = cached.filter(|image| is_same(image, id) && !is_built) {
+                taken.insert(name.to_owned(), image_facts(image));
+            } else if options.dry_run {
+                self.note(&format!("would take {name} in the version that Docker has"));
+            } else {
+                let may_pull = policy != PullPolicy::Never && !is_built;
+                let image = self
+                    .take_image(&survey.docker, node, name, id, may_pull)
+                    .await?;
+                self.note(&format!("{name}: keeps the version that Docker has"));
+                taken.insert(
+                    name.to_owned(),
+                    ImageFacts {
+                        superseded,
+                        ..image_facts(image)
+                    },
+                );
+            }
+        }
+        Ok(taken)
+    }
+
+    /// Prefers the registry, which serves every architecture and spares a server's disk and an agent's uplink.
+    async fn take_image(
+        &self,
+        docker: &DockerState,
+        node: &str,
+        name: &str,
+        id: &str,
+        may_pull: bool,
+    ) -> Result<ImageDetails> {
+        let (tag, pinned) = name
+            .split_once('@')
+            .map_or((name, None), |(tag, digest)| (tag, Some(digest)));
+        let with_digest = |image, digest: &str| ImageDetails {
+            digest: Some(digest.to_owned()),
+            ..image
+        };
+        if let Some(digest) = pinned.or(docker.digest_of(id, name)).filter(|_| may_pull) {
+            let pulled = self
+                .ready_image(node, &format!("{tag}@{digest}"), PullPolicy::Missing)
+                .await;
+            match pulled {
+                Ok(Some(image)) if is_same(&image, id) || digest == id => {
+                    return Ok(with_digest(image, digest));
+                }
+                Ok(_) => {}
+                Err(error) => self.note(&format!("{error}; Docker's copy is used")),
+            }
+        }
+
+        // Under a digest, the import takes the tag's place neither for other projects nor for `pull`.
+        let digest = pinned.unwrap_or(id);
+        let import_name = canonical(&format!("{tag}@{digest}"));
+        let failed = |cause| CommandError::DockerImage(name.to_owned(), cause);
+        let mut image = self
+            .ready_image(node, &import_name, PullPolicy::Never)
+            .await?;
+        if image.is_none() {
+            self.phase(format!("{name}: importing from Docker"));
+            let socket = docker.socket.as_deref().unwrap_or(Path::new(""));
+            self.import(socket, id, &import_name)
+                .await
+                .map_err(failed)?;
+            image = self
+                .ready_image(node, &import_name, PullPolicy::Never)
+                .await?;
+        }
+        let image =
+            image.ok_or_else(|| failed(format!("node {node} cannot use the import").into()))?;
+        Ok(with_digest(image, digest))
+    }
+
+    async fn ready_image(
+        &self,
+        node: &str,
+        name: &str,
+        policy: PullPolicy,
+    ) -> Result<Option<ImageDetails>> {
+        Ok(match self.request_image(node, name, policy, false).await? {
+            PullResponse::Ready { image, .. } => Some(*image),
+            _ => None,
+        })
+    }
+
+    /// Does `docker save ID | sampan image import -`, with `name` for the image.
+    async fn import(&self, socket: &Path, id: &str, name: &str) -> Result<(), Cause> {
+        let socket = socket.to_owned();
+        let id = id.to_owned();
+        let archive = tokio::task::spawn_blocking(move || api::export(&socket, &id)).await??;
+
+        let (reader, writer) = std::io::pipe()?;
+        let name = name.to_owned();
+        let written = tokio::task::spawn_blocking(move || api::write_named(archive, &name, writer));
+        let imported =
+            sampan_failover::upload::client::import(&self.access.transport, reader).await;
+        match written.await? {
+            Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(error.into()),
+            _ => Ok(imported.map(drop)?),
+        }
+    }
+}
+
+/// With containerd's image store, Docker's ID is the registry's digest.
+fn is_same(image: &ImageDetails, id: &str) -> bool {
+    image.id == id || image.digest.as_deref() == Some(id)
+}
+
+/// Gives a service that only has `build` the image that Docker built for it, if the project has that or now takes it.
+pub(super) fn with_built_images(project: &Project, survey: &Survey) -> Project {
+    let recorded = versions::recorded(&survey.record);
+    let mut project = project.clone();
+    for (key, service) in &mut project.services {
+        if service.image.is_some() && service.pull_policy.as_deref() != Some("build") {
+            continue;
+        }
+        let name = service
+            .image
+            .clone()
+            .unwrap_or_else(|| format!("{}-{key}", project.name).to_lowercase());
+        let containers = survey.docker.containers_of(&project.name, key);
+        let is_in_docker = containers
+            .iter()
+            .any(|container| !container.image_id.is_empty())
+            || (survey.is_moving() && survey.docker.image_id(&name).is_some());
+        if recorded.contains_key(name.as_str()) || (survey.is_at_home() && is_in_docker) {
+            service.image = Some(name);
+            service.pull_policy = Some(BUILT.to_owned());
+        }
+    }
+    project
+}
+
+/// The IDs of the images that the project is to take from Docker, by name.
+fn wanted_images<'a>(
+    project: &'a Project,
+    survey: &'a Survey,
+    flag: Option<PullPolicy>,
+) -> Result<BTreeMap<&'a str, &'a str>> {
+    let recorded = versions::recorded(&survey.record);
+    let running = crate::convert::images(project);
+    let mut wanted = BTreeMap::new();
+    let mut tagged = BTreeMap::new();
+    let mut refusals = Vec::new();
+    for (key, service) in &project.services {
+        let Some(name) = service
+            .image
+            .as_deref()
+            .filter(|name| running.contains(*name))
+        else {
+            continue;
+        };
+        if flag == Some(PullPolicy::Always) && service.pull_policy.as_deref() != Some(BUILT) {
+            continue;
+        }
+        let is_again = survey.copies_again && project.selected.contains(key);
+        let is_moving = survey.record.is_null() || is_again;
+        // A later run may add a profile, or follow one that was interrupted.
+        if !is_moving && (recorded.contains_key(name) || name.contains('@')) {
+            continue;
+        }
+        tagged.extend(
+            survey
+                .docker
+                .image_id(name)
+                .filter(|_| is_moving)
+                .map(|id| (name, id)),
+        );
+
+        let mut containers = survey.docker.containers_of(&project.name, key);
+        containers.retain(|container| !container.image_id.is_empty());
+        for container in containers {
+            let ran = container.image.as_str();
+            // Compose 1 named what it built `PROJECT_SERVICE`.
+            let is_named = canonical(ran) == canonical(name)
+                || ran == format!("{}_{key}", project.name)
+                || ran.starts_with("sha256:");
+            if !is_named {
+                refusals.extend(is_moving.then(|| format!(
+                    "Docker ran service {key} on {ran}, but the file has {name}; move with the former, or change versions with --pull always"
+                )));
+            } else if *wanted.entry(name).or_insert(container.image_id.as_str())
+                != container.image_id
+            {
+                refusals.push(format!(
+                    "Docker's containers ran different versions of {name}; run `docker compose up --no-start` first, or update with --pull always"
+                ));
+            }
+        }
+    }
+    refuse(&refusals)?;
+    // Without a container, Docker would start what has the tag.
+    tagged.append(&mut wanted);
+    Ok(tagged)
+}
+
+/// Warnings for the services that Docker has run in another version since the move.
+pub(super) fn diverged_images(
+    project: &Project,
+    survey: &Survey,
+    images: &BTreeMap<String, ImageFacts>,
+) -> Vec<String> {
+    let moved = survey
+        .record
+        .time("metadata.creationTimestamp")
+        .unwrap_or(i64::MAX);
+    let warning = |key: &String| {
+        let ours = images.get(project.services.get(key)?.image.as_ref()?)?;
+        let containers = survey.docker.containers_of(&project.name, key);
+        let container = containers.into_iter().find(|container| {
+            container.created > moved
+                && container.image_id != ours.id
+                && ours.digest.as_ref() != Some(&container.image_id)
+        })?;
+        Some(format!(
+            "since the move, Docker's container {} has run another version of {}; --copy-again takes Docker's versions and volumes",
+            container.name(),
+            container.image
+        ))
+    };
+    project.selected.iter().filter_map(warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::commands::docker::tests::state;
+    use crate::commands::testing::{STACK, planned};
+
+    /// Each container of the service `db` has an image, its ID, and the label `oneoff`.
+    fn survey(containers: &[[&str; 3]], record: Value) -> Survey {
+        let container = |[image, id, is_one_off]: &[&str; 3]| {
+            let labels = json!({"com.docker.compose.project": "app", "com.docker.compose.service": "db", "com.docker.compose.oneoff": is_one_off});
+            json!({"Image": image, "ImageID": id, "Labels": labels})
+        };
+        let mut survey = Survey {
+            docker: state(containers.iter().map(container).collect(), json!([])),
+            local_nodes: vec!["pi".to_owned()],
+            record,
+            ..Survey::default()
+        };
+        survey.options.home_node = Some("pi".to_owned());
+        survey
+    }
+
+    #[test]
+    fn only_a_move_takes_the_image_of_the_services_own_container() {
+        let project = planned(STACK).0;
+        let wanted = |survey: &Survey| {
+            Some(
+                wanted_images(&project, survey, None)
+                    .ok()?
+                    .into_values()
+                    .collect::<String>(),
+            )
+        };
+        let own = ["docker.io/library/db:latest", "old", "False"];
+        for (containers, expected) in [
+            (vec![["db", "new", "True"], own], Some("old")),
+            (vec![["db", "new", "False"], own], None),
+            (vec![["db:15", "old", "False"]], None),
+            (vec![], Some("")),
+        ] {
+            assert_eq!(
+                wanted(&survey(&containers, Value::Null)).as_deref(),
+                expected,
+                "{containers:?}"
+            );
+        }
+
+        let record =
+            json!({"metadata": {"annotations": {"compose.sampan.io/images": "db=sha256:1\n"}}});
+        let mut later = survey(&[own], record);
+        assert_eq!(wanted(&later).unwrap(), "");
+        later.copies_again = true;
+        assert_eq!(wanted(&later).unwrap(), "old");
+    }
+
+    #[test]
+    fn a_service_without_an_image_gets_only_what_docker_built() {
+        let mut project = planned(STACK).0;
+        project
+            .services
+            .values_mut()
+            .for_each(|service| service.image = None);
+        let survey = survey(&[["app_db", "built", "False"]], Value::Null);
+        let project = with_built_images(&project, &survey);
+        assert_eq!(project.services["web"].image, None);
+        assert_eq!(
+            wanted_images(&project, &survey, Some(PullPolicy::Always)).unwrap(),
+            [("app-db", "built")].into()
+        );
+    }
+}

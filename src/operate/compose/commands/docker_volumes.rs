@@ -1,0 +1,462 @@
+//! Decides which of Docker's volumes to copy, and never shares data with a running container.
+
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use ring::digest::{SHA256, digest};
+use sampan_diagnose::json::Json as _;
+use serde_json::Value;
+
+use super::api::{CLAIM, pod_spec};
+use super::docker::{DockerError, DockerState, DockerVolume};
+use super::docker_images::with_built_images;
+use super::error::{CommandError, Result};
+use super::facts::{self, Survey};
+use super::storage::{FINGERPRINT, VolumeCopy, is_external, lacks_data, walk, writable_paths};
+use super::{Session, UpOptions, changes, refuse};
+use crate::model::Project;
+use crate::plan::{Claim, ClaimSource, Plan};
+
+impl Session {
+    /// Adds Docker's state and images to the survey. Returns the project with the images that Docker built.
+    pub(super) async fn survey_docker(
+        &self,
+        project: &Project,
+        survey: &mut Survey,
+        options: &UpOptions,
+    ) -> Result<Project> {
+        survey.docker = DockerState::of_this_machine(&options.environment, project).await?;
+        survey.copies_again = options.copy_again;
+        if let Some(name) = survey.docker.other_name(project)
+            && survey.record.is_null()
+            && !options.no_docker_check
+        {
+            refuse(&[format!(
+                "Docker ran this directory as project {name}; add `-p {name}`, or --no-docker-check for a separate project"
+            )])?;
+        }
+
+        // A file that is refused must not cost a download first.
+        let project = with_built_images(project, survey);
+        let mut plan = facts::plan(
+            &project,
+            &survey.options,
+            &self.facts(&project, survey).await?,
+        )?;
+        changes::narrow(&mut plan, &project);
+        if !survey.copies_again && !options.no_copy && survey.is_at_home() {
+            survey.copies_again = self.ask_to_copy_again(&plan, survey, options).await?;
+        }
+        survey.taken_images = self.take_images(&project, survey, options).await?;
+        Ok(project)
+    }
+
+    /// Asks if a volume of Docker has changed since its claim got its data. Only a user at a terminal can say yes.
+    async fn ask_to_copy_again(
+        &self,
+        plan: &Plan,
+        survey: &Survey,
+        options: &UpOptions,
+    ) -> Result<bool> {
+        let mut names = Vec::new();
+        let mut changed = Vec::new();
+        for claim in plan
+            .claims
+            .iter()
+            .filter(|claim| !lacks_data(survey, claim))
+        {
+            let live = survey.claim(&claim.name).unwrap_or(&Value::Null);
+            let volumes = survey.docker.volumes_for(&self.project_name, &claim.source);
+            for DockerVolume { name, path, .. } in
+                volumes.into_iter().filter(|volume| volume.is_plain)
+            {
+                match tokio::task::spawn_blocking(move || Fingerprint::of(&path)).await? {
+                    Ok(now) if now.is_known_to(live) => {}
+                    Ok(now) => {
+                        names.push(name);
+                        changed.push((&claim.name, now));
+                    }
+                    Err(error) => self.warn(&format!(
+                        "cannot tell whether Docker's volume {name} has changed: {error}"
+                    )),
+                }
+            }
+        }
+        if changed.is_empty() {
+            return Ok(false);
+        }
+
+        let text = format!(
+            "Docker's volume {} has changed since the project moved here",
+            names.join(", ")
+        );
+        if options.may_ask && !options.dry_run {
+            let question = format!("{text}. Copy Docker's volumes again, and set ours aside?");
+            if self.confirm(&question).await.is_ok() {
+                return Ok(true);
+            }
+            for (claim, now) in changed {
+                self.annotate(CLAIM, claim, FINGERPRINT, Some(&now.digest))
+                    .await?;
+            }
+        }
+        self.warn(&format!(
+            "{text}. The project keeps its own data, which lacks those changes; --copy-again takes Docker's, and sets ours aside"
+        ));
+        Ok(false)
+    }
+
+    /// Fails if Docker uses the project's data, or may do so. Returns the volumes to copy.
+    pub(super) async fn check_docker(
+        &self,
+        plan: &Plan,
+        survey: &Survey,
+        options: &UpOptions,
+    ) -> Result<Vec<VolumeCopy>> {
+        let checks_paths = !options.no_docker_check && !writable_paths(plan).is_empty();
+        let has_new_claims = plan.claims.iter().any(|claim| lacks_data(survey, claim));
+        let may_copy = plan
+            .claims
+            .iter()
+            .any(|claim| wants_copy(claim, survey, options));
+        let takes_data = may_copy || (checks_paths && (has_new_claims || survey.is_moving()));
+        for error in &survey.docker.errors {
+            let may_run = matches!(
+                error,
+                DockerError::RemoteHost(_) | DockerError::Unreadable(_)
+            );
+            if !options.no_docker_check && (takes_data || (checks_paths && may_run)) {
+                return Err(CommandError::Docker(error.clone()));
+            }
+            // A stopped Docker is normal after a move, and its volumes were compared on the disk.
+            let may_have_changed =
+                !plan.claims.is_empty() && !matches!(error, DockerError::Stopped(_));
+            if takes_data || survey.is_moving() || may_have_changed {
+                self.warn(&format!(
+                    "cannot ask Docker what it has of this project: {error}"
+                ));
+            }
+        }
+
+        if !survey.is_at_home() && (checks_paths || may_copy) {
+            self.warn("from this machine, it is unknown whether Docker on a node has or uses this project's data");
+            if checks_paths && has_new_claims && !options.dry_run {
+                self.confirm("Is it certain that no Docker container there uses the bind mounts?")
+                    .await?;
+            }
+        }
+
+        let (copies, warnings) = copies(&self.project_name, plan, survey, options)?;
+        for warning in warnings {
+            self.warn(&warning);
+        }
+        Ok(copies)
+    }
+
+    pub(super) async fn confirm_copies(
+        &self,
+        copies: &[VolumeCopy],
+        survey: &Survey,
+    ) -> Result<()> {
+        for VolumeCopy { source, .. } in copies {
+            let readable = source.path.read_dir();
+            readable.map_err(|error| CommandError::DockerVolume(source.name.clone(), error))?;
+            let parent = source.path.with_file_name("").metadata();
+            if parent.is_ok_and(|parent| parent.uid() != 0 || parent.gid() != 0) {
+                self.warn(&format!(
+                    "the files of {} keep their owners on the host, which a rootless or remapped Docker showed the app as other users",
+                    source.name
+                ));
+            }
+        }
+        if copies.is_empty() || survey.copies_again {
+            return Ok(());
+        }
+        let names = Vec::from_iter(copies.iter().map(|copy| copy.source.name.as_str())).join(", ");
+        self.confirm(&format!("Docker has volumes of this project: {names}. They stay as they are; --no-copy starts empty instead. Copy them?")).await
+    }
+}
+
+/// A summary of the names, sizes and modification times in a directory.
+pub(super) struct Fingerprint {
+    /// A stored format: a change would report every volume as changed.
+    pub(super) digest: String,
+    /// The latest modification, in seconds since 1970.
+    modified: i64,
+}
+
+impl Fingerprint {
+    /// Blocking.
+    pub(super) fn of(root: &Path) -> io::Result<Self> {
+        let mut sum = 0_u128;
+        let mut modified = root.metadata()?.mtime();
+        walk(root, |path, metadata| {
+            modified = modified.max(metadata.mtime());
+            let mut entry = path
+                .strip_prefix(root)
+                .unwrap_or(path)
+                .as_os_str()
+                .as_bytes()
+                .to_vec();
+            if !metadata.is_dir() {
+                entry.extend(
+                    format!(
+                        "\0{} {} {}",
+                        metadata.len(),
+                        metadata.mtime(),
+                        metadata.mtime_nsec()
+                    )
+                    .bytes(),
+                );
+            }
+            // A sum does not depend on the order of the entries.
+            let hash = digest(&SHA256, &entry);
+            sum = sum.wrapping_add(
+                hash.as_ref()
+                    .first_chunk()
+                    .map_or(0, |bytes| u128::from_be_bytes(*bytes)),
+            );
+        })?;
+        Ok(Self {
+            digest: format!("1:{sum:032x}"),
+            modified,
+        })
+    }
+
+    /// Whether the claim got or declined this state. A claim that started empty, or is from 0.4.0, has only its age.
+    fn is_known_to(&self, claim: &Value) -> bool {
+        match claim.annotation(FINGERPRINT) {
+            Some(recorded) => recorded == self.digest,
+            None => claim.time("metadata.creationTimestamp") >= Some(self.modified),
+        }
+    }
+}
+
+fn wants_copy(claim: &Claim, survey: &Survey, options: &UpOptions) -> bool {
+    !options.no_copy
+        && !matches!(claim.source, ClaimSource::Bind { .. })
+        && (survey.copies_again || lacks_data(survey, claim))
+}
+
+/// Returns the copies and the warnings.
+fn copies(
+    project: &str,
+    plan: &Plan,
+    survey: &Survey,
+    options: &UpOptions,
+) -> Result<(Vec<VolumeCopy>, Vec<String>)> {
+    let docker = &survey.docker;
+    let in_use = |what: &str, path: &Path| {
+        let user = docker.user_of(path)?;
+        Some(format!(
+            "the running Docker container {user} uses {what}; stop it first, as with `docker compose stop`"
+        ))
+    };
+    let mut refusals = Vec::new();
+    let mut warnings = Vec::new();
+    if survey.is_at_home() && !options.no_docker_check {
+        let paths = writable_paths(plan).into_iter();
+        refusals.extend(paths.filter_map(|path| in_use(&path.to_string_lossy(), path)));
+    }
+
+    let mut copies = Vec::new();
+    for claim in plan
+        .claims
+        .iter()
+        .filter(|claim| wants_copy(claim, survey, options))
+    {
+        let name = &claim.name;
+        let mut volumes = docker.volumes_for(project, &claim.source);
+        let Some(source) = volumes.pop() else {
+            if !lacks_data(survey, claim) {
+                warnings.push(format!(
+                    "Docker has no volume for claim {name}, which keeps its data"
+                ));
+            } else if survey.claim(name).is_some() {
+                refusals.push(format!("the copy into claim {name} was interrupted, and Docker's volume is not found; --no-copy goes on without it"));
+            } else if is_external(claim) {
+                refusals.push(format!("the external volume {name} exists neither as a claim nor in Docker; --no-copy creates an empty one"));
+            }
+            continue;
+        };
+        let what = format!("the volume {}", source.name);
+        if let Some(other) = volumes.pop() {
+            refusals.push(format!("Docker's containers have {what} and {} for claim {name}; remove the container that does not count", other.name));
+        } else if !source.is_plain || !survey.is_at_home() {
+            refusals.push(format!("Docker has {what}, but only a plain local volume on the project's node can be copied; --no-copy starts empty"));
+        } else {
+            refusals.extend(in_use(&what, &source.path));
+        }
+        copies.push(VolumeCopy {
+            claim: name.clone(),
+            source,
+        });
+    }
+
+    // The file may have changed since Docker read it, or sudo may have dropped a variable.
+    for workload in &plan.workloads {
+        for own in &workload.containers {
+            let mut manifests = pod_spec(&workload.object).list("containers").iter();
+            let manifest = manifests
+                .find(|manifest| manifest["name"] == own.name)
+                .unwrap_or(&Value::Null);
+            let containers = docker.containers_of(project, &own.service).into_iter();
+            for used in containers.flat_map(|container| container.mounts()) {
+                let mut mounts = manifest.list("volumeMounts").iter();
+                let mount =
+                    mounts.find(|mount| used.destination == Path::new(mount.text("mountPath")));
+                let claim = plan
+                    .claims
+                    .iter()
+                    .find(|claim| mount.is_some_and(|mount| mount["name"] == claim.name));
+                let is_copied = |copy: &VolumeCopy| {
+                    copy.source.name == used.name
+                        && claim.is_some_and(|claim| claim.name == copy.claim)
+                };
+                let text = format!(
+                    "under Docker, service {} had {} at {}",
+                    own.service,
+                    used.source.display(),
+                    used.destination.display()
+                );
+                if copies.iter().any(is_copied) || !used.source.is_absolute() {
+                    continue;
+                } else if claim.is_some_and(|claim| wants_copy(claim, survey, options)) {
+                    refusals.push(format!("{text}, but the file has another volume there; correct the file, or add --no-copy to start empty"));
+                } else if survey.is_moving()
+                    && !used.name.is_empty()
+                    && used.source.ends_with("_data")
+                    && !options.no_copy
+                {
+                    warnings.push(format!(
+                        "{text}, which is not copied because the file has no such volume"
+                    ));
+                }
+            }
+        }
+    }
+    refuse(&refusals)?;
+    Ok((copies, warnings))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+    use crate::commands::docker::tests::{state, with_files};
+    use crate::commands::testing::{STACK, planned};
+
+    fn survey(containers: Value) -> Survey {
+        let volume = |name: &str, options: Value| json!({"Name": name, "Driver": "local", "Mountpoint": format!("/docker/{name}"), "Options": options});
+        let mut volumes = Vec::from(["app_data", "a", "b"].map(|name| volume(name, Value::Null)));
+        volumes.push(volume("bound", json!({"device": "/srv/app/files"})));
+        let mut survey = Survey {
+            docker: state(containers, volumes.into()),
+            local_nodes: vec!["pi".to_owned()],
+            ..Survey::default()
+        };
+        survey.options.home_node = Some("pi".to_owned());
+        survey
+    }
+
+    /// The volumes that are copied, or `refused`.
+    fn copied(yaml: &str, survey: &Survey) -> String {
+        match copies("app", &planned(yaml).1, survey, &UpOptions::default()) {
+            Ok((copies, _)) => copies.into_iter().map(|copy| copy.source.name).collect(),
+            Err(_) => "refused".to_owned(),
+        }
+    }
+
+    #[test]
+    fn data_of_a_running_container_is_refused() {
+        for (state, mount, expected) in [
+            ("running", json!({"Source": "/srv/app/files"}), "refused"),
+            ("paused", json!({"Source": "/srv/app/files/db"}), "refused"),
+            ("running", json!({"Source": "/srv", "RW": true}), "refused"),
+            ("running", json!({"Source": "/docker/app_data"}), "refused"),
+            ("running", json!({"Name": "app_data"}), "refused"),
+            ("running", json!({"Name": "bound"}), "refused"),
+            ("running", json!({"Source": "/srv"}), "app_data"),
+            ("running", json!({"Source": "/", "RW": true}), "app_data"),
+            ("running", json!({"Source": "", "RW": true}), "app_data"),
+            ("running", json!({"Source": "/srv/app/files2"}), "app_data"),
+            ("exited", json!({"Source": "/srv/app/files"}), "app_data"),
+        ] {
+            let survey = survey(json!([{"State": state, "Labels": null, "Mounts": [mount]}]));
+            assert_eq!(copied(STACK, &survey), expected, "{state} {mount}");
+        }
+    }
+
+    #[test]
+    fn only_the_volume_that_the_service_used_is_copied() {
+        let container = |volume: &str, is_one_off: &str| {
+            let labels = json!({"com.docker.compose.project": "app", "com.docker.compose.service": "db", "com.docker.compose.oneoff": is_one_off});
+            json!({"State": "exited", "Labels": labels, "Mounts": [{"Name": volume, "Destination": "/data/"}]})
+        };
+        let anonymous = &STACK.replace("data:/data", "/data");
+        for (yaml, containers, expected) in [
+            (
+                &**anonymous,
+                json!([container("b", "True"), container("a", "False")]),
+                "a",
+            ),
+            (anonymous, json!([container("b", "True")]), ""),
+            (
+                anonymous,
+                json!([container("b", "False"), container("a", "False")]),
+                "refused",
+            ),
+            (anonymous, json!([container("bound", "False")]), "refused"),
+            (
+                anonymous,
+                json!([container("unlisted", "False")]),
+                "refused",
+            ),
+            (STACK, json!([container("app_data", "False")]), "app_data"),
+            (STACK, json!([container("a", "False")]), "refused"),
+        ] {
+            assert_eq!(
+                copied(yaml, &survey(containers.clone())),
+                expected,
+                "{containers}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_copy_is_repeated_only_if_it_was_interrupted_or_asked_for() {
+        let mut survey = survey(json!([]));
+        survey.claims = vec![json!({"metadata": {"name": "data"}})];
+        assert_eq!(copied(STACK, &survey), "");
+        survey.copies_again = true;
+        assert_eq!(copied(STACK, &survey), "app_data");
+
+        survey.copies_again = false;
+        survey.claims[0]["metadata"]["annotations"] =
+            json!({"compose.sampan.io/awaits-copy": "true"});
+        assert_eq!(copied(STACK, &survey), "app_data");
+        survey.docker = DockerState::default();
+        assert_eq!(copied(STACK, &survey), "refused");
+    }
+
+    #[test]
+    fn a_change_in_dockers_volume_is_noticed_with_format_1_and_without_a_record() {
+        let recorded = json!({"metadata": {"annotations": {FINGERPRINT: "1:2134490e41be62c253b566a12b431408"}}});
+        let created = |time: &str| json!({"metadata": {"creationTimestamp": time}});
+        with_files(&[("db/rows", "1")], |root| {
+            let file = std::fs::File::open(root.join("db/rows")).unwrap();
+            file.set_modified(std::time::UNIX_EPOCH).unwrap();
+            let before = Fingerprint::of(root).unwrap();
+            assert!(before.is_known_to(&recorded));
+            assert!(before.is_known_to(&created("2999-01-01T00:00:00Z")));
+            assert!(!before.is_known_to(&created("2001-01-01T00:00:00Z")));
+
+            std::fs::write(root.join("db/rows"), "2").unwrap();
+            assert!(!Fingerprint::of(root).unwrap().is_known_to(&recorded));
+        });
+    }
+}

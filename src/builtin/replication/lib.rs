@@ -9,5 +9,6 @@
 pub mod agent;
 pub mod health;
 pub mod host;
+pub mod order;
 pub mod protocol;
 pub mod resource;

@@ -1,4 +1,4 @@
-//! The one order over all copies of a claim's data. Pure.
+//! Places the copies of a claim's data in the one [order](sampan_replication::order). Pure.
 //!
 //! Each copy has a point in the history of the cluster: a snapshot by its tags, a directory by its recorded
 //! [position](DirectoryPosition). [`Copies::compare`] says which of two is the newer, or that they have diverged. No date and no
@@ -12,6 +12,7 @@ mod tests;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+use sampan_replication::order::{self, Point};
 use sampan_volumes::position::DirectoryPosition;
 use sampan_volumes_replicated::Lag;
 
@@ -21,7 +22,7 @@ use crate::local_storage::inventory::{Reason, UnusedVolume};
 use crate::local_storage::trash::TrashedVolume;
 use crate::repository::config::NewerSnapshot;
 use crate::repository::lineage;
-use crate::repository::snapshot::{Position, Snapshot};
+use crate::repository::snapshot::Snapshot;
 
 /// A copy of a claim's data.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -47,40 +48,6 @@ impl DataCopy<'_> {
     }
 }
 
-/// Where a copy is in the history.
-#[derive(Clone, Copy)]
-struct Point<'a> {
-    volume: &'a str,
-    lineage: &'a str,
-    sequence: u64,
-    /// The index of the snapshot that it is or continues. That also orders snapshots without a sequence number.
-    index: Option<usize>,
-    /// See [`DirectoryPosition::behind`].
-    behind: &'a str,
-    /// A directory may have been written to since it was at this point.
-    is_directory: bool,
-    /// Its volume ended with it, in the trash.
-    is_final: bool,
-}
-
-impl Point<'_> {
-    fn position(self) -> Position {
-        Position {
-            generation: lineage::generation(self.lineage),
-            sequence: self.sequence,
-        }
-    }
-
-    /// Which came later, whether or not it has seen the other.
-    fn rank(self, other: Self) -> Ordering {
-        let ordering = match self.index.zip(other.index) {
-            Some((own, other)) => own.cmp(&other),
-            None => self.position().cmp(&other.position()),
-        };
-        ordering.then(self.is_directory.cmp(&other.is_directory))
-    }
-}
-
 impl Copies {
     /// `Greater` if `first` is the newer. `None` if each may have data that the other lacks: they have diverged, or one has no
     /// known place in the history.
@@ -88,15 +55,9 @@ impl Copies {
         if first.is_replaced() != second.is_replaced() {
             return Some(second.is_replaced().cmp(&first.is_replaced()));
         }
-        let first = self.place(first)?;
-        let second = self.place(second)?;
-        let ordering = first.rank(second);
-        let is_ordered = match ordering {
-            Ordering::Greater => self.has_seen(first, second),
-            Ordering::Less => self.has_seen(second, first),
-            Ordering::Equal => !first.is_directory,
-        };
-        is_ordered.then_some(ordering)
+        order::compare(self.place(first)?, self.place(second)?, |later, earlier| {
+            self.descends(later, earlier)
+        })
     }
 
     /// Of copies that may have diverged, the one that the cluster used last. Those without a known place are left out.
@@ -250,6 +211,7 @@ impl Copies {
         let recorded = position.map(|position| Point {
             volume,
             lineage: &position.lineage,
+            generation: lineage::generation(&position.lineage),
             sequence: position.sequence,
             index: None,
             behind: &position.behind,
@@ -270,6 +232,7 @@ impl Copies {
         Point {
             volume: &snapshot.volume,
             lineage: &snapshot.cluster,
+            generation: lineage::generation(&snapshot.cluster),
             sequence: snapshot.order.sequence,
             index: self.snapshots.iter().position(|other| other == snapshot),
             behind: &snapshot.behind,
@@ -286,28 +249,14 @@ impl Copies {
         }
     }
 
-    /// Whether `later` descends from `earlier`, or was chosen over it.
-    fn has_seen(&self, later: Point<'_>, earlier: Point<'_>) -> bool {
-        let is_on_own_branch = !later.behind.is_empty() && later.behind != earlier.behind;
-        // If a volume ends on an earlier point, its disk was put back, and the app has gone on from there.
-        if later.volume == earlier.volume && (is_on_own_branch || earlier.is_final) {
-            return false;
-        }
-        // Version 0.2 recorded no lineage.
-        if later.lineage == earlier.lineage
-            || later.lineage.is_empty()
-            || earlier.lineage.is_empty()
-        {
-            return true;
-        }
-
+    /// Whether `later` descends from `earlier`, which is of another lineage.
+    fn descends(&self, later: Point<'_>, earlier: Point<'_>) -> bool {
         let on_branch = self
             .snapshots
             .iter()
             .filter(|snapshot| snapshot.cluster == later.lineage);
-        let generation = lineage::generation(earlier.lineage);
         let fork = on_branch
-            .filter_map(|snapshot| snapshot.order.fork.get(generation))
+            .filter_map(|snapshot| snapshot.order.fork.get(earlier.generation))
             .max();
         lineage::includes(later.lineage, earlier.lineage)
             && fork.is_none_or(|fork| earlier.sequence <= *fork)

@@ -216,7 +216,7 @@ fn former_copies(state: &State) -> String {
     let reports = state.reports.iter();
     reports
         .filter(|(_, report)| report.proof_request.is_some())
-        .map(|(node, _)| format!("; node {node} keeps an older copy"))
+        .map(|(node, _)| format!("; node {node} keeps a former copy"))
         .collect()
 }
 

@@ -86,7 +86,7 @@ pub struct State {
     pub timeline: u64,
     /// The datastore has gone back in time, and the assignment is being read back from the disks.
     pub recovering: bool,
-    /// Former standby copies, which hold nothing that the primary lacks.
+    /// Former standby copies, which hold nothing that the primary lacks, unless their own records say otherwise.
     pub superseded: Vec<Replica>,
     /// By node. A node may write only its own.
     #[serde(deserialize_with = "valid_reports")]

@@ -536,7 +536,7 @@ impl Worker {
         {
             self.timers.warned = Some(Instant::now());
             let message = format!(
-                "an older copy of claim {} is kept in {}, until node {} confirms that it has the current one",
+                "a former copy of claim {} is kept in {}, until node {} confirms that it has the current one",
                 stored.claim,
                 self.directory.display(),
                 state.assignment.primary.node

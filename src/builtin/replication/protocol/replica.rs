@@ -1,8 +1,11 @@
 //! A node's decisions about its copy of one volume.
 
+use std::cmp::Ordering;
+
 use serde::{Deserialize, Serialize};
 
 use super::{Assignment, Device, Disk, Endpoint, Link, Mode, State, Trust};
+use crate::order::{self, Point};
 
 /// What a node has recorded beside its copy. It is all that an offline boot goes by.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,6 +103,38 @@ pub fn plan(observed: &Observed<'_>) -> Option<Action> {
     }
 }
 
+/// A replica's place in the order of copies. Its epochs count on across restores, so it needs no lineage.
+fn point_at(epoch: u64) -> Point<'static> {
+    Point {
+        sequence: epoch,
+        is_directory: true,
+        ..Point::default()
+    }
+}
+
+fn is_older(first: Point<'_>, second: Point<'_>) -> bool {
+    order::compare(first, second, |_, _| false) == Some(Ordering::Less)
+}
+
+/// Whether a standby or a former one holds nothing that the primary lacks. The state's word is not enough: a datastore that was
+/// put back from an image does not know that this copy had taken over.
+fn is_older_than_primary(node: &str, record: &Record, state: &State) -> bool {
+    let recorded = &record.assignment;
+    let peer = recorded.peer_of(node);
+    // A copy takes over and hands back only after it has recorded a later mode.
+    let has_written_alone = recorded.mode == Mode::Alone && recorded.primary.node == node;
+    let has_unknown_peer =
+        state.assignment.replica_on(&peer.node) != Some(peer) && !state.superseded.contains(peer);
+    let has_unknown_data =
+        state.assignment.mode == Mode::Creating && recorded.mode != Mode::Creating;
+
+    let own = Point {
+        is_final: has_written_alone || has_unknown_peer || has_unknown_data,
+        ..point_at(recorded.epoch)
+    };
+    !record.trust.suspect && is_older(own, point_at(state.assignment.epoch))
+}
+
 /// Whether the node has reported a later record than it has now: its disk was put back from an image.
 fn has_gone_back(observed: &Observed<'_>, record: &Record) -> bool {
     let own = record.assignment.replica_on(observed.node);
@@ -110,7 +145,7 @@ fn has_gone_back(observed: &Observed<'_>, record: &Record) -> bool {
         let has_fewer_attachments = observed.device.is_none()
             && record.trust.is_tracked()
             && report.trust.attachments > record.trust.attachments;
-        epoch > record.assignment.epoch || has_fewer_attachments
+        is_older(point_at(record.assignment.epoch), point_at(epoch)) || has_fewer_attachments
     })
 }
 
@@ -144,6 +179,8 @@ fn adopt(observed: &Observed<'_>, record: &Record, state: &State) -> Option<Acti
         .filter(|_| own.is_some() && new.peer_of(node) == record.assignment.peer_of(node));
     let mut trust = record.trust;
     trust.suspect &= !is_chosen;
+    // A resync would overwrite what only this copy has. A suspect one is moved aside instead.
+    trust.suspect |= new.standby.node == node && !is_older_than_primary(node, record, state);
     Some(Action::Record(Record {
         assignment: new.clone(),
         peer,
@@ -151,7 +188,7 @@ fn adopt(observed: &Observed<'_>, record: &Record, state: &State) -> Option<Acti
     }))
 }
 
-/// Whether this copy is a former standby, which may be deleted once the primary proves to be there.
+/// Whether this copy is a former standby, which is removed only once the primary proves to be there.
 pub fn is_superseded(node: &str, record: &Record, state: &State) -> bool {
     let own = record.assignment.replica_on(node);
     own.is_some_and(|own| state.superseded.contains(own))
@@ -184,7 +221,12 @@ fn retire(observed: &Observed<'_>, record: &Record, state: &State) -> Option<Act
             (!is_spare || device.primary || device.link != Link::StandAlone).then_some(Action::Stop)
         }
         None if is_spare => Some(Action::Attach),
-        None if is_superseded && is_proven => Some(Action::Delete),
+        None if is_superseded
+            && is_proven
+            && is_older_than_primary(observed.node, record, state) =>
+        {
+            Some(Action::Delete)
+        }
         None => Some(Action::MoveAside),
     }
 }

@@ -9,7 +9,7 @@ mod kernel;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::arbiter::{Move, has_quorum_without};
+use super::arbiter::{Decision, Move, has_quorum_without};
 use super::replica::{Action, Record};
 use super::{Mode, State, Trust};
 use cluster::{Cluster, index};
@@ -45,6 +45,8 @@ enum Removed {
     FlushReports,
     /// A former standby is deleted only once the primary has responded. 0.4.0 believed the last reports.
     ProofBeforeDeletion,
+    /// A former standby is deleted only if its own record shows it to be older. 0.4.0 believed the datastore.
+    OrderOfCopies,
 }
 
 type Scenario = fn(u64, Option<Removed>) -> Result<(), String>;
@@ -175,6 +177,49 @@ fn former_standby_returns(seed: u64, removed: Option<Removed>) -> Result<(), Str
     verdict(&cluster, is_deleted, "the former copy was never deleted")
 }
 
+/// The standby takes over and dies, and a datastore that is put back lets the former primary go on. When the standby returns,
+/// its copy is kept, whether or not it was replaced meanwhile.
+fn diverged_standby_returns(seed: u64, removed: Option<Removed>) -> Result<(), String> {
+    let mut cluster = Cluster::new(seed, removed, ["a", "b"]);
+    let image = cluster.state.clone();
+    cluster.kernels.cut(0);
+    cluster.faults[0].is_cut = true;
+    cluster.faults[0].is_offline = true;
+    cluster.settle();
+    let has_third_copy = seed % 3 == 2;
+    if has_third_copy {
+        cluster.wanted = Some(Move::Rebuild("c".into()));
+        cluster.settle();
+    }
+    let is_writable = cluster.kernels.write(1);
+    verdict(&cluster, is_writable, "the standby did not take over")?;
+
+    cluster.faults = Default::default();
+    for node in [1, 2] {
+        cluster.kernels.crash(node);
+        cluster.faults[node].is_off = true;
+    }
+    cluster.state = image;
+    cluster.settle();
+    // The epochs pass those that the nodes have recorded.
+    for _ in 0..10 {
+        cluster.state.apply(Decision::Enter(Mode::Alone));
+    }
+    if seed % 3 == 1 {
+        cluster.faults[2].is_off = false;
+        cluster.wanted = Some(Move::Rebuild("c".into()));
+    }
+    cluster.settle();
+
+    cluster.faults[1].is_off = false;
+    cluster.settle();
+    // That the app has gone on with older data is the premise.
+    cluster.kernels.violation = None;
+    let is_kept = cluster.trace.contains(&"b: MoveAside".to_owned());
+    verdict(&cluster, is_kept, "a copy that had diverged was not kept")?;
+    verdict(&cluster, cluster.state.in_sync, "no new standby was built")
+}
+
 /// A volume of 0.3.0, whose standby may be blank or have holes, heals and then fails over.
 fn upgrade(seed: u64, _: Option<Removed>) -> Result<(), String> {
     let mut cluster = Cluster::new(seed, Some(Removed::Agreement), ["a", "b"]);
@@ -272,6 +317,7 @@ fn no_acknowledged_write_is_lost_and_volumes_heal() {
         (safety_and_healing as Scenario, seeds()),
         (planned_move, 300),
         (former_standby_returns, 4),
+        (diverged_standby_returns, 6),
         (reunion, 30),
         (single_death, 10),
         (upgrade, 60),
@@ -489,12 +535,14 @@ fn the_removal_of_each_rule_is_caught() {
         NoReleaseTimeout,
         FlushReports,
         ProofBeforeDeletion,
+        OrderOfCopies,
     ];
     let is_missed = |removed: &Removed| {
         let scenario: Scenario = match removed {
             ClaimsMoveTogether => reunion,
             ThirdVote => single_death,
             ProofBeforeDeletion => former_standby_returns,
+            OrderOfCopies => diverged_standby_returns,
             NoReleaseTimeout | FlushReports => planned_move,
             _ => safety,
         };

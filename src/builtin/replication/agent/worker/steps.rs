@@ -182,7 +182,7 @@ impl Worker {
         self.warn(
             "ReplicaReplaced",
             format!(
-                "the replaced copy of volume {} is kept in {} until you remove it",
+                "the replaced copy of volume {} is kept in {} until you remove it; it may have data that the volume lacks",
                 self.name,
                 aside.display()
             ),

@@ -13,9 +13,9 @@ use crate::protocol::{Device, Disk, Endpoint, Link, Mode, Report, State, Trust};
 pub(super) struct Faults {
     pub(super) is_off: bool,
     /// It cannot reach the datastore.
-    is_offline: bool,
+    pub(super) is_offline: bool,
     /// It cannot reach its peer.
-    is_cut: bool,
+    pub(super) is_cut: bool,
     /// Sampan is stopped, and the kernel goes on.
     pub(super) is_stopped: bool,
     /// The leader's verdict on the node is wrong.
@@ -364,7 +364,14 @@ impl Cluster {
                 && self.removed != Some(Removed::DistrustAfterPowerCut),
         };
 
-        let planned = replica::plan(&observed);
+        let mut planned = replica::plan(&observed);
+        if self.removed == Some(Removed::OrderOfCopies)
+            && planned == Some(Action::MoveAside)
+            && let Some((record, state)) = record.zip(observed.state)
+            && replica::is_superseded(NODES[node], record, state)
+        {
+            planned = Some(Action::Delete);
+        }
         let planned =
             planned.filter(|action| *action != Action::Mount || !self.faults[node].cannot_mount);
         planned.or_else(|| {

@@ -152,6 +152,7 @@ impl Handover {
             (Presence::Ready, Some(true)) => Some(Self::Flushing),
             (Presence::Ready, _) => Some(Self::Blocked),
             (_, Some(true)) => Some(Self::Silent),
+            _ if state.witnessed_flushing() != Some(false) => Some(Self::Silent),
             _ => None,
         }
     }

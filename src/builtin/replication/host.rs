@@ -19,7 +19,7 @@ use sampan_util::disk;
 
 pub(crate) use device::Slot;
 pub use device::port;
-pub use shutdown::{FlushFailure, StopReason, announce_stop, stop_all, stop_frozen};
+pub use shutdown::{FlushFailure, StopReason, announce_stop, begin_stop, stop_all};
 
 /// A tmpfs of our own, because the kernel runs a helper from it and `/run` may forbid that.
 const RUNTIME: &str = "/run/sampan-replicas";

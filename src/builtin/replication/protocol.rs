@@ -183,6 +183,11 @@ impl State {
         self.report_of(&self.assignment.primary)?.flushing
     }
 
+    /// The same as the standby sees it, which still tells when the primary's node has fallen silent.
+    pub fn witnessed_flushing(&self) -> Option<bool> {
+        self.report_of(&self.assignment.standby)?.flushing
+    }
+
     /// Whether the standby could take over, and waits only because the primary may have writes in its page cache.
     pub fn awaits_primary(&self) -> bool {
         let is_standby_ready = self
@@ -190,7 +195,7 @@ impl State {
             .is_some_and(|device| device.is_proven() && device.peer_primary);
         let is_waiting = match self.assignment.mode {
             Mode::Releasing => true,
-            Mode::Paired => self.flushing() == Some(true),
+            Mode::Paired => [self.flushing(), self.witnessed_flushing()].contains(&Some(true)),
             _ => false,
         };
         is_waiting && is_standby_ready && self.in_sync && !self.recovering
@@ -236,8 +241,8 @@ pub struct Report {
     pub trust_epoch: u64,
     pub endpoint: Option<Endpoint>,
     pub mounted: bool,
-    /// The primary is writing out its page cache and makes progress, or its node is stopping and does that next. `None` from a
-    /// release before 0.5.0, which cannot tell.
+    /// The primary is writing out its page cache and makes progress, or its node is stopping and does that next. A standby says
+    /// what its kernel sees of that. `None` from a release before 0.5.0, which cannot tell.
     pub flushing: Option<bool>,
     /// A random number from a node with a superseded copy, which it deletes only once the primary has repeated that number.
     pub proof_request: Option<u32>,

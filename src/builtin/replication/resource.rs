@@ -21,7 +21,7 @@ pub const NAME_PREFIX: &str = "rv-";
 /// Annotates the CRD with [`SCHEMA_REVISION`]. 0.3.0's has none.
 const SCHEMA_ANNOTATION: &str = "storage.sampan.io/schema-revision";
 /// Raised with each new field, which an earlier schema would prune.
-const SCHEMA_REVISION: u32 = 3;
+const SCHEMA_REVISION: u32 = 4;
 pub const MAX_VOLUMES: u16 = 100;
 pub const MIN_BYTES: u64 = 32 << 20;
 /// DRBD's metadata has a fixed size, which covers this much.
@@ -84,6 +84,8 @@ pub struct Status {
     pub bytes: u64,
     /// The cluster's `--default-local-storage-path`.
     pub directory: Option<String>,
+    /// The primary's Node was cordoned when last seen, which tells its deletion after a drain from the loss of a machine.
+    pub cordoned: bool,
     /// When the primary last changed.
     pub moved_at: Option<Time>,
     /// Since when the standby lacks writes.
@@ -269,7 +271,7 @@ fn schema() -> Value {
             "phase": one_of("Pending Bound Trashed Deleting"), "health": one_of("Creating Healthy Degraded Unavailable"),
             "message": text, "remedy": text, "replication": replication, "slot": between(0, (MAX_VOLUMES - 1).into()), "bytes": bytes,
             "directory": text, "movedAt": time, "degradedAt": time, "trashedAt": time, "replaced": flag, "skipsTrash": flag,
-            "degradedRevision": number, "kept": flag, "differed": flag, "stuck": flag, "claimTemplate": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
+            "degradedRevision": number, "kept": flag, "differed": flag, "stuck": flag, "cordoned": flag, "claimTemplate": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
         })),
     }))
 }

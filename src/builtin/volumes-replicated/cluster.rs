@@ -62,6 +62,20 @@ impl Cluster {
         spec.is_some_and(|spec| spec.unschedulable == Some(true))
     }
 
+    /// Whether the primary's Node is cordoned, or was before its deletion.
+    pub(super) fn was_primary_cordoned(&self, volume: &ReplicatedVolume) -> bool {
+        match volume.primary() {
+            Some(node) if self.nodes.contains_key(node) => self.is_cordoned(node),
+            _ => volume.status.cordoned,
+        }
+    }
+
+    /// Whether the volume's Pods have left such a node too.
+    pub(super) fn is_drained(&self, volume: &ReplicatedVolume) -> bool {
+        let pods = self.pods_of(volume);
+        self.was_primary_cordoned(volume) && pods.iter().all(|pod| node_of(pod) != volume.primary())
+    }
+
     pub(super) fn persistent_volume(&self, volume: &ReplicatedVolume) -> Option<&PersistentVolume> {
         self.persistent_volumes
             .iter()

@@ -334,6 +334,7 @@ impl Controller {
         volume: &mut ReplicatedVolume,
         now: Timestamp,
     ) -> Option<Decision> {
+        volume.status.cordoned = cluster.was_primary_cordoned(volume);
         let state = volume.state()?;
         let [primary, standby] = state.assignment.nodes().map(|node| cluster.presence(node));
         let is_bound = volume.status.phase == Phase::Bound;
@@ -347,6 +348,7 @@ impl Controller {
             timeline: self.datastore.store.status().timeline(),
             primary,
             standby,
+            is_drained: cluster.is_drained(volume),
             wanted,
         };
         let due = arbiter::decide(state, &observed).filter(|proposal| {

@@ -408,6 +408,26 @@ fn a_cordoned_node_with_the_last_current_copy_is_a_problem() {
 }
 
 #[test]
+fn a_drain_is_remembered_after_the_deletion_of_the_node() {
+    for (is_cordoned, pod, expected) in [
+        (true, json!({}), true),
+        (true, json!({"nodeName": "a"}), false),
+        (false, json!({}), false),
+    ] {
+        let mut cluster = cluster(&[["a", "b"]]);
+        moves(&mut cluster, pod);
+        Arc::make_mut(cluster.nodes.get_mut("a").unwrap()).spec =
+            from_value(json!({"unschedulable": is_cordoned})).unwrap();
+        let mut volume = cluster.volumes[0].clone();
+        volume.status.cordoned = !is_cordoned;
+        volume.status.cordoned = cluster.was_primary_cordoned(&volume);
+
+        cluster.nodes.remove("a");
+        assert_eq!(cluster.is_drained(&volume), expected);
+    }
+}
+
+#[test]
 fn a_snapshot_is_advised_in_place_of_a_standby_that_is_older() {
     for (degraded_revision, expected) in [
         (Some(10), "is newer sampan volume restore 0 -n home"),

@@ -42,7 +42,7 @@ pub struct Request {
 /// boot.
 pub fn end_containers(data_dir: &Path) {
     let agent_dir = data_dir.join("agent");
-    sampan_replication::host::stop_frozen(&agent_dir);
+    sampan_replication::host::begin_stop(&agent_dir);
     let ended = observe::inspect_host(data_dir, None, &[]).and_then(|found| {
         tracing::info!(shims = found.shims.len(), "stopping all containers");
         act::end_containers(&found).map_err(anyhow::Error::msg)

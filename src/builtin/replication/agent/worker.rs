@@ -19,7 +19,7 @@ use crate::host::files::{self, StoredRecord};
 use crate::host::progress::{HUNG_TIMEOUT, Progress};
 use crate::host::{Error, REPLICAS, Slot, read_link};
 use crate::protocol::replica::{self, Action, Observed};
-use crate::protocol::{Device, Endpoint, Link, Report, State};
+use crate::protocol::{Device, Endpoint, Link, Mode, Report, State};
 use crate::resource::{Phase, ReplicatedVolume};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -109,6 +109,8 @@ pub(super) struct Worker {
     /// This worker has prepared the present device for a shutdown.
     is_prepared: bool,
     is_flushing: bool,
+    /// On a standby: the writes that arrive while the primary releases the volume.
+    incoming: Progress,
     /// For a superseded copy: the present request, and when it was made.
     proof_request: Option<(u32, Instant)>,
 }
@@ -140,6 +142,7 @@ impl Worker {
             last_progress: None,
             is_prepared: false,
             is_flushing: false,
+            incoming: Progress::default(),
             proof_request: None,
         }
     }
@@ -445,8 +448,7 @@ impl Worker {
     fn follow_flush(&mut self, volume: Option<&ReplicatedVolume>) -> Result<(), Error> {
         let is_primary = self.device.is_some_and(|device| device.primary);
         let Some(slot) = self.slot.clone().filter(|_| is_primary) else {
-            self.is_flushing = false;
-            return Ok(());
+            return self.witness_flush();
         };
 
         // A release that has failed once is blocked by a process, whose requests are no progress.
@@ -459,6 +461,27 @@ impl Worker {
         let reported = volume.and_then(|volume| self.agent.own_report(volume));
         if is_stopping && reported.is_some_and(|report| report.flushing == Some(true)) {
             slot.confirm_announcement()?;
+        }
+        Ok(())
+    }
+
+    /// Finds out the same on the standby, for a primary that can no longer report.
+    fn witness_flush(&mut self) -> Result<(), Error> {
+        let has_primary = self.device.is_some_and(|device| device.peer_primary);
+        let mode = self
+            .stored
+            .as_ref()
+            .map(|stored| stored.record.assignment.mode);
+        let slot = self.slot.as_ref().filter(|_| has_primary);
+        self.is_flushing = match slot {
+            Some(slot) if mode == Some(Mode::Releasing) => self.incoming.check(slot),
+            _ => {
+                self.incoming = Progress::default();
+                false
+            }
+        };
+        if let Some(slot) = slot {
+            self.is_flushing |= slot.is_peer_stopping()?;
         }
         Ok(())
     }

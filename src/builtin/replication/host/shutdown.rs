@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use sampan_util::disk;
 
 use super::progress::{HUNG_TIMEOUT, Progress};
-use super::{Error, POLL_INTERVAL, Slot, at, is_owned_by, setup, write};
+use super::{Error, POLL_INTERVAL, Slot, at, is_owned_by, setup, status, write};
 
 /// For a device that a release before 0.5.0 has left.
 const DEFAULT_TIMEOUT: Duration = Duration::from_mins(10);
@@ -51,6 +51,7 @@ impl Slot {
     pub(crate) fn prepare_for_shutdown(&self, timeout: Duration) -> Result<(), Error> {
         self.remove(STOPPING)?;
         self.remove(ANNOUNCED)?;
+        self.set_stop_signal(false)?;
         write(self.file(TIMEOUT), &timeout.as_secs().to_string())
     }
 
@@ -67,6 +68,25 @@ impl Slot {
     /// Notes that the datastore has the report of the stop.
     pub(crate) fn confirm_announcement(&self) -> Result<(), Error> {
         write(self.file(ANNOUNCED), "")
+    }
+
+    /// Tells the standby of a stop without Sampan or a server. DRBD shows the peer that the resync is paused, which changes
+    /// nothing else for equal copies, and forgets that with the link.
+    fn set_stop_signal(&self, is_set: bool) -> Result<(), Error> {
+        if status::parse_pauses(&status::read()?, self.number).own == is_set {
+            return Ok(());
+        }
+        self.setup(if is_set { "pause-sync" } else { "resume-sync" })
+    }
+
+    /// Keeps the signal set, except while the standby has to catch up.
+    fn signal_stop(&self) -> Result<(), Error> {
+        let device = self.observe()?.unwrap_or_default();
+        self.set_stop_signal(device.is_writable() && device.is_synchronised())
+    }
+
+    pub(crate) fn is_peer_stopping(&self) -> Result<bool, Error> {
+        Ok(status::parse_pauses(&status::read()?, self.number).peer)
     }
 
     fn is_writable(&self) -> bool {
@@ -103,6 +123,9 @@ impl Slot {
             }
             if let Some(failure) = give_up(began.elapsed(), is_advancing, limit) {
                 return Ok(Some(failure));
+            }
+            if let Err(error) = self.signal_stop() {
+                tracing::debug!(volume = self.volume, %error, "cannot update the signal to the standby");
             }
             if said.elapsed() >= MESSAGE_INTERVAL {
                 said = Instant::now();
@@ -163,11 +186,16 @@ pub fn announce_stop(agent_dir: &Path) {
     }
 }
 
-/// Fails the writes of frozen volumes, whose users could not exit otherwise. It comes before the containers are stopped.
-pub fn stop_frozen(agent_dir: &Path) {
-    for slot in own_slots(agent_dir).into_iter().filter(Slot::is_frozen) {
-        if let Err(error) = slot.stop() {
-            tracing::warn!(%error, "cannot stop a frozen replicated volume");
+/// Comes before the containers are stopped. Fails the writes of frozen volumes, whose users could not exit otherwise, and
+/// signals the stop to the standbys of the others, in case Sampan was not running to announce it.
+pub fn begin_stop(agent_dir: &Path) {
+    for slot in own_slots(agent_dir) {
+        if slot.is_frozen() {
+            if let Err(error) = slot.stop() {
+                tracing::warn!(%error, "cannot stop a frozen replicated volume");
+            }
+        } else if let Err(error) = slot.signal_stop() {
+            tracing::warn!(volume = slot.volume, %error, "the standby may take over before all data is written");
         }
     }
 }

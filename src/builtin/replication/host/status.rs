@@ -40,6 +40,26 @@ pub(super) fn parse(text: &str, minor: u16) -> Option<Device> {
     Some(device)
 }
 
+/// Which side has paused the resync of a device.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Pauses {
+    pub(super) own: bool,
+    pub(super) peer: bool,
+}
+
+pub(super) fn parse_pauses(text: &str, minor: u16) -> Pauses {
+    let start = format!("{minor}: cs:");
+    let states = text
+        .lines()
+        .find(|line| line.trim_start().starts_with(&start));
+    let flags = states.and_then(|line| line.rsplit(' ').next());
+    let flag = |index: usize| flags?.chars().nth(index);
+    Pauses {
+        own: flag(3) == Some('u'),
+        peer: flag(2) == Some('p'),
+    }
+}
+
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Requests {
     pub(super) completed: u64,
@@ -91,6 +111,24 @@ mod tests {
             in_flight: 3,
         };
         assert_eq!(parse_requests(text), expected);
+    }
+
+    #[test]
+    fn a_pause_is_read_for_each_side() {
+        let text = " 1: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r--u--
+ 2: cs:Unconfigured
+ 3: cs:Connected ro:Secondary/Primary ds:UpToDate/UpToDate C r-p---
+13: cs:Connected ro:Secondary/Primary ds:UpToDate/UpToDate C r-----
+";
+        for (minor, own, peer) in [
+            (1, true, false),
+            (2, false, false),
+            (3, false, true),
+            (4, false, false),
+            (13, false, false),
+        ] {
+            assert_eq!(parse_pauses(text, minor), Pauses { own, peer }, "{minor}");
+        }
     }
 
     #[test]

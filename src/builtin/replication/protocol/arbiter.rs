@@ -53,6 +53,8 @@ pub struct Observed {
     pub timeline: u64,
     pub primary: Presence,
     pub standby: Presence,
+    /// The primary's node was cordoned when last seen, and has no Pod that uses the volume.
+    pub is_drained: bool,
     pub wanted: Option<Move>,
 }
 
@@ -211,8 +213,27 @@ fn isolate(state: &State, observed: &Observed) -> Proposal {
 
     let standby = standby?;
     // A takeover would drop the primary's page cache. Its death or its own timeout ends the link, and so this wait.
-    if state.flushing() == Some(true) && standby.peer_primary && !has_lost_disk {
-        return None;
+    if standby.peer_primary && !has_lost_disk {
+        let is_releasing = state.assignment.mode == Mode::Releasing;
+        let witnessed = state.witnessed_flushing();
+        match observed.primary {
+            Presence::Gone if observed.is_drained && !is_releasing => {
+                return Some((Decision::Enter(Mode::Releasing), NOW));
+            }
+            // A revocation deletes the Pods, which looks like a move. But the app runs on, and its writes would never end.
+            Presence::Gone if !observed.is_drained && is_releasing => {
+                if state.flushing() == Some(true) {
+                    return None;
+                }
+            }
+            // The primary's last report says nothing about the present.
+            Presence::Gone | Presence::NotReady if is_releasing => {
+                return (witnessed == Some(false))
+                    .then_some((Decision::Enter(Mode::IsolatingStandby), RECORD_TIMEOUT));
+            }
+            _ if [state.flushing(), witnessed].contains(&Some(true)) => return None,
+            _ => {}
+        }
     }
 
     // The kernel may not notice the failed disk of an idle volume, but its node can record no new epoch.
@@ -253,7 +274,10 @@ fn advance(state: &State, observed: &Observed) -> Proposal {
     let may_switch = observed.wanted == Some(Move::SwitchOver)
         && [observed.primary, observed.standby] == [Presence::Ready; 2];
     if is_releasing && !may_switch {
-        return Some((Decision::Enter(Mode::Paired), NOW));
+        // A primary that has fallen silent may still be flushing, and the standby watches that only in this mode.
+        let is_watching =
+            observed.primary != Presence::Ready && observed.standby == Presence::Ready;
+        return (!is_watching).then_some((Decision::Enter(Mode::Paired), NOW));
     }
 
     let primary = state

@@ -47,6 +47,10 @@ enum Removed {
     ProofBeforeDeletion,
     /// A former standby is deleted only if its own record shows it to be older. 0.4.0 believed the datastore.
     OrderOfCopies,
+    /// The standby reports the writes of a release, for a primary that has fallen silent.
+    WitnessedWrites,
+    /// A stop is signalled through the kernel, for a primary on which Sampan does not run.
+    StopSignal,
 }
 
 type Scenario = fn(u64, Option<Removed>) -> Result<(), String>;
@@ -142,12 +146,47 @@ fn planned_move(seed: u64, removed: Option<Removed>) -> Result<(), String> {
         }
         cluster.begin_shutdown(0);
     }
-    cluster.settle();
+    moves_every_page(&mut cluster)
+}
 
+fn moves_every_page(cluster: &mut Cluster) -> Result<(), String> {
+    cluster.settle();
     let is_writable = cluster.kernels.write(1);
-    verdict(&cluster, is_writable, "the standby did not take over")?;
+    verdict(cluster, is_writable, "the standby did not take over")?;
     let is_whole = cluster.kernels.dropped_pages + cluster.kernels.hosts[0].dirty_pages == 0;
-    verdict(&cluster, is_whole, "a planned move dropped dirty pages")
+    verdict(cluster, is_whole, "a planned move dropped dirty pages")
+}
+
+/// Right after a drain the Node is deleted or revoked, or Sampan stops there, perhaps before it has heard of the move.
+fn silence_after_drain(seed: u64, removed: Option<Removed>) -> Result<(), String> {
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut cluster = Cluster::new(seed, removed, ["a", "b"]);
+    cluster.kernels.hosts[0].dirty_pages = random.random_range(1..60);
+    cluster.faults[0].records_below = random.random_bool(0.5).then_some(0);
+    cluster.faults[0].is_drained = true;
+    cluster.wanted = Some(Move::SwitchOver);
+
+    let is_gone = random.random_bool(0.7);
+    for _ in random.random_range(0..4)..if is_gone { 3 } else { 4 } {
+        cluster.round(false);
+    }
+    let faults = &mut cluster.faults[0];
+    faults.is_gone = is_gone;
+    faults.is_offline = random.random_bool(0.5);
+    faults.is_stopped = random.random_bool(0.5);
+    moves_every_page(&mut cluster)
+}
+
+/// A shutdown finds Sampan stopped, and the Pod is evicted during the flush.
+fn unannounced_shutdown(seed: u64, removed: Option<Removed>) -> Result<(), String> {
+    let mut cluster = Cluster::new(seed, removed, ["a", "b"]);
+    cluster.faults[0].is_stopped = true;
+    cluster.settle();
+    cluster.kernels.hosts[0].dirty_pages = StdRng::seed_from_u64(seed).random_range(1..60);
+    cluster.faults[0].is_stopping = true;
+    cluster.faults[0].is_gone = seed % 2 == 1;
+    cluster.wanted = Some(Move::SwitchOver);
+    moves_every_page(&mut cluster)
 }
 
 /// A standby that was replaced returns. It keeps its copy while both current nodes are dead, although they still count as ready.
@@ -316,6 +355,8 @@ fn no_acknowledged_write_is_lost_and_volumes_heal() {
     for (scenario, seeds) in [
         (safety_and_healing as Scenario, seeds()),
         (planned_move, 300),
+        (silence_after_drain, 200),
+        (unannounced_shutdown, 20),
         (former_standby_returns, 4),
         (diverged_standby_returns, 6),
         (reunion, 30),
@@ -367,19 +408,39 @@ fn a_switchover_that_is_stuck_waits_until_the_owner_forces_it() {
 
 #[test]
 fn a_primary_that_dies_or_hangs_while_it_flushes_is_replaced() {
-    for dies in [true, false] {
+    for (dies, is_gone) in [(true, false), (false, false), (true, true), (false, true)] {
         let mut cluster = Cluster::new(0, None, ["a", "b"]);
         cluster.kernels.hosts[0].dirty_pages = 1000;
         cluster.wanted = Some(Move::SwitchOver);
         cluster.settle();
         assert_eq!(cluster.state.flushing(), Some(true));
 
+        cluster.faults[0].is_drained = true;
+        cluster.faults[0].is_gone = is_gone;
+        cluster.faults[0].is_offline = is_gone;
         if dies {
             cluster.kernels.crash(0);
             cluster.faults[0].is_off = true;
         } else {
             cluster.kernels.hosts[0].device.as_mut().unwrap().hung = true;
         }
+        cluster.settle();
+        assert!(cluster.kernels.write(1), "{:#?}", cluster.trace);
+    }
+}
+
+#[test]
+fn a_busy_app_on_a_silent_node_does_not_keep_the_volume() {
+    for (is_revoked, rounds) in [(false, 0), (true, 0), (true, 1), (true, 3)] {
+        let mut cluster = Cluster::new(0, None, ["a", "b"]);
+        cluster.kernels.hosts[0].dirty_pages = 1000;
+        cluster.faults[0].is_offline = true;
+        cluster.faults[0].is_misjudged = is_revoked;
+        cluster.wanted = Some(Move::SwitchOver);
+        for _ in 0..rounds {
+            cluster.round(false);
+        }
+        cluster.faults[0].is_gone = is_revoked;
         cluster.settle();
         assert!(cluster.kernels.write(1), "{:#?}", cluster.trace);
     }
@@ -536,6 +597,8 @@ fn the_removal_of_each_rule_is_caught() {
         FlushReports,
         ProofBeforeDeletion,
         OrderOfCopies,
+        WitnessedWrites,
+        StopSignal,
     ];
     let is_missed = |removed: &Removed| {
         let scenario: Scenario = match removed {
@@ -543,6 +606,8 @@ fn the_removal_of_each_rule_is_caught() {
             ThirdVote => single_death,
             ProofBeforeDeletion => former_standby_returns,
             OrderOfCopies => diverged_standby_returns,
+            WitnessedWrites => silence_after_drain,
+            StopSignal => unannounced_shutdown,
             NoReleaseTimeout | FlushReports => planned_move,
             _ => safety,
         };

@@ -133,7 +133,7 @@ fn act(found: &Footprint, step: &Step, say: &mut dyn FnMut(String)) -> Result {
         Step::StopSampan(pid) => stop_sampan(*pid),
         Step::EndContainers(_) => of(end_containers(found)),
         Step::StopFrozenVolumes => {
-            replication::stop_frozen(&found.data_dir.join("agent"));
+            replication::begin_stop(&found.data_dir.join("agent"));
             Result::Done
         }
         Step::StopReplicatedVolumes => {

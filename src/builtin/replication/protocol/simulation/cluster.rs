@@ -25,8 +25,11 @@ pub(super) struct Faults {
     pub(super) cannot_release: bool,
     /// A record waits for the disk while any node has more dirty pages than this.
     pub(super) records_below: Option<u32>,
-    /// The node has announced its shutdown or uninstall.
-    is_stopping: bool,
+    /// Its shutdown or uninstall has begun.
+    pub(super) is_stopping: bool,
+    /// Its Node is deleted.
+    pub(super) is_gone: bool,
+    pub(super) is_drained: bool,
     /// It runs 0.4.0, which reports no progress.
     pub(super) is_outdated: bool,
 }
@@ -321,7 +324,7 @@ impl Cluster {
             filesystem_bytes: files.is_some_and(|files| files.is_formatted).into(),
             device: host.device,
             mounted: host.is_mounted,
-            flushing: (!faults.is_outdated).then_some(is_flushing),
+            flushing: (!faults.is_outdated).then_some(is_flushing || self.witnesses_flush(node)),
             trust: files.map(|files| files.record.trust).unwrap_or_default(),
             trust_epoch: files.map_or(0, |files| files.record.assignment.epoch),
             error: faults.cannot_mount.then(|| "e2fsck failed".to_owned()),
@@ -330,6 +333,22 @@ impl Cluster {
         if view.reports.get(NODES[node]) != Some(&report) {
             self.in_flight.push((node, report));
         }
+    }
+
+    /// Whether a standby's kernel gets the writes of a release, or the signal of a stop.
+    fn witnesses_flush(&self, node: usize) -> bool {
+        let host = &self.kernels.hosts[node];
+        let has_primary = host.device.is_some_and(|device| device.peer_primary);
+        let Some(files) = host.files.as_ref().filter(|_| has_primary) else {
+            return false;
+        };
+        let assignment = &files.record.assignment;
+        let peer = index(&assignment.peer_of(NODES[node]).node);
+
+        let gets_writes = assignment.mode == Mode::Releasing && self.kernels.is_writing_back(peer);
+        let gets_signal = self.faults[peer].is_stopping && self.faults[peer].is_stopped;
+        (gets_writes && self.removed != Some(Removed::WitnessedWrites))
+            || (gets_signal && self.removed != Some(Removed::StopSignal))
     }
 
     /// Whether the action has to wait, for a slow disk or for a process.
@@ -396,15 +415,20 @@ impl Cluster {
     fn run_arbiter(&mut self, has_waited: bool) {
         let [primary, standby] = self.state.assignment.nodes().map(|node| {
             let faults = self.faults[index(node)];
-            match (faults.is_off || faults.is_offline || faults.is_stopped) == faults.is_misjudged {
-                true => Presence::Ready,
-                false => Presence::NotReady,
+            let is_silent = faults.is_off || faults.is_offline || faults.is_stopped;
+            if faults.is_gone {
+                Presence::Gone
+            } else if is_silent == faults.is_misjudged {
+                Presence::Ready
+            } else {
+                Presence::NotReady
             }
         });
         let observed = arbiter::Observed {
             timeline: self.timeline,
             primary,
             standby,
+            is_drained: self.faults[index(&self.state.assignment.primary.node)].is_drained,
             wanted: self.wanted.clone(),
         };
         let proposal = arbiter::decide(&self.distorted_state(), &observed);

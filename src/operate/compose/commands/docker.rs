@@ -192,7 +192,7 @@ impl DockerState {
         let unreadable = |error| DockerError::Unreadable(format!("{}: {error}", daemon.host));
         let containers = match api::get(socket, "/containers/json?all=1") {
             Err(error) if is_not_listening(&error) => {
-                return Self::of_stopped_daemon(daemon, project);
+                return Self::of_stopped_daemon(daemon, socket, project);
             }
             response => response.map_err(unreadable)?,
         };
@@ -234,7 +234,11 @@ impl DockerState {
     }
 
     /// Reads the volumes and the containers' labels, which outlive a daemon that was stopped or uninstalled.
-    fn of_stopped_daemon(daemon: &Daemon, project: &Project) -> Result<Self, DockerError> {
+    fn of_stopped_daemon(
+        daemon: &Daemon,
+        socket: &Path,
+        project: &Project,
+    ) -> Result<Self, DockerError> {
         let mut state = Self::default();
         for root in &daemon.data_roots {
             let Some(volumes) = disk::list(&root.join("volumes"))? else {
@@ -267,7 +271,8 @@ impl DockerState {
             state.images_error = Some(stopped.to_string());
             state.errors.extend(state.has(project).then_some(stopped));
         }
-        if daemon.is_configured && state.images_error.is_none() {
+        // A socket that was left behind also shows a daemon, whose data is somewhere else.
+        if state.images_error.is_none() && (daemon.is_configured || disk::exists(socket)?) {
             return Err(DockerError::Unreachable(daemon.host.clone()));
         }
         Ok(state)

@@ -80,6 +80,7 @@ fn a_docker_that_may_have_the_project_is_not_absent() {
         (vec![drop_in, volume], "[Stopped"),
         (vec![user, rootless], "[Stopped"),
         (vec![moved], "[Unreachable"),
+        (vec![("var/run/docker.sock", "")], "[Unreachable"),
         (vec![user, current, context], "[Unreachable"),
         (vec![user, rootless, moved, volume], "Ambiguous]"),
     ] {

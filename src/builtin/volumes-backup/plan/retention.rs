@@ -146,7 +146,7 @@ fn unproven_jumps(newest_first: &[&Snapshot]) -> Vec<usize> {
     let mut run_time = SignedDuration::ZERO;
     for (index, pair) in newest_first.windows(2).enumerate() {
         let gap = pair[0].uploaded.duration_since(pair[1].uploaded);
-        if gap > MAX_GAP {
+        if gap > MAX_GAP || breaks_rhythm(gap, &newest_first[index + 1..]) {
             jumps.push(index + 1);
             run_time = SignedDuration::ZERO;
         } else {
@@ -157,6 +157,15 @@ fn unproven_jumps(newest_first: &[&Snapshot]) -> Vec<usize> {
         }
     }
     jumps
+}
+
+/// Whether a gap is over a day longer than the two before it together. Neither a regular schedule nor a prune leaves such a gap.
+fn breaks_rhythm(gap: SignedDuration, earlier: &[&Snapshot]) -> bool {
+    let [last, _, third, ..] = earlier else {
+        return false;
+    };
+    let usual = last.uploaded.duration_since(third.uploaded);
+    gap.saturating_sub(usual) > KEEP_WITHIN
 }
 
 /// Only distinct periods that have a snapshot count, so nothing expires while backups fail.

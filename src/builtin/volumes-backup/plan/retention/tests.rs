@@ -137,6 +137,39 @@ fn a_wrong_clock_costs_no_snapshot() {
 }
 
 #[test]
+fn a_clock_that_is_days_or_weeks_ahead_costs_no_snapshot() {
+    for lead in [3, 5, 12, 31, 44] {
+        for days in [1, 2, 10, 25] {
+            let mut right = Pruner::new(CLUSTER);
+            let mut erring = Pruner::new(CLUSTER);
+            let earlier = right.ids();
+            for day in 0..80 {
+                right.back_up(day);
+                erring.back_up(if day < days { day + lead } else { day });
+                // Those that the wrong clock has dated stand for other days.
+                let needed = &right.ids() & &earlier;
+                assert!(erring.ids().is_superset(&needed), "{lead} {days} {day}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_regular_schedule_is_not_taken_for_a_jump() {
+    for interval in [1, 2, 7] {
+        let mut pruner = Pruner::new(CLUSTER);
+        for step in 0..400 {
+            pruner.back_up(step * interval);
+            let newest_first = Vec::from_iter(pruner.all.iter().rev());
+            assert!(
+                step < 40 || unproven_jumps(&newest_first).is_empty(),
+                "{interval} {step}"
+            );
+        }
+    }
+}
+
+#[test]
 fn snapshots_expire_again_after_a_long_pause() {
     let mut pruner = Pruner::new(CLUSTER);
     let before = pruner.ids();

@@ -18,7 +18,7 @@ use sampan_volumes_backup::repository::maintenance::CheckScope;
 use sampan_volumes_backup::repository::restic::{self, Restic};
 use sampan_volumes_backup::repository::snapshot::CLUSTER;
 use sampan_volumes_backup::repository::{
-    Repository, cluster, if_set_up, maintenance, owner_password, setup,
+    Repository, cluster, if_set_up, maintenance, offsite, owner_password, setup,
 };
 
 use super::{Action, first_line, path_argument, relative, size};
@@ -252,6 +252,9 @@ _ => error,
     })?;
     setup::activate(&client, &prepared, policy).await?;
     announce(&restic, settings);
+    if let Some(address) = config.last_offsite().filter(|_| config.offsite().is_none()) {
+        resume_offsite(&client, settings, address).await;
+    }
 
     let terminal = Arc::new(Terminal::new(false));
     let operator = Operator::new(client, settings.clone(), terminal.clone());
@@ -265,6 +268,20 @@ _ => error,
     warn_of_uncovered(&operator, None).await
 }
 
+/// A failure leaves the first repository set up.
+async fn resume_offsite(client: &Client, settings: &Settings, address: &str) {
+    let resumed = async {
+        let first = Restic::on_server(client, settings, Control::default()).await?;
+        offsite::resume(client, first).await
+    };
+    match resumed.await {
+        Ok(()) => print::say(format_args!("The off-site copies to {address} resume.")),
+        Err(error) => print::warn(format_args!(
+            "sampan: warning: the off-site copies to {address} do not resume: {error:#}\n`sampan backup setup` tries again, and `sampan backup offsite --off` forgets that repository"
+        )),
+    }
+}
+
 async fn turn_off(
     client: &Client,
     config: &Config,
@@ -272,7 +289,7 @@ async fn turn_off(
 ) -> anyhow::Result<()> {
     if let Some(address) = config.offsite() {
         print::say(format_args!(
-            "The off-site copies to {address}, which has the same password, stop too."
+            "The off-site copies to {address}, which has the same password, stop too, until the next setup."
         ));
     }
     let (policy, password) = config
@@ -281,7 +298,7 @@ async fn turn_off(
         .context("no backup repository is set up")?;
     print::say(format_args!(
         "Backups to {} stop. Its password is\n\n    {password}\n",
-        policy.repository
+        policy.destination()
     ));
     setup::deactivate(client).await
 }

@@ -223,7 +223,7 @@ pub(crate) fn status_lines(config: &Config, volumes: &[(Volume, Frequency)]) -> 
     }
     lines.push(format!(
         "backup: to {}; the cluster's last: {}",
-        policy.repository,
+        policy.destination(),
         last_success(&config.status(ClusterJob::Backup))
     ));
     lines.extend(

@@ -9,6 +9,7 @@ use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::offsite::{APPEND_ONLY, LAST_ADDRESS};
 use super::snapshot::{Consistency, Position, Snapshot};
 use super::{NAME, NAMESPACE, unless_gone};
 use crate::plan::deleted::DeletedVolumes;
@@ -63,6 +64,14 @@ impl Policy {
             is_lost: true,
             ..Self::default()
         })
+    }
+
+    /// The repository's address, for a message. A damaged policy has none.
+    pub fn destination(&self) -> &str {
+        if self.repository.is_empty() {
+            return "the repository in Secret kube-system/sampan-backup";
+        }
+        &self.repository
     }
 
     /// Fails unless this is what the owner has set.
@@ -294,6 +303,8 @@ impl Config {
             ..self.settings()
         };
         change[LAST_POLICY] = json!(settings).to_string().into();
+        change[LAST_ADDRESS] = json!(self.last_offsite());
+        change[APPEND_ONLY] = json!(self.value(APPEND_ONLY));
         change
     }
 
@@ -377,6 +388,20 @@ mod tests {
             assert!(off.settings().known().is_err());
         }
         assert_eq!(config(json!({})).policy(), None);
+    }
+
+    #[test]
+    fn the_offsite_repository_survives_turning_backups_off() {
+        let address = crate::repository::offsite::ADDRESS;
+        let on = config(json!({POLICY: "{}", address: "sftp:far:/backups", APPEND_ONLY: "true"}));
+        let mut kept = on.turn_off();
+        let keys = kept.as_object_mut().unwrap();
+        keys.retain(|_, value| !value.is_null());
+
+        let off = config(kept);
+        assert_eq!(off.offsite(), None);
+        assert_eq!(off.last_offsite(), on.offsite());
+        assert_eq!(off.text(APPEND_ONLY), "true");
     }
 
     #[test]

@@ -21,9 +21,11 @@ use super::{
 };
 use crate::plan::retention;
 
-pub(super) const SECRET: &str = "sampan-backup-offsite";
-const ADDRESS: &str = "offsite-repository";
-const APPEND_ONLY: &str = "offsite-append-only";
+const SECRET: &str = "sampan-backup-offsite";
+pub(super) const ADDRESS: &str = "offsite-repository";
+/// The address as it was when backups were turned off. The next setup resumes the copies.
+pub(super) const LAST_ADDRESS: &str = "last-offsite-repository";
+pub(super) const APPEND_ONLY: &str = "offsite-append-only";
 const CHECKED_PART: &str = "offsite-checked-part";
 /// When the last successful copy began.
 const COPIED_UNTIL: &str = "offsite-copied-until";
@@ -60,6 +62,12 @@ impl Config {
         Some(self.text(ADDRESS)).filter(|address| !address.is_empty())
     }
 
+    /// Like [`Self::offsite`], or else the address from before `setup --off`.
+    pub fn last_offsite(&self) -> Option<&str> {
+        let last = Some(self.text(LAST_ADDRESS)).filter(|address| !address.is_empty());
+        self.offsite().or(last)
+    }
+
     pub(crate) fn copied_until(&self) -> Option<Timestamp> {
         self.text(COPIED_UNTIL).parse().ok()
     }
@@ -89,7 +97,7 @@ pub async fn activate(
     let config = Config::load(client).await?;
     let address = repository.address.clone();
     // The current one is more likely unmounted than gone.
-    let is_new = config.offsite().map(|old| old.trim_end_matches('/'))
+    let is_new = config.last_offsite().map(|old| old.trim_end_matches('/'))
         != Some(address.trim_end_matches('/'));
     // A change of credentials keeps the other settings.
     let is_append_only = is_append_only || (!is_new && !config.text(APPEND_ONLY).is_empty());
@@ -120,11 +128,17 @@ pub async fn activate(
     publish(client, Some(&address), is_append_only).await
 }
 
+/// Resumes the copies that `setup --off` has stopped, if the repository is there and has the present password.
+pub async fn resume(client: &Client, first: Restic) -> anyhow::Result<()> {
+    let repository = Repository::from_data(read_secret(client, SECRET).await?);
+    activate(client, first, repository, false).await
+}
+
 /// The repository stays as it is.
 pub async fn deactivate(client: &Client) -> anyhow::Result<()> {
     Config::load(client)
         .await?
-        .offsite()
+        .last_offsite()
         .ok_or(OffsiteError::NotSetUp)?;
     publish(client, None, false).await?;
     unless_gone(
@@ -142,7 +156,7 @@ async fn publish(
     is_append_only: bool,
 ) -> anyhow::Result<()> {
     let data = json!({
-        ADDRESS: address, APPEND_ONLY: is_append_only.then_some("true"), COPIED_UNTIL: null, VOLUMES: null,
+        ADDRESS: address, LAST_ADDRESS: null, APPEND_ONLY: is_append_only.then_some("true"), COPIED_UNTIL: null, VOLUMES: null,
         ClusterJob::Offsite.name(): null, ClusterJob::OffsiteCheck.name(): null,
     });
     Ok(Config::write(client, data).await?)

@@ -125,7 +125,7 @@ pub async fn activate(
 pub async fn deactivate(client: &Client) -> anyhow::Result<()> {
     Config::write(client, Config::load(client).await?.turn_off()).await?;
     let options = DeleteOptions::default();
-    for name in [NAME, PASSWORD_SECRET, super::offsite::SECRET] {
+    for name in [NAME, PASSWORD_SECRET] {
         unless_gone(
             client
                 .delete::<Secret>(Some(NAMESPACE), name, &options)

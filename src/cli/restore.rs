@@ -97,13 +97,15 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     restore(&settings, &request)?;
     if let Some(Remote {
         claims: claims @ 1..,
+        at,
         ..
     }) = request.remote.filter(|_| !request.is_trial)
     {
         print::say(format_args!(
-            "The repository has snapshots of {claims} claims. Each volume is restored on its node before its Pods start, unless its \
-             directory exists; `sampan volume list` shows how far that is.\n\
-             For a node that is gone: `sampan volume move --all-from OLD-NODE --to NODE`."
+            "The repository has snapshots of {claims} claims. Each volume whose directory is missing{} is restored on its node \
+             before its Pods start; `sampan volume list` shows how far that is.\n\
+             For a node that is gone: `sampan volume move --all-from OLD-NODE --to NODE`.",
+            if at.is_none() { " or outdated" } else { "" }
         ));
     }
     Ok(())

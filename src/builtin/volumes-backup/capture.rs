@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_pki::files::create_private_dir;
 use sampan_util::disk;
-use sampan_volumes::position::{self, DirectoryPosition};
+use sampan_volumes::position::DirectoryPosition;
 
 use super::freezer::{Frozen, PodCgroup, Writers};
 use super::stage::entry::{Activity, unless_gone};
@@ -183,7 +183,7 @@ pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<
 /// Gives the snapshots their place in the history. The directories record it before the upload, so that none is ever behind a
 /// snapshot of itself.
 fn advance(request: &Request, copies: &Copies) -> (Order, Vec<Descent>) {
-    let read = |volume: &Volume| position::read(&volume.path, volume.is_static);
+    let read = |volume: &Volume| volume.position(&request.agent_dir);
     let positions = Vec::from_iter(request.volumes.iter().map(read));
     let reached = order::advance(
         &copies.cluster,
@@ -202,7 +202,8 @@ fn advance(request: &Request, copies: &Copies) -> (Order, Vec<Descent>) {
             sequence: order.sequence,
             behind: newer.iter().map(|newer| newer.run.as_str()).collect(),
         };
-        let is_tracked = record(&volume.path, volume.is_static, &position);
+        let spare = volume.spare_position(&request.agent_dir);
+        let is_tracked = record(&volume.path, spare.as_deref(), &position);
         descents.push(Descent { is_tracked, newer });
     }
     (order, descents)

@@ -14,7 +14,7 @@ use sampan_addons::warnings::Warnings;
 use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, ListParams, Lister, Reconcile, Reconciler, Recorder};
 use sampan_config::Settings;
-use sampan_kubelet::volumes::hold::{HOLD_ANNOTATION, RECOVER_IN_USE};
+use sampan_kubelet::volumes::hold::{HOLD_ANNOTATION, RECOVER_IN_USE, RECOVER_LATEST as LATEST};
 use sampan_ops::data_dir::RECOVERY_FILE;
 use sampan_store::Store;
 use sampan_util::{Backoff, Shutdown, disk};
@@ -26,12 +26,11 @@ use super::task::{self, Action, Outcome, Task};
 use super::{
     RECOVER_ANNOTATION, STATUS_ANNOTATION, Volume, annotate, group_of, names, outage, record,
 };
+use crate::plan::restore;
 use crate::repository::cluster::Recovery;
-use crate::repository::config::{Config, Policy};
+use crate::repository::config::{Config, Policy, Status};
 use crate::repository::{NAME, NAMESPACE, lineage, setup};
 
-/// The value of [`RECOVER_ANNOTATION`] for a restore without `--at`.
-const LATEST: &str = "latest";
 /// The newest format of [`RECOVERY_FILE`].
 const RECOVERY_FORMAT: u64 = 1;
 /// The cache shows our own write within this time.
@@ -118,12 +117,22 @@ impl Reconcile for Controller {
         };
         let claims = api.follow::<PersistentVolumeClaim>(|_| true).await;
         let nodes = api
-            .follow::<Node>(|node| !task::tasks(node).is_empty() || !is_ready(node))
+            .follow::<Node>(|node| {
+                !task::tasks(node).is_empty()
+                    || !is_ready(node)
+                    || !behind::left_on(node).is_empty()
+            })
             .await;
         let all = api
             .follow::<PersistentVolume>(|one| Volume::of(one).is_some())
             .await
             .list(None);
+        let left = Vec::from_iter(
+            nodes
+                .list(None)
+                .iter()
+                .flat_map(|node| behind::left_on(node)),
+        );
         let mut uploads = Uploads::Finished;
         let (mut volumes, mut frequencies) = (Vec::new(), HashMap::new());
         for volume in all.iter().filter_map(|object| Volume::of(object)) {
@@ -146,6 +155,10 @@ impl Reconcile for Controller {
             });
             for (reason, message) in problems(&volume, is_wanted, running, problem) {
                 self.warnings(api).raise(&*claim, reason, message);
+            }
+            if let Some(message) = behind::later_directory(&volume, &left) {
+                self.warnings(api)
+                    .raise(&*claim, "VolumeBehindCopy", message);
             }
             frequencies.insert(volume.name.clone(), frequency);
             volumes.push(volume);
@@ -302,6 +315,10 @@ impl Controller {
             return record(&api.client, node, &[name.to_owned()], outcome).await;
         }
 
+        let aside = outcome.replaced.as_ref().map(|path| {
+            let path = path.display();
+            format!("; the older directory is kept in {node}:{path} until you remove it")
+        });
         let (recorder, claim) = (&self.warnings(api).recorder, volume.claim_reference());
         match outcome
             .captured
@@ -314,9 +331,10 @@ impl Controller {
                 false,
                 "VolumeRestored",
                 format!(
-                    "restored the {} snapshot of {:.0}",
+                    "restored the {} snapshot of {:.0}{}",
                     snapshot.consistency.name(),
-                    snapshot.time
+                    snapshot.time,
+                    aside.unwrap_or_default()
                 ),
             ),
             None => recorder.record(
@@ -326,11 +344,21 @@ impl Controller {
                 "the volume's directory exists, and was left as it is",
             ),
         }
-        // Without a status, the next backup is due at once.
+        // Without a last attempt, the next backup is due at once.
+        let restored = outcome.captured.first().map(|restored| &restored.snapshot);
+        let status = restored
+            .filter(|snapshot| snapshot.is_numbered())
+            .map(|snapshot| {
+                let status = Status {
+                    recovered_from: Some(snapshot.position()),
+                    ..Status::default()
+                };
+                json!(status).to_string()
+            });
         annotate(
             &api.client,
             name,
-            json!({RECOVER_ANNOTATION: null, STATUS_ANNOTATION: null}),
+            json!({RECOVER_ANNOTATION: null, STATUS_ANNOTATION: status}),
         )
         .await?;
         behind::record(&api.client, node, outcome).await
@@ -345,6 +373,12 @@ impl Controller {
     ) -> Result<(), Error> {
         for volume in volumes.iter().filter(|volume| volume.awaits_recovery()) {
             api.again_after(RECHECK);
+            let nested = restore::nested_in(volume, volumes);
+            let goes_first =
+                |inner: &&Volume| inner.awaits_recovery() && inner.status().failures == 0;
+            if nested.iter().any(goes_first) {
+                continue;
+            }
             // The task waits on the Node until its machine is back.
             if !self.is_busy(volume, nodes) && nodes.get(None, &volume.node).is_some() {
                 let at = match recovery_time(volume) {
@@ -360,6 +394,7 @@ impl Controller {
                     volume: volume.name.clone(),
                     at,
                     may_be_empty: frequencies[&volume.name] == Frequency::Never,
+                    nested: Vec::from_iter(nested.iter().map(|inner| inner.path.clone())),
                 };
                 task::submit(&api.client, &volume.node, action, true).await?;
                 self.rest(std::slice::from_ref(&volume.name), SETTLE);

@@ -109,6 +109,10 @@ impl Directory {
         }))
     }
 
+    pub(super) fn discard_download(&self) -> io::Result<()> {
+        unless_gone(fs::remove_dir_all(self.work("incoming"))).map(drop)
+    }
+
     /// `path`, or the first of its parents that the volume lacks. A link that a Pod has planted is not followed.
     fn part_to_replace(&self, path: &str) -> anyhow::Result<PathBuf> {
         let mut part = PathBuf::new();
@@ -265,6 +269,26 @@ impl Directory {
         File::open(directory)?.sync_all()?;
         Ok(Some(aside))
     }
+}
+
+/// Whether a container has the directory or a part of it mounted. It would go on writing to one that is moved aside.
+pub(crate) fn is_mounted_anywhere(directory: &Path) -> anyhow::Result<bool> {
+    // A mount's root is relative to its file system, so only the last name can be compared.
+    let real = directory.canonicalize()?;
+    let name = format!(
+        "/{}",
+        real.file_name().unwrap_or_default().to_string_lossy()
+    );
+    let is_plain = name
+        .bytes()
+        .all(|byte| byte.is_ascii_graphic() && byte != b'\\');
+
+    let processes = disk::list(Path::new("/proc"))?.unwrap_or_default();
+    // Most other entries have no such file, and a process may end at any time.
+    let mut tables = processes
+        .iter()
+        .filter_map(|process| disk::read(&process.join("mountinfo")).ok()?);
+    Ok(!is_plain || tables.any(|table| String::from_utf8_lossy(&table).contains(&name)))
 }
 
 /// An ID becomes an argument and a file name.

@@ -24,7 +24,7 @@ mod static_volume;
 pub mod task;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, Pod};
 use k8s_openapi::jiff::Timestamp;
@@ -32,6 +32,7 @@ use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Patch};
 use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
 use sampan_ops::data_dir::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
+use sampan_volumes::position::{self, DirectoryPosition};
 use sampan_volumes::{
     RECOVER_ANNOTATION, REPLACED, STATUS_ANNOTATION, claim_name, claim_of, claims_of, deadline,
     has_controller, local_storage, sharing,
@@ -107,6 +108,17 @@ impl Volume {
         let text = annotation(&self.object.metadata, STATUS_ANNOTATION);
         let name = format!("annotation {STATUS_ANNOTATION} of volume {}", self.name);
         Status::parse(&name, text)
+    }
+
+    /// The file in which its node keeps a second record of a static volume's position.
+    fn spare_position(&self, agent_dir: &Path) -> Option<PathBuf> {
+        let file = || agent_dir.join("volume-positions").join(&self.name);
+        self.is_static.then(file)
+    }
+
+    /// The recorded position of its directory, on its own node.
+    fn position(&self, agent_dir: &Path) -> Option<DirectoryPosition> {
+        position::read(&self.path, self.spare_position(agent_dir).as_deref())
     }
 
     /// Why Pods may not mount it now.
@@ -187,6 +199,7 @@ async fn record(
                 pause_millis: Some(*pause_millis),
                 position: snapshot.is_numbered().then(|| snapshot.position()),
                 mount_point: outcome.mount_points.get(name).cloned(),
+                recovered_from: volume.status().recovered_from,
                 ..Status::succeeded(now)
             },
             None => volume

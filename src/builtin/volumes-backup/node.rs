@@ -183,7 +183,8 @@ impl TaskRun<'_> {
                 volume,
                 at,
                 may_be_empty,
-            } => self.recover(&volume, at, may_be_empty).await,
+                nested,
+            } => self.recover(&volume, at, may_be_empty, nested).await,
             Action::Retire { volume, path } => self.retire(volume, path).await,
         }
     }

@@ -124,11 +124,14 @@ pub enum Action {
     DeleteTrashed {
         trashed: String,
     },
-    /// Restores the volume's last snapshot if its directory is missing.
+    /// Restores the volume's last snapshot if its directory is missing or proven older.
     Recover {
         volume: String,
         at: Option<Timestamp>,
         may_be_empty: bool,
+        /// The directories of the static volumes inside this one, which are restored first.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        nested: Vec<PathBuf>,
     },
     /// Copies a held volume into a new local or replicated one on the same node.
     Copy {

@@ -128,11 +128,24 @@ fn a_restore_neither_guesses_nor_takes_over_a_history() {
 
     // The machine is restored with a directory of January.
     server.terminate();
-    fs::remove_dir_all(home.path("a/d/storage")).unwrap();
-    fs::rename(copy, home.path("a/d/storage")).unwrap();
+    let put_back = || {
+        let storage = home.path("a/d/storage");
+        fs::remove_dir_all(&storage).unwrap();
+        run(Command::new("cp").arg("-a").args([&copy, &storage]));
+    };
+    put_back();
     run(&mut home.command(&server, &format!("{restore} {option}")));
+    assert!(!note.exists(), "the command sets the directory aside");
+
+    // The node does the same with one that the command did not see, as on an agent.
+    put_back();
     let _restored = home.start();
-    assert_eq!(wait_for_file(note), "june");
+    eventually("the directory gives way", || {
+        match fs::read_to_string(&note) {
+            Ok(text) if text == "june" => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
 }
 
 /// The short ID of the snapshot that the volume is behind.

@@ -8,6 +8,8 @@ use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, Lister};
 use serde_json::json;
 
+use crate::local_storage::inventory::{Inventory, Reason, UnusedVolume};
+use crate::plan::restore;
 use crate::task::{self, Action, Outcome};
 use crate::{STATUS_ANNOTATION, Volume, annotate};
 
@@ -48,6 +50,27 @@ impl ComparedBoots {
         }
         Ok(())
     }
+}
+
+/// The directories on a node that are still in their place, although their volumes are elsewhere.
+pub(super) fn left_on(node: &Node) -> Vec<UnusedVolume> {
+    let mut all = Inventory::of(node).volumes;
+    all.retain(|found| found.reason == Reason::Replaced && found.position.is_some());
+    all
+}
+
+/// The warning for a volume that may lack data which one of these directories has.
+pub(super) fn later_directory(volume: &Volume, left: &[UnusedVolume]) -> Option<String> {
+    let status = volume.status();
+    let is_later =
+        |found: &&UnusedVolume| restore::has_outrun_recovery(found, &volume.name, &status);
+    let found = left.iter().find(is_later)?;
+    Some(format!(
+        "the volume was restored from a snapshot, but {}:{} may have later data; `{}` brings that back, and removing that directory keeps the present data",
+        found.node,
+        found.path.display(),
+        found.command()
+    ))
 }
 
 /// Notes which volumes are behind. Only a backup ends that, and a node speaks only for its own volumes.

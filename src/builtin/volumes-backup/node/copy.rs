@@ -1,7 +1,5 @@
 //! The task that copies a held volume into a new one on the same node.
 
-use sampan_volumes::position;
-
 use super::TaskRun;
 use super::position::record;
 use crate::Volume;
@@ -27,6 +25,7 @@ impl TaskRun<'_> {
         };
 
         let node = self.worker.name.clone();
+        let agent_dir = self.worker.settings.agent_dir();
         let control = self.control.clone();
         let watched = [source.path.clone()];
         let name = destination.volume.clone();
@@ -35,8 +34,8 @@ impl TaskRun<'_> {
             let directory = Directory::new(&destination.volume, &target);
             let replaced = directory.copy_from(&source.path, &node, &reserve, &control)?;
             // The copy is as old as its original.
-            let position = position::read(&source.path, source.is_static);
-            let is_recorded = position.is_some_and(|position| record(&target, false, &position));
+            let position = source.position(&agent_dir);
+            let is_recorded = position.is_some_and(|position| record(&target, None, &position));
             Ok((replaced, is_recorded))
         });
         // The task's end cancels a copy that is given up.

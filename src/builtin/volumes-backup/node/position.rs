@@ -31,13 +31,14 @@ impl TaskRun<'_> {
         volumes: Vec<Volume>,
     ) -> anyhow::Result<BTreeMap<String, NewerSnapshot>> {
         let restic = self.restic().await?;
+        let agent_dir = self.worker.settings.agent_dir();
         blocking(move || {
             let copies = Copies::of(&restic, restic.list()?);
             let newer = volumes.iter().filter_map(|volume| {
                 // A directory that is missing, or whose disk is, has no record to read.
                 sampan_util::fstab::check_volume(&volume.path).ok()?;
                 sampan_util::disk::metadata(&volume.path).ok()??;
-                let position = position::read(&volume.path, volume.is_static);
+                let position = volume.position(&agent_dir);
                 let newer = copies.newer_than(volume, position.as_ref())?;
                 Some((volume.name.clone(), newer))
             });
@@ -56,9 +57,10 @@ impl TaskRun<'_> {
     ) -> anyhow::Result<()> {
         let lineage = lineage::load(&self.client).await?;
         let volume = Volume::get(&self.client, name).await?;
-        let is_static = volume
+        let spare = volume
             .as_ref()
-            .is_some_and(|volume| volume.is_static && volume.path == path);
+            .filter(|volume| volume.path == path)
+            .and_then(|volume| volume.spare_position(&self.worker.settings.agent_dir()));
         let last_snapshot = volume
             .and_then(|volume| volume.status().position)
             .filter(|last| last.generation == lineage::generation(&lineage));
@@ -66,10 +68,10 @@ impl TaskRun<'_> {
 
         let path = path.to_owned();
         blocking(move || {
-            let before = position::read(&path, is_static);
+            let before = position::last_recorded(&path, spare.as_deref());
             let mut filled = order::advance(&lineage, revision, before.iter().chain(&source));
             filled.behind = source.map(|source| source.behind).unwrap_or_default();
-            record(&path, is_static, &filled);
+            record(&path, spare.as_deref(), &filled);
             Ok(())
         })
         .await
@@ -77,8 +79,8 @@ impl TaskRun<'_> {
 }
 
 /// Returns whether it could. A disk that takes no record must still be backed up and restored.
-pub(crate) fn record(path: &Path, is_static: bool, position: &DirectoryPosition) -> bool {
-    let written = position::write(path, is_static, position);
+pub(crate) fn record(path: &Path, spare: Option<&Path>, position: &DirectoryPosition) -> bool {
+    let written = position::write(path, spare, position);
     if let Err(error) = &written {
         tracing::warn!(%error, "cannot record a volume's position, so a rollback of its disk may go unnoticed");
     }

@@ -1,20 +1,23 @@
-//! The task that brings a missing volume back after the restore of its cluster.
+//! The task that brings a missing or outdated volume back after the restore of its cluster.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_config::VOLUME_TRASH_DIRECTORY;
+use sampan_volumes::position::{self, DirectoryPosition};
 
 use super::TaskRun;
-use crate::Volume;
-use crate::fetch::Directory;
+use crate::fetch::{Directory, is_mounted_anywhere};
 use crate::local_storage::directory;
 use crate::plan::presence::Presence;
 use crate::plan::source::Copies;
 use crate::plan::{PlanError, restore};
 use crate::repository::blocking;
 use crate::repository::restic::Restic;
+use crate::repository::snapshot::{Position, Snapshot};
 use crate::task::{self, Extent, Outcome};
+use crate::{RECOVER_ANNOTATION, Volume};
 
 impl TaskRun<'_> {
     pub(super) async fn recover(
@@ -22,10 +25,11 @@ impl TaskRun<'_> {
         name: &str,
         at: Option<Timestamp>,
         may_be_empty: bool,
+        nested: Vec<PathBuf>,
     ) -> anyhow::Result<Outcome> {
         let volume = self.own_volume(name).await?;
         let mut outcome = if volume.is_static {
-            self.recover_static(volume.clone(), at, may_be_empty)
+            self.recover_static(volume.clone(), at, may_be_empty, nested)
                 .await?
         } else {
             self.recover_provisioned(volume.clone(), at, may_be_empty)
@@ -56,39 +60,111 @@ impl TaskRun<'_> {
         at: Option<Timestamp>,
         may_be_empty: bool,
     ) -> anyhow::Result<Outcome> {
-        let restic = self.restic().await?;
         let trash = self.worker.trash();
-        let captured = blocking(move || {
+        let name = volume.name.clone();
+        let path = volume.path.clone();
+        let survey = blocking(move || {
             // What is in the trash is compared like any directory that has survived.
-            trash.put_back(&volume.name)?;
-            recover(&restic, &volume, at, may_be_empty)
+            trash.put_back(&name)?;
+            Ok((exists(&path)?, position::read(&path, None)))
         });
+        let (has_survived, position) = survey.await?;
+        if has_survived {
+            let wants_newest = at.is_none() && volume.replicated().is_none();
+            return match position.filter(|_| wants_newest) {
+                Some(position) => self.replace_if_older(volume, position).await,
+                None => Ok(Outcome::default()),
+            };
+        }
+
+        let restic = self.restic().await?;
+        let captured = blocking(move || recover(&restic, &volume, at, may_be_empty));
         Ok(Outcome {
             captured: captured.await?,
             ..Outcome::default()
         })
     }
+
+    /// Gives a volume its last snapshot in place of a directory that is proven older. One that an app has begun to use stays.
+    async fn replace_if_older(
+        &self,
+        volume: Volume,
+        position: DirectoryPosition,
+    ) -> anyhow::Result<Outcome> {
+        let way_out = format!(
+            "the directory is older than its last snapshot, which cannot be restored yet. To go on with the directory, run `kubectl annotate pv {} {RECOVER_ANNOTATION}-`",
+            volume.name
+        );
+        let (restic, snapshot) = match self.superseding(&volume, &position).await {
+            Ok(Some(found)) => found,
+            Err(error) if volume.status().position > Some(Position::of(&position)) => {
+                return Err(error.context(way_out));
+            }
+            // Nothing newer is known, so a repository that is down must not stop the app.
+            Ok(None) | Err(_) => return Ok(Outcome::default()),
+        };
+        if self.is_in_use(&volume).await? {
+            return Ok(Outcome::default());
+        }
+
+        let target = volume.clone();
+        let download = blocking(move || {
+            let directory = Directory::new(&target.name, &target.path);
+            directory.fetch(&restic, &snapshot, &Extent::default())?;
+            Ok((directory, snapshot))
+        });
+        let (directory, snapshot) = download.await.context(way_out)?;
+
+        // The owner may have chosen the directory during the download.
+        let volume = self.own_volume(&volume.name).await?;
+        if !volume.awaits_recovery() || self.is_in_use(&volume).await? {
+            blocking(move || Ok(directory.discard_download()?)).await?;
+            return Ok(Outcome::default());
+        }
+        blocking(move || {
+            Ok(Outcome {
+                replaced: directory.install(&snapshot.id, &volume.node)?,
+                captured: vec![task::Captured {
+                    snapshot,
+                    ..task::Captured::default()
+                }],
+                ..Outcome::default()
+            })
+        })
+        .await
+    }
+
+    async fn superseding(
+        &self,
+        volume: &Volume,
+        position: &DirectoryPosition,
+    ) -> anyhow::Result<Option<(Restic, Snapshot)>> {
+        let restic = self.restic().await?;
+        let lister = restic.clone();
+        let copies = Copies::of(&restic, blocking(move || lister.list_verified()).await?);
+        copies.check_lists(volume)?;
+        let snapshot = restore::superseding(volume, position, &copies);
+        Ok(snapshot.map(|snapshot| (restic, snapshot.clone())))
+    }
+
+    async fn is_in_use(&self, volume: &Volume) -> anyhow::Result<bool> {
+        let (pods, _) = self.running_pods(std::slice::from_ref(volume)).await?;
+        let path = volume.path.clone();
+        Ok(!pods.is_empty() || blocking(move || is_mounted_anywhere(&path)).await?)
+    }
 }
 
-/// Returns the snapshot that was restored, if any.
+/// Restores a missing directory. Returns the snapshot that it got, if any.
 fn recover(
     restic: &Restic,
     volume: &Volume,
     at: Option<Timestamp>,
     may_be_empty: bool,
 ) -> anyhow::Result<Vec<task::Captured>> {
-    let copies = || {
-        restic
-            .list_verified()
-            .map(|listing| Copies::of(restic, listing))
-    };
-    if exists(&volume.path)? {
-        return Ok(Vec::new());
-    }
     // The directory may be on a disk that is not mounted yet.
     sampan_util::fstab::check_volume(&volume.path)?;
 
-    let copies = copies()?;
+    let copies = Copies::of(restic, restic.list_verified()?);
     let Some(snapshot) = restore::recovery(volume, &copies, at, may_be_empty)
         .known()?
         .cloned()

@@ -3,6 +3,7 @@
 //! A directory without files gets its snapshot. One with files is never replaced: its Pods may start, and the owner chooses if it
 //! does not look like the snapshot's data.
 
+use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
@@ -18,7 +19,7 @@ use crate::plan::source::Copies;
 use crate::repository::blocking;
 use crate::repository::restic::Restic;
 use crate::static_volume::content::{self, Content};
-use crate::static_volume::excludes::Excludes;
+use crate::static_volume::excludes::{self, Excludes};
 use crate::task::{Captured, Outcome};
 use crate::{RECOVER_ANNOTATION, Volume};
 
@@ -28,6 +29,7 @@ impl TaskRun<'_> {
         volume: Volume,
         at: Option<Timestamp>,
         may_be_empty: bool,
+        nested: Vec<PathBuf>,
     ) -> anyhow::Result<Outcome> {
         let choices = format!(
             "To use the repository's data, run `sampan volume restore {} -n {}`; to go on with the directory as it is, run `kubectl annotate pv {} {RECOVER_ANNOTATION}-`",
@@ -41,9 +43,12 @@ impl TaskRun<'_> {
         let (pods, _) = self.running_pods(std::slice::from_ref(&volume)).await?;
         let may_run = !pods.is_empty() || volume.recovery() == Some(RECOVER_IN_USE);
         let surveyed = volume.clone();
-        let survey = blocking(move || Ok(may_run || has_own_files(&surveyed)?));
-        let is_in_use = match survey.await {
-            Ok(is_in_use) => is_in_use,
+        let survey = blocking(move || {
+            let outer = without_nested(surveyed, &nested)?;
+            Ok((may_run || has_own_files(&outer)?, outer))
+        });
+        let (is_in_use, outer) = match survey.await {
+            Ok(surveyed) => surveyed,
             Err(error) => return Ok(Outcome::failed(failure(error))),
         };
 
@@ -54,7 +59,7 @@ impl TaskRun<'_> {
                 if is_in_use {
                     return check_has_survived(&restic, &volume).map(|()| None);
                 }
-                fill(&restic, &settings, &volume, at, may_be_empty).map(Some)
+                fill(&restic, &settings, &outer, at, may_be_empty).map(Some)
             })
             .await
         };
@@ -69,6 +74,20 @@ impl TaskRun<'_> {
             },
         })
     }
+}
+
+/// Excludes the volumes inside this one that have files. Those are not its own, and their snapshots may be newer.
+fn without_nested(mut outer: Volume, nested: &[PathBuf]) -> anyhow::Result<Volume> {
+    for path in nested {
+        let inner = Volume {
+            path: path.clone(),
+            ..outer.clone()
+        };
+        if disk::is_dir(path)? && !Content::of(&inner, UNIX_EPOCH)?.is_empty() {
+            excludes::add(&mut outer, path);
+        }
+    }
+    Ok(outer)
 }
 
 /// Whether the directory has other files than those of a recovery that a crash has interrupted.
@@ -118,6 +137,7 @@ fn fill(
         });
     };
 
+    content::check_is_no_bare_mount_point(volume)?;
     disk::create_dir(&volume.path, disk::EXECUTABLE)?;
     let excludes = Excludes::of(volume, settings, restic.repository.directory())?;
     let directory = Directory::new(&volume.name, &volume.path).in_place(excludes)?;
@@ -136,6 +156,25 @@ mod tests {
     use sampan_ops::backup::Scratch;
 
     use super::*;
+
+    #[test]
+    fn the_files_of_a_nested_volume_are_not_the_outer_ones() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-nested").unwrap();
+        let mut volume = crate::tests::volume("data");
+        volume.path = scratch.path.join("data");
+        let nested = ["app/db", "cache"].map(|name| volume.path.join(name));
+        for path in &nested {
+            std::fs::create_dir_all(path).unwrap();
+        }
+        std::fs::write(nested[0].join("rows"), "").unwrap();
+        assert!(has_own_files(&volume).unwrap());
+
+        let outer = without_nested(volume, &nested).unwrap();
+        assert!(!has_own_files(&outer).unwrap());
+        assert!(!Excludes::of_owner(&outer).unwrap().covers("cache".as_ref()));
+        std::fs::write(outer.path.join("app/settings"), "").unwrap();
+        assert!(has_own_files(&outer).unwrap());
+    }
 
     #[test]
     fn a_single_file_does_not_wait_for_a_snapshot() {

@@ -1,15 +1,13 @@
 //! The directories that a machine still has when `sampan restore --from` makes it the server again.
 //!
-//! The command looks at them while the server is stopped. Once that runs, Pods mount whatever is there.
+//! The command looks at them while the server is stopped. Other nodes do the same in their recovery task.
 
-use std::path::Path;
 use std::time::Duration;
 
-use sampan_util::disk;
 use sampan_volumes::position;
 
 use super::trial::SavedClaim;
-use crate::fetch::Directory;
+use crate::fetch::{Directory, is_mounted_anywhere};
 use crate::plan::restore;
 use crate::plan::source::Copies;
 use crate::repository::restic::Restic;
@@ -39,7 +37,7 @@ pub fn set_aside(
 
     let copies = Copies::default().with(lineage, restic.list_verified()?);
     for volume in present {
-        let position = position::read(&volume.path, false);
+        let position = position::read(&volume.path, None);
         let claim = volume.claim_name();
         let newer = position
             .as_ref()
@@ -62,24 +60,4 @@ pub fn set_aside(
         }
     }
     Ok(())
-}
-
-/// Whether a container has the directory or a part of it mounted. It would go on writing to one that is moved aside.
-fn is_mounted_anywhere(directory: &Path) -> anyhow::Result<bool> {
-    // A mount's root is relative to its file system, so only the last name can be compared.
-    let real = directory.canonicalize()?;
-    let name = format!(
-        "/{}",
-        real.file_name().unwrap_or_default().to_string_lossy()
-    );
-    let is_plain = name
-        .bytes()
-        .all(|byte| byte.is_ascii_graphic() && byte != b'\\');
-
-    let processes = disk::list(Path::new("/proc"))?.unwrap_or_default();
-    // Most other entries have no such file, and a process may end at any time.
-    let mut tables = processes
-        .iter()
-        .filter_map(|process| disk::read(&process.join("mountinfo")).ok()?);
-    Ok(!is_plain || tables.any(|table| String::from_utf8_lossy(&table).contains(&name)))
 }

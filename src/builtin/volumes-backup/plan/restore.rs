@@ -12,7 +12,9 @@ use super::presence::Presence;
 use super::selection::Selection;
 use super::source::{Copies, Source};
 use crate::Volume;
-use crate::repository::snapshot::Snapshot;
+use crate::local_storage::inventory::UnusedVolume;
+use crate::repository::config::Status;
+use crate::repository::snapshot::{Position, Snapshot};
 
 #[derive(Default)]
 pub(crate) struct RestorePlan {
@@ -151,6 +153,32 @@ pub(crate) fn superseding<'a>(
     let directory = DataCopy::InUse(volume, Some(position));
     let ordering = copies.compare(directory, DataCopy::Snapshot(snapshot));
     (ordering == Some(Ordering::Less)).then_some(snapshot)
+}
+
+/// Whether an unclaimed directory of a volume has gone on from the snapshot that the restore of the cluster gave that volume, as
+/// when it had moved to another node after the cluster's backup.
+pub(crate) fn has_outrun_recovery(found: &UnusedVolume, volume: &str, status: &Status) -> bool {
+    let position = found.position.as_ref().map(Position::of);
+    let Some((position, recovered)) = position.zip(status.recovered_from) else {
+        return false;
+    };
+    // What the restored cluster has left behind itself, the owner was asked about.
+    let is_of_ancestor = status
+        .position
+        .is_none_or(|last| position.generation < last.generation);
+    found.volume == volume && position >= recovered && is_of_ancestor
+}
+
+/// The static volumes whose directories lie inside that of `outer`.
+pub(crate) fn nested_in<'a>(outer: &Volume, all: &'a [Volume]) -> Vec<&'a Volume> {
+    let is_nested = |inner: &&Volume| {
+        outer.is_static
+            && inner.is_static
+            && inner.node == outer.node
+            && inner.path != outer.path
+            && inner.path.starts_with(&outer.path)
+    };
+    all.iter().filter(is_nested).collect()
 }
 
 /// Whether the cluster or an ancestor has taken a snapshot of this very volume.

@@ -209,6 +209,9 @@ pub struct Status {
     /// Of the volume's last snapshot. A listing that has none as recent is partial.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub position: Option<Position>,
+    /// Of the snapshot that it got after the restore of its cluster. A node that returns may have later data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recovered_from: Option<Position>,
     /// The volume waits to be restored, and had a snapshot in the repository that the cluster used before.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub had_snapshot: bool,

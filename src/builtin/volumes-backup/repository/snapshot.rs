@@ -96,6 +96,15 @@ pub struct Position {
     pub sequence: u64,
 }
 
+impl Position {
+    pub(crate) fn of(directory: &DirectoryPosition) -> Self {
+        Self {
+            generation: super::lineage::generation(&directory.lineage),
+            sequence: directory.sequence,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Snapshot {

@@ -15,6 +15,11 @@ use crate::Volume;
 use crate::repository::snapshot::Snapshot;
 use crate::stage::entry::{Entry, check_depth};
 
+/// The directories at or below which disks are mounted by convention.
+const MOUNT_DIRECTORIES: [&str; 3] = ["/mnt", "/media", "/run/media"];
+/// The directories that are empty on a new system.
+const EMPTY_AT_FIRST: [&str; 3] = ["/home", "/opt", "/srv"];
+
 /// The files of a volume that its snapshots cover. Directories do not count: mounts and apps create them.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Content {
@@ -82,16 +87,40 @@ impl Content {
 
 /// The mount point of the file system that holds `path`, or would if it were created.
 pub(crate) fn mount_point(path: &Path) -> anyhow::Result<PathBuf> {
-    let mut existing = path;
-    while !disk::exists(existing)? {
-        existing = existing.parent().context("the path is not absolute")?;
-    }
-    let real = existing.canonicalize()?;
+    let real = nearest_existing(path)?.canonicalize()?;
     let points = mountinfo::read()?
         .into_iter()
         .map(|mount| mount.mount_point);
     let nearest = points.filter(|point| real.starts_with(point)).max();
     Ok(nearest.unwrap_or_else(|| PathBuf::from("/")))
+}
+
+fn nearest_existing(mut path: &Path) -> anyhow::Result<&Path> {
+    while !disk::exists(path)? {
+        path = path.parent().context("the path is not absolute")?;
+    }
+    Ok(path)
+}
+
+/// Fails if no backup has recorded the volume's disk, as up to version 0.4, and its place looks like that of a missing one.
+pub(crate) fn check_is_no_bare_mount_point(volume: &Volume) -> anyhow::Result<()> {
+    if volume.status().mount_point.is_some() {
+        return Ok(());
+    }
+    let existing = nearest_existing(&volume.path)?;
+    let real = existing.canonicalize()?;
+    let present = mount_point(&real)?;
+    let lacks_disk = |usual: &&str| real.starts_with(usual) && !present.starts_with(usual);
+    let is_bare = existing != volume.path
+        && real != present
+        && !EMPTY_AT_FIRST.iter().any(|usual| real == Path::new(usual))
+        && disk::list(&real)?.unwrap_or_default().is_empty();
+    anyhow::ensure!(
+        !is_bare && !MOUNT_DIRECTORIES.iter().any(lacks_disk),
+        "{} may belong on a disk that is not mounted; if so, mount it first",
+        volume.path.display()
+    );
+    Ok(())
 }
 
 /// Fails if the disk that had the volume at its last backup is not mounted. A new machine's `/etc/fstab` does not know of it.
@@ -178,6 +207,19 @@ mod tests {
         // The owner has moved the files to another disk.
         fs::write(inbox.join("scans/first"), "").unwrap();
         check_is_present(&unmounted).unwrap();
+    }
+
+    #[test]
+    fn a_snapshot_of_an_unknown_disk_is_not_restored_below_a_bare_mount_point() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-bare").unwrap();
+        let photos = scratch.path.join("usb/app/photos");
+        let check = |status| check_is_no_bare_mount_point(&volume_at(&photos, status));
+        fs::create_dir(scratch.path.join("usb")).unwrap();
+        assert!(check(json!({})).is_err());
+        check(json!({"mountPoint": "/"})).unwrap();
+
+        fs::write(scratch.path.join("usb/compose.yaml"), "").unwrap();
+        check(json!({})).unwrap();
     }
 
     #[test]

@@ -40,6 +40,17 @@ const PRIVATE_DATA: [&str; 6] = [
 )]
 pub(crate) struct InvalidPattern(String);
 
+/// Adds a path inside the volume to the patterns of this copy of its object, unless no pattern can name it.
+pub(crate) fn add(volume: &mut Volume, path: &Path) {
+    let relative = path.strip_prefix(&volume.path).ok().and_then(Path::to_str);
+    if let Some(relative) = relative.filter(|text| !text.contains([',', '\n', '*', '?', '['])) {
+        let annotations = volume.object.metadata.annotations.get_or_insert_default();
+        let patterns = annotations.entry(ANNOTATION.to_owned()).or_default();
+        patterns.push_str(",/");
+        patterns.push_str(relative);
+    }
+}
+
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Excludes {
     /// Patterns for a name at any depth.

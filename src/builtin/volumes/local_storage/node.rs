@@ -247,7 +247,7 @@ impl Provisioner {
         let what = format!("the data of claim {}", entry.claim);
         let (settings, recorder) = (self.settings.clone(), &self.warnings.recorder);
         let put = move || {
-            entry.position = crate::position::read(&entry.origin, false);
+            entry.position = crate::position::read(&entry.origin, None);
             (
                 settings.trash.put(&entry),
                 (settings.is_disk_tight)(&entry.origin),

@@ -7,29 +7,34 @@ use sampan_client::nodes::annotation;
 pub const HOLD_ANNOTATION: &str = "sampan.io/hold";
 /// The only node that may mount the volume. Another may have an old copy at the same path.
 pub const MOVED_TO_ANNOTATION: &str = "sampan.io/moved-to";
-/// Set after `sampan restore --from`, until the volume's data is there: the time to restore, `latest`, or [`RECOVER_IN_USE`].
+/// Set after `sampan restore --from`, until the volume's data is there: the time to restore, [`RECOVER_LATEST`] or [`RECOVER_IN_USE`].
 pub const RECOVER_ANNOTATION: &str = "sampan.io/recover";
 /// A static volume has files that may not be its data. Its Pods run, and its backups wait for the owner's choice.
 pub const RECOVER_IN_USE: &str = "in-use";
+/// The newest data is wanted, so an older directory gives way to the last snapshot.
+pub const RECOVER_LATEST: &str = "latest";
+const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+const LOCAL_PATH_PROVISIONER: &str = "sampan.io/local-path";
 /// On a static volume that is backed up.
 const BACKUP_ANNOTATION: &str = "sampan.io/backup";
 /// The values of [`BACKUP_ANNOTATION`] that opt in.
 const OPTED_IN: [&str; 4] = ["true", "yes", "on", "1"];
 
-/// Keeps an app from filling a static volume with its defaults before the snapshot is back. While `is_just_restored`, the
-/// server has yet to annotate the volumes.
+/// Keeps an app from filling a static volume with its defaults, or from writing to an outdated directory, before the snapshot is
+/// back. While `is_just_restored`, the server has yet to annotate the volumes.
 pub(super) fn recovery_refusal(
     volume: &PersistentVolume,
     is_just_restored: bool,
 ) -> Option<String> {
-    // No server restores a volume that has opted out since, nor removes its annotation.
-    let wanted = annotation(&volume.metadata, BACKUP_ANNOTATION)?;
-    if !OPTED_IN.contains(&wanted.trim().to_ascii_lowercase().as_str()) {
-        return None;
-    }
-
     let recovery = annotation(&volume.metadata, RECOVER_ANNOTATION);
-    let waits = is_just_restored || recovery.is_some_and(|state| state != RECOVER_IN_USE);
+    let waits = if annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH_PROVISIONER) {
+        recovery == Some(RECOVER_LATEST)
+    } else {
+        // No server restores a volume that has opted out since, nor removes its annotation.
+        let wanted = annotation(&volume.metadata, BACKUP_ANNOTATION)?;
+        OPTED_IN.contains(&wanted.trim().to_ascii_lowercase().as_str())
+            && (is_just_restored || recovery.is_some_and(|state| state != RECOVER_IN_USE))
+    };
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     waits.then(|| {
         format!(
@@ -67,6 +72,20 @@ mod tests {
             assert_eq!(recovery_refusal(&volume, is_just_restored).is_some(), waits);
         }
         assert_eq!(recovery_refusal(&PersistentVolume::default(), true), None);
+    }
+
+    #[test]
+    fn a_local_path_volume_waits_while_its_directory_may_be_replaced() {
+        for (provisioner, recovery, waits) in [
+            (LOCAL_PATH_PROVISIONER, RECOVER_LATEST, true),
+            (LOCAL_PATH_PROVISIONER, "2026-07-01T00:00:00Z", false),
+            ("sampan.io/replicated", RECOVER_LATEST, false),
+        ] {
+            let annotations = json!({PROVISIONED_BY: provisioner, RECOVER_ANNOTATION: recovery});
+            let volume = json!({"metadata": {"annotations": annotations}});
+            let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
+            assert_eq!(recovery_refusal(&volume, true).is_some(), waits);
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ use super::*;
 use crate::plan::selection::Selection;
 use crate::plan::source::Source;
 use crate::plan::{history, relocate, restore, retention};
-use crate::repository::config::Policy;
+use crate::repository::config::{Policy, Status};
 use crate::repository::snapshot::{CLUSTER, Consistency};
 
 const SEEDS: u64 = 150;
@@ -36,6 +36,10 @@ enum OldRule {
     DatesOrderTheTrash,
     /// The snapshots of a volume that is behind displace the others.
     AVolumeHasOneHistory,
+    /// A directory that is put back by itself keeps the position of the one that it replaces.
+    ThePathHasThePosition,
+    /// `restore --from` sees no directory on another node.
+    OnlyItsNodeHasAVolume,
 }
 
 /// The writes that a copy has.
@@ -345,6 +349,55 @@ impl World {
         self.boot();
     }
 
+    /// Puts only the volume's directory back, from a copy that the owner made. The next backup compares it.
+    fn put_directory_back(&mut self) {
+        let image = self.images[self.datastore.node].as_ref();
+        let copy = image.and_then(|(disk, _)| disk.directories.get(&self.datastore.volume));
+        let Some(copy) = copy.cloned() else {
+            return;
+        };
+        // Without a position, only a snapshot from the same node raises the alarm.
+        self.back_up(false);
+        self.in_use().content = copy.content;
+        if self.old_rule != Some(OldRule::ThePathHasThePosition) {
+            self.in_use().position = None;
+        }
+        self.back_up(false);
+        self.reached.insert("a directory is put back");
+    }
+
+    /// `restore --from` a backup of the cluster, after which the volume has moved to another node and was written to.
+    fn restore_cluster_before_move(&mut self, to: usize) {
+        self.back_up_cluster();
+        let volume = self.volume();
+        let from = self.datastore.node;
+        let last = self.back_up(false);
+        self.install(&Source::whole(last.clone()), to);
+        self.disks[from].directories.remove(&volume.name);
+        let write = self.next();
+        self.in_use().content.insert(write);
+
+        let branch = self.next();
+        self.datastore.lineage += &format!("/{branch}");
+        self.images = Default::default();
+        self.install(&Source::whole(last.clone()), from);
+        self.back_up_cluster();
+        let status = Status {
+            recovered_from: Some(last.position()),
+            position: Some(self.back_up(false).position()),
+            ..Status::default()
+        };
+        let mut later = self.copies().unclaimed;
+        later.retain(|found| restore::has_outrun_recovery(found, &volume.name, &status));
+        let is_told = self.old_rule != Some(OldRule::OnlyItsNodeHasAVolume)
+            && later.iter().any(|found| found.node == NODES[to]);
+        assert!(is_told, "seed {}: the app lacks {write}", self.seed);
+
+        // The owner keeps the present data.
+        self.disks[to].directories.remove(&volume.name);
+        self.reached.insert("another node has later data");
+    }
+
     /// Moves the volume off a dead node. That keeps its directory if its Node is deleted before it returns.
     fn move_from_dead_node(&mut self, to: usize) {
         let volume = self.volume();
@@ -548,7 +601,7 @@ impl World {
         self.now += SignedDuration::from_hours(self.random.random_range(1..48));
         let node = self.random.random_range(0..NODES.len());
         let can_move = !self.is_bind_mount && node != self.datastore.node;
-        match self.random.random_range(0..30) {
+        match self.random.random_range(0..32) {
             0..8 => {
                 let write = self.next();
                 self.in_use().content.insert(write);
@@ -556,8 +609,8 @@ impl World {
             8..15 => drop(self.back_up(false)),
             15 | 16 => self.prune(),
             17 => {
-                let years = *[-1, 0, 0, 1].choose(&mut self.random).unwrap();
-                self.skews[node] = SignedDuration::from_hours(years * 365 * 24);
+                let days = *[-365, 0, 0, 20, 365].choose(&mut self.random).unwrap();
+                self.skews[node] = SignedDuration::from_hours(days * 24);
             }
             18..21 => self.images[node] = Some((self.disks[node].clone(), self.datastore.clone())),
             21 | 22 => self.put_disk_back(node),
@@ -568,6 +621,8 @@ impl World {
             }
             28 => self.restore_cluster(node),
             29 => self.answer(),
+            30 => self.put_directory_back(),
+            31 if can_move => self.restore_cluster_before_move(node),
             _ => {}
         }
     }
@@ -595,7 +650,9 @@ fn no_app_runs_on_older_data_unless_its_owner_knows() {
         [
             "a bind mount is behind",
             "a claim is behind",
+            "a directory is put back",
             "a stale directory gives way",
+            "another node has later data",
             "asked",
             "from an unclaimed directory",
             "from the trash",
@@ -612,6 +669,8 @@ fn each_rule_of_version_0_4_breaks_that_in_some_sequence() {
         OldRule::WhatIsInUseIsNewest,
         OldRule::DatesOrderTheTrash,
         OldRule::AVolumeHasOneHistory,
+        OldRule::ThePathHasThePosition,
+        OldRule::OnlyItsNodeHasAVolume,
     ] {
         let fails = |seed| std::panic::catch_unwind(|| run(seed, Some(rule))).is_err();
         assert!((0..SEEDS).any(fails), "{rule:?}");

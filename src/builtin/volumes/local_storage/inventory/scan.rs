@@ -92,7 +92,7 @@ fn inspect(path: PathBuf, is_on_network: bool) -> io::Result<Option<FoundDirecto
         metadata => metadata?,
     };
     Ok(metadata.is_dir().then(|| FoundDirectory {
-        position: crate::position::read(&path, false),
+        position: crate::position::read(&path, None),
         path,
         identity: (metadata.dev(), metadata.ino()),
         changed: Timestamp::from_second(metadata.ctime()).unwrap_or_default(),

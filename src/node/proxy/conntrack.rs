@@ -19,6 +19,8 @@ type Target = (IpAddr, u16);
 pub struct UdpServices {
     addresses: HashMap<Target, HashSet<Target>>,
     node_ports: HashMap<u16, HashSet<Target>>,
+    /// The Pods behind each ClusterIP that forwards all ports.
+    all_ports: HashMap<IpAddr, HashSet<IpAddr>>,
 }
 
 impl UdpServices {
@@ -29,6 +31,11 @@ impl UdpServices {
             return;
         }
         let serving = endpoints.iter().filter(|e| e.ready || e.serving);
+        if port.is_all_ports {
+            let pods = self.all_ports.entry(port.cluster_ip).or_default();
+            pods.extend(serving.map(|endpoint| endpoint.address));
+            return;
+        }
         let targets: HashSet<_> = serving.map(|e| (e.address, e.port)).collect();
         let own = [port.cluster_ip];
         let addresses = own
@@ -50,7 +57,7 @@ impl UdpServices {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.addresses.is_empty() && self.node_ports.is_empty()
+        self.addresses.is_empty() && self.node_ports.is_empty() && self.all_ports.is_empty()
     }
 
     /// Whether the flow goes to a Service but its replies come from none of its endpoints.
@@ -60,6 +67,9 @@ impl UdpServices {
         }
         let asked = (flow.original.destination, flow.original.destination_port);
         let answers = (flow.reply.source, flow.reply.source_port);
+        if let Some(pods) = self.all_ports.get(&asked.0) {
+            return !pods.contains(&answers.0);
+        }
         if let Some(targets) = self.addresses.get(&asked) {
             return !targets.contains(&answers);
         }

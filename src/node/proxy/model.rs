@@ -21,6 +21,8 @@ pub const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// Set where another program is to serve a Service, or the endpoints of a slice.
 pub const LABEL_PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 pub const LABEL_HEADLESS: &str = "service.kubernetes.io/headless";
+/// On a Service: `true` makes its ClusterIP stand for its Pods, with all protocols and ports.
+const ALL_PORTS_ANNOTATION: &str = "docker.sampan.io/all-ports";
 const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 const DEFAULT_AFFINITY_SECS: i32 = 10800;
 
@@ -101,6 +103,8 @@ pub struct ServicePort {
     pub affinity: Option<Duration>,
     pub internal_local: bool,
     pub external_local: bool,
+    /// It is a placeholder for all ports of the ClusterIP.
+    pub is_all_ports: bool,
 }
 
 impl ServicePort {
@@ -216,6 +220,7 @@ pub fn service_ports(service: &Service, family: Family) -> Vec<ServicePort> {
         affinity: affinity(service),
         internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
         external_local: spec.external_traffic_policy.as_deref() == Some("Local"),
+        is_all_ports: nodes::annotation(&service.metadata, ALL_PORTS_ANNOTATION) == Some("true"),
     };
     let ports = spec.ports.iter().flatten();
     ports
@@ -393,6 +398,10 @@ pub fn endpoints(
                 found.insert(key, endpoint);
             }
         }
+    }
+    // Such a Service publishes Pods that are not ready, so those of a dead node stay listed beside their replacements.
+    if port.is_all_ports && found.values().any(|endpoint| !endpoint.terminating) {
+        found.retain(|_, endpoint| !endpoint.terminating);
     }
     found.into_values().collect()
 }

@@ -8,10 +8,12 @@
 //! nat prerouting/output → services: ClusterIP from outside the cluster → mark
 //!                          address . protocol . port → @service-ips → Service's chain
 //!                          protocol . port (local address) → @service-nodeports → external chain
+//!                          address → @all-ports-ips → Service's chain
 //!   external chain: mark (or, for policy Local: pods and this node as if inside) → Service's chain
 //!   Service's chain: pick an endpoint, dnat
 //! filter input/forward/output → @no-endpoint-*: reject or drop; other ports of a ClusterIP: reject
-//! nat postrouting → masquerade what is marked, and pods that reach themselves
+//! nat postrouting → masquerade what is marked, and pods that reach themselves;
+//!                   between pods behind @all-ports-ips, the source becomes the ClusterIP
 //! ```
 
 mod base;

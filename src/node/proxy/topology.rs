@@ -114,6 +114,7 @@ mod tests {
             affinity: None,
             internal_local,
             external_local,
+            is_all_ports: false,
         }
     }
 

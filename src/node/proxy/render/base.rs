@@ -3,18 +3,20 @@
 use ipnet::IpNet;
 use sampan_netlink::nft::build::{
     Field, TCP, clear_mark, has_mark, in_network, in_set, invalid_connection, masquerade,
-    new_connection, protocol, reject, reset, set_mark, to_local_address, verdict_map,
+    new_connection, protocol, reject, reset, set_mark, to_local_address, value_map, verdict_map,
     was_redirected,
 };
+use sampan_netlink::nft::expr::{FIRST_REGISTER, NatKind};
 use sampan_netlink::nft::{
     BaseChain, Chain, ChainType, Expr, Family, Hook, KeyType, Rule, Ruleset, Set, SetData, Verdict,
     priority,
 };
 
 use super::names::{
-    CLUSTER_IPS, CLUSTER_IPS_CHECK, ENDPOINTS_CHECK, FIREWALL_CHECK, FIREWALL_IPS, HAIRPIN,
-    MASQUERADING, NO_ENDPOINT_NODE_PORTS, NO_ENDPOINT_SERVICES, NODE_PORTS_CHECK, REJECT,
-    SERVICE_IPS, SERVICE_NODE_PORTS, SERVICES, STRAYS_CHECK, UNMASQUERADED,
+    ALL_PORTS_IPS, ALL_PORTS_LOCAL, ALL_PORTS_SOURCES, CLUSTER_IPS, CLUSTER_IPS_CHECK,
+    ENDPOINTS_CHECK, FIREWALL_CHECK, FIREWALL_IPS, HAIRPIN, MASQUERADING, NO_ENDPOINT_NODE_PORTS,
+    NO_ENDPOINT_SERVICES, NODE_PORTS_CHECK, REJECT, SERVICE_IPS, SERVICE_NODE_PORTS, SERVICES,
+    STRAYS_CHECK, UNMASQUERADED,
 };
 use crate::settings::Node;
 
@@ -162,6 +164,23 @@ fn define_sets(rules: &mut Ruleset, family: Family) {
     rules.set(CLUSTER_IPS, Set::new([address]));
     let hairpin = [address, address, KeyType::Protocol, KeyType::Port];
     rules.set(HAIRPIN, Set::new(hairpin));
+
+    let by_address = || Set::new([address]);
+    rules.set(ALL_PORTS_IPS, by_address().mapping_to(SetData::Verdict));
+    let cluster_ip = SetData::Value(vec![address]);
+    rules.set(ALL_PORTS_SOURCES, by_address().mapping_to(cluster_ip));
+    rules.set(ALL_PORTS_LOCAL, by_address());
+}
+
+/// Translates to the address in the first register, and leaves the port as it is.
+pub(super) fn translate_address(kind: NatKind, family: Family) -> Expr {
+    Expr::Nat {
+        kind,
+        family,
+        address: FIRST_REGISTER,
+        port: None,
+        flags: 0,
+    }
 }
 
 fn destination_fields(node: &Node) -> [Field; 3] {
@@ -212,6 +231,8 @@ fn dispatch(node: &Node) -> Vec<Rule> {
         rules.push(rule.comment("ClusterIP from outside the cluster"));
     }
     rules.push(look_up(node, SERVICE_IPS));
+    let destination = [Field::DestinationAddress(node.family)];
+    rules.push(Rule::new().with(verdict_map(&destination, ALL_PORTS_IPS)));
     rules.push(Rule::new().with(to_node_port(node, SERVICE_NODE_PORTS)));
     rules
 }
@@ -238,6 +259,18 @@ fn masquerading(node: &Node) -> Vec<Rule> {
             .with(in_set(&hairpin, HAIRPIN))
             .with([masquerade()])
             .comment("a pod that reaches itself through its Service"),
+        // Only on the receiver's node and after the filter, so that NetworkPolicies see the Pod's own address.
+        Rule::new()
+            .with(in_set(
+                &[Field::DestinationAddress(node.family)],
+                ALL_PORTS_LOCAL,
+            ))
+            .with(value_map(
+                &[Field::SourceAddress(node.family)],
+                ALL_PORTS_SOURCES,
+            ))
+            .with([translate_address(NatKind::Source, node.family)])
+            .comment("a client has the address that its name resolves to"),
     ]
 }
 

@@ -10,6 +10,9 @@ pub(super) const NO_ENDPOINT_NODE_PORTS: &str = "no-endpoint-nodeports";
 pub(super) const FIREWALL_IPS: &str = "firewall-ips";
 pub(super) const UNMASQUERADED: &str = "local-load-balancer-endpoints";
 pub(super) const HAIRPIN: &str = "hairpin-connections";
+pub(super) const ALL_PORTS_IPS: &str = "all-ports-ips";
+pub(super) const ALL_PORTS_SOURCES: &str = "all-ports-sources";
+pub(super) const ALL_PORTS_LOCAL: &str = "all-ports-local-endpoints";
 
 pub(super) const SERVICES: &str = "services";
 pub(super) const MASQUERADING: &str = "masquerading";

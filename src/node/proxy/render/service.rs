@@ -11,16 +11,18 @@ use sampan_netlink::nft::build::{
     Field, TCP, dnat, dynset_delete, dynset_update, from_local_address, in_anonymous, in_network,
     one_in, pick_random, set_mark,
 };
-use sampan_netlink::nft::expr::FIRST_REGISTER;
+use sampan_netlink::nft::expr::{FIRST_REGISTER, NatKind};
 use sampan_netlink::nft::set::Key;
 use sampan_netlink::nft::{
     AnonymousSet, Chain, Element, ElementData, Expr, Family, KeyType, Rule, Ruleset, Set, SetData,
     SetRef, Verdict,
 };
 
+use super::base::translate_address;
 use super::names::{
-    self, CLUSTER_IPS, FIREWALL_IPS, HAIRPIN, NO_ENDPOINT_NODE_PORTS, NO_ENDPOINT_SERVICES, REJECT,
-    SERVICE_IPS, SERVICE_NODE_PORTS, UNMASQUERADED,
+    self, ALL_PORTS_IPS, ALL_PORTS_LOCAL, ALL_PORTS_SOURCES, CLUSTER_IPS, FIREWALL_IPS, HAIRPIN,
+    NO_ENDPOINT_NODE_PORTS, NO_ENDPOINT_SERVICES, REJECT, SERVICE_IPS, SERVICE_NODE_PORTS,
+    UNMASQUERADED,
 };
 use crate::model::{self, Endpoint, PortEndpoints, ServicePort};
 use crate::settings::Node;
@@ -86,6 +88,9 @@ struct PortRenderer<'a> {
 
 impl PortRenderer<'_> {
     fn render(&mut self) {
+        if self.port.is_all_ports {
+            return self.all_ports();
+        }
         self.endpoint_chain(&names::cluster_chain(self.port), &self.choice.cluster);
         self.endpoint_chain(&names::local_chain(self.port), &self.choice.local);
         self.hairpin();
@@ -93,6 +98,37 @@ impl PortRenderer<'_> {
         if self.port.is_external() {
             self.external();
         }
+    }
+
+    /// A ClusterIP that stands for its Pods in both directions. Without any, it rejects like a port that a Service lacks.
+    fn all_ports(&mut self) {
+        let family = self.node.family;
+        let cluster_ip = address_key(self.port.cluster_ip);
+        self.rules.element(CLUSTER_IPS, cluster_ip.clone(), None);
+
+        let mut pods = Vec::new();
+        for endpoint in &self.choice.cluster {
+            let pod = address_key(endpoint.address);
+            let source = Some(ElementData::Value(cluster_ip.clone()));
+            self.rules.element(ALL_PORTS_SOURCES, pod.clone(), source);
+            if endpoint.local {
+                self.rules.element(ALL_PORTS_LOCAL, pod.clone(), None);
+            }
+            pods.push(pod);
+        }
+        if pods.is_empty() {
+            return;
+        }
+
+        let address = KeyType::address(family == Family::Ip6);
+        let rules = vec![
+            Rule::new()
+                .with(pick_random(&pods, &[address], FIRST_REGISTER))
+                .with([translate_address(NatKind::Destination, family)]),
+        ];
+        let chain = names::cluster_chain(self.port);
+        self.rules.chain(chain.clone(), Chain { base: None, rules });
+        self.verdict(ALL_PORTS_IPS, cluster_ip, Verdict::Goto(chain));
     }
 
     /// The ClusterIP.

@@ -375,6 +375,73 @@ fn udp_to_a_service_without_endpoints_gets_port_unreachable() {
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
 }
 
+fn all_ports_service() -> Arc<Service> {
+    let mut service = service(json!({"ports": [{"port": 9, "protocol": "UDP"}]}));
+    let annotation = ("docker.sampan.io/all-ports".to_owned(), "true".to_owned());
+    Arc::make_mut(&mut service).metadata.annotations = Some([annotation].into());
+    service
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_cluster_ip_with_all_ports_stands_for_its_pods_in_both_directions() {
+    let lab = Lab::new();
+    lab.serve_tcp(8080);
+    let apply = |pods| {
+        let rules = render(&[all_ports_service()], &slices("UDP", 9, pods), &node());
+        lab.apply(&rules);
+    };
+
+    apply(&["10.42.0.2"]);
+    let (server, client) = lab.connect(&lab.pods[1], "10.43.0.10:8080").unwrap();
+    assert_eq!([server, client], ["10.42.0.2", "10.42.0.3"]);
+    let (_, client) = lab.connect(&lab.pods[0], "10.42.0.3:8080").unwrap();
+    assert_eq!(client, "10.42.0.2", "other Pods see its own address");
+
+    apply(&["10.42.0.2", "10.42.0.3"]);
+    let mut servers = std::collections::BTreeSet::new();
+    for _ in 0..40 {
+        let (server, client) = lab.connect(&lab.pods[0], "10.43.0.10:8080").unwrap();
+        assert_eq!(client, "10.43.0.10");
+        servers.insert(server);
+    }
+    assert_eq!(servers.len(), 2);
+
+    apply(&[]);
+    let error = lab.connect(&lab.pods[0], "10.43.0.10:8080").unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_udp_flow_to_any_port_follows_the_pod_that_replaces_another() {
+    let lab = Lab::new();
+    let services = [all_ports_service()];
+    lab.apply(&render(
+        &services,
+        &slices("UDP", 9, &["10.42.0.2"]),
+        &node(),
+    ));
+    lab.serve_udp(5353);
+    let socket = lab.udp_client("10.43.0.10:5353");
+    assert_eq!(lab::ask(&socket), "10.42.0.2");
+
+    let mut both = slices("UDP", 9, &["10.42.0.2", "10.42.0.3"]);
+    let own = both.values_mut().next().unwrap();
+    let replaced = &mut Arc::make_mut(&mut own[0]).endpoints.as_mut().unwrap()[0];
+    replaced.conditions = serde_json::from_value(json!({"terminating": true})).unwrap();
+    let ports = model::port_endpoints(&services[0], own, &node());
+    lab.apply(&render(&services, &both, &node()));
+
+    let mut changed = UdpServices::default();
+    changed.add(&ports[0].port, &ports[0].endpoints);
+    for stale in [1, 0] {
+        let cleaned = conntrack::clean(&mut lab.conntrack(), Family::Ip, &changed, &[]);
+        assert_eq!(cleaned.unwrap(), stale);
+        assert_eq!(lab::ask(&socket), "10.42.0.3");
+    }
+}
+
 #[test]
 #[ignore = "needs root"]
 fn load_balancer_addresses_admit_only_the_listed() {

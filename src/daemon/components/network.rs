@@ -118,6 +118,7 @@ pub(super) fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
     settings.node_ips = node.identity.ips.clone();
     settings.cluster_cidrs = node.cluster_cidrs()?;
     settings.service_cidrs = node.service_cidrs()?;
+    settings.cluster_dns = node.cluster_dns();
     if let Some(name) = &node.cluster.flannel_backend {
         settings.backend = Backend::parse(name).with_context(|| {
             format!("the server uses --flannel-backend={name}, which this version lacks; run `sampan upgrade`")

@@ -18,6 +18,7 @@ use sampan_netlink::error::allow_missing;
 use sampan_netlink::route::{Address, Connection, Link, Neighbour, Route, Veth, VethPeer};
 use sampan_netlink::{Error, Namespace};
 
+use crate::docker;
 use crate::ipam::Allocation;
 use crate::names::{GATEWAY_MAC, gateway, is_host_link, pod_mac};
 use crate::settings::ROUTE_PROTOCOL;
@@ -28,6 +29,8 @@ pub struct NodeLinkConfig {
     /// The node's addresses in its Pod CIDRs: the source of its own connections to pods.
     pub gateways: Vec<IpAddr>,
     pub mtu: Option<u32>,
+    /// The addresses of the `kube-dns` Service.
+    pub cluster_dns: Vec<IpAddr>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +58,7 @@ pub fn attach(
     {
         tracing::warn!(link = %allocation.host_link, %error, "failed to remove a partly configured interface");
     }
-    Ok(result?)
+    result
 }
 
 /// Deletes the veth pair by the name of its host end. A missing link is no error.
@@ -183,7 +186,7 @@ fn create(
     node: &NodeLinkConfig,
     namespace: &Namespace,
     host: &mut Connection,
-) -> Result<(), Error> {
+) -> Result<(), AttachError> {
     let mac = allocation
         .addresses
         .first()
@@ -202,7 +205,13 @@ fn create(
     })?;
     let near = host.link(&allocation.host_link)?;
     set_up_host(host, &near, allocation, node)?;
-    set_up_pod(namespace, allocation)
+    set_up_pod(namespace, allocation)?;
+
+    let cluster_dns = node.cluster_dns.iter().find(|address| address.is_ipv4());
+    if let (Some(_), Some(IpAddr::V4(cluster_dns))) = (&allocation.docker, cluster_dns) {
+        docker::redirect_resolver(namespace, &allocation.attachment.interface, *cluster_dns)?;
+    }
+    Ok(())
 }
 
 fn set_up_host(
@@ -298,6 +307,7 @@ mod tests {
             namespace: "/none".into(),
             pod: String::new(),
             port_mappings: vec![],
+            docker: None,
         }
     }
 

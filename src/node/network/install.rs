@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::cni::protocol::CONFIG_VERSION;
 use crate::settings::Paths;
-use crate::shim;
+use crate::{docker, shim};
 
 /// Sorts first, in case another configuration is added.
 const CONFIG_NAME: &str = "10-sampan.conflist";
@@ -57,7 +57,7 @@ fn render_config(socket: &Path) -> String {
         "plugins": [{
             "type": shim::PLUGIN,
             "socket": socket,
-            "capabilities": {"portMappings": true}
+            "capabilities": {"portMappings": true, docker::ANNOTATIONS_CAPABILITY: true}
         }]
     });
     format!("{config:#}\n")

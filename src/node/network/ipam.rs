@@ -17,6 +17,8 @@ use ipnet::IpNet;
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
+use crate::docker::Membership;
+
 /// The only format of an allocation so far, which it does not state.
 const FORMAT: u64 = 1;
 
@@ -83,6 +85,8 @@ pub struct Allocation {
     pub pod: String,
     #[serde(default)]
     pub port_mappings: Vec<PortMapping>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub docker: Option<Membership>,
 }
 
 /// The addresses that the cluster last knew the node's Pods by. Without a server, EndpointSlices and the policies of other
@@ -410,6 +414,7 @@ mod tests {
             namespace: "/none".into(),
             pod: String::new(),
             port_mappings: vec![],
+            docker: None,
         };
         let allocation = ipam.allocate(&attachment, former, describe)?;
         Ok(allocation.addresses[0].to_string())

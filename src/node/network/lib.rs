@@ -16,6 +16,7 @@ pub mod attach;
 mod claim;
 pub mod cni;
 pub mod condition;
+pub mod docker;
 pub mod forwarding;
 pub mod install;
 pub mod ipam;

@@ -59,7 +59,7 @@ pub fn render<'a>(
     rules
 }
 
-fn chain(base: BaseChain, rules: Vec<Rule>) -> Chain {
+pub(crate) fn chain(base: BaseChain, rules: Vec<Rule>) -> Chain {
     Chain {
         base: Some(base),
         rules,
@@ -209,7 +209,7 @@ fn masquerading(plan: &NodePlan, family: Family) -> Vec<Rule> {
 
 /// Host ports on loopback need `route_localnet` on the pod links. This rule keeps that from
 /// exposing services that listen on loopback only.
-fn guard_loopback(family: Family) -> Rule {
+pub(crate) fn guard_loopback(family: Family) -> Rule {
     Rule::new()
         .with(interface(Field::InputInterface, "lo", false))
         .with(in_network(
@@ -263,7 +263,7 @@ fn guard_vxlan(rules: &mut Ruleset, plan: &NodePlan, family: Family) {
     rules.chain("vxlan-forward", chain(base, from_pods.collect()));
 }
 
-fn loopback(family: Family) -> IpNet {
+pub(crate) fn loopback(family: Family) -> IpNet {
     match family {
         Family::Ip6 => IpNet::from(IpAddr::from(Ipv6Addr::LOCALHOST)),
         _ => IpNet::new_assert(Ipv4Addr::new(127, 0, 0, 0).into(), 8),

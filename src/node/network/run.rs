@@ -14,6 +14,7 @@ use tokio::sync::{Notify, watch};
 use crate::apply::{Links, RejectedRoute};
 use crate::attach::NodeLinkConfig;
 use crate::cni::{self, Server};
+use crate::docker::Membership;
 use crate::forwarding::{Firewall, accept};
 use crate::ipam::{self, Ipam};
 use crate::overlay::resolver::Resolver;
@@ -139,6 +140,11 @@ impl Network {
     /// Lets Pods keep their addresses when they get a new sandbox, as after a boot.
     pub fn set_former_addresses(&self, lookup: crate::cni::server::FormerAddressLookup) {
         self.server.set_former_addresses(lookup);
+    }
+
+    /// Returns the namespace and the Docker networks of the Pod that has this address, if it is on any.
+    pub fn docker_pod(&self, address: std::net::IpAddr) -> Option<(String, Membership)> {
+        self.server.docker_pod(address)
     }
 
     /// See [`run`].
@@ -429,6 +435,7 @@ async fn execute(
         let side = NodeLinkConfig {
             gateways: plan.gateways.clone(),
             mtu: plan.paths.mtu,
+            cluster_dns: settings.cluster_dns.clone(),
         };
         server.set_node(&plan, side)?;
         if let Err(failure) = server.release_dead() {

@@ -27,6 +27,8 @@ pub struct Settings {
     pub interface_ips: Vec<IpAddr>,
     pub cluster_cidrs: Vec<IpNet>,
     pub service_cidrs: Vec<IpNet>,
+    /// The addresses of the `kube-dns` Service.
+    pub cluster_dns: Vec<IpAddr>,
     /// What the runtime is to run as CNI plugin: our own executable.
     pub executable: PathBuf,
     pub backend: Backend,
@@ -84,6 +86,7 @@ impl Settings {
             interface_ips: Vec::new(),
             cluster_cidrs: Vec::new(),
             service_cidrs: Vec::new(),
+            cluster_dns: Vec::new(),
             executable,
             backend: Backend::default(),
             use_external_ips: false,

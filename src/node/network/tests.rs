@@ -90,6 +90,35 @@ fn pods_come_and_go_without_a_trace() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_pod_on_docker_networks_is_known_and_has_dockers_resolver() {
+    let lab = Lab::new("docker");
+    let (front, plain) = (Pod::new("front"), Pod::new("plain"));
+    let annotations =
+        json!({"docker.sampan.io/networks": "a,b", "docker.sampan.io/service": "web"});
+    let config = json!({"runtimeConfig": {"io.kubernetes.cri.pod-annotations": annotations}});
+    let reply = lab.call("ADD", &front, config);
+    assert!(matches!(reply, Reply::Result(_)), "{reply:?}");
+    let plain_address = lab.add(&plain).parse().unwrap();
+
+    lab::serve(&lab.node, 53);
+    let seen = lab::connect(&front.namespace, "127.0.0.11:53").unwrap();
+    lab::connect(&plain.namespace, "127.0.0.11:53").unwrap_err();
+    lab::serve(&front.namespace, 53);
+    let own = lab::connect(&front.namespace, "127.0.0.1:53").unwrap();
+    assert_eq!(own, "127.0.0.1");
+
+    let lab = lab.restarted();
+    let server = lab.server.as_ref().unwrap();
+    let (namespace, membership) = server.docker_pod(seen.parse().unwrap()).unwrap();
+    assert_eq!([namespace, membership.service], ["default", "web"]);
+    assert_eq!(membership.networks, ["a", "b"]);
+    assert_eq!(server.docker_pod(plain_address), None);
+    lab.call("DEL", &front, json!({}));
+    assert_eq!(server.docker_pod(seen.parse().unwrap()), None);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn pods_reach_each_other_the_node_and_the_outside() {
     let lab = Lab::new("reach");
     let (a, b) = (Pod::new("a"), Pod::new("b"));

@@ -1,8 +1,9 @@
 //! Serves the CNI plugin's requests on the agent's socket.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::io;
+use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use tokio::net::{UnixListener, UnixStream};
 use super::protocol::{AddResult, CniError, Reply, Request, VERSIONS, code, versions};
 use super::socket::with_short_path;
 use crate::attach::{self, NodeLinkConfig};
+use crate::docker::Membership;
 use crate::ipam::{Allocation, Attachment, FormerAddresses, Ipam, PortMapping};
 use crate::plan::NodePlan;
 use crate::policy::Enforcer;
@@ -45,6 +47,8 @@ struct Inner {
     families: Vec<Family>,
     /// `None` if NetworkPolicies are not enforced.
     policy: Option<Enforcer>,
+    /// The namespace and the networks of each Pod on Docker networks. DNS reads it, and must not wait for `state`.
+    docker_pods: Mutex<HashMap<IpAddr, (String, Membership)>>,
     state: Mutex<State>,
 }
 
@@ -64,20 +68,20 @@ impl Server {
         journal: Journal,
         policy: Option<Enforcer>,
     ) -> Self {
-        if let Some(policy) = &policy {
-            policy.set_allocations(ipam.all());
-        }
-        Self(Arc::new(Inner {
+        let server = Self(Arc::new(Inner {
             journal,
             policy,
             families,
+            docker_pods: Mutex::default(),
             state: Mutex::new(State {
                 ipam,
                 former_addresses: Box::new(|_| FormerAddresses::default()),
                 tables,
                 ready: None,
             }),
-        }))
+        }));
+        server.publish_allocations(&server.state());
+        server
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -86,6 +90,10 @@ impl Server {
 
     pub fn set_former_addresses(&self, lookup: FormerAddressLookup) {
         self.state().former_addresses = lookup;
+    }
+
+    pub(crate) fn docker_pod(&self, address: IpAddr) -> Option<(String, Membership)> {
+        self.0.docker_pods.lock().get(&address).cloned()
     }
 
     /// Applies a new node plan; pods can be attached from now on.
@@ -229,20 +237,34 @@ impl Server {
             namespace: request.netns.clone().into(),
             pod: pod_of(request),
             port_mappings,
+            docker: Membership::of(request),
         };
         let former = (state.former_addresses)(request.arg("K8S_POD_UID").unwrap_or_default());
         let allocation = state
             .ipam
             .allocate(attachment, &former, describe)
             .map_err(failed)?;
-        self.notify_policy(&state);
+        self.publish_allocations(&state);
         Ok((allocation, side))
     }
 
-    fn notify_policy(&self, state: &State) {
+    /// Passes the allocations on to NetworkPolicy and DNS.
+    fn publish_allocations(&self, state: &State) {
         if let Some(policy) = &self.0.policy {
             policy.set_allocations(state.ipam.all());
         }
+
+        let mut docker_pods = HashMap::new();
+        for allocation in state.ipam.all() {
+            let Some(membership) = &allocation.docker else {
+                continue;
+            };
+            let (namespace, _) = allocation.pod.split_once('/').unwrap_or_default();
+            for address in &allocation.addresses {
+                docker_pods.insert(*address, (namespace.to_owned(), membership.clone()));
+            }
+        }
+        *self.0.docker_pods.lock() = docker_pods;
     }
 
     /// Delays the reply to ADD until the policies apply; the runtime starts no container before
@@ -293,7 +315,7 @@ impl Server {
         attach::detach(&allocation.host_link, &self.0.journal).map_err(failed)?;
         let mut state = self.state();
         state.ipam.release(&allocation.attachment).map_err(failed)?;
-        self.notify_policy(&state);
+        self.publish_allocations(&state);
         if !allocation.port_mappings.is_empty() {
             state.refresh(&self.0.families).map_err(failed)?;
             drop(state);
@@ -458,7 +480,7 @@ fn port_mapping(given: &Value) -> Option<PortMapping> {
 }
 
 fn result_of(allocation: &Allocation) -> AddResult {
-    let address = |address: &std::net::IpAddr| {
+    let address = |address: &IpAddr| {
         let prefix_len = if address.is_ipv6() { 128 } else { 32 };
         (*address, prefix_len, names::gateway(address.is_ipv6()))
     };

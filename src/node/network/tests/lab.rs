@@ -30,7 +30,7 @@ pub(crate) struct Lab {
     pub(crate) outside: Namespace,
     pub(crate) settings: Settings,
     pub(crate) journal: Journal,
-    server: Option<Server>,
+    pub(crate) server: Option<Server>,
 }
 
 /// A sandbox: a namespace and the path that a runtime would pass.
@@ -126,6 +126,7 @@ impl Lab {
             let side = NodeLinkConfig {
                 gateways: plan.gateways.clone(),
                 mtu: plan.paths.mtu,
+                cluster_dns: plan.gateways.clone(),
             };
             let ipam = Ipam::open(self.settings.paths.addresses()).unwrap();
             let tables = Tables::open(TABLE_NAME, &self.journal).unwrap();

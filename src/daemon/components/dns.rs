@@ -1,6 +1,7 @@
 //! Cluster DNS.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
@@ -8,10 +9,11 @@ use ipnet::IpNet;
 use sampan_client::{Client, Informers};
 use sampan_config::Settings;
 use sampan_dns::config::ClusterDns;
+use sampan_dns::docker::{ClientLookup, DockerClient};
 use sampan_dns::forward::Upstreams;
 
 use super::{
-    Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role, addon, network,
+    Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role, addon, network, proxy,
 };
 use crate::agent::NodeHost;
 use crate::server::ServerHost;
@@ -164,5 +166,23 @@ async fn settings(node: &NodeHost) -> anyhow::Result<sampan_dns::Settings> {
         own_addresses: node.cluster_dns(),
         node_name: node.identity.name.clone(),
         local_nodes: node.local_nodes.clone(),
+        docker_clients: docker_clients(node),
     })
+}
+
+/// Docker's names need our pod network, which knows the clients, and our proxy, which forwards all ports of a ClusterIP.
+fn docker_clients(node: &NodeHost) -> Option<ClientLookup> {
+    if node.disabled.contains(proxy::COMPONENT.name) {
+        return None;
+    }
+    let network = node.network.get()?.clone();
+    Some(ClientLookup(Arc::new(move |address| {
+        let (namespace, membership) = network.docker_pod(address)?;
+        Some(DockerClient {
+            address,
+            namespace,
+            service: membership.service,
+            networks: membership.networks,
+        })
+    })))
 }

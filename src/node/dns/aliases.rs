@@ -47,6 +47,10 @@ impl Aliases {
         }
     }
 
+    pub(crate) fn contains(&self, alias: &ObjectKey) -> bool {
+        self.0.contains_key(alias)
+    }
+
     pub(crate) fn remove(&mut self, service: &ObjectKey) {
         self.0.retain(|_, services| {
             services.remove(service);
@@ -83,7 +87,7 @@ pub(crate) fn resolve(labels: &[String], records: &Records) -> Option<Vec<IpAddr
 }
 
 /// Whether a later entry of a Pod's search path leads from this name to a Service, as from `kubernetes.default`.
-fn hides_service(alias: &str, records: &Records) -> bool {
+pub(crate) fn hides_service(alias: &str, records: &Records) -> bool {
     let suffix = format!(".svc.{}", records.domain.to_ascii());
     let shortened =
         [suffix.trim_end_matches('.'), ".svc", ""].map(|suffix| alias.strip_suffix(suffix));

@@ -69,7 +69,7 @@ impl Reply {
         Self::negative(ResponseCode::NoError, records)
     }
 
-    fn no_name(records: &Records) -> Self {
+    pub(crate) fn no_name(records: &Records) -> Self {
         Self::negative(ResponseCode::NXDomain, records)
     }
 }
@@ -343,7 +343,7 @@ fn alias(query: &Query, target: &str, records: &Records) -> Reply {
     reply
 }
 
-fn addresses(query: &Query, all: &[IpAddr], records: &Records) -> Reply {
+pub(crate) fn addresses(query: &Query, all: &[IpAddr], records: &Records) -> Reply {
     let wanted = |address: &&IpAddr| match query.query_type {
         RecordType::A => address.is_ipv4(),
         RecordType::AAAA => address.is_ipv6(),

@@ -12,6 +12,7 @@ pub mod answer;
 pub mod cache;
 pub mod config;
 pub mod controller;
+pub mod docker;
 mod endpoints;
 pub mod forward;
 pub mod message;
@@ -57,6 +58,8 @@ pub struct Settings {
     pub own_addresses: Vec<std::net::IpAddr>,
     pub node_name: String,
     pub local_nodes: LocalNodes,
+    /// `None` if no client gets [Docker's names](docker).
+    pub docker_clients: Option<docker::ClientLookup>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -135,6 +138,7 @@ pub async fn run(
         records.clone(),
         forwarder,
         settings.clients.clone(),
+        settings.docker_clients.clone(),
     ));
     let cluster = ClusterDns::new(&settings.domain, &settings.own_addresses)?;
     follow_config(&client, &server, cluster, &shutdown).await;

@@ -16,6 +16,7 @@ use sampan_util::memory::Shrink as _;
 
 use crate::aliases::{ALIASES_ANNOTATION, Aliases};
 use crate::config::Config;
+use crate::docker::DockerNames;
 use crate::name::address_label;
 
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
@@ -87,6 +88,7 @@ pub struct Records {
     /// Counts changes.
     pub generation: u64,
     pub(crate) aliases: Aliases,
+    pub(crate) docker: DockerNames,
     namespaces: HashSet<String>,
     services: HashMap<ObjectKey, Service>,
     /// By Service, then by the slice's name.
@@ -112,6 +114,7 @@ impl Records {
             node_names: Config::default(),
             generation: 0,
             aliases: Aliases::default(),
+            docker: DockerNames::default(),
             namespaces: HashSet::new(),
             services: HashMap::new(),
             slices: HashMap::new(),
@@ -179,6 +182,7 @@ impl Records {
         let key = ObjectKey::of(&service.metadata);
         self.remove_service(&key);
         self.aliases.add(&key, service);
+        self.docker.add(&key, service);
         let service = read_service(service);
         if let ServiceKind::Cluster(addresses) = &service.kind {
             for address in addresses {
@@ -190,6 +194,7 @@ impl Records {
 
     pub fn remove_service(&mut self, key: &ObjectKey) {
         self.aliases.remove(key);
+        self.docker.remove(key);
         self.services.shrink_if_sparse();
         let Some(Service {
             kind: ServiceKind::Cluster(addresses),
@@ -381,7 +386,10 @@ pub fn follow(informers: &Informers, records: &Arc<RwLock<Records>>, local_nodes
         });
     }
     on::<Namespace>(informers, records, |records, change| {
-        let name = change.object().metadata.name.as_deref().unwrap_or_default();
+        let metadata = &change.object().metadata;
+        let exists = matches!(change, Change::Applied { .. });
+        records.docker.set_namespace(metadata, exists);
+        let name = metadata.name.as_deref().unwrap_or_default();
         match change {
             Change::Applied { .. } => records.set_namespace(name),
             Change::Deleted(_) => records.remove_namespace(name),

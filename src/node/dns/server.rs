@@ -17,6 +17,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::answer::{Answer, Reply, answer};
 use crate::cache::Cache;
 use crate::config::Config;
+use crate::docker::{self, ClientLookup, DockerClient};
 use crate::forward::{Error, Forwarder, read_framed, write_framed};
 use crate::message::{DnsTransport, Question};
 use crate::metrics::METRICS;
@@ -38,6 +39,7 @@ pub struct Server {
     is_synced: AtomicBool,
     forwarder: Forwarder,
     clients: Option<Vec<IpNet>>,
+    docker_clients: Option<ClientLookup>,
     cache: Cache,
     connections: Arc<Semaphore>,
     /// How many addresses are being served.
@@ -49,12 +51,14 @@ impl Server {
         records: Arc<RwLock<Records>>,
         forwarder: Forwarder,
         clients: Option<Vec<IpNet>>,
+        docker_clients: Option<ClientLookup>,
     ) -> Self {
         Self {
             records,
             is_synced: AtomicBool::new(false),
             forwarder,
             clients,
+            docker_clients,
             cache: Cache::default(),
             connections: Arc::new(Semaphore::new(CONNECTIONS)),
             serving: watch::Sender::new(0),
@@ -64,6 +68,10 @@ impl Server {
     fn serves(&self, client: SocketAddr) -> bool {
         let ranges = self.clients.as_ref();
         ranges.is_none_or(|ranges| ranges.iter().any(|range| range.contains(&client.ip())))
+    }
+
+    fn docker_client(&self, client: SocketAddr) -> Option<DockerClient> {
+        (self.docker_clients.as_ref()?.0)(client.ip())
     }
 
     /// Returns once so many addresses are served.
@@ -104,16 +112,22 @@ impl Server {
             };
             let (query, generation) = (&buffer[..length], self.records().generation);
             let received = Instant::now();
-            if let Some(reply) = recent.get(query, generation, received) {
+            // The responses to such a client are for it alone.
+            let client = self.docker_client(from);
+            if client.is_none()
+                && let Some(reply) = recent.get(query, generation, received)
+            {
                 METRICS.cache_hit(reply);
                 METRICS.answered(DnsTransport::Udp, query, reply, received.elapsed());
                 send(&socket, reply, from).await;
                 continue;
             }
-            match self.handle_local(query, DnsTransport::Udp) {
+            match self.handle_local(query, DnsTransport::Udp, client.as_ref()) {
                 Step::Done(None) => {}
                 Step::Done(Some(reply)) => {
-                    recent.insert(query, &reply);
+                    if client.is_none() {
+                        recent.insert(query, &reply);
+                    }
                     METRICS.answered(DnsTransport::Udp, query, &reply, received.elapsed());
                     send(&socket, &reply, from).await;
                 }
@@ -159,10 +173,11 @@ impl Server {
     }
 
     async fn serve_stream(&self, mut stream: TcpStream) -> std::io::Result<()> {
+        let client = self.docker_client(stream.peer_addr()?);
         loop {
             let bytes = tokio::time::timeout(IDLE, read_framed(&mut stream)).await??;
             let received = Instant::now();
-            let reply = match self.handle_local(&bytes, DnsTransport::Tcp) {
+            let reply = match self.handle_local(&bytes, DnsTransport::Tcp, client.as_ref()) {
                 Step::Done(reply) => reply,
                 Step::Forward(question) => self.handle_async(*question, &bytes).await,
             };
@@ -212,11 +227,17 @@ impl Server {
     }
 
     /// Answers from the records or the cache, if possible.
-    fn handle_local(&self, bytes: &[u8], via: DnsTransport) -> Step {
+    fn handle_local(&self, bytes: &[u8], via: DnsTransport, client: Option<&DockerClient>) -> Step {
         let question = match Question::parse(bytes, via) {
             Ok(question) => question,
             Err(reply) => return Step::Done(reply),
         };
+        if let Some(client) = client
+            && self.is_synced.load(Ordering::Acquire)
+            && let Some(reply) = docker::answer(&question.query, client, &self.records())
+        {
+            return Step::Done(question.reply(shuffled(reply)));
+        }
         match self.look_up(&question.query) {
             Answer::Reply(reply) if reply.chase.is_none() => {
                 Step::Done(question.reply(shuffled(reply)))

@@ -16,6 +16,8 @@ use tokio::net::{TcpStream, UdpSocket};
 use super::*;
 use crate::forward::{read_framed, write_framed};
 
+const DOCKER_CLIENT: std::net::Ipv4Addr = std::net::Ipv4Addr::new(127, 0, 0, 9);
+
 /// A resolver that gives each answer another address.
 async fn resolver() -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.2:0").await.unwrap();
@@ -75,6 +77,7 @@ impl World {
             own_addresses: vec![],
             node_name: "a".to_owned(),
             local_nodes: LocalNodes::new("a"),
+            docker_clients: None,
         };
         let informers = Informers::new(client.clone(), shutdown.clone());
         if has_current_leader {
@@ -121,7 +124,11 @@ impl World {
     }
 
     async fn ask(&self, name: &str, kind: RecordType) -> Message {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        self.ask_from([127, 0, 0, 1].into(), name, kind).await
+    }
+
+    async fn ask_from(&self, client: std::net::Ipv4Addr, name: &str, kind: RecordType) -> Message {
+        let socket = UdpSocket::bind((client, 0)).await.unwrap();
         socket
             .send_to(&Self::query(name, kind), self.address)
             .await
@@ -286,7 +293,15 @@ async fn publishes_repairs_and_withdraws(by_leader: bool) {
 async fn bare_server(upstream: SocketAddr) -> (Arc<Server>, Arc<RwLock<Records>>, World) {
     let records = Arc::new(RwLock::new(Records::new("cluster.local").unwrap()));
     let forwarder = Forwarder::new(Upstreams::List(vec![upstream]), vec![]);
-    let server = Arc::new(Server::new(records.clone(), forwarder, None));
+    let lookup = docker::ClientLookup(Arc::new(|address| {
+        (address == DOCKER_CLIENT).then(|| docker::DockerClient {
+            address,
+            namespace: "shop".to_owned(),
+            service: String::new(),
+            networks: vec!["back".to_owned()],
+        })
+    }));
+    let server = Arc::new(Server::new(records.clone(), forwarder, None, Some(lookup)));
     let world = World {
         server: FakeServer::new(),
         address: free_address().await,
@@ -315,6 +330,21 @@ async fn outside_names_resolve_before_the_api_server_answers() {
     assert_eq!(code().await, ResponseCode::ServFail);
     server.set_synced();
     assert_eq!(code().await, ResponseCode::NXDomain);
+}
+
+#[tokio::test]
+async fn a_docker_name_is_never_repeated_to_another_client() {
+    let (server, records, world) = bare_server(resolver().await).await;
+    let mut db = service(json!({"clusterIP": "10.43.0.7"}), "db--address");
+    db.metadata.annotations = Some([(docker::NAMES_ANNOTATION.into(), "back/db".into())].into());
+    records.write().set_service(&db);
+    server.set_synced();
+    for _ in 0..3 {
+        let inside = world.ask_from(DOCKER_CLIENT, "db.", RecordType::A).await;
+        assert_eq!(inside.answers[0].data, RData::A(A::new(10, 43, 0, 7)));
+        let outside = world.ask("db.", RecordType::A).await;
+        assert_eq!(outside.answers[0].data, RData::A(A::new(192, 0, 2, 1)));
+    }
 }
 
 /// A resolver with 60 addresses for every name, and none of them over UDP.

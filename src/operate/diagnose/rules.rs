@@ -86,6 +86,10 @@ fn rules_of(kind: Kind) -> &'static [Rule] {
 }
 
 fn examine(reader: &Reader<'_>, kind: Kind, object: &Value) -> Option<Finding> {
+    // Its port is a placeholder, and the headless Service beside it has the same Pods.
+    if kind == Kind::Service && object.annotation("docker.sampan.io/all-ports") == Some("true") {
+        return None;
+    }
     match rules_of(kind) {
         [] => generic::explain(reader, kind, object)
             .ok()?

@@ -3,6 +3,7 @@
 //! Each reads what is there, decides, and only then writes, so running it again mends an interruption. Objects stay
 //! JSON throughout: typed calls for each kind would enlarge the executable.
 
+mod addresses;
 mod api;
 mod changes;
 mod copy_back;

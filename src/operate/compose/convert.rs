@@ -13,7 +13,7 @@ mod keys;
 mod limits;
 mod mounts;
 pub mod names;
-mod networks;
+pub(crate) mod networks;
 mod placement;
 mod ports;
 mod render;

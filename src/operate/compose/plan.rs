@@ -142,6 +142,8 @@ pub struct ClusterFacts {
     /// The home node's internal address, for `host-gateway`.
     pub home_address: Option<IpAddr>,
     pub home_labels: BTreeMap<String, String>,
+    /// The networks that others have made internal, by their label, each with that project's namespace or `Docker`.
+    pub internal_networks: BTreeMap<String, String>,
     /// The claims in the project's namespace by name, each with its [`SOURCE_ANNOTATION`] or an empty text.
     pub claims: BTreeMap<String, String>,
 }

@@ -40,6 +40,7 @@ const KINDS: &[KindDef] = &[
     KindDef { kind: "PersistentVolume", group: "", version: "v1", resource: "persistentvolumes", scope: Scope::Cluster },
     KindDef { kind: "StorageClass", group: "storage.k8s.io", version: "v1", resource: "storageclasses", scope: Scope::Cluster },
     KindDef { kind: "IngressClass", group: "networking.k8s.io", version: "v1", resource: "ingressclasses", scope: Scope::Cluster },
+    KindDef { kind: "ServiceCIDR", group: "networking.k8s.io", version: "v1", resource: "servicecidrs", scope: Scope::Cluster },
     KindDef { kind: CLAIM, group: "", version: "v1", resource: "persistentvolumeclaims", scope: Scope::Namespace },
     KindDef { kind: "Pod", group: "", version: "v1", resource: "pods", scope: Scope::Namespace },
     KindDef { kind: "Event", group: "", version: "v1", resource: "events", scope: Scope::Namespace },

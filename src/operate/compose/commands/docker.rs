@@ -52,6 +52,7 @@ pub(super) struct DockerState {
     foreign_containers: Vec<ContainerSummary>,
     volumes: Vec<VolumeSummary>,
     images: Vec<Value>,
+    networks: Vec<Value>,
     /// Why `images` is unknown.
     pub(super) images_error: Option<String>,
     /// Why a daemon may have more of the project than this state shows.
@@ -200,6 +201,8 @@ impl DockerState {
 
         let mut state = Self::new(containers, volumes.unwrap_or_default());
         state.socket = Some(socket.to_owned());
+        // Without them, an external network is taken for an ordinary bridge, with a warning.
+        state.networks = api::get(socket, "/networks").unwrap_or_default();
         match api::get(socket, "/images/json") {
             Ok(images) => state.images = images,
             Err(error) => state.images_error = Some(error.to_string()),
@@ -352,6 +355,15 @@ impl DockerState {
             }),
         };
         names.into_iter().map(describe).collect()
+    }
+
+    /// The names of the internal networks, without those of this project, whose file decides.
+    pub(super) fn internal_networks(&self, project: &str) -> impl Iterator<Item = &str> {
+        let internal = self.networks.iter().filter(move |network| {
+            network["Internal"] == true
+                && network["Labels"]["com.docker.compose.project"] != project
+        });
+        internal.map(|network| network.text("Name"))
     }
 
     /// The ID of the image that has this name now.

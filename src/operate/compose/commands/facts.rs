@@ -167,6 +167,7 @@ impl Session {
             has_ingress: classes
                 .iter()
                 .any(|class| class.text("spec.controller") == "sampan.io/ingress"),
+            internal_networks: self.internal_networks(&survey.docker).await?,
             public_nodes: public
                 .map(|node| label(node, "kubernetes.io/hostname").to_owned())
                 .collect(),

@@ -6,6 +6,7 @@ use sampan_client::{DeleteOptions, ListParams};
 use sampan_diagnose::json::Json as _;
 use serde_json::Value;
 
+use super::addresses::is_address;
 use super::api::{WORKLOAD_KINDS, counterpart, title};
 use super::changes::{Change, Changes};
 use super::error::{CommandError, Result};
@@ -42,6 +43,7 @@ impl Session {
         changes: &Changes,
         options: &UpOptions,
     ) -> Result<()> {
+        self.apply_addresses(plan, changes).await?;
         let began = Instant::now();
         let mut started: Vec<StartedWorkload<'_>> = Vec::new();
         loop {
@@ -130,7 +132,11 @@ impl Session {
         restarts: bool,
         observation: &Observation,
     ) -> Result<bool> {
-        for object in &workload.supporting {
+        for object in workload
+            .supporting
+            .iter()
+            .filter(|object| !is_address(object))
+        {
             self.apply(object, changes.get(&title(object)).copied())
                 .await?;
         }

@@ -61,10 +61,10 @@ impl Session {
         let mut survey = self.survey(project, &options.choices).await?;
         self.confirm_directory(&survey.record, &project.directory, options.dry_run)
             .await?;
-        self.check_isolation(project).await?;
         let key_secret = self.key_secret().await?;
         survey.options.digest_key = Some(key_secret.text("data.key").into());
         let project = &self.survey_docker(project, &mut survey, options).await?;
+        self.check_isolation(project, &survey.docker).await?;
 
         let (mut plan, facts) = self.plan(project, &survey, options).await?;
         for warning in diverged_images(project, &survey, &facts.images) {
@@ -110,6 +110,7 @@ impl Session {
         for object in plan.policies.iter().chain(&plan.shared) {
             self.apply(object, change_of(object)).await?;
         }
+        self.close_joined_networks(&plan).await?;
         self.roll_out(&plan, &steps.changes, options).await?;
         self.remove(&last, None).await?;
         self.summary(&plan, &survey).await

@@ -31,7 +31,7 @@ const KEYS: &[(Verdict, &str, &str, &str)] = &[
     (Warn, "services.*.", "cgroup cgroup_parent", "the kubelet manages the cgroups"),
     (Warn, "services.*.", "device_cgroup_rules", "only what `devices` lists can be opened"),
     (Warn, "services.*.", "uts", "only a service on the host's network has the host's name"),
-    (Warn, "services.*.", "external_links", "a service of another project is called SERVICE.NAMESPACE"),
+    (Warn, "services.*.", "external_links", "a service of another project has its own names on the networks that they share"),
     (Warn, "services.*.", "isolation credential_spec", "it concerns only Windows"),
     (Warn, "services.*.", "pull_refresh_after", "`sampan compose pull` updates images"),
     (Warn, "services.*.", "mac_address networks.*", "a Pod has one interface, which the cluster sets up"),

@@ -32,7 +32,7 @@ pub(super) fn hashed(hint: &str, identity: &str) -> String {
 }
 
 /// Returns the first bytes of the text's SHA-256.
-pub(super) fn hash(text: &str) -> u32 {
+pub(crate) fn hash(text: &str) -> u32 {
     let digest = digest::digest(&digest::SHA256, text.as_bytes());
     let bytes = digest.as_ref().iter().take(HASH_BYTES);
     bytes.fold(0, |number, byte| number << 8 | u32::from(*byte))

@@ -7,14 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::context::{Context, compact};
+use super::context::{Context, NamedService, compact};
 use super::groups::Group;
 use super::names;
 use super::workload::Draft;
 use crate::model::Network;
 use crate::plan::PROJECT_LABEL;
 
-const LABEL_PREFIX: &str = "network.compose.sampan.io";
+pub(crate) const LABEL_PREFIX: &str = "network.compose.sampan.io/";
+/// On the policy of an internal network: the namespace of the project that declared it so, or `Docker`.
+pub(crate) const INTERNAL_BY_ANNOTATION: &str = "compose.sampan.io/internal-by";
 const BRIDGE_OPTION_PREFIX: &str = "com.docker.network.bridge.";
 
 /// The bridge's options that restrict access, each with the values that do not.
@@ -31,13 +33,35 @@ const RESTRICTIONS: [(&str, &[&str]); 6] = [
 pub(super) struct Membership {
     policy_name: String,
     pub label: String,
-    is_internal: bool,
+    /// Who made it internal, if it is.
+    internal_by: Option<String>,
+}
+
+/// Returns the label of the Pods on a network.
+pub(crate) fn label(docker_name: &str) -> String {
+    format!("{LABEL_PREFIX}{}", names::label(docker_name))
+}
+
+/// Returns the networks that a service lists, with their keys.
+pub(super) fn joined(service: NamedService<'_>) -> impl Iterator<Item = (&String, &Network)> {
+    let networks = service.context.project.networks.iter();
+    networks.filter(move |(key, _)| service.networks.contains_key(*key))
+}
+
+/// Returns who made a network internal. As under Docker, that holds for every project that names it.
+fn internal_by<'a>(context: &'a Context, network: &Network) -> Option<&'a String> {
+    if network.internal {
+        return Some(&context.namespace);
+    }
+    context
+        .cluster()?
+        .internal_networks
+        .get(&label(&network.name))
 }
 
 /// Returns the networks of a Pod.
 pub(super) fn of(group: &Group) -> Vec<Membership> {
     let owner = group.owner;
-    let label = |docker_name| format!("{LABEL_PREFIX}/{}", names::label(docker_name));
     match owner.network_mode.as_deref() {
         None | Some("") => {}
         Some("host" | "none") => return Vec::new(),
@@ -48,28 +72,25 @@ pub(super) fn of(group: &Group) -> Vec<Membership> {
             return vec![Membership {
                 policy_name: "bridge".to_owned(),
                 label: label("bridge"),
-                is_internal: false,
+                internal_by: None,
             }];
         }
     }
 
-    let networks = owner
-        .context
-        .project
-        .networks
-        .iter()
-        .filter(|(key, _)| owner.networks.contains_key(*key));
-    let memberships = networks.map(|(key, network)| Membership {
+    let memberships = joined(owner).map(|(key, network)| Membership {
         policy_name: format!("network-{}", names::label(key)),
         label: label(&network.name),
-        is_internal: network.internal,
+        internal_by: internal_by(owner.context, network).cloned(),
     });
     memberships.collect()
 }
 
 /// Whether a Pod has no network that leads outside.
 pub(super) fn is_enclosed(group: &Group) -> bool {
-    !group.has_host_network() && of(group).iter().all(|network| network.is_internal)
+    !group.has_host_network()
+        && of(group)
+            .iter()
+            .all(|network| network.internal_by.is_some())
 }
 
 /// Returns a policy that denies everything, and those that allow what Docker does.
@@ -99,7 +120,9 @@ pub(super) fn policies(context: &Context, drafts: &[Draft]) -> Vec<Value> {
             "namespaceSelector": {"matchExpressions": [{"key": PROJECT_LABEL, "operator": "Exists"}]},
             "podSelector": {"matchLabels": members},
         }]);
-        let egress = if network.is_internal {
+        let mut object = context.object("NetworkPolicy", &name);
+        let egress = if let Some(origin) = network.internal_by {
+            object["metadata"]["annotations"][INTERNAL_BY_ANNOTATION] = json!(origin);
             let dns_ports = port_list([("TCP", 53), ("UDP", 53)].into());
             vec![
                 json!({"to": peers}),
@@ -108,12 +131,7 @@ pub(super) fn policies(context: &Context, drafts: &[Draft]) -> Vec<Value> {
         } else {
             vec![json!({})]
         };
-        policies.push(policy(
-            context.object("NetworkPolicy", &name),
-            members,
-            &[json!({"from": peers})],
-            &egress,
-        ));
+        policies.push(policy(object, members, &[json!({"from": peers})], &egress));
     }
     policies.extend(drafts.iter().filter_map(ports_policy));
     policies
@@ -182,8 +200,13 @@ fn check(context: &Context, key: &str, network: &Network) {
             format!("use `network_mode: {}` instead", network.name),
         );
     }
-    if network.external {
-        context.warn(&["networks", key, "external"], "it is taken for an ordinary bridge, which connects the projects of this cluster that name it; their services are called SERVICE.NAMESPACE");
+    if let Some(origin) = internal_by(context, network).filter(|_| !network.internal) {
+        context.warn(
+            &["networks", key],
+            format!("{origin} has made it internal, so it does not lead outside"),
+        );
+    } else if network.external {
+        context.warn(&["networks", key, "external"], "it is taken for an ordinary bridge, which connects the projects of this cluster that name it");
     }
     if network.internal {
         context.warn(

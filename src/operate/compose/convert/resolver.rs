@@ -1,19 +1,60 @@
 //! The names under which a Pod is found, and how it finds others.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::{Value, json};
 
 use super::context::NamedService;
 use super::groups::Group;
-use super::names;
+use super::workload::Draft;
+use super::{names, networks};
 
+/// The annotations from which a node learns a Pod's networks, and the Service that has its names.
+const NETWORKS_ANNOTATION: &str = "docker.sampan.io/networks";
+const SERVICE_ANNOTATION: &str = "docker.sampan.io/service";
+const ALL_PORTS_ANNOTATION: &str = "docker.sampan.io/all-ports";
+const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const MAX_ALIASES: usize = 64;
 const MAX_HOSTNAME_LENGTH: usize = 64;
 const MAX_NAMESERVERS: usize = 3;
 
-/// Returns the Service that resolves to the Pods themselves, healthy or not, as a name does under Docker.
+/// Puts a Pod on its networks, and returns the Service that has its names there and an address that outlasts it.
+pub(super) fn join_networks(draft: &mut Draft) -> Option<Value> {
+    let owner = draft.group.owner;
+    networks::joined(owner).next()?;
+
+    let mut entries = BTreeSet::from_iter(link_aliases(owner).map(str::to_owned));
+    for (key, network) in networks::joined(owner) {
+        let id = names::label(&network.name);
+        let aliases = owner.networks[key].aliases.iter().cloned();
+        for name in container_names(owner).chain(aliases) {
+            for name in [format!("{name}.{}", network.name), name] {
+                if sampan_dns::is_valid_alias(&name) {
+                    entries.insert(format!("{id}/{name}"));
+                }
+            }
+        }
+        draft.annotate(NETWORKS_ANNOTATION, id);
+    }
+
+    let name = format!("{}--address", draft.group.name);
+    let mut service = draft.group.object("Service", &name);
+    service["metadata"]["annotations"] = json!({
+        sampan_dns::docker::NAMES_ANNOTATION: Vec::from_iter(entries).join(","),
+        ALL_PORTS_ANNOTATION: "true",
+    });
+    service["spec"] = json!({
+        // A ClusterIP needs a port. With UDP, the proxy ends the flows to a Pod that is gone.
+        "ports": [{"name": "all", "port": 9, "protocol": "UDP"}],
+        "publishNotReadyAddresses": true,
+        "selector": draft.group.selector(),
+    });
+    draft.annotate(SERVICE_ANNOTATION, name);
+    Some(service)
+}
+
+/// Returns the Service that resolves to the Pods themselves, for clients that their node gives no Docker names.
 pub(super) fn headless_service(group: &Group) -> Value {
     let mut service = group.object("Service", &group.name);
     service["spec"] = json!({"clusterIP": "None", "publishNotReadyAddresses": true, "selector": group.selector()});
@@ -39,25 +80,30 @@ pub(super) fn headless_service(group: &Group) -> Value {
 
 /// Returns the names that Docker's DNS has for a service, in lower case.
 pub(super) fn names_of(service: NamedService) -> BTreeSet<String> {
-    let links = service
-        .context
-        .services()
-        .flat_map(|other| &other.spec.links);
-    let links = links.filter_map(|link| link.strip_prefix(service.name)?.strip_prefix(':'));
     let aliases = service
         .networks
         .values()
-        .flat_map(|network| &network.aliases)
-        .chain(&service.hostname);
-    let docker_name = service.docker_name();
-    let names = aliases
-        .map(String::as_str)
-        .chain(links)
-        .chain([service.name, &docker_name]);
+        .flat_map(|network| network.aliases.iter().cloned());
+    let links = link_aliases(service).map(str::to_owned);
+    let names = container_names(service).chain(aliases).chain(links);
     names
         .filter(|name| !name.is_empty())
-        .map(str::to_ascii_lowercase)
+        .map(|name| name.to_ascii_lowercase())
         .collect()
+}
+
+/// Returns the names that a service has on each of its networks.
+fn container_names(service: NamedService) -> impl Iterator<Item = String> {
+    let names = [service.name.to_owned(), service.docker_name()];
+    names.into_iter().chain(service.hostname.clone())
+}
+
+/// Returns the names that the `links` of other services give it.
+fn link_aliases(service: NamedService<'_>) -> impl Iterator<Item = &str> {
+    let others = service.context.services();
+    let links = others.flat_map(|other| &other.spec.links);
+    let aliases = links.filter_map(move |link| link.strip_prefix(service.name)?.strip_prefix(':'));
+    aliases.filter(|alias| !alias.contains([',', '/']))
 }
 
 /// Sets the host name, `/etc/hosts` and `/etc/resolv.conf`.
@@ -202,6 +248,16 @@ fn nameservers(group: &Group) -> Vec<IpAddr> {
     {
         owner.warn(&["dns"], "ignored: it needs the cluster's DNS to find the other services, and that uses the node's resolvers");
         addresses.clear();
+    }
+    if addresses
+        .first()
+        .is_some_and(|first| *first != DOCKER_RESOLVER)
+        && networks::joined(owner).any(|(_, network)| network.external)
+    {
+        owner.warn(
+            &["dns"],
+            "the services of other projects resolve only at 127.0.0.11; list it first",
+        );
     }
     if addresses.len() > MAX_NAMESERVERS {
         owner.warn(

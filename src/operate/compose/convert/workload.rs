@@ -74,6 +74,8 @@ impl<'a> Draft<'a> {
         let mut spec = self.pod_spec();
         let containers = self.add_containers(&mut spec);
         self.annotate_versions();
+        let address = resolver::join_networks(&mut self);
+        self.supporting.extend(address);
         let (kind, object) = self.controller(self.template(spec));
 
         self.supporting

@@ -119,3 +119,17 @@ fn an_exported_image_is_imported_under_its_new_name_or_not_at_all() {
     assert_eq!(import(&archive).unwrap(), "docker.io/library/app@sha256:12");
     assert_eq!(import(&archive[..5 * 512 + 2]), None);
 }
+
+#[test]
+fn dockers_internal_networks_count_unless_the_project_declared_them() {
+    let networks = vec![
+        json!({"Name": "vault", "Internal": true, "Labels": {}}),
+        json!({"Name": "proxy", "Internal": false}),
+        json!({"Name": "app_back", "Internal": true, "Labels": {"com.docker.compose.project": "app"}}),
+    ];
+    let state = DockerState {
+        networks,
+        ..DockerState::default()
+    };
+    assert_eq!(Vec::from_iter(state.internal_networks("app")), ["vault"]);
+}

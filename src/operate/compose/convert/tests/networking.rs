@@ -104,3 +104,40 @@ fn all_of_dockers_names_are_aliases() {
         "a.b,box,my_web"
     );
 }
+
+#[test]
+fn each_network_has_its_own_names_and_links_stay_in_the_project() {
+    let text = "services:
+  db: {image: a, container_name: pg, networks: {proxy: {}, back: {aliases: [sql]}}}
+  web: {image: a, links: ['db:store'], network_mode: host}
+networks: {back: {name: back}, proxy: {external: true}}";
+    let plan = Case::new(text).plan();
+    assert!(object(&plan, "Service", "web--address").is_null());
+    let address = object(&plan, "Service", "db--address");
+    assert_eq!(
+        address["metadata"]["annotations"]["docker.sampan.io/names"],
+        "back/db,back/db.back,back/pg,back/pg.back,back/sql,back/sql.back,\
+         proxy/db,proxy/db.proxy,proxy/pg,proxy/pg.proxy,store"
+    );
+    let annotations = &template(&plan, "db")["metadata"]["annotations"];
+    assert_eq!(annotations["docker.sampan.io/networks"], "back,proxy");
+    assert_eq!(
+        annotations["docker.sampan.io/service"],
+        address["metadata"]["name"]
+    );
+}
+
+#[test]
+fn a_network_that_another_project_made_internal_leads_nowhere() {
+    let mut case = Case::new(
+        "services: {web: {image: a, ports: ['8080:80']}}\nnetworks: {default: {name: vault, external: true}}",
+    );
+    let label = "network.compose.sampan.io/vault".to_owned();
+    case.cluster().internal_networks = [(label, "edge".to_owned())].into();
+    case.assert_warned("edge has made it internal");
+    let plan = case.plan();
+    assert!(plan.workloads[0].ports.is_empty());
+    assert!(
+        object(&plan, "NetworkPolicy", "network-default")["spec"]["egress"][0]["to"].is_array()
+    );
+}

@@ -108,7 +108,11 @@ fn users_limits_and_privileges_carry_over() {
     let pod = template(&plan, "web");
     assert_eq!(
         pod["metadata"]["annotations"],
-        json!({"docker.sampan.io/group-add": "web=video"})
+        json!({
+            "docker.sampan.io/group-add": "web=video",
+            "docker.sampan.io/networks": "app-default-10370a",
+            "docker.sampan.io/service": "web--address",
+        })
     );
     assert_eq!(pod["spec"]["automountServiceAccountToken"], false);
 }

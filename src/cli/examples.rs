@@ -235,6 +235,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "# On each other machine of the cluster",
         "sudo sampan migrate --join https://192.168.1.10:6443",
     ]),
+    ("stop-all", &["sudo sampan stop-all"]),
     ("uninstall", &[
         "sudo sampan uninstall --dry-run",
         "# Also delete the cluster's objects, images and volumes",

@@ -30,6 +30,7 @@ mod scratch;
 mod secrets_encrypt;
 mod server;
 mod status;
+mod stop_all;
 mod token;
 mod tools;
 mod uninstall;
@@ -161,6 +162,10 @@ static COMMANDS: &[Subcommand] = &[
     Subcommand {
         cli: migrate::cli,
         run: migrate::run,
+    },
+    Subcommand {
+        cli: stop_all::cli,
+        run: stop_all::run,
     },
     Subcommand {
         cli: uninstall::cli,

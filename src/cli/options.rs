@@ -13,6 +13,7 @@ use sampan_config::{
     Arity, ConfigError, Group, OPTIONS, OptionDef, Role, Settings, Sources, k3s, options,
 };
 use sampan_installer::arguments::{ARGUMENTS_FILE, Arguments};
+use sampan_installer::data_location;
 use sampan_ops::uninstall;
 use sampan_util::disk;
 
@@ -24,6 +25,13 @@ const CHECK: &str = "check";
 /// For the options that select the local server or agent.
 pub(crate) const LOCAL_HEADING: &str = "Local installation";
 const CONFIG_ENVIRONMENT: &str = "SAMPAN_CONFIG";
+/// The variables by which a caller chooses a data directory.
+const CHOOSING_VARIABLES: [&str; 4] = [
+    "SAMPAN_DATA_DIR",
+    CONFIG_ENVIRONMENT,
+    "K3S_DATA_DIR",
+    "K3S_CONFIG_FILE",
+];
 const CONFIG_DEFAULT: &str = "/etc/sampan/config.yaml";
 
 /// A subcommand that takes every option of its role and no operands. So it can read the spellings of published k3s
@@ -259,11 +267,14 @@ impl Installation {
         }
         problems.extend(other_errors.iter().map(ToString::to_string));
         k3s.complete(&mut settings);
-        let unnamed = settings.data_dir == Path::new(uninstall::DEFAULT_DATA_DIR);
-        if let Some(data_dir) = uninstall::installed_data_dir()
-            && unnamed
-        {
-            settings.data_dir = data_dir;
+        let is_default = settings.data_dir == Path::new(uninstall::DEFAULT_DATA_DIR);
+        let is_given = given.iter().any(|name| name == "data-dir");
+        let is_callers = matches.contains_id(CONFIG)
+            || CHOOSING_VARIABLES
+                .iter()
+                .any(|name| std::env::var_os(name).is_some());
+        if !is_given && (is_default || !is_callers) {
+            settings.data_dir = data_location::for_commands(settings.data_dir);
         }
         settings.witness |= sampan_ops::data_dir::is_witness(&settings.data_dir);
         settings.disable_agent |= settings.witness;

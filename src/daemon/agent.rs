@@ -179,6 +179,7 @@ pub(crate) async fn run(
         joined = newcomer.join() => joined?,
         () = shutdown.wait() => return Ok(()),
     };
+    sampan_ops::data_dir::record_held(&settings.data_dir);
     let cache = settings.agent_dir().join(CLUSTER_FILE);
     let authorities = AuthoritySource::Cluster {
         servers: joined.servers.clone(),

@@ -19,6 +19,7 @@ use sampan_config::Settings;
 use sampan_config::options::{self, Scope};
 use sampan_config::settings::RaftProfile;
 use sampan_etcd::Marker;
+use sampan_installer::data_location;
 use sampan_ops::data_dir::{RESTORED_MEMBER, RESTORED_STORE};
 use sampan_pki::Authority;
 use sampan_pki::rotation::Rotation;
@@ -78,20 +79,16 @@ fn situation(settings: &Settings) -> anyhow::Result<Situation> {
     })
 }
 
-/// Fails if a server that has run a cluster finds nothing in its store's directory, as when that is a mount point without
-/// its disk. Moving the directory away is how the owner asks for an empty cluster.
+/// Fails if a server that has run a cluster finds no store: its directory was removed, or is a mount point without its disk.
 fn refuse_lost_store(settings: &Settings) -> anyhow::Result<()> {
-    if !disk::exists(&controlplane::cluster_file(settings))? {
-        return Ok(());
-    }
-    let directory = files(settings).directory;
+    let has_had_cluster = disk::exists(&controlplane::cluster_file(settings))?
+        || data_location::has_held(&settings.data_dir)?;
     anyhow::ensure!(
-        !disk::exists(&directory)?,
-        "{0}/state.db is missing or empty, but this server has had a cluster. Mount its disk if it has one, restore a \
-         backup with `sampan restore FILE`, or move {0} away to begin with an empty cluster",
-        directory.display()
+        !has_had_cluster,
+        "{}/state.db is missing or empty, but this server has had a cluster. {}",
+        files(settings).directory.display(),
+        data_location::WAYS_OUT
     );
-    tracing::warn!(directory = %directory.display(), "the store was removed; beginning with an empty cluster");
     Ok(())
 }
 
@@ -112,6 +109,12 @@ pub(crate) async fn open(
     settings: &Settings,
     node: Option<&NodeIdentity>,
 ) -> anyhow::Result<Datastore> {
+    let datastore = open_store(settings, node).await?;
+    sampan_ops::data_dir::record_held(&settings.data_dir);
+    Ok(datastore)
+}
+
+async fn open_store(settings: &Settings, node: Option<&NodeIdentity>) -> anyhow::Result<Datastore> {
     let files = files(settings);
     let context = || format!("cannot open the store in {}", files.directory.display());
     if settings.etcd.is_set() {
@@ -456,7 +459,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_that_had_a_cluster_begins_anew_only_without_the_stores_directory() {
+    fn a_server_that_had_a_cluster_does_not_begin_anew() {
         let settings = Settings {
             data_dir: std::env::temp_dir().join(format!("sampan-lost-{}", std::process::id())),
             ..Settings::default()
@@ -469,7 +472,7 @@ mod tests {
         let error = refuse_lost_store(&settings).unwrap_err().to_string();
         assert!(error.contains("db/state.db is missing"), "{error}");
         std::fs::remove_dir(&directory).unwrap();
-        refuse_lost_store(&settings).unwrap();
+        refuse_lost_store(&settings).unwrap_err();
         std::fs::remove_dir_all(&settings.data_dir).unwrap();
     }
 

@@ -47,7 +47,7 @@ use anyhow::Context;
 pub use option_warnings::option_warnings;
 pub use sampan_addons::manifests::errors as manifest_errors;
 use sampan_cluster::token;
-use sampan_config::Settings;
+use sampan_config::{Role, Settings};
 use sampan_installer::last_start::Configuration;
 use sampan_ops::{check, data_dir, host_facts, trial, uninstall, upgrade};
 
@@ -62,10 +62,13 @@ pub fn run_server(settings: Settings) -> anyhow::Result<()> {
         return datastore::reset(&settings);
     }
     let ended = match settings.witness {
-        true => start(settings, preflight::server, |settings, _, shutdown| {
-            witness::run(settings, shutdown)
-        }),
-        false => start(settings, preflight::server, server::run),
+        true => start(
+            Role::Server,
+            settings,
+            preflight::server,
+            |settings, _, shutdown| witness::run(settings, shutdown),
+        ),
+        false => start(Role::Server, settings, preflight::server, server::run),
     };
     match ended {
         // The next start moves the store aside and joins again, and there may be no service manager to bring it about.
@@ -84,12 +87,13 @@ pub fn run_server(settings: Settings) -> anyhow::Result<()> {
 
 /// Runs a node that joins a server, until a signal ends it.
 pub fn run_agent(settings: Settings) -> anyhow::Result<()> {
-    start(settings, preflight::agent, agent::run)
+    start(Role::Agent, settings, preflight::agent, agent::run)
 }
 
 /// Checks whether a server could start with these settings; changes nothing, and works beside a running one.
 pub fn check_server(settings: Settings) -> anyhow::Result<()> {
     let settings = prepared(settings)?;
+    data_dir::refuse_emptied(&settings.data_dir, false)?;
     Configuration::check(&settings)?;
     let node = preflight::server(&settings)?;
     if let Some(node) = &node {
@@ -102,6 +106,7 @@ pub fn check_server(settings: Settings) -> anyhow::Result<()> {
 /// Checks whether an agent could start with these settings; changes nothing, and works beside a running one.
 pub fn check_agent(settings: Settings) -> anyhow::Result<()> {
     let settings = prepared(settings)?;
+    data_dir::refuse_emptied(&settings.data_dir, false)?;
     Configuration::check(&settings)?;
     let node = preflight::agent(&settings)?;
     preflight::registries(&settings)?;
@@ -149,6 +154,7 @@ pub fn environment_warnings() -> Vec<String> {
 }
 
 fn start<N, F>(
+    role: Role,
     settings: Settings,
     preflight: fn(&Settings) -> anyhow::Result<N>,
     main: impl FnOnce(Settings, N, sampan_util::Shutdown) -> F,
@@ -165,11 +171,13 @@ where
         tracing::warn!("{warning}");
     }
     sampan_net::install_crypto_provider();
+    let settings = process::with_absolute_paths(settings)?;
     if sampan_installer::data_disk::check(&settings.data_dir).is_err() {
         // Until a service is ready, systemd holds back the end of the boot.
         notify::notify("READY=1");
     }
     data_dir::wait_for_disk(&settings.data_dir);
+    data_dir::enter(role, &settings)?;
     let settings = prepared(settings)?;
     if let Some(replaced) = upgrade::finish(&settings)? {
         tracing::warn!(replaced = %replaced.display(), "an interrupted upgrade had changed the datastore's format; restored the backup from before it");

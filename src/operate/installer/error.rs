@@ -3,6 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
+use crate::data_location::WAYS_OUT;
+use crate::manifest::DEFAULT_DATA_DIR;
+
 /// A request that is rejected before anything is changed.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum Refusal {
@@ -66,6 +69,16 @@ pub enum Refusal {
         "this machine's cluster is in {old}, and {new} would be another one: give --data-dir={old}, or run `sampan uninstall` first (it keeps the data)"
     )]
     DataDirChange { old: PathBuf, new: PathBuf },
+    #[error(
+        "{0} has held this machine's data and now has none, so a start would begin with an empty cluster or node. {WAYS_OUT}"
+    )]
+    DataIsGone(PathBuf),
+    #[error(
+        "this machine's data is in {0}, but no option names that directory any more, so a start would begin with an empty cluster or \
+         node in {DEFAULT_DATA_DIR}. Set `data-dir: {0}` again, or move the data to {DEFAULT_DATA_DIR}. To begin anew, run `sampan \
+         uninstall` and install again"
+    )]
+    DataDirUnset(PathBuf),
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -18,7 +18,8 @@ use crate::runtime::PrivateRuntime;
 use crate::signature::{KEY_FILE, Keys};
 use crate::wait::Node;
 use crate::{
-    Error, Manager, Manifest, Refusal, Report, data_disk, manual, packages, proxy, templates,
+    Error, Manager, Manifest, Refusal, Report, data_disk, data_location, manual, packages, proxy,
+    templates,
 };
 
 /// What an earlier installation left.
@@ -108,9 +109,13 @@ pub fn install(
         validate(&running, &config.arguments, settings, report)?;
     }
     refuse_data_dir_change(previous, &data_dir)?;
+    data_location::check(&data_dir, true)?;
     let keys = keys_to_record(caller, report)?;
 
-    let mut manifest = previous.manifest.clone().unwrap_or_default();
+    let mut manifest = previous.manifest.clone().unwrap_or_else(|| Manifest {
+        data_dir: data_dir.clone(),
+        ..Manifest::default()
+    });
     if settings.container_runtime_endpoint.is_none() && !settings.disable_agent {
         if let Some(archive) = path_in(environment::RUNTIME_ARCHIVE) {
             install_runtime(archive, &data_dir, report)?;
@@ -119,11 +124,8 @@ pub fn install(
         manifest.packages.extend(added);
     }
     let manager = Manager::detect();
-    let recorded = manifest.data_mount.take();
-    let recorded = recorded.filter(|_| manifest.data_dir == data_dir);
-    manifest.data_mount = data_disk::mount_point_of(&data_dir, recorded.as_deref())?;
     manifest.manager = manager;
-    manifest.data_dir = data_dir.clone();
+    manifest.set_data_dir(&data_dir)?;
     manifest.k3s_service = k3s_mode.map(|mode| mode.service.clone());
     let bin_dir = path_in(environment::BIN_DIR).map(absolute).transpose()?;
     let destination = Destination::choose(&running, bin_dir.as_deref(), &manifest);
@@ -201,14 +203,18 @@ pub fn install(
     match (&result, &previous.arguments) {
         // The next run starts from the options that last worked. A first installation keeps its own, and so its role.
         (Err(Error::Exited { .. }), Some(arguments)) => store(arguments, &previous.environment)?,
-        (Ok(_), _) => remove_other_executables(&destination.executable, manifest)?,
+        (Ok(_), _) => remove_other_executables(&destination.executable)?,
         _ => {}
     }
     result
 }
 
 /// Only on a new node: one with containers changes its runtime behind the health gate of `sampan upgrade`.
-fn install_runtime(archive: &Path, data_dir: &Path, report: Report) -> Result<(), Error> {
+pub(crate) fn install_runtime(
+    archive: &Path,
+    data_dir: &Path,
+    report: Report,
+) -> Result<(), Error> {
     let runtime = PrivateRuntime::of(data_dir);
     runtime.recover()?;
     if runtime.is_chosen()? {
@@ -294,7 +300,8 @@ fn refuse_data_dir_change(previous: &PreviousInstallation, new: &Path) -> Result
     else {
         return Ok(());
     };
-    let is_in_use = files::exists(&old.join("server"))? || files::exists(&old.join("agent"))?;
+    // The installer itself puts a runtime below `agent`.
+    let is_in_use = files::exists(&old.join("server"))? || files::exists(&old.join("agent/tls"))?;
     if is_in_use && !files::is_same(old, new) {
         return Err(Refusal::DataDirChange {
             old: old.clone(),
@@ -366,7 +373,9 @@ fn joined_cluster(data_dir: &Path) -> serde_json::Value {
 }
 
 /// A copy that we installed elsewhere before could hide the current one on `PATH`.
-fn remove_other_executables(current: &Path, mut manifest: Manifest) -> Result<(), Error> {
+fn remove_other_executables(current: &Path) -> Result<(), Error> {
+    // The service has added to it by now.
+    let mut manifest = Manifest::read()?.unwrap_or_default();
     let others = manifest
         .executables()
         .filter(|path| !files::is_same(path, current));

@@ -9,6 +9,7 @@
 
 pub mod arguments;
 pub mod data_disk;
+pub mod data_location;
 pub mod environment;
 mod environment_file;
 mod error;

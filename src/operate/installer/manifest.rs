@@ -36,6 +36,8 @@ pub struct Manifest {
     pub data_dir: PathBuf,
     /// The mount point of the data directory's file system, unless that is `/`.
     pub data_mount: Option<PathBuf>,
+    /// The directories in which the service has had a cluster or a node, the latest last.
+    pub held: Vec<PathBuf>,
     /// Removed in reverse order. The executable is first, so that a failed uninstall can be repeated.
     pub files: Vec<PathBuf>,
     pub directories: Vec<PathBuf>,
@@ -51,6 +53,7 @@ impl Default for Manifest {
             manager: Manager::None,
             data_dir: DEFAULT_DATA_DIR.into(),
             data_mount: None,
+            held: Vec::new(),
             files: Vec::new(),
             directories: Vec::new(),
             packages: Vec::new(),
@@ -66,6 +69,8 @@ pub struct DataLocation {
     pub directory: PathBuf,
     /// The mount point of its file system, unless that is `/`.
     pub mount: Option<PathBuf>,
+    /// As [`Manifest::held`].
+    pub held: Vec<PathBuf>,
 }
 
 impl DataLocation {
@@ -87,6 +92,7 @@ impl DataLocation {
         Ok(Self {
             directory: manifest.data_dir,
             mount: manifest.data_mount,
+            held: manifest.held,
         })
     }
 }
@@ -148,6 +154,7 @@ impl Manifest {
                 }
                 "data-dir" => manifest.data_dir = value.into(),
                 "data-mount" => manifest.data_mount = Some(value.into()),
+                "data-held" => manifest.held.push(value.into()),
                 "file" => manifest.files.push(value.into()),
                 "directory" => manifest.directories.push(value.into()),
                 "package" => manifest.packages.push(value.to_owned()),
@@ -177,6 +184,7 @@ impl Manifest {
                 .iter()
                 .map(|point| path("data-mount", point)),
         );
+        lines.extend(self.held.iter().map(|held| path("data-held", held)));
         lines.extend(self.files.iter().map(|file| path("file", file)));
         lines.extend(self.directories.iter().map(|dir| path("directory", dir)));
         lines.extend(self.packages.iter().map(|name| format!("package {name}\n")));
@@ -217,7 +225,7 @@ mod tests {
 
     #[test]
     fn aliases_are_read_and_written_back() {
-        let text = "service none\ndata-dir /d\nk3s-service k3s\nalias /my bin/k3s\t/my bin/sampan\nalias /k3s.env\n";
+        let text = "service none\ndata-dir /d\ndata-held /old d\ndata-held /d\nk3s-service k3s\nalias /my bin/k3s\t/my bin/sampan\nalias /k3s.env\n";
         let manifest = Manifest::parse(text);
         let targets = manifest.aliases.iter().map(|alias| alias.target.as_deref());
         assert!(targets.eq([Some(Path::new("/my bin/sampan")), None]));

@@ -10,10 +10,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::k3s::aliases;
+use crate::arguments::Arguments;
+use crate::k3s::{self, aliases};
 use crate::programs::{self, capture, command, run};
 use crate::templates::SYSTEMD_UNIT;
-use crate::{Error, Manager, Manifest, files};
+use crate::{Error, Manager, Manifest, environment, files};
 
 const LOG_FILE: &str = "/var/log/sampan.log";
 const PID_FILE: &str = "/run/sampan.pid";
@@ -37,6 +38,49 @@ pub fn has_systemd_unit() -> Result<bool, Error> {
         Some(service) => aliases::is_marked(&aliases::unit_file(&service))?,
         None => files::exists(Path::new(SYSTEMD_UNIT))?,
     })
+}
+
+/// Whether this process is the installed service, rather than an instance that was started by hand beside it.
+pub fn is_this_process() -> bool {
+    rustix::process::geteuid().is_root() && (is_started_by_manager() || is_started_as_installed())
+}
+
+/// This holds whatever the owner has changed in the unit.
+fn is_started_by_manager() -> bool {
+    let text = |path: &str| files::read(path).ok().flatten().unwrap_or_default();
+    let is_in_unit = || {
+        let unit = format!("{}.service", systemd_unit_name());
+        text("/proc/self/cgroup")
+            .split(['/', '\n'])
+            .any(|name| name == unit)
+    };
+    (std::env::var_os("INVOCATION_ID").is_some() && is_in_unit())
+        || std::env::var_os("RC_SVCNAME").is_some_and(|name| name == "sampan")
+        || text(PID_FILE).trim().parse() == Ok(std::process::id())
+}
+
+/// Whether it has the service's arguments, and no variable of its own that chooses another data directory.
+fn is_started_as_installed() -> bool {
+    let words = std::env::args_os().skip(1);
+    let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
+    let Ok(Some(stored)) = Arguments::read() else {
+        return false;
+    };
+    if Arguments::parse(&words.join("\n")) != Some(stored) {
+        return false;
+    }
+
+    let current = environment::current();
+    let ours = environment::installed().unwrap_or_default();
+    let theirs = k3s_service().and_then(|name| files::read(k3s::environment_file(&name)).ok()?);
+    let theirs = environment::parse(&theirs.unwrap_or_default());
+    let is_same = |name: &str| current.get(name) == ours.get(name);
+    // The process reads k3s's file itself, so it need not have been given these.
+    let is_theirs = |name: &str| is_same(name) || current.get(name) == theirs.get(name);
+    is_same("SAMPAN_DATA_DIR")
+        && is_same("SAMPAN_CONFIG")
+        && is_theirs("K3S_DATA_DIR")
+        && is_theirs("K3S_CONFIG_FILE")
 }
 
 fn systemctl(verb: &str) -> Result<(), Error> {

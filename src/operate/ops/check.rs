@@ -85,6 +85,11 @@ pub fn stopped(settings: &Settings) -> Option<String> {
     if let Err(problem) = sampan_installer::data_disk::check(&settings.data_dir) {
         return Some(problem.to_string());
     }
+    if let Err(sampan_installer::Error::Refused(refusal)) =
+        sampan_installer::data_location::check(&settings.data_dir, false)
+    {
+        return Some(refusal.to_string());
+    }
     let is_stopped = crate::data_dir::is_running(&settings.data_dir) == Some(false);
     is_stopped.then(|| rules::not_running(&settings.data_dir))
 }

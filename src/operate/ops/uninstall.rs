@@ -17,9 +17,9 @@ mod purge;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use sampan_installer::Manifest;
 use sampan_installer::manifest::DataLocation;
 pub use sampan_installer::manifest::{DEFAULT_DATA_DIR, MANIFEST as INSTALLED};
+use sampan_installer::{Manager, Manifest, data_location, has_systemd_unit};
 use sampan_replication::host::StopReason;
 
 /// The data directory of the installed service, if that is known. `data_disk::check` reports a record that is unusable.
@@ -87,6 +87,61 @@ pub fn clean_up_previous_locations(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Stops sampan and its containers, and reverts what a reboot would. The data and the installation stay.
+pub fn stop_all(data_dir: &Path, say: &mut dyn FnMut(String)) -> anyhow::Result<()> {
+    if !rustix::process::geteuid().is_root() {
+        anyhow::bail!("stopping the containers needs root: run it with sudo");
+    }
+    let data_dir = std::path::absolute(data_dir).context("the working directory cannot be read")?;
+    let installed = Manifest::read()?.filter(|list| is_same(&list.data_dir, &data_dir));
+    // A runtime's location derives from the path as the service spells it.
+    let data_dir = installed
+        .as_ref()
+        .map_or(data_dir, |list| list.data_dir.clone());
+
+    sampan_replication::host::announce_stop(&data_dir.join("agent"));
+    if let Some(Manifest { manager, .. }) = installed
+        && (manager != Manager::Systemd || has_systemd_unit()?)
+    {
+        manager.stop()?;
+        say("stop the service".to_owned());
+    }
+    let found = observe::inspect_host(&data_dir, None, &[])?;
+    act::execute(&found, &plan::stop(&found), 0, say)?;
+    release_host(&data_dir, say)?;
+    say(format!(
+        "everything is stopped; the data stays in {}",
+        data_dir.display()
+    ));
+    Ok(())
+}
+
+fn is_same(one: &Path, other: &Path) -> bool {
+    one == other
+        || matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
+}
+
+/// Stops what a sampan that has exited left running on this directory.
+pub(crate) fn release_host(data_dir: &Path, say: &mut dyn FnMut(String)) -> anyhow::Result<()> {
+    let is_running = crate::data_dir::is_running(data_dir);
+    anyhow::ensure!(
+        is_running != Some(true),
+        "sampan runs on {} again: stop the service that starts it",
+        data_dir.display()
+    );
+    // Nothing is created on a bare mount point, and a disk that has become read-only is no reason to leave containers running.
+    let _lock = is_running.and_then(|_| crate::data_dir::lock(data_dir).ok());
+
+    let found = observe::inspect_host(data_dir, None, &sampan_util::mountinfo::read()?)?;
+    let failures = act::execute(&found, &plan::release(&found), 0, say)?;
+    anyhow::ensure!(
+        failures == 0,
+        "{failures} steps failed; run `sampan stop-all --data-dir={}` to continue",
+        data_dir.display()
+    );
+    Ok(())
+}
+
 /// Uninstalls, and reports each step to `say`. After an error something is left, and another run continues.
 ///
 /// Before a purge, `confirm` gets the list of what that destroys. If it fails, nothing is changed.
@@ -139,6 +194,9 @@ pub fn run(
     if failures > 0 {
         let purge = if request.purge { " --purge" } else { "" };
         anyhow::bail!("{failures} steps failed; run `sampan uninstall{purge}` again to continue");
+    }
+    if request.purge {
+        data_location::forget(&data_dir)?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The names of k3s that an installation in k3s mode answers to: its command, service, kubeconfig, tokens and uninstaller.
+//! The names of k3s that an installation in k3s mode answers to: its command, service, kubeconfig, tokens and scripts.
 //!
 //! An alias never replaces a file of the owner's, and it is removed only while it is still what we made.
 
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use sampan_config::{Role, Settings};
 use sampan_util::disk;
 
-use super::host::{DataDir, MODE_MARKER, real_data};
+use super::host::{self, DataDir, real_data};
 use super::{DATA_DIR, K3sMode, MANIFESTS_DIR, environment_file_of};
 use crate::arguments::Arguments;
 use crate::files::{self, EXECUTABLE, PRIVATE, PUBLIC};
@@ -20,6 +20,7 @@ use crate::{Error, Manager, Manifest, PreviousInstallation, Refusal, Report, env
 /// The line by which a file is known as ours.
 const MARK: &str =
     "# Sampan made this file; `sampan uninstall` removes it as long as it has this line.";
+pub(crate) const MODE_MARKER: &str = host::MODE_MARKER;
 const KUBECONFIG: &str = "/etc/rancher/k3s/k3s.yaml";
 /// Below `server`: k3s's name, and ours. k3s's `node-token` joins servers too, and playbooks use it for that.
 const TOKENS: [(&str, &str); 3] = [
@@ -117,6 +118,7 @@ impl Installation<'_> {
             let link = Content::Link(self.destination.executable.clone());
             planned.push((self.destination.kubectl(), link));
         }
+        remove_outdated_links(&planned, manifest)?;
         for (path, content) in planned {
             place(path, &content, manifest, report)?;
         }
@@ -127,19 +129,10 @@ impl Installation<'_> {
         let executable = &self.destination.executable;
         let service = &self.mode.service;
         let command = |name: &str| self.destination.kubectl().with_file_name(name);
-        let script = |line: &str| Content::File {
-            mode: EXECUTABLE,
-            text: format!("#!/bin/sh\n{MARK}\n{line}\n"),
-        };
 
-        let uninstall = uninstaller(executable, &self.settings.data_dir);
-        let mut planned = vec![
-            (command("k3s"), Content::Link(executable.clone())),
-            (
-                command(&format!("{service}-uninstall.sh")),
-                script(&uninstall),
-            ),
-        ];
+        let mut planned = vec![(command("k3s"), Content::Link(executable.clone()))];
+        planned.extend(scripts(&command("k3s"), executable, service, self.settings));
+        planned.extend(links(self.arguments.role, self.settings));
 
         match self.manager {
             Manager::Systemd => {
@@ -154,18 +147,6 @@ impl Installation<'_> {
             Manager::None => {}
         }
 
-        if self.arguments.role != Role::Agent {
-            let tokens = TOKENS.iter().map(|(theirs, ours)| {
-                let path = Path::new(DATA_DIR).join("server").join(theirs);
-                (path, self.settings.server_dir().join(ours))
-            });
-            let has_k3s_data_dir = files::is_same(&self.settings.data_dir, Path::new(DATA_DIR));
-            let mut links = Vec::from_iter(tokens.filter(|_| !has_k3s_data_dir));
-            links.push((KUBECONFIG.into(), self.settings.write_kubeconfig.clone()));
-            links.retain(|(path, target)| path != target);
-            let links = links.into_iter();
-            planned.extend(links.map(|(path, target)| (path, Content::Link(target))));
-        }
         planned
     }
 
@@ -201,15 +182,132 @@ impl Installation<'_> {
     }
 }
 
-/// The lines of `k3s-uninstall.sh`. Like k3s's, it becomes root, and deletes the data only in the default place: a directory
+fn script(lines: &str) -> Content {
+    Content::File {
+        mode: EXECUTABLE,
+        text: format!("#!/bin/sh\n{MARK}\n{lines}\n"),
+    }
+}
+
+/// k3s's scripts, which are beside its `command`.
+fn scripts(
+    command: &Path,
+    executable: &Path,
+    service: &str,
+    settings: &Settings,
+) -> [(PathBuf, Content); 2] {
+    [
+        (
+            command.with_file_name(format!("{service}-uninstall.sh")),
+            script(&uninstaller(executable, &settings.data_dir)),
+        ),
+        (
+            command.with_file_name("k3s-killall.sh"),
+            script(&run_as_root(executable, "stop-all")),
+        ),
+    ]
+}
+
+fn token_path(name: &str) -> PathBuf {
+    Path::new(DATA_DIR).join("server").join(name)
+}
+
+/// The links to a server's tokens and kubeconfig, as far as those are not in k3s's places themselves.
+fn links(role: Role, settings: &Settings) -> Vec<(PathBuf, Content)> {
+    if role == Role::Agent {
+        return Vec::new();
+    }
+    let mut links = Vec::new();
+    if !files::is_same(&settings.data_dir, Path::new(DATA_DIR)) {
+        let server_dir = settings.server_dir();
+        links.extend(TOKENS.map(|(theirs, ours)| (token_path(theirs), server_dir.join(ours))));
+    }
+    links.push((KUBECONFIG.into(), settings.write_kubeconfig.clone()));
+    links.retain(|(path, target)| path != target);
+    Vec::from_iter(
+        links
+            .into_iter()
+            .map(|(path, target)| (path, Content::Link(target))),
+    )
+}
+
+/// Removes our links from the places that the server now writes to itself.
+fn remove_outdated_links(
+    planned: &[(PathBuf, Content)],
+    manifest: &mut Manifest,
+) -> Result<(), Error> {
+    let tokens = TOKENS.map(|(theirs, _)| token_path(theirs));
+    for alias in manifest.aliases.clone() {
+        let is_link = tokens.contains(&alias.path) || alias.path == Path::new(KUBECONFIG);
+        if !is_link || planned.iter().any(|(path, _)| *path == alias.path) {
+            continue;
+        }
+        if alias.is_ours()? {
+            disk::remove(&alias.path)?;
+        }
+        manifest.aliases.retain(|other| *other != alias);
+        manifest.write()?;
+    }
+    Ok(())
+}
+
+/// Renews the aliases that depend on the settings, which are absolute. Writes nothing while they are current.
+pub(crate) fn refresh(
+    role: Role,
+    settings: &Settings,
+    manifest: &mut Manifest,
+) -> Result<(), Error> {
+    let Some(service) = manifest.k3s_service.clone() else {
+        return Ok(());
+    };
+    // In an air gap, `k3s` is the playbook's copy of the executable, and no alias.
+    let mut aliases = manifest.aliases.iter();
+    let uninstaller = aliases.find(|alias| alias.path.ends_with(format!("{service}-uninstall.sh")));
+    let executable = manifest.executables().next();
+    let executable = executable
+        .map(Path::to_owned)
+        .or(std::env::current_exe().ok());
+    let mut planned = Vec::new();
+    if let (Some(uninstaller), Some(executable)) = (uninstaller, executable) {
+        planned.extend(scripts(&uninstaller.path, &executable, &service, settings));
+    }
+    planned.extend(links(role, settings));
+
+    for (path, content) in &planned {
+        let is_current = match content {
+            Content::Link(target) => files::link_target(path)?.as_ref() == Some(target),
+            Content::File { text, .. } => {
+                is_marked(path)? && disk::read(path)?.as_deref() == Some(text.as_bytes())
+            }
+        };
+        if !is_current {
+            // The installer has named the files that are the owner's.
+            place(path.clone(), content, manifest, &mut drop)?;
+        }
+    }
+    remove_outdated_links(&planned, manifest)?;
+
+    let marker = settings.data_dir.join(MODE_MARKER);
+    if !files::exists(&marker)? {
+        files::write(marker, PUBLIC, &b""[..])?;
+    }
+    Ok(())
+}
+
+/// The lines of a script that runs a subcommand. Like k3s's scripts, it becomes root.
+fn run_as_root(executable: &Path, subcommand: &str) -> String {
+    format!(
+        "[ \"$(id -u)\" = 0 ] || exec sudo \"$0\" \"$@\"\nexec {} {subcommand} \"$@\"",
+        shell_quote(&executable.to_string_lossy())
+    )
+}
+
+/// The lines of `k3s-uninstall.sh`. Like k3s's, it deletes the data only in the default place: a directory
 /// that the owner chose may hold other files.
 fn uninstaller(executable: &Path, data_dir: &Path) -> String {
     let is_default = data_dir == Path::new(DEFAULT_DATA_DIR) || data_dir == Path::new(DATA_DIR);
     let purge = if is_default { " --purge" } else { "" };
-    format!(
-        "[ \"$(id -u)\" = 0 ] || exec sudo \"$0\" \"$@\"\nexec {} uninstall{purge} \"$@\"",
-        shell_quote(&executable.to_string_lossy())
-    )
+    run_as_root(executable, &format!("uninstall{purge}"))
 }
 
 fn place(

@@ -54,10 +54,21 @@ pub(super) fn stop(found: &Footprint) -> Vec<Step> {
     service.into_iter().chain(process).collect()
 }
 
-/// The steps that follow once sampan has stopped.
-pub(super) fn remove(found: &Footprint, purge: bool) -> Vec<Step> {
+/// The steps of a stop, once sampan has exited. Files that outlast a reboot stay, such as the kubeconfig.
+pub(super) fn release(found: &Footprint) -> Vec<Step> {
+    let mut steps = revert(found);
+    steps.retain(|step| match step {
+        Step::Undo(Change::File { path } | Change::Directory { path, .. }) => {
+            path.starts_with("/run")
+        }
+        _ => true,
+    });
+    steps
+}
+
+/// Ends the runtime and the containers, and reverts all changes to the host.
+fn revert(found: &Footprint) -> Vec<Step> {
     let mut steps = Vec::new();
-    let list = found.installed.as_ref();
     steps.extend(found.runtime.iter().map(|p| Step::EndRuntime(p.pid)));
     steps.extend(
         found
@@ -78,6 +89,13 @@ pub(super) fn remove(found: &Footprint, purge: bool) -> Vec<Step> {
     };
     let unknown = found.cgroups.iter().filter(|path| !known(path)).cloned();
     steps.extend(unknown.map(|path| Step::Undo(Change::Cgroup { path })));
+    steps
+}
+
+/// The steps of an uninstall, once sampan has exited.
+pub(super) fn remove(found: &Footprint, purge: bool) -> Vec<Step> {
+    let mut steps = revert(found);
+    let list = found.installed.as_ref();
     let volumes = found.volumes.iter().filter(|_| purge);
     steps
         .extend(volumes.map(|path| Step::Print(format!("--purge destroys {}", volume_data(path)))));
@@ -219,6 +237,7 @@ mod tests {
                 manager: Manager::Systemd,
                 data_dir: "/d".into(),
                 data_mount: None,
+                held: Vec::new(),
                 files: vec!["/bin/sampan".into(), "/etc/unit".into()],
                 directories: vec!["/etc/sampan".into()],
                 packages: vec!["runc".into()],
@@ -254,6 +273,7 @@ mod tests {
             ["/etc/unit", "/bin/sampan", INSTALLED].map(|path| Step::RemoveFile(path.into()));
         assert!(files.into_iter().eq(&expected));
         assert!(matches!(steps.last(), Some(Step::Print(text)) if text.contains("runc")));
+        assert_eq!(release(&all), steps[2..6], "a stop removes no lasting file");
         let purged = plan(&all, true);
         assert!(purged.contains(&Step::Purge("/d".into())));
         std::fs::remove_file(path).unwrap();

@@ -35,7 +35,7 @@ pub fn read(path: &Path, required: bool) -> Result<Vec<ConfigFile>, ConfigError>
     let mut files = Vec::new();
     for file in [path.to_owned()].into_iter().chain(drop_ins) {
         let text = sampan_util::file::read_bytes(&file)
-            .and_then(|bytes| sampan_yaml::decode(bytes).map_err(io::Error::other));
+            .and_then(|bytes| sampan_yaml::decode_yaml(bytes).map_err(io::Error::other));
         // An editor's lock file, or macOS's `._NAME`.
         let name = file.file_name().unwrap_or_default();
         let is_hidden = file != path && name.as_encoded_bytes().starts_with(b".");

@@ -2,6 +2,7 @@
 
 pub mod redact;
 
+use serde_json::Value;
 use serde_saphyr::Error;
 use serde_saphyr::budget::BudgetBreach;
 
@@ -23,6 +24,37 @@ pub fn decode(bytes: Vec<u8>) -> Result<String, &'static str> {
         text = text.replace("\r\n", "\n").replace('\r', "\n");
     }
     Ok(text)
+}
+
+/// Like [`decode`], for a file that is known to be YAML. Only keys and values must be UTF-8: an editor may have saved a comment in a
+/// legacy encoding.
+pub fn decode_yaml(bytes: Vec<u8>) -> Result<String, String> {
+    const MARK: &str = "\u{fffd}line ";
+    let problem = match decode(bytes.clone()) {
+        Ok(text) => return Ok(text),
+        Err(problem) => problem,
+    };
+
+    // Each invalid sequence becomes a mark with its line. The parser drops those in comments.
+    let mut text = String::new();
+    let mut line = 1;
+    for chunk in bytes.utf8_chunks() {
+        text.push_str(chunk.valid());
+        line += chunk.valid().matches('\n').count();
+        if !chunk.invalid().is_empty() {
+            text.push_str(&format!("{MARK}{line}\u{fffd}"));
+        }
+    }
+    let text = decode(text.into_bytes())?;
+    let documents = serde_saphyr::from_multiple::<Value>(&text);
+    let content = documents.map_or_else(|_| text.clone(), |all| Value::Array(all).to_string());
+    match content.split_once(MARK) {
+        None => Ok(text),
+        Some((_, rest)) => {
+            let line = rest.split('\u{fffd}').next().unwrap_or_default();
+            Err(format!("{problem} at line {line}"))
+        }
+    }
 }
 
 /// The documents that have content, each with the number of its first line.
@@ -108,6 +140,21 @@ pub fn too_many_values(max: usize) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn only_a_comment_may_be_in_a_legacy_encoding() {
+        let text = decode_yaml(b"# K\xfcche\r\nnode-name: a # gr\xf6\xdfer\r\n".to_vec()).unwrap();
+        let document: Value = serde_saphyr::from_str(&text).unwrap();
+        assert_eq!(document, serde_json::json!({"node-name": "a"}));
+        for bytes in [
+            &b"# \xfc\ntoken: \xfc\n"[..],
+            b"# \xfc\ntoken: 'a # \xfc'\n",
+            b"token: |\n  # \xfc\n",
+        ] {
+            let error = decode_yaml(bytes.to_vec()).unwrap_err();
+            assert!(error.ends_with(" at line 2"), "{error}");
+        }
+    }
 
     #[test]
     fn empty_documents_do_not_count_and_lines_stay() {

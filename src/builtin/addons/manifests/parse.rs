@@ -136,7 +136,7 @@ pub(super) fn parse(
     budget: &mut Budget,
 ) -> Result<Vec<Document>, Problem> {
     let refuse = |message: String| Problem::of_file(file, message);
-    let text = sampan_yaml::decode(bytes).map_err(|why| refuse(why.to_owned()))?;
+    let text = sampan_yaml::decode_yaml(bytes).map_err(refuse)?;
     // Counting is much faster than parsing.
     if sampan_yaml::documents(&text).nth(budget.objects).is_some() {
         return Err(refuse(too_large(Budget::FULL.objects, "objects")));

@@ -101,7 +101,7 @@ impl Registries {
             }
             bytes => bytes.map_err(Error::file("read", path))?,
         };
-        let text = sampan_yaml::decode(bytes).map_err(str::to_owned);
+        let text = sampan_yaml::decode_yaml(bytes);
         text.and_then(|text| Self::parse(&text))
             .map_err(|problem| Error::Registries {
                 path: path.to_owned(),

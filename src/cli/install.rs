@@ -121,12 +121,16 @@ pub(crate) fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> 
         config
             .environment
             .insert(k3s::SERVICE_VARIABLE.to_owned(), service);
+        if mode.is_new_node {
+            // SAFETY: this subcommand has started no thread.
+            unsafe { std::env::set_var(k3s::environment::NEW_NODE_VARIABLE, "1") };
+        }
         for warning in &mode.warnings {
             print::warn(format_args!("sampan: warning: {warning}"));
         }
     } else if host.has_k3s_files && !host.is_migrated {
         print::warn(
-            "sampan: warning: the files in /etc/rancher/k3s and k3s's manifests are not read, because this node is not in k3s mode",
+            "sampan: warning: k3s's files in /etc/rancher/k3s, /etc/default and /etc/sysconfig and its manifests are not read, because this node is not in k3s mode",
         );
     }
     if !config.inherited.is_empty() {

@@ -18,6 +18,7 @@ use sampan_ops::uninstall;
 use sampan_util::disk;
 
 use self::k3s_sources::K3sSources;
+pub(crate) use self::k3s_sources::export_variables;
 use crate::print;
 
 const CONFIG: &str = "config";
@@ -176,6 +177,7 @@ pub(crate) fn settings(matches: &ArgMatches, role: Role) -> anyhow::Result<Setti
     let mut settings =
         sampan_config::resolve(role, &sources(&flags, &files)).map_err(join_errors)?;
     k3s.complete(&mut settings);
+    k3s.refuse_broken_environment(role, &settings)?;
     k3s.refuse_second_cluster(role, &settings)?;
     k3s_sources::refuse_data_of_k3s(&settings)?;
     Ok(settings)
@@ -310,10 +312,6 @@ fn service(given: &[(String, String)]) -> Result<Service, ConfigError> {
 }
 
 /// A file of the installed service; empty if it is absent, or if this user may not read it.
-fn read_if_permitted(path: &Path) -> Result<String, ConfigError> {
-    if_permitted(path, disk::read_text(path))
-}
-
 fn if_permitted(
     path: &Path,
     read: Result<Option<String>, disk::Error>,

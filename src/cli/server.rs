@@ -12,6 +12,7 @@ pub(crate) fn cli() -> Command {
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let settings = crate::options::settings(matches, Role::Server)?;
+    crate::options::export_variables(&settings)?;
     if crate::options::is_check_only(matches) {
         return crate::options::run_check(settings, sampan_daemon::check_server);
     }

@@ -21,6 +21,7 @@ use sampan_client::{Client, HttpsTransport};
 use sampan_cluster::release::{self, checksum};
 use sampan_config::Settings;
 use sampan_duration::Syntax;
+use sampan_installer::environment::RELEASE_KEY;
 use sampan_installer::runtime::Candidate;
 use sampan_installer::signature::{Keys, version_in};
 use sampan_installer::{Error, Upgrade};
@@ -29,7 +30,7 @@ use sampan_ops::upgrade::order::{Subject, TRIAL_ANNOTATION};
 use sampan_ops::upgrade::{self, attempt::Attempts, gate::Gate};
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::policy::Policy;
+use self::policy::{Index, Policy};
 use self::source::{Choice, Source};
 use self::staged::Staged;
 use crate::status::ClientConfig;
@@ -48,6 +49,8 @@ const ALLOW_DOWNGRADE: &str = "allow-downgrade";
 const ROLLOUT: &str = "rollout";
 /// Hidden: the service has started this for an order, which names this release.
 const ORDER: &str = "order";
+/// Hidden: for a kept `k3s.sh`, which has downloaded the checksums of a release and their signature into this directory.
+const VERIFY_SIGNATURE: &str = "verify-signature";
 /// Begins the line that tells a cluster upgrade that a machine's download is over. Released versions print it too.
 const VALIDATED: &str = "the new executable is";
 const STAGING: &str = "release.new";
@@ -101,6 +104,7 @@ pub(crate) fn cli() -> Command {
             switch(ALLOW_DOWNGRADE).help("Accept an older version, although this machine knows a key"),
             switch(ROLLOUT).hide(true),
             Arg::new(ORDER).long(ORDER).hide(true).conflicts_with(SOURCE),
+            Arg::new(VERIFY_SIGNATURE).long(VERIFY_SIGNATURE).hide(true).exclusive(true),
         ])
 }
 
@@ -110,6 +114,9 @@ fn say(line: String) {
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     sampan_installer::restrict_umask();
+    if let Some(directory) = matches.get_one::<String>(VERIFY_SIGNATURE) {
+        return verify_signature(Path::new(directory));
+    }
     if matches.get_flag(CLUSTER) {
         return cluster::run(matches);
     }
@@ -121,6 +128,22 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         }
         None => result,
     }
+}
+
+/// Accepts a release that is signed with one of the caller's keys and is no older than this executable.
+fn verify_signature(directory: &Path) -> anyhow::Result<()> {
+    let keys = std::env::var(RELEASE_KEY).unwrap_or_default();
+    let policy = Policy {
+        keys: Some(Keys::parse(&keys, "the release key")?),
+        installed: env!("CARGO_PKG_VERSION").parse().ok(),
+        ..Policy::default()
+    };
+    let index = Index {
+        sums: Some(std::fs::read(directory.join(release::SUMS))?),
+        signature: Some(std::fs::read_to_string(directory.join(release::SIGNATURE))?),
+    };
+    policy.signed_checksums(&index)?;
+    Ok(())
 }
 
 fn settings(upgrade: &Upgrade) -> anyhow::Result<Settings> {

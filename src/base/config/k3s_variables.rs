@@ -22,7 +22,7 @@ const RENAMED: &[(&str, &str)] = &[
 ];
 /// k3s ignores the variables of other options.
 const WITH_VARIABLE: &str = "token token-file agent-token agent-token-file node-name data-dir resolv-conf cluster-init debug selinux \
-    datastore-endpoint datastore-cafile datastore-certfile datastore-keyfile vpn-auth vpn-auth-file";
+    datastore-endpoint datastore-cafile datastore-certfile datastore-keyfile vpn-auth vpn-auth-file system-default-registry";
 
 /// The option that a variable sets in k3s.
 pub fn option_of(variable: &str) -> Option<String> {
@@ -69,6 +69,7 @@ mod tests {
             ("K3S_NODE_NAME", "variable"),
             ("K3S_DATA_DIR", ""),
             ("K3S_NODE_IP", "192.0.2.1"),
+            ("K3S_SYSTEM_DEFAULT_REGISTRY", "registry.test"),
         ];
         let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let file = ConfigFile {
@@ -88,5 +89,11 @@ mod tests {
         assert_eq!(settings.node_name.as_deref(), Some("file"));
         assert_eq!(settings.data_dir, Path::new("/var/lib/sampan"));
         assert!(settings.node_ips.is_empty());
+        assert!(
+            settings
+                .notices
+                .concat()
+                .contains("system-default-registry")
+        );
     }
 }

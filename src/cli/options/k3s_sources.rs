@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use sampan_config::file::{self, ConfigFile};
 use sampan_config::{Arity, ConfigError, Role, Settings, k3s_variables, options};
 use sampan_installer::environment::{self, Variables};
+use sampan_installer::k3s::environment::ServiceEnvironment;
 use sampan_installer::manifest::DEFAULT_DATA_DIR;
 use sampan_installer::{Manifest, k3s};
+use sampan_kubelet::runtime::FOR_CONTAINERD;
 use sampan_util::disk;
 
 /// Below k3s's data directory: what k3s reads and Sampan does not, with the remedy.
@@ -37,8 +39,10 @@ const OTHER_TOKEN: &str = "ignoring environment variable K3S_TOKEN: a flag, SAMP
 #[derive(Default)]
 pub(crate) struct K3sSources {
     is_k3s_mode: bool,
-    /// The `K3S_*` variables; in k3s mode, also those of the service's environment file.
+    /// The `K3S_*` variables; in k3s mode, also those of the service's environment files.
     variables: Variables,
+    /// The service's environment in k3s mode, without what is in `variables`.
+    environment: ServiceEnvironment,
     /// The variables as a file, then k3s's configuration file and its drop-ins. Empty outside k3s mode.
     pub(crate) files: Vec<ConfigFile>,
 }
@@ -49,19 +53,19 @@ impl K3sSources {
         has_config_flag: bool,
         is_other_instance: bool,
     ) -> Result<Self, ConfigError> {
-        let mut given = environment::current();
-        given.retain(|name, _| name.starts_with("K3S_"));
         let Some(service) = service_name(is_other_instance) else {
+            let mut given = environment::current();
+            given.retain(|name, _| name.starts_with("K3S_"));
             return Ok(Self {
                 variables: given,
                 ..Self::default()
             });
         };
 
-        // Read here, because only systemd passes this file on, and only to the service.
+        // Read here, because a service manager passes them on only to the service.
+        let mut environment = read_environment(&service)?;
+        let variables = std::mem::take(&mut environment.options);
         let path = k3s::environment_file(&service);
-        let mut variables = read_variables(&path)?;
-        variables.extend(given);
         let mut files = Vec::from_iter(k3s_variables::as_file(&variables, &path));
 
         let named = variables.get(k3s_variables::CONFIG_FILE);
@@ -73,6 +77,7 @@ impl K3sSources {
         Ok(Self {
             is_k3s_mode: true,
             variables,
+            environment,
             files,
         })
     }
@@ -118,6 +123,14 @@ impl K3sSources {
         settings.is_k3s_mode = true;
         settings.k3s_manifests_dir = Some(k3s::MANIFESTS_DIR.into());
         choose_registries(settings);
+        let environment = &self.environment;
+        let notices = environment.broken_lines.iter().chain(&environment.ignored);
+        settings.notices.extend(notices.cloned());
+        for path in &environment.files {
+            if !settings.config_files.contains(path) {
+                settings.config_files.push(path.clone());
+            }
+        }
         let token = self
             .variables
             .get("K3S_TOKEN")
@@ -134,6 +147,26 @@ impl K3sSources {
             let notice = unused_disk(Path::new(k3s::DATA_DIR), &settings.data_dir);
             settings.notices.extend(notice);
         }
+    }
+
+    /// A node that has neither been installed nor run loses nothing by a refusal, and would take a random token or found a second
+    /// cluster without one. Any other gets only the warnings.
+    pub(crate) fn refuse_broken_environment(
+        &self,
+        role: Role,
+        settings: &Settings,
+    ) -> anyhow::Result<()> {
+        let environment = &self.environment;
+        let mut problems = environment.broken_lines.clone();
+        if environment.has_ignored_url && role == Role::Server && settings.server.is_none() {
+            problems.extend(environment.ignored.iter().cloned());
+        }
+        if problems.is_empty() || !environment.is_uninstalled {
+            return Ok(());
+        }
+        let has_run = disk::exists(&settings.data_dir.join("lock"))?;
+        anyhow::ensure!(has_run, "{}", problems.join("\nsampan: "));
+        Ok(())
     }
 
     /// Outside k3s mode, a new server that ignored `K3S_URL` would found a cluster where it was meant to join one.
@@ -181,10 +214,28 @@ fn service_name(is_other_instance: bool) -> Option<String> {
     }
 }
 
-/// Empty also for a user other than root, who runs only commands that need no token.
-fn read_variables(path: &Path) -> Result<Variables, ConfigError> {
-    let text = super::read_if_permitted(path)?;
-    Ok(environment::parse(&text))
+fn read_environment(service: &str) -> Result<ServiceEnvironment, ConfigError> {
+    ServiceEnvironment::read(service).map_err(|(path, error)| ConfigError::Unreadable {
+        path,
+        kind: error.kind(),
+        problem: error.into_cause().to_string(),
+    })
+}
+
+/// Gives a server or agent that is about to start the variables of k3s that set no option. It must have started no thread.
+pub(crate) fn export_variables(settings: &Settings) -> Result<(), ConfigError> {
+    let Some(service) = service_name(!settings.is_k3s_mode) else {
+        return Ok(());
+    };
+    let mut environment = read_environment(&service)?;
+    environment.exempt_cluster(settings);
+    let containerd = environment.containerd.into_iter();
+    let containerd = containerd.map(|(name, value)| (format!("{FOR_CONTAINERD}{name}"), value));
+    for (name, value) in environment.exported.into_iter().chain(containerd) {
+        // SAFETY: the caller has started no thread.
+        unsafe { std::env::set_var(name, value) };
+    }
+    Ok(())
 }
 
 /// k3s's file is used unless ours exists or another is named.

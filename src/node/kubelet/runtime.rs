@@ -17,6 +17,7 @@ pub mod registries;
 pub mod shims;
 pub mod supervisor;
 
+pub use process::FOR_CONTAINERD;
 pub use supervisor::{RuntimeHandle, RuntimeSettings, start};
 
 use std::path::PathBuf;

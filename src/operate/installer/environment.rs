@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use sampan_util::disk;
+
+use crate::environment_file::{decode, encode, warnings};
 pub use crate::environment_file::{parse, update};
-use crate::{Error, files};
+use crate::{Error, Report, files};
 
 pub const ENVIRONMENT_FILE: &str = "/etc/sampan/sampan.env";
 
@@ -13,7 +16,7 @@ pub(crate) const BIN_DIR: &str = "SAMPAN_BIN_DIR";
 pub(crate) const SKIP_START: &str = "SAMPAN_SKIP_START";
 pub(crate) const KUBECTL_BINARY: &str = "SAMPAN_KUBECTL_BINARY";
 pub(crate) const RUNTIME_ARCHIVE: &str = "SAMPAN_RUNTIME_ARCHIVE";
-pub(crate) const RELEASE_KEY: &str = "SAMPAN_RELEASE_KEY";
+pub const RELEASE_KEY: &str = "SAMPAN_RELEASE_KEY";
 
 /// Variables that control the installation and are not passed to the service.
 pub(crate) const INSTALLER_VARIABLES: &[&str] = &[
@@ -42,7 +45,22 @@ pub fn current() -> Variables {
 
 /// The environment of the installed service; empty if there is none.
 pub fn installed() -> Result<Variables, Error> {
-    Ok(parse(&files::read(ENVIRONMENT_FILE)?.unwrap_or_default()))
+    Ok(parse(
+        &read(Path::new(ENVIRONMENT_FILE))?.unwrap_or_default(),
+    ))
+}
+
+/// The text of an environment file, or `None` if it does not exist.
+pub(crate) fn read(path: &Path) -> Result<Option<String>, disk::Error> {
+    Ok(disk::read(path)?.as_deref().map(decode))
+}
+
+/// Reports the broken lines of an environment file, before [`store`] turns some of them into comments.
+pub(crate) fn report_broken_lines(path: &Path, report: Report) -> Result<(), Error> {
+    for warning in warnings(path, &read(path)?.unwrap_or_default()) {
+        report(format!("warning: {warning}"));
+    }
+    Ok(())
 }
 
 pub(crate) fn non_empty<'a>(variables: &'a Variables, name: &str) -> Option<&'a str> {
@@ -62,13 +80,13 @@ pub(crate) fn is_name(name: &str) -> bool {
 
 /// Makes the file at `path` set exactly `variables`, and keeps its other lines. A new file starts as `template`.
 pub(crate) fn store(path: &Path, template: &str, variables: &Variables) -> Result<(), Error> {
-    let text = files::read(path)?;
+    let text = read(path)?;
     let mut text = update(text.as_deref().unwrap_or(template), variables);
     // An empty file would count as cut off.
     if text.is_empty() {
         text.push('\n');
     }
-    files::write(path, files::PRIVATE, text.as_bytes())
+    files::write(path, files::PRIVATE, &encode(&text)[..])
 }
 
 #[cfg(test)]

@@ -1,10 +1,14 @@
 //! Reads and edits an environment file, which owners edit too and which both systemd and `sh` load.
 
+use std::path::Path;
+
 use crate::environment::{Variables, is_name};
 
 /// These need a backslash between double quotes.
 const ESCAPED: [char; 4] = ['\\', '"', '$', '`'];
 const BLANKS: [char; 2] = [' ', '\t'];
+/// A byte that is not UTF-8 is held as the private-use character at this offset, so that an edit writes it back unchanged.
+const RAW_BYTES: u32 = 0x10_fe00;
 
 /// One line, with the lines that continue it.
 struct Line {
@@ -18,6 +22,51 @@ struct Assignment {
     value: String,
     /// The comment after the value, from its `#` on.
     comment: Option<String>,
+}
+
+/// The text of a file in UTF-8 or, as PowerShell writes it, UTF-16. Other bytes do no harm in a comment, and invalidate any other line.
+pub(crate) fn decode(bytes: &[u8]) -> String {
+    let raw = |byte: u8| char::from_u32(RAW_BYTES + u32::from(byte));
+    let wide = |unit: fn([u8; 2]) -> u16| {
+        let units = bytes.as_chunks().0.iter().copied().map(unit);
+        let letters = char::decode_utf16(units);
+        letters
+            .filter_map(|letter| letter.ok().or(raw(0xff)))
+            .collect()
+    };
+    match bytes {
+        [0xff, 0xfe, ..] => wide(u16::from_le_bytes),
+        [0xfe, 0xff, ..] => wide(u16::from_be_bytes),
+        _ => {
+            let mut text = String::new();
+            for chunk in bytes.utf8_chunks() {
+                text.push_str(chunk.valid());
+                text.extend(chunk.invalid().iter().copied().filter_map(raw));
+            }
+            text
+        }
+    }
+}
+
+/// UTF-8, which alone systemd and `sh` read, with the invalid bytes that [`decode`] found.
+pub(crate) fn encode(text: &str) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for letter in text.chars() {
+        match raw_byte(letter) {
+            Some(byte) => bytes.push(byte),
+            None => bytes.extend(letter.encode_utf8(&mut [0; 4]).bytes()),
+        }
+    }
+    bytes
+}
+
+fn raw_byte(letter: char) -> Option<u8> {
+    u8::try_from(u32::from(letter).checked_sub(RAW_BYTES)?).ok()
+}
+
+/// Whether a variable can hold the text.
+fn is_text(text: &str) -> bool {
+    !text.contains(|letter| letter == '\0' || raw_byte(letter).is_some())
 }
 
 /// The variables of a file. Of two assignments to one name, the last counts.
@@ -64,12 +113,38 @@ pub fn update(text: &str, variables: &Variables) -> String {
     output.into_iter().map(|line| line + "\n").collect()
 }
 
-/// The numbers of the lines that are neither assignments nor comments.
-pub(crate) fn invalid_lines(text: &str) -> Vec<usize> {
+/// One message for each broken line of the file at `path`. None quotes the line, which may hold a token.
+pub(crate) fn warnings(path: &Path, text: &str) -> Vec<String> {
+    let describe = |number| {
+        format!(
+            "line {number} of {} is broken: expected NAME=VALUE in UTF-8, with every quote closed",
+            path.display()
+        )
+    };
+    invalid_lines(text).into_iter().map(describe).collect()
+}
+
+/// Whether a quote was left open, and the one of a later assignment has closed it.
+fn swallows_assignment(value: &str) -> bool {
+    let assignments = value
+        .lines()
+        .skip(1)
+        .filter_map(|line| line.split_once('='));
+    let mut names = assignments.map(|(name, _)| name.trim().trim_start_matches("export "));
+    // A line of Base64 has no underscore.
+    names.any(|name| is_name(name) && name.contains('_'))
+}
+
+/// The numbers of the lines that are neither sound assignments nor comments.
+fn invalid_lines(text: &str) -> Vec<usize> {
     let mut invalid = Vec::new();
     let mut number = 1;
     for line in lines(text) {
-        if line.assignment.is_none() && is_invalid(&line.text) {
+        let is_broken = match &line.assignment {
+            Some(assignment) => swallows_assignment(&assignment.value),
+            None => is_invalid(&line.text),
+        };
+        if is_broken {
             invalid.push(number);
         }
         number += line.text.split('\n').count();
@@ -130,6 +205,9 @@ fn assignment(text: &str) -> Option<(Assignment, &str)> {
     }
 
     let (value, after) = value(&text[equals + 1..])?;
+    if !is_text(&value) {
+        return None;
+    }
     let (comment, rest) = after.split_at(line_length(after));
     let assignment = Assignment {
         name: name.to_owned(),
@@ -227,6 +305,22 @@ mod tests {
             assert_eq!(update(written, &variables), *stored, "{written:?}");
             assert_eq!(update(stored, &variables), *stored, "{written:?}");
             assert_eq!(value_in_shell(stored), *value, "{written:?}");
+        }
+    }
+
+    #[test]
+    fn other_encodings_are_read_and_a_broken_line_has_its_number() {
+        let legacy = b"# K\xfcche\nA=1 # gr\xf6\xdfer\nB=\xfc\nC=\0\nK_D=\"open\nK_E=\"e\"\n";
+        let text = decode(legacy);
+        assert_eq!(parse(&text)["A"], "1");
+        assert!(!parse(&text).contains_key("B"));
+        assert_eq!(invalid_lines(&text), [3, 4, 5]);
+        assert_eq!(encode(&text), legacy);
+
+        for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+            let wide = Vec::from_iter("\u{feff}A=é\r\n".encode_utf16().flat_map(unit));
+            let text = decode(&wide);
+            assert_eq!(encode(&update(&text, &parse(&text))), "A=é\n".as_bytes());
         }
     }
 

@@ -9,7 +9,6 @@ use sampan_util::disk;
 
 use crate::arguments::{ARGUMENTS_COPY, ARGUMENTS_FILE, Arguments};
 use crate::environment::{self, ENVIRONMENT_FILE, Variables};
-use crate::environment_file::invalid_lines;
 use crate::files::{self, PRIVATE};
 use crate::k3s::{self, K3sMode, aliases};
 use crate::plan::{Destination, ServiceConfig};
@@ -153,6 +152,7 @@ pub fn install(
             arguments: &config.arguments,
             settings: &settings,
         };
+        mode.mark_new_node(&mut manifest)?;
         installation.create(&mut manifest, report)?;
     }
     if !destination.is_packaged {
@@ -171,11 +171,7 @@ pub fn install(
         settings,
         &joined_cluster(&data_dir),
     );
-    for number in invalid_lines(&files::read(ENVIRONMENT_FILE)?.unwrap_or_default()) {
-        report(format!(
-            "warning: line {number} of {ENVIRONMENT_FILE} sets no variable: expected NAME=VALUE"
-        ));
-    }
+    environment::report_broken_lines(Path::new(ENVIRONMENT_FILE), report)?;
     store(&config.arguments, &config.environment)?;
     manager.reload()?;
     if k3s_mode.is_none_or(|mode| mode.enables_service) {
@@ -365,7 +361,7 @@ fn store(arguments: &Arguments, variables: &Variables) -> Result<(), Error> {
 }
 
 /// The cluster's settings as this node last received them; null before it has joined, and if that cache is unusable.
-fn joined_cluster(data_dir: &Path) -> serde_json::Value {
+pub(crate) fn joined_cluster(data_dir: &Path) -> serde_json::Value {
     let bytes = disk::read(&data_dir.join("agent/cluster.json"))
         .ok()
         .flatten();

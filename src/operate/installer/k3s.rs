@@ -4,6 +4,7 @@
 //! `aliases` makes the names. The service learns of the mode from [`SERVICE_VARIABLE`], and then reads k3s's files itself.
 
 pub(crate) mod aliases;
+pub mod environment;
 mod host;
 mod variables;
 

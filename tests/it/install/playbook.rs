@@ -118,6 +118,20 @@ fn an_agent_is_installed_before_it_has_its_token() {
     assert!(told.contains("no token was given"), "{told}");
     machine.shell("echo K3S_TOKEN=late >>/etc/rancher/k3s/k3s-agent.env");
     run(&mut machine.sampan(&["agent", "--check"]));
+
+    // k3s's unit loads this file too. A node of an older release only names it, and no broken line stops an installed one.
+    machine.shell(
+        "mkdir -p /etc/default && printf '# K\\374che\\nK3S_KUBECONFIG_MODE=\"6\\nK3S_CONFIG_FILE=/absent\\n' >/etc/default/k3s-agent",
+    );
+    let told = fails(&mut machine.sampan(&["agent", "--check"]));
+    assert!(told.contains("/absent"), "{told}");
+    let told = machine.shell("rm /etc/sampan/k3s-environment && sampan agent --check 2>&1");
+    for part in [
+        "line 2 of /etc/default/k3s-agent",
+        "ignoring K3S_CONFIG_FILE in /etc/default/k3s-agent",
+    ] {
+        assert!(told.contains(part), "{told}");
+    }
     machine
         .shell("k3s-agent-uninstall.sh --yes && test ! -e /etc/rancher -a ! -e /var/lib/rancher");
 }
@@ -129,7 +143,15 @@ fn the_installer_succeeds_before_the_owners_cni_plugin_is_there() {
     machine.shell("rm -rf /etc/cni/net.d");
     let data = format!("--data-dir={}", machine.data_dir);
     let options = [&data, "--flannel-backend=none", "--disable-network-policy"];
-    let said = run(&mut machine.install(&options));
+    let mut install = machine.install(&options);
+    install.env("INSTALL_K3S_EXEC", "");
+    let said = run(install.env("CONTAINERD_HTTPS_PROXY", "http://127.0.0.1:9"));
+    let proxies = machine.shell(&format!(
+        "for file in /run/sampan.pid $(find {}/agent /run/sampan -name containerd.pid); do \
+         tr '\\0' '\\n' </proc/$(cat $file)/environ | grep -cE '^(HTTPS_PROXY=http://127|NO_PROXY=.*10.43)'; done; true",
+        machine.data_dir
+    ));
+    assert_eq!(proxies, "0\n2\n", "only containerd has the proxy");
     assert!(
         said.contains("once you have installed a CNI plugin"),
         "{said}"

@@ -3,6 +3,7 @@
 
 use super::Error;
 use super::binaries::Binaries;
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -13,6 +14,8 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
 
+/// containerd gets each variable of this process that has this prefix, without it. `LOG_LEVEL` sets its log level.
+pub const FOR_CONTAINERD: &str = "FOR_CONTAINERD_";
 /// containerd saves nothing at its end, so it needs no long grace.
 const GRACE: Duration = Duration::from_secs(10);
 
@@ -71,12 +74,21 @@ impl Process {
 }
 
 fn command(launch: &Launch, output: fs::File) -> io::Result<Command> {
+    let variables = std::env::vars_os().filter_map(|(name, value)| {
+        let name = name.to_str()?.strip_prefix(FOR_CONTAINERD)?;
+        Some((name.to_owned(), value))
+    });
+    let variables = BTreeMap::from_iter(variables);
+    let level = variables.get("LOG_LEVEL").and_then(|level| level.to_str());
+    let level = level.filter(|level| !level.is_empty());
+
     let mut command = Command::new(&launch.binaries.containerd);
     command
         .arg("--config")
         .arg(&launch.config)
-        .args(["--log-level", launch.level])
+        .args(["--log-level", level.unwrap_or(launch.level)])
         .env("PATH", &launch.binaries.search_path)
+        .envs(&variables)
         // containerd must not notify this process's service manager.
         .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())
@@ -84,7 +96,7 @@ fn command(launch: &Launch, output: fs::File) -> io::Result<Command> {
         .stdout(output)
         // Out of reach of the terminal's Ctrl-C.
         .process_group(0);
-    if std::env::var_os("GOGC").is_none() {
+    if std::env::var_os("GOGC").is_none() && !variables.contains_key("GOGC") {
         // Go's default lets the heap double between collections. Containers get their environment
         // from their spec alone.
         command.env("GOGC", "25");

@@ -122,7 +122,7 @@ impl Installation<'_> {
         for (path, content) in planned {
             place(path, &content, manifest, report)?;
         }
-        self.store_variables(manifest)
+        self.store_variables(manifest, report)
     }
 
     fn plan(&self) -> Vec<(PathBuf, Content)> {
@@ -164,9 +164,10 @@ impl Installation<'_> {
     }
 
     /// The file is created even without variables, because playbooks add lines to it. An empty variable removes the stored one.
-    fn store_variables(&self, manifest: &mut Manifest) -> Result<(), Error> {
+    fn store_variables(&self, manifest: &mut Manifest, report: Report) -> Result<(), Error> {
         let path = environment_file_of(self.manager, &self.mode.service);
-        let text = files::read(&path)?;
+        environment::report_broken_lines(&path, report)?;
+        let text = environment::read(&path)?;
         if text.is_none() {
             record(&path, None, manifest)?;
         }

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use sampan_util::disk;
 
+use super::environment::DIRECTORIES;
 use super::{CONFIG_FILE, DATA_DIR, MANIFESTS_DIR, MIGRATION_HEADER, REGISTRIES_FILE, aliases};
 use crate::{files, programs};
 
@@ -55,7 +56,7 @@ impl DataDir {
 pub struct Host {
     /// A service, data or executable of k3s itself.
     pub real_k3s: Option<PathBuf>,
-    /// Whether configuration or manifests are in k3s's directories.
+    /// Whether configuration, variables or manifests are in k3s's directories.
     pub has_k3s_files: bool,
     /// A migrated agent has no data of its own before its first start, only its configuration.
     pub is_migrated: bool,
@@ -65,10 +66,13 @@ pub struct Host {
 impl Host {
     /// `data_dir` is the one that the installation is expected to get.
     pub fn inspect(data_dir: &Path) -> Result<Self, disk::Error> {
-        let has_k3s_files =
-            files::first_existing([CONFIG_FILE, REGISTRIES_FILE].map(PathBuf::from))?.is_some()
-                || has_entries(&Path::new(CONFIG_FILE).with_added_extension("d"))?
-                || has_entries(Path::new(MANIFESTS_DIR))?;
+        let variables = DIRECTORIES.into_iter().flat_map(|directory| {
+            ["k3s", "k3s-agent"].map(|service| Path::new(directory).join(service))
+        });
+        let paths = [CONFIG_FILE, REGISTRIES_FILE].map(PathBuf::from);
+        let has_k3s_files = files::first_existing(paths.into_iter().chain(variables))?.is_some()
+            || has_entries(&Path::new(CONFIG_FILE).with_added_extension("d"))?
+            || has_entries(Path::new(MANIFESTS_DIR))?;
         let own_config = disk::read(Path::new(OWN_CONFIG_FILE))?.unwrap_or_default();
         let real_k3s = real_service()?
             .or(real_data(Path::new(DATA_DIR))?)

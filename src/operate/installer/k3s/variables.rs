@@ -3,9 +3,10 @@
 
 use sampan_config::{OPTIONS, Role, k3s_variables};
 
+use super::environment::MARKER;
 use super::{DECLINED, SERVICE_VARIABLE};
 use crate::environment::{self, Variables, non_empty};
-use crate::{PreviousInstallation, Refusal};
+use crate::{Error, Manifest, PreviousInstallation, Refusal, files};
 
 const EXEC: &str = "INSTALL_K3S_EXEC";
 const NAME: &str = "INSTALL_K3S_NAME";
@@ -41,7 +42,9 @@ pub struct K3sMode {
     pub replaces_flags: bool,
     /// One line for each variable that is not carried out.
     pub warnings: Vec<String>,
-    /// The `K3S_*` variables, for the service.
+    /// Nothing is installed yet, so all of k3s's environment may take effect.
+    pub is_new_node: bool,
+    /// The `K3S_*` and `CONTAINERD_*` variables, for the service.
     pub(crate) variables: Variables,
     pub(crate) enables_service: bool,
     pub(crate) links_kubectl: bool,
@@ -89,27 +92,42 @@ impl K3sMode {
         }
 
         let mut variables = caller.clone();
-        variables.retain(|name, _| name.starts_with("K3S_") && environment::is_name(name));
+        variables.retain(|name, _| {
+            (name.starts_with("K3S_") || name.starts_with("CONTAINERD_"))
+                && environment::is_name(name)
+        });
         Ok(Self {
             service,
             replaces_flags: caller.contains_key(EXEC),
             warnings,
+            is_new_node: previous.manifest.is_none() && previous.arguments.is_none(),
             variables,
             enables_service,
             links_kubectl: non_empty(caller, SYMLINK) != Some("skip"),
         })
     }
+
+    /// Makes a new node read all of k3s's environment from now on.
+    pub(crate) fn mark_new_node(&self, manifest: &mut Manifest) -> Result<(), Error> {
+        // Listed on every node, because the owner of an older one may create it.
+        if !manifest.files.contains(&MARKER.into()) {
+            manifest.files.push(MARKER.into());
+            manifest.write()?;
+        }
+        if self.is_new_node {
+            files::write(MARKER, files::PUBLIC, &b""[..])?;
+        }
+        Ok(())
+    }
 }
 
 /// Why a variable of k3s's installer has no effect; `None` if it is carried out or asks for what is so anyway.
 fn reason_to_ignore(name: &str, value: &str) -> Option<&'static str> {
-    if name.starts_with("CONTAINERD_") {
-        return Some("it is not passed on; containerd's proxy is set with HTTPS_PROXY");
-    }
     match (name.strip_prefix("INSTALL_K3S_")?, value) {
         (_, "")
         | ("EXEC" | "NAME" | "BIN_DIR" | "SKIP_START" | "SKIP_ENABLE", _)
-        | ("SKIP_DOWNLOAD" | "FORCE_RESTART" | "SKIP_SELINUX_RPM", _)
+        | ("SKIP_DOWNLOAD", "true" | "binary" | "selinux" | "false")
+        | ("FORCE_RESTART" | "SKIP_SELINUX_RPM", _)
         | ("SYMLINK", "skip")
         | ("TYPE", "notify")
         | ("SYSTEMD_DIR", "/etc/systemd/system" | "/etc/systemd/system/") => None,
@@ -117,6 +135,7 @@ fn reason_to_ignore(name: &str, value: &str) -> Option<&'static str> {
             "VERSION" | "CHANNEL" | "CHANNEL_URL" | "COMMIT" | "PR" | "ARTIFACT_URL" | "MIRROR",
             _,
         ) => Some("the installer's URL selects the release"),
+        ("SKIP_DOWNLOAD", _) => Some("expected true, binary or false"),
         ("SYMLINK", _) => Some("no existing command is replaced"),
         ("SYSTEMD_DIR", _) => Some("the unit is in /etc/systemd/system"),
         _ => Some("Sampan's installer has no such setting"),
@@ -233,6 +252,7 @@ mod tests {
                 "ignoring INSTALL_K3S_NEW: Sampan's installer has no such setting".to_owned(),
                 "ignoring INSTALL_K3S_VERSION: the installer's URL selects the release".to_owned(),
             ],
+            is_new_node: true,
             variables: variables("K3S_TOKEN=t"),
             enables_service: false,
             links_kubectl: true,
@@ -255,10 +275,12 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_for_containerd_is_named() {
-        let mut caller = variables("CONTAINERD_HTTP_PROXY=secret");
-        let mode = K3sMode::take(Role::Server, &mut caller, &PreviousInstallation::default());
-        let expected = "ignoring CONTAINERD_HTTP_PROXY: it is not passed on; containerd's proxy is set with HTTPS_PROXY";
-        assert_eq!(mode.unwrap().warnings, [expected]);
+    fn a_variable_for_containerd_is_stored() {
+        let mut caller = variables("CONTAINERD_HTTP_PROXY=p INSTALL_K3S_SKIP_DOWNLOAD=yes");
+        let new = PreviousInstallation::default();
+        let mode = K3sMode::take(Role::Server, &mut caller, &new).unwrap();
+        assert_eq!(mode.variables, variables("CONTAINERD_HTTP_PROXY=p"));
+        let expected = "ignoring INSTALL_K3S_SKIP_DOWNLOAD: expected true, binary or false";
+        assert_eq!(mode.warnings, [expected]);
     }
 }

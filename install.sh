@@ -245,7 +245,7 @@ download_runtime() {
 
 # sudo drops the environment, and a command line is public, so the variables travel in a private file.
 hand_over() {
-    env | sed -nE 's/^((SAMPAN|K3S|INSTALL_K3S|CONTAINERD)_[A-Z0-9_]*|(HTTPS?|NO)_PROXY|(https?|no)_proxy)=.*/\1/p' | while read -r name; do
+    env | sed -nE 's/^((SAMPAN|K3S|INSTALL_K3S|CONTAINERD)_[A-Za-z0-9_]*|(HTTPS?|NO)_PROXY|(https?|no)_proxy)=.*/\1/p' | while read -r name; do
         eval "[ -n \"\${$name+set}\" ]" || continue
         printf "export %s='%s'\n" "$name" "$(eval "printf '%s' \"\$$name\"" | sed "s/'/'\\\\''/g")"
     done >"$work/environment"
@@ -282,7 +282,7 @@ main() {
     [ -z "$release_token" ] || export SAMPAN_TOKEN="$release_token"
     [ -z "$release_key" ] || export SAMPAN_RELEASE_KEY="${SAMPAN_RELEASE_KEY:-$release_key}"
     binary=${SAMPAN_BINARY:-}
-    [ -n "$binary" ] || [ "${INSTALL_K3S_SKIP_DOWNLOAD:-}" != true ] || use_present_executable
+    case ${INSTALL_K3S_SKIP_DOWNLOAD:-} in true | binary) [ -n "$binary" ] || use_present_executable ;; esac
     if [ -n "$binary" ]; then :; elif [ -n "$release_url" ]; then download_sampan; else build_sampan; fi
     [ "$quick" = 0 ] || [ "$profile" = debug ] || say "warning: --quick has no effect, because nothing is built" >&2
     make_runnable

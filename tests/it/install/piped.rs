@@ -144,11 +144,6 @@ fn a_release_is_complete_without_running_its_executables() {
     let web = scratch.path().join("web");
     let verified = shell_in(&web, "sha256sum --check SHA256SUMS");
     assert_eq!(verified.lines().count(), 8, "{verified}");
-    let added = shell_in(&web, "diff install.sh k3s.sh | grep '^[<>]'");
-    assert_eq!(
-        added,
-        ">     export INSTALL_K3S_EXEC=\"${INSTALL_K3S_EXEC:-}\"\n"
-    );
     for arch in ["amd64", "arm64"] {
         let deb = format!("sampan_{}_{arch}.deb", env!("CARGO_PKG_VERSION"));
         let listed = shell_in(
@@ -167,6 +162,99 @@ fn a_release_is_complete_without_running_its_executables() {
     }
 }
 
+/// As a playbook upgrades: it stops the service, and runs the `k3s.sh` of the first installation.
+fn a_kept_k3s_script_upgrades(scratch: &Path, machine: &Machine) {
+    let publish = |version: &str, key: &str| {
+        let stub = format!(
+            r#"#!/bin/sh
+            [ "$1" = install ] || exec echo sampan {version}
+            echo "ran {version} exec=${{INSTALL_K3S_EXEC-unset}}"
+            [ -z "$BREAK" ] || {{ rm /usr/local/bin/sampan; cp "$0" /usr/local/bin/sampan; exit 1; }}"#
+        );
+        std::fs::write(scratch.join("next"), stub).unwrap();
+        let sign = if key.is_empty() {
+            String::new()
+        } else {
+            format!("--sign {key}.key")
+        };
+        shell_in(
+            scratch,
+            &format!(
+                "chmod +x next; {ROOT}/packaging/release --url {WEB_URL}/k3s --out web/k3s --binary {ARCH}=next {sign}"
+            ),
+        );
+    };
+    let kept = || {
+        let mut command = machine.command("sh");
+        command.arg(scratch.join("kept.sh"));
+        command
+    };
+    let is_started = || {
+        let start = "systemctl restart --no-block k3s".to_owned();
+        machine.calls().contains(&start)
+    };
+    let refused = |command: &mut Command, reason: &str| {
+        let ran = output(command);
+        let told = String::from_utf8_lossy(&ran.stderr);
+        assert!(!ran.status.success() && told.contains(reason), "{told}");
+        String::from_utf8_lossy(&ran.stdout).into_owned()
+    };
+
+    publish("90.0.0", "");
+    shell_in(
+        scratch,
+        "cp web/k3s/k3s.sh kept.sh; for name in ours other; do minisign -G -W -p $name.pub -s $name.key; done",
+    );
+    let real = env!("CARGO_BIN_EXE_sampan");
+    machine.fake("sampan", &format!("exec {real} \"$@\""));
+    machine.fake("systemctl", "[ \"$1\" != is-active ]");
+    machine.shell(
+        "mkdir -p /etc/sampan /run/data && \
+         printf 'service systemd\\ndata-dir /run/data\\nk3s-service k3s\\nfile /usr/local/bin/sampan\\n' >/etc/sampan/installed",
+    );
+
+    // A node that has never run is not started, because its configuration may not be there yet.
+    publish("0.0.1", "");
+    assert!(!refused(&mut kept(), "would replace the newer").contains("ran "));
+    assert!(!is_started());
+    machine.shell("touch /run/data/lock");
+
+    publish("90.1.0", "");
+    let ran = output(&mut kept());
+    let both = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
+    for part in [
+        "no longer at",
+        "only the release's own checksums",
+        "ran 90.1.0 exec=\n",
+    ] {
+        assert!(ran.status.success() && both.contains(part), "{both}");
+    }
+    assert!(!is_started());
+    refused(kept().env("BREAK", "1"), "was started again");
+    assert!(is_started());
+    machine.shell(&format!("grep -q {real} /usr/local/bin/sampan"));
+
+    let key = scratch.join("ours.pub");
+    machine.shell(&format!("cp {} /etc/sampan/release.pub", key.display()));
+    for (key, reason) in [
+        ("", "only signed releases"),
+        ("other", "a key that is not in"),
+    ] {
+        publish("90.1.0", key);
+        assert!(!refused(&mut kept(), reason).contains("ran "));
+        assert!(is_started());
+    }
+    publish("90.1.0", "ours");
+    assert!(run(&mut kept()).contains("ran 90.1.0"));
+
+    // Without an installed executable, minisign checks the signature.
+    machine.shell("rm /etc/sampan/installed /usr/local/bin/sampan /usr/local/bin/systemctl");
+    assert!(run(&mut kept()).contains("ran 90.1.0"));
+    shell_in(scratch, "echo >>web/k3s/SHA256SUMS");
+    refused(&mut kept(), "not valid for any known key");
+    machine.shell("test ! -e /usr/local/bin/.sampan-previous && rm -r /etc/sampan /run/data");
+}
+
 #[test]
 fn the_script_hands_over_whole_or_not_at_all() {
     let scratch = stub_release();
@@ -182,6 +270,8 @@ fn the_script_hands_over_whole_or_not_at_all() {
          head -c $length {directory}/install.sh | sh -s - agent 2>/dev/null; done; true"
     );
     assert_eq!(run(&mut typed(&machine, &cuts)), "");
+
+    a_kept_k3s_script_upgrades(scratch.path(), &machine);
 
     let without = output(&mut piped(&machine, "agent"));
     let (said, told) = (

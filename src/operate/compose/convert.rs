@@ -102,6 +102,9 @@ pub fn images(project: &Project) -> BTreeSet<String> {
 pub fn host_paths(project: &Project, options: &Options) -> Vec<PathQuery> {
     let facts = Facts::default();
     let context = Context::new(project, options, &facts);
+    if !limits::check(&context) {
+        return Vec::new();
+    }
     let binds = binds::all(&context);
 
     let sources = project.secrets.values().chain(project.configs.values());

@@ -30,6 +30,8 @@ pub const NAME_ANNOTATION: &str = "compose.sampan.io/name";
 pub const MAX_CONTENT_BYTES: usize = 512 * 1024;
 /// The most files of a directory that are copied into a Secret.
 pub const MAX_CONTENT_FILES: usize = 64;
+/// The most bytes of files that a whole project copies into Secrets.
+pub const MAX_COPIED_BYTES: usize = 16 << 20;
 
 /// What the user chose, in this run or an earlier one.
 #[derive(Clone, Debug, Default)]

@@ -20,8 +20,8 @@ use crate::convert;
 use crate::diagnostic::Diagnostics;
 use crate::model::Project;
 use crate::plan::{
-    ClusterFacts, Facts, FileContent, ImageFacts, MAX_CONTENT_BYTES, MAX_CONTENT_FILES, Options,
-    PathKind, Plan, SOURCE_ANNOTATION,
+    ClusterFacts, Facts, FileContent, ImageFacts, MAX_CONTENT_BYTES, MAX_CONTENT_FILES,
+    MAX_COPIED_BYTES, Options, PathKind, Plan, SOURCE_ANNOTATION,
 };
 
 const MAX_CONTENT_DEPTH: usize = 8;
@@ -203,6 +203,7 @@ fn has_public_address(node: &Value) -> bool {
 /// Away from the home node, only the project's own files say anything about it.
 fn path_facts(project: &Project, options: &Options, is_at_home: bool) -> Facts {
     let mut facts = Facts::default();
+    let mut copied_bytes = 0;
     for query in convert::host_paths(project, options) {
         let mut sources = project.secrets.values().chain(project.configs.values());
         let is_own = query.path.starts_with(&project.directory)
@@ -221,9 +222,12 @@ fn path_facts(project: &Project, options: &Options, is_at_home: bool) -> Facts {
         };
 
         let mut files = Vec::new();
+        // Past the limit, the conversion refuses the project.
         if query.needs_content
+            && copied_bytes <= MAX_COPIED_BYTES
             && read_files(&record::resolved(&query.path), Path::new(""), &mut files).is_some()
         {
+            copied_bytes += files.iter().map(|file| file.bytes.len()).sum::<usize>();
             facts.contents.insert(query.path.clone(), files);
         }
         facts.paths.insert(query.path, kind);

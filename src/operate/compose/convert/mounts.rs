@@ -5,8 +5,8 @@ use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
 
 use super::binds::Bind;
-use super::context::NamedService;
-use super::{names, volumes};
+use super::context::{Context, NamedService};
+use super::{names, traefik, volumes};
 use crate::model::{Device, FileMount, FileSource, Mount, MountKind};
 use crate::plan::{ClaimSource, FileContent};
 
@@ -122,6 +122,59 @@ pub(super) fn of(service: NamedService<'_>) -> Vec<ContainerMount<'_>> {
     )
     .into_values()
     .collect()
+}
+
+/// What the mounts of a service count towards the project's limits.
+#[derive(Default)]
+pub(super) struct Usage {
+    pub count: usize,
+    pub path_bytes: usize,
+    pub longest_path: usize,
+    pub copied_bytes: usize,
+}
+
+/// Measures the mounts of a service, with those of `volumes_from`, and without copying a file.
+pub(super) fn usage(service: NamedService) -> Usage {
+    let Context { project, facts, .. } = service.context;
+    let mut usage = Usage::default();
+    let mut add = |target: &str, source: Option<&PathBuf>, inline_bytes: usize| {
+        let source_length = source.map_or(0, |path| path.as_os_str().len());
+        let files = source.and_then(|path| facts.contents.get(path));
+        let sizes = files.into_iter().flatten().map(|file| file.bytes.len());
+        usage.count += 1;
+        usage.path_bytes += target.len() + source_length;
+        usage.longest_path = usage.longest_path.max(target.len()).max(source_length);
+        usage.copied_bytes += inline_bytes + sizes.sum::<usize>();
+    };
+
+    if !traefik::is_proxy(&service) {
+        for mount in declared_volumes(service, &mut BTreeSet::new()) {
+            match &mount.source {
+                Source::Bind(bind) => add(&mount.target, Some(&bind.path), 0),
+                _ => add(&mount.target, None, 0),
+            }
+        }
+    }
+    let devices = service.devices.iter().map(|device| &device.source);
+    for path in service.tmpfs.iter().chain(devices) {
+        add(path, None, 0);
+    }
+    for (entries, sources) in [
+        (&service.configs, &project.configs),
+        (&service.secrets, &project.secrets),
+    ] {
+        for entry in entries {
+            let source = sources.get(&entry.source);
+            let file = source.and_then(|source| source.file.as_ref());
+            let inline = source.and_then(|source| source.content.as_ref());
+            add(
+                entry.target.as_ref().unwrap_or(&entry.source),
+                file,
+                inline.map_or(0, String::len),
+            );
+        }
+    }
+    usage
 }
 
 /// Returns the name of the claim for an anonymous volume.

@@ -135,6 +135,29 @@ fn a_project_past_a_limit_is_refused() {
     };
     assert_eq!(with_services(256).plan().workloads.len(), 256);
     with_services(257).assert_refused("256 services");
+
+    let chain = (1..250).map(|index| {
+        format!(
+            "  s{index}: {{image: a, volumes: [/v], volumes_from: [s{}]}}\n",
+            index - 1
+        )
+    });
+    Case::new(&format!(
+        "services:\n  s0: {{image: a}}\n{}",
+        String::from_iter(chain)
+    ))
+    .assert_refused("2048 volume mounts");
+
+    Case::web(&format!("volumes: ['{}:/a']", "/a".repeat(2049)))
+        .assert_refused("at most 4096 bytes");
+    let long = (0..70).map(|index| format!("/{index}{}, ", "/a".repeat(2000)));
+    Case::web(&format!("volumes: [{}]", String::from_iter(long))).assert_refused("in the paths");
+
+    let uses = (0..34).map(|index| format!("{{source: s, target: t{index}}}, "));
+    let mut case = Case::web(&format!("secrets: [{}]", String::from_iter(uses)));
+    case.text += "secrets: {s: {file: ./s}}";
+    case.file("/srv/app/s", &"x".repeat(500_000))
+        .assert_refused("bytes in secrets");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Builds trees from YAML events, with aliases and merge keys resolved.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_yaml::redact;
 use serde_saphyr::granit_parser::{ErrorKind, Event, Options, Parser, ScalarStyle, StrInput, Tag};
@@ -68,7 +68,10 @@ fn repair(context: &mut Context, text: &str, start: &Location) -> Result<String>
             error.kind(),
             text.char_indices().nth(error.marker().index()),
         ) {
-            (ErrorKind::CommentNotSeparated, Some((offset, '#'))) => text.insert(offset, ' '),
+            (ErrorKind::CommentNotSeparated, Some((offset, '#'))) => {
+                text.insert(offset, ' ');
+                text = separate_comments(&text);
+            }
             (ErrorKind::PlainScalarStartsWithDashFlowIndicator, Some((offset, '-')))
                 if text[..offset].trim_end().ends_with(['[', ',']) =>
             {
@@ -78,6 +81,37 @@ fn repair(context: &mut Context, text: &str, start: &Location) -> Result<String>
         }
         context.charge(text.len(), start)?;
     }
+}
+
+/// Puts a space before all comments that touch a closing quote or bracket, in one pass instead of one for each.
+///
+/// It tries a space at every such `#`, and keeps those that the parser finds right after the end of a value.
+fn separate_comments(text: &str) -> String {
+    let with_spaces = |offsets: &[usize]| {
+        let starts = [0].iter().chain(offsets);
+        let ends = offsets.iter().copied().chain([text.len()]);
+        Vec::from_iter(starts.zip(ends).map(|(start, end)| &text[*start..end])).join(" ")
+    };
+    let mut candidates = Vec::from_iter(text.match_indices('#').map(|(offset, _)| offset));
+    candidates.retain(|offset| text[..*offset].ends_with(['"', '\'', ']', '}']));
+
+    let trial = with_spaces(&candidates);
+    let mut value_ends = BTreeSet::new();
+    for (event, span) in parser(&trial).map_while(Result::ok) {
+        let is_closed = matches!(
+            event,
+            Event::SequenceEnd
+                | Event::MappingEnd
+                | Event::Scalar(_, ScalarStyle::SingleQuoted | ScalarStyle::DoubleQuoted, ..)
+        );
+        if is_closed && !span.is_empty() {
+            value_ends.extend(span.end.byte_offset());
+        }
+    }
+    let numbered = candidates.into_iter().enumerate();
+    let comments =
+        numbered.filter(|(spaces_before, offset)| value_ends.contains(&(offset + spaces_before)));
+    with_spaces(&Vec::from_iter(comments.map(|(_, offset)| offset)))
 }
 
 struct TreeReader<'a, 'options> {

@@ -65,6 +65,16 @@ fn overrides_and_extends_merge_alike() {
 }
 
 #[test]
+fn any_number_of_comments_may_touch_their_values() {
+    let lines =
+        (0..3000).map(|index| format!("x-{index}: \"é\"# comment\nx-list{index}: [a]# comment\n"));
+    let labels = "labels:\n      a: \"#b\"# c\n      d: e'#f\n      g: |\n        \"h\"# i\n";
+    let file = String::from_iter(lines) + "services:\n  web:\n    image: app\n    " + labels;
+    let expected = serde_json::json!({"a": "#b", "d": "e'#f", "g": "\"h\"# i\n"});
+    assert_eq!(web(&file)["labels"], expected);
+}
+
+#[test]
 fn own_keys_win_over_merge_keys_and_earlier_aliases_over_later() {
     let anchors = "x-a: &a {A: a, B: a}# no space\nx-b: &b {B: b, C: b}\n".to_owned();
     let file = anchors + &file_with("labels: {A: own, <<: [*a, *b]}");

@@ -39,7 +39,14 @@ impl<'a> Environment<'a> {
 
     /// Returns the words of `key` for `command` or `args`, in which the kubelet expands `$(NAME)`.
     pub fn arguments(&mut self, key: &str, words: &[String]) -> Vec<String> {
-        let variables = self.hide(&[key], words);
+        let mut variables = self.hide(&[key], words);
+        // Unlike in a probe or hook, a hidden word needs no shell here, so a doubt is enough.
+        for (index, word) in words.iter().enumerate() {
+            let previous = index.checked_sub(1).map_or("", |index| &words[index]);
+            if variables[index].is_none() && may_be_password(previous, word) {
+                variables[index] = Some(self.add(&[key], index, word));
+            }
+        }
         let convert = |(word, variable): (&String, Option<String>)| match variable {
             Some(name) => format!("$({name})"),
             None => escape(word),
@@ -156,6 +163,45 @@ pub(super) fn shell_command(words: &[String], variables: &[Option<String>]) -> S
         None => format!("'{}'", word.replace('\'', r"'\''")),
     };
     Vec::from_iter(words.iter().zip(variables).map(quote)).join(" ")
+}
+
+/// Whether a word of a command may be a password, or a script with one, although nothing calls it so.
+fn may_be_password(previous: &str, word: &str) -> bool {
+    let parts = Vec::from_iter([previous].into_iter().chain(word.split_whitespace()));
+    parts.windows(2).any(|pair| {
+        let (name, value) = match pair[1].split_once('=') {
+            Some(assignment) if !takes_password(pair[0]) => assignment,
+            _ => (pair[0], pair[1]),
+        };
+        let is_port = name == "-p" && value.parse::<u16>().is_ok();
+        let is_attached = ["-p", "-P"].iter().any(|option| {
+            value
+                .strip_prefix(option)
+                .is_some_and(|rest| rest.len() > 3)
+        });
+        let is_plain = is_port || value.starts_with("--");
+        let is_in_query = pair[1].contains("://") && pair[1].contains('?');
+        !is_plain && (takes_password(name) || is_attached || is_in_query || is_login(value))
+    })
+}
+
+/// Whether this option or setting may be followed by a password.
+fn takes_password(name: &str) -> bool {
+    const WORDS: [&str; 6] = ["auth", "dsn", "key", "login", "psk", "pw"];
+    let lower = name.to_ascii_lowercase();
+    let is_name = !name.contains(['=', '/', ' ']);
+    ["-a", "-k", "-p", "-w"].contains(&lower.as_str())
+        || (is_name
+            && (redact::is_sensitive(name) || WORDS.iter().any(|word| lower.contains(word))))
+}
+
+/// Whether this is like `user:password` or `user;password`, and no address, path or URL.
+fn is_login(word: &str) -> bool {
+    word.split_once([':', ';', '%'])
+        .is_some_and(|(user, rest)| {
+            let is_user = user.starts_with(char::is_alphabetic) && !rest.is_empty();
+            is_user && rest.parse::<u16>().is_err() && !rest.starts_with('/')
+        })
 }
 
 fn is_bare_option(word: &str) -> bool {

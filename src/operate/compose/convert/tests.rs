@@ -254,6 +254,10 @@ fn passwords_are_printed_only_on_request() {
         "environment: {A: hunter2}",
         "command: 'run -a ${PW}'",
         "command: [run, --requirepass, hunter2]",
+        "command: 'ann:hunter2:1001'",
+        "command: run --api-key=hunter2 -phunter2 -a hunter2 --auth hunter2 --pwd hunter2",
+        "command: run requirepass hunter2 -u 'ann;hunter2' --user=ann:hunter2 https://a/?k=hunter2",
+        "command: [sh, -c, 'redis-cli -a hunter2 ping']",
         "entrypoint: [run, 'db://me:hunter2@db']",
         "healthcheck: {test: 'ping -a ${PW}'}",
         "healthcheck: {test: [CMD, ping, '-p${PW}']}",
@@ -269,4 +273,7 @@ fn passwords_are_printed_only_on_request() {
         );
         assert!(render(&plan, true).contains("hunter2"), "{keys}");
     }
+
+    let plain = Case::web("command: serve -p 80 --db=db:5432 http://a/b /etc/keys").plan();
+    assert!(!render(&plain, false).contains("COMPOSE_"));
 }

@@ -286,6 +286,7 @@ impl Invocation<'_> {
             hosts: texts(self.arguments, "host"),
             left_out,
             replicated: self.flag("replicated"),
+            confirms_routes: self.flag("confirm-routes"),
         })
     }
 

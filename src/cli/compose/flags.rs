@@ -380,14 +380,18 @@ fn node() -> Arg {
         .help("The node that has the bind mounts [default: where up first ran]")
 }
 
-fn placement() -> [Arg; 3] {
+fn placement() -> [Arg; 4] {
     let host = option("host", "SERVICE[:PORT]=NAME")
         .action(ArgAction::Append)
         .help("Serve a service at https://NAME; remembered until SERVICE= removes it");
     let leave_out = option("leave-out", "DIR")
         .action(ArgAction::Append)
         .help("Neither back up nor replicate this bind mount; remembered until given again");
-    [node(), host, leave_out]
+    let confirm_routes = flag(
+        "confirm-routes",
+        "Serve routes whose login may lie in Traefik settings that Sampan cannot read",
+    );
+    [node(), host, confirm_routes, leave_out]
 }
 
 /// The claim, which is empty for all, and the bytes.

@@ -24,6 +24,7 @@ mod ps;
 mod record;
 mod replicate;
 mod rollout;
+mod routes;
 mod storage;
 mod summary;
 #[cfg(test)]

@@ -76,6 +76,7 @@ pub fn convert(
         claims: storage.claims.into_values().collect(),
         left_out: storage.left_out.into_values().collect(),
         shared,
+        unread_settings: traefik::unread_settings(&context),
         workloads: drafts.into_iter().map(Draft::finish).collect(),
         replaced: context
             .replaced()

@@ -163,6 +163,10 @@ pub struct Plan {
     pub shared: Vec<Value>,
     /// The workloads, each after those that it depends on.
     pub workloads: Vec<Workload>,
+    /// Where a login or allow-list for the routes of Traefik's labels may lie unread, as a phrase.
+    pub unread_settings: Option<String>,
+    /// The routes that were taken out of the plan, because the user has not confirmed them.
+    pub withheld: BTreeSet<String>,
     /// The services that do not run, because the ingress takes their place.
     pub replaced: BTreeSet<String>,
     /// The bind mounts that backups do not cover.

@@ -45,6 +45,7 @@ const KINDS: &[KindDef] = &[
     KindDef { kind: "Pod", group: "", version: "v1", resource: "pods", scope: Scope::Namespace },
     KindDef { kind: "Event", group: "", version: "v1", resource: "events", scope: Scope::Namespace },
     KindDef { kind: "ReplicaSet", group: "apps", version: "v1", resource: "replicasets", scope: Scope::Namespace },
+    KindDef { kind: "HTTPRoute", group: "gateway.networking.k8s.io", version: "v1", resource: "httproutes", scope: Scope::Namespace },
     KindDef { kind: "Deployment", group: "apps", version: "v1", resource: "deployments", scope: Scope::Managed },
     KindDef { kind: "StatefulSet", group: "apps", version: "v1", resource: "statefulsets", scope: Scope::Managed },
     KindDef { kind: "Job", group: "batch", version: "v1", resource: "jobs", scope: Scope::Managed },

@@ -15,7 +15,7 @@ use super::api::{CLAIM, has_pool_address, label};
 use super::docker::DockerState;
 use super::docker_images::with_built_images;
 use super::error::{CommandError, Result};
-use super::{Choices, Session, record};
+use super::{Choices, Session, record, routes};
 use crate::convert;
 use crate::diagnostic::Diagnostics;
 use crate::model::Project;
@@ -75,7 +75,8 @@ impl Survey {
 pub fn convert_offline(project: &Project, choices: &Choices, own_name: &str) -> Result<Plan> {
     let mut options = record::options(&Value::Null, choices, project)?;
     options.home_node.get_or_insert_with(|| own_name.to_owned());
-    plan(project, &options, &path_facts(project, &options, true))
+    let plan = plan(project, &options, &path_facts(project, &options, true))?;
+    Ok(routes::for_printing(plan, &Value::Null, choices))
 }
 
 pub(super) fn plan(project: &Project, options: &Options, facts: &Facts) -> Result<Plan> {
@@ -89,7 +90,8 @@ impl Session {
         let project = &with_built_images(project, &survey);
         let mut facts = self.facts(project, &survey).await?;
         facts.images = self.inspect_images(project, &survey, None, false).await?;
-        plan(project, &survey.options, &facts)
+        let plan = plan(project, &survey.options, &facts)?;
+        Ok(routes::for_printing(plan, &survey.record, choices))
     }
 
     pub(super) async fn survey(&self, project: &Project, choices: &Choices) -> Result<Survey> {

@@ -33,6 +33,8 @@ pub struct Choices {
     /// Absolute paths, which replace the earlier ones.
     pub left_out: Option<Vec<PathBuf>>,
     pub replicated: bool,
+    /// Serves the routes whose login or allow-list may lie in settings that cannot be read.
+    pub confirms_routes: bool,
 }
 
 impl Session {

@@ -78,6 +78,10 @@ impl Session {
         )];
         for (heading, entries) in [
             ("Addresses", addresses),
+            (
+                "Routes NOT served until you add --confirm-routes",
+                Vec::from_iter(plan.withheld.clone()),
+            ),
             (volumes_heading, covered),
             ("Left out of backups", left_out),
             (&format!("Services pinned to node {home}"), pinned.collect()),

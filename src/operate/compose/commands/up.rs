@@ -84,6 +84,8 @@ impl Session {
         }
 
         let live = self.live_objects().await?;
+        self.confirm_routes(&mut plan, &survey.record, &live, options)
+            .await;
         let steps = self.check(project, &plan, &survey, &live, options).await?;
         if options.dry_run {
             return Ok(steps.describe());
@@ -171,6 +173,7 @@ impl Session {
         refusals.extend(absent_home(plan, survey));
         refusals.extend(storage::misplaced_data(plan, survey, &volumes));
         refusals.extend(self.port_conflicts(plan, survey, &leftovers.stale).await?);
+        refusals.extend(self.host_conflicts(plan, live).await?);
         refuse(&refusals)?;
 
         let conversions = replicate::conversions(plan, survey, &volumes, &copies, &options.sizes)?;

@@ -38,6 +38,11 @@ pub(super) fn add_routes(context: &Context, drafts: &mut [Draft]) -> Vec<Value> 
     middlewares.finish().into_iter().chain(orphans).collect()
 }
 
+/// Returns where a login or allow-list for the routes of the labels may lie unread.
+pub(super) fn unread_settings(context: &Context) -> Option<String> {
+    Proxy::read(context).unread_settings()
+}
+
 fn is_enabled(service: NamedService, proxy: &Proxy) -> bool {
     let switch = service
         .labels

@@ -86,8 +86,39 @@ fn the_restrictions_of_an_entry_point_carry_over() {
     let private = with_traefik(routed(&[]), "127.0.0.1:443:8443", configuration).plan();
     assert!(route(&private, "r--websecure").is_null());
     assert!(route(&private, "r--app-in").is_object());
-    with_traefik(routed(&[]), "443:443", "[entryPoints.in]\naddress = ':443'")
-        .assert_refused("static configuration");
+}
+
+#[test]
+fn settings_that_cannot_be_read_are_named() {
+    let unread = |case: Case| case.plan().unread_settings.unwrap_or_default();
+    let in_file = |text| with_traefik(routed(&[]), "443:443", text);
+    assert!(unread(routed(&[])).contains("outside this project"));
+    assert_eq!(unread(in_file("providers: {docker: {}}")), "");
+    assert!(unread(in_file("providers: {file: {directory: /d}}")).contains("file provider"));
+
+    let toml = || in_file("[entryPoints.in]\naddress = ':443'");
+    assert!(unread(toml()).contains("static configuration"));
+    assert!(route(&toml().plan(), "r--websecure").is_object());
+    assert!(route(&toml().plan(), "r--web").is_null());
+
+    for (keys, is_unread) in [
+        (
+            "configs: [{source: c, target: /etc/traefik/traefik.yml}]",
+            true,
+        ),
+        (
+            "secrets: [c], entrypoint: traefik --configFile=/run/secrets/c",
+            true,
+        ),
+        ("volumes: ['v:/etc/traefik']", true),
+        ("volumes_from: [web]", true),
+        ("volumes: ['v:/letsencrypt'], secrets: [c]", false),
+    ] {
+        let mut case = routed(&[]);
+        case.text += &format!("  proxy: {{image: traefik, command: --providers.docker, {keys}}}\n");
+        case.text += "volumes: {v: {}}\nconfigs: {c: {content: a}}\nsecrets: {c: {file: c}}";
+        assert_eq!(!unread(case).is_empty(), is_unread, "{keys}");
+    }
 }
 
 #[test]

@@ -11,14 +11,8 @@ use crate::convert::{binds, names};
 use crate::model::{MountKind, Service};
 
 /// Where Traefik looks for its static configuration.
-const CONFIGURATION_FILES: [&str; 6] = [
-    "/etc/traefik/traefik.yml",
-    "/etc/traefik/traefik.yaml",
-    "/etc/traefik/traefik.toml",
-    "/traefik.yml",
-    "/traefik.yaml",
-    "/traefik.toml",
-];
+const CONFIGURATION_DIRECTORIES: [&str; 3] = ["/etc/traefik", "/", "/root/.config"];
+const CONFIGURATION_FILES: [&str; 3] = ["traefik.yml", "traefik.yaml", "traefik.toml"];
 
 /// The project's Traefik, if it has one.
 #[derive(Default)]
@@ -26,6 +20,8 @@ pub(super) struct Proxy<'a> {
     service: Option<NamedService<'a>>,
     /// The options, by their lower-case names with dots.
     settings: BTreeMap<String, String>,
+    /// Whether [`Self::settings`] come from its configuration. If not, entry points go by their usual names.
+    has_settings: bool,
 }
 
 /// An entry point of the ingress, with what Traefik's would have added to its routes.
@@ -85,10 +81,9 @@ impl<'a> Proxy<'a> {
         }
         service.warn(&[], "not started: the ingress serves its routes, with certificates of its own. Of its settings, only the entry points carry over");
 
-        let settings = settings(service).unwrap_or_else(|| {
-            service.refuse(&["volumes"], "its static configuration may restrict access; give it as `command`, or bind-mount it as a readable YAML file");
-            BTreeMap::new()
-        });
+        let settings = settings(service);
+        let has_settings = settings.is_some();
+        let settings = settings.unwrap_or_default();
         if settings.contains_key("providers.docker.constraints") {
             service.refuse(
                 &["command"],
@@ -101,12 +96,35 @@ impl<'a> Proxy<'a> {
         Self {
             service: Some(service),
             settings,
+            has_settings,
+        }
+    }
+
+    /// Returns where a login or allow-list for the routes may lie unread, as a phrase.
+    pub fn unread_settings(&self) -> Option<String> {
+        let Some(service) = self.service else {
+            return Some("a Traefik outside this project".to_owned());
+        };
+        let is_other_provider =
+            |key: &String| key.starts_with("providers.") && !key.starts_with("providers.docker");
+        if !self.has_settings || has_unread_mount(service) {
+            Some(format!(
+                "the static configuration of {}, which is no readable, bind-mounted YAML file",
+                service.name
+            ))
+        } else if self.settings.keys().any(is_other_provider) {
+            Some(format!(
+                "the file provider of {}, or another one besides Docker",
+                service.name
+            ))
+        } else {
+            None
         }
     }
 
     pub fn exposes_by_default(&self) -> bool {
         let setting = self.settings.get("providers.docker.exposedbydefault");
-        self.service.is_some() && setting.is_none_or(|value| labels::is_true(value))
+        self.has_settings && setting.is_none_or(|value| labels::is_true(value))
     }
 
     /// Whether its rules have the syntax of Traefik 2.
@@ -126,9 +144,6 @@ impl<'a> Proxy<'a> {
             names = self.default_names();
         }
         let names = BTreeSet::from_iter(names.iter().map(|name| name.to_ascii_lowercase()));
-        if self.service.is_none() {
-            router.service.warn(&["labels"], "the ingress serves these routers, without what your own Traefik's entry points add to them");
-        }
         names.iter().map(|name| self.entry_point(name)).collect()
     }
 
@@ -157,7 +172,7 @@ impl<'a> Proxy<'a> {
         }
         if names.is_empty() {
             names.push("http".to_owned());
-            names.extend(self.service.is_none().then(|| "https".to_owned()));
+            names.extend((!self.has_settings).then(|| "https".to_owned()));
         }
         names
     }
@@ -193,14 +208,13 @@ impl<'a> Proxy<'a> {
 
     /// Returns the port at which an entry point is open on all of the host's addresses.
     fn public_port(&self, name: &str) -> Option<u16> {
-        let Some(service) = self.service else {
-            return match name {
-                "web" | "http" => Some(80),
-                "websecure" | "web-secure" | "https" => Some(443),
-                _ => None,
-            };
+        let usual = match name {
+            "web" | "http" => Some(":80"),
+            "websecure" | "web-secure" | "https" => Some(":443"),
+            _ => None,
         };
-        let implicit = (name == "http" && self.names().next().is_none()).then_some(":80");
+        let is_implicit = !self.has_settings || (name == "http" && self.names().next().is_none());
+        let implicit = usual.filter(|_| is_implicit);
         let address = self.option(name, "address").or(implicit)?;
         let port = address
             .trim_start_matches("0.0.0.0")
@@ -208,9 +222,10 @@ impl<'a> Proxy<'a> {
             .trim_end_matches("/tcp")
             .parse()
             .ok()?;
-        if service.network_mode.as_deref() == Some("host") {
+        let on_bridge = |service: &NamedService| service.network_mode.as_deref() != Some("host");
+        let Some(service) = self.service.filter(on_bridge) else {
             return Some(port);
-        }
+        };
 
         let open = service
             .ports
@@ -225,9 +240,39 @@ impl<'a> Proxy<'a> {
 
 fn candidates(service: &Service) -> Vec<PathBuf> {
     match inline_settings(service).get("configfile") {
-        Some(file) => vec![Path::new("/").join(file)],
-        None => CONFIGURATION_FILES.map(PathBuf::from).into(),
+        Some(file) => vec![Path::new(service.working_dir.as_deref().unwrap_or("/")).join(file)],
+        None => {
+            let in_directory =
+                |directory| CONFIGURATION_FILES.map(|file| Path::new(directory).join(file));
+            let working_dir = service.working_dir.as_deref();
+            CONFIGURATION_DIRECTORIES
+                .into_iter()
+                .chain(working_dir)
+                .flat_map(in_directory)
+                .collect()
+        }
     }
+}
+
+/// Whether the static configuration may be in another mount than that of [`configuration_file`].
+fn has_unread_mount(service: NamedService) -> bool {
+    let mut targets = Vec::new();
+    for mount in &service.volumes {
+        if mount.kind != MountKind::Tmpfs {
+            targets.push(PathBuf::from(&mount.target));
+        }
+    }
+    for (entries, directory) in [(&service.configs, "/"), (&service.secrets, "/run/secrets")] {
+        let names = entries
+            .iter()
+            .map(|entry| entry.target.as_ref().unwrap_or(&entry.source));
+        targets.extend(names.map(|name| Path::new(directory).join(name)));
+    }
+
+    let candidates = candidates(&service);
+    targets.retain(|target| candidates.iter().any(|file| file.starts_with(target)));
+    let read_count = usize::from(configuration_file(service).is_some());
+    targets.len() > read_count || !service.volumes_from.is_empty()
 }
 
 /// Returns the static configuration, or `None` if it cannot be read. As in Traefik, a file replaces all other sources.

@@ -14,6 +14,8 @@ const STUCK_TIMEOUT: Duration = Duration::from_secs(45);
 /// For an error that the kubelet's next attempt may not have.
 const ERROR_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESTARTS: i64 = 2;
+/// How many seconds a container without a health check must run after a restart before it counts as ready.
+const STABLE_SECONDS: i64 = 15;
 
 /// The project's objects at one poll.
 #[derive(Default)]
@@ -25,6 +27,8 @@ pub(super) struct Observation {
     pub(super) warnings: Vec<Value>,
     /// The workloads whose completion another waits for. Any other Job may be a server, and is ready once it runs.
     pub(super) awaited: Vec<String>,
+    /// The time of the poll, in seconds since 1970.
+    pub(super) now: i64,
 }
 
 /// The state of a workload, with the words for it.
@@ -106,6 +110,12 @@ impl Observation {
     pub(super) fn health(&self, workload: &Workload) -> Health {
         let live = self.observed(workload).unwrap_or(&Value::Null);
         if live.holds("Complete").is_some() {
+            let has_clients = !workload.ports.is_empty() || !workload.urls.is_empty();
+            if has_clients && !self.awaited.contains(&workload.name) {
+                return Health::Failed(
+                    "has exited with code 0, so nothing answers at its addresses".to_owned(),
+                );
+            }
             return Health::Ready("completed");
         }
         if live.holds("Failed").is_some() {
@@ -176,6 +186,16 @@ impl Observation {
     fn problem(&self, workload: &Workload, pod: &Value, container: &Container) -> Option<Health> {
         let status = container_status(pod, &container.name);
         let has_succeeded = *status.at("state.terminated.exitCode") == 0;
+        let last_exit = status.at("lastState.terminated.exitCode").as_i64();
+        let started = status.time("state.running.startedAt");
+        // The node's clock may be a little ahead.
+        let is_young = started.is_some_and(|time| (self.now - time).abs() < STABLE_SECONDS);
+        if let Some(code) = last_exit.filter(|_| is_young && container.health_timeout.is_none()) {
+            return Some(Health::Pending(
+                format!("exited with code {code}, restarting"),
+                None,
+            ));
+        }
         if status["ready"] == true || (has_succeeded && workload.kind == WorkloadKind::Job) {
             return None;
         }
@@ -195,7 +215,7 @@ impl Observation {
         let exit_code = status
             .at("state.terminated.exitCode")
             .as_i64()
-            .or(status.at("lastState.terminated.exitCode").as_i64());
+            .or(last_exit);
         if let Some(code) = exit_code {
             // Many apps exit until their database accepts connections.
             let max_restarts = MAX_RESTARTS + i64::from(!workload.depends_on.is_empty());
@@ -299,6 +319,26 @@ mod tests {
             check("old", running(true)),
             (Health::Pending(..), false, false)
         ));
+    }
+
+    #[test]
+    fn a_container_that_has_just_restarted_is_not_ready() {
+        let plan = planned(STACK).1;
+        let web = &plan.workloads[1];
+        let pod = json!({"spec": {"nodeName": "pi"}, "status": {"containerStatuses": [{
+            "name": "web", "ready": true, "restartCount": 1,
+            "state": {"running": {"startedAt": "1970-01-01T00:00:00Z"}}, "lastState": {"terminated": {"exitCode": 0}},
+        }]}});
+        for (now, has_problem) in [(2, true), (STABLE_SECONDS, false)] {
+            let observation = Observation {
+                now,
+                ..Observation::default()
+            };
+            assert_eq!(
+                observation.problem(web, &pod, &web.containers[0]).is_some(),
+                has_problem
+            );
+        }
     }
 
     #[test]

@@ -93,7 +93,10 @@ impl Session {
     }
 
     async fn observe(&self, plan: &Plan) -> Result<Observation> {
-        let mut observation = Observation::default();
+        let mut observation = Observation {
+            now: k8s_openapi::jiff::Timestamp::now().as_second(),
+            ..Observation::default()
+        };
         for dependency in plan
             .workloads
             .iter()

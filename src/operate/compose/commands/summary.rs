@@ -9,12 +9,12 @@ use sampan_volumes_backup::repository::config::Config;
 use sampan_volumes_backup::schedule::Frequency;
 use serde_json::Value;
 
-use super::api::workload_of;
+use super::api::{has_finished, workload_of};
 use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::rollout::service_name;
 use super::{POLL_INTERVAL, Session};
-use crate::plan::{Claim, ClaimSource, Plan, Workload};
+use crate::plan::{Claim, ClaimSource, Plan, PublishedPort, Workload};
 
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -22,8 +22,13 @@ impl Session {
     pub(super) async fn summary(&self, plan: &Plan, survey: &Survey) -> Result<Vec<String>> {
         let home = survey.options.home_node.as_deref().unwrap_or_default();
         let mut addresses = Vec::new();
+        let mut exited = Vec::new();
         let pods = self.pods().await?;
         for workload in &plan.workloads {
+            let mut own = pods.iter().filter(|pod| workload_of(pod) == workload.name);
+            if workload.replicas > 0 && own.all(has_finished) {
+                exited.push(service_name(workload).to_owned());
+            }
             if let Some(pod) = pods.iter().find(|pod| {
                 workload_of(pod) == workload.name && pod.is_ready() && !pod.is_deleting()
             }) {
@@ -72,11 +77,17 @@ impl Session {
             .filter(|workload| !workload.pins.is_empty());
         let pinned = pinned
             .map(|workload| format!("{}: {}", service_name(workload), workload.pins.join("; ")));
+        let state = if pods.iter().all(has_finished) {
+            "has no running service"
+        } else {
+            "is up"
+        };
         let mut lines = vec![format!(
-            "Project {} is up, in namespace {}.",
+            "Project {} {state}, in namespace {}.",
             self.project_name, self.namespace
         )];
         for (heading, entries) in [
+            ("Services that have exited", exited),
             ("Addresses", addresses),
             (
                 "Routes NOT served until you add --confirm-routes",
@@ -101,7 +112,10 @@ impl Session {
         let mut lines = Vec::from_iter(workload.urls.iter().map(|url| format!("{name}: {url}")));
         for port in &workload.ports {
             let (addresses, remark) = match &port.load_balancer {
-                Some(service) => (self.wait_for_addresses(service).await?, String::new()),
+                Some(service) => (
+                    self.wait_for_addresses(service).await?,
+                    localhost_remark(workload, port).to_owned(),
+                ),
                 None => (
                     Vec::from_iter(port.address.or(pod.text("status.hostIP").parse().ok())),
                     format!(" on node {}", pod.text("spec.nodeName")),
@@ -133,6 +147,20 @@ impl Session {
         }
         self.explain("service", service).await;
         Err(CommandError::Unpublished(service.to_owned()))
+    }
+}
+
+/// A load balancer's port is not on the loopback, unless a `hostPort` has it too.
+fn localhost_remark(workload: &Workload, port: &PublishedPort) -> &'static str {
+    let is_on_host = |other: &PublishedPort| {
+        other.load_balancer.is_none()
+            && other.published == port.published
+            && other.protocol == port.protocol
+    };
+    if workload.ports.iter().any(is_on_host) {
+        ""
+    } else {
+        "; unlike under Docker, not on localhost"
     }
 }
 
